@@ -82,6 +82,11 @@ pub enum Kind {
     Fuse,
     /// A log rots while its machine is off: of one machine only, for another must have what is lost
     Rot,
+    /// Not a failure: a shard is led from another machine; in brief runs
+    Lead,
+    /// A machine's clock jumps by up to an hour and its counter by seconds, whatever those of the others do: beyond
+    /// all that the cluster forgives; in brief runs
+    Leap,
 }
 
 /// Faults as they are written, with commas between; perhaps none.
@@ -89,9 +94,10 @@ pub enum Kind {
 pub struct Schedule(pub Vec<Fault>);
 
 impl Kind {
-    /// Each of them, which are drawn if nobody asks for fewer.
-    pub fn all() -> Vec<Kind> {
-        Kind::value_variants().to_vec()
+    /// Those that are drawn if nobody asks for others.
+    pub fn usual() -> Vec<Kind> {
+        let all = Kind::value_variants().iter().copied();
+        all.filter(|kind| !matches!(kind, Kind::Lead | Kind::Leap)).collect()
     }
 }
 

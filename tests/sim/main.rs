@@ -11,6 +11,7 @@
 mod simulated;
 
 mod alive;
+mod brief;
 mod durable;
 mod epochs;
 mod faults;
@@ -42,6 +43,7 @@ use totals::Totals;
 const FIXED: std::ops::Range<u64> = 2..6;
 /// What it runs with transactions.
 const TRANSACTIONS: &str = "sim --seeds 1..3 --nodes 3 --transactions";
+const BRIEF: &str = "sim --seeds 1..9 --nodes 4 --mode brief";
 /// And with clients of the Redis door.
 const REDIS: &str = "sim --seeds 1..3 --nodes 3 --redis";
 /// What it runs twice: the first as all others, the second with many nodes and everything that can go wrong
@@ -130,9 +132,11 @@ fn again(story: &Story, options: &Options) -> String {
     if options.redis {
         command += " --redis";
     }
-    if options.mode != Mode::default() {
-        command += " --mode liveness";
-    }
+    command += match options.mode {
+        Mode::Safety => "",
+        Mode::Liveness => " --mode liveness",
+        Mode::Brief => " --mode brief",
+    };
     if options.shrink || options.schedule.is_some() {
         command += &format!(" --schedule '{}'", Schedule(story.rounds[0].clone()));
     } else if !options.faults.is_empty() {
@@ -199,7 +203,7 @@ fn main() -> ExitCode {
 
 /// What `cargo test` runs with transactions, and with the Redis door.
 fn with_other_clients() -> Result<(), ExitCode> {
-    for arguments in [TRANSACTIONS, REDIS] {
+    for arguments in [TRANSACTIONS, BRIEF, REDIS] {
         let options = Options::parse_from(arguments.split(' '));
         live_all(options.seeds.clone().into_iter().flatten(), &options)?;
     }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::faults::{Fault, Kind};
 use crate::simulated::World;
-use crate::travel::{fuse, halve, travel};
+use crate::travel::{fuse, halve, lead, travel};
 
 /// A disk that stops in the middle of something does so within this time, or the power goes anyway.
 const STOP_WITHIN: Duration = Duration::from_millis(400);
@@ -48,6 +48,9 @@ const CLOCKS_SET_AFTER: Duration = Duration::from_secs(2);
 const DRIFT_MAX_PERMILLE: u64 = 50;
 /// How far a counter jumps, seconds.
 const COUNTER_JUMP_S: i64 = 10;
+/// How far a clock leaps and its counter with it, seconds. The latter is longer than locks are left to their owners.
+const CLOCK_LEAP_S: i64 = 3600;
+const COUNTER_LEAP_S: i64 = 5;
 /// What waits until it may happen does so for so long.
 const WAIT_MAX: Duration = Duration::from_secs(15);
 const WAIT_LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -131,6 +134,7 @@ impl Storm {
             Kind::Move => Some(travel(&self.world, &self.client, fault).await),
             Kind::Halve => Some(halve(&self.client, fault).await),
             Kind::Fuse => Some(fuse(&self.client, fault).await),
+            Kind::Lead => Some(lead(&self.client, fault).await),
             _ => None,
         };
         if let Some(done) = done {
@@ -277,8 +281,14 @@ impl Storm {
                 machine.wall.skip_ms((detail % (2 * COUNTER_JUMP_S + 1) - COUNTER_JUMP_S) * 1000);
                 machine.wall.set_counter_rate_permille(2 * detail - 1000);
             }
+            Kind::Leap => {
+                // From -1000 to 1000.
+                let permille = |number: u64| 2 * (number % 1000) as i64 - 1000;
+                machine.wall.set_offset_ms(permille(detail) * CLOCK_LEAP_S);
+                machine.wall.skip_ms(permille(detail * 37) * COUNTER_LEAP_S);
+            }
             Kind::Lose => machine.lose(),
-            Kind::Move | Kind::Halve | Kind::Fuse => unreachable!("nothing fails"),
+            Kind::Move | Kind::Halve | Kind::Fuse | Kind::Lead => unreachable!("nothing fails"),
         }
         true
     }
@@ -305,12 +315,12 @@ impl Storm {
             Kind::Pause => machine.resume(),
             Kind::Isolate | Kind::OneWay | Kind::Deaf | Kind::Mute | Kind::Split | Kind::Ring => self.link(),
             Kind::Slow => world.net.set_latency(Duration::from_micros(50), Duration::from_micros(500)),
-            Kind::Reset | Kind::Lose | Kind::Move | Kind::Halve | Kind::Fuse => {}
+            Kind::Reset | Kind::Lose | Kind::Move | Kind::Halve | Kind::Fuse | Kind::Lead => {}
             Kind::Hang => machine.gate.open(),
             Kind::SlowDisk => machine.slow_down(0),
             Kind::Eio => machine.disk.borrow().fail(act(fault), 0),
             Kind::Full => machine.disk.borrow().set_capacity(u64::MAX),
-            Kind::Clock | Kind::Drift | Kind::Counter => machine.set_clock_right(),
+            Kind::Clock | Kind::Drift | Kind::Counter | Kind::Leap => machine.set_clock_right(),
         }
     }
 

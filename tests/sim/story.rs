@@ -12,7 +12,7 @@ use crate::planted::Plan;
 use crate::play::play;
 use crate::simulated::trace::first_difference;
 use crate::totals::Told;
-use crate::{Options, simulated};
+use crate::{Options, brief, simulated};
 
 /// Drawn beside the seed: what happens, and what happens in later rounds.
 const FAULTS: u64 = 0x5EED_0F57_0212;
@@ -29,6 +29,9 @@ pub enum Mode {
     Safety,
     /// One machine stays broken, and meanwhile the others must go on without it; then as in safety
     Liveness,
+    /// A short, dense storm with clocks beyond every bound, for transactions alone (with --redis: for clients of that
+    /// door), so that thousands of seeds can be tried
+    Brief,
 }
 
 /// One run: everything else follows from it.
@@ -36,6 +39,7 @@ pub enum Mode {
 pub struct Story {
     pub seed: u64,
     pub nodes: usize,
+    pub mode: Mode,
     /// The faults of each.
     pub rounds: Vec<Vec<Fault>>,
     pub plan: Option<&'static Plan>,
@@ -59,7 +63,7 @@ impl Story {
         let chances = std::iter::once(chance).chain(further);
         let rounds = chances.map(|chance| draw_round(&chance, nodes, options, plan)).collect();
         let (has_transactions, has_redis) = (options.transactions, options.redis);
-        Story { seed, nodes, rounds, plan, has_transactions, has_redis, keeps_trace: options.twice }
+        Story { seed, nodes, mode: options.mode, rounds, plan, has_transactions, has_redis, keeps_trace: options.twice }
     }
 
     /// Those of all rounds.
@@ -98,6 +102,9 @@ impl Story {
                 simulated::live_within(self.limit(), self.seed, tale);
                 Told::default()
             }
+            None if self.mode == Mode::Brief => {
+                simulated::live_within(self.limit(), self.seed, |world| brief::play(world, self.clone()))
+            }
             None => simulated::live_within(self.limit(), self.seed, |world| play(world, self.clone())),
         };
         let lived = catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
@@ -135,7 +142,8 @@ fn draw_round(chance: &Chance, nodes: usize, options: &Options, plan: Option<&'s
     let mut kinds = match (options.faults.is_empty(), plan) {
         (false, _) => options.faults.clone(),
         (true, Some(plan)) => plan.kinds.to_vec(),
-        (true, None) => Kind::all(),
+        (true, None) if options.mode == Mode::Brief => brief::KINDS.to_vec(),
+(true, None) => Kind::usual(),
     };
     let is_live = options.mode == Mode::Liveness;
     if is_live {
@@ -145,7 +153,10 @@ fn draw_round(chance: &Chance, nodes: usize, options: &Options, plan: Option<&'s
     if options.rounds > 1 {
         kinds.retain(|kind| *kind != Kind::Lose);
     }
-    let usual = (faults::STORM_MS, faults::FAULT_MAX_MS);
+    let usual = match options.mode {
+Mode::Brief => brief::BOUNDS_MS,
+Mode::Safety | Mode::Liveness => (faults::STORM_MS, faults::FAULT_MAX_MS),
+};
     let mut drawn = match options.each {
         true => faults::draw_each(chance, nodes, &kinds),
         false => faults::draw(chance, nodes, &kinds, plan.map_or(usual, |plan| plan.bounds_ms)),

@@ -13,7 +13,7 @@ use nodenomad::model::id::{NodeId, ShardId};
 use nodenomad::model::key::Key;
 use nodenomad::net::wire::admin_request::Body;
 use nodenomad::net::wire::{
-    MigrationBegin, MigrationList, MigrationOrder, MigrationOrderKind, MigrationStatus, ShardMerge,
+    LeadSet, MigrationBegin, MigrationList, MigrationOrder, MigrationOrderKind, MigrationStatus, ShardMerge,
     ShardSplit,
 };
 use tokio::time::{Instant, sleep};
@@ -54,6 +54,15 @@ pub async fn fuse(client: &Client, fault: Fault) -> bool {
     let Some(pairs) = users.len().checked_sub(1).filter(|pairs| *pairs > 0) else { return false };
     let left = users[fault.detail as usize % pairs].shard;
     client.admin(Body::ShardMerge(ShardMerge { shard: left.0 })).await.is_ok()
+}
+
+/// Has a shard led by one of its replicas. False if it was refused.
+pub async fn lead(client: &Client, fault: Fault) -> bool {
+    let map = client.map();
+    let all: Vec<_> = map.shards().collect();
+    let route = all[fault.detail as usize % all.len()];
+    let node = route.replicas[fault.machine % route.replicas.len()].node;
+    client.admin(Body::LeadSet(LeadSet { shard: route.shard.0, node: node.0 })).await.is_ok()
 }
 
 /// Begins a move to the fault's machine and gives an order when its time is over. False if there was nothing

@@ -72,7 +72,12 @@ fn data() -> Vec<Row> {
         ("operations of one write", OPERATIONS_MAX.to_string(), "refused", RULES),
         ("bytes of one write", bytes(serve::WRITE_MAX_BYTES), "refused", RULES),
         ("keys of one transaction", txn::KEYS_MAX.to_string(), "refused", TRANSACTIONS),
-        ("bytes of one transaction", bytes(txn::BYTES_MAX), "refused", TRANSACTIONS),
+        (
+            "what one transaction writes; all of it, as it is sent",
+            format!("{}; {}", bytes(txn::WRITTEN_MAX_BYTES), bytes(txn::BYTES_MAX)),
+            "refused",
+            TRANSACTIONS,
+        ),
         (
             "bytes of a shard that transactions have locked",
             bytes(txn::HELD_MAX_BYTES),
@@ -272,10 +277,11 @@ fn streams() -> Vec<Row> {
     );
     vec![
         (
-            "a frame; one that shares a stream; the same for bulk; one of a joiner",
+            "a frame; a client's call; one that shares a stream; the same for bulk; one of a joiner",
             format!(
-                "{}; {}; {}; {}",
+                "{}; {}; {}; {}; {}",
                 bytes(rpc::FRAME_MAX_BYTES),
+                bytes(rpc::CLIENT_CALL_MAX_BYTES),
                 bytes(rpc::INLINE_MAX_BYTES),
                 bytes(rpc::BULK_INLINE_MAX_BYTES),
                 bytes(ServeLimits::for_class(Class::Join).frame_max_bytes)

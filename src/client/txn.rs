@@ -45,10 +45,10 @@ use super::error::{Cause, Error};
 use super::kv::{self, Client, Found, Value};
 use super::range::{RangeQuery, Row};
 use super::retry::{Nature, Retry};
-use crate::model::key::{Database, Key, KeyRange, VALUE_MAX_BYTES};
+use crate::model::key::{Database, Key, KeyRange};
 use crate::model::row::RowKind;
 use crate::model::time::Timestamp;
-use crate::model::txn::{KEYS_MAX, TransactionName};
+use crate::model::txn::{KEYS_MAX, TransactionName, WRITTEN_MAX_BYTES};
 use crate::model::wire::operation::Change;
 use crate::model::wire::{Delete, Put};
 
@@ -59,8 +59,8 @@ pub use snapshot::Snapshot;
 
 /// Keys that one transaction reads and writes, at most; each row that a range has shown is one.
 pub const TRANSACTION_KEYS_MAX: usize = KEYS_MAX;
-/// Keys and values that one transaction writes, bytes: the largest value, and room for others.
-pub const TRANSACTION_MAX_BYTES: usize = VALUE_MAX_BYTES + (512 << 10);
+/// Keys and values that one transaction writes, bytes.
+pub const TRANSACTION_MAX_BYTES: usize = WRITTEN_MAX_BYTES;
 /// Keys and values that one range in a transaction may show, bytes.
 pub const RANGE_MAX_BYTES: usize = 64 << 20;
 /// How often a transaction is tried that others get in the way of.

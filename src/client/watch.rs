@@ -244,8 +244,26 @@ impl Listening {
 }
 
 impl Cluster {
-    /// Asks whoever leads the shard that has all of these keys.
+    /// The next page. What happened at one time is all in it, however many answers that takes.
     async fn changes(&self, question: Question) -> Result<Answer, Error> {
+        let end = question.range.end.clone();
+        let Some((mut page, mut rest)) = self.ask_leader(question).await? else { return Ok(Answer::Parted) };
+        let at = page.settled;
+        while let Some(start) = rest {
+            let range = KeyRange::new(start, end.clone());
+            let told = self.ask_leader(Question { range, after: at.previous(), settle: Some(at) }).await?;
+            let Some((more, next)) = told.filter(|(more, _)| more.settled >= at) else {
+                return Ok(Answer::Parted);
+            };
+            rest = next.filter(|_| more.settled == at);
+            page.changes.extend(more.changes.into_iter().take_while(|change| change.stamp == at));
+        }
+        Ok(Answer::Page(page))
+    }
+
+    /// Asks whoever leads the shard that has all of these keys; `None`: no shard has. With a key: from there on the
+    /// changes of the last timestamp did not fit.
+    async fn ask_leader(&self, question: Question) -> Result<Option<(ChangePage, Option<Key>)>, Error> {
         // Without a place it is answered at once, and asked again a little later.
         let place = self.listening.try_acquire().ok();
         let wait = if place.is_some() && question.settle.is_none() { WAIT } else { Duration::ZERO };
@@ -262,18 +280,21 @@ impl Cluster {
                 continue;
             };
             if route.range.intersection(&question.range) != question.range {
-                return Ok(Answer::Parted);
+                return Ok(None);
             }
             let begin = Instant::now();
             match self.ask_and_wait(node, &question, route, wait).await {
                 Ok(reply::Body::Changes(told)) => {
                     self.set_leader(route.shard, node);
+                    let rest =
+                        Some(told.rest.clone()).filter(|rest| !rest.is_empty()).map(Key::from_internal);
+                    let rest = rest.transpose().map_err(|_| garbled(node))?;
                     let page = page(node, told, &question)?;
                     let is_early = page.changes.is_empty() && begin.elapsed() < WAIT / 4;
                     if is_early && question.settle.is_none() {
                         sleep(Duration::from_millis(self.chance.between(PAUSE_MS.0, PAUSE_MS.1))).await;
                     }
-                    return Ok(Answer::Page(page));
+                    return Ok(Some((page, rest)));
                 }
                 Ok(_) => return Err(garbled(node)),
                 Err(miss) => {

@@ -27,7 +27,7 @@ use super::time::Timestamp;
 use words::{Token, Word};
 
 /// The longest script, in bytes: more than a transaction can write.
-pub const SCRIPT_MAX_BYTES: usize = 20 << 20;
+pub const SCRIPT_MAX_BYTES: usize = 80 << 20;
 /// How deep an `if` may lie in others.
 pub const DEPTH_MAX: usize = 16;
 

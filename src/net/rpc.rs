@@ -6,7 +6,7 @@
 //! | first byte | the dialer writes | the other side writes |
 //! |---|---|---|
 //! | 1, calls | any number of frames, bodies up to [`inline_max_bytes`] | a frame for each, in any order |
-//! | 2, one call | one frame, body up to [`FRAME_MAX_BYTES`] | one frame |
+//! | 2, one call | one frame, body up to [`call_max_bytes`] | one frame |
 //! | 3, stream | `u16` kind and head, then payloads | payloads |
 //!
 //! A frame is a payload of `u64` call id, `u16` kind, body. A reply has the id and kind of its call and is up
@@ -55,6 +55,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use crate::model::txn;
 use crate::net::transport::{Class, Connection};
 
 pub use caller::Caller;
@@ -64,6 +65,8 @@ pub use stream::{FrameStream, open_stream};
 
 /// Body of a frame, at most.
 pub const FRAME_MAX_BYTES: usize = 20 * 1024 * 1024;
+/// The same of a client's call: the largest transaction goes in one.
+pub const CLIENT_CALL_MAX_BYTES: usize = txn::BYTES_MAX + 1024 * 1024;
 /// Body of a call that shares a stream with others, where these must not wait for long; larger ones get one
 /// of their own.
 pub const INLINE_MAX_BYTES: usize = 256 * 1024;
@@ -72,13 +75,18 @@ pub const BULK_INLINE_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Calls of one [`Caller`] without an answer, at most.
 pub const CALLS_IN_FLIGHT_MAX: usize = 8 * 1024;
 /// Bodies that one [`Caller`] has accepted and not handed to the transport, at most.
-pub const CALLS_QUEUED_MAX_BYTES: usize = 64 * 1024 * 1024;
+pub const CALLS_QUEUED_MAX_BYTES: usize = 96 * 1024 * 1024;
 /// Large calls of one [`Caller`] on their way at once, where the other side reads so many; more wait.
 pub const LARGE_CALLS_MAX: usize = 8;
 
 /// Body of a call that shares a stream with others, on a connection of this class.
 pub fn inline_max_bytes(class: Class) -> usize {
     if class == Class::Bulk { BULK_INLINE_MAX_BYTES } else { INLINE_MAX_BYTES }
+}
+
+/// Body of a call that has a stream of its own, on a connection of this class.
+pub fn call_max_bytes(class: Class) -> usize {
+    if class == Class::Client { CLIENT_CALL_MAX_BYTES } else { FRAME_MAX_BYTES }
 }
 
 /// How a call came to nothing.
@@ -91,7 +99,7 @@ pub enum CallError {
     #[error("the connection broke before the answer came")]
     Lost(#[source] Arc<io::Error>),
     /// Not sent; it never can be.
-    #[error("a call of {bytes} bytes is above the limit of {FRAME_MAX_BYTES}")]
+    #[error("a call of {bytes} bytes is larger than a connection carries")]
     TooLarge { bytes: usize },
     /// Not sent: too much is waiting for this connection.
     #[error("too many calls are waiting for this connection")]
@@ -142,7 +150,7 @@ impl ServeLimits {
             calls_in_flight: 4 * 1024,
             large_calls: 4,
             streams: 256,
-            frame_max_bytes: FRAME_MAX_BYTES,
+            frame_max_bytes: call_max_bytes(class),
             output_pause_bytes: 16 * 1024 * 1024,
             output_max_bytes: 256 * 1024 * 1024,
             stall_ms: 10_000,

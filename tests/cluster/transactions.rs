@@ -8,7 +8,7 @@ use nodenomad::model::evaluate::committed_at;
 use nodenomad::model::id::ShardId;
 use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::model::time::Timestamp;
-use nodenomad::model::txn::{KEYS_MAX, TxnId, span_of};
+use nodenomad::model::txn::{BYTES_MAX, KEYS_MAX, TxnId, span_of};
 use nodenomad::model::version::VersionRange;
 use nodenomad::model::wire::{
     Decide, Identity, Outcome, Prepare, Resolve, Transaction, condition, outcome, step,
@@ -361,7 +361,7 @@ fn what_no_transaction_may_be_is_refused_and_changes_nothing() {
         let changing = Transaction { conditions: then.clone(), ..whole.clone() };
         let twice = Transaction { then: [then.clone(), then].concat(), ..Transaction::default() };
         let many = Transaction { relies_on: vec![unchanged("b"); KEYS_MAX], ..whole.clone() };
-        let large = Transaction { then: vec![put("a", &"x".repeat(18 << 20))], ..Transaction::default() };
+        let large = Transaction { then: vec![put("a", &"x".repeat(BYTES_MAX))], ..Transaction::default() };
         let refused = [
             (begin, system, FailureCode::FailureForbidden),
             (begin, changing, FailureCode::FailureInvalid),

@@ -63,7 +63,16 @@ impl Story {
         let chances = std::iter::once(chance).chain(further);
         let rounds = chances.map(|chance| draw_round(&chance, nodes, options, plan)).collect();
         let (has_transactions, has_redis) = (options.transactions, options.redis);
-        Story { seed, nodes, mode: options.mode, rounds, plan, has_transactions, has_redis, keeps_trace: options.twice }
+        Story {
+            seed,
+            nodes,
+            mode: options.mode,
+            rounds,
+            plan,
+            has_transactions,
+            has_redis,
+            keeps_trace: options.twice,
+        }
     }
 
     /// Those of all rounds.
@@ -143,7 +152,7 @@ fn draw_round(chance: &Chance, nodes: usize, options: &Options, plan: Option<&'s
         (false, _) => options.faults.clone(),
         (true, Some(plan)) => plan.kinds.to_vec(),
         (true, None) if options.mode == Mode::Brief => brief::KINDS.to_vec(),
-(true, None) => Kind::usual(),
+        (true, None) => Kind::usual(),
     };
     let is_live = options.mode == Mode::Liveness;
     if is_live {
@@ -154,9 +163,9 @@ fn draw_round(chance: &Chance, nodes: usize, options: &Options, plan: Option<&'s
         kinds.retain(|kind| *kind != Kind::Lose);
     }
     let usual = match options.mode {
-Mode::Brief => brief::BOUNDS_MS,
-Mode::Safety | Mode::Liveness => (faults::STORM_MS, faults::FAULT_MAX_MS),
-};
+        Mode::Brief => brief::BOUNDS_MS,
+        Mode::Safety | Mode::Liveness => (faults::STORM_MS, faults::FAULT_MAX_MS),
+    };
     let mut drawn = match options.each {
         true => faults::draw_each(chance, nodes, &kinds),
         false => faults::draw(chance, nodes, &kinds, plan.map_or(usual, |plan| plan.bounds_ms)),

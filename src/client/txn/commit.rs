@@ -93,6 +93,17 @@ impl Sealed {
         Draft::from_wire(self.transaction.clone()).map_err(Error::Invalid)
     }
 
+    /// All that it takes to ask what became of it, which is to be quick however large it is.
+    fn without_values(&self) -> Transaction {
+        let mut transaction = self.transaction.clone();
+        for operation in transaction.then.iter_mut().chain(&mut transaction.otherwise) {
+            if let Some(wire::operation::Change::Put(put)) = &mut operation.change {
+                put.value.clear();
+            }
+        }
+        transaction
+    }
+
     /// For a file, so that another process can ask what became of it.
     pub fn to_bytes(&self) -> Vec<u8> {
         let (identity, transaction) = (Some(self.identity), Some(self.transaction.clone()));
@@ -233,7 +244,8 @@ impl Cluster {
     async fn send_or_ask(&self, retry: &mut Retry, sealed: &Sealed) -> Result<Sent, Error> {
         loop {
             let (within, again) = (retry.attempt()?, retry.in_doubt());
-            let (identity, transaction) = (Some(sealed.identity), Some(sealed.transaction.clone()));
+            let transaction = if again { sealed.without_values() } else { sealed.transaction.clone() };
+            let (identity, transaction) = (Some(sealed.identity), Some(transaction));
             let body = request::Body::Commit(CommitRequest { identity, transaction, again });
             let miss = match self.nearest(Some(&sealed.home), retry.turn) {
                 None => Miss::Unsent(Cause::NoRoute),

@@ -30,7 +30,7 @@ use crate::cmd::private_file;
 use crate::net::chance::Chance;
 
 /// The largest file, bytes: the largest transaction in base64.
-const FILE_MAX_BYTES: u64 = 32 << 20;
+const FILE_MAX_BYTES: u64 = 128 << 20;
 /// What was not touched for so long goes.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 /// How often a command looks whether another one is done with the transaction.

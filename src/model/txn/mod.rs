@@ -34,7 +34,8 @@
 //!   asks the home, as a read at T. Committed at or below T: the lock is resolved, and then read. Aborted:
 //!   the same. Undecided: the home commits nothing at or below T any more, so the lock is ignored.
 //! - *A lock that is older* than [`LOCK_LIMIT_MS`]: whoever meets it has the home abort, and does what that
-//!   says.
+//!   says. A large transaction may take longer, so its coordinator sends heartbeats to the home, and is left
+//!   alone while they come. They are in memory only: one that is lost costs a try.
 //!
 //! ## What is durable when, and why each crash is safe
 //!
@@ -98,8 +99,10 @@ pub use stored::{range_of, span_of};
 
 /// Keys that a transaction reads and writes, at most.
 pub const KEYS_MAX: usize = 100_000;
-/// Bytes of a transaction: as many as one request can carry.
-pub const BYTES_MAX: usize = 17 << 20;
+/// Keys and values that a transaction writes, bytes.
+pub const WRITTEN_MAX_BYTES: usize = 64 << 20;
+/// Bytes of a transaction as it is sent: with what frames each key, and the keys that it has read.
+pub const BYTES_MAX: usize = WRITTEN_MAX_BYTES + (8 << 20);
 /// Operations in one part, so that no entry holds up a shard for long; of a larger part there are several.
 pub const PART_OPERATIONS_MAX: usize = 8_192;
 /// A lock that is older, by the time of commands, is not left to its coordinator any more.
@@ -108,9 +111,9 @@ pub const LOCK_LIMIT_MS: u64 = 4_000;
 pub const HORIZON_MS: u64 = 600_000;
 /// Ended transactions that a shard remembers.
 pub const ENDED_MAX: usize = 65_536;
-/// Bytes of keys and values that are locked in a shard; more are refused. All of it is written with every
-/// flush, and goes over in one entry when shards are merged.
-pub const HELD_MAX_BYTES: usize = 16 << 20;
+/// Bytes of keys and values that are locked in a shard; more are refused: the largest transaction, and room for
+/// others beside it. All of it is written with every flush; a merge that meets much of it is given up.
+pub const HELD_MAX_BYTES: usize = WRITTEN_MAX_BYTES + (16 << 20);
 
 /// What a transaction is called. In order of their beginning, in which they are forgotten.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::frame::{CALLS, FRAME_HEAD_BYTES, Gather, ONE_CALL, PayloadReader};
 use super::{
     CALLS_IN_FLIGHT_MAX, CALLS_QUEUED_MAX_BYTES, CallError, FRAME_MAX_BYTES, LARGE_CALLS_MAX, ServeLimits,
-    inline_max_bytes,
+    call_max_bytes, inline_max_bytes,
 };
 use crate::net::exec::Exec;
 use crate::net::transport::Connection;
@@ -84,7 +84,7 @@ impl Caller {
 
     /// Makes a call. Dropping the future gives the answer up, not the call.
     pub async fn call(&self, kind: u16, body: Bytes) -> Result<Bytes, CallError> {
-        if body.len() > FRAME_MAX_BYTES {
+        if body.len() > call_max_bytes(self.0.connection.class()) {
             return Err(CallError::TooLarge { bytes: body.len() });
         }
         if body.len() > inline_max_bytes(self.0.connection.class()) {

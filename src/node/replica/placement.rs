@@ -119,6 +119,10 @@ impl Replica {
                 // It becomes an entry, of which the log takes none that is larger, and of which a batch is to
                 // have room.
                 told.leftover_too_large = bytes > self.log.entry_max_bytes() / 2;
+                if told.leftover_too_large {
+                    // With what transactions have locked it may not even fit an answer.
+                    told.leftover = Some(Default::default());
+                }
             }
             Some(Step::Compare(asked)) => {
                 if let Some((digest, watermark)) = self.compare(asked).await {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::model::feed::{Change, ChangeKind};
+use crate::model::feed::{Change, ChangeKind, ChangePage};
 use crate::model::key::{Key, KeyRange};
 use crate::model::time::Timestamp;
 use crate::net::wire::{self, ChangesReply, ChangesRequest, FailureCode, reply};
@@ -16,6 +16,8 @@ use super::clients::{Answered, failure, invalid};
 
 /// Questions that wait at once.
 pub const LISTENERS_MAX: usize = 8 * 1024;
+/// Changes in one answer, bytes; a single larger one still goes, alone.
+const REPLY_MAX_BYTES: usize = 8 << 20;
 /// The longest that one waits.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -39,9 +41,24 @@ impl Requests {
         };
         let feeds = Feeds { transactions: &self.transactions, clock: &self.clock };
         let page = feeds.answer(&replica, &question).await.map_err(|error| self.read_failure(error))?;
-        let changes = page.changes.into_iter().map(told).collect();
-        Ok(reply::Body::Changes(ChangesReply { changes, settled: page.settled.0 }))
+        Ok(reply::Body::Changes(reply_of(page)))
     }
+}
+
+/// As much of a page as fits an answer: one transaction may have written more.
+fn reply_of(ChangePage { mut changes, settled }: ChangePage) -> ChangesReply {
+    let mut bytes = 0;
+    let beyond = changes.iter().position(|change| {
+        bytes += change.bytes();
+        bytes > REPLY_MAX_BYTES
+    });
+    let fitting = beyond.map_or(changes.len(), |beyond| beyond.max(1));
+    let (settled, rest) = match changes.get(fitting) {
+        Some(next) => (next.stamp, next.key.to_bytes()),
+        None => (settled, bytes::Bytes::new()),
+    };
+    changes.truncate(fitting);
+    ChangesReply { changes: changes.into_iter().map(told).collect(), settled: settled.0, rest }
 }
 
 fn told(change: Change) -> wire::Change {

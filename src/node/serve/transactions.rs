@@ -67,7 +67,7 @@ impl Requests {
 
     pub(super) async fn outcome(&self, asked: OutcomeRequest) -> Answered {
         self.check_version()?;
-        let fate = Fate { transaction: asked.transaction, home: asked.home, at: 0, fresh: true };
+        let fate = Fate { transaction: asked.transaction, home: asked.home, fresh: true, ..Fate::default() };
         if asked.why {
             return Ok(reply::Body::Outcome(self.transactions.why(fate).await));
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::model::evaluate::{committed_at, holds};
@@ -27,6 +28,10 @@ use super::settle;
 pub const COMMIT_LIMIT: Duration = Duration::from_secs(30);
 /// Transactions that one node carries out at a time, in KiB of what they say: their clients may be gone.
 pub(super) const UNDER_WAY_MAX_KIB: usize = 256 << 10;
+/// From this size on a transaction may take so long that its home is sent heartbeats.
+const LARGE_KIB: u32 = 512;
+/// Parts of one transaction that are on their way at once, in KiB: other writes queue up behind them.
+const PREPARING_MAX_KIB: usize = 8 << 10;
 /// How long it may take after the limit to find out that nothing will come of it.
 const LAST_LIMIT: Duration = Duration::from_secs(2);
 /// How long locks may take to be freed once it is decided; after that others see to it.
@@ -96,9 +101,12 @@ impl Transactions {
             if request.again {
                 return commit.told(commit.abort().await?);
             }
-            let (id, traces) = (commit.id(), commit.transactions.traces.clone());
-            let told = commit.carry_out(whole).await;
-            traces.ended(id, &told);
+            let (id, home, transactions) = (commit.id(), commit.home.clone(), commit.transactions.clone());
+            let told = match kib < LARGE_KIB {
+                true => commit.carry_out(whole).await,
+                false => Box::pin(transactions.with_heartbeats(id, &home, commit.carry_out(whole))).await,
+            };
+            transactions.traces.ended(id, &told);
             told
         });
         carried_out.await.unwrap_or_else(|error| Err(CommitError::Unknown(error.to_string())))
@@ -167,7 +175,9 @@ impl Commit {
 
     /// `None`: by now the keys are elsewhere; what is locked stays so, and is found when it is tried again.
     async fn in_parts(&self, parts: &Parts, operations: usize) -> Result<Option<Outcome>, CommitError> {
-        let prepared = join_all(parts.others.iter().map(|(key, part)| self.prepare(key, part))).await;
+        let window = Semaphore::new(PREPARING_MAX_KIB);
+        let prepared =
+            join_all(parts.others.iter().map(|(key, part)| self.prepare(key, part, &window))).await;
         let (mut above, mut ends_at_ms, mut results) = (0, 0, vec![wire::Result::default(); operations]);
         let mut is_elsewhere_now = false;
         for ((_, part), outcome) in parts.others.iter().zip(prepared) {
@@ -205,7 +215,8 @@ impl Commit {
         Ok(Some(outcome))
     }
 
-    async fn prepare(&self, key: &Key, part: &Part) -> Result<Outcome, AskError> {
+    async fn prepare(&self, key: &Key, part: &Part, window: &Semaphore) -> Result<Outcome, AskError> {
+        let _turn = window.acquire_many((part.bytes >> 10).min(PREPARING_MAX_KIB) as u32).await;
         let (part, home) = (Some(part.transaction.clone()), self.home.to_bytes());
         let prepare = step::Kind::Prepare(wire::Prepare { part, home });
         let step = Step { identity: Some(self.identity), kind: Some(prepare) };

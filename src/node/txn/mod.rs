@@ -19,6 +19,7 @@
 
 mod parts;
 mod route;
+mod heartbeat;
 mod wanted;
 mod settle;
 mod time;
@@ -58,6 +59,7 @@ use super::raft::group::{ConfirmError, ProposeError};
 use super::replica::{ReadError, ReadRequest, Rejected, Replica};
 use super::shards::Shards;
 
+use heartbeat::Heartbeats;
 use route::AskError;
 use settle::Met;
 use trace::Traces;
@@ -86,6 +88,7 @@ pub struct Transactions {
     times: time::Times,
     wanted: Wanted,
     traces: Traces,
+    heartbeats: Heartbeats,
     /// For what is carried out, in KiB.
     room: Arc<Semaphore>,
 }
@@ -100,8 +103,8 @@ struct Refused {
 impl Transactions {
     pub fn new(parts: TransactionParts) -> Transactions {
         let room = Arc::new(Semaphore::new(commit::UNDER_WAY_MAX_KIB));
-        let (times, wanted, traces) = Default::default();
-        Transactions { parts: Arc::new(parts), times, wanted, traces, room }
+        let (times, wanted, traces, heartbeats) = Default::default();
+        Transactions { parts: Arc::new(parts), times, wanted, traces, heartbeats, room }
     }
 
     /// Answers another member.
@@ -276,13 +279,21 @@ impl Transactions {
         let id = TxnId::from_wire(&asked.transaction.unwrap_or_default());
         let home = Key::from_internal(asked.home);
         let home = home.map_err(|error| Refused::new(PeerFailureCode::PeerFailed, error))?;
+        if asked.heartbeat {
+            let leadership = replica.group.leadership();
+            if !leadership.here {
+                return Err(Refused::not_leader(leadership.node));
+            }
+            self.heartbeats.note(id);
+        }
         let (state, committed_at) = match replica.fate((id, &home), Timestamp(asked.at), asked.fresh).await? {
             evaluate::Fate::Committed(at) => (OutcomeState::OutcomeCommitted, at.0),
             evaluate::Fate::Aborted => (OutcomeState::OutcomeAborted, 0),
             evaluate::Fate::Undecided => (OutcomeState::OutcomeUndecided, 0),
             evaluate::Fate::Forgotten => (OutcomeState::OutcomeUnknown, 0),
         };
-        let told = OutcomeReply { state: state.into(), committed_at, ..OutcomeReply::default() };
+        let has_heartbeat = self.heartbeats.is_alive(id);
+        let told = OutcomeReply { state: state.into(), committed_at, has_heartbeat, sentences: Vec::new() };
         Ok(step_reply::Body::Fate(told))
     }
 }

@@ -22,7 +22,7 @@ pub struct Part {
     pub transaction: Transaction,
     /// Which of all operations of the transaction these are.
     pub places: Vec<usize>,
-    bytes: usize,
+    pub bytes: usize,
 }
 
 /// A transaction, cut.

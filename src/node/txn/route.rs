@@ -21,6 +21,8 @@ use super::Transactions;
 
 /// How long one member may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// And how much longer for each MiB that it has to write.
+const ANSWER_LIMIT_PER_MIB: Duration = Duration::from_secs(1);
 /// The first pause after an answer that was of no use, and the longest.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -64,6 +66,7 @@ impl Transactions {
     ) -> Result<step_reply::Body, AskError> {
         let (mut turn, mut named, mut pause) = (0, None, PAUSE_MIN);
         let (mut is_asked, mut last) = (false, "no shard is known to hold it".to_owned());
+        let limit = ANSWER_LIMIT + ANSWER_LIMIT_PER_MIB * (body.encoded_len() >> 20) as u32;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -72,7 +75,7 @@ impl Transactions {
             if let Some((shard, node)) = self.candidate(key, named.take(), turn) {
                 let timeout_ms = left.as_millis() as u32;
                 let request = StepRequest { shard: shard.0, timeout_ms, body: Some(body.clone()) };
-                match self.ask_node(node, request, left.min(ANSWER_LIMIT)).await {
+                match self.ask_node(node, request, left.min(limit)).await {
                     Ok(StepReply { body: Some(step_reply::Body::Failure(failure)), leader_node, .. }) => {
                         let code = failure.code();
                         last = failure.message;

@@ -60,13 +60,14 @@ impl Transactions {
             home: holder.home.to_bytes(),
             at: at.map_or(0, |at| at.0),
             fresh: true,
+            heartbeat: false,
         };
         let fate = self.ask_fate(asked, deadline).await?;
         let committed_at = match fate.state() {
             OutcomeState::OutcomeCommitted => Some(Timestamp(fate.committed_at)),
             // What its home has forgotten has no locks if it was committed.
             OutcomeState::OutcomeAborted | OutcomeState::OutcomeUnknown => None,
-            _ if self.is_old(holder.since) => {
+            _ if self.is_old(holder.since) && !fate.has_heartbeat => {
                 let ended = committed_at(&self.abort(holder.id, &holder.home, deadline).await?);
                 if ended.is_none() {
                     self.traces.was_silent(holder.id);
@@ -187,7 +188,9 @@ impl Transactions {
         loop {
             match self.step(&key, resolve(id, committed_at), deadline).await?.kind {
                 Some(outcome::Kind::Resolved(resolved)) => match Key::from_internal(resolved.end) {
-                    Ok(end) if range.end.as_ref().is_none_or(|last| end < *last) && end > key => key = end,
+                    // The map is old: that shard has given the key away, with its lock.
+                    Ok(end) if end <= key => sleep(HANDS_PAUSE).await,
+                    Ok(end) if range.end.as_ref().is_none_or(|last| end < *last) => key = end,
                     _ => return Ok(()),
                 },
                 _ => sleep(HANDS_PAUSE).await,

@@ -475,13 +475,30 @@ fn what_a_redis_holds_is_taken_over() {
     for line in ["SET forever x", "LPUSH list 1", "SET _/own x"] {
         there.ask(line);
     }
+    for n in 1..=1100 {
+        for line in
+            ["RPUSH long #", "HSET hash f# #", "SADD set m#", "ZADD sorted #.1 m#", "XADD stream #-1 f #"]
+        {
+            there.ask(&line.replace('#', &n.to_string()));
+        }
+    }
+    for line in
+        ["XDEL stream 1100-1", "XADD empty MAXLEN 0 9-9 f v", "ZADD sorted -inf low", "EXPIRE hash 1000"]
+    {
+        there.ask(line);
+    }
+    here.ask("SELECT 3");
+    here.ask("RPUSH long replaced");
     let from = format!("127.0.0.1:{}", redis.1);
     let told = cluster.nomad(&["redis", "import", &from, "--database", "3", "-o", "json"]);
     let told: serde_json::Value = serde_json::from_str(&told).unwrap();
     let counts = ["keys", "collections_left_out", "unfit_left_out"].map(|name| told[name].as_u64().unwrap());
-    assert_eq!(counts, [3001, 1, 1]);
-    here.ask("SELECT 3");
-    assert_eq!((here.ask("GET k2999"), here.ask("DBSIZE")), (r"$4\r\n2999\r\n".into(), r":3001\r\n".into()));
+    assert_eq!(counts, [3008, 0, 1]);
+    let same = "LRANGE long 0 -1,LRANGE list 0 -1,HLEN hash,HMGET hash f1 f1100,SCARD set,SISMEMBER set m77,\
+        ZRANGE sorted 0 -1 WITHSCORES,XRANGE stream - +,XADD stream 1100-* f v,TYPE empty,XADD empty 9-* f v,\
+        PERSIST hash,PERSIST set";
+    same.split(',').for_each(|line| assert_eq!(here.ask(line), there.ask(line), "{line}"));
+    assert_eq!((here.ask("GET k2999"), here.ask("DBSIZE")), (r"$4\r\n2999\r\n".into(), r":3008\r\n".into()));
     assert_eq!(here.ask("TTL forever"), r":-1\r\n");
     let left = here.ask("TTL k7");
     assert!(left.starts_with(":99") || left.starts_with(":1000"), "{left}");

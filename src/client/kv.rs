@@ -139,7 +139,7 @@ impl Client {
 
     /// What several keys hold, collections and their pages included: those of a shard in one request, as far as they
     /// fit.
-    pub(super) async fn look_at(
+    pub(crate) async fn look_at(
         &self,
         keys: &[Key],
         options: &ReadOptions,

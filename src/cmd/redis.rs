@@ -14,12 +14,14 @@ use crate::cmd::progress::{Progress, Unit};
 use crate::cmd::secret::Said;
 use crate::cmd::{session, spell};
 use crate::gateway::redis::elsewhere::{Elsewhere, ElsewhereError, Found, fits};
+use crate::gateway::redis::import::{Import, ImportError};
 use crate::model::key::Database;
+use crate::net::chance::Chance;
 
 /// Take over what a Redis server holds
 #[derive(Debug, Subcommand)]
 pub enum Redis {
-    /// Copy all strings of a running Redis, with their times to live
+    /// Copy all strings and collections of a running Redis, with their times to live
     ///
     /// It is only read, and may go on serving: what changes there meanwhile may be missing here. Keys that are here
     /// already are written over.
@@ -40,7 +42,7 @@ pub enum Redis {
 #[derive(Default, Serialize)]
 struct Imported {
     keys: u64,
-    /// Lists, hashes and the like.
+    /// Of types that modules add.
     collections_left_out: u64,
     /// Keys or values that are too large, or have a name that none has here.
     unfit_left_out: u64,
@@ -68,21 +70,28 @@ impl Redis {
         let total = redis.count().await.map_err(failed)?;
         let mut progress = Progress::start(&ui, "copying", Unit::Keys, Some(total));
         let database = Database::new(database).expect("the argument is bounded");
-        let copied = copy(&mut redis, &client.database(database), |done| progress.at(done)).await;
+        let copied = copy(&mut redis, &client, database, |done| progress.at(done)).await;
         let duration_ms = progress.finish().as_millis() as u64;
-        let imported = copied.map_err(|error| match error {
-            CopyError::There(error) => failed(error).after_changes(),
-            CopyError::Here(failure) => failure,
-        })?;
+        let what = || "cannot write what was read".to_owned();
+        let imported = match copied {
+            Ok(imported) => imported,
+            Err(ImportError::There(error)) => return Err(failed(error).after_changes()),
+            Err(ImportError::Here(error)) => return Err(error).or_fail(what),
+            Err(error) => {
+                return Err(Failure::new(Exit::No, what())
+                    .caused_by(&error)
+                    .cure("the same again, while nobody writes that key"));
+            }
+        };
         let imported = Imported { duration_ms, ..imported };
         let page = || {
             let Imported { keys, collections_left_out, unfit_left_out, .. } = imported;
             let left_out = match (collections_left_out, unfit_left_out) {
                 (0, 0) => String::new(),
-                (lists, 0) => format!("; left out: {} that are no strings", spell::count(lists)),
+                (lists, 0) => format!("; left out: {} of unknown types", spell::count(lists)),
                 (lists, unfit) => {
                     let (lists, unfit) = (spell::count(lists), spell::count(unfit));
-                    format!("; left out: {lists} that are no strings, {unfit} that do not fit")
+                    format!("; left out: {lists} of unknown types, {unfit} that do not fit")
                 }
             };
             format!("{} keys in {}{left_out}", spell::count(keys), spell::span(duration_ms))
@@ -92,40 +101,40 @@ impl Redis {
     }
 }
 
-enum CopyError {
-    There(ElsewhereError),
-    Here(Failure),
-}
-
 async fn copy(
     redis: &mut Elsewhere,
     client: &Client,
+    database: Database,
     mut report: impl FnMut(u64),
-) -> Result<Imported, CopyError> {
-    let here = |error: crate::client::Error| {
-        CopyError::Here(Err::<(), _>(error).or_fail(|| "cannot write what was read".to_owned()).unwrap_err())
-    };
+) -> Result<Imported, ImportError> {
     let (mut cursor, mut done) = (Bytes::from_static(b"0"), Imported::default());
-    let mut batcher = client.batcher();
+    let mut batcher = client.database(database).batcher();
+    let mut import = Import::new(client, database, Chance::system());
     loop {
-        let (next, keys) = redis.scan(cursor).await.map_err(CopyError::There)?;
-        let found = redis.read(&keys).await.map_err(CopyError::There)?;
+        let (next, keys) = redis.scan(cursor).await?;
+        let found = redis.read(&keys).await?;
+        let mut collections = Vec::new();
         for (key, found) in keys.into_iter().zip(found) {
             match found {
                 Found::String { value, ttl } if fits(&key, &value) => {
                     done.keys += 1;
                     let ttl = ttl.map(|ttl| ttl.max(Duration::from_millis(1)));
-                    batcher.push(BatchOperation::Put { key, value, ttl }).await.map_err(here)?;
+                    batcher.push(BatchOperation::Put { key, value, ttl }).await?;
                 }
-                Found::String { .. } => done.unfit_left_out += 1,
-                Found::Collection => done.collections_left_out += 1,
+                Found::Collection if fits(&key, b"") => collections.push(key),
+                Found::String { .. } | Found::Collection => done.unfit_left_out += 1,
                 Found::Gone => {}
             }
         }
-        report(done.keys);
+        import.copy(redis, collections).await?;
+        report(done.keys + import.copied);
         if &next[..] == b"0" {
-            batcher.finish().await.map_err(here)?;
-            return Ok(done);
+            batcher.finish().await?;
+            return Ok(Imported {
+                keys: done.keys + import.copied,
+                collections_left_out: import.left_out,
+                ..done
+            });
         }
         cursor = next;
     }

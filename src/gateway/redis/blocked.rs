@@ -36,7 +36,7 @@ impl Session {
             {
                 return Ok(reply);
             }
-            let place = self.door.waiters.enter(database, keys);
+            let place = self.door.waiters.enter(database, keys).await;
             loop {
                 // Others wait for longer: what there is is theirs.
                 if place.is_first()

@@ -17,7 +17,7 @@
 //! | one connection | [`session`]; how it begins, with TLS or without: `welcome`, `stream`; who is there: `sign_in` |
 //! | what it may do beside single commands | `MULTI` and `WATCH`: [`multi`]; messages: `listening` |
 //! | what it asks about itself, others and the server | `client`, `info`, `about`; `commands` with [`syntax`] |
-//! | a real Redis, to take over what it holds | [`elsewhere`] |
+//! | a real Redis, to take over what it holds | [`elsewhere`]; [`import`] for its collections |
 //!
 //! A command on one key is one read or write of the cluster; any other is a transaction over whatever keys it
 //! names. `MULTI` is one, too: all its commands happen at one moment.
@@ -73,6 +73,7 @@ pub mod pipeline;
 mod stream;
 mod welcome;
 pub mod elsewhere;
+pub mod import;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -218,8 +219,12 @@ impl Door {
 
     /// What there is to do besides answering.
     async fn look_after(self: &Arc<Door>) {
-        let waiters = Arc::clone(&self.waiters);
-        tokio::join!(end_unknown(self), waiters.hear(), leavings::look_now_and_then(self));
+        tokio::join!(
+            end_unknown(self),
+            self.waiters.hear(),
+            self.waiters.look_now_and_then(&self.client),
+            leavings::look_now_and_then(self)
+        );
     }
 }
 

@@ -1,16 +1,15 @@
 //! Those who wait for something to come to a key.
 //!
-//! Each door has a line a key, and only who is first in one of his lines looks: when something has come, when he has
-//! become the first, and now and then. Whoever leaves has the next one look. So the longest waiting is served first, and
-//! a crowd that waits costs nothing.
+//! Each door has a line a key, and only who is first in one of his lines looks: when something has come, and when he has
+//! become the first. So the longest waiting is served first, and a crowd that waits costs nothing.
 //!
 //! What is written through another node's door is heard of by a notice, if that door knows that somebody waits here: it
-//! is told when a line begins, and again as long as there is one. A notice may get lost: the look now and then is for
-//! that.
+//! is told when a line begins, and again as long as there is one. A notice may get lost, so now and then the door reads
+//! all keys that have a line, many with one request, and wakes the first where one has changed.
 //!
 //! Does not: hold anything for those who wait. Lines of several doors meet as transactions do.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,19 +17,23 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::model::key::Database;
+use crate::client::{Client, Consistency, ReadOptions};
+use crate::model::key::{Database, KEY_MAX_BYTES};
+use crate::model::time::Timestamp;
 use crate::net::exec::Exec;
 use crate::net::wire::Notice;
-use crate::node::messages::Messages;
+use crate::node::messages::{MESSAGE_MAX_BYTES, Messages};
 
 /// Keys of which a door remembers that others wait for them; of further ones they hear later.
 pub const ELSEWHERE_MAX: usize = 65_536;
-/// How often the first of a line looks though nothing was heard, and tells others again that he waits.
+/// How often keys are read though nothing was heard, and others are told again that somebody waits.
 pub const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How long others count on that.
 const COUNTS_FOR: Duration = Duration::from_secs(30);
+/// Keys in one notice, and in one read.
+const KEYS_AT_ONCE: usize = 512;
 
 type Name = (Database, Bytes);
 
@@ -45,9 +48,18 @@ pub struct Waiters {
 struct Lines {
     last: u64,
     places: usize,
-    here: BTreeMap<Name, VecDeque<(u64, Arc<Notify>)>>,
+    here: BTreeMap<Name, Line>,
     /// For what others wait at other doors, and until when that counts.
     elsewhere: BTreeMap<Name, Instant>,
+}
+
+/// Those who wait for one key.
+#[derive(Default)]
+struct Line {
+    /// In the order of their coming.
+    places: BTreeMap<u64, Arc<Notify>>,
+    /// The version that the key had when the door last read it.
+    seen: Option<Timestamp>,
 }
 
 /// Somebody's place in some lines. Dropping it ends that.
@@ -58,13 +70,34 @@ pub struct Place {
     look: Arc<Notify>,
 }
 
+impl Line {
+    fn begins_with(&self, id: u64) -> bool {
+        self.places.keys().next() == Some(&id)
+    }
+
+    fn wake_first(&self) {
+        self.places.values().take(1).for_each(|first| first.notify_one());
+    }
+}
+
 impl Waiters {
     pub fn new(messages: Arc<Messages>, exec: Exec) -> Arc<Waiters> {
         Arc::new(Waiters { messages, exec, lines: Mutex::default() })
     }
 
-    /// Takes the last place in the lines of these keys.
-    pub fn enter(self: &Arc<Waiters>, database: Database, keys: &[Bytes]) -> Place {
+    /// Takes the last place in the lines of these keys. Returns once other doors know of those that are new, so that
+    /// they tell of whatever comes after the next look.
+    pub async fn enter(self: &Arc<Waiters>, database: Database, keys: &[Bytes]) -> Place {
+        let (place, new) = self.take_place(database, keys);
+        for some in batches(&new) {
+            // In a box: whoever waits for long needs no room for it.
+            Box::pin(self.messages.notify(notice(some, false))).await;
+        }
+        place
+    }
+
+    /// With the lines that begin by it.
+    fn take_place(self: &Arc<Waiters>, database: Database, keys: &[Bytes]) -> (Place, Vec<Name>) {
         let look = Arc::new(Notify::new());
         let mut names: Vec<Name> = keys.iter().map(|key| (database, key.clone())).collect();
         names.sort_unstable();
@@ -73,13 +106,11 @@ impl Waiters {
         lines.last += 1;
         lines.places += 1;
         let id = lines.last;
+        let new = names.iter().filter(|name| !lines.here.contains_key(name)).cloned().collect();
         for name in &names {
-            lines.here.entry(name.clone()).or_default().push_back((id, Arc::clone(&look)));
+            lines.here.entry(name.clone()).or_default().places.insert(id, Arc::clone(&look));
         }
-        drop(lines);
-        let place = Place { waiters: Arc::clone(self), id, names, look };
-        place.tell();
-        place
+        (Place { waiters: Arc::clone(self), id, names, look }, new)
     }
 
     /// How many wait.
@@ -98,17 +129,16 @@ impl Waiters {
         let lines = self.lines.lock();
         for key in keys {
             let name = (database, key.clone());
-            if let Some((_, first)) = lines.here.get(&name).and_then(VecDeque::front) {
-                first.notify_one();
-            }
+            lines.here.get(&name).into_iter().for_each(Line::wake_first);
             if lines.elsewhere.get(&name).is_some_and(|until| Instant::now() < *until) {
-                self.notify(&name, true);
+                let (messages, notice) = (Arc::clone(&self.messages), notice(&[name], true));
+                self.exec.spawn(async move { messages.notify(notice).await });
             }
         }
     }
 
     /// Follows what other doors tell.
-    pub async fn hear(self: Arc<Waiters>) {
+    pub async fn hear(&self) {
         let mut notices = self.messages.notices();
         loop {
             match notices.recv().await {
@@ -119,64 +149,74 @@ impl Waiters {
         }
     }
 
-    fn take_in(&self, Notice { database, key, came }: Notice) {
+    fn take_in(&self, Notice { database, key, came, more }: Notice) {
         let Some(database) = u8::try_from(database).ok().and_then(Database::new) else { return };
-        let (mut lines, name) = (self.lines.lock(), (database, key));
-        if came {
-            if let Some((_, first)) = lines.here.get(&name).and_then(VecDeque::front) {
-                first.notify_one();
+        let (mut lines, until) = (self.lines.lock(), Instant::now() + COUNTS_FOR);
+        for name in [key].into_iter().chain(more).map(|key| (database, key)) {
+            if came {
+                lines.here.get(&name).into_iter().for_each(Line::wake_first);
+            } else if let Some(known) = lines.elsewhere.get_mut(&name) {
+                *known = until;
+            } else if lines.elsewhere.len() < ELSEWHERE_MAX {
+                // A copy: it shares the memory of all that came with it.
+                lines.elsewhere.insert((database, Bytes::copy_from_slice(&name.1)), until);
             }
-            return;
-        }
-        if lines.elsewhere.len() >= ELSEWHERE_MAX {
-            let now = Instant::now();
-            lines.elsewhere.retain(|_, until| now < *until);
-        }
-        if lines.elsewhere.len() < ELSEWHERE_MAX {
-            lines.elsewhere.insert(name, Instant::now() + COUNTS_FOR);
         }
     }
 
-    fn notify(&self, (database, key): &Name, came: bool) {
-        let notice = Notice { database: database.number().into(), key: key.clone(), came };
-        let messages = Arc::clone(&self.messages);
-        self.exec.spawn(async move { messages.notify(notice).await });
+    /// Makes up for notices that got lost, for ever.
+    pub async fn look_now_and_then(&self, client: &Client) {
+        loop {
+            sleep(LOOK_EVERY).await;
+            let now = Instant::now();
+            self.lines.lock().elsewhere.retain(|_, until| now < *until);
+            let names: Vec<Name> = self.lines.lock().here.keys().cloned().collect();
+            for some in batches(&names) {
+                self.messages.notify(notice(some, false)).await;
+                self.look_at(client, some).await;
+            }
+        }
     }
+
+    async fn look_at(&self, client: &Client, names: &[Name]) {
+        let keys: Vec<_> = names.iter().filter_map(|(database, key)| database.key(key).ok()).collect();
+        // What this replica does not have yet it has the next time.
+        let found = client.look_at(&keys, &ReadOptions { consistency: Consistency::Stale, at: None }).await;
+        let mut lines = self.lines.lock();
+        for key in keys {
+            let Some(line) = lines.here.get_mut(&(names[0].0, key.to_name())) else { continue };
+            let stamp = found.as_ref().ok().and_then(|found| Some(found.get(&key)?.as_ref()?.value.stamp));
+            // If nobody can say, each finds out for himself.
+            if std::mem::replace(&mut line.seen, stamp) != stamp || found.is_err() {
+                line.wake_first();
+            }
+        }
+    }
+}
+
+/// Cuts names that are in order into lists that fit a notice, each of one database.
+fn batches(names: &[Name]) -> Vec<&[Name]> {
+    let longest = names.iter().map(|(_, key)| key.len()).max().unwrap_or(0).clamp(1, KEY_MAX_BYTES);
+    let at_once = KEYS_AT_ONCE.min(MESSAGE_MAX_BYTES / longest);
+    names.chunk_by(|one, next| one.0 == next.0).flat_map(|names| names.chunks(at_once)).collect()
+}
+
+fn notice(names: &[Name], came: bool) -> Notice {
+    let ((database, key), more) = names.split_first().expect("no batch is empty");
+    let more = more.iter().map(|(_, key)| key.clone()).collect();
+    Notice { database: database.number().into(), key: key.clone(), came, more }
 }
 
 impl Place {
     /// True if nobody waits longer for one of the keys.
     pub fn is_first(&self) -> bool {
         let lines = self.waiters.lines.lock();
-        let is_first =
-            |name| lines.here.get(name).and_then(VecDeque::front).is_some_and(|(id, _)| *id == self.id);
-        self.names.iter().any(is_first)
+        self.names.iter().any(|name| lines.here.get(name).is_some_and(|line| line.begins_with(self.id)))
     }
 
     /// Returns when it is worth a look.
     pub async fn wait(&self) {
-        let look_again = async {
-            loop {
-                tokio::time::sleep(LOOK_EVERY).await;
-                if self.is_first() {
-                    return self.tell();
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            () = self.look.notified() => {}
-            () = look_again => {}
-        }
-    }
-
-    /// Tells other doors for what somebody waits who is first here.
-    fn tell(&self) {
-        let lines = self.waiters.lines.lock();
-        let is_first = |name: &&Name| {
-            lines.here.get(*name).and_then(VecDeque::front).is_some_and(|(id, _)| *id == self.id)
-        };
-        self.names.iter().filter(is_first).for_each(|name| self.waiters.notify(name, false));
+        self.look.notified().await;
     }
 }
 
@@ -186,11 +226,13 @@ impl Drop for Place {
         lines.places -= 1;
         for name in &self.names {
             let Some(line) = lines.here.get_mut(name) else { continue };
-            line.retain(|(id, _)| *id != self.id);
-            match line.front() {
+            let was_first = line.begins_with(self.id);
+            line.places.remove(&self.id);
+            if line.places.is_empty() {
+                lines.here.remove(name);
+            } else if was_first {
                 // There may be more.
-                Some((_, next)) => next.notify_one(),
-                None => _ = lines.here.remove(name),
+                line.wake_first();
             }
         }
     }

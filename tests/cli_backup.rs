@@ -59,6 +59,7 @@ async fn what_was_lost_comes_back() {
     from_a_folder(&cluster, folder.path());
     encrypted(&cluster, folder.path());
     by_itself(&mut cluster, folder.path());
+    any_time(&cluster, folder.path());
     done(&cluster, "kv put /last words");
     cluster.equal_digests(&client, Duration::from_secs(60)).await;
     a_majority_is_lost(&mut cluster, folder.path()).await;
@@ -170,6 +171,39 @@ async fn a_majority_is_lost(c: &mut Cluster, folder: &Path) {
     let (new, _client) = Cluster::whole(1, "").await;
     done(&new, &format!("restore {rescue}"));
     assert_eq!((done(&new, "kv get /last").text(), done(&new, "kv get /shop/a").text()), ("words", "later"));
+}
+
+fn any_time(c: &Cluster, folder: &Path) {
+    let place = folder.join("logged");
+    let place = place.display();
+    assert!(fails(c, &format!("backup log {place}"), 1).err.contains("nomad backup now"));
+    assert!(done(c, "backup log").text().contains("logs no changes"));
+    assert!(!fails(c, "backup log s3://me:secret@bucket/x", 2).err.contains("secret"));
+    done(c, "kv put /log/gone x");
+    done(c, &format!("backup now {place}"));
+    assert_has(
+        &done(c, &format!("backup log {place} -o json")).json(),
+        "place keep_ms since_ms upto_ms failed",
+    );
+    fails(c, &format!("backup log {place}-mistyped"), 1);
+    let right = done(c, "kv put /log/a right -o json").json()["ts"].as_u64().unwrap();
+    done(c, "kv del /log/gone");
+    let wrong = done(c, "kv put /log/a wrong -o json").json()["ts"].as_u64().unwrap();
+    let begin = Instant::now();
+    while run(c, "backup log -o json").json()["upto_ms"].as_u64() <= Some(wrong >> 16) {
+        assert!(begin.elapsed() < Duration::from_secs(60), "{:?}", run(c, "backup log"));
+    }
+    assert!(done(c, "status").text().contains("backup log"));
+    done(c, "backup log --off");
+    assert!(done(c, &format!("backup check {place} --read")).text().contains("the log leads on"));
+    done(c, &format!("restore {place} --prefix /log/ --as /log-then/ --at {right}"));
+    assert_eq!(
+        (done(c, "kv get /log-then/a").text(), done(c, "kv get /log-then/gone").text()),
+        ("right", "x")
+    );
+    done(c, &format!("restore {place} --prefix /log/ --as /log-last/"));
+    assert_eq!((done(c, "kv get /log-last/a").text(), run(c, "kv get /log-last/gone").code), ("wrong", 1));
+    assert!(fails(c, &format!("restore {place} --at 2999-01-01T00:00:00Z"), 1).err.contains("the log ends"));
 }
 
 fn by_itself(c: &mut Cluster, folder: &Path) {

@@ -298,3 +298,29 @@ fn wait_until(mut is_so: impl FnMut() -> bool) {
         assert!(begin.elapsed() < Duration::from_secs(30));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_largest_transaction_is_committed_and_watched_whole() {
+    use futures_util::StreamExt;
+    use nodenomad::client::{TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES};
+
+    let (cluster, client) = Cluster::whole(3, "h").await;
+    let mut watch = client.watch(nodenomad::model::key::KeyRange::user(), None).await.unwrap();
+    let value = "x".repeat(TRANSACTION_MAX_BYTES / TRANSACTION_KEYS_MAX - 8);
+    // Nearly all of it is locked in a shard that does not decide.
+    let line = |n| format!("put {}{n:06} {value}\n", if n == 0 { 'a' } else { 'k' });
+    let script: String = (0..TRANSACTION_KEYS_MAX).map(line).collect();
+    let refused = feed(&cluster, "txn run -", script.replace('\n', "x\n").as_bytes());
+    assert!(refused.code == 2 && refused.err.contains("64"), "{}", refused.err);
+    let told = feed(&cluster, "txn run - --timeout 120s", script.as_bytes());
+    assert_eq!(told.code, 0, "{}", told.err);
+    let set = loop {
+        match watch.next().await.unwrap() {
+            Ok(set) => break set,
+            Err(error) => assert!(error.retryable(), "{error}"),
+        }
+    };
+    assert_eq!(set.changes.len(), TRANSACTION_KEYS_MAX);
+    assert!(set.changes.is_sorted_by(|one, next| one.key < next.key));
+    assert_eq!(done(&cluster, "kv get k099999").text(), value);
+}

@@ -643,6 +643,16 @@ fn backups() -> Vec<Row> {
             "model::backup::what_is_held_stays_as_long_as_it_is_held",
         ),
         (
+            "how far back the log of backups is to reach",
+            format!(
+                "{} hour to {} days",
+                backup::LOG_KEEP_MIN_MS / 3_600_000,
+                backup::LOG_KEEP_MAX_MS / 86_400_000
+            ),
+            "refused",
+            "cluster::backup::log::a_log_that_was_outrun_begins_anew",
+        ),
+        (
             "a file of a backup; its name",
             format!("{}; {}", bytes(place::FILE_MAX_BYTES), bytes(place::NAME_MAX_BYTES)),
             "refused",

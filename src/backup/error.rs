@@ -4,6 +4,7 @@ use super::place::PlaceError;
 use super::record::{Part, RecordError};
 use super::tile::TileError;
 use crate::client;
+use crate::model::time::Timestamp;
 
 /// Why a backup was not made, checked or restored.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +30,12 @@ pub enum BackupError {
     /// A file is not what was written. Others may still do: an older backup, or another part.
     #[error("{file} cannot be relied on")]
     Damaged { file: String, source: Damage },
+    /// The log goes on later, so files of it are missing. Earlier times can be restored, and those from the next backup on.
+    #[error("the log lacks what changed from {} to {}", moment(*.after), moment(*.upto))]
+    Hole { after: Timestamp, upto: Timestamp },
+    /// A later time was asked for.
+    #[error("the log ends at {}", moment(*.at))]
+    LogEnds { at: Timestamp },
     /// It would write over something.
     #[error("there are keys already where it would write, such as {example}")]
     NotEmpty { example: String },
@@ -54,7 +61,24 @@ pub enum Damage {
     Rows { found: u64, wanted: u64 },
 }
 
+fn moment(at: Timestamp) -> impl std::fmt::Display {
+    /// The end of the year 9999: later times cannot be written so, and a file may have any name.
+    const LAST_MS: u64 = 253_402_300_799_999;
+    humantime::format_rfc3339_millis(
+        std::time::UNIX_EPOCH + std::time::Duration::from_millis(at.ms().min(LAST_MS)),
+    )
+}
+
 impl BackupError {
+    /// With what it came from, in one line that is short enough for a record of the cluster.
+    pub fn reason(&self) -> String {
+        const MAX_BYTES: usize = 600;
+        let causes = std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source());
+        let mut text = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+        text.truncate(text.floor_char_boundary(MAX_BYTES));
+        text
+    }
+
     /// The rows of a part are not what they should be: its newest tile names them.
     pub fn damaged_part(part: &Part, source: Damage) -> BackupError {
         let newest = part.tiles.first().map_or(String::new(), |tile| tile.id.clone());

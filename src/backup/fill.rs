@@ -15,9 +15,11 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use futures_util::{FutureExt, TryStreamExt};
+use parking_lot::Mutex;
 
 use super::collections::Head;
 use super::error::BackupError;
+use super::log::overlay::Overlay;
 use super::record::{Part, Record};
 use super::repository::Repository;
 use super::rows::Rows;
@@ -25,11 +27,10 @@ use crate::client::{BatchOperation, Batcher, Client, Error, RangeQuery, StoredRo
 use crate::model::collection::may_have_pages;
 use crate::model::key::{Database, Key, KeyError, KeyRange};
 use crate::model::row::RowKind;
-use crate::net::exec::Exec;
 
 /// Parts that are written at once.
 const SIDE_BY_SIDE: usize = 4;
-/// Rows that are unpacked at once, and their bytes.
+/// Rows of collections that are written at once, and their bytes.
 const ROWS_AT_ONCE: usize = 4_096;
 const BYTES_AT_ONCE: usize = 4 << 20;
 
@@ -38,7 +39,6 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 pub struct Fill {
     pub client: Client,
     pub repository: Repository,
-    pub exec: Exec,
     pub names: Names,
     /// Also over what is there.
     pub overwrite: bool,
@@ -66,7 +66,6 @@ pub struct Filled {
 
 /// What came of a part.
 struct Written {
-    filled: Filled,
     /// Heads that name pages, which may lie in the next part.
     heads: Vec<StoredRow>,
     end: Key,
@@ -107,24 +106,30 @@ impl Names {
 }
 
 impl Fill {
-    /// Writes all that is wanted of a backup.
-    pub async fn run(&self, record: &Record, mut report: impl FnMut(&Filled)) -> Result<Filled, BackupError> {
-        if !self.overwrite {
-            self.check_room().await?;
-        }
+    /// Writes all that is wanted of a backup, with what has changed since.
+    pub async fn run(
+        &self,
+        record: &Record,
+        changes: &Overlay,
+        report: impl FnMut(&Filled) + Send,
+    ) -> Result<Filled, BackupError> {
+        self.check_room().await?;
         let wanted = self.names.range()?;
+        let progress = Mutex::new((Filled::default(), report));
+        let count = |more: Filled| {
+            let (all, report) = &mut *progress.lock();
+            *all = Filled {
+                rows: all.rows + more.rows,
+                bytes: all.bytes + more.bytes,
+                ended: all.ended + more.ended,
+            };
+            report(all);
+        };
         let parts = record.parts.iter().filter(|part| !part.range().intersection(&wanted).is_empty());
-        let work = parts.cloned().map(|part| {
-            let (fill, cluster) = (self.clone(), record.cluster.clone());
-            async move { fill.part(&cluster, &part).await }.boxed()
-        });
-        let mut all = Filled::default();
+        let work = parts.map(|part| self.part(&record.cluster, part, changes, &count).boxed());
         let mut heads = Vec::new();
         let mut results = stream::iter(work).buffered(SIDE_BY_SIDE);
         while let Some(written) = results.try_next().await? {
-            all.rows += written.filled.rows;
-            all.bytes += written.filled.bytes;
-            all.ended += written.filled.ended;
             heads.extend(written.heads);
             // Their pages lie right behind them, so those of the first ones are there by now.
             let is_done = |head: &StoredRow| {
@@ -134,14 +139,16 @@ impl Fill {
             };
             let whole: Vec<StoredRow> = heads.extract_if(.., |head| is_done(head)).collect();
             self.collections(whole).await?;
-            report(&all);
         }
         self.collections(heads).await?;
-        Ok(all)
+        Ok(progress.lock().0)
     }
 
-    /// Refuses to write where there is something.
-    async fn check_room(&self) -> Result<(), BackupError> {
+    /// Refuses to write where there is something, unless it may.
+    pub async fn check_room(&self) -> Result<(), BackupError> {
+        if self.overwrite {
+            return Ok(());
+        }
         let query = RangeQuery { limit: Some(1), ..RangeQuery::new(self.names.target()?) };
         match self.client.keys(query).try_next().await? {
             None => Ok(()),
@@ -149,21 +156,20 @@ impl Fill {
         }
     }
 
-    async fn part(&self, cluster: &str, part: &Part) -> Result<Written, BackupError> {
-        let mut rows = Rows::open(&self.repository, cluster, part).await?;
+    async fn part(
+        &self,
+        cluster: &str,
+        part: &Part,
+        changes: &Overlay,
+        count: &(dyn Fn(Filled) + Sync),
+    ) -> Result<Written, BackupError> {
+        let mut rows = changes.over(part, Rows::open(&self.repository, cluster, part).await?);
         let wanted = self.names.range()?;
-        let mut written = Written { filled: Filled::default(), heads: Vec::new(), end: part.end.clone() };
+        let mut written = Written { heads: Vec::new(), end: part.end.clone() };
         let mut values = Values { client: &self.client, batcher: None };
-        loop {
-            let found;
-            (found, rows) = self.exec.blocking(move || (some_of(&mut rows), rows)).await;
-            let found = found.map_err(|damage| BackupError::damaged_part(part, damage))?;
-            if found.is_empty() {
-                values.finish().await?;
-                return Ok(written);
-            }
+        while let Some(found) = rows.next().await? {
             let now_ms = self.client.seen().ms();
-            let (mut collections, filled) = (Vec::new(), &mut written.filled);
+            let (mut collections, mut filled) = (Vec::new(), Filled::default());
             for row in found.into_iter().filter(|row| wanted.contains(&row.key)) {
                 filled.bytes += row.bytes() as u64;
                 if row.expires_at_ms.is_some_and(|end_ms| end_ms <= now_ms) {
@@ -180,7 +186,10 @@ impl Fill {
                 }
             }
             self.collections(collections).await?;
+            count(filled);
         }
+        values.finish().await?;
+        Ok(written)
     }
 
     /// Writes heads and pages, in the life that they have here.
@@ -190,9 +199,9 @@ impl Fill {
             rows.into_iter().map(|row| self.in_new_life(row)).collect::<Result<VecDeque<_>, _>>()?;
         while !left.is_empty() {
             let (mut some, mut bytes) = (Vec::new(), 0);
-            while let Some(row) =
-                left.pop_front_if(|row| some.is_empty() || bytes + row.bytes() <= BYTES_AT_ONCE)
-            {
+            while let Some(row) = left.pop_front_if(|row| {
+                some.is_empty() || some.len() < ROWS_AT_ONCE && bytes + row.bytes() <= BYTES_AT_ONCE
+            }) {
                 bytes += row.bytes();
                 some.push(row);
             }
@@ -257,15 +266,4 @@ impl Values<'_> {
 
 fn left_of(end_ms: u64, now_ms: u64) -> std::time::Duration {
     std::time::Duration::from_millis(end_ms.saturating_sub(now_ms).max(1))
-}
-
-/// The next rows; none at the end.
-fn some_of(rows: &mut Rows) -> Result<Vec<StoredRow>, super::error::Damage> {
-    let (mut some, mut bytes) = (Vec::new(), 0);
-    while some.len() < ROWS_AT_ONCE && bytes < BYTES_AT_ONCE {
-        let Some(row) = rows.next().transpose()? else { break };
-        bytes += row.bytes();
-        some.push(row);
-    }
-    Ok(some)
 }

@@ -42,6 +42,10 @@ impl Hold {
 
 async fn ask(client: &Client, name: &str, lasts: Duration) -> Result<(), Error> {
     let hold = HistoryHold { name: name.to_owned(), for_ms: lasts.as_millis() as u64 };
-    let body = Some(backup_request::Body::Hold(hold));
-    client.admin(admin_request::Body::Backup(BackupRequest { body })).await.map(drop)
+    tell(client, backup_request::Body::Hold(hold)).await
+}
+
+/// Tells the cluster something about its backups.
+pub async fn tell(client: &Client, body: backup_request::Body) -> Result<(), Error> {
+    client.admin(admin_request::Body::Backup(BackupRequest { body: Some(body) })).await.map(drop)
 }

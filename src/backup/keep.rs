@@ -2,6 +2,7 @@
 //!
 //! A backup that is not to be kept is forgotten first: nothing of it is removed for a day, since one that has begun before
 //! may go on from it. Then its record goes, and tiles that no other record names and that are older than a day.
+//! So does the log from before the oldest record.
 //!
 //! Promises: the newest backup stays, whatever the rule. If a record cannot be read, nothing is removed: nobody knows what
 //! it needs. Does not: touch what other clusters have there.
@@ -9,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use super::error::BackupError;
+use super::log::segment::Log;
 use super::record::Record;
 use super::repository::{Kind, Repository};
 
@@ -116,6 +118,9 @@ pub async fn clear(
             true => repository.remove_record(&named).await?,
             false => needed.push(repository.record(&named).await?),
         }
+    }
+    if let Some(oldest) = needed.iter().map(|record| record.at).min() {
+        (removed.tiles, removed.bytes) = Log::new(repository, cluster).remove_before(oldest, dry_run).await?;
     }
     let needed = tiles_of(&needed);
     for tile in repository.tiles(cluster).await? {

@@ -9,6 +9,7 @@
 //! | what they are: encryption, rows of a range of keys, what makes a backup | [`seal`], [`tile`], [`record`] |
 //! | a folder of backups | [`repository`]; for who reads it without this program `format.md` |
 //! | taking one, checking it, clearing away old ones | [`plan`], [`hold`], [`take`]; [`rows`], [`check`]; [`keep`] |
+//! | every change between two of them | [`log`] |
 //! | having the cluster do that by itself | [`scheduled`] |
 //! | writing one into a cluster | [`fill`], [`collections`] |
 //! | what is left of a cluster that has lost its majority, as a backup | [`recovery`] |
@@ -29,6 +30,7 @@ pub mod plan;
 pub mod check;
 pub mod hold;
 pub mod take;
+pub mod log;
 pub mod keep;
 pub mod scheduled;
 pub mod recovery;

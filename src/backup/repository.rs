@@ -8,6 +8,7 @@
 //! CLUSTER/unfinished/ID.json    what an interrupted one has come to
 //! CLUSTER/forgotten/ID.json     a backup that is not to be kept; its tiles go a day later
 //! CLUSTER/tiles/xx/ID           what was there (tile.rs)
+//! CLUSTER/log/HOUR/NAME         every change of a few seconds (log/segment.rs)
 //! ```
 //!
 //! Nothing is ever written twice under one name, and a backup only once all its tiles are there. A cluster writes below
@@ -24,6 +25,7 @@ use super::place::{Listed, Place, PlaceError};
 use super::record::{Record, TileRef};
 use super::seal::{FileKey, RepositoryKey, Wrapped};
 use super::tile::TileReader;
+use crate::model::wire::BackupDone;
 use crate::net::identity::Secrets;
 
 /// The form of a repository that this program writes.
@@ -83,6 +85,11 @@ impl Kind {
 }
 
 impl Named {
+    /// As of when it shows the cluster, milliseconds since 1970.
+    pub fn at_ms(&self) -> u64 {
+        self.id.split('-').next().and_then(|ms| ms.parse().ok()).unwrap_or(0)
+    }
+
     fn file(&self) -> String {
         format!("{}/{}/{}.json", self.cluster, self.kind.folder(), self.id)
     }
@@ -134,9 +141,11 @@ impl Repository {
             let stored = StoredKey { salt: hex(&salt), sealed: hex(&sealed) };
             place.put(FIRST_KEY, text(&stored)).await?;
         }
-        place.put("FORMAT.md", Bytes::from_static(FORMAT.as_bytes())).await?;
-        place.put(HEAD, text(&Head { form: FORM, encrypted: key.is_some() })).await?;
-        Ok(Repository { place, key, secrets })
+        let head = text(&Head { form: FORM, encrypted: key.is_some() });
+        let repository = Repository { place, key, secrets };
+        repository.explain().await?;
+        repository.place.put(HEAD, head).await?;
+        Ok(repository)
     }
 
     pub fn is_encrypted(&self) -> bool {
@@ -145,18 +154,48 @@ impl Repository {
 
     /// All backups, the oldest first; `cluster`: only those of this one.
     pub async fn list(&self, cluster: Option<&str>) -> Result<Vec<Named>, BackupError> {
+        let clusters = match cluster {
+            Some(cluster) => vec![cluster.to_owned()],
+            None => self.place.folders("").await?,
+        };
         let mut files = Vec::new();
-        match cluster {
-            Some(cluster) => {
-                for kind in Kind::ALL {
-                    files.extend(self.place.list(&format!("{cluster}/{}", kind.folder())).await?);
-                }
+        for cluster in clusters {
+            for kind in Kind::ALL {
+                files.extend(self.place.list(&format!("{cluster}/{}", kind.folder())).await?);
             }
-            None => files = self.place.list("").await?,
         }
         let mut named: Vec<Named> = files.iter().filter_map(|file| Named::parse(&file.name)).collect();
         named.sort();
         Ok(named)
+    }
+
+    /// The whole backups of a cluster, the oldest first.
+    pub async fn whole(&self, cluster: &str) -> Result<Vec<Named>, BackupError> {
+        Ok(self.record_files(cluster, Kind::Whole).await?.into_iter().map(|(named, _)| named).collect())
+    }
+
+    /// What the cluster is to know of a backup that was made here.
+    pub async fn done(&self, record: &Record) -> BackupDone {
+        let all = self.whole(&record.cluster).await.unwrap_or_default();
+        BackupDone {
+            place: self.place.name().to_owned(),
+            id: record.id.clone(),
+            at: record.at.0,
+            ended_at_ms: record.ended_at_ms,
+            bytes: record.bytes(),
+            failed: String::new(),
+            oldest_ms: all.first().map_or(record.at.ms(), Named::at_ms),
+        }
+    }
+
+    /// Writes anew how the folder is read: a program that knew no log may have begun it.
+    pub async fn explain(&self) -> Result<(), BackupError> {
+        Ok(self.place.put("FORMAT.md", Bytes::from_static(FORMAT.as_bytes())).await?)
+    }
+
+    /// For tiles that are needed for a while only. They are sealed by a key that goes with the process.
+    pub fn scratch(place: Place, secrets: Secrets) -> Repository {
+        Repository { place, key: Some(RepositoryKey::draw(&secrets)), secrets }
     }
 
     pub async fn record(&self, named: &Named) -> Result<Record, BackupError> {
@@ -249,7 +288,13 @@ impl Repository {
         format!("{began_at_ms:014}-{}", hex(&self.secrets.draw::<4>()))
     }
 
-    fn file_key(&self, file: &str) -> Option<FileKey> {
+    /// Tells a name from all others that are the same otherwise.
+    pub fn new_mark(&self) -> u64 {
+        u64::from_le_bytes(self.secrets.draw())
+    }
+
+    /// What a file of this name is sealed by, if files are.
+    pub fn file_key(&self, file: &str) -> Option<FileKey> {
         self.key.as_ref().map(|key| key.of_file(file))
     }
 }

@@ -15,6 +15,10 @@ use super::tile::{TileError, TileReader};
 use crate::client::StoredRow;
 use crate::model::key::{Key, KeyRange};
 
+/// Rows that are unpacked at once, and their bytes.
+const ROWS_AT_ONCE: usize = 4_096;
+const BYTES_AT_ONCE: usize = 4 << 20;
+
 /// The rows of a part, in order. After an error it ends.
 pub struct Rows {
     range: KeyRange,
@@ -35,6 +39,17 @@ impl Rows {
         let newest = tiles.next();
         let older = tiles.map(Iterator::peekable).collect();
         Ok(Rows { range: part.range(), wanted: part.rows, found: 0, last: None, newest, older })
+    }
+
+    /// The next rows; none at the end.
+    pub fn some(&mut self) -> Result<Vec<StoredRow>, Damage> {
+        let (mut some, mut bytes) = (Vec::new(), 0);
+        while some.len() < ROWS_AT_ONCE && bytes < BYTES_AT_ONCE {
+            let Some(row) = self.next().transpose()? else { break };
+            bytes += row.bytes();
+            some.push(row);
+        }
+        Ok(some)
     }
 
     fn read(&mut self) -> Result<Option<StoredRow>, Damage> {

@@ -1,4 +1,4 @@
-//! Backups that the cluster makes by itself, on the node that leads its records.
+//! Backups that the cluster makes by itself, and their log, on the node that leads its records.
 //!
 //! What is to be done and when the last one was made are records of the cluster ([`crate::model::backup`]), so whoever leads
 //! next goes on. One that fails is noted, with the reason, and tried again a little later; nothing pauses by itself. If two
@@ -6,109 +6,148 @@
 //!
 //! Does not: begin a folder of backups. Whether it is to be encrypted is for people to say, with the first one.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 use super::error::BackupError;
+use super::hold::tell;
 use super::keep::{Rule, clear};
-use super::place::Place;
+use super::log::segment::Log;
+use super::log::write::Writer;
 use super::repository::Repository;
 use super::take::Take;
 use crate::client::Client;
 use crate::model::id::ShardId;
-use crate::model::wire::{BackupDone, BackupSchedule};
-use crate::net::identity::Secrets;
-use crate::net::wire::{BackupRequest, admin_request, backup_request};
+use crate::model::wire::{BackupDone, BackupLog, BackupSchedule};
+use crate::net::wire::backup_request::Body;
 use crate::node::server::DoorParts;
 
 /// How often a node looks whether something is to be done.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// How soon one that has failed is tried again.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
-/// Longest reason that is noted, in characters.
-const REASON_MAX: usize = 300;
+/// The same for the log, whose every second counts.
+const LOG_LOOK_EVERY: Duration = Duration::from_millis(500);
+const LOG_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// What the node's surroundings give.
 pub trait Surroundings: Send + Sync + 'static {
     /// A client of the cluster, within this node.
     fn client(&self) -> BoxFuture<'_, Client>;
 
-    /// What opens encrypted backups, if there is something.
-    fn key(&self) -> Option<Vec<u8>>;
+    /// The backups in a place, with whatever opens them.
+    fn open<'a>(&'a self, place: &'a str) -> BoxFuture<'a, Result<Repository, BackupError>>;
 }
 
-/// Makes them as long as the node runs.
+struct Duties<S> {
+    parts: DoorParts,
+    surroundings: S,
+    /// Most nodes never need one.
+    client: OnceCell<Client>,
+}
+
+/// Makes backups and writes the log whenever this node leads, as long as it runs.
 pub async fn run(parts: DoorParts, surroundings: impl Surroundings) {
-    let mut client = None;
-    loop {
-        sleep(LOOK_EVERY).await;
-        let (backups, now_ms) = (parts.view.now().backups.clone(), parts.clock.now().ms());
-        let leads = parts.requests.shards.get(ShardId::META).is_some_and(|meta| meta.group.leadership().here);
-        let Some(schedule) = backups.schedule.clone().filter(|_| leads) else { continue };
-        if backups.due_at_ms().is_none_or(|due_ms| due_ms > now_ms) {
-            continue;
-        }
-        let client: &Client = match &client {
-            Some(client) => client,
-            None => client.insert(surroundings.client().await),
-        };
-        let made = make(client, &parts, &schedule, surroundings.key()).await;
-        let is_made = made.is_ok();
-        let done = made.unwrap_or_else(|error| {
-            tracing::error!(place = schedule.place, error = reason(&error), "no backup was made");
-            let last = backups.last.unwrap_or_default();
-            BackupDone { failed: reason(&error).chars().take(REASON_MAX).collect(), ..last }
-        });
-        let body = Some(backup_request::Body::Done(done));
-        if let Err(error) = client.admin(admin_request::Body::Backup(BackupRequest { body })).await {
+    let duties = Duties { parts, surroundings, client: OnceCell::new() };
+    tokio::join!(biased; duties.write_log(), duties.make_backups());
+}
+
+impl<S: Surroundings> Duties<S> {
+    fn leads(&self) -> bool {
+        self.parts.requests.shards.get(ShardId::META).is_some_and(|meta| meta.group.leadership().here)
+    }
+
+    async fn client(&self) -> &Client {
+        self.client.get_or_init(|| self.surroundings.client()).await
+    }
+
+    async fn tell(&self, body: Body) {
+        if let Err(error) = tell(self.client().await, body).await {
             tracing::warn!(%error, "the cluster does not know how its backup went");
         }
-        if !is_made {
-            sleep(AGAIN_AFTER).await;
+    }
+
+    async fn make_backups(&self) {
+        loop {
+            sleep(LOOK_EVERY).await;
+            let (backups, now_ms) = (self.parts.view.now().backups.clone(), self.parts.clock.now().ms());
+            let is_due = self.leads() && backups.due_at_ms().is_some_and(|due_ms| due_ms <= now_ms);
+            let Some(schedule) = backups.schedule.filter(|_| is_due) else { continue };
+            match self.make(&schedule).await {
+                Ok(done) => self.tell(Body::Done(done)).await,
+                Err(error) => {
+                    let failed = error.reason();
+                    tracing::error!(place = schedule.place, error = failed, "no backup was made");
+                    self.tell(Body::Done(BackupDone { failed, ..backups.last.unwrap_or_default() })).await;
+                    sleep(AGAIN_AFTER).await;
+                }
+            }
         }
     }
-}
 
-async fn make(
-    client: &Client,
-    parts: &DoorParts,
-    schedule: &BackupSchedule,
-    key: Option<Vec<u8>>,
-) -> Result<BackupDone, BackupError> {
-    let place = Place::open(&schedule.place, parts.exec)?;
-    let found = Repository::open(place, key.as_deref(), Secrets::System).await?;
-    let repository = found.ok_or_else(|| BackupError::NoRepository { place: schedule.place.clone() })?;
-    let bytes_per_s = Some(schedule.bytes_per_s).filter(|bytes| *bytes > 0);
-    let (client, exec) = (client.clone(), parts.exec);
-    let take = Take { client, repository, exec, full: false, bytes_per_s };
-    let record = take.run(|_| ()).await?;
-    tracing::info!(place = schedule.place, id = record.id, written = record.written_bytes, "backup made");
-    let mut failed = String::new();
-    if let Some(rule) = Rule::parse(&schedule.keep) {
-        let cleared =
-            clear(&take.repository, &record.cluster, Some(rule), parts.clock.wall_ms(), false).await;
-        failed =
-            cleared.err().map_or(failed, |error| format!("old ones are not removed: {}", reason(&error)));
+    async fn make(&self, schedule: &BackupSchedule) -> Result<BackupDone, BackupError> {
+        let repository = self.surroundings.open(&schedule.place).await?;
+        let bytes_per_s = Some(schedule.bytes_per_s).filter(|bytes| *bytes > 0);
+        let (client, exec) = (self.client().await.clone(), self.parts.exec);
+        let take = Take { client, repository, exec, full: false, bytes_per_s };
+        let record = take.run(|_| ()).await?;
+        tracing::info!(place = schedule.place, id = record.id, written = record.written_bytes, "backup made");
+        let mut failed = String::new();
+        if let Some(rule) = Rule::parse(&schedule.keep) {
+            let cleared =
+                clear(&take.repository, &record.cluster, Some(rule), self.parts.clock.wall_ms(), false).await;
+            failed =
+                cleared.err().map_or(failed, |error| format!("old ones are not removed: {}", error.reason()));
+        }
+        Ok(BackupDone { failed, ..take.repository.done(&record).await })
     }
-    Ok(BackupDone {
-        place: schedule.place.clone(),
-        id: record.id.clone(),
-        at: record.at.0,
-        ended_at_ms: record.ended_at_ms,
-        bytes: record.bytes(),
-        failed,
-    })
-}
 
-/// An error with what it came from.
-fn reason(error: &BackupError) -> String {
-    let mut text = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(error) = source {
-        text += &format!(": {error}");
-        source = error.source();
+    /// Where this node is to log and for how long that is kept, if it is to.
+    fn log_wanted(&self) -> Option<(String, u64)> {
+        let log = self.parts.view.now().backups.log.clone().filter(|_| self.leads())?;
+        Some((log.place, log.keep_ms))
     }
-    text
+
+    async fn write_log(&self) {
+        loop {
+            let wanted = self.log_wanted();
+            let log = async {
+                let Some((place, keep_ms)) = &wanted else { return std::future::pending().await };
+                loop {
+                    let Err(error) = self.log(place, *keep_ms).await;
+                    self.log_failed(place, error.reason()).await;
+                    sleep(LOG_AGAIN_AFTER).await;
+                }
+            };
+            let changed = async {
+                while self.log_wanted() == wanted {
+                    sleep(LOG_LOOK_EVERY).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = log => {}
+            }
+        }
+    }
+
+    async fn log(&self, place: &str, keep_ms: u64) -> Result<Infallible, BackupError> {
+        let client = self.client().await.clone();
+        let log = Log::new(&self.surroundings.open(place).await?, &client.map().cluster_id);
+        Writer { client, log, exec: self.parts.exec, keep_ms }.run().await
+    }
+
+    /// Says so, unless that is known.
+    async fn log_failed(&self, place: &str, failed: String) {
+        if self.parts.view.now().backups.log.as_ref().is_some_and(|log| log.failed != failed) {
+            tracing::error!(place, error = failed, "changes are not logged");
+            self.tell(Body::Logged(BackupLog { place: place.to_owned(), failed, ..BackupLog::default() }))
+                .await;
+        }
+    }
 }

@@ -148,6 +148,7 @@ mod batch;
 mod range;
 mod txn;
 mod watch;
+mod versions;
 mod admin;
 pub mod context;
 pub mod login;

@@ -4,31 +4,29 @@ pub mod failures;
 pub mod opening;
 pub mod report;
 pub mod schedule;
+pub mod log;
+mod check;
 
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::backup::check::{self, Wrong};
+use crate::backup::hold::tell;
 use crate::backup::keep::{self, Rule};
-use crate::backup::record::{Part, Record};
+use crate::backup::log::point::Point;
 use crate::backup::repository::Kind;
 use crate::backup::take::Take;
 use crate::cmd::exit::Exit;
 use crate::cmd::fail::Answer;
 use crate::cmd::global::Global;
 use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::{log, session, spell};
-use crate::model::wire::BackupDone;
+use crate::cmd::{session, spell};
 use crate::net::exec::Exec;
-use crate::net::wire::{BackupRequest, admin_request, backup_request};
+use crate::net::wire::backup_request::Body;
 
 use failures::{OrFailed, none};
 use opening::{Opening, Which};
 use report::{Line, Shown};
 use schedule::Schedule;
-
-/// Damages that are told at once; more say nothing new.
-const WRONG_MAX: usize = 20;
 
 /// Copy the cluster to a folder or bucket, and look after the copies
 ///
@@ -75,7 +73,7 @@ pub enum Backup {
     },
     /// Look whether a backup could be restored
     ///
-    /// All its files must be there. With --read they are read, too, and every key is looked for in them.
+    /// All its files must be there, and those of the log that leads on from it. With --read they are read, too, and every key is looked for in them.
     Check {
         #[command(flatten)]
         opening: Opening,
@@ -105,44 +103,32 @@ pub enum Backup {
         dry_run: bool,
     },
     Schedule(Schedule),
+    Log(log::Log),
 }
 
 fn rule(text: &str) -> Result<Rule, String> {
     Rule::parse(text).ok_or_else(|| "write it like 24h,7d,4w,12m, or some of that".to_owned())
 }
 
-/// What a look at a backup found.
-#[derive(Serialize)]
-struct Checked {
-    id: String,
-    ok: bool,
-    files: usize,
-    files_read: usize,
-    wrong: Vec<Damaged>,
-}
-
-#[derive(Serialize)]
-struct Damaged {
-    file: String,
-    keys: String,
-    because: String,
-}
-
 impl Backup {
     pub async fn run(self, global: &Global) -> Answer {
-        log::start_for_command(&global.ui(), global.verbose)?;
+        crate::cmd::log::start_for_command(&global.ui(), global.verbose)?;
         match self {
             Backup::Now { opening, full, limit, plain } => now(global, &opening, full, limit, plain).await,
             Backup::Ls { opening } => list(global, &opening).await,
             Backup::Show { opening, which } => {
                 let (repository, record) = which.find(&opening).await?;
-                let shown = Shown::new(&repository, &record);
+                let logged = Point::reach(&repository, &record)
+                    .await
+                    .or_failed(|| format!("cannot list the log in {}", opening.place))?;
+                let shown = Shown::new(&repository, &record).with_log(logged);
                 global.ui().show(&shown, || shown.page(), || record.id.clone())?;
                 Ok(Exit::Done)
             }
-            Backup::Check { opening, which, read } => look(global, &opening, &which, read).await,
+            Backup::Check { opening, which, read } => check::run(global, &opening, &which, read).await,
             Backup::Keep { opening, rule, dry_run } => clear(global, &opening, rule, dry_run).await,
             Backup::Schedule(schedule) => schedule.run(global).await,
+            Backup::Log(log) => log.run(global).await,
         }
     }
 }
@@ -167,7 +153,10 @@ async fn now(global: &Global, opening: &Opening, full: bool, limit: Option<u64>,
     let duration_ms = begin.elapsed().as_millis() as u64;
     let place = take.repository.place.name().to_owned();
     let record = taken.or_failed(|| format!("cannot make a backup in {place}"))?;
-    note(&client, &record, &place).await;
+    // Who may not tell the cluster has a backup all the same.
+    if let Err(error) = tell(&client, Body::Done(take.repository.done(&record).await)).await {
+        tracing::debug!(%error, "the cluster does not know of this backup");
+    }
     let shown = Shown::new(&take.repository, &record);
     let sum = || {
         let (keys, written) = (spell::count(record.rows()), spell::size(record.written_bytes));
@@ -175,22 +164,6 @@ async fn now(global: &Global, opening: &Opening, full: bool, limit: Option<u64>,
     };
     ui.show(&shown, sum, || record.id.clone())?;
     Ok(Exit::Done)
-}
-
-/// Lets the cluster know, so that it can say how old its last backup is. Who may not tell it has one all the same.
-async fn note(client: &crate::client::Client, record: &Record, place: &str) {
-    let done = BackupDone {
-        place: place.to_owned(),
-        id: record.id.clone(),
-        at: record.at.0,
-        ended_at_ms: record.ended_at_ms,
-        bytes: record.bytes(),
-        failed: String::new(),
-    };
-    let body = Some(backup_request::Body::Done(done));
-    if let Err(error) = client.admin(admin_request::Body::Backup(BackupRequest { body })).await {
-        tracing::debug!(%error, "the cluster does not know of this backup");
-    }
 }
 
 async fn list(global: &Global, opening: &Opening) -> Answer {
@@ -205,66 +178,6 @@ async fn list(global: &Global, opening: &Opening) -> Answer {
     let header = ["ID", "SHOWS", ">ROWS", ">SIZE", ">WRITTEN", "CLUSTER", "STATE"];
     global.ui().list(&lines, &header, Line::row, |line| line.id.clone())?;
     Ok(Exit::Done)
-}
-
-async fn look(global: &Global, opening: &Opening, which: &Which, read: Option<u8>) -> Answer {
-    let ui = global.ui();
-    let (repository, record) = which.find(opening).await?;
-    let what = || format!("cannot check the backup {}", record.id);
-    let missing = check::missing(&repository, &record).await.or_failed(what)?;
-    let mut wrong: Vec<Wrong> = missing
-        .into_iter()
-        .map(|(part, file)| Wrong { part, file, damage: crate::backup::error::Damage::Missing })
-        .collect();
-    let parts = chosen(&record, read.unwrap_or(0));
-    let files_read = parts.len();
-    if wrong.is_empty() && !parts.is_empty() {
-        let total = parts.iter().map(|part| part.bytes).sum();
-        let (mut progress, mut done) = (Progress::start(&ui, "reading", Unit::Bytes, Some(total)), 0);
-        let read = check::read(&repository, &record, parts, Exec::Threads, |part| {
-            done += part.bytes;
-            progress.at(done);
-        })
-        .await;
-        progress.finish();
-        wrong = read.or_failed(what)?;
-    }
-    let checked = Checked {
-        id: record.id.clone(),
-        ok: wrong.is_empty(),
-        files: record.parts.iter().map(|part| part.tiles.len()).sum(),
-        files_read,
-        wrong: wrong.iter().take(WRONG_MAX).map(damaged).collect(),
-    };
-    let page = || match checked.ok {
-        true if files_read > 0 => format!("{}: whole; {files_read} parts were read", record.id),
-        true => format!("{}: all {} files are there", record.id, checked.files),
-        false => {
-            let line = |wrong: &Damaged| format!("  {}, with {}: {}", wrong.file, wrong.keys, wrong.because);
-            let lines = checked.wrong.iter().map(line);
-            let lines: Vec<String> = lines.collect();
-            format!("{}: cannot be restored whole\n{}", record.id, lines.join("\n"))
-        }
-    };
-    ui.show(&checked, page, || checked.ok.to_string())?;
-    Ok(if checked.ok { Exit::Done } else { Exit::Damaged })
-}
-
-/// So many of a hundred parts, spread over all.
-fn chosen(record: &Record, percent: u8) -> Vec<Part> {
-    let mut share = 0;
-    let parts = record.parts.iter().filter(|part| part.rows > 0).filter(|_| {
-        share += u32::from(percent);
-        let is_next = share >= 100;
-        share %= 100;
-        is_next
-    });
-    parts.cloned().collect()
-}
-
-fn damaged(wrong: &Wrong) -> Damaged {
-    let (file, keys) = (wrong.file.clone(), report::keys_of(&wrong.part));
-    Damaged { file, keys, because: wrong.damage.to_string() }
 }
 
 async fn clear(global: &Global, opening: &Opening, rule: Rule, dry_run: bool) -> Answer {

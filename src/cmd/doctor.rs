@@ -21,7 +21,6 @@ use crate::cmd::typed_path::typed_path;
 use crate::cmd::{access, session};
 use crate::model::id::{NodeId, ShardId};
 use crate::model::key::Key;
-use crate::model::time::Timestamp;
 use crate::model::txn::{TransactionName, TxnId};
 use crate::net::identity::Validity;
 use crate::net::transport::quic::now_ms;
@@ -163,20 +162,14 @@ async fn rights(client: &Client) -> Option<Finding> {
     Some(Finding::new(State::Busy, text, "nomad access enforce --dry-run"))
 }
 
-/// How far back one could restore. What is wrong with a schedule is among the remarks.
+/// That there are none. All else is among the remarks.
 async fn backups(client: &Client) -> Option<Finding> {
     let known = schedule::ask(client, Body::Get(BackupsGet {})).await.ok()?;
-    Some(match known.last.filter(|last| last.at != 0) {
-        Some(last) => {
-            let age_ms = now_ms().saturating_sub(Timestamp(last.at).ms());
-            let text = format!("the last backup shows how it was {} ago", spell::short_span(age_ms));
-            Finding::new(State::Good, text, "")
-        }
-        None => {
-            let text = "there is no backup: what all nodes lose together is gone";
-            Finding::new(State::Busy, text, "nomad backup now PLACE")
-        }
-    })
+    let text = "there is no backup: what all nodes lose together is gone";
+    known
+        .last
+        .is_none_or(|last| last.at == 0)
+        .then(|| Finding::new(State::Busy, text, "nomad backup now PLACE"))
 }
 
 /// Locks that last, and keys that many transactions fight for.

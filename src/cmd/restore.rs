@@ -3,13 +3,18 @@
 pub mod history;
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::backup::check;
 use crate::backup::error::BackupError;
 use crate::backup::fill::{Fill, Filled, Names};
+use crate::backup::log::overlay::{Overlay, SORTED_BYTES};
+use crate::backup::log::point::Point;
+use crate::backup::place::Place;
 use crate::backup::record::Record;
 use crate::backup::repository::Repository;
 use crate::cmd::backup::failures::OrFailed;
@@ -23,6 +28,7 @@ use crate::cmd::progress::{Progress, Unit};
 use crate::cmd::{log, session, spell};
 use crate::net::chance::Chance;
 use crate::net::exec::Exec;
+use crate::net::identity::Secrets;
 
 /// Bring keys back, from a backup or from what the cluster remembers
 ///
@@ -32,6 +38,9 @@ use crate::net::exec::Exec;
 ///   nomad restore /mnt/backups
 ///   nomad restore /mnt/backups --prefix /shop/ --as /shop-before/
 ///   nomad restore --from history --prefix /shop/ --at -3m
+///
+/// With a log beside the backups (nomad backup log) it restores up to where that ends, or exactly the
+/// time that --at says.
 ///
 /// With --from history what was changed or deleted since is put back, what is new is removed, and
 /// keys that were the same all the time are left alone. How far back that reaches says nomad config
@@ -88,6 +97,8 @@ struct Report {
     ts: u64,
     ts_text: String,
     time_ms: u64,
+    /// Rows in the files of the log that lead on from the backup.
+    logged_changes: u64,
     keys: u64,
     bytes: u64,
     /// Keys whose time to live was over.
@@ -112,26 +123,28 @@ impl Restore {
 
     async fn restore_backup(&self, global: &Global, opening: &Opening) -> Answer {
         let names = self.names()?;
-        let (repository, record) = self.which.find(opening).await?;
+        let (repository, point) = self.which.point(opening).await?;
+        let record = &point.record;
         let what = || format!("cannot restore the backup {}", record.id);
         let checked = record.check().map_err(|error| BackupError::damaged(&record.id, error));
         checked.or_failed(what)?;
-        let missing = check::missing(&repository, &record).await.or_failed(what)?;
+        let missing = check::missing(&repository, record).await.or_failed(what)?;
         if let Some((part, file)) = missing.into_iter().next() {
             return Err(Failure::new(Exit::Damaged, what())
                 .because(format!("{file} is not there, which has {}", keys_of(&part)))
                 .cure("nomad backup check PLACE; an older backup may be whole: nomad backup ls PLACE"));
         }
         let (filled, duration_ms) = match self.dry_run {
-            true => (would_fill(&record), 0),
-            false => self.fill(global, repository, &record, names).await?,
+            true => (would_fill(record), 0),
+            false => self.fill(global, repository, &point, names).await?,
         };
         let report = Report {
             dry_run: self.dry_run,
             backup: record.id.clone(),
-            ts: record.at.0,
-            ts_text: record.at.to_string(),
-            time_ms: record.at.ms(),
+            ts: point.at.0,
+            ts_text: point.at.to_string(),
+            time_ms: point.at.ms(),
+            logged_changes: point.changes(),
             keys: filled.rows,
             bytes: filled.bytes,
             expired: filled.ended,
@@ -158,7 +171,7 @@ impl Restore {
         &self,
         global: &Global,
         repository: Repository,
-        record: &Record,
+        point: &Point,
         names: Names,
     ) -> Result<(Filled, u64), Failure> {
         let client = session::connect(global).await?;
@@ -166,30 +179,62 @@ impl Restore {
         let seen = client.fresh_snapshot().await;
         OrFail::or_fail(seen, || "cannot learn what time it is there".to_owned())?;
         let overwrite = self.overwrite;
-        let fill = Fill {
-            client,
-            repository,
-            exec: Exec::Threads,
-            names,
-            overwrite,
-            salt: Chance::system().number(),
-        };
-        let mut progress = Progress::start(&global.ui(), "restoring", Unit::Bytes, Some(record.bytes()));
+        let fill = Fill { client, repository, names, overwrite, salt: Chance::system().number() };
+        let (record, begin) = (&point.record, Instant::now());
+        let what = || format!("cannot restore the backup {}", record.id);
+        // Before the log is read, which may take long.
+        fill.check_room().await.or_failed(what)?;
+        let scratch = Scratch::new();
+        let changes = read_log(global, &fill, point, &scratch).await.or_failed(what)?;
+        // What the log has added or deleted nobody has counted.
+        let total = point.segments.is_empty().then(|| record.bytes());
+        let mut progress = Progress::start(&global.ui(), "restoring", Unit::Bytes, total);
         let mut begun = false;
         let filled = fill
-            .run(record, |done| {
+            .run(record, &changes, |done| {
                 begun = true;
                 progress.at(done.bytes);
             })
             .await;
-        let duration_ms = progress.finish().as_millis() as u64;
-        let filled = filled.or_failed(|| format!("cannot restore the backup {}", record.id));
+        progress.finish();
+        let duration_ms = begin.elapsed().as_millis() as u64;
+        let filled = filled.or_failed(what);
         let filled = filled.map_err(|failure| match begun {
             true => failure.after_changes().cure("the same with --overwrite goes on from there"),
             false => failure,
         })?;
         Ok((filled, duration_ms))
     }
+}
+
+/// A folder for what does not fit into memory. It is made if it is needed, and goes with this.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn new() -> Scratch {
+        Scratch(std::env::temp_dir().join(format!("nomad-restore-{:016x}", Chance::system().number())))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0); // mostly there is none
+    }
+}
+
+async fn read_log(
+    global: &Global,
+    fill: &Fill,
+    point: &Point,
+    scratch: &Scratch,
+) -> Result<Overlay, BackupError> {
+    let scratch =
+        Repository::scratch(Place::open(&scratch.0.to_string_lossy(), Exec::Threads)?, Secrets::System);
+    let mut changes = Overlay::new(scratch, Exec::Threads, SORTED_BYTES);
+    let mut progress = Progress::start(&global.ui(), "reading the log", Unit::Keys, Some(point.changes()));
+    let read = changes.read(&fill.repository, point, &fill.names.range()?, |done| progress.at(done)).await;
+    progress.finish();
+    read.map(|()| changes)
 }
 
 fn would_fill(record: &Record) -> Filled {
@@ -201,7 +246,11 @@ impl Report {
         let (keys, size, shows) =
             (spell::count(self.keys), spell::size(self.bytes), spell::moment(self.time_ms));
         if self.dry_run {
-            return format!("the backup shows {shows}: up to {keys} rows, {size}; all its files are there");
+            let log = match self.logged_changes {
+                0 => String::new(),
+                changes => format!(", and {} logged changes", spell::count(changes)),
+            };
+            return format!("as of {shows}: up to {keys} rows, {size}{log}; all files are there");
         }
         let expired = match self.expired {
             0 => String::new(),

@@ -45,8 +45,10 @@ pub async fn health(client: &Client) -> Result<Health, Failure> {
     let health = Cluster::new(&map, &status).health(replicas);
     // Nor does it matter for that whether there are backups.
     let known = schedule::ask(client, Body::Get(BackupsGet {})).await.unwrap_or_default();
+    let backup_oldest_ms = known.last.as_ref().map(|last| last.oldest_ms).filter(|time_ms| *time_ms > 0);
+    let backup_log_ms = known.log.and_then(|log| log.window_ms());
     let backup_time_ms = known.last.map(|last| Timestamp(last.at).ms()).filter(|time_ms| *time_ms > 0);
-    Ok(Health { backup_time_ms, ..health })
+    Ok(Health { backup_time_ms, backup_oldest_ms, backup_log_ms, ..health })
 }
 
 fn in_words(health: &Health, word: &str) -> String {
@@ -68,6 +70,12 @@ fn in_words(health: &Health, word: &str) -> String {
     }
     if let Some(time_ms) = health.backup_time_ms {
         rows.push(("last backup", format!("shows {}", spell::moment(time_ms))));
+    }
+    if let Some(time_ms) = health.backup_oldest_ms {
+        rows.push(("oldest backup", format!("shows {}", spell::moment(time_ms))));
+    }
+    if let Some((since_ms, upto_ms)) = health.backup_log_ms {
+        rows.push(("backup log", format!("{} to {}", spell::moment(since_ms), spell::moment(upto_ms))));
     }
     if !health.redis.is_empty() {
         rows.push(("redis", health.redis.join(", ")));
@@ -100,6 +108,8 @@ mod tests {
             certificate_left_ms: None,
             redis: Vec::new(),
             backup_time_ms: None,
+            backup_oldest_ms: None,
+            backup_log_ms: None,
         };
         assert!(!in_words(&sound, "healthy").contains("disk"));
         let full = Health { full_disks: vec![1, 3], ..sound };

@@ -7,6 +7,8 @@
 //! go as usual. Who leads a shard and hears of a hold too late has let go of something. Then a read says so, and the copy
 //! goes on at a later time. Nothing wrong is ever read, so nothing depends on that record being everywhere at once.
 //!
+//! **The log** holds history in the same way and within the same bounds, from where it has come to, for as long as it is on.
+//!
 //! Does not: copy anything.
 
 use std::collections::BTreeMap;
@@ -15,7 +17,7 @@ use prost::Message;
 
 use super::system::SystemKey;
 use super::time::Timestamp;
-use super::wire::{BackupDone, BackupSchedule, HoldRecord};
+use super::wire::{BackupDone, BackupLog, BackupSchedule, HoldRecord};
 
 /// How long one lasts at most, unless it is renewed.
 pub const HOLD_MAX_MS: u64 = 10 * 60_000;
@@ -27,10 +29,18 @@ pub const HELD_MAX_BYTES: u64 = 1 << 30;
 /// How often the cluster may make one by itself, at most and at least.
 pub const EVERY_MIN_MS: u64 = 60_000;
 pub const EVERY_MAX_MS: u64 = 366 * 24 * 3_600_000;
+/// How far back the log may be told to reach, at least and at most.
+pub const LOG_KEEP_MIN_MS: u64 = 3_600_000;
+pub const LOG_KEEP_MAX_MS: u64 = 35 * 24 * 3_600_000;
+/// A log that is further behind is worth a look.
+pub const LOG_LATE_MS: u64 = 10_000;
 
 /// History that is held.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Holds(BTreeMap<String, HoldRecord>);
+pub struct Holds {
+    named: BTreeMap<String, HoldRecord>,
+    log: Option<Timestamp>,
+}
 
 /// All of it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -38,13 +48,14 @@ pub struct Backups {
     pub holds: Holds,
     pub schedule: Option<BackupSchedule>,
     pub last: Option<BackupDone>,
+    pub log: Option<BackupLog>,
 }
 
 impl Holds {
     /// What is seen from here on is to stay; `None`: nothing is held.
     pub fn since(&self, now_ms: u64) -> Option<Timestamp> {
-        let lasting = self.0.values().filter(|hold| hold.until_ms > now_ms);
-        lasting.map(|hold| Timestamp(hold.since)).min()
+        let lasting = self.named.values().filter(|hold| hold.until_ms > now_ms);
+        lasting.map(|hold| Timestamp(hold.since)).chain(self.log).min()
     }
 
     /// How far history may be forgotten that would be up to `watermark`, in a shard of such a size.
@@ -57,16 +68,27 @@ impl Holds {
     }
 }
 
+impl BackupLog {
+    /// The first and the last millisecond that can be restored; `None`: none yet.
+    pub fn window_ms(&self) -> Option<(u64, u64)> {
+        (self.since != 0).then(|| (Timestamp(self.since).ms() + 1, Timestamp(self.upto).ms()))
+    }
+}
+
 impl Backups {
     /// Takes in a record; false: it is about something else.
     pub fn set(&mut self, key: &SystemKey, value: Option<&[u8]>) -> Result<bool, prost::DecodeError> {
         match key {
             SystemKey::Hold(name) => match value {
-                Some(value) => _ = self.holds.0.insert(name.clone(), HoldRecord::decode(value)?),
-                None => _ = self.holds.0.remove(name),
+                Some(value) => _ = self.holds.named.insert(name.clone(), HoldRecord::decode(value)?),
+                None => _ = self.holds.named.remove(name),
             },
             SystemKey::BackupSchedule => self.schedule = value.map(BackupSchedule::decode).transpose()?,
             SystemKey::LastBackup => self.last = value.map(BackupDone::decode).transpose()?,
+            SystemKey::BackupLog => {
+                self.log = value.map(BackupLog::decode).transpose()?;
+                self.holds.log = self.log.as_ref().map(|log| Timestamp(log.upto));
+            }
             _ => return Ok(false),
         }
         Ok(true)

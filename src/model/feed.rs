@@ -38,11 +38,13 @@
 //!   `tests::many_parts_are_told_as_one`, `cluster::feed::all_is_told_once_and_in_order_whatever_happens`.
 
 mod order;
+mod versions;
 
 #[cfg(test)]
 mod tests;
 
 pub use order::{ChangeSet, Order};
+pub use versions::{FirstVersions, VersionPage, VersionQuery, version_bytes};
 
 use std::collections::BTreeMap;
 

@@ -232,6 +232,7 @@ impl ShardMap {
                 | SystemKey::Script(_)
                 | SystemKey::Hold(_)
                 | SystemKey::BackupSchedule
+                | SystemKey::BackupLog
                 | SystemKey::LastBackup
                 | SystemKey::Credential(_),
             )

@@ -11,6 +11,7 @@
 //! | `_/cluster/version` | `VersionRecord`: by whose rules and forms all go |
 //! | `_/cluster/next/<counter>` | the next id to hand out, decimal |
 //! | `_/backups/last` | `BackupDone` |
+//! | `_/backups/log` | `BackupLog` |
 //! | `_/backups/schedule` | `BackupSchedule` |
 //! | `_/holds/<name>` | `HoldRecord`: history is kept for somebody who copies it |
 //! | `_/jobs/<shard>` | `JobRecord`: the one change of placement under way |
@@ -46,6 +47,7 @@ const CLUSTER_VERSION: &str = "_/cluster/version";
 const CONFIG: &str = "_/cluster/config/";
 const NEXT: &str = "_/cluster/next/";
 const LAST_BACKUP: &str = "_/backups/last";
+const BACKUP_LOG: &str = "_/backups/log";
 const BACKUP_SCHEDULE: &str = "_/backups/schedule";
 const HOLDS: &str = "_/holds/";
 const JOBS: &str = "_/jobs/";
@@ -69,6 +71,8 @@ const DIGITS: usize = 20;
 pub enum SystemKey {
     Access,
     BackupSchedule,
+    /// Where every change is logged.
+    BackupLog,
     ClusterId,
     ClusterVersion,
     Config(String),
@@ -126,6 +130,7 @@ impl SystemKey {
         let name = match self {
             SystemKey::Access => ACCESS.to_owned(),
             SystemKey::BackupSchedule => BACKUP_SCHEDULE.to_owned(),
+            SystemKey::BackupLog => BACKUP_LOG.to_owned(),
             SystemKey::LastBackup => LAST_BACKUP.to_owned(),
             SystemKey::Hold(name) => format!("{HOLDS}{name}"),
             SystemKey::ClusterId => CLUSTER_ID.to_owned(),
@@ -156,6 +161,7 @@ impl SystemKey {
         match name {
             ACCESS => Some(SystemKey::Access),
             BACKUP_SCHEDULE => Some(SystemKey::BackupSchedule),
+            BACKUP_LOG => Some(SystemKey::BackupLog),
             LAST_BACKUP => Some(SystemKey::LastBackup),
             CLUSTER_ID => Some(SystemKey::ClusterId),
             CLUSTER_VERSION => Some(SystemKey::ClusterVersion),
@@ -277,6 +283,7 @@ mod tests {
             SystemKey::Token(name.to_owned()),
             SystemKey::Hold(name.to_owned()),
             SystemKey::BackupSchedule,
+            SystemKey::BackupLog,
             SystemKey::LastBackup,
             SystemKey::Access,
             SystemKey::User(name.to_owned()),

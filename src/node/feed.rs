@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::model::feed::ChangePage;
+use crate::model::feed::{ChangePage, VersionPage, VersionQuery};
 use crate::model::key::KeyRange;
 use crate::model::time::Timestamp;
 use crate::net::wire::Consistency;
@@ -99,6 +99,15 @@ impl Feeds<'_> {
                 }
             }
         }
+    }
+
+    /// What was written to the keys between two timestamps.
+    ///
+    /// # Errors
+    /// Those of reads.
+    pub async fn versions(&self, replica: &Replica, query: VersionQuery) -> Result<VersionPage, ReadError> {
+        self.settle(replica, &query.range, query.upto).await?;
+        replica.versions(query).await
     }
 
     /// Settles a timestamp, and finds out what becomes of transactions in the way.

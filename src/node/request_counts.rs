@@ -57,7 +57,7 @@ pub fn operation(body: &request::Body) -> usize {
         request::Body::Fresh(_) => 8,
         request::Body::Commit(_) => 9,
         request::Body::Outcome(_) => 10,
-        request::Body::Changes(_) => 11,
+        request::Body::Changes(_) | request::Body::Versions(_) => 11,
         request::Body::Audit(_) => 12,
     }
 }

@@ -40,6 +40,7 @@ pub mod view;
 pub mod migration;
 pub mod look;
 pub mod trend;
+mod backups;
 pub mod picture;
 pub mod list;
 pub mod columns;

@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::model::backup::Backups;
 use crate::model::config::HEARTBEAT_MAX_MS;
 use crate::model::id::{NodeId, ShardId};
 use crate::model::state::{NodeCondition, ReplicaState};
 use crate::model::wire::{PlanRecord, ShardRecord};
-use crate::net::wire::{BackupReply, MapReply, MonitorReply, NodeLoad, NodeStatus, ShardLoad};
+use crate::net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, ShardLoad};
 
+use super::backups;
 use super::look::State;
 use super::migration::MigrationView;
 use super::spell;
@@ -112,7 +112,8 @@ impl Picture {
         let shards = shards(map, told, views, &migrations, health.nodes);
         let nodes = nodes(told, node_views, &shards);
         let mut remarks = remarks(&health, &nodes, &shards);
-        remarks.extend(backup(told));
+        let of_backups = told.backups.iter().flat_map(|known| backups::remarks(known, told.now_ms));
+        remarks.extend(of_backups.map(|(state, text, cure)| Remark { state, text, cure: cure.to_owned() }));
         remarks.sort_by_key(|remark| std::cmp::Reverse(remark.state));
         Picture {
             now_ms: told.now_ms,
@@ -327,24 +328,6 @@ pub fn certificate(left_ms: u64, life_ms: u64) -> State {
         CERTIFICATE_LATE_MS..CERTIFICATE_LOOK_MS => State::Attention,
         _ => State::Good,
     }
-}
-
-/// What is wrong with the backups that the cluster makes by itself.
-fn backup(told: &MonitorReply) -> Option<Remark> {
-    let BackupReply { last, schedule } = told.backups.clone()?;
-    let backups = Backups { schedule, last, ..Backups::default() };
-    let failed = backups.last.as_ref().map_or("", |last| &last.failed);
-    let text = match backups.overdue_ms(told.now_ms) {
-        Some(_) if backups.last.as_ref().is_none_or(|last| last.at == 0) => {
-            "there is no backup yet".to_owned()
-        }
-        Some(age_ms) => format!("the last backup shows how it was {} ago", spell::short_span(age_ms)),
-        None if failed.is_empty() || backups.schedule.is_none() => return None,
-        None => "the last backup was not made as it should be".to_owned(),
-    };
-    let because = if failed.is_empty() { String::new() } else { format!(": {failed}") };
-    let (state, cure) = (State::Attention, "nomad backup schedule".to_owned());
-    Some(Remark { state, text: text + &because, cure })
 }
 
 fn remarks(health: &Health, nodes: &[Node], shards: &[Shard]) -> Vec<Remark> {

@@ -113,6 +113,12 @@ pub struct Health {
     /// As of when the last backup shows the cluster, milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_time_ms: Option<u64>,
+    /// The same of the oldest one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_oldest_ms: Option<u64>,
+    /// Any time from the first to the second can be restored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_log_ms: Option<(u64, u64)>,
 }
 
 /// What is known, indexed.
@@ -189,6 +195,8 @@ impl<'a> Cluster<'a> {
                 .filter_map(|node| node.redis.as_ref().map(|redis| redis.addr.clone()))
                 .collect(),
             backup_time_ms: None,
+            backup_oldest_ms: None,
+            backup_log_ms: None,
         }
     }
 

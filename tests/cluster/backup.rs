@@ -1,5 +1,7 @@
 //! Backups of a cluster that is worked with, shaped and broken meanwhile, against what its writers know.
 
+mod log;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,6 +12,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad::backup::error::BackupError;
 use nodenomad::backup::fill::{Fill, Names};
+use nodenomad::backup::log::overlay::{Overlay, SORTED_BYTES};
 use nodenomad::backup::place::Place;
 use nodenomad::backup::record::Record;
 use nodenomad::backup::repository::Repository;
@@ -70,6 +73,16 @@ impl Written {
         }
     }
 
+    /// That this is what there was at a time, and nothing else.
+    fn assert_was(&self, at: Timestamp, mut found: BTreeMap<Bytes, Bytes>) {
+        assert_eq!(total(&found), MONEY, "no half of a transaction at {at}");
+        for (key, value) in self.at(at) {
+            assert_eq!(found.remove(&key), value, "{key:?} at {at}");
+        }
+        found.retain(|key, _| !key.ends_with(b"/account") && !self.0.borrow().contains_key(key));
+        assert_eq!(found, BTreeMap::new(), "nothing else is there");
+    }
+
     /// What the keys held at a time, without those of which nobody knows.
     fn at(&self, at: Timestamp) -> BTreeMap<Bytes, Option<Bytes>> {
         let all = self.0.borrow();
@@ -112,6 +125,11 @@ async fn repository() -> (Repository, Arc<SimDisk>) {
     (Repository::create(place, Some(b"a key that is kept"), secrets).await.unwrap(), disk)
 }
 
+fn overlay(sorted_bytes: usize) -> Overlay {
+    let place = Place::on_disk(Arc::new(SimDisk::new()), EXEC);
+    Overlay::new(Repository::scratch(place, Secrets::Simulated(Chance::from_seed(6))), EXEC, sorted_bytes)
+}
+
 async fn restored(repository: &Repository, record: &Record) -> Result<BTreeMap<Bytes, Bytes>, BackupError> {
     let mut all = BTreeMap::new();
     for part in &record.parts {
@@ -124,18 +142,15 @@ async fn restored(repository: &Repository, record: &Record) -> Result<BTreeMap<B
     Ok(all)
 }
 
-fn assert_is(found: &BTreeMap<Bytes, Bytes>, wanted: &BTreeMap<Bytes, Option<Bytes>>, what: &str) {
-    for (key, value) in wanted {
-        assert_eq!(found.get(key), value.as_ref(), "{what}: {key:?}");
-    }
+/// Writers of their own keys, and a bank.
+struct Work {
+    written: Rc<Written>,
+    stop: Rc<Cell<bool>>,
+    workers: Vec<tokio::task::JoinHandle<()>>,
 }
 
-#[test]
-fn restores_equal_what_was() {
-    for_seeds("restores_equal_what_was", 1..=2, |world| async move {
-        let client = world.whole(3).await;
-        // Nothing is remembered for longer than it takes to copy.
-        world.configure(&client, "retention_ms", "1s").await;
+impl Work {
+    async fn start(world: &World, client: &Client) -> Work {
         let (written, stop) = (Rc::new(Written::default()), Rc::new(Cell::new(false)));
         let writers: Vec<_> = (0..4)
             .map(|name| {
@@ -147,6 +162,25 @@ fn restores_equal_what_was() {
         client.put(b"a/account", MONEY.to_string()).await.unwrap();
         let (bank, banking, stopped) = (client.clone(), world.chance.fork(), stop.clone());
         let bank = tokio::task::spawn_local(async move { transfer(bank, banking, &stopped).await });
+        Work { written, stop, workers: writers.into_iter().chain([bank]).collect() }
+    }
+
+    async fn stop(self) -> Rc<Written> {
+        self.stop.set(true);
+        for worker in self.workers {
+            worker.await.unwrap();
+        }
+        self.written
+    }
+}
+
+#[test]
+fn restores_equal_what_was() {
+    for_seeds("restores_equal_what_was", 1..=2, |world| async move {
+        let client = world.whole(3).await;
+        // Nothing is remembered for longer than it takes to copy.
+        world.configure(&client, "retention_ms", "1s").await;
+        let work = Work::start(&world, &client).await;
         let (shaper, (repository, _disk)) = (Shaper::new(&world).await, repository().await);
         let mut records = Vec::new();
         let take = Take {
@@ -173,44 +207,33 @@ fn restores_equal_what_was() {
             };
             let (taken, ()) = tokio::join!(take.run(|_| ()), shaping);
             let record = taken.unwrap_or_else(|error| panic!("{n}: {error:?}"));
-            records.push((written.at(record.at), record));
+            records.push(record);
         }
-        stop.set(true);
-        for worker in writers.into_iter().chain([bank]) {
-            worker.await.unwrap();
+        let written = work.stop().await;
+        for record in &records {
+            written.assert_was(record.at, restored(&repository, record).await.unwrap());
         }
-        for (n, (_, record)) in records.iter().enumerate() {
-            // Also what was acknowledged only after the backup was done.
-            let wanted = written.at(record.at);
-            let mut found = restored(&repository, record).await.unwrap();
-            assert_eq!(total(&found), MONEY, "backup {n} shows no half of a transaction");
-            found.retain(|key, _| !key.ends_with(b"/account"));
-            assert_is(&found, &wanted, &format!("backup {n}"));
-            let unknown = written.0.borrow().values().filter(|versions| versions.is_none()).count();
-            let there = wanted.values().flatten().count();
-            assert!((there..=there + unknown).contains(&found.len()), "nothing else is there");
-        }
-        assert!(records.last().unwrap().1.written_bytes > 0);
-        into_the_cluster(&world, &client, &repository, &records[1].1).await;
+        assert!(records.last().unwrap().written_bytes > 0);
+        into_the_cluster(&world, &client, &repository, &records[1]).await;
     });
 }
 
 /// Has an emptied cluster hold a backup, and nothing else.
 async fn into_the_cluster(world: &World, client: &Client, repository: &Repository, record: &Record) {
+    let none = overlay(SORTED_BYTES);
     let fill = Fill {
         client: client.clone(),
         repository: repository.clone(),
-        exec: EXEC,
         names: Names::All,
         overwrite: false,
         salt: world.chance.number(),
     };
-    assert!(matches!(fill.run(record, |_| ()).await, Err(BackupError::NotEmpty { .. })));
+    assert!(matches!(fill.run(record, &none, |_| ()).await, Err(BackupError::NotEmpty { .. })));
     let all = || client.range(RangeQuery::new(KeyRange::user()));
     for row in all().try_collect::<Vec<_>>().await.unwrap() {
         client.delete(&row.key).await.unwrap();
     }
-    fill.run(record, |_| ()).await.unwrap();
+    fill.run(record, &none, |_| ()).await.unwrap();
     let found: BTreeMap<Bytes, Bytes> = all().map_ok(|row| (row.key, row.value)).try_collect().await.unwrap();
     assert_eq!(found, restored(repository, record).await.unwrap());
 }

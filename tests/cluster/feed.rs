@@ -6,11 +6,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use nodenomad::client::{Cas, Change, ChangeKind, ChangeSet, Client, Error, LISTENING_MAX, PutOptions};
-use nodenomad::model::id::{NodeId, ShardId};
 use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::model::time::Timestamp;
-use nodenomad::net::wire::MigrationBegin;
-use nodenomad::net::wire::admin_request::Body;
 use nodenomad::node::serve::LISTENERS_MAX;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -103,18 +100,6 @@ fn judge(all: &[ChangeSet], written: &[(Timestamp, Key)], heard: Vec<(Timestamp,
     }
 }
 
-/// Begins to move a drawn shard to a node that has nothing of it; whether it gets there does not matter.
-async fn move_one(shaper: &Shaper) {
-    let Ok(map) = shaper.client.refresh().await else { return };
-    let users: Vec<_> = map.shards().filter(|route| route.shard != ShardId::META).collect();
-    let route = users[shaper.drawn(users.len())];
-    let is_here = |node: NodeId| route.replicas.iter().any(|replica| replica.node == node);
-    let Some((to, _)) = map.members().find(|(node, _)| !is_here(*node)) else { return };
-    let (shard, from_node) = (route.shard.0, route.replicas[0].node.0);
-    let wish = MigrationBegin { shard, from_node, to_node: to.0, force: false, keep_p99_us: 0 };
-    let _ = shaper.client.admin(Body::MigrationBegin(wish)).await;
-}
-
 #[test]
 fn all_is_told_once_and_in_order_whatever_happens() {
     for_seeds("all_is_told_once_and_in_order_whatever_happens", [1], |world| async move {
@@ -144,7 +129,7 @@ fn all_is_told_once_and_in_order_whatever_happens() {
                 }
                 1 => _ = shaper.split().await,
                 2 => _ = shaper.merge().await,
-                3 => move_one(&shaper).await,
+                3 => _ = shaper.move_one().await,
                 _ => sleep(world.draw_ms(0, 2000)).await,
             }
         }

@@ -14,7 +14,7 @@ use nodenomad::model::wire::{
     Decide, Identity, Outcome, Prepare, Resolve, Transaction, condition, outcome, step,
 };
 use nodenomad::net::wire::{
-    CommitRequest, FailureCode, FreshRequest, OutcomeRequest, OutcomeState, reply, request,
+    CommitRequest, FailureCode, Fate, FreshRequest, OutcomeRequest, OutcomeState, reply, request,
 };
 use tokio::time::{Instant, sleep};
 
@@ -225,6 +225,26 @@ fn what_the_dead_have_locked_is_free_soon_and_the_same_everywhere() {
                 assert!(is_its || found.stamp == Timestamp(told.committed_at), "{name}: all at one moment");
             }
         }
+    });
+}
+
+#[test]
+fn locks_are_left_alone_as_long_as_heartbeats_come() {
+    for_seeds("locks_are_left_alone_as_long_as_heartbeats_come", [1], |world| async move {
+        world.whole(3).await;
+        let desk = WireClient::new(&world, "desk");
+        let identity = desk.identity(desk.snapshot().await);
+        coordinate(&world, identity, 2).await;
+        let (transaction, home) = (Some(TxnId::of(&identity).to_wire()), key("z").to_bytes());
+        for _ in 0..12 {
+            sleep(Duration::from_secs(1)).await;
+            let heartbeat = Fate { transaction, home: home.clone(), heartbeat: true, ..Fate::default() };
+            let told = world
+                .machine(1)
+                .spawn(|node| async move { node.requests.transactions.tell_outcome(heartbeat).await });
+            assert_eq!(told.await.unwrap().unwrap().state(), OutcomeState::OutcomeUndecided);
+        }
+        world.until("all is free", FREE_WITHIN, || async { !has_locks(&world) }).await;
     });
 }
 

@@ -1,4 +1,4 @@
-//! An operator of simulated clusters who splits and merges shards as it comes.
+//! An operator of simulated clusters who splits, merges and moves shards as it comes.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad::client::{Client, RangeQuery};
-use nodenomad::model::id::ShardId;
+use nodenomad::model::id::{NodeId, ShardId};
 use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{AdminReply, MetaGet, ShardMerge, ShardSplit, SplitReply};
+use nodenomad::net::wire::{AdminReply, MetaGet, MigrationBegin, ShardMerge, ShardSplit, SplitReply};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -97,6 +97,18 @@ impl Shaper {
             }
         };
         map.shard(child).is_some()
+    }
+
+    /// Begins to move a drawn shard to a node that has nothing of it; false if that is refused.
+    pub async fn move_one(&self) -> bool {
+        let Ok(map) = self.client.refresh().await else { return false };
+        let users: Vec<_> = map.shards().filter(|route| route.shard != ShardId::META).collect();
+        let route = users[self.drawn(users.len())];
+        let is_here = |node: NodeId| route.replicas.iter().any(|replica| replica.node == node);
+        let Some((to, _)) = map.members().find(|(node, _)| !is_here(*node)) else { return false };
+        let (shard, from_node) = (route.shard.0, route.replicas[0].node.0);
+        let wish = MigrationBegin { shard, from_node, to_node: to.0, force: false, keep_p99_us: 0 };
+        self.client.admin(Body::MigrationBegin(wish)).await.is_ok()
     }
 
     /// Begins a merge of drawn neighbours, again and again until one begins; `None`: there is only one shard.

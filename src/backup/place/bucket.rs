@@ -126,6 +126,12 @@ impl Bucket {
         Ok(found)
     }
 
+    pub async fn folders(&self, folder: &str) -> Result<Vec<String>, Trouble> {
+        let below = Some(self.path(folder)).filter(|below| !below.as_ref().is_empty());
+        let found = self.store.list_with_delimiter(below.as_ref()).await.map_err(of_the_bucket)?;
+        Ok(found.common_prefixes.iter().filter_map(|path| Some(path.filename()?.to_owned())).collect())
+    }
+
     pub async fn remove(&self, name: &str) -> Result<(), Trouble> {
         match self.store.delete(&self.path(name)).await.map_err(Trouble::from) {
             Err(Trouble::Absent) => Ok(()),

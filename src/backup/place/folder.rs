@@ -67,6 +67,22 @@ impl Folder {
         .await
     }
 
+    pub async fn folders(&self, folder: &str) -> Result<Vec<String>, Trouble> {
+        let folder = Path::new(folder).to_owned();
+        self.run(move |disk| {
+            let mut found = Vec::new();
+            for name in names_in(disk, &folder)? {
+                match disk.look_up(&folder.join(&name)) {
+                    Ok(Found::Directory) => found.push(name),
+                    Err(error) if !is_absent(&error) => return Err(error.into()),
+                    _ => {}
+                }
+            }
+            Ok(found)
+        })
+        .await
+    }
+
     pub async fn remove(&self, name: &str) -> Result<(), Trouble> {
         let name = name.to_owned();
         self.run(move |disk| {
@@ -155,13 +171,14 @@ fn absent() -> io::Error {
     io::ErrorKind::NotFound.into()
 }
 
+/// None if there is no such folder.
+fn names_in(disk: &dyn Disk, folder: &Path) -> io::Result<Vec<String>> {
+    disk.list(folder).or_else(|error| if is_absent(&error) { Ok(Vec::new()) } else { Err(error) })
+}
+
 /// Adds all files below a folder.
 fn list(disk: &dyn Disk, folder: &str, found: &mut Vec<Listed>) -> Result<(), Trouble> {
-    let names = match disk.list(Path::new(folder)) {
-        Err(error) if is_absent(&error) => return Ok(()),
-        names => names?,
-    };
-    for name in names {
+    for name in names_in(disk, Path::new(folder))? {
         let name = if folder.is_empty() { name } else { format!("{folder}/{name}") };
         if !is_name(&name) {
             continue;

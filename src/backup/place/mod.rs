@@ -133,6 +133,20 @@ impl Place {
         Ok(listed)
     }
 
+    /// The names of the folders right below one (`""`: the top), in order. Some may be empty.
+    pub async fn folders(&self, folder: &str) -> Result<Vec<String>, PlaceError> {
+        if !folder.is_empty() {
+            self.check_name(folder)?;
+        }
+        let mut names = match &self.files {
+            Files::Folder(files) => self.within(folder, files.folders(folder)).await,
+            Files::Bucket(files) => self.within(folder, files.folders(folder)).await,
+        }?;
+        names.retain(|name| is_name(name));
+        names.sort();
+        Ok(names)
+    }
+
     /// Removes a file, for good once this returns. Harmless if it is not there.
     pub async fn remove(&self, name: &str) -> Result<(), PlaceError> {
         self.check_name(name)?;

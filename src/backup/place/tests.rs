@@ -35,6 +35,9 @@ async fn keeps_files(place: &Place) {
     assert_eq!(names(place, "").await, ["a-b/c", "a/B_1.x", "a/c", "a/d/e", "b", "empty"]);
     assert_eq!(names(place, "a").await, ["a/B_1.x", "a/c", "a/d/e"], "a folder is no beginning of a name");
     assert_eq!(names(place, "b").await, [""; 0], "a file is no folder");
+    assert_eq!(place.folders("").await.unwrap(), ["a", "a-b"]);
+    assert_eq!(place.folders("a").await.unwrap(), ["d"]);
+    assert_eq!(place.folders("no/such").await.unwrap(), [""; 0]);
     assert_eq!(place.get("a/d/e").await.unwrap(), "a/d/e");
     assert_eq!(place.get("empty").await.unwrap(), "");
 

@@ -20,6 +20,15 @@ impl<T> OrFailed<T> for Result<T, BackupError> {
         };
         let (exit, cure) = match &error {
             BackupError::NoRepository { place } => return Err(none(place)),
+            BackupError::Hole { after, .. } => {
+                let cure = format!("the same with --at {after}, the last time before; or a later backup");
+                return Err(Failure::new(Exit::Damaged, what()).caused_by(&error).cure(cure));
+            }
+            BackupError::LogEnds { at } => {
+                return Err(Failure::new(Exit::No, what())
+                    .caused_by(&error)
+                    .cure(format!("the same with --at {at}, which is then")));
+            }
             BackupError::NotFound(_) => (Exit::No, "nomad backup ls PLACE shows what is there"),
             BackupError::Newer { .. } => (Exit::Usage, "the same with the newest nomad"),
             BackupError::NeedsKey { .. } => {

@@ -3,15 +3,18 @@
 use std::path::PathBuf;
 
 use crate::backup::error::BackupError;
+use crate::backup::log::point::Point;
 use crate::backup::place::Place;
 use crate::backup::record::Record;
 use crate::backup::repository::{Kind, Named, Repository};
 use crate::cmd::backup::failures::{OrFailed, none};
+use crate::cmd::exit::Exit;
 use crate::cmd::fail::{Failure, OrFail};
 use crate::cmd::spell::{self, When};
 use crate::model::time::Timestamp;
 use crate::net::exec::Exec;
 use crate::net::identity::Secrets;
+use crate::net::transport::quic::now_ms;
 
 /// Names the key file where nobody types.
 const KEY_VARIABLE: &str = "NODENOMAD_BACKUP_KEY_FILE";
@@ -46,7 +49,7 @@ pub struct Which {
     #[arg(long = "backup", value_name = "ID")]
     pub id: Option<String>,
 
-    /// As it was then, or of backups the newest that is as old: -3h, 2026-01-31T12:00:00Z
+    /// As it was then; without a log, the newest backup that is as old: -3h, 2026-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = spell::when, conflicts_with = "id")]
     pub at: Option<When>,
 
@@ -100,22 +103,52 @@ impl Opening {
                 .cure("--key-file FILE encrypts; --plain does not"));
         }
         let what = || format!("cannot begin backups in {}", self.place);
-        Repository::create(self.address()?, key.as_deref(), Secrets::System).await.or_failed(what)
-    }
-
-    /// An address that makes no sense is not repeated: somebody may have typed a secret into it.
-    fn address(&self) -> Result<Place, Failure> {
-        Place::open(&self.place, Exec::Threads).or_failed(|| "that is no place for backups".to_owned())
+        Repository::create(open_place(&self.place)?, key.as_deref(), Secrets::System).await.or_failed(what)
     }
 
     async fn find(&self, key: Option<Vec<u8>>) -> Result<Option<Repository>, Failure> {
-        let place = self.address()?;
+        let place = open_place(&self.place)?;
         let what = || format!("cannot open the backups in {}", self.place);
         Repository::open(place, key.as_deref(), Secrets::System).await.or_failed(what)
     }
 }
 
+/// An address that makes no sense is not repeated: somebody may have typed a secret into it.
+fn open_place(address: &str) -> Result<Place, Failure> {
+    Place::open(address, Exec::Threads).or_failed(|| "that is no place for backups".to_owned())
+}
+
+/// A place as nodes are told it: they run in other directories, and have credentials of their own.
+pub fn for_nodes(address: &str) -> Result<String, Failure> {
+    match open_place(address) {
+        Err(failure) if failure.exit == Exit::Usage => Err(failure),
+        _ if address.contains("://") => Ok(address.to_owned()),
+        _ => Ok(std::path::absolute(address)
+            .or_fail(|| format!("cannot find {address}"))?
+            .display()
+            .to_string()),
+    }
+}
+
 impl Which {
+    /// The time that is meant, as a number from now on: the clock goes on.
+    fn fixed(&self) -> Option<Timestamp> {
+        self.at.map(|when| when.at(Timestamp::from_ms(now_ms())))
+    }
+
+    /// The backup that is meant, and the log from there to the time that is meant. One that is named stands for itself.
+    pub async fn point(&self, opening: &Opening) -> Result<(Repository, Point), Failure> {
+        let at = self.fixed();
+        let (repository, record) = Which { at: at.map(When::At), ..self.clone() }.find(opening).await?;
+        let point = match self.id {
+            Some(_) => Point::of(record),
+            None => Point::after(&repository, record, at)
+                .await
+                .or_failed(|| "that time cannot be restored".to_owned())?,
+        };
+        Ok((repository, point))
+    }
+
     /// The backup that is meant.
     pub async fn find(&self, opening: &Opening) -> Result<(Repository, Record), Failure> {
         let repository = opening.open().await?;
@@ -145,9 +178,7 @@ impl Which {
         all: &[Named],
         last: &Named,
     ) -> Result<Record, BackupError> {
-        let Some(when) = self.at else { return repository.record(last).await };
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        let at = when.at(Timestamp::from_ms(now.map_or(0, |since| since.as_millis() as u64)));
+        let Some(at) = self.fixed() else { return repository.record(last).await };
         let mut later = None;
         for named in all.iter().rev() {
             let record = repository.record(named).await?;

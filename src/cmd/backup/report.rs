@@ -7,6 +7,7 @@ use crate::backup::record::{Part, Record, all_keys};
 use crate::backup::repository::{Kind, Named, Repository};
 use crate::cmd::{spell, table};
 use crate::model::key::Key;
+use crate::model::time::Timestamp;
 use crate::tui::escape;
 
 /// One of many.
@@ -35,6 +36,8 @@ pub struct Shown {
     parts: usize,
     program: String,
     duration_ms: u64,
+    /// Any time from the backup up to then can be restored.
+    log_upto_ms: Option<u64>,
 }
 
 impl Line {
@@ -85,7 +88,12 @@ impl Shown {
             parts: record.parts.len(),
             program: record.program.clone(),
             duration_ms: record.ended_at_ms.saturating_sub(record.began_at_ms),
+            log_upto_ms: None,
         }
+    }
+
+    pub fn with_log(self, upto: Option<Timestamp>) -> Shown {
+        Shown { log_upto_ms: upto.map(Timestamp::ms), ..self }
     }
 
     pub fn page(&self) -> String {
@@ -93,6 +101,10 @@ impl Shown {
         table::pairs(&[
             ("id", self.line.id.clone()),
             ("shows", spell::moment(self.line.time_ms)),
+            (
+                "log",
+                self.log_upto_ms.map_or("none".to_owned(), |ms| format!("leads on to {}", spell::moment(ms))),
+            ),
             ("cluster", self.line.cluster.clone()),
             ("rows", spell::count(self.line.rows)),
             ("size", size(self.line.bytes)),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::backup::keep::Rule;
+use crate::cmd::backup::opening::for_nodes;
 use crate::cmd::exit::Exit;
 use crate::cmd::fail::{Answer, Failure};
 use crate::cmd::global::Global;
@@ -74,7 +75,7 @@ impl Schedule {
     pub async fn run(self, global: &Global) -> Answer {
         let body = match (self.place, self.every) {
             (Some(place), Some(every)) => Body::Schedule(BackupSchedule {
-                place,
+                place: for_nodes(&place)?,
                 every_ms: every.as_millis() as u64,
                 keep: self.keep.unwrap_or_default(),
                 bytes_per_s: self.limit.unwrap_or(0),

@@ -2,11 +2,15 @@
 
 use futures_util::future::BoxFuture;
 
+use crate::backup::error::BackupError;
+use crate::backup::place::Place;
+use crate::backup::repository::Repository;
 use crate::backup::scheduled::{self, Surroundings};
 use crate::client::Client;
 use crate::cmd::backup::opening::Key;
 use crate::gateway::within;
 use crate::net::chance::Chance;
+use crate::net::identity::Secrets;
 use crate::node::server::{DoorParts, Server};
 
 struct Here(DoorParts);
@@ -16,9 +20,15 @@ impl Surroundings for Here {
         Box::pin(async { within::connect(&self.0, "backup", &Chance::system()).await })
     }
 
-    fn key(&self) -> Option<Vec<u8>> {
+    fn open<'a>(&'a self, place: &'a str) -> BoxFuture<'a, Result<Repository, BackupError>> {
         let key = Key::from_environment().read();
-        key.inspect_err(|failure| tracing::error!(error = failure.error, "no key for backups")).ok().flatten()
+        let key = key.inspect_err(|failure| tracing::error!(error = failure.error, "no key for backups"));
+        let key = key.ok().flatten();
+        Box::pin(async move {
+            let found =
+                Repository::open(Place::open(place, self.0.exec)?, key.as_deref(), Secrets::System).await?;
+            found.ok_or_else(|| BackupError::NoRepository { place: place.to_owned() })
+        })
     }
 }
 

@@ -104,6 +104,24 @@ pub(super) const METRICS: &[Metric] = &[
         },
     ),
     plain(
+        Gauge,
+        "nodenomad_backup_oldest_timestamp_seconds",
+        "How far back one can restore, as of the last backup, since 1970; 0: there is none",
+        "later than you rely on: keep more backups",
+        |look, out| out.one(look.view.now().backups.last.as_ref().map_or(0, |last| last.oldest_ms / 1000)),
+    ),
+    plain(
+        Gauge,
+        "nodenomad_backup_log_timestamp_seconds",
+        "Up to when every change is logged beside the backups, since 1970; 0: none is",
+        "older than 10 s: `nomad backup log` says why",
+        |look, out| {
+            let cluster = look.view.now();
+            let log = cluster.backups.log.as_ref().filter(|log| log.since != 0);
+            out.one(log.map_or(0, |log| Timestamp(log.upto).ms() / 1000))
+        },
+    ),
+    plain(
         Histogram,
         "nodenomad_read_round_reads",
         "Reads that each read round served; the count is the rate of rounds",

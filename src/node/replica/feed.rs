@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::model::feed::ChangePage;
+use crate::model::feed::{ChangePage, VersionPage, VersionQuery};
 use crate::model::key::KeyRange;
 use crate::model::time::Timestamp;
 use crate::net::fault::{Bug, planted};
@@ -29,7 +29,22 @@ impl Replica {
         self.store.wake().await;
         let upto = self.settled_upto(range);
         let query = ChangeQuery { range: range.clone(), after, upto, from };
-        let page = self.store.changes(&query).await.map_err(|error| match error {
+        self.checked(range, self.store.changes(&query).await)
+    }
+
+    /// The first versions that a query asks for, whose end must be settled.
+    ///
+    /// # Errors
+    /// As of [`Replica::changes`].
+    pub async fn versions(&self, query: VersionQuery) -> Result<VersionPage, ReadError> {
+        self.store.wake().await;
+        let range = query.range.clone();
+        self.checked(&range, self.store.versions_between(query).await)
+    }
+
+    /// What was read of these keys, if it may be told.
+    fn checked<P>(&self, range: &KeyRange, page: Result<P, StoreError>) -> Result<P, ReadError> {
+        let page = page.map_err(|error| match error {
             StoreError::Forgotten { watermark } => ReadError::TooOld { watermark },
             error => error.into(),
         })?;

@@ -65,7 +65,7 @@ fn refused(failure: &Failure) -> Outcome {
 fn words(asked: &request::Body) -> String {
     use request::Body;
     let words = match asked {
-        Body::Get(_) | Body::Range(_) | Body::Changes(_) | Body::Fresh(_) => "read keys",
+        Body::Get(_) | Body::Range(_) | Body::Changes(_) | Body::Versions(_) | Body::Fresh(_) => "read keys",
         Body::Write(_) => "write keys",
         Body::Commit(_) => "read and write keys in a transaction",
         Body::Map(_) | Body::Status(_) | Body::Digest(_) | Body::Monitor(_) | Body::Outcome(_) => {
@@ -119,7 +119,11 @@ fn backup(asked: &BackupRequest) -> Option<String> {
         }
         backup_request::Body::Schedule(schedule) => Some(format!("make backups in {}", schedule.place)),
         backup_request::Body::Done(done) => Some(format!("note the backup {} in {}", done.id, done.place)),
-        backup_request::Body::Hold(_) | backup_request::Body::Get(_) => None,
+        backup_request::Body::Log(log) if log.place.is_empty() => Some("log no changes any more".to_owned()),
+        backup_request::Body::Log(log) => Some(format!("log every change in {}", log.place)),
+        backup_request::Body::Logged(_) | backup_request::Body::Hold(_) | backup_request::Body::Get(_) => {
+            None
+        }
     }
 }
 

@@ -170,6 +170,7 @@ impl Requests {
             request::Body::Commit(commit) => Box::pin(self.commit(commit)).await,
             request::Body::Outcome(asked) => Box::pin(self.outcome(asked)).await,
             request::Body::Changes(asked) => Box::pin(self.changes(asked)).await,
+            request::Body::Versions(asked) => Box::pin(self.versions(asked)).await,
             request::Body::Audit(asked) => {
                 let lines = Box::pin(self.audit.last(asked.limit as usize)).await;
                 Ok(reply::Body::Audit(wire::AuditReply { lines }))
@@ -535,6 +536,7 @@ fn shard_of(body: &request::Body) -> ShardId {
         request::Body::Write(write) => ShardId(write.shard),
         request::Body::Digest(digest) => ShardId(digest.shard),
         request::Body::Changes(asked) => ShardId(asked.shard),
+        request::Body::Versions(asked) => ShardId(asked.shard),
         request::Body::Map(_)
         | request::Body::Status(_)
         | request::Body::Admin(_)

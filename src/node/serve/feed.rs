@@ -5,10 +5,15 @@
 
 use std::time::Duration;
 
-use crate::model::feed::{Change, ChangeKind, ChangePage};
-use crate::model::key::{Key, KeyRange};
+use crate::model::evaluate::to_row;
+use crate::model::feed::{Change, ChangeKind, ChangePage, VersionQuery};
+use crate::model::key::KeyRange;
 use crate::model::time::Timestamp;
-use crate::net::wire::{self, ChangesReply, ChangesRequest, FailureCode, reply};
+use crate::model::txn::range_of;
+use crate::model::wire::Span;
+use crate::net::wire::{
+    self, ChangesReply, ChangesRequest, Failure, FailureCode, VersionsReply, VersionsRequest, reply,
+};
 use crate::node::feed::{Feeds, Question};
 
 use super::Requests;
@@ -24,12 +29,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 impl Requests {
     pub(super) async fn changes(&self, asked: ChangesRequest) -> Answered {
         self.check_version()?;
-        let start = Key::from_internal(asked.start).map_err(invalid)?;
-        let end = Some(asked.end).filter(|end| !end.is_empty()).map(Key::from_internal);
-        let range = KeyRange::new(start, end.transpose().map_err(invalid)?);
-        if range.start.is_system() || range.is_empty() {
-            return Err(failure(FailureCode::FailureForbidden, "nobody listens to the cluster's own keys"));
-        }
+        let range = user_range(asked.start, asked.end)?;
         let replica = self.shard(asked.shard)?;
         let place = self.listeners.try_acquire().ok();
         let wait = Duration::from_millis(asked.wait_ms.into()).min(WAIT_MAX);
@@ -43,6 +43,34 @@ impl Requests {
         let page = feeds.answer(&replica, &question).await.map_err(|error| self.read_failure(error))?;
         Ok(reply::Body::Changes(reply_of(page)))
     }
+
+    pub(super) async fn versions(&self, asked: VersionsRequest) -> Answered {
+        self.check_version()?;
+        let query = VersionQuery {
+            range: user_range(asked.start, asked.end)?,
+            start_stamp: Timestamp(asked.start_stamp),
+            after: Timestamp(asked.after),
+            upto: Timestamp(asked.upto),
+        };
+        let replica = self.shard(asked.shard)?;
+        let feeds = Feeds { transactions: &self.transactions, clock: &self.clock };
+        let page = feeds.versions(&replica, query).await.map_err(|error| self.read_failure(error))?;
+        let versions = page
+            .versions
+            .iter()
+            .map(|(key, version)| wire::KeyVersion { key: key.to_bytes(), version: Some(to_row(version)) });
+        let (next, next_stamp) =
+            page.next.as_ref().map(|(key, stamp)| (key.to_bytes(), stamp.0)).unwrap_or_default();
+        Ok(reply::Body::Versions(VersionsReply { versions: versions.collect(), next, next_stamp }))
+    }
+}
+
+fn user_range(start: bytes::Bytes, end: bytes::Bytes) -> Result<KeyRange, Failure> {
+    let range = range_of(Span { start, end }).map_err(invalid)?;
+    if range.start.is_system() || range.is_empty() {
+        return Err(failure(FailureCode::FailureForbidden, "nobody listens to the cluster's own keys"));
+    }
+    Ok(range)
 }
 
 /// As much of a page as fits an answer: one transaction may have written more.

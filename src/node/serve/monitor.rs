@@ -42,6 +42,7 @@ impl Requests {
             backups: Some(BackupReply {
                 last: cluster.backups.last.clone(),
                 schedule: cluster.backups.schedule.clone(),
+                log: cluster.backups.log.clone(),
             }),
         }))
     }

@@ -111,6 +111,7 @@ pub fn needs(body: &request::Body, each: &mut Each<'_>) -> Result<(), Failure> {
         }
         Body::Range(range) => reads_range(&range.start, &range.end, each),
         Body::Changes(asked) => reads_range(&asked.start, &asked.end, each),
+        Body::Versions(asked) => reads_range(&asked.start, &asked.end, each),
         Body::Write(write) => {
             let operations = write.write.iter().flat_map(|write| &write.operations);
             changes(operations, each)
@@ -151,7 +152,11 @@ fn orders(order: &AdminRequest, each: &mut Each<'_>) -> Result<(), Failure> {
         Body::Backup(asked) => match &asked.body {
             None => return Ok(()),
             Some(backup_request::Body::Get(_)) => Verb::Monitor,
-            Some(backup_request::Body::Schedule(_)) => Verb::Config,
+            Some(
+                backup_request::Body::Schedule(_)
+                | backup_request::Body::Log(_)
+                | backup_request::Body::Logged(_),
+            ) => Verb::Config,
             // Whoever may copy all keys.
             Some(backup_request::Body::Hold(_) | backup_request::Body::Done(_)) => {
                 return each(Need::Range(Verb::Read, Key::FIRST_USER.as_bytes(), b""));

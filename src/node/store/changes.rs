@@ -4,16 +4,20 @@
 //! Promises: all changes of a range between two timestamps, or the earliest of them. Does not know what is
 //! settled: the caller does.
 
+use std::convert::Infallible;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use crate::model::feed::{Change, ChangeKind, ChangePage, Earliest, changes_of};
+use crate::model::feed::{
+    Change, ChangeKind, ChangePage, Earliest, FirstVersions, VersionPage, VersionQuery, changes_of,
+};
 use crate::model::key::{Key, KeyRange};
 use crate::model::time::Timestamp;
 
-use super::engine::EngineError;
+use super::engine::{EngineError, Picture};
 use super::error::StoreError;
 use super::feed::{Kept, Listener, is_key};
-use super::frame::{Frame, has_ends};
+use super::frame::{Frame, has_ends, has_newer};
 use super::handle::{ReadView, Store};
 use super::memtable::Memtable;
 
@@ -78,6 +82,54 @@ impl Store {
         }
     }
 
+    /// The first versions that a query asks for, whose end must be settled.
+    ///
+    /// # Errors
+    /// As of [`Store::changes`].
+    pub async fn versions_between(&self, query: VersionQuery) -> Result<VersionPage, StoreError> {
+        self.shared.check_usable()?;
+        let mut first = FirstVersions::new(query.clone(), SCANNED_BYTES);
+        let Some(file) = self.versions_in_memory(&query, &mut first)? else { return Ok(first.page()) };
+        let page = self.shared.exec.blocking(move || {
+            first.walk(file.scan(&query.range, false)?)?;
+            for run in file.history(&query.range)? {
+                first.walk(run.map(|row| row.map(|(key, version, _)| (key, version))))?;
+            }
+            Ok(first.page())
+        });
+        page.await.map_err(|error| self.shared.sort(error))
+    }
+
+    /// Gathers those that are in memory; returns the file if that may have more.
+    fn versions_in_memory(
+        &self,
+        VersionQuery { range, after, upto, .. }: &VersionQuery,
+        first: &mut FirstVersions,
+    ) -> Result<Option<Arc<dyn Picture>>, StoreError> {
+        let seen = self.shared.seen.read();
+        let copy = |kept: &mut Kept| {
+            let asked_for =
+                kept.versions(range, *after, Timestamp::ZERO).filter(|(_, version)| version.stamp <= *upto);
+            let copies = asked_for.map(|(key, version)| (key.clone(), version.clone()));
+            (*after >= kept.since).then(|| copies.collect::<Vec<_>>())
+        };
+        if let Some(kept) = self.shared.feed.look(|| seen.feed_begin(), copy) {
+            // Writes need not wait while it is sorted.
+            drop(seen);
+            kept.iter().for_each(|(key, version)| first.add(key, version));
+            return Ok(None);
+        }
+        if *after < seen.state.watermark {
+            return Err(StoreError::Forgotten { watermark: seen.state.watermark });
+        }
+        for table in seen.memory.tables() {
+            let rows =
+                table.range(range).flat_map(|(key, versions)| versions.iter().map(move |one| (key, one)));
+            let Ok(()) = first.walk(rows.map(Ok::<_, Infallible>));
+        }
+        Ok(has_newer(&*seen.picture, *after).then(|| seen.picture.clone()))
+    }
+
     /// Something that was written to these keys and is not settled, and when something of them may end next.
     ///
     /// # Errors
@@ -106,10 +158,7 @@ impl Store {
     fn kept(&self, query: &ChangeQuery) -> Answer {
         let ChangeQuery { range, after, upto, from } = query;
         let seen = self.shared.seen.read();
-        let begin = || {
-            let highest = seen.state.highest_stamp;
-            (highest, if seen.has_ends() { highest } else { Timestamp::MAX })
-        };
+        let begin = || seen.feed_begin();
         self.shared.feed.look(begin, |kept| {
             if *after < kept.since {
                 return Answer::NotKept;
@@ -118,7 +167,7 @@ impl Store {
                 return Answer::EndsUnknown;
             }
             let mut earliest = Earliest::new(*upto, PAGE_BYTES);
-            kept.written(range, *after, *from).for_each(|change| earliest.add(change.clone()));
+            kept.written(range, *after, *from).for_each(|change| earliest.add(change));
             Answer::Told(earliest, kept.ends.between(range, (*after, *upto)))
         })
     }
@@ -188,6 +237,12 @@ impl Frame {
 }
 
 impl ReadView {
+    /// The highest stamp so far, and up to when all ends of times to live are known without looking.
+    fn feed_begin(&self) -> (Timestamp, Timestamp) {
+        let highest = self.state.highest_stamp;
+        (highest, if self.has_ends() { highest } else { Timestamp::MAX })
+    }
+
     /// True if a time to live may end some day.
     fn has_ends(&self) -> bool {
         has_ends(&*self.picture) || self.memory.tables().any(Memtable::has_ends)

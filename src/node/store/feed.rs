@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::model::feed::Change;
+use crate::model::feed::{Change, version_bytes};
 use crate::model::key::{Key, KeyRange};
 use crate::model::row::{RowKind, Version};
 use crate::model::time::Timestamp;
@@ -68,7 +68,8 @@ pub(super) struct Kept {
 struct Written {
     /// Of the entry: a transaction's versions are stamped below.
     at: Timestamp,
-    change: Change,
+    key: Key,
+    version: Version,
 }
 
 /// When times to live end, as far as that is known.
@@ -157,7 +158,9 @@ impl Feed {
         let before = kept.bytes;
         for (at, key, version) in written {
             kept.add(at, key, version);
-            waiting.wake(key, at);
+            if version.kind != RowKind::Page {
+                waiting.wake(key, at);
+            }
         }
         let others = self.budget.0.load(Ordering::Relaxed).saturating_sub(before);
         let most = if others + kept.bytes > NODE_MAX_BYTES { KEPT_LITTLE_BYTES } else { KEPT_MAX_BYTES };
@@ -202,25 +205,21 @@ impl Kept {
     }
 
     fn add(&mut self, at: Timestamp, key: &Key, version: &Version) {
-        if version.kind == RowKind::Page {
-            return;
-        }
         // A copy: what came in shares memory with the log entry that it came in.
         let own = Key::from_internal(Bytes::copy_from_slice(key.as_bytes())).expect("a copy of a key is one");
         let value = version.value.as_ref().map(|value| Bytes::copy_from_slice(value));
-        let change = Change::of(&own, &Version { value, ..*version });
         if let Some(end) = version.expires_at {
-            self.ends.note(end, own);
+            self.ends.note(end, own.clone());
         }
         assert!(self.written.back().is_none_or(|last| last.at <= at), "entries are applied in order");
-        self.bytes += change.bytes();
-        self.written.push_back(Written { at, change });
+        self.bytes += version_bytes(key, version);
+        self.written.push_back(Written { at, key: own, version: Version { value, ..*version } });
     }
 
     fn trim(&mut self, most: usize) {
         while self.bytes > most {
             let Some(oldest) = self.written.pop_front() else { break };
-            self.bytes -= oldest.change.bytes();
+            self.bytes -= version_bytes(&oldest.key, &oldest.version);
             self.since = self.since.max(oldest.at);
         }
         let now_ms = self.written.back().map_or(self.since, |written| written.at).ms();
@@ -272,16 +271,27 @@ impl Kept {
     }
 
     /// What was written of these keys after `after`, of entries from `from` on.
+    pub fn versions<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        after: Timestamp,
+        from: Timestamp,
+    ) -> impl Iterator<Item = (&'a Key, &'a Version)> {
+        let from = from.max(after.plus(1));
+        let first = self.written.partition_point(|written| written.at < from);
+        let later = self.written.range(first..).map(|written| (&written.key, &written.version));
+        later.filter(move |(key, version)| version.stamp > after && range.contains(key))
+    }
+
+    /// The same as those are told it who listen: of a collection there is one row that tells.
     pub fn written<'a>(
         &'a self,
         range: &'a KeyRange,
         after: Timestamp,
         from: Timestamp,
-    ) -> impl Iterator<Item = &'a Change> {
-        let from = from.max(after.plus(1));
-        let first = self.written.partition_point(|written| written.at < from);
-        let later = self.written.range(first..).map(|written| &written.change);
-        later.filter(move |change| change.stamp > after && range.contains(&change.key))
+    ) -> impl Iterator<Item = Change> {
+        let told = self.versions(range, after, from).filter(|(_, version)| version.kind != RowKind::Page);
+        told.map(|(key, version)| Change::of(key, version))
     }
 }
 

@@ -80,8 +80,7 @@ impl Frame {
         watermark: Timestamp,
         see: impl FnMut(&Key, &[VersionUntil<'_>]) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
-        let flushed = self.picture.head().state.as_ref().map_or(0, |state| state.highest_stamp);
-        match watermark >= Timestamp(flushed) && !has_ends(&*self.picture) {
+        match !has_newer(&*self.picture, watermark) && !has_ends(&*self.picture) {
             true => merge(self.in_memory(range).collect(), watermark, see),
             false => self.each(range, watermark, see),
         }
@@ -112,6 +111,12 @@ impl Frame {
             Box::new(rows.map(lent))
         })
     }
+}
+
+/// True if the file may have versions above a timestamp. Those that came of a merge have stamps of another shard.
+pub(super) fn has_newer(picture: &dyn Picture, than: Timestamp) -> bool {
+    let flushed = picture.head().state.as_ref();
+    flushed.is_some_and(|state| state.highest_stamp > than.0 || state.taking.is_some())
 }
 
 /// True if a time to live in the file may end some day.

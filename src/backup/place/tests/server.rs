@@ -143,6 +143,12 @@ impl State {
         let value = |name: &str| query.get(name).cloned().unwrap_or_default();
         let (prefix, after) = (value("prefix"), value("continuation-token"));
         let below = self.objects.iter().filter(|(name, _)| name.starts_with(&prefix) && **name > after);
+        if query.contains_key("delimiter") {
+            let folders = below.filter_map(|(name, _)| Some(name[prefix.len()..].split_once('/')?.0));
+            let told = folders
+                .map(|name| format!("<CommonPrefixes><Prefix>{prefix}{name}/</Prefix></CommonPrefixes>"));
+            return format!("<ListBucketResult>{}</ListBucketResult>", told.collect::<String>()).into_bytes();
+        }
         let page: Vec<_> = below.take(PAGE + 1).collect();
         let mut text = "<ListBucketResult>".to_owned();
         for (name, object) in page.iter().take(PAGE) {

@@ -2,10 +2,12 @@
 
 use prost::Message;
 
-use crate::model::backup::{EVERY_MAX_MS, EVERY_MIN_MS, HOLD_MAX_MS, HOLDS_MAX};
+use crate::model::backup::{
+    EVERY_MAX_MS, EVERY_MIN_MS, HOLD_MAX_MS, HOLDS_MAX, LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS,
+};
 use crate::model::system::{Listing, SystemKey, is_name};
 use crate::model::time::Timestamp;
-use crate::model::wire::{BackupDone, BackupSchedule, HoldRecord};
+use crate::model::wire::{BackupDone, BackupLog, BackupSchedule, HoldRecord};
 use crate::net::wire::{AdminReply, BackupReply, BackupRequest, HistoryHold, backup_request::Body};
 use crate::node::meta::records::Change;
 
@@ -22,11 +24,26 @@ impl Controller {
             Some(Body::Hold(hold)) => self.history_hold(hold).await?,
             Some(Body::Done(done)) => self.backup_done(done).await?,
             Some(Body::Schedule(schedule)) => self.backup_schedule(schedule).await?,
+            Some(Body::Log(log)) => self.backup_log(log).await?,
+            Some(Body::Logged(logged)) => self.backup_logged(logged).await?,
             Some(Body::Get(_)) => {}
         }
-        let backups = self.view.now().backups.clone();
-        let backup = Some(BackupReply { last: backups.last, schedule: backups.schedule });
+        // Not from the view, which may not have what was just written.
+        let backup = Some(BackupReply {
+            last: self.backup_record(&SystemKey::LastBackup)?.0,
+            schedule: self.backup_record(&SystemKey::BackupSchedule)?.0,
+            log: self.backup_record(&SystemKey::BackupLog)?.0,
+        });
         Ok(AdminReply { backup, ..AdminReply::default() })
+    }
+
+    /// With its stamp.
+    fn backup_record<R: Message + Default>(
+        &self,
+        key: &SystemKey,
+    ) -> Result<(Option<R>, Option<Timestamp>), AdminError> {
+        let (stored, stamp) = self.records.read(key)?.unzip();
+        Ok((stored.and_then(|stored| R::decode(stored).ok()), stamp))
     }
 
     async fn history_hold(&self, hold: &HistoryHold) -> Result<(), AdminError> {
@@ -78,6 +95,36 @@ impl Controller {
             (false, seen) => Change::default().put(&key, schedule.encode_to_vec(), seen),
         };
         self.keep(change).await
+    }
+
+    async fn backup_log(&self, asked: &BackupLog) -> Result<(), AdminError> {
+        check([&asked.place])?;
+        let key = SystemKey::BackupLog;
+        let (before, seen) = self.backup_record::<BackupLog>(&key)?;
+        if asked.place.is_empty() {
+            let Some(seen) = seen else { return Ok(()) };
+            return self.keep(Change::default().delete(&key, seen)).await;
+        }
+        if !(LOG_KEEP_MIN_MS..=LOG_KEEP_MAX_MS).contains(&asked.keep_ms) {
+            return Err(AdminError::Invalid("a log is kept for an hour to 35 days".to_owned()));
+        }
+        let new = BackupLog { place: asked.place.clone(), upto: self.clock.now().0, ..BackupLog::default() };
+        let log = before.filter(|before| before.place == asked.place).unwrap_or(new);
+        let log = BackupLog { keep_ms: asked.keep_ms, ..log };
+        self.keep(Change::default().put(&key, log.encode_to_vec(), seen)).await
+    }
+
+    async fn backup_logged(&self, told: &BackupLog) -> Result<(), AdminError> {
+        check([&told.failed])?;
+        let key = SystemKey::BackupLog;
+        let (log, seen) = self.backup_record::<BackupLog>(&key)?;
+        // It may have been turned off or sent elsewhere meanwhile.
+        let Some(mut log) = log.filter(|log| log.place == told.place) else { return Ok(()) };
+        if told.upto > log.upto {
+            (log.since, log.upto) = (told.since, told.upto);
+        }
+        log.failed.clone_from(&told.failed);
+        self.keep(Change::default().put(&key, log.encode_to_vec(), seen)).await
     }
 
     async fn keep(&self, change: Change) -> Result<(), AdminError> {

@@ -59,6 +59,10 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("range _/", range(key("_/nodes/"), key("_/nodes0"))),
         ("range _/ and all", range(Key::FIRST.to_bytes(), Bytes::new())),
         (
+            "versions",
+            Body::Versions(wire::VersionsRequest { start: key("app/"), end: key("b"), ..Default::default() }),
+        ),
+        (
             "changes",
             Body::Changes(wire::ChangesRequest {
                 start: key("app/"),
@@ -110,6 +114,8 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("history hold", backup(Backup::Hold(Default::default()))),
         ("backup done", backup(Backup::Done(Default::default()))),
         ("backup schedule", backup(Backup::Schedule(Default::default()))),
+        ("backup log", backup(Backup::Log(Default::default()))),
+        ("backup logged", backup(Backup::Logged(Default::default()))),
         ("backups", backup(Backup::Get(Default::default()))),
         ("access list", access(Access::List(Default::default()))),
         ("access why, me", access(Access::Why(Default::default()))),
@@ -168,6 +174,7 @@ range: admin writer reader backup app
 range all: admin writer reader backup
 range _/: admin operator backup monitor
 range _/ and all: admin backup
+versions: admin writer reader backup
 changes: admin writer reader backup app
 put: admin writer app feeder
 delete: admin writer app feeder
@@ -207,6 +214,8 @@ script flush: admin operator
 history hold: admin writer reader backup
 backup done: admin writer reader backup
 backup schedule: admin operator
+backup log: admin operator
+backup logged: admin operator
 backups: admin operator backup monitor
 access list: admin
 access why, me: all

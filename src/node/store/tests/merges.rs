@@ -2,6 +2,7 @@
 //! meanwhile.
 
 use super::*;
+use crate::model::feed::VersionQuery;
 use crate::model::wire::entry;
 
 const ATTEMPT: u64 = 5;
@@ -179,4 +180,27 @@ async fn large_rows_go_over_a_few_at_a_time() {
     let rest = right.leftover(Some(Key::from_name(b"k005").unwrap()), 1 << 20).await.unwrap();
     assert_eq!((rest.rows.len(), rest.rest.is_some()), (3, true));
     assert_eq!(after.name(), b"k002");
+}
+
+/// The file's highest stamp is the left one's, and says nothing of what came from the right.
+#[tokio::test]
+async fn changes_that_were_flushed_before_they_were_taken_over_are_told() {
+    let disk = RamDisk::default();
+    let (left, mut log) = half(&disk, "left", "a", "k050");
+    let (right, mut other) = half(&disk, "right", "k050", "");
+    other.stamp = log.stamp.plus(1 << 40);
+    let after = other.stamp;
+    number(&mut other, 50, 60);
+    other.entry(freeze());
+    other.replay(&right);
+    copy(&right, &mut log).await;
+    log.replay(&left);
+    flush(&left).await.unwrap();
+    log.entry(take_over());
+    log.replay(&left);
+    let (range, upto) = (KeyRange::user(), other.stamp);
+    let query = ChangeQuery { range: range.clone(), after, upto, from: Timestamp::ZERO };
+    assert_eq!(left.changes(&query).await.unwrap().changes.len(), 10);
+    let query = VersionQuery { range, start_stamp: Timestamp::ZERO, after, upto };
+    assert_eq!(left.versions_between(query).await.unwrap().versions.len(), 10);
 }

@@ -1,0 +1,200 @@
+//! The files of the log.
+//!
+//! ```text
+//! CLUSTER/log/HOUR/AFTER-MARK-NUMBER-ROWS        a file of a segment that goes on
+//! CLUSTER/log/HOUR/AFTER-MARK-NUMBER-ROWS-UPTO   its last one
+//! ```
+//!
+//! Each is a tile whose rows are in any order; one without a value is a deletion. Names say all that it takes to know which
+//! times are covered, so nothing is read for that. A folder has the segments that begin within an hour.
+//!
+//! Promises: a file that is read has the rows that were written. Does not: know backups.
+
+use std::collections::BTreeMap;
+
+use crate::backup::error::{BackupError, Damage};
+use crate::backup::place::PlaceError;
+use crate::backup::repository::Repository;
+use crate::backup::tile::{TileReader, TileWriter};
+use crate::client::StoredRow;
+use crate::model::time::Timestamp;
+use crate::net::exec::Exec;
+
+const HOUR_MS: u64 = 3_600_000;
+/// The longest time that a segment covers. So one that reaches into an hour lies in its folder, or in the one before.
+pub const SPAN_MAX_MS: u64 = HOUR_MS;
+
+/// One file, by what its name says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogFile {
+    pub after: Timestamp,
+    /// Drawn for each segment.
+    pub mark: u64,
+    /// Within the segment, from 0.
+    pub number: u64,
+    pub rows: u64,
+    /// Where the segment ends, if this is its last file.
+    pub upto: Option<Timestamp>,
+}
+
+/// All that was written above one timestamp and up to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Segment {
+    pub after: Timestamp,
+    pub upto: Timestamp,
+    /// Those that are there, in order; the last one is.
+    pub files: Vec<LogFile>,
+}
+
+/// The log of one cluster. Cheap to clone.
+#[derive(Clone)]
+pub struct Log {
+    pub repository: Repository,
+    pub cluster: String,
+}
+
+impl LogFile {
+    fn parse(path: &str) -> Option<LogFile> {
+        let numbers = path.rsplit('/').next()?.split('-').map(|number| number.parse().ok());
+        let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
+        let ([after, mark, number, rows], end) = numbers.split_first_chunk()?;
+        let upto = end.first().copied().map(Timestamp);
+        Some(LogFile { after: Timestamp(*after), mark: *mark, number: *number, rows: *rows, upto })
+    }
+}
+
+impl Segment {
+    fn is_whole(&self) -> bool {
+        self.files.iter().zip(0..).all(|(file, number)| file.number == number)
+    }
+}
+
+/// The segments that were written to their end, by where they begin.
+fn segments_of(files: &[LogFile]) -> Vec<Segment> {
+    let segments = files.chunk_by(|one, next| (one.after, one.mark) == (next.after, next.mark));
+    let segment = |files: &[LogFile]| {
+        Some(Segment { after: files[0].after, upto: files.last()?.upto?, files: files.to_vec() })
+    };
+    segments.filter_map(segment).collect()
+}
+
+/// Those that lead on from a time without a hole, until `until` is reached if it can be; and where they end.
+pub fn chain(segments: &[Segment], from: Timestamp, until: Timestamp) -> (Vec<Segment>, Timestamp) {
+    let (mut chain, mut end) = (Vec::new(), from);
+    for segment in segments.iter().filter(|segment| segment.is_whole()) {
+        if segment.after > end || end >= until {
+            break;
+        }
+        if segment.upto > end {
+            end = segment.upto;
+            chain.push(segment.clone());
+        }
+    }
+    (chain, end)
+}
+
+impl Log {
+    pub fn new(repository: &Repository, cluster: &str) -> Log {
+        Log { repository: repository.clone(), cluster: cluster.to_owned() }
+    }
+
+    /// Where a file lies in the repository.
+    pub fn path(&self, LogFile { after, mark, number, rows, upto }: &LogFile) -> String {
+        let end = upto.map_or(String::new(), |upto| format!("-{}", upto.0));
+        format!("{}/log/{}/{}-{mark}-{number}-{rows}{end}", self.cluster, after.ms() / HOUR_MS, after.0)
+    }
+
+    /// The segments that have something between two times, by where they begin.
+    pub async fn segments(&self, after: Timestamp, upto: Timestamp) -> Result<Vec<Segment>, BackupError> {
+        let files = self.files(after.ms().saturating_sub(SPAN_MAX_MS), upto.ms()).await?;
+        let mut segments = segments_of(&files.into_keys().collect::<Vec<_>>());
+        segments.retain(|segment| segment.upto > after && segment.after < upto);
+        Ok(segments)
+    }
+
+    /// The files of the hours that these times touch, with their lengths.
+    async fn files(&self, from_ms: u64, to_ms: u64) -> Result<BTreeMap<LogFile, u64>, BackupError> {
+        let (place, folder) = (&self.repository.place, format!("{}/log", self.cluster));
+        let mut files = BTreeMap::new();
+        for hour in place.folders(&folder).await? {
+            if hour.parse().is_ok_and(|hour| (from_ms / HOUR_MS..=to_ms / HOUR_MS).contains(&hour)) {
+                for listed in place.list(&format!("{folder}/{hour}")).await? {
+                    let file = LogFile::parse(&listed.name).filter(|file| self.path(file) == listed.name);
+                    files.extend(file.map(|file| (file, listed.bytes)));
+                }
+            }
+        }
+        Ok(files)
+    }
+
+    pub async fn put(&self, file: &LogFile, rows: Vec<StoredRow>, exec: Exec) -> Result<(), BackupError> {
+        assert_eq!(file.rows, rows.len() as u64, "a name says how many rows there are");
+        let path = self.path(file);
+        let mut writer = TileWriter::new(self.repository.file_key(&path));
+        let content = exec.blocking(move || {
+            rows.iter().for_each(|row| writer.push(row));
+            writer.finish()
+        });
+        Ok(self.repository.place.put(&path, content.await).await?)
+    }
+
+    pub async fn get(self, file: LogFile, exec: Exec) -> Result<Vec<StoredRow>, BackupError> {
+        let path = self.path(&file);
+        let content = match self.repository.place.get(&path).await {
+            Err(PlaceError::Absent { .. }) => return Err(BackupError::damaged(path, Damage::Missing)),
+            content => content?,
+        };
+        let key = self.repository.file_key(&path);
+        let rows = exec.blocking(move || TileReader::new(content, key)?.collect::<Result<Vec<_>, _>>());
+        let rows = rows.await.map_err(|error| BackupError::damaged(&path, error))?;
+        match rows.len() as u64 {
+            found if found == file.rows => Ok(rows),
+            found => Err(BackupError::damaged(path, Damage::Rows { found, wanted: file.rows })),
+        }
+    }
+
+    /// Removes what no time from `at` on needs; how many files and bytes that are. The newest go first, so that what is
+    /// left if it breaks off has no hole.
+    pub async fn remove_before(&self, at: Timestamp, dry_run: bool) -> Result<(usize, u64), BackupError> {
+        let files = self.files(0, at.ms()).await?;
+        let (mut count, mut bytes, mut end) = (0, 0, None);
+        for (file, length) in files.iter().rev() {
+            end = file.upto.map(|upto| (file.mark, upto)).or(end.filter(|(mark, _)| *mark == file.mark));
+            // One without its last file may still be written, and end as late as any can.
+            let upto = end.map_or(Timestamp::from_ms(file.after.ms() + SPAN_MAX_MS), |(_, upto)| upto);
+            if upto <= at {
+                (count, bytes) = (count + 1, bytes + length);
+                if !dry_run {
+                    self.repository.place.remove(&self.path(file)).await?;
+                }
+            }
+        }
+        Ok((count, bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reach(names: &[&str], from: u64) -> u64 {
+        let mut files: Vec<_> = names.iter().filter_map(|name| LogFile::parse(name)).collect();
+        files.sort();
+        chain(&segments_of(&files), Timestamp(from), Timestamp::MAX).1.0
+    }
+
+    #[test]
+    fn only_whole_segments_without_a_hole_lead_on() {
+        assert_eq!(reach(&["10-1-0-0-20", "20-2-0-5", "20-2-1-5-30", "notes.txt", "30-1"], 15), 30);
+        assert_eq!(reach(&["10-1-0-0-20"], 9), 9, "it begins too late");
+        assert_eq!(reach(&["10-1-0-0-20", "21-2-0-5-30"], 10), 20, "a hole");
+        assert_eq!(reach(&["10-1-0-0-20", "20-2-0-5"], 10), 20, "it was not written to its end");
+        assert_eq!(reach(&["10-1-0-0-20", "20-2-1-5-30"], 10), 20, "its first file is lost");
+        assert_eq!(reach(&["10-1-0-5", "10-2-1-5-30"], 10), 10, "files of two writers make no segment");
+        assert_eq!(
+            reach(&["10-1-0-0-25", "10-2-0-0-20", "20-3-0-0-22", "22-4-0-0-40"], 10),
+            40,
+            "two at once"
+        );
+    }
+}

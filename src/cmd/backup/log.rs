@@ -1,0 +1,127 @@
+//! `nomad backup log`: every change between backups.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use crate::client::Client;
+use crate::cmd::backup::opening::for_nodes;
+use crate::cmd::backup::schedule::ask;
+use crate::cmd::exit::Exit;
+use crate::cmd::fail::{Answer, Failure};
+use crate::cmd::global::Global;
+use crate::cmd::{session, spell, table};
+use crate::model::wire::BackupLog;
+use crate::net::wire::{BackupsGet, backup_request::Body};
+use crate::tui::escape;
+
+/// How long it waits to say whether a new log works, and how often it looks.
+const BEGINS_WITHIN: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Have the cluster log every change, so that any time can be restored
+///
+///   nomad backup log s3://BUCKET/PREFIX --keep 7d
+///   nomad backup log
+///   nomad backup log --off
+///
+/// The log lies beside the backups, so make the first with nomad backup now.
+/// It is written every three seconds by the node that leads the cluster: all
+/// nodes need what opens the place, as nomad backup schedule --help says.
+/// Without a place it shows which times nomad restore PLACE --at TIME takes.
+#[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
+pub struct Log {
+    /// Where the backups are: a folder that all nodes share, or s3://BUCKET/PREFIX
+    #[arg(value_name = "PLACE")]
+    place: Option<String>,
+
+    /// How far back it is to reach, 1h to 35d
+    #[arg(long, value_name = "TIME", value_parser = spell::duration, default_value = "7d", requires = "place")]
+    keep: Duration,
+
+    /// No longer; what was logged stays
+    #[arg(long, conflicts_with = "place")]
+    off: bool,
+}
+
+#[derive(Default, Serialize)]
+struct Told {
+    place: Option<String>,
+    keep_ms: Option<u64>,
+    /// Any time between these can be restored.
+    since_ms: Option<u64>,
+    upto_ms: Option<u64>,
+    failed: Option<String>,
+}
+
+impl Log {
+    pub async fn run(self, global: &Global) -> Answer {
+        let place = self.place.as_deref().map(for_nodes).transpose()?;
+        let client = session::connect(global).await?;
+        let log = match place {
+            Some(place) => begin(&client, place, self.keep).await?,
+            None if self.off => ask(&client, Body::Log(BackupLog::default())).await?.log,
+            None => current(&client).await?,
+        };
+        let told = log.map(Told::new).unwrap_or_default();
+        global.ui().show(&told, || told.page(), || told.place.clone().unwrap_or_default())?;
+        Ok(if told.failed.is_some() { Exit::No } else { Exit::Done })
+    }
+}
+
+async fn current(client: &Client) -> Result<Option<BackupLog>, Failure> {
+    Ok(ask(client, Body::Get(BackupsGet {})).await?.log)
+}
+
+/// Turns it on. If the cluster cannot use a new place, it goes on as before: a typing mistake ends no log.
+async fn begin(client: &Client, place: String, keep: Duration) -> Result<Option<BackupLog>, Failure> {
+    let before = current(client).await?.unwrap_or_default();
+    let asked = BackupLog { place, keep_ms: keep.as_millis() as u64, ..BackupLog::default() };
+    let (mut log, began) = (ask(client, Body::Log(asked)).await?.log, Instant::now());
+    while log.as_ref().is_some_and(|log| log.since == 0 && log.failed.is_empty())
+        && began.elapsed() < BEGINS_WITHIN
+    {
+        sleep(LOOK_EVERY).await;
+        log = current(client).await?;
+    }
+    let is_useless =
+        |log: &mut BackupLog| log.since == 0 && !log.failed.is_empty() && log.place != before.place;
+    let Some(BackupLog { place, failed, .. }) = log.take_if(is_useless) else { return Ok(log) };
+    ask(client, Body::Log(before)).await?;
+    Err(Failure::new(Exit::No, format!("the cluster cannot log in {place}"))
+        .because(plain(&failed))
+        .cure("nomad backup ls PLACE, on each node and with the environment of its nomad serve"))
+}
+
+fn plain(text: &str) -> String {
+    escape::cell(text.as_bytes())
+}
+
+impl Told {
+    fn new(log: BackupLog) -> Told {
+        let (since_ms, upto_ms) = log.window_ms().unzip();
+        let failed = Some(log.failed).filter(|failed| !failed.is_empty());
+        Told { place: Some(log.place), keep_ms: Some(log.keep_ms), since_ms, upto_ms, failed }
+    }
+
+    fn page(&self) -> String {
+        let Some((place, keep_ms)) = self.place.as_ref().zip(self.keep_ms) else {
+            return "the cluster logs no changes: nomad backup log PLACE".to_owned();
+        };
+        let restores = match self.since_ms.zip(self.upto_ms) {
+            Some((since_ms, upto_ms)) => {
+                format!("any time from {} to {}", spell::moment(since_ms), spell::moment(upto_ms))
+            }
+            None => "nothing yet: it catches up, or makes a backup first".to_owned(),
+        };
+        let mut rows = vec![
+            ("place", plain(place)),
+            ("kept for", crate::tui::spell::short_span(keep_ms)),
+            ("restores", restores),
+        ];
+        rows.extend(self.failed.as_ref().map(|why| ("failed", plain(why))));
+        table::pairs(&rows)
+    }
+}

@@ -3,9 +3,9 @@
 
     read_backup.py FOLDER [BACKUP]
 
-prints each row of a backup, of the newest if none is named, as a line of JSON. Bytes that are no text are in base64,
-and their field's name says so. Encrypted backups are not read. Needs Python 3.14, or `zstandard` from PyPI; checks
-every block, which takes Python a second for each 6 MB or so.
+prints each row of a backup as a line of JSON; if none is named, of the newest with all that was logged since. Bytes
+that are no text are in base64, and their field's name says so. Encrypted backups are not read. Needs Python 3.14, or
+`zstandard` from PyPI; checks every block, which takes Python a second for each 6 MB or so.
 """
 
 import base64
@@ -14,6 +14,7 @@ import signal
 import struct
 import sys
 from collections.abc import Callable, Iterator
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
@@ -125,6 +126,28 @@ def rows_of_part(tiles: list[Path]) -> Iterator[Row]:
         yield row
 
 
+def logged(log: Path, since: int) -> dict[bytes, Row]:
+    """The newest row of each key that has changed after a timestamp. Here one without a value is a deletion."""
+    files = sorted(([int(number) for number in path.name.split("-")], path) for path in log.glob("*/[0-9]*"))
+    newest: dict[bytes, Row] = {}
+    end = furthest = since
+    for _, of_segment in groupby(files, key=lambda file: file[0][:2]):
+        names, paths = zip(*of_segment)
+        if len(names[-1]) < 5:
+            continue  # it was never written to its end
+        after, _, last, _, upto = names[-1]
+        furthest = max(furthest, upto)
+        if after <= end < upto and len(paths) == last + 1:
+            rows = [row for path in paths for row in rows_of_tile(path)]
+            if len(rows) != sum(name[3] for name in names):
+                raise ValueError(f"the segment of {paths[0]} lacks rows")
+            newest.update((row.key, row) for row in sorted(rows, key=lambda row: row.stamp) if row.stamp > end)
+            end = upto
+    if end < furthest:
+        raise ValueError(f"the log has a hole after {end}")
+    return newest
+
+
 def spelled(name: str, data: bytes) -> dict[str, str]:
     try:
         return {name: data.decode()}
@@ -147,10 +170,16 @@ def main(folder: Path, backup: str = "") -> None:
     if not records:
         sys.exit(f"{folder} has no such backup")
     tiles = records[-1].parent.parent / "tiles"
-    for part in json.loads(records[-1].read_text())["parts"]:
+    record = json.loads(records[-1].read_text())
+    changed = {} if backup or record.get("recovered") else logged(tiles.parent / "log", int(record["at"]))
+    for row in changed.values():
+        if row.value is not None:
+            print(line(row))
+    for part in record["parts"]:
         rows = 0
         for row in rows_of_part([tiles / tile["id"][:2] / tile["id"] for tile in part["tiles"]]):
-            print(line(row))
+            if row.key not in changed:
+                print(line(row))
             rows += 1
         if rows != part["rows"]:
             raise ValueError(f"a part has {rows} rows instead of {part['rows']}")

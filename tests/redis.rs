@@ -4,6 +4,8 @@
 //! to a cluster, in both versions of the protocol, and the answers must be the same to the byte. A seed that fails
 //! is told: `NODENOMAD_REDIS_SEED=N` repeats it.
 
+#[path = "redis/edges.rs"]
+mod edges;
 #[path = "redis/secure.rs"]
 mod secure;
 #[path = "redis/programs.rs"]

@@ -3,6 +3,7 @@
 import os
 import sys
 import threading
+from urllib.parse import quote
 
 DOORS = [door.rsplit(":", 1) for door in os.environ["DOORS"].split(",")]
 HOST, PORT = DOORS[0][0], int(DOORS[0][1])
@@ -31,3 +32,11 @@ def tls():
     if not CA:
         return {}
     return {"ssl": True, "ssl_ca_certs": CA, "username": NAME, "password": PASSWORD}
+
+
+def url(door: list[str], database: int) -> str:
+    """The same as an address."""
+    host, port = door
+    if not CA:
+        return f"redis://{host}:{port}/{database}"
+    return f"rediss://{NAME}:{quote(PASSWORD or '')}@{host}:{port}/{database}?ssl_cert_reqs=required&ssl_ca_certs={CA}"

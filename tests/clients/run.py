@@ -22,7 +22,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = ["redis_py.py", "django_cache.py", "locks.py", "ioredis.js", "node_redis.js", "redlock.js", "rate_limits.js"]
-PROGRAMS += ["bullmq.js", "connect_redis.js", "socketio.js", "redis_cli.sh"]
+PROGRAMS += ["bullmq.js", "connect_redis.js", "socketio.js", "redis_cli.sh", "celery_tasks.py", "rq_jobs.py", "redis_rs"]
 NAME, PASSWORD = "app", "open sesame"
 # How long a program works before, without and after the node that is killed, in seconds.
 BEFORE, WITHOUT, AFTER = 2, 4, 2
@@ -110,11 +110,15 @@ def command_of(program):
     """How a program is run; None, and why, if what it needs is not here."""
     if program.endswith(".py"):
         python = os.environ.get("PYTHON", sys.executable)
-        has = subprocess.run([python, "-c", "import redis, django_redis"], capture_output=True).returncode == 0
-        return ([python, program], None) if has else (None, "redis-py and Django are not installed")
+        has = subprocess.run([python, "-c", "import redis, django_redis, celery, rq"], capture_output=True).returncode == 0
+        return ([python, program], None) if has else (None, "what requirements.txt names is not installed")
     if program.endswith(".js"):
         has = shutil.which("node") and (HERE / "node_modules" / "ioredis").exists()
         return (["node", program], None) if has else (None, "Node.js or its packages are not installed")
+    if program == "redis_rs":
+        options = ["--quiet", "--manifest-path", HERE / program / "Cargo.toml"]
+        has = subprocess.run(["cargo", "fetch", *options], capture_output=True).returncode == 0
+        return (["cargo", "run", *options], None) if has else (None, "redis-rs cannot be fetched")
     has = shutil.which(os.environ.setdefault("REDIS_CLI", "redis-cli"))
     return (["bash", program], None) if has else (None, "redis-cli is not installed")
 

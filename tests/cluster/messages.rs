@@ -6,9 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad::gateway::redis::waiting::LOOK_EVERY;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::simulated::resp::{Doors, Told, words};
 use crate::simulated::{World, for_seeds};
 
 const CHANNELS: [&str; 6] = ["art", "film", "news", "sport", "tech", "world"];
@@ -186,4 +188,32 @@ fn all_hear_one_order() {
         assert!(count > 100, "only {count}");
         ears.iter().for_each(|ear| assert_eq!(heard(ear), first));
     });
+}
+
+/// The first time the other door opens too late to hear that somebody waits, so no notice comes.
+#[test]
+fn who_waits_for_a_key_is_served_through_any_door_also_without_a_notice() {
+    for_seeds(
+        "who_waits_for_a_key_is_served_through_any_door_also_without_a_notice",
+        [1],
+        |world| async move {
+            world.whole(3).await;
+            let doors = Doors::new(&world);
+            let mut waiting = doors.come(0).await.unwrap();
+            let second = Duration::from_secs(1);
+            for (after, within) in [(second, LOOK_EVERY), (Duration::ZERO, second), (LOOK_EVERY * 5, second)]
+            {
+                let push = async {
+                    sleep(after).await;
+                    doors.come(1).await.unwrap().ask(&[words("RPUSH queue x")]).await.unwrap()
+                };
+                let pop = [words("BLPOP queue 0")];
+                let (popped, _) = tokio::join!(waiting.ask_within(after + within, &pop), push);
+                assert!(
+                    matches!(popped.as_deref(), Some([Told::Array(Some(_))])),
+                    "after {after:?}: {popped:?}"
+                );
+            }
+        },
+    );
 }

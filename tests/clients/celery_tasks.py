@@ -1,0 +1,31 @@
+"""Celery: tasks, chains and chords. The broker is at one node and the results are at another."""
+
+from celery import Celery, chord
+from celery.contrib.testing.worker import start_worker
+
+from doors import DOORS, begin, is_over, url
+
+app = Celery("sums", broker=url(DOORS[0], 3), backend=url(DOORS[-1], 4))
+done = []
+
+
+@app.task(name="add")
+def add(a, b):
+    done.append((a, b))
+    return a + b
+
+
+@app.task(name="total")
+def total(numbers):
+    return sum(numbers)
+
+
+with start_worker(app, pool="threads", concurrency=4, perform_ping_check=False, shutdown_timeout=30):
+    begin()
+    rounds = 0
+    while not is_over():
+        rounds += 1
+        assert (add.s(rounds, 10) | add.s(20))().get(timeout=30) == rounds + 30
+        assert chord(add.s(rounds, n) for n in range(4))(total.s()).get(timeout=30) == 4 * rounds + 6
+assert len(done) == len(set(done)) == 6 * rounds, "each task is done once"
+print(f"{7 * rounds} tasks")

@@ -57,6 +57,7 @@ pub struct Writer {
 /// The times that can be restored, and any between them.
 #[derive(Clone, Copy)]
 struct Window {
+    /// Zero until somebody has looked, which takes a while: the cluster knows what it was.
     since: Timestamp,
     upto: Timestamp,
 }
@@ -89,12 +90,12 @@ impl Writer {
         }
     }
 
-    /// From the newest backup to where the log ends; `None`: there is none to go on from.
+    /// Where the log ends that leads on from the newest backup; `None`: there is none to go on from.
     async fn last_window(&self) -> Result<Option<Window>, BackupError> {
         let Some(newest) = self.backups().await?.pop() else { return Ok(None) };
         let Some(since) = self.time_of(&newest).await? else { return Ok(None) };
         let segments = self.log.segments(since, Timestamp::MAX).await?;
-        Ok(Some(Window { since, upto: chain(&segments, since, Timestamp::MAX).1 }))
+        Ok(Some(Window { since: Timestamp::ZERO, upto: chain(&segments, since, Timestamp::MAX).1 }))
     }
 
     async fn backups(&self) -> Result<Vec<Named>, BackupError> {

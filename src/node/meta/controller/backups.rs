@@ -121,7 +121,9 @@ impl Controller {
         // It may have been turned off or sent elsewhere meanwhile.
         let Some(mut log) = log.filter(|log| log.place == told.place) else { return Ok(()) };
         if told.upto > log.upto {
-            (log.since, log.upto) = (told.since, told.upto);
+            log.upto = told.upto;
+            // A writer that has just begun does not know yet.
+            log.since = if told.since == 0 { log.since } else { told.since };
         }
         log.failed.clone_from(&told.failed);
         self.keep(Change::default().put(&key, log.encode_to_vec(), seen)).await

@@ -329,6 +329,24 @@ fn who_waits_longest_is_served_first() {
 
 /// None gets in the way of the others for good, and what one has written the next one finds.
 #[test]
+fn a_reader_of_a_stream_waits_for_no_other() {
+    let (_cluster, port) = open_to("admin");
+    let [mut ahead, mut behind, mut writer] = [port; 3].map(Line::open);
+    let mut block = |line: &mut Line, id: &[u8], count: usize| {
+        line.send(&[b"XREAD", b"BLOCK", b"0", b"STREAMS", b"s", id]);
+        let begin = Instant::now();
+        while !writer.ask("INFO clients").contains(&format!("blocked_clients:{count}")) {
+            assert!(begin.elapsed() < LIMIT);
+        }
+    };
+    block(&mut ahead, b"9-9", 1);
+    block(&mut behind, b"0", 2);
+    writer.ask("XADD s 1-1 f v");
+    assert!(behind.reply().contains("1-1"));
+    assert!(behind.ask("XREAD BLOCK 0 STREAMS s 0").contains("1-1"));
+}
+
+#[test]
 fn who_wants_the_same_keys_takes_turns() {
     const CONNECTIONS: usize = 24;
     const ROUNDS: usize = 20;

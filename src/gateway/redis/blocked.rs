@@ -9,6 +9,7 @@ use super::reply::Reply;
 use super::session::{Session, failed};
 use super::table::Command;
 use super::together::{Answers, Job};
+use super::waiting::Wish;
 use crate::client::Error;
 
 impl Session {
@@ -36,10 +37,11 @@ impl Session {
             {
                 return Ok(reply);
             }
-            let place = self.door.waiters.enter(database, keys).await;
+            let wish = if command == Command::Xread { Wish::Read } else { Wish::Take };
+            let place = self.door.waiters.enter(database, keys, wish).await;
             loop {
                 // Others wait for longer: what there is is theirs.
-                if place.is_first()
+                if (wish == Wish::Read || place.is_first())
                     && let Some(reply) = attempt().await?
                 {
                     return Ok(reply);

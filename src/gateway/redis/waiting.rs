@@ -1,7 +1,8 @@
 //! Those who wait for something to come to a key.
 //!
 //! Each door has a line a key, and only who is first in one of his lines looks: when something has come, and when he has
-//! become the first. So the longest waiting is served first, and a crowd that waits costs nothing.
+//! become the first. So the longest waiting is served first, and a crowd that waits costs nothing. Readers of streams take
+//! nothing away, and each wants other entries: they all look.
 //!
 //! What is written through another node's door is heard of by a notice, if that door knows that somebody waits here: it
 //! is told when a line begins, and again as long as there is one. A notice may get lost, so now and then the door reads
@@ -58,8 +59,16 @@ struct Lines {
 struct Line {
     /// In the order of their coming.
     places: BTreeMap<u64, Arc<Notify>>,
+    readers: BTreeMap<u64, Arc<Notify>>,
     /// The version that the key had when the door last read it.
     seen: Option<Timestamp>,
+}
+
+/// What somebody does with what comes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wish {
+    Take,
+    Read,
 }
 
 /// Somebody's place in some lines. Dropping it ends that.
@@ -75,8 +84,8 @@ impl Line {
         self.places.keys().next() == Some(&id)
     }
 
-    fn wake_first(&self) {
-        self.places.values().take(1).for_each(|first| first.notify_one());
+    fn wake(&self) {
+        self.places.values().take(1).chain(self.readers.values()).for_each(|look| look.notify_one());
     }
 }
 
@@ -87,8 +96,8 @@ impl Waiters {
 
     /// Takes the last place in the lines of these keys. Returns once other doors know of those that are new, so that
     /// they tell of whatever comes after the next look.
-    pub async fn enter(self: &Arc<Waiters>, database: Database, keys: &[Bytes]) -> Place {
-        let (place, new) = self.take_place(database, keys);
+    pub async fn enter(self: &Arc<Waiters>, database: Database, keys: &[Bytes], wish: Wish) -> Place {
+        let (place, new) = self.take_place(database, keys, wish);
         for some in batches(&new) {
             // In a box: whoever waits for long needs no room for it.
             Box::pin(self.messages.notify(notice(some, false))).await;
@@ -97,7 +106,7 @@ impl Waiters {
     }
 
     /// With the lines that begin by it.
-    fn take_place(self: &Arc<Waiters>, database: Database, keys: &[Bytes]) -> (Place, Vec<Name>) {
+    fn take_place(self: &Arc<Waiters>, database: Database, keys: &[Bytes], wish: Wish) -> (Place, Vec<Name>) {
         let look = Arc::new(Notify::new());
         let mut names: Vec<Name> = keys.iter().map(|key| (database, key.clone())).collect();
         names.sort_unstable();
@@ -108,7 +117,9 @@ impl Waiters {
         let id = lines.last;
         let new = names.iter().filter(|name| !lines.here.contains_key(name)).cloned().collect();
         for name in &names {
-            lines.here.entry(name.clone()).or_default().places.insert(id, Arc::clone(&look));
+            let line = lines.here.entry(name.clone()).or_default();
+            let places = if wish == Wish::Take { &mut line.places } else { &mut line.readers };
+            places.insert(id, Arc::clone(&look));
         }
         (Place { waiters: Arc::clone(self), id, names, look }, new)
     }
@@ -129,7 +140,7 @@ impl Waiters {
         let lines = self.lines.lock();
         for key in keys {
             let name = (database, key.clone());
-            lines.here.get(&name).into_iter().for_each(Line::wake_first);
+            lines.here.get(&name).into_iter().for_each(Line::wake);
             if lines.elsewhere.get(&name).is_some_and(|until| Instant::now() < *until) {
                 let (messages, notice) = (Arc::clone(&self.messages), notice(&[name], true));
                 self.exec.spawn(async move { messages.notify(notice).await });
@@ -154,7 +165,7 @@ impl Waiters {
         let (mut lines, until) = (self.lines.lock(), Instant::now() + COUNTS_FOR);
         for name in [key].into_iter().chain(more).map(|key| (database, key)) {
             if came {
-                lines.here.get(&name).into_iter().for_each(Line::wake_first);
+                lines.here.get(&name).into_iter().for_each(Line::wake);
             } else if let Some(known) = lines.elsewhere.get_mut(&name) {
                 *known = until;
             } else if lines.elsewhere.len() < ELSEWHERE_MAX {
@@ -188,7 +199,7 @@ impl Waiters {
             let stamp = found.as_ref().ok().and_then(|found| Some(found.get(&key)?.as_ref()?.value.stamp));
             // If nobody can say, each finds out for himself.
             if std::mem::replace(&mut line.seen, stamp) != stamp || found.is_err() {
-                line.wake_first();
+                line.wake();
             }
         }
     }
@@ -228,11 +239,12 @@ impl Drop for Place {
             let Some(line) = lines.here.get_mut(name) else { continue };
             let was_first = line.begins_with(self.id);
             line.places.remove(&self.id);
-            if line.places.is_empty() {
+            line.readers.remove(&self.id);
+            if line.places.is_empty() && line.readers.is_empty() {
                 lines.here.remove(name);
             } else if was_first {
                 // There may be more.
-                line.wake_first();
+                line.wake();
             }
         }
     }

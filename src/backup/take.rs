@@ -325,7 +325,7 @@ impl Running {
             filling.bytes += bytes;
             filling
         };
-        let filling = self.take.exec.blocking(work).await;
+        let filling = self.take.exec.behind(work).await;
         if let Some(bytes_per_s) = self.take.bytes_per_s {
             let due = Duration::from_secs_f64(looked_at as f64 / bytes_per_s.max(1) as f64);
             tokio::time::sleep_until(self.began + due).await;
@@ -338,7 +338,7 @@ impl Running {
         let Filling { id, writer, bytes } = filling;
         let (rows, mut tiles) = (writer.rows(), Vec::new());
         if rows > 0 {
-            let content = self.take.exec.blocking(move || writer.finish()).await;
+            let content = self.take.exec.behind(move || writer.finish()).await;
             let tile = self.take.repository.put_tile(&self.cluster, id, content).await?;
             self.progress.lock().written_bytes += tile.bytes;
             tiles.push(tile);

@@ -48,6 +48,8 @@ pub const PAGE_MAX_ROWS: usize = 4096;
 const SMALL_PAGE_ROWS: usize = 2;
 /// Bytes in one page; a single larger row still goes, alone.
 pub const PAGE_MAX_BYTES: usize = 1 << 20;
+/// The same for whoever copies all that is stored: nobody waits for him, and others wait while a page is made and sent.
+const COPY_PAGE_BYTES: usize = 128 << 10;
 /// Keys of one request that are read at once.
 const READ_AT_ONCE: usize = 64;
 /// Bytes of one write, keys and all. It must fit the log's records and the frames that carry it to the other
@@ -252,7 +254,7 @@ impl Requests {
                 0 => PAGE_MAX_ROWS,
                 limit => limit.min(PAGE_MAX_ROWS),
             },
-            max_bytes: PAGE_MAX_BYTES,
+            max_bytes: if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES },
             reverse: asked.reverse,
         };
         let replica = self.shard(asked.shard)?;

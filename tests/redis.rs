@@ -297,6 +297,18 @@ fn collections_small_and_large() {
     assert_eq!((line.ask("FLUSHDB"), line.ask("DBSIZE")), (r"+OK\r\n".into(), r":0\r\n".into()));
 }
 
+/// Its head has the same bytes afterwards.
+#[test]
+fn a_page_that_was_read_is_read_anew_after_a_change() {
+    let (_cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    line.ask(&(0..3000).fold("HSET h".to_owned(), |line, n| format!("{line} field{n} a")));
+    for value in ["b", "c"] {
+        line.ask(&format!("HSET h field7 {value}"));
+        (0..2).for_each(|_| assert_eq!(line.ask("HGET h field7"), format!(r"$1\r\n{value}\r\n")));
+    }
+}
+
 #[test]
 fn who_waits_longest_is_served_first() {
     let (_cluster, port) = open_to("admin");

@@ -8,13 +8,15 @@
 //! Time stands still in it: it is that of the snapshot. Does not: commit.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::collections::{self, Moment};
+use super::page_cache::{PageCache, PageName};
 use super::reply::Reply;
-use super::table::Entry;
+use super::table::{Does, Entry};
 use super::view::{Content, Missing, Row, Stop, Unread, View, Written};
 use crate::client::{Cause, Error, Found, Txn};
 use crate::model::collection::{Kind, PageNumber, may_have_pages};
@@ -76,6 +78,7 @@ pub struct Keyspace {
     before: Vec<Before>,
     /// For generations, and for commands that draw.
     chance: Chance,
+    cache: Option<Arc<PageCache>>,
 }
 
 impl Held {
@@ -140,7 +143,12 @@ impl Keyspace {
             pages: BTreeMap::new(),
             before: Vec::new(),
             chance,
+            cache: None,
         }
+    }
+
+    pub fn with_cache(self, cache: &Arc<PageCache>) -> Keyspace {
+        Keyspace { cache: Some(Arc::clone(cache)), ..self }
     }
 
     /// What time it is for all commands of this transaction, milliseconds since 1970.
@@ -276,8 +284,40 @@ impl Keyspace {
             if keys.iter().all(|key| self.found.contains_key(key)) {
                 return Ok(damaged("a page is not there"));
             }
-            self.read(keys).await?;
+            // What is about to be changed is not worth keeping.
+            match self.cache.clone().filter(|_| matches!(entry.does, Does::Reads)) {
+                Some(cache) => self.read_through(&cache, &missing, keys).await?,
+                None => self.read(keys).await?,
+            }
         }
+    }
+
+    /// Reads what the cache does not have. The transaction relies on the heads, which is enough for their pages.
+    async fn read_through(
+        &mut self,
+        cache: &PageCache,
+        missing: &BTreeSet<Missing>,
+        keys: Vec<Key>,
+    ) -> Result<(), Error> {
+        let mut unknown: Vec<PageName> = Vec::new();
+        for (missing, key) in missing.iter().zip(&keys).filter(|(missing, _)| missing.page.is_some()) {
+            let Some(Some(head)) = self.found.get(&self.database.key(&missing.key)?) else { continue };
+            let name = (key.clone(), head.value.stamp);
+            match cache.get(&name) {
+                Some(page) => {
+                    self.unread.take(page.value.value.len())?;
+                    self.found.insert(name.0, Some(page));
+                }
+                None => unknown.push(name),
+            }
+        }
+        self.read(keys).await?;
+        for name in unknown {
+            if let Some(Some(page)) = self.found.get(&name.0) {
+                cache.put(name, page.clone());
+            }
+        }
+        Ok(())
     }
 
     fn key_of(&self, missing: &Missing) -> Result<Key, Error> {

@@ -6,7 +6,7 @@
 //! | bytes on the wire | [`request`], [`reply`]; [`number`] is as Redis reads and writes it |
 //! | which commands there are | [`table`] |
 //! | what they do to keys | [`keyspace`] is what they see; [`strings`], [`keys`]; [`short`] for single keys without a transaction |
-//! | what they do to collections | [`collections`] has them all; [`hashes`], [`lists`], [`sets`], [`sorted_sets`], [`streams`], [`encoding`]; [`view`] is what they see, [`arguments`] what they have in common |
+//! | what they do to collections | [`collections`] has them all; [`hashes`], [`lists`], [`sets`], [`sorted_sets`], [`streams`], [`encoding`]; [`view`] is what they see, [`arguments`] what they have in common; [`page_cache`] |
 //! | one command in a transaction | [`single`] |
 //! | several commands at one moment | [`together`]; [`turns`] for keys that many want; [`pipeline`] |
 //! | waiting for something to come | [`blocking`] says for what, [`waiting`] who is next; `blocked` |
@@ -43,6 +43,7 @@ pub mod sorted_sets;
 pub mod streams;
 pub mod encoding;
 pub mod collections;
+pub mod page_cache;
 pub mod keyspace;
 pub mod blocking;
 pub mod catalog;

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use super::keyspace::{Keyspace, Traces};
 use super::leavings;
+use super::page_cache::PageCache;
 use super::together::{Answers, Job};
 use super::waiting::Waiters;
 use crate::client::{Cause, Client, Error, Txn};
@@ -50,12 +51,13 @@ pub struct Turns {
     exec: Exec,
     chance: Chance,
     waiters: Arc<Waiters>,
+    pages: Arc<PageCache>,
     lines: Mutex<HashMap<Name, mpsc::UnboundedSender<Waiting>>>,
 }
 
 impl Turns {
     pub fn new(client: Client, waiters: Arc<Waiters>, exec: Exec, chance: Chance) -> Arc<Turns> {
-        Arc::new(Turns { client, exec, chance, waiters, lines: Mutex::default() })
+        Arc::new(Turns { client, exec, chance, waiters, pages: Arc::default(), lines: Mutex::default() })
     }
 
     /// Does a job, whoever else wants its keys.
@@ -165,7 +167,8 @@ impl Turns {
     /// Tries a job once.
     async fn alone(&self, job: &Job) -> Result<Answers, Error> {
         let txn = self.client.database(job.database).begin();
-        let mut keyspace = Keyspace::new(txn.clone(), job.database, job.ranges(), self.chance.fork());
+        let mut keyspace = Keyspace::new(txn.clone(), job.database, job.ranges(), self.chance.fork())
+            .with_cache(&self.pages);
         let answers = job.run(&mut keyspace).await?;
         let traces = keyspace.finish().await?;
         txn.commit().await?;

@@ -77,7 +77,6 @@ impl Replica {
     /// again. Those of a read at that time.
     pub async fn settle_changes(&self, range: &KeyRange, upto: Timestamp) -> Result<(), ReadError> {
         self.prepare_at(upto).await?;
-        self.settled.fetch_max(upto.0, Ordering::AcqRel);
         self.check_covers(range)?;
         let at = Some(upto);
         self.check_held(

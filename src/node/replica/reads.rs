@@ -7,7 +7,7 @@
 //! **At a timestamp T** (leader only): the clock is moved past T, what is under way at or below T is waited
 //! for, leadership is confirmed, all that the log held then is applied, and a ceiling at or above T is
 //! committed before the answer is given. So no later write can be stamped at or below T, by this leader or
-//! any other: the answer at T stays the answer.
+//! any other: the answer at T stays the answer. That is done once: further reads at or below T need no round.
 //!
 //! **Expiry** is judged at a time no higher than the committed ceiling, for the same reason: a key seen
 //! expired once never comes back, whatever clocks do. Nor may what was under way then, or was given up, be
@@ -32,6 +32,8 @@
 //! - A read below the watermark is refused, also if it gets there meanwhile: guarded by
 //!   `node::store::tests::versions::reads_at_any_remembered_time_are_those_of_the_model`, and in
 //!   `check_history`.
+
+use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 
@@ -172,14 +174,16 @@ impl Replica {
     pub(super) async fn prepare_at(&self, at: Timestamp) -> Result<(), ReadError> {
         self.check_history(Some(at))?;
         // A follower that has applied something stamped above T has everything at or below it.
-        if self.applied().borrow().stamp >= at {
+        if self.applied().borrow().stamp >= at || self.settled.load(Ordering::Acquire) >= at.0 {
             return Ok(());
         }
         self.clock.merge(at)?;
         self.proposer.settled(at).await;
         let confirmed = self.confirm().await?;
         self.settle(confirmed).await?;
-        self.promise(at).await
+        self.promise(at).await?;
+        self.settled.fetch_max(at.0, Ordering::AcqRel);
+        Ok(())
     }
 
     /// Returns once all is applied that the log held when this replica was confirmed as leader: a write that

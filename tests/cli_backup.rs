@@ -60,6 +60,7 @@ async fn what_was_lost_comes_back() {
     encrypted(&cluster, folder.path());
     by_itself(&mut cluster, folder.path());
     any_time(&cluster, folder.path());
+    a_log_of_the_first_form_opens_for_ever(&cluster);
     done(&cluster, "kv put /last words");
     cluster.equal_digests(&client, Duration::from_secs(60)).await;
     a_majority_is_lost(&mut cluster, folder.path()).await;
@@ -204,6 +205,13 @@ fn any_time(c: &Cluster, folder: &Path) {
     done(c, &format!("restore {place} --prefix /log/ --as /log-last/"));
     assert_eq!((done(c, "kv get /log-last/a").text(), run(c, "kv get /log-last/gone").code), ("wrong", 1));
     assert!(fails(c, &format!("restore {place} --at 2999-01-01T00:00:00Z"), 1).err.contains("the log ends"));
+}
+
+fn a_log_of_the_first_form_opens_for_ever(c: &Cluster) {
+    done(c, &format!("restore {}/tests/backup-1/logged --prefix /first/", env!("CARGO_MANIFEST_DIR")));
+    let found = ["changed", "gone", "new", "same"]
+        .map(|name| run(c, &format!("kv get /first/{name}")).text().to_owned());
+    assert_eq!(found, ["third", "", "x", "x"]);
 }
 
 fn by_itself(c: &mut Cluster, folder: &Path) {

@@ -65,12 +65,19 @@ async fn a_program_in_another_language_reads_the_same() {
     let folder = format!("{root}/tests/backup-1/plain");
     let backups = expected(&folder).await;
     assert!(backups.len() > 1 && backups.iter().all(|(_, rows)| rows.len() > 50));
-    for (id, rows) in backups {
-        let reader = format!("{root}/examples/read_backup.py");
-        let output = Command::new(&python).args([&reader, &folder, &id]).output().unwrap();
+    let read = |args: &[&str]| -> Vec<Value> {
+        let output =
+            Command::new(&python).arg(format!("{root}/examples/read_backup.py")).args(args).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let lines = output.stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-        let lines: Vec<Value> = lines.map(|line| serde_json::from_slice(line).unwrap()).collect();
-        assert_eq!(lines, rows, "{id}");
+        lines.map(|line| serde_json::from_slice(line).unwrap()).collect()
+    };
+    for (id, rows) in backups {
+        assert_eq!(read(&[&folder, &id]), rows, "{id}");
     }
+    let logged = read(&[&format!("{root}/tests/backup-1/logged")]);
+    let mut logged: Vec<_> =
+        logged.iter().map(|row| ["key", "value"].map(|field| row[field].as_str().unwrap())).collect();
+    logged.sort_unstable();
+    assert_eq!(logged, [["/first/changed", "third"], ["/first/new", "x"], ["/first/same", "x"]]);
 }

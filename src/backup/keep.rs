@@ -2,7 +2,7 @@
 //!
 //! A backup that is not to be kept is forgotten first: nothing of it is removed for a day, since one that has begun before
 //! may go on from it. Then its record goes, and tiles that no other record names and that are older than a day.
-//! So does the log from before the oldest record.
+//! The beginning of the log goes at once, as far as no kept backup leads into it.
 //!
 //! Promises: the newest backup stays, whatever the rule. If a record cannot be read, nothing is removed: nobody knows what
 //! it needs. Does not: touch what other clusters have there.
@@ -13,6 +13,7 @@ use super::error::BackupError;
 use super::log::segment::Log;
 use super::record::Record;
 use super::repository::{Kind, Repository};
+use crate::model::time::Timestamp;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -109,6 +110,12 @@ pub async fn clear(
         }
     }
     removed.kept = whole.len() - removed.forgotten;
+    let stay = needed
+        .iter()
+        .map(|record| record.at)
+        .filter(|at| kept.as_ref().is_none_or(|kept| kept.contains(&at.ms())));
+    (removed.tiles, removed.bytes) =
+        clear_log(&Log::new(repository, cluster), stay.collect(), dry_run).await?;
     for (named, _) in repository.record_files(cluster, Kind::Unfinished).await? {
         needed.push(repository.record(&named).await?);
     }
@@ -118,9 +125,6 @@ pub async fn clear(
             true => repository.remove_record(&named).await?,
             false => needed.push(repository.record(&named).await?),
         }
-    }
-    if let Some(oldest) = needed.iter().map(|record| record.at).min() {
-        (removed.tiles, removed.bytes) = Log::new(repository, cluster).remove_before(oldest, dry_run).await?;
     }
     let needed = tiles_of(&needed);
     for tile in repository.tiles(cluster).await? {
@@ -133,6 +137,18 @@ pub async fn clear(
         }
     }
     Ok(removed)
+}
+
+/// Removes what was logged before the first of these backups that the log leads on from; files and bytes.
+async fn clear_log(
+    log: &Log,
+    backups: BTreeSet<Timestamp>,
+    dry_run: bool,
+) -> Result<(usize, u64), BackupError> {
+    match log.begin().await?.and_then(|begin| backups.range(begin..).next()) {
+        Some(first) => log.remove_before(*first, dry_run).await,
+        None => Ok((0, 0)),
+    }
 }
 
 fn tiles_of(records: &[Record]) -> BTreeSet<&str> {

@@ -1,8 +1,8 @@
 //! Every change of some keys, as a stream.
 //!
 //! Promises: each change once, in the order of their timestamps, what belongs together in one piece, whatever
-//! becomes of shards and members meanwhile ([`crate::model::feed`] says how). Memory is bounded by a page a
-//! shard: nothing more is asked for until that is consumed. Does not: hold history back. Who stops listening
+//! becomes of shards and members meanwhile ([`crate::model::feed`] says how). Memory is bounded by a page or a
+//! transaction a shard: nothing more is asked for until that is consumed. Does not: hold history back. Who stops listening
 //! for longer than the cluster remembers is told so ([`Error::TooOld`]), and nothing is skipped.
 
 use std::pin::{Pin, pin};

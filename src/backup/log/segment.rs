@@ -10,7 +10,7 @@
 //!
 //! Promises: a file that is read has the rows that were written. Does not: know backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::backup::error::{BackupError, Damage};
 use crate::backup::place::PlaceError;
@@ -112,19 +112,47 @@ impl Log {
         Ok(segments)
     }
 
+    /// Where the oldest segment begins; `None`: there is none.
+    pub async fn begin(&self) -> Result<Option<Timestamp>, BackupError> {
+        for hour in self.hours().await? {
+            let last_files = self.files_of(hour).await?.into_iter().filter(|(file, _)| file.upto.is_some());
+            if let Some(begin) = last_files.map(|(file, _)| file.after).min() {
+                return Ok(Some(begin));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Where the newest segment ends; `None`: there is none.
+    pub async fn end(&self) -> Result<Option<Timestamp>, BackupError> {
+        for hour in self.hours().await?.into_iter().rev() {
+            if let Some(end) = self.files_of(hour).await?.iter().filter_map(|(file, _)| file.upto).max() {
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
+    }
+
     /// The files of the hours that these times touch, with their lengths.
     async fn files(&self, from_ms: u64, to_ms: u64) -> Result<BTreeMap<LogFile, u64>, BackupError> {
-        let (place, folder) = (&self.repository.place, format!("{}/log", self.cluster));
         let mut files = BTreeMap::new();
-        for hour in place.folders(&folder).await? {
-            if hour.parse().is_ok_and(|hour| (from_ms / HOUR_MS..=to_ms / HOUR_MS).contains(&hour)) {
-                for listed in place.list(&format!("{folder}/{hour}")).await? {
-                    let file = LogFile::parse(&listed.name).filter(|file| self.path(file) == listed.name);
-                    files.extend(file.map(|file| (file, listed.bytes)));
-                }
+        for hour in self.hours().await? {
+            if (from_ms / HOUR_MS..=to_ms / HOUR_MS).contains(&hour) {
+                files.extend(self.files_of(hour).await?);
             }
         }
         Ok(files)
+    }
+
+    async fn hours(&self) -> Result<BTreeSet<u64>, BackupError> {
+        let names = self.repository.place.folders(&format!("{}/log", self.cluster)).await?;
+        Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
+    }
+
+    async fn files_of(&self, hour: u64) -> Result<Vec<(LogFile, u64)>, BackupError> {
+        let listed = self.repository.place.list(&format!("{}/log/{hour}", self.cluster)).await?;
+        let own = |name: &str| LogFile::parse(name).filter(|file| self.path(file) == name);
+        Ok(listed.iter().filter_map(|listed| Some((own(&listed.name)?, listed.bytes))).collect())
     }
 
     pub async fn put(&self, file: &LogFile, rows: Vec<StoredRow>, exec: Exec) -> Result<(), BackupError> {

@@ -75,27 +75,29 @@ impl Writer {
     /// Logs until something goes wrong.
     pub async fn run(&self) -> Result<Infallible, BackupError> {
         self.log.repository.explain().await?;
-        let mut window = match self.last_window().await? {
-            Some(window) => window,
-            None => self.back_up().await?,
-        };
+        let mut starts = self.starts().await?.into_iter();
         loop {
+            let window = match starts.next() {
+                Some(upto) => Window { since: Timestamp::ZERO, upto },
+                None => self.back_up().await?,
+            };
             match self.follow(window).await {
                 Err(BackupError::Cluster(Error::TooOld(_))) => {
-                    tracing::warn!("changes since the log's end are forgotten: it goes on from a new backup");
-                    window = self.back_up().await?;
+                    tracing::warn!("changes since the log's end are forgotten: it goes on from a backup");
                 }
                 failed => return failed,
             }
         }
     }
 
-    /// Where the log ends that leads on from the newest backup; `None`: there is none to go on from.
-    async fn last_window(&self) -> Result<Option<Window>, BackupError> {
-        let Some(newest) = self.backups().await?.pop() else { return Ok(None) };
-        let Some(since) = self.time_of(&newest).await? else { return Ok(None) };
-        let segments = self.log.segments(since, Timestamp::MAX).await?;
-        Ok(Some(Window { since: Timestamp::ZERO, upto: chain(&segments, since, Timestamp::MAX).1 }))
+    /// Where it can go on without a new backup, the best first.
+    async fn starts(&self) -> Result<Vec<Timestamp>, BackupError> {
+        let Some(newest) = self.backups().await?.pop() else { return Ok(Vec::new()) };
+        let Some(at) = self.time_of(&newest).await? else { return Ok(Vec::new()) };
+        // A backup may have overtaken the log: the times in between are wanted, too.
+        let behind = self.log.end().await?.filter(|end| *end < at);
+        let (_, end) = chain(&self.log.segments(at, Timestamp::MAX).await?, at, Timestamp::MAX);
+        Ok(behind.into_iter().chain([end]).collect())
     }
 
     async fn backups(&self) -> Result<Vec<Named>, BackupError> {
@@ -218,7 +220,7 @@ impl Writer {
         let (backups, upto) = (self.backups().await?, window.lock().upto);
         let mut since = None;
         for backup in backups.iter().rev() {
-            let Some(at) = self.time_of(backup).await? else { continue };
+            let Some(at) = self.time_of(backup).await?.filter(|at| *at <= upto) else { continue };
             let later = since.unwrap_or(upto);
             if chain(&self.log.segments(at, later).await?, at, later).1 < later {
                 break;

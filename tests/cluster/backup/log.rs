@@ -245,8 +245,16 @@ fn old_segments_go_and_all_that_is_to_be_kept_can_be_restored() {
             timeout(Duration::from_secs(10), writer.run()).await.unwrap_err();
         }
         assert_eq!(point(&repository, stamps[0]).await.unwrap().segments, [], "only the backup is left");
-        for (n, at) in stamps.into_iter().enumerate().skip(1) {
+        // Each of these backups had overtaken the log.
+        let overtaken =
+            repository.record(&repository.whole(CLUSTER).await.unwrap()[2]).await.unwrap().at.previous();
+        assert_eq!(shown(&repository, overtaken, SORTED_BYTES).await.unwrap()[&b"k"[..]], "1");
+        for (n, at) in stamps.iter().copied().enumerate().skip(1) {
             assert_eq!(shown(&repository, at, SORTED_BYTES).await.unwrap()[&b"k"[..]], n.to_string());
         }
+        let clear = async |rule| keep::clear(&repository, CLUSTER, rule, 0, false).await.unwrap().tiles;
+        assert_eq!(clear(None).await, 0, "all of it leads on from a backup");
+        assert!(clear(Some(keep::Rule::default())).await > 0, "only the newest is kept");
+        assert_eq!(shown(&repository, stamps[3], SORTED_BYTES).await.unwrap()[&b"k"[..]], "3");
     });
 }

@@ -4,6 +4,7 @@ pub mod history;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -17,6 +18,7 @@ use crate::backup::log::point::Point;
 use crate::backup::place::Place;
 use crate::backup::record::Record;
 use crate::backup::repository::Repository;
+use crate::client::Client;
 use crate::cmd::backup::failures::OrFailed;
 use crate::cmd::backup::opening::{Key, Opening, Which};
 use crate::cmd::backup::report::keys_of;
@@ -29,6 +31,10 @@ use crate::cmd::{log, session, spell};
 use crate::net::chance::Chance;
 use crate::net::exec::Exec;
 use crate::net::identity::Secrets;
+
+/// How long a write may take unless somebody says: a cluster that is filled as fast as it goes stalls with its disks, and a
+/// restore that breaks off begins again with the first key.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Bring keys back, from a backup or from what the cluster remembers
 ///
@@ -174,7 +180,7 @@ impl Restore {
         point: &Point,
         names: Names,
     ) -> Result<(Filled, u64), Failure> {
-        let client = session::connect(global).await?;
+        let client = connect_patiently(global).await?;
         // What has run out by now is judged by the cluster's time.
         let seen = client.fresh_snapshot().await;
         OrFail::or_fail(seen, || "cannot learn what time it is there".to_owned())?;
@@ -205,6 +211,13 @@ impl Restore {
         })?;
         Ok((filled, duration_ms))
     }
+}
+
+/// That nobody is there is told as soon as ever.
+async fn connect_patiently(global: &Global) -> Result<Client, Failure> {
+    session::connect(global).await?;
+    let target = global.target()?;
+    session::connect_to(&target.context, global.timeout.unwrap_or(target.timeout.max(WRITE_TIMEOUT))).await
 }
 
 /// A folder for what does not fit into memory. It is made if it is needed, and goes with this.

@@ -74,7 +74,7 @@ impl<S: Surroundings> Duties<S> {
     async fn make_backups(&self) {
         loop {
             sleep(LOOK_EVERY).await;
-            let (backups, now_ms) = (self.parts.view.now().backups.clone(), self.parts.clock.now().ms());
+            let (backups, now_ms) = (self.parts.view.now().backups.clone(), self.parts.clock.glance().ms());
             let is_due = self.leads() && backups.due_at_ms().is_some_and(|due_ms| due_ms <= now_ms);
             let Some(schedule) = backups.schedule.filter(|_| is_due) else { continue };
             match self.make(&schedule).await {

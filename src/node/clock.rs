@@ -135,6 +135,11 @@ impl Clock {
         self.at_present(|stamps, now_ms| stamps.latest().max(Timestamp::from_ms(now_ms)))
     }
 
+    /// False just after a start, until other members have said what time it is.
+    pub fn is_known(&self) -> bool {
+        self.state.lock().time != ClusterTime::New
+    }
+
     /// The highest timestamp given or merged here.
     pub fn latest(&self) -> Timestamp {
         self.state.lock().stamps.latest()

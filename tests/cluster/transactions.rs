@@ -77,6 +77,33 @@ fn a_snapshot_sees_all_that_was_acknowledged() {
 }
 
 #[test]
+fn a_node_that_starts_with_its_clock_ahead_puts_no_snapshot_into_the_future() {
+    for_seeds(
+        "a_node_that_starts_with_its_clock_ahead_puts_no_snapshot_into_the_future",
+        [1],
+        |world| async move {
+            world.whole(3).await;
+            let (desk, machine) = (WireClient::new(&world, "desk"), world.machine(2));
+            machine.die();
+            machine.wall.set_offset_ms(3_600_000);
+            // Clients reach it before anybody can tell it the time.
+            (0..2).for_each(|other| world.part(2, other, true));
+            let ask = async |n| desk.ask(n, request::Body::Fresh(FreshRequest::default())).await;
+            let early = async {
+                world.until("it answers", FREE_WITHIN * 6, || async { ask(2).await.is_some() }).await;
+                (0..2).for_each(|other| world.part(2, other, false));
+            };
+            assert!(tokio::join!(machine.start(), early).0);
+            sleep(FREE_WITHIN).await;
+            for n in 0..3 {
+                let Some(reply::Body::Fresh(fresh)) = ask(n).await else { panic!("{n} tells the time") };
+                assert!(Timestamp(fresh.at).ms() < world.now_ms() + 1000);
+            }
+        },
+    );
+}
+
+#[test]
 fn one_request_decides_by_what_there_is() {
     for_seeds("one_request_decides_by_what_there_is", [1], |world| async move {
         world.whole(3).await;

@@ -62,6 +62,8 @@ use super::Transactions;
 
 /// How long members may take to answer.
 const LIMIT: Duration = Duration::from_secs(2);
+/// How often a node that has just started looks whether it knows the time.
+const UNKNOWN_PAUSE: Duration = Duration::from_millis(20);
 /// Those who wait for a timestamp, at most.
 const WAITING_MAX: usize = 16_384;
 /// Leaders that are asked for one snapshot; of more shards all members are asked.
@@ -161,6 +163,10 @@ impl Transactions {
     }
 
     async fn highest_time(&self) -> Option<Timestamp> {
+        // The machine's clock may show anything, timestamps never go back, and every later snapshot would be as late.
+        while !self.parts.clock.is_known() {
+            tokio::time::sleep(UNKNOWN_PAUSE).await;
+        }
         let mut views = self.parts.view.watch();
         loop {
             let cluster = views.borrow_and_update().clone();

@@ -297,6 +297,18 @@ fn collections_small_and_large() {
     assert_eq!((line.ask("FLUSHDB"), line.ask("DBSIZE")), (r"+OK\r\n".into(), r":0\r\n".into()));
 }
 
+#[test]
+fn collections_are_watched_like_strings() {
+    let (_cluster, port) = open_to("admin");
+    let [mut line, mut other] = [port; 2].map(Line::open);
+    line.ask("HSET h f 1");
+    for (meanwhile, answer) in [("HGET h f", r"*1\r\n:1\r\n"), ("HSET h f 2", r"*-1\r\n")] {
+        assert_eq!(line.ask("WATCH h"), r"+OK\r\n");
+        other.ask(meanwhile);
+        assert_eq!(["MULTI", "HLEN h", "EXEC"].map(|command| line.ask(command))[2], answer);
+    }
+}
+
 /// Its head has the same bytes afterwards.
 #[test]
 fn a_page_that_was_read_is_read_anew_after_a_change() {

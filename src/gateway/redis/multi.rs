@@ -11,7 +11,8 @@ use super::reply::Reply;
 use super::session::Session;
 use super::table::{Command, Does, Entry};
 use super::together::{Answers, Job};
-use crate::client::Error;
+use crate::client::{Client, Error, ReadOptions};
+use crate::model::key::Database;
 use crate::model::time::Timestamp;
 
 /// Commands between `MULTI` and `EXEC`.
@@ -62,11 +63,8 @@ impl Session {
             return Ok(Reply::error(format!("ERR a connection watches at most {WATCHED_MAX} keys")));
         }
         let looked_at = stream::iter(words.to_vec()).map(|key| {
-            let cluster = self.cluster();
-            async move {
-                let found = cluster.get(&key).await?;
-                Ok::<_, Error>((key, found.map(|found| found.stamp)))
-            }
+            let stamp = stamp_of(self.cluster(), self.database, key.clone());
+            async move { Ok::<_, Error>((key, stamp.await?)) }
         });
         let found: Vec<_> = looked_at.buffered(WATCHED_AT_ONCE).try_collect().await?;
         self.watched.extend(found);
@@ -85,8 +83,8 @@ impl Session {
     /// Notes whether one of these was written. What becomes afterwards as it was has been written all the same.
     pub(super) async fn look_at(&mut self, watched: Vec<(Bytes, Option<Timestamp>)>) {
         for (key, stamp) in watched {
-            let found = self.cluster().get(&key).await;
-            self.has_touched |= found.map_or(true, |found| found.map(|found| found.stamp) != stamp);
+            let found = stamp_of(self.cluster(), self.database, key).await;
+            self.has_touched |= !found.is_ok_and(|found| found == stamp);
         }
     }
 
@@ -120,4 +118,10 @@ impl Session {
         }
         Reply::Array(replies)
     }
+}
+
+/// When a key was written last, whether it holds a string or a collection.
+async fn stamp_of(cluster: Client, database: Database, name: Bytes) -> Result<Option<Timestamp>, Error> {
+    let found = cluster.look_at(&[database.key(&name)?], &ReadOptions::default()).await?;
+    Ok(found.into_values().flatten().next().map(|found| found.value.stamp))
 }

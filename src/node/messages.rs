@@ -13,7 +13,7 @@
 //!
 //! If the home does not answer, perhaps it has told everybody, or some, or nobody. So the next one is told the same
 //! message, which all know by its number (`names`): it is heard by those who have not heard it yet. In the end the
-//! publisher's node is the home itself.
+//! publisher's node is the home itself. A home that does not know all members, as just after its start, declines.
 //!
 //! A member that does not answer is waited for once, and then by nobody until it answers again (`others`). What it
 //! has missed it is told by the publisher's node, and ends the connections of those who listened there by then. So they
@@ -101,16 +101,33 @@ impl Messages {
     pub async fn publish(&self, channel: Bytes, message: Bytes) -> u64 {
         let number = self.numbers.next().await;
         let (life, number) = (self.numbers.life, number.value);
-        let publish = Publish { channel, message, passed_on: false, life, number };
-        let told = self.tell_home(publish).await;
-        told.missed.into_iter().for_each(|node| self.others.has_missed(NodeId(node)));
-        told.receivers
+        let members = self.members().into_iter().collect();
+        let publish = Publish { channel, message, passed_on: false, life, number, members };
+        let MessageReply { mut receivers, missed, .. } = self.tell_home(publish.clone()).await;
+        for node in missed.into_iter().map(NodeId) {
+            match node == self.node {
+                true => receivers += self.tell(&publish),
+                false => self.others.has_missed(node),
+            }
+        }
+        receivers
+    }
+
+    fn members(&self) -> BTreeSet<u64> {
+        self.others.all().into_iter().chain([self.node]).map(|node| node.0).collect()
+    }
+
+    fn knows_all(&self, members: &[u64]) -> bool {
+        let known = self.members();
+        members.iter().all(|node| known.contains(node))
     }
 
     async fn tell_home(&self, publish: Publish) -> MessageReply {
         for home in self.homes(&publish.channel) {
             // Without an answer it has perhaps told some: the next one tells the others.
-            if let Ok(told) = self.others.ask(home, Body::Publish(publish.clone())).await {
+            if let Ok(told) = self.others.ask(home, Body::Publish(publish.clone())).await
+                && !told.declined
+            {
                 return told;
             }
         }
@@ -152,6 +169,9 @@ impl Messages {
             Some(Body::Publish(publish)) if publish.passed_on => {
                 MessageReply { receivers: self.tell(&publish), ..nothing }
             }
+            Some(Body::Publish(publish)) if !self.knows_all(&publish.members) => {
+                MessageReply { declined: true, ..nothing }
+            }
             Some(Body::Publish(publish)) => self.pass_on(publish).await,
             Some(Body::Listeners(asked)) => {
                 MessageReply { listeners: Some(self.own_listeners(&asked)), ..nothing }
@@ -175,7 +195,7 @@ impl Messages {
     /// Tells all members of a message, as the home of its channel.
     async fn pass_on(&self, publish: Publish) -> MessageReply {
         let _turn = self.turns[weight(&publish.channel, NodeId(0)) as usize % TURNS].lock().await;
-        let publish = Publish { passed_on: true, ..publish };
+        let publish = Publish { passed_on: true, members: Vec::new(), ..publish };
         let others = self.others.all();
         let told = others.iter().map(|node| self.others.ask(*node, Body::Publish(publish.clone())));
         let mut sum = MessageReply::default();

@@ -217,3 +217,21 @@ fn who_waits_for_a_key_is_served_through_any_door_also_without_a_notice() {
         },
     );
 }
+
+/// One that has just started has a part of the map at most.
+#[test]
+fn a_home_that_does_not_know_all_members_declines() {
+    use nodenomad::net::wire::{MessageRequest, Publish, message_request::Body};
+    for_seeds("a_home_that_does_not_know_all_members_declines", [1], |world| async move {
+        world.alone().await;
+        let messages = world.machine(0).node().requests.messages.clone();
+        for (members, declined) in [(vec![1], false), (vec![1, 2], true)] {
+            let asked =
+                MessageRequest { body: Some(Body::Publish(Publish { members, ..Publish::default() })) };
+            assert_eq!(
+                messages.answer(prost::Message::encode_to_vec(&asked).into()).await.declined,
+                declined
+            );
+        }
+    });
+}

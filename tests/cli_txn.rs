@@ -13,8 +13,12 @@ use support::answers::{assert_has, done, fails, feed, run};
 use support::terminal::Terminal;
 use support::{Cluster, NOMAD};
 
+/// The largest transaction takes all processors, and locks beside it would be lost.
+static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn several_keys_at_one_moment() {
+    let _alone = ONE_AT_A_TIME.lock().await;
     let (mut cluster, client) = Cluster::whole(3, "h,p").await;
     scripts(&cluster);
     mistakes(&cluster);
@@ -304,6 +308,7 @@ async fn the_largest_transaction_is_committed_and_watched_whole() {
     use futures_util::StreamExt;
     use nodenomad::client::{TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES};
 
+    let _alone = ONE_AT_A_TIME.lock().await;
     let (cluster, client) = Cluster::whole(3, "h").await;
     let mut watch = client.watch(nodenomad::model::key::KeyRange::user(), None).await.unwrap();
     let value = "x".repeat(TRANSACTION_MAX_BYTES / TRANSACTION_KEYS_MAX - 8);

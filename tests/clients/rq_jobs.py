@@ -8,7 +8,8 @@ from rq import Queue
 
 from doors import DOORS, begin, is_over, url
 
-queue = Queue("work", connection=redis.from_url(url(DOORS[0], 5)))
+# To wait for a result is one blocking read, which redis-py gives five seconds unless told.
+queue = Queue("work", connection=redis.from_url(url(DOORS[0], 5), socket_timeout=40))
 worker = subprocess.Popen([sys.executable, "-m", "rq.cli", "worker", "work", "--quiet", "--url", url(DOORS[-1], 5)])
 try:
     assert queue.enqueue("operator.neg", 1).latest_result(timeout=30).return_value == -1

@@ -427,6 +427,22 @@ fn messages_are_heard_on_all_nodes_in_one_order() {
         assert_eq!(cluster.nodes[n].terminate(), Some(0));
         cluster.restart_all_with(&["--redis", &format!("127.0.0.1:{port}"), "--redis-user", "admin"]);
     }
+    // The nodes have yet to find each other again, and who listens until then is told that he has missed something.
+    let is_heard_both_ways = || {
+        let mut early = ports.map(Line::open);
+        early.iter_mut().for_each(|line| _ = line.ask_or_end("SUBSCRIBE news"));
+        let is_heard =
+            ports.repeat(3).into_iter().all(|port| Line::open(port).ask("PUBLISH news x") == r":2\r\n");
+        for line in &mut early {
+            let _ = line.stream.write_all(b"UNSUBSCRIBE\r\nQUIT\r\n");
+            let _ = line.stream.read_to_end(&mut Vec::new());
+        }
+        is_heard
+    };
+    let begin = Instant::now();
+    while !is_heard_both_ways() {
+        assert!(begin.elapsed() < LIMIT);
+    }
     let mut hearing = ports.map(Line::open);
     for line in &mut hearing {
         assert_eq!(line.ask("SUBSCRIBE news"), r"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n");
@@ -435,11 +451,7 @@ fn messages_are_heard_on_all_nodes_in_one_order() {
     let mut patient = Line::open(ports[0]);
     patient.ask("PSUBSCRIBE n?ws");
     let mut asking = Line::open(ports[1]);
-    // The nodes have yet to find each other again.
-    let begin = Instant::now();
-    while asking.ask("PUBLISH news first") != r":3\r\n" {
-        assert!(begin.elapsed() < LIMIT);
-    }
+    assert_eq!(asking.ask("PUBLISH news first"), r":3\r\n");
     assert_eq!(asking.ask("PUBSUB NUMSUB news"), r"*2\r\n$4\r\nnews\r\n:2\r\n");
     let publishing = ports.map(|port| {
         std::thread::spawn(move || {

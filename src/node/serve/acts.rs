@@ -17,7 +17,7 @@ use crate::node::meta::controller::admin::Caller;
 use crate::node::request_counts::code_name;
 
 use super::Requests;
-use super::clients::Answered;
+use super::failures::Answered;
 
 impl Requests {
     /// Carries out an order, or answers a question about the cluster.

@@ -1,66 +1,30 @@
-//! What clients ask of this node.
+//! What clients ask of this node: who answers which request, within which time, and what is asked of the cluster itself.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::future::try_join_all;
 use prost::Message;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::model::evaluate::check;
 use crate::model::id::{NodeId, ShardId};
-use crate::model::key::{Key, KeyRange, VALUE_MAX_BYTES};
 use crate::model::map::Shard;
-use crate::model::row::{RowKind, Version};
-use crate::model::system::{SystemKey, is_sealed};
-use crate::model::time::{ClockTooFarAhead, Timestamp};
-use crate::model::version::DATABASES_SINCE;
-use crate::model::wire::{NodeRecord, Operation, Outcome, ShardRecord, Write, operation, outcome};
-use crate::net::fault::{Bug, Point, fault, planted};
+use crate::model::wire::{NodeRecord, ShardRecord};
 use crate::net::transport::Connection;
 use crate::net::wire::{self, Failure, FailureCode, Reply, Request, reply, request};
-use crate::node::disk_space::grows;
-use crate::node::meta::controller::admin::{AdminError, Caller};
-use crate::node::meta::records::MetaError;
-use crate::node::raft::group::{ConfirmError, ProposeError};
-use crate::node::replica::{PageRequest, ReadError, ReadRequest, Rejected, Replica};
+use crate::node::meta::controller::admin::Caller;
+use crate::node::replica::Replica;
 use crate::node::request_counts::operation;
-use crate::node::store::StoreError;
 
 use super::Requests;
 use super::early::sends_elsewhere;
+use super::failures::{Answered, failure, not_leader};
 
 /// Longest a request may wait, whatever its client says.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How long a refusal waits until it can name a leader: as long as an election usually takes.
 const LEADER_LIMIT: Duration = Duration::from_millis(500);
-/// How long a refusal waits for a setting that was changed to reach this node: a few heartbeats.
-const SETTING_LIMIT: Duration = Duration::from_millis(500);
-/// A timestamp this far ahead is soon one of the past, or machines that stood still for so long have yet to learn
-/// how late it is: the client is told to try again, not that it is wrong.
-const AHEAD_PASSES_MS: u64 = 60_000;
-/// Rows in one page.
-pub const PAGE_MAX_ROWS: usize = 4096;
-/// Rows in one page where a fault is asked for.
-const SMALL_PAGE_ROWS: usize = 2;
-/// Bytes in one page; a single larger row still goes, alone.
-pub const PAGE_MAX_BYTES: usize = 1 << 20;
-/// The same for whoever copies all that is stored: nobody waits for him, and others wait while a page is made and sent.
-const COPY_PAGE_BYTES: usize = 128 << 10;
-/// Keys of one request that are read at once.
-const READ_AT_ONCE: usize = 64;
-/// Bytes of one write, keys and all. It must fit the log's records and the frames that carry it to the other
-/// replicas.
-pub const WRITE_MAX_BYTES: usize = 17 << 20;
-
-pub(super) type Answered = Result<reply::Body, Failure>;
-
-pub(super) fn failure(code: FailureCode, message: impl ToString) -> Failure {
-    Failure { code: code.into(), message: message.to_string(), ..Failure::default() }
-}
 
 impl Requests {
     /// Answers one request of a client.
@@ -187,200 +151,6 @@ impl Requests {
         })
     }
 
-    /// Reads a key, and as many of the further ones as fit a page.
-    async fn get(&self, get: wire::Get) -> Answered {
-        let (shard, options, collections) = (get.shard, get.options, get.collections);
-        let get_one = |key: &Bytes| self.get_one(shard, key.clone(), options, collections);
-        let first = get_one(&get.key).await?;
-        let mut more = Vec::new();
-        if !get.more.is_empty() {
-            let mut bytes = value_bytes(&first);
-            for keys in get.more[..get.more.len().min(PAGE_MAX_ROWS)].chunks(READ_AT_ONCE) {
-                if bytes >= PAGE_MAX_BYTES {
-                    break;
-                }
-                let found = Box::pin(try_join_all(keys.iter().map(get_one))).await?;
-                bytes += found.iter().map(value_bytes).sum::<usize>();
-                more.extend(found.into_iter().map(|row| wire::GetReply { row, more: Vec::new() }));
-            }
-        }
-        Ok(reply::Body::Get(wire::GetReply { row: first, more }))
-    }
-
-    async fn get_one(
-        &self,
-        shard: u64,
-        key: Bytes,
-        options: Option<wire::ReadOptions>,
-        collections: bool,
-    ) -> Result<Option<wire::Row>, Failure> {
-        let key = Key::from_internal(key).map_err(invalid)?;
-        if is_secret(&key) {
-            return Err(failure(FailureCode::FailureForbidden, "this key is sealed"));
-        }
-        let replica = self.shard(shard)?;
-        let request = request(options);
-        let found = match replica.get(&key, request).await {
-            Err(ReadError::Held(_)) => {
-                let read = |request| replica.get(&key, request).boxed();
-                Box::pin(self.read_past(&replica, request, read)).await?
-            }
-            found => found.map_err(|error| self.read_failure(error))?,
-        };
-        match found {
-            Some(Version { kind: RowKind::Collection, .. }) if !collections => {
-                let message =
-                    "it holds a collection of the Redis door: only programs that come there read it";
-                Err(failure(FailureCode::FailureInvalid, message))
-            }
-            Some(Version { kind: RowKind::Page, .. }) if !collections => Ok(None),
-            found => Ok(found.map(|version| row(&key, version))),
-        }
-    }
-
-    async fn range(&self, asked: wire::Range) -> Answered {
-        let which = asked.which();
-        let start = Key::from_internal(asked.start).map_err(invalid)?;
-        let end = Some(asked.end).filter(|end| !end.is_empty()).map(Key::from_internal);
-        let range = KeyRange::new(start, end.transpose().map_err(invalid)?);
-        if range.end.is_none() && !range.start.is_of_version_1() {
-            // Whoever knows of these databases says where they end.
-            return Ok(reply::Body::Range(wire::RangeReply::default()));
-        }
-        let page = PageRequest {
-            range: range.within_keyspace(),
-            limit: match asked.limit as usize {
-                _ if fault(Point::SmallPage) => SMALL_PAGE_ROWS,
-                0 => PAGE_MAX_ROWS,
-                limit => limit.min(PAGE_MAX_ROWS),
-            },
-            max_bytes: if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES },
-            reverse: asked.reverse,
-        };
-        let replica = self.shard(asked.shard)?;
-        let request = request(asked.options);
-        let found = match replica.range(page.clone(), request).await {
-            Err(ReadError::Held(_)) => {
-                let read = |request| replica.range(page.clone(), request).boxed();
-                Box::pin(self.read_past(&replica, request, read)).await?
-            }
-            found => found.map_err(|error| self.read_failure(error))?,
-        };
-        let (page, judged_at) = found;
-        let is_wanted = |kind: RowKind| match which {
-            wire::Rows::Values => kind == RowKind::Value,
-            wire::Rows::Keys => kind != RowKind::Page,
-            wire::Rows::All => true,
-        };
-        let visible = page.rows.into_iter().filter(|(key, found)| !is_secret(key) && is_wanted(found.kind));
-        let shown = |(key, version): (Key, Version)| {
-            let told = match version.kind {
-                _ if version.stamp.0 <= asked.known => 0,
-                _ if !asked.keys_only => usize::MAX,
-                RowKind::Collection => 1,
-                RowKind::Value | RowKind::Page => 0,
-            };
-            let value = version.value.map(|value| value.slice(..value.len().min(told)));
-            row(&key, Version { value, ..version })
-        };
-        Ok(reply::Body::Range(wire::RangeReply {
-            rows: visible.map(shown).collect(),
-            next: page.next.map(|key| key.to_bytes()).unwrap_or_default(),
-            at: request.at.unwrap_or(judged_at).0,
-        }))
-    }
-
-    async fn write(&self, request: wire::WriteRequest) -> Answered {
-        let mut write =
-            request.write.ok_or_else(|| failure(FailureCode::FailureInvalid, "a write of nothing"))?;
-        if planted(Bug::RetryAppliedTwice) {
-            write.identity = None;
-        }
-        check(&write).map_err(invalid)?;
-        let bytes = write.encoded_len();
-        if bytes > WRITE_MAX_BYTES {
-            let message = format!("a write of {bytes} bytes; at most {WRITE_MAX_BYTES} are allowed");
-            return Err(failure(FailureCode::FailureInvalid, message));
-        }
-        let limit = self.value_limit(&write).await;
-        for operation in &write.operations {
-            self.check_written(&operation.key)?;
-            let Some(operation::Change::Put(put)) = &operation.change else { continue };
-            if put.kind != RowKind::Value.number() {
-                let message = "a collection is written by transactions only";
-                return Err(failure(FailureCode::FailureInvalid, message));
-            }
-            if put.value.len() as u64 > limit {
-                let message = format!("a value of {} bytes; at most {limit} are allowed", put.value.len());
-                return Err(failure(FailureCode::FailureInvalid, message));
-            }
-        }
-        let replica = self.shard(request.shard)?;
-        // Whoever leads instead may have room.
-        if grows(&write) && replica.group.leadership().here {
-            self.disk_space
-                .check_growing(replica.shard)
-                .map_err(|full| failure(FailureCode::FailureFull, full))?;
-        }
-        let pace = self.memory.pace().max(replica.store.split_pace());
-        if !pace.is_zero() {
-            tokio::time::sleep(pace).await;
-        }
-        if let Some(refused) = replica.refuse_moved(&write) {
-            return Ok(reply::Body::Write(refused));
-        }
-        if planted(Bug::EpochAtReceipt) && write.epoch != replica.store.state(|state| state.epoch) {
-            return Err(failure(FailureCode::FailureWrongShard, "made for another epoch"));
-        }
-        // Where nothing is locked now it hardly ever is when the write comes to it.
-        let spare = replica.store.has_locks().then(|| write.clone());
-        let outcome = match replica.write(write).await {
-            Ok(Outcome { kind: Some(outcome::Kind::Locked(locked)), .. }) => {
-                Box::pin(self.write_after(&replica, spare, *locked)).await
-            }
-            outcome => outcome,
-        };
-        if outcome.is_ok() && fault(Point::LostAnswer) {
-            return Err(failure(FailureCode::FailureUnknown, "the answer was lost"));
-        }
-        Ok(reply::Body::Write(outcome.map_err(|rejected| self.rejected(rejected))?))
-    }
-
-    /// Whether users may write a key of this stored form, which has been checked.
-    pub(super) fn check_written(&self, key: &[u8]) -> Result<(), Failure> {
-        let usual = Key::FIRST_USER;
-        let (first, usual) = (key.first(), usual.as_bytes().first());
-        if first < usual {
-            let message = "keys that start with `_/` are the cluster's own";
-            return Err(failure(FailureCode::FailureForbidden, message));
-        }
-        let version = self.shards.versions().cluster();
-        if first > usual && version < DATABASES_SINCE {
-            let message = format!(
-                "the cluster has version {version}, and other databases begin with {DATABASES_SINCE}"
-            );
-            return Err(failure(FailureCode::FailureNotYet, message));
-        }
-        Ok(())
-    }
-
-    /// The largest value allowed. Who has just raised it may write before this node has heard of it.
-    async fn value_limit(&self, write: &Write) -> u64 {
-        let put = |operation: &Operation| match &operation.change {
-            Some(operation::Change::Put(put)) => put.value.len() as u64,
-            _ => 0,
-        };
-        let largest = write.operations.iter().map(put).max().unwrap_or(0);
-        let limit = self.view.now().settings.value_max_bytes;
-        if largest <= limit || largest > VALUE_MAX_BYTES as u64 {
-            return limit;
-        }
-        let mut changes = self.view.watch();
-        let raised = changes.wait_for(|cluster| cluster.settings.value_max_bytes >= largest);
-        let _ = tokio::time::timeout(SETTING_LIMIT, raised).await;
-        self.view.now().settings.value_max_bytes
-    }
-
     async fn map(&self, asked: wire::MapRequest) -> Answered {
         if asked.newest {
             self.confirm_meta().await?;
@@ -389,7 +159,7 @@ impl Requests {
         Ok(reply::Body::Map(self.known_map(asked.databases)))
     }
 
-    fn map_version(&self) -> u64 {
+    pub(super) fn map_version(&self) -> u64 {
         self.view.now().map.version().0
     }
 
@@ -468,61 +238,6 @@ impl Requests {
             meta.rounds.join().await.ok_or_else(|| failure(FailureCode::FailureBusy, "too many reads"))?;
         round.map(drop).map_err(|error| self.confirm_failure(error))
     }
-
-    pub(super) fn refused(&self, error: AdminError) -> Failure {
-        match error {
-            AdminError::Invalid(message) => failure(FailureCode::FailureInvalid, message),
-            AdminError::NotFound(message) => failure(FailureCode::FailureNotFound, message),
-            AdminError::Forbidden(message) => failure(FailureCode::FailureForbidden, message),
-            AdminError::Conflict(message) => failure(FailureCode::FailureConflict, message),
-            AdminError::Busy(_) | AdminError::NoMiddleYet(_) => failure(FailureCode::FailureBusy, error),
-            AdminError::Meta(MetaError::Conflict) => {
-                failure(FailureCode::FailureConflict, "others change the same records")
-            }
-            AdminError::Meta(MetaError::Rejected(rejected)) => self.rejected(rejected),
-            AdminError::Meta(error) => failure(FailureCode::FailureInternal, error),
-        }
-    }
-
-    pub(super) fn read_failure(&self, error: ReadError) -> Failure {
-        match error {
-            ReadError::WrongShard => {
-                Failure { map_version: self.map_version(), ..failure(FailureCode::FailureWrongShard, error) }
-            }
-            ReadError::TooOld { .. } => failure(FailureCode::FailureTooOld, error),
-            ReadError::Busy | ReadError::NoLeader | ReadError::Held(_) => {
-                failure(FailureCode::FailureBusy, error)
-            }
-            ReadError::Confirm(error) => self.confirm_failure(error),
-            ReadError::Rejected(rejected) => self.rejected(rejected),
-            ReadError::Clock(ahead) => failure(when_ahead(ahead), error),
-            // The replica left this node while it was read: the client goes on elsewhere.
-            ReadError::Store(StoreError::Closed) => not_leader(None),
-            ReadError::Store(_) => failure(FailureCode::FailureInternal, error),
-        }
-    }
-
-    fn rejected(&self, rejected: Rejected) -> Failure {
-        match rejected {
-            Rejected::Busy => failure(FailureCode::FailureBusy, rejected),
-            Rejected::Clock(ahead) => failure(when_ahead(ahead), rejected),
-            Rejected::Confirm(error) => self.confirm_failure(error),
-            Rejected::Propose(ProposeError::NotLeader { node }) => not_leader(node),
-            Rejected::Propose(ProposeError::NoRoom(_)) => failure(FailureCode::FailureFull, rejected),
-            Rejected::Propose(ProposeError::Unknown | ProposeError::Stopped(_)) => {
-                failure(FailureCode::FailureUnknown, rejected)
-            }
-        }
-    }
-
-    /// Nothing was proposed: the client may go elsewhere.
-    fn confirm_failure(&self, error: ConfirmError) -> Failure {
-        match error {
-            ConfirmError::NotLeader { node } => not_leader(node),
-            ConfirmError::NoQuorum => failure(FailureCode::FailureBusy, error),
-            ConfirmError::Stopped(_) => not_leader(None),
-        }
-    }
 }
 
 /// True if nobody can say what became of it that was asked and is not answered.
@@ -550,10 +265,6 @@ fn shard_of(body: &request::Body) -> ShardId {
     }
 }
 
-fn value_bytes(row: &Option<wire::Row>) -> usize {
-    row.as_ref().map_or(0, |row| row.value.len())
-}
-
 /// A shard as somebody understands it; `None` if nothing of it does he know.
 fn shown(shard: &Shard, databases: bool) -> Option<ShardRecord> {
     let mut record = ShardRecord::from(shard);
@@ -566,71 +277,4 @@ fn shown(shard: &Shard, databases: bool) -> Option<ShardRecord> {
         }
     }
     Some(record)
-}
-
-/// Sealed records, and those that hold the hash of a secret.
-fn is_secret(key: &Key) -> bool {
-    is_sealed(key) || matches!(SystemKey::parse(key), Some(SystemKey::Token(_)))
-}
-
-pub(super) fn invalid(error: impl ToString) -> Failure {
-    failure(FailureCode::FailureInvalid, error)
-}
-
-fn not_leader(node: Option<NodeId>) -> Failure {
-    let leader_node = node.map_or(0, |node| node.0);
-    Failure { leader_node, ..failure(FailureCode::FailureNotLeader, "another node leads this shard") }
-}
-
-fn request(options: Option<wire::ReadOptions>) -> ReadRequest {
-    let options = options.unwrap_or_default();
-    ReadRequest {
-        consistency: options.consistency(),
-        at: (options.at != 0).then_some(Timestamp(options.at)),
-        seen: Timestamp(options.seen),
-    }
-}
-
-fn row(key: &Key, version: Version) -> wire::Row {
-    wire::Row {
-        key: key.to_bytes(),
-        value: version.value.unwrap_or_default(),
-        stamp: version.stamp.0,
-        expires_at_ms: version.expires_at.map_or(0, Timestamp::ms),
-        kind: version.kind.number(),
-    }
-}
-
-/// What a client is told whose timestamp lies ahead. Members that have just started may be behind what
-/// clients have seen: that passes within moments, so it is tried again.
-pub(super) fn when_ahead(ahead: ClockTooFarAhead) -> FailureCode {
-    match ahead.ahead_ms {
-        0..=AHEAD_PASSES_MS => FailureCode::FailureBusy,
-        _ => FailureCode::FailureInvalid,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::net::rpc::FRAME_MAX_BYTES;
-    use crate::node::wal::WalOptions;
-
-    /// Seeds of the simulation found it: all had restarted with clocks behind, or had stood still for seconds,
-    /// and a client was told that its request is wrong.
-    #[test]
-    fn what_time_will_mend_is_tried_again() {
-        let told = |ahead_ms| when_ahead(ClockTooFarAhead { ahead_ms });
-        assert_eq!(told(800), FailureCode::FailureBusy);
-        assert_eq!(told(7_000), FailureCode::FailureBusy);
-        assert_eq!(told(3_600_000), FailureCode::FailureInvalid);
-    }
-
-    #[test]
-    fn the_largest_write_fits_the_log_and_the_wire() {
-        // An entry that the log refuses stops the shard's replica: no client may be able to make one.
-        let entry_bytes = WRITE_MAX_BYTES + (64 << 10);
-        assert!(entry_bytes as u64 <= WalOptions::default().record_max_bytes());
-        assert!(entry_bytes <= FRAME_MAX_BYTES);
-    }
 }

@@ -17,7 +17,7 @@ use crate::net::wire::{
 use crate::node::feed::{Feeds, Question};
 
 use super::Requests;
-use super::clients::{Answered, failure, invalid};
+use super::failures::{Answered, failure, invalid};
 
 /// Questions that wait at once.
 pub const LISTENERS_MAX: usize = 8 * 1024;

@@ -19,6 +19,9 @@
 pub mod intake;
 mod peers;
 mod early;
+mod failures;
+mod reads;
+mod writes;
 mod clients;
 mod acts;
 mod rights;
@@ -29,9 +32,11 @@ mod transactions;
 mod feed;
 mod within;
 
-pub use clients::{PAGE_MAX_BYTES, PAGE_MAX_ROWS, TIMEOUT_MAX, WRITE_MAX_BYTES};
+pub use clients::TIMEOUT_MAX;
 pub use early::EARLY_MAX;
 pub use feed::LISTENERS_MAX;
+pub use reads::{PAGE_MAX_BYTES, PAGE_MAX_ROWS};
+pub use writes::WRITE_MAX_BYTES;
 
 use std::sync::Arc;
 

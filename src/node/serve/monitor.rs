@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::net::wire::{BackupReply, MonitorReply, MonitorRequest, ReplicaStatus, reply};
 
 use super::Requests;
-use super::clients::Answered;
+use super::failures::Answered;
 
 impl Requests {
     pub(super) async fn monitor(&self, asked: &MonitorRequest) -> Answered {

@@ -17,7 +17,7 @@ use crate::net::wire::{
 };
 
 use super::Requests;
-use super::clients::failure;
+use super::failures::failure;
 
 /// A right that a request takes. Keys are in their stored form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

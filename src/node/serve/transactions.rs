@@ -23,7 +23,7 @@ use crate::node::replica::{ReadError, ReadRequest, Rejected, Replica};
 use crate::node::txn::CommitError;
 
 use super::Requests;
-use super::clients::{Answered, failure, invalid, when_ahead};
+use super::failures::{Answered, failure, invalid, when_ahead};
 
 /// How long a write waits for one transaction, and how often it is tried that finds keys locked.
 const LOCKED_LIMIT: Duration = Duration::from_secs(2);

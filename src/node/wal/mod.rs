@@ -49,7 +49,7 @@
 //! - A log that is wholly gone is no empty log: guarded by
 //!   `cluster::node::a_node_whose_data_is_gone_does_not_start`.
 //! - Every write that is let in fits a segment: guarded by
-//!   `node::serve::clients::tests::the_largest_write_fits_the_log_and_the_wire`, and a larger one is refused
+//!   `node::serve::writes::tests::the_largest_write_fits_the_log_and_the_wire`, and a larger one is refused
 //!   in `group_log::append`.
 //!
 //! ## How

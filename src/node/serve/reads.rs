@@ -1,0 +1,162 @@
+//! Gets and ranges of clients.
+//!
+//! Promises: an answer holds a page at most, and nothing that is sealed. Does not: judge who may ask.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::try_join_all;
+
+use crate::model::key::{Key, KeyRange};
+use crate::model::row::{RowKind, Version};
+use crate::model::system::{SystemKey, is_sealed};
+use crate::model::time::Timestamp;
+use crate::net::fault::{Point, fault};
+use crate::net::wire::{self, Failure, FailureCode, reply};
+use crate::node::replica::{PageRequest, ReadError, ReadRequest};
+
+use super::Requests;
+use super::failures::{Answered, failure, invalid};
+
+/// Rows in one page.
+pub const PAGE_MAX_ROWS: usize = 4096;
+/// Rows in one page where a fault is asked for.
+const SMALL_PAGE_ROWS: usize = 2;
+/// Bytes in one page; a single larger row still goes, alone.
+pub const PAGE_MAX_BYTES: usize = 1 << 20;
+/// The same for whoever copies all that is stored: nobody waits for him, and others wait while a page is made and sent.
+const COPY_PAGE_BYTES: usize = 128 << 10;
+/// Keys of one request that are read at once.
+const READ_AT_ONCE: usize = 64;
+
+impl Requests {
+    /// Reads a key, and as many of the further ones as fit a page.
+    pub(super) async fn get(&self, get: wire::Get) -> Answered {
+        let (shard, options, collections) = (get.shard, get.options, get.collections);
+        let get_one = |key: &Bytes| self.get_one(shard, key.clone(), options, collections);
+        let first = get_one(&get.key).await?;
+        let mut more = Vec::new();
+        if !get.more.is_empty() {
+            let mut bytes = value_bytes(&first);
+            for keys in get.more[..get.more.len().min(PAGE_MAX_ROWS)].chunks(READ_AT_ONCE) {
+                if bytes >= PAGE_MAX_BYTES {
+                    break;
+                }
+                let found = Box::pin(try_join_all(keys.iter().map(get_one))).await?;
+                bytes += found.iter().map(value_bytes).sum::<usize>();
+                more.extend(found.into_iter().map(|row| wire::GetReply { row, more: Vec::new() }));
+            }
+        }
+        Ok(reply::Body::Get(wire::GetReply { row: first, more }))
+    }
+
+    async fn get_one(
+        &self,
+        shard: u64,
+        key: Bytes,
+        options: Option<wire::ReadOptions>,
+        collections: bool,
+    ) -> Result<Option<wire::Row>, Failure> {
+        let key = Key::from_internal(key).map_err(invalid)?;
+        if is_secret(&key) {
+            return Err(failure(FailureCode::FailureForbidden, "this key is sealed"));
+        }
+        let replica = self.shard(shard)?;
+        let request = request(options);
+        let found = match replica.get(&key, request).await {
+            Err(ReadError::Held(_)) => {
+                let read = |request| replica.get(&key, request).boxed();
+                Box::pin(self.read_past(&replica, request, read)).await?
+            }
+            found => found.map_err(|error| self.read_failure(error))?,
+        };
+        match found {
+            Some(Version { kind: RowKind::Collection, .. }) if !collections => {
+                let message =
+                    "it holds a collection of the Redis door: only programs that come there read it";
+                Err(failure(FailureCode::FailureInvalid, message))
+            }
+            Some(Version { kind: RowKind::Page, .. }) if !collections => Ok(None),
+            found => Ok(found.map(|version| row(&key, version))),
+        }
+    }
+
+    pub(super) async fn range(&self, asked: wire::Range) -> Answered {
+        let which = asked.which();
+        let start = Key::from_internal(asked.start).map_err(invalid)?;
+        let end = Some(asked.end).filter(|end| !end.is_empty()).map(Key::from_internal);
+        let range = KeyRange::new(start, end.transpose().map_err(invalid)?);
+        if range.end.is_none() && !range.start.is_of_version_1() {
+            // Whoever knows of these databases says where they end.
+            return Ok(reply::Body::Range(wire::RangeReply::default()));
+        }
+        let page = PageRequest {
+            range: range.within_keyspace(),
+            limit: match asked.limit as usize {
+                _ if fault(Point::SmallPage) => SMALL_PAGE_ROWS,
+                0 => PAGE_MAX_ROWS,
+                limit => limit.min(PAGE_MAX_ROWS),
+            },
+            max_bytes: if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES },
+            reverse: asked.reverse,
+        };
+        let replica = self.shard(asked.shard)?;
+        let request = request(asked.options);
+        let found = match replica.range(page.clone(), request).await {
+            Err(ReadError::Held(_)) => {
+                let read = |request| replica.range(page.clone(), request).boxed();
+                Box::pin(self.read_past(&replica, request, read)).await?
+            }
+            found => found.map_err(|error| self.read_failure(error))?,
+        };
+        let (page, judged_at) = found;
+        let is_wanted = |kind: RowKind| match which {
+            wire::Rows::Values => kind == RowKind::Value,
+            wire::Rows::Keys => kind != RowKind::Page,
+            wire::Rows::All => true,
+        };
+        let visible = page.rows.into_iter().filter(|(key, found)| !is_secret(key) && is_wanted(found.kind));
+        let shown = |(key, version): (Key, Version)| {
+            let told = match version.kind {
+                _ if version.stamp.0 <= asked.known => 0,
+                _ if !asked.keys_only => usize::MAX,
+                RowKind::Collection => 1,
+                RowKind::Value | RowKind::Page => 0,
+            };
+            let value = version.value.map(|value| value.slice(..value.len().min(told)));
+            row(&key, Version { value, ..version })
+        };
+        Ok(reply::Body::Range(wire::RangeReply {
+            rows: visible.map(shown).collect(),
+            next: page.next.map(|key| key.to_bytes()).unwrap_or_default(),
+            at: request.at.unwrap_or(judged_at).0,
+        }))
+    }
+}
+
+fn value_bytes(row: &Option<wire::Row>) -> usize {
+    row.as_ref().map_or(0, |row| row.value.len())
+}
+
+/// Sealed records, and those that hold the hash of a secret.
+fn is_secret(key: &Key) -> bool {
+    is_sealed(key) || matches!(SystemKey::parse(key), Some(SystemKey::Token(_)))
+}
+
+fn request(options: Option<wire::ReadOptions>) -> ReadRequest {
+    let options = options.unwrap_or_default();
+    ReadRequest {
+        consistency: options.consistency(),
+        at: (options.at != 0).then_some(Timestamp(options.at)),
+        seen: Timestamp(options.seen),
+    }
+}
+
+fn row(key: &Key, version: Version) -> wire::Row {
+    wire::Row {
+        key: key.to_bytes(),
+        value: version.value.unwrap_or_default(),
+        stamp: version.stamp.0,
+        expires_at_ms: version.expires_at.map_or(0, Timestamp::ms),
+        kind: version.kind.number(),
+    }
+}

@@ -1,0 +1,133 @@
+//! Writes of clients to one shard.
+//!
+//! Promises: what is proposed has been checked, and fits the log. Does not: judge who may ask.
+
+use std::time::Duration;
+
+use prost::Message;
+
+use crate::model::evaluate::check;
+use crate::model::key::{Key, VALUE_MAX_BYTES};
+use crate::model::row::RowKind;
+use crate::model::version::DATABASES_SINCE;
+use crate::model::wire::{Operation, Outcome, Write, operation, outcome};
+use crate::net::fault::{Bug, Point, fault, planted};
+use crate::net::wire::{self, Failure, FailureCode, reply};
+use crate::node::disk_space::grows;
+
+use super::Requests;
+use super::failures::{Answered, failure, invalid};
+
+/// Bytes of one write, keys and all. It must fit the log's records and the frames that carry it to the other
+/// replicas.
+pub const WRITE_MAX_BYTES: usize = 17 << 20;
+/// How long a refusal waits for a setting that was changed to reach this node: a few heartbeats.
+const SETTING_LIMIT: Duration = Duration::from_millis(500);
+
+impl Requests {
+    pub(super) async fn write(&self, request: wire::WriteRequest) -> Answered {
+        let mut write =
+            request.write.ok_or_else(|| failure(FailureCode::FailureInvalid, "a write of nothing"))?;
+        if planted(Bug::RetryAppliedTwice) {
+            write.identity = None;
+        }
+        check(&write).map_err(invalid)?;
+        let bytes = write.encoded_len();
+        if bytes > WRITE_MAX_BYTES {
+            let message = format!("a write of {bytes} bytes; at most {WRITE_MAX_BYTES} are allowed");
+            return Err(failure(FailureCode::FailureInvalid, message));
+        }
+        let limit = self.value_limit(&write).await;
+        for operation in &write.operations {
+            self.check_written(&operation.key)?;
+            let Some(operation::Change::Put(put)) = &operation.change else { continue };
+            if put.kind != RowKind::Value.number() {
+                let message = "a collection is written by transactions only";
+                return Err(failure(FailureCode::FailureInvalid, message));
+            }
+            if put.value.len() as u64 > limit {
+                let message = format!("a value of {} bytes; at most {limit} are allowed", put.value.len());
+                return Err(failure(FailureCode::FailureInvalid, message));
+            }
+        }
+        let replica = self.shard(request.shard)?;
+        // Whoever leads instead may have room.
+        if grows(&write) && replica.group.leadership().here {
+            self.disk_space
+                .check_growing(replica.shard)
+                .map_err(|full| failure(FailureCode::FailureFull, full))?;
+        }
+        let pace = self.memory.pace().max(replica.store.split_pace());
+        if !pace.is_zero() {
+            tokio::time::sleep(pace).await;
+        }
+        if let Some(refused) = replica.refuse_moved(&write) {
+            return Ok(reply::Body::Write(refused));
+        }
+        if planted(Bug::EpochAtReceipt) && write.epoch != replica.store.state(|state| state.epoch) {
+            return Err(failure(FailureCode::FailureWrongShard, "made for another epoch"));
+        }
+        // Where nothing is locked now it hardly ever is when the write comes to it.
+        let spare = replica.store.has_locks().then(|| write.clone());
+        let outcome = match replica.write(write).await {
+            Ok(Outcome { kind: Some(outcome::Kind::Locked(locked)), .. }) => {
+                Box::pin(self.write_after(&replica, spare, *locked)).await
+            }
+            outcome => outcome,
+        };
+        if outcome.is_ok() && fault(Point::LostAnswer) {
+            return Err(failure(FailureCode::FailureUnknown, "the answer was lost"));
+        }
+        Ok(reply::Body::Write(outcome.map_err(|rejected| self.rejected(rejected))?))
+    }
+
+    /// Whether users may write a key of this stored form, which has been checked.
+    pub(super) fn check_written(&self, key: &[u8]) -> Result<(), Failure> {
+        let usual = Key::FIRST_USER;
+        let (first, usual) = (key.first(), usual.as_bytes().first());
+        if first < usual {
+            let message = "keys that start with `_/` are the cluster's own";
+            return Err(failure(FailureCode::FailureForbidden, message));
+        }
+        let version = self.shards.versions().cluster();
+        if first > usual && version < DATABASES_SINCE {
+            let message = format!(
+                "the cluster has version {version}, and other databases begin with {DATABASES_SINCE}"
+            );
+            return Err(failure(FailureCode::FailureNotYet, message));
+        }
+        Ok(())
+    }
+
+    /// The largest value allowed. Who has just raised it may write before this node has heard of it.
+    async fn value_limit(&self, write: &Write) -> u64 {
+        let put = |operation: &Operation| match &operation.change {
+            Some(operation::Change::Put(put)) => put.value.len() as u64,
+            _ => 0,
+        };
+        let largest = write.operations.iter().map(put).max().unwrap_or(0);
+        let limit = self.view.now().settings.value_max_bytes;
+        if largest <= limit || largest > VALUE_MAX_BYTES as u64 {
+            return limit;
+        }
+        let mut changes = self.view.watch();
+        let raised = changes.wait_for(|cluster| cluster.settings.value_max_bytes >= largest);
+        let _ = tokio::time::timeout(SETTING_LIMIT, raised).await;
+        self.view.now().settings.value_max_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::rpc::FRAME_MAX_BYTES;
+    use crate::node::wal::WalOptions;
+
+    #[test]
+    fn the_largest_write_fits_the_log_and_the_wire() {
+        // An entry that the log refuses stops the shard's replica: no client may be able to make one.
+        let entry_bytes = WRITE_MAX_BYTES + (64 << 10);
+        assert!(entry_bytes as u64 <= WalOptions::default().record_max_bytes());
+        assert!(entry_bytes <= FRAME_MAX_BYTES);
+    }
+}

@@ -330,6 +330,13 @@ fn what_is_asked_for_beyond_a_bound_comes_in_pieces_or_is_refused() {
             bytes <= PAGE_MAX_BYTES && bytes > PAGE_MAX_BYTES / 2 && !wide.next.is_empty(),
             "{bytes} bytes"
         );
+        // Also of keys that are named, where the first says nothing of how large the others are.
+        let more = (0..60).map(|n| internal(format!("/wide/{:02}", n % 12).as_bytes())).collect();
+        let get = wire::Get { shard: SHARD.0, key: internal(b"/row/000/000"), more, ..Default::default() };
+        let Some(reply::Body::Get(found)) = asked(&line, Some(request::Body::Get(get))).await.body else {
+            panic!("it is answered")
+        };
+        assert_eq!(found.more.len(), PAGE_MAX_BYTES.div_ceil(100_000));
     });
 }
 

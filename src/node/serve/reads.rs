@@ -1,6 +1,6 @@
 //! Gets and ranges of clients.
 //!
-//! Promises: an answer holds a page at most, and nothing that is sealed. Does not: judge who may ask.
+//! Promises: an answer holds a page and one row at most, and nothing that is sealed. Does not: judge who may ask.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -34,17 +34,19 @@ impl Requests {
         let (shard, options, collections) = (get.shard, get.options, get.collections);
         let get_one = |key: &Bytes| self.get_one(shard, key.clone(), options, collections);
         let first = get_one(&get.key).await?;
-        let mut more = Vec::new();
-        if !get.more.is_empty() {
-            let mut bytes = value_bytes(&first);
-            for keys in get.more[..get.more.len().min(PAGE_MAX_ROWS)].chunks(READ_AT_ONCE) {
+        let (mut more, mut left) = (Vec::new(), &get.more[..get.more.len().min(PAGE_MAX_ROWS)]);
+        let (mut bytes, mut largest) = (value_bytes(&first), value_bytes(&first));
+        while !left.is_empty() && bytes < PAGE_MAX_BYTES {
+            // What is read beyond the page is read again for the next one.
+            let at_once = (PAGE_MAX_BYTES - bytes).div_ceil(largest.max(1)).min(READ_AT_ONCE).min(left.len());
+            for row in Box::pin(try_join_all(left[..at_once].iter().map(get_one))).await? {
                 if bytes >= PAGE_MAX_BYTES {
                     break;
                 }
-                let found = Box::pin(try_join_all(keys.iter().map(get_one))).await?;
-                bytes += found.iter().map(value_bytes).sum::<usize>();
-                more.extend(found.into_iter().map(|row| wire::GetReply { row, more: Vec::new() }));
+                (bytes, largest) = (bytes + value_bytes(&row), largest.max(value_bytes(&row)));
+                more.push(wire::GetReply { row, more: Vec::new() });
             }
+            left = &left[at_once..];
         }
         Ok(reply::Body::Get(wire::GetReply { row: first, more }))
     }

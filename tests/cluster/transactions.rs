@@ -8,13 +8,14 @@ use nodenomad::model::evaluate::committed_at;
 use nodenomad::model::id::ShardId;
 use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::model::time::Timestamp;
-use nodenomad::model::txn::{BYTES_MAX, KEYS_MAX, TxnId, span_of};
+use nodenomad::model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId, span_of};
 use nodenomad::model::version::VersionRange;
 use nodenomad::model::wire::{
     Decide, Identity, Outcome, Prepare, Resolve, Transaction, condition, outcome, step,
 };
 use nodenomad::net::wire::{
-    CommitRequest, FailureCode, Fate, FreshRequest, OutcomeRequest, OutcomeState, reply, request,
+    CommitRequest, FailureCode, Fate, FreshRequest, OutcomeRequest, OutcomeState, ShardSplit, admin_request,
+    reply, request,
 };
 use tokio::time::{Instant, sleep};
 
@@ -273,6 +274,79 @@ fn locks_are_left_alone_as_long_as_heartbeats_come() {
         }
         world.until("all is free", FREE_WITHIN, || async { !has_locks(&world) }).await;
     });
+}
+
+#[test]
+fn a_large_commit_may_take_longer_than_a_small_one() {
+    for_seeds("a_large_commit_may_take_longer_than_a_small_one", [1], |world| async move {
+        let names = ["a", "b", "c", "d", "e", "f", "g"];
+        let client = world.whole_split_at(3, names[1..].iter().map(|name| (*name).into()).collect()).await;
+        world.configure(&client, "balance_leaders", "0").await;
+        let (desk, far, near, coordinator) = (WireClient::new(&world, "desk"), 0, 1, 2);
+        for (value_bytes, is_large) in [(1, false), (90_000, true)] {
+            for shard in (0..=names.len() as u64).map(ShardId) {
+                world.lead(shard, if shard == ShardId(2) { far } else { near }).await;
+            }
+            let identity = Some(desk.identity(desk.snapshot().await));
+            let then = names.map(|name| put(name, &"x".repeat(value_bytes))).to_vec();
+            let transaction = Some(Transaction { then, ..Transaction::default() });
+            let commit = request::Body::Commit(CommitRequest { identity, transaction, again: false });
+            // One part waits, while the others are locked for longer than those of the silent are left alone.
+            world.part(coordinator, far, true);
+            let mend = async {
+                sleep(Duration::from_millis(LOCK_LIMIT_MS + 2_000)).await;
+                world.part(coordinator, far, false);
+            };
+            let (told, ()) = tokio::join!(desk.ask(coordinator, commit), mend);
+            let Some(reply::Body::Commit(outcome)) = told else { panic!("{told:?}") };
+            assert_eq!(is_applied(&outcome), is_large, "{outcome:?}");
+        }
+    });
+}
+
+/// The home forgets a commit some day after it has heard that no lock is left: a lock that is would count as aborted then.
+#[test]
+fn a_resolve_by_an_old_map_does_not_count_for_the_other_half_of_a_split() {
+    for_seeds(
+        "a_resolve_by_an_old_map_does_not_count_for_the_other_half_of_a_split",
+        [1],
+        |world| async move {
+            let client = world.whole(4).await;
+            world.configure(&client, "balance_leaders", "0").await;
+            let has = |n: &usize, shard| world.replica(*n, shard).is_some();
+            let meta = world.wait_for_leader(ShardId::META).await;
+            let shards = [(ShardId(1), "c"), (ShardId(2), "m"), (ShardId(3), "x")];
+            let lacking = |(shard, name)| Some((shard, name, (0..4).find(|n| *n != meta && !has(n, shard))?));
+            let (split, locked, behind) = shards.into_iter().find_map(lacking).expect("shards are spread");
+            let (home, first) =
+                shards.into_iter().find(|(shard, _)| has(&behind, *shard)).expect("it has one");
+            world.lead(home, behind).await;
+            world.lead(split, (0..4).find(|n| *n != meta && has(n, split)).expect("there are three")).await;
+
+            let desk = WireClient::new(&world, "desk");
+            let identity = desk.identity(desk.snapshot().await);
+            let part = |name| Some(Transaction { then: vec![put(name, "new")], ..Transaction::default() });
+            let prepare = Prepare { part: part(locked), home: key(first).to_bytes() };
+            let above = take(&world, locked, identity, step::Kind::Prepare(prepare)).await.stamp;
+            let others = vec![span_of(&KeyRange::of(&key(locked)))];
+            let decide =
+                Decide { part: part(first), home: key(first).to_bytes(), above, others, ..Decide::default() };
+            assert!(committed_at(&take(&world, first, identity, step::Kind::Decide(decide)).await).is_some());
+            world.part(behind, meta, true);
+            let wish = ShardSplit { shard: split.0, at: key(locked).to_bytes() };
+            client.admin(admin_request::Body::ShardSplit(wish)).await.unwrap();
+
+            sleep(2 * FREE_WITHIN).await;
+            let holder = |n| world.machine(n).node().view.now().map.shard_of(&key(locked)).unwrap().id;
+            assert!(holder(meta) != split && holder(behind) == split, "one map is old");
+            let is_open =
+                || world.replica(behind, home).unwrap().store.whole_state(|state| state.txns.has_open());
+            assert!(is_open(), "it has not reached the shard that has the key");
+            world.part(behind, meta, false);
+            world.until("the home knows that all is free", 2 * FREE_WITHIN, || async { !is_open() }).await;
+            assert_eq!(desk.get(locked, 0).await, Some(Some("new".into())));
+        },
+    );
 }
 
 #[test]

@@ -126,11 +126,20 @@ def rows_of_part(tiles: list[Path]) -> Iterator[Row]:
         yield row
 
 
+def last_change(log: Path) -> int:
+    """How far the log must reach; 0 if nobody says."""
+    try:
+        return int((log / "last-change").read_bytes())
+    except (FileNotFoundError, ValueError):
+        return 0
+
+
 def logged(log: Path, since: int) -> dict[bytes, Row]:
     """The newest row of each key that has changed after a timestamp. Here one without a value is a deletion."""
+    furthest = last_change(log)
     files = sorted(([int(number) for number in path.name.split("-")], path) for path in log.glob("*/[0-9]*"))
     newest: dict[bytes, Row] = {}
-    end = furthest = since
+    end = since
     for _, of_segment in groupby(files, key=lambda file: file[0][:2]):
         names, paths = zip(*of_segment)
         if len(names[-1]) < 5:

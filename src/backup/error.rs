@@ -30,7 +30,7 @@ pub enum BackupError {
     /// A file is not what was written. Others may still do: an older backup, or another part.
     #[error("{file} cannot be relied on")]
     Damaged { file: String, source: Damage },
-    /// The log goes on later, so files of it are missing. Earlier times can be restored, and those from the next backup on.
+    /// The log goes on later, or did, so files of it are missing. Earlier times can be restored, and those from the next backup on.
     #[error("the log lacks what changed from {} to {}", moment(*.after), moment(*.upto))]
     Hole { after: Timestamp, upto: Timestamp },
     /// A later time was asked for.

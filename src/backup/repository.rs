@@ -9,9 +9,10 @@
 //! CLUSTER/forgotten/ID.json     a backup that is not to be kept; its tiles go a day later
 //! CLUSTER/tiles/xx/ID           what was there (tile.rs)
 //! CLUSTER/log/HOUR/NAME         every change of a few seconds (log/segment.rs)
+//! CLUSTER/log/last-change       how far the log must reach
 //! ```
 //!
-//! Nothing is ever written twice under one name, and a backup only once all its tiles are there. A cluster writes below
+//! No rows are ever written twice under one name, and a backup only once all its tiles are there. A cluster writes below
 //! its own id, so a copy of it that goes on with the old settings harms nothing.
 //!
 //! Promises: what is read is what was written. Does not: decide what is kept; see [`super::keep`].

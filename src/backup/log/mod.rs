@@ -28,13 +28,15 @@
 //! | two write at once | segments overlap; no file has two contents, since names are drawn |
 //! | the cluster forgets what was not logged | the read is refused. A backup is made, and the log goes on from that |
 //! | a file gets lost | times from there to the next backup are refused; one is made within the hour |
+//! | the newest files get lost | the same: a file beside them says up to when there were changes |
 //!
-//! That the newest segments got lost cannot be told from the files: it looks as if the log had ended there.
+//! Only if that file is lost with them it looks as if the log had ended there.
 //!
 //! ## Invariants and what guards each
 //!
 //! - What is restored is the history, cut at that time: guarded by `cluster::backup::log::any_time_is_restored_as_it_was`.
-//! - No time is shown across a hole: guarded by `cluster::backup::log::each_missing_file_of_the_log_is_found`.
+//! - No time is shown across a hole: guarded by `cluster::backup::log::each_missing_file_of_the_log_is_found`,
+//!   `cluster::backup::log::a_log_that_has_lost_its_end_is_not_taken_for_a_shorter_one`.
 //! - A log that has lost its way goes on from a new backup: guarded by
 //!   `cluster::backup::log::a_log_that_was_outrun_begins_anew`.
 

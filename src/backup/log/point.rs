@@ -1,7 +1,7 @@
 //! A point in time that can be restored: a backup, and the segments that lead on from it.
 //!
 //! Promises: where there was a log, exactly the time that is asked for is shown, or it is said why not. Does not: read
-//! more than names and records.
+//! any rows.
 
 use futures_util::stream::{self, BoxStream, StreamExt};
 
@@ -48,7 +48,9 @@ impl Point {
         let next_ms = all.iter().find(|named| named.id > record.id).map(Named::at_ms);
         let next = next_ms.map_or(Timestamp::MAX, Timestamp::from_ms);
         let until = at.unwrap_or(next);
-        let there = Log::new(repository, &record.cluster).segments(record.at, next.max(until)).await?;
+        let log = Log::new(repository, &record.cluster);
+        let last_change = log.last_change().await?;
+        let there = log.segments(record.at, next.max(until)).await?;
         let (segments, end) = chain(&there, record.at, until);
         // What reaches past the next backup may be there for that one alone.
         let later = there.iter().find(|segment| segment.upto > end && segment.upto <= next);
@@ -57,6 +59,9 @@ impl Point {
             Some(later) => {
                 let upto = if later.after > end { later.after } else { later.upto };
                 Err(BackupError::Hole { after: end, upto })
+            }
+            None if end < last_change && last_change <= next => {
+                Err(BackupError::Hole { after: end, upto: last_change })
             }
             None if at.is_some() && !segments.is_empty() => Err(BackupError::LogEnds { at: end }),
             None => Ok(Point { at: end, record, segments }),

@@ -3,9 +3,10 @@
 //! ```text
 //! CLUSTER/log/HOUR/AFTER-MARK-NUMBER-ROWS        a file of a segment that goes on
 //! CLUSTER/log/HOUR/AFTER-MARK-NUMBER-ROWS-UPTO   its last one
+//! CLUSTER/log/last-change                        UPTO of the newest segment that has rows
 //! ```
 //!
-//! Each is a tile whose rows are in any order; one without a value is a deletion. Names say all that it takes to know which
+//! A file of a segment is a tile whose rows are in any order; one without a value is a deletion. Names say all that it takes to know which
 //! times are covered, so nothing is read for that. A folder has the segments that begin within an hour.
 //!
 //! Promises: a file that is read has the rows that were written. Does not: know backups.
@@ -163,7 +164,28 @@ impl Log {
             rows.iter().for_each(|row| writer.push(row));
             writer.finish()
         });
-        Ok(self.repository.place.put(&path, content.await).await?)
+        self.repository.place.put(&path, content.await).await?;
+        match file.upto {
+            Some(upto) if file.number > 0 || file.rows > 0 => Ok(self
+                .repository
+                .place
+                .put(&self.last_change_path(), format!("{}\n", upto.0).into())
+                .await?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Up to here a segment with rows was written, whether it is still there or not. To be read before segments are
+    /// listed, since it is written after them. No backup needs it: zero if it is lost, or says nothing.
+    pub async fn last_change(&self) -> Result<Timestamp, BackupError> {
+        match self.repository.place.get(&self.last_change_path()).await {
+            Err(PlaceError::Absent { .. }) => Ok(Timestamp::ZERO),
+            text => Ok(Timestamp(String::from_utf8_lossy(&text?).trim().parse().unwrap_or(0))),
+        }
+    }
+
+    fn last_change_path(&self) -> String {
+        format!("{}/log/last-change", self.cluster)
     }
 
     pub async fn get(self, file: LogFile, exec: Exec) -> Result<Vec<StoredRow>, BackupError> {
@@ -184,6 +206,9 @@ impl Log {
     /// Removes what no time from `at` on needs; how many files and bytes that are. The newest go first, so that what is
     /// left if it breaks off has no hole.
     pub async fn remove_before(&self, at: Timestamp, dry_run: bool) -> Result<(usize, u64), BackupError> {
+        if !dry_run && self.last_change().await? <= at {
+            self.repository.place.remove(&self.last_change_path()).await?;
+        }
         let files = self.files(0, at.ms()).await?;
         let (mut count, mut bytes, mut end) = (0, 0, None);
         for (file, length) in files.iter().rev() {

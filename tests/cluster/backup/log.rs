@@ -200,6 +200,32 @@ fn each_missing_file_of_the_log_is_found() {
 }
 
 #[test]
+fn a_log_that_has_lost_its_end_is_not_taken_for_a_shorter_one() {
+    for_seeds("a_log_that_has_lost_its_end_is_not_taken_for_a_shorter_one", [1], |world| async move {
+        let (client, (repository, _disk)) = (world.alone().await, repository().await);
+        let since = begin(&world, &client, &repository).await;
+        let at = client.put(b"k", "last").await.unwrap();
+        caught_up(&world, &client).await;
+        order(&client, "", 0).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+        let (log, record) = (Log::new(&repository, CLUSTER), point(&repository, at).await.unwrap().record);
+        let newest = || Point::after(&repository, record.clone(), None);
+        for segment in log.segments(since, Timestamp::MAX).await.unwrap().iter().rev() {
+            repository.place.remove(&log.path(&segment.files[0])).await.unwrap();
+            match newest().await {
+                Err(BackupError::Hole { after, upto }) => assert!(after < at && at <= upto),
+                point => assert!(point.unwrap().at >= at, "what has no rows is no loss"),
+            }
+        }
+        assert!(matches!(point(&repository, at).await, Err(BackupError::Hole { .. })));
+        // What was removed on purpose is not missed.
+        let next = take(&client, &repository).run(|_| ()).await.unwrap();
+        log.remove_before(next.at, false).await.unwrap();
+        assert_eq!(newest().await.unwrap().at, record.at);
+    });
+}
+
+#[test]
 fn a_log_that_was_outrun_begins_anew() {
     for_seeds("a_log_that_was_outrun_begins_anew", [1], |world| async move {
         let (client, (repository, _disk)) = (world.alone().await, repository().await);

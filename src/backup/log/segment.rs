@@ -222,6 +222,10 @@ impl Log {
                 }
             }
         }
+        let is_over = |hour: &u64| !dry_run && *hour < at.ms().saturating_sub(SPAN_MAX_MS) / HOUR_MS;
+        for hour in self.hours().await?.into_iter().take_while(is_over) {
+            self.repository.place.remove_empty(&format!("{}/log/{hour}", self.cluster)).await?;
+        }
         Ok((count, bytes))
     }
 }
@@ -229,11 +233,32 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::place::Place;
+    use crate::net::identity::Secrets;
 
     fn reach(names: &[&str], from: u64) -> u64 {
         let mut files: Vec<_> = names.iter().filter_map(|name| LogFile::parse(name)).collect();
         files.sort();
         chain(&segments_of(&files), Timestamp(from), Timestamp::MAX).1.0
+    }
+
+    /// Each is looked into whenever the log's beginning is looked for.
+    #[tokio::test]
+    async fn folders_of_hours_go_with_their_last_file() {
+        let home = tempfile::tempdir().unwrap();
+        let place = Place::open(home.path().to_str().unwrap(), Exec::Threads).unwrap();
+        let log = Log::new(&Repository::create(place, None, Secrets::System).await.unwrap(), "c");
+        let hour = |n: u64| Timestamp::from_ms(n * HOUR_MS);
+        for n in 1..6 {
+            let file = LogFile { after: hour(n), mark: n, number: 0, rows: 0, upto: Some(hour(n + 1)) };
+            log.put(&file, Vec::new(), Exec::Threads).await.unwrap();
+        }
+        std::fs::write(home.path().join("c/log/2/my notes"), "").unwrap();
+        assert_eq!(log.remove_before(hour(5), true).await.unwrap().0, 4);
+        assert_eq!(log.hours().await.unwrap().len(), 5);
+        log.remove_before(hour(5), false).await.unwrap();
+        // A segment that began in the fourth may still be written.
+        assert_eq!(Vec::from_iter(log.hours().await.unwrap()), [2, 4, 5]);
     }
 
     #[test]

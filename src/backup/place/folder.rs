@@ -97,6 +97,16 @@ impl Folder {
         .await
     }
 
+    pub async fn remove_empty(&self, folder: &str) -> Result<(), Trouble> {
+        let folder = Path::new(folder).to_owned();
+        self.run(move |disk| match disk.list(&folder) {
+            Ok(names) if names.is_empty() => Ok(disk.remove_dir(&folder)?),
+            Err(error) if !is_absent(&error) => Err(error.into()),
+            _ => Ok(()),
+        })
+        .await
+    }
+
     async fn run<R: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Disk) -> Result<R, Trouble> + Send + 'static,

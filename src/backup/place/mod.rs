@@ -156,6 +156,15 @@ impl Place {
         }
     }
 
+    /// Removes a folder if nothing is in it. Nobody may be about to write there. Those of buckets go by themselves.
+    pub async fn remove_empty(&self, folder: &str) -> Result<(), PlaceError> {
+        self.check_name(folder)?;
+        match &self.files {
+            Files::Folder(files) => self.within(folder, files.remove_empty(folder)).await,
+            Files::Bucket(_) => Ok(()),
+        }
+    }
+
     /// What comes of it, if that comes in time.
     async fn within<R>(
         &self,

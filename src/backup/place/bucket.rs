@@ -4,7 +4,7 @@
 //! if it knows it. After that it is asked how long the object is: some servers accept whatever comes.
 //!
 //! Whatever may pass (no connection, no answer, a cut one, 5xx, "slow down") is tried again with growing pauses,
-//! for [`Patience::retry_within`]. Nothing here hangs on conditional writes: there are servers that accept the
+//! for [`Patience::retry_within`]; an address at which nobody was ever reached, for seconds only. Nothing here hangs on conditional writes: there are servers that accept the
 //! condition and ignore it.
 
 use std::time::Duration;
@@ -30,6 +30,8 @@ pub struct Patience {
     pub silence_max: Duration,
     /// After this nothing is tried again.
     pub retry_within: Duration,
+    /// The same, as long as the server has never answered.
+    pub reach_within: Duration,
     /// Before the second try; later ones are longer.
     pub first_pause: Duration,
 }
@@ -38,6 +40,7 @@ pub struct Patience {
 pub const PATIENCE: Patience = Patience {
     silence_max: Duration::from_secs(30),
     retry_within: Duration::from_secs(120),
+    reach_within: Duration::from_secs(3),
     first_pause: Duration::from_millis(200),
 };
 
@@ -66,8 +69,8 @@ impl Bucket {
         let pauses = BackoffConfig { init_backoff: patience.first_pause, max_backoff: PAUSE_MAX, base: 2.0 };
         let retries =
             RetryConfig { backoff: pauses, max_retries: usize::MAX, retry_timeout: patience.retry_within };
-        let http =
-            Http::new(plain, patience.silence_max).map_err(|error| Trouble::Refused(Reason::of(&error)))?;
+        let http = Http::new(plain, patience.silence_max, patience.reach_within)
+            .map_err(|error| Trouble::Refused(Reason::of(&error)))?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(name)
             .with_region(region.unwrap_or_else(|| "us-east-1".to_owned()))
@@ -172,7 +175,7 @@ impl From<object_store::Error> for Trouble {
         let reason = Reason(failed.to_string());
         match failed {
             Failed::TooLong => Trouble::TooLong,
-            Failed::Silent(_) => Trouble::Unreachable(reason),
+            Failed::Silent(_) | Failed::NobodyThere(_) => Trouble::Unreachable(reason),
             Failed::Certificate(_) => Trouble::Refused(reason),
             Failed::Answer { status, code, region } => match (status, code.as_str()) {
                 (_, "NoSuchBucket") => Trouble::Refused(Reason("there is no such bucket".to_owned())),

@@ -210,6 +210,7 @@ fn environment(endpoint: &str, secret_key: &'static str) -> impl Fn(&str) -> Opt
 const IMPATIENCE: Patience = Patience {
     silence_max: Duration::from_secs(2),
     retry_within: Duration::from_millis(500),
+    reach_within: Duration::from_millis(100),
     first_pause: Duration::from_millis(5),
 };
 
@@ -232,7 +233,8 @@ async fn a_bucket_keeps_files() {
 #[tokio::test]
 async fn what_may_pass_is_tried_again() {
     let server = Server::start().await;
-    let patience = Patience { silence_max: Duration::from_millis(500), ..PATIENCE };
+    let patience =
+        Patience { silence_max: Duration::from_millis(500), reach_within: Duration::ZERO, ..PATIENCE };
     let place = open_at(&server, "s3://bucket/x", patience);
     let content = Bytes::from(vec![7; 300_000]);
     for mood in [
@@ -312,10 +314,12 @@ async fn a_server_that_is_not_there_or_not_meant_is_told() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let closed = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
-    let open = |variable: Environment| Place::open_with("s3://bucket", Exec::Threads, variable, IMPATIENCE);
+    // However long one is waited for that was there before.
+    let patience = Patience { retry_within: DAY, ..IMPATIENCE };
+    let open = |variable: Environment| Place::open_with("s3://bucket", Exec::Threads, variable, patience);
     let error = open(&environment(&closed, SECRET_KEY)).unwrap().get("a").await.unwrap_err();
     assert!(
-        matches!(&error, PlaceError::Unreachable { source, .. } if source.0.contains("refused")),
+        matches!(&error, PlaceError::Unreachable { source, .. } if source.0.contains("refused") && source.0.contains("AWS_ENDPOINT_URL")),
         "{error:?}"
     );
     for endpoint in ["127.0.0.1:1", "ftp://x", "http://me:MARKED@x", "https://x?secret=MARKED"] {

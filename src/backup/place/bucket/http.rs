@@ -5,6 +5,8 @@
 
 use std::error::Error;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,9 +17,10 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
 };
+use tokio::time::Instant;
 
 use crate::backup::place::FILE_MAX_BYTES;
-use crate::backup::place::error::causes;
+use crate::backup::place::error::{Reason, causes};
 
 /// What a connection must carry at least, in bytes a second. With less an upload takes longer than anybody waits.
 const RATE_MIN_BYTES: usize = 256 << 10;
@@ -31,6 +34,15 @@ pub struct Http {
     client: reqwest::Client,
     /// How long the server may be silent.
     silence_max: Duration,
+    /// How long one is tried that has never been reached: its address is more likely wrong than it is away.
+    reach_within: Duration,
+    contact: Arc<Contact>,
+}
+
+#[derive(Debug, Default)]
+struct Contact {
+    first_tried: OnceLock<Instant>,
+    has_answered: AtomicBool,
 }
 
 /// Why there is no useful answer.
@@ -40,6 +52,8 @@ pub enum Failed {
     Answer { status: u16, code: String, region: Option<String> },
     #[error("its certificate is not trusted: {0}")]
     Certificate(String),
+    #[error("nobody answers at its address, which AWS_ENDPOINT_URL or AWS_REGION says: {0}")]
+    NobodyThere(Reason),
     #[error("no answer within {} s", .0.as_secs_f64().ceil())]
     Silent(Duration),
     #[error("its answer is longer than any file of a backup")]
@@ -48,7 +62,7 @@ pub enum Failed {
 
 impl Http {
     /// Speaks TLS unless it is told not to.
-    pub fn new(plain: bool, silence_max: Duration) -> Result<Http, reqwest::Error> {
+    pub fn new(plain: bool, silence_max: Duration, reach_within: Duration) -> Result<Http, reqwest::Error> {
         // It stays the same if there is one.
         _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder()
@@ -59,7 +73,23 @@ impl Http {
             .https_only(!plain);
         // Where nobody is trusted anyway it does not matter that a machine has no certificates.
         let client = if plain { client.tls_certs_only([]) } else { client };
-        Ok(Http { client: client.build()?, silence_max })
+        Ok(Http { client: client.build()?, silence_max, reach_within, contact: Arc::default() })
+    }
+
+    /// The error of a request without an answer. A certificate does not get better by waiting.
+    fn unanswered(&self, error: HttpError, first_tried: Instant) -> HttpError {
+        let certificate = causes(&error)
+            .find_map(|cause| of_tls(cause.downcast_ref()?))
+            .filter(|cause| matches!(cause, rustls::Error::InvalidCertificate(_)));
+        let is_nobody_there =
+            !self.contact.has_answered.load(Ordering::Relaxed) && first_tried.elapsed() >= self.reach_within;
+        match certificate {
+            Some(why) => HttpError::new(HttpErrorKind::Unknown, Failed::Certificate(why.to_string())),
+            None if is_nobody_there => {
+                HttpError::new(HttpErrorKind::Unknown, Failed::NobodyThere(Reason::of(&error)))
+            }
+            None => again(error),
+        }
     }
 
     /// All that follows the head of an answer.
@@ -89,8 +119,11 @@ impl HttpService for Http {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let seconds = request.body().content_length() / RATE_MIN_BYTES;
         let wait_max = self.silence_max + Duration::from_secs(seconds as u64);
+        let first_tried = *self.contact.first_tried.get_or_init(Instant::now);
         let answer = tokio::time::timeout(wait_max, self.client.call(request)).await;
-        let answer = answer.map_err(|_| again(Failed::Silent(wait_max)))?.map_err(unanswered)?;
+        let answer = answer.map_err(|_| again(Failed::Silent(wait_max)))?;
+        let answer = answer.map_err(|error| self.unanswered(error, first_tried))?;
+        self.contact.has_answered.store(true, Ordering::Relaxed);
         let (head, body) = answer.into_parts();
         let content = self.read(body).await?;
         if head.status.is_success() {
@@ -109,17 +142,6 @@ impl HttpService for Http {
 /// twice.
 fn again(error: impl Error + Send + Sync + 'static) -> HttpError {
     HttpError::new(HttpErrorKind::Request, error)
-}
-
-/// The error of a request without an answer. A certificate does not get better by waiting.
-fn unanswered(error: HttpError) -> HttpError {
-    let certificate = causes(&error)
-        .find_map(|cause| of_tls(cause.downcast_ref()?))
-        .filter(|cause| matches!(cause, rustls::Error::InvalidCertificate(_)));
-    match certificate {
-        Some(why) => HttpError::new(HttpErrorKind::Unknown, Failed::Certificate(why.to_string())),
-        None => again(error),
-    }
 }
 
 /// What went wrong with TLS, if that is what an error of a connection is about.

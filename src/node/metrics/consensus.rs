@@ -117,8 +117,8 @@ pub(super) const METRICS: &[Metric] = &[
         "older than 10 s: `nomad backup log` says why",
         |look, out| {
             let cluster = look.view.now();
-            let log = cluster.backups.log.as_ref().filter(|log| log.since != 0);
-            out.one(log.map_or(0, |log| Timestamp(log.upto).ms() / 1000))
+            let window = cluster.backups.log.as_ref().and_then(|log| log.window_ms());
+            out.one(window.map_or(0, |(_, upto_ms)| upto_ms / 1000))
         },
     ),
     plain(

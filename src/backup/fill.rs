@@ -7,7 +7,7 @@
 //! be written for itself, whatever part it lies in. A head that names pages is written once these are there.
 //!
 //! Promises: writes nothing where there is something already, unless told to. Whoever reads meanwhile sees some keys and not
-//! yet others, and each as it will be. If it breaks off, the same again with leave to write over goes on. Does not: remove
+//! yet others, and each as it will be. If it breaks off, the same again with leave to write over completes it. Does not: remove
 //! keys.
 
 use std::collections::VecDeque;
@@ -91,7 +91,14 @@ impl Names {
         }
     }
 
-    fn renamed(&self, key: Key) -> Result<Key, Error> {
+    /// The parts of a backup that may have some of them.
+    pub fn parts<'p>(&self, all: &'p [Part]) -> Result<impl Iterator<Item = &'p Part> + use<'p>, Error> {
+        let wanted = self.range()?;
+        Ok(all.iter().filter(move |part| !part.range().intersection(&wanted).is_empty()))
+    }
+
+    /// What a key that is wanted is called there.
+    pub(super) fn renamed(&self, key: Key) -> Result<Key, Error> {
         match self {
             Names::Beginning { from, to } if from != to => {
                 let rest = &key.name()[from.len()..];
@@ -114,7 +121,6 @@ impl Fill {
         report: impl FnMut(&Filled) + Send,
     ) -> Result<Filled, BackupError> {
         self.check_room().await?;
-        let wanted = self.names.range()?;
         let progress = Mutex::new((Filled::default(), report));
         let count = |more: Filled| {
             let (all, report) = &mut *progress.lock();
@@ -125,7 +131,7 @@ impl Fill {
             };
             report(all);
         };
-        let parts = record.parts.iter().filter(|part| !part.range().intersection(&wanted).is_empty());
+        let parts = self.names.parts(&record.parts)?;
         let work = parts.map(|part| self.part(&record.cluster, part, changes, &count).boxed());
         let mut heads = Vec::new();
         let mut results = stream::iter(work).buffered(SIDE_BY_SIDE);

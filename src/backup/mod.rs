@@ -11,7 +11,7 @@
 //! | taking one, checking it, clearing away old ones | [`plan`], [`hold`], [`take`]; [`rows`], [`check`]; [`keep`] |
 //! | every change between two of them | [`log`] |
 //! | having the cluster do that by itself | [`scheduled`] |
-//! | writing one into a cluster | [`fill`], [`collections`] |
+//! | writing one into a cluster | [`presplit`], [`fill`], [`collections`] |
 //! | what is left of a cluster that has lost its majority, as a backup | [`recovery`] |
 //! | bringing keys back from the history that the cluster keeps anyway | [`undo`] |
 //!
@@ -36,4 +36,5 @@ pub mod scheduled;
 pub mod recovery;
 pub mod collections;
 pub mod fill;
+pub mod presplit;
 pub mod undo;

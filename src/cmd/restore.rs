@@ -16,6 +16,7 @@ use crate::backup::fill::{Fill, Filled, Names};
 use crate::backup::log::overlay::{Overlay, SORTED_BYTES};
 use crate::backup::log::point::Point;
 use crate::backup::place::Place;
+use crate::backup::presplit;
 use crate::backup::record::Record;
 use crate::backup::repository::Repository;
 use crate::client::Client;
@@ -27,10 +28,12 @@ use crate::cmd::fail::{Answer, Failure, OrFail};
 use crate::cmd::global::Global;
 use crate::cmd::naming::Naming;
 use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::{log, session, spell};
+use crate::cmd::ui::Ui;
+use crate::cmd::{config, log, session, spell};
 use crate::net::chance::Chance;
 use crate::net::exec::Exec;
 use crate::net::identity::Secrets;
+use crate::tui::escape;
 
 /// How long a write may take unless somebody says: a cluster that is filled as fast as it goes stalls with its disks, and a
 /// restore that breaks off begins again with the first key.
@@ -192,6 +195,10 @@ impl Restore {
         fill.check_room().await.or_failed(what)?;
         let scratch = Scratch::new();
         let changes = read_log(global, &fill, point, &scratch).await.or_failed(what)?;
+        // What is there already has shards that fit it.
+        if !overwrite {
+            split_ahead(&global.ui(), &fill, record).await.or_failed(what)?;
+        }
         // What the log has added or deleted nobody has counted.
         let total = point.segments.is_empty().then(|| record.bytes());
         let mut progress = Progress::start(&global.ui(), "restoring", Unit::Bytes, total);
@@ -206,7 +213,7 @@ impl Restore {
         let duration_ms = begin.elapsed().as_millis() as u64;
         let filled = filled.or_failed(what);
         let filled = filled.map_err(|failure| match begun {
-            true => failure.after_changes().cure("the same with --overwrite goes on from there"),
+            true => failure.after_changes().cure("the same with --overwrite, which writes all of it anew"),
             false => failure,
         })?;
         Ok((filled, duration_ms))
@@ -248,6 +255,22 @@ async fn read_log(
     let read = changes.read(&fill.repository, point, &fill.names.range()?, |done| progress.at(done)).await;
     progress.finish();
     read.map(|()| changes)
+}
+
+/// Gives what is to come the shards that it needs. Who may only write keys does without.
+async fn split_ahead(ui: &Ui, fill: &Fill, record: &Record) -> Result<(), BackupError> {
+    if fill.names.parts(&record.parts)?.filter(|part| part.rows > 0).count() < 2 {
+        return Ok(());
+    }
+    let split_bytes = config::stored(&fill.client).await.unwrap_or_default().split_bytes;
+    let cuts = presplit::cuts(&record.parts, &fill.names, split_bytes)?;
+    if !cuts.is_empty() {
+        ui.note(&format!("splitting into {} shards first", cuts.len() + 1));
+    }
+    if let Err(why) = presplit::split(&fill.client, &cuts).await {
+        ui.note(&format!("going on without, which is slower: {}", escape::cell(why.to_string().as_bytes())));
+    }
+    Ok(())
 }
 
 fn would_fill(record: &Record) -> Filled {

@@ -18,10 +18,10 @@ use nodenomad::backup::record::Record;
 use nodenomad::backup::repository::Repository;
 use nodenomad::backup::rows::Rows;
 use nodenomad::backup::take::Take;
-use nodenomad::backup::{check, keep};
+use nodenomad::backup::{check, keep, presplit};
 use nodenomad::client::{Client, RangeQuery};
 use nodenomad::model::backup::{HOLD_MAX_MS, HOLDS_MAX};
-use nodenomad::model::key::KeyRange;
+use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::model::time::Timestamp;
 use nodenomad::net::chance::Chance;
 use nodenomad::net::identity::Secrets;
@@ -236,6 +236,25 @@ async fn into_the_cluster(world: &World, client: &Client, repository: &Repositor
     fill.run(record, &none, |_| ()).await.unwrap();
     let found: BTreeMap<Bytes, Bytes> = all().map_ok(|row| (row.key, row.value)).try_collect().await.unwrap();
     assert_eq!(found, restored(repository, record).await.unwrap());
+}
+
+#[test]
+fn shards_are_made_before_a_restore_fills_them() {
+    for_seeds("shards_are_made_before_a_restore_fills_them", 1..=1, |world| async move {
+        let client = world.whole_split_at(4, vec![b"d".to_vec()]).await;
+        let cuts = ["b", "c", "d", "e", "f", "g"].map(|name| Key::from_name(name.as_bytes()).unwrap());
+        presplit::split(&client, &cuts).await.unwrap();
+        let map = client.newest_map().await.unwrap();
+        let starts: Vec<Key> = map.shards().map(|route| route.range.start.clone()).collect();
+        assert_eq!(starts, [&[Key::FIRST, Key::FIRST_USER][..], &cuts].concat());
+        // Without one of its replicas no shard is split, and nobody waits for that.
+        let gone = world.number(map.route(&cuts[5]).unwrap().replicas[0].node);
+        world.machine(gone).die();
+        sleep(Duration::from_secs(20)).await;
+        let (begin, more) = (Instant::now(), [Key::from_name(b"h").unwrap()]);
+        let told = presplit::split(&client, &more).await.unwrap_err().to_string();
+        assert!(told.contains("is not there") && begin.elapsed() < Duration::from_secs(5), "{told}");
+    });
 }
 
 #[test]

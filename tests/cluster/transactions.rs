@@ -4,15 +4,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::model::evaluate::committed_at;
 use nodenomad::model::id::ShardId;
-use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::model::time::Timestamp;
-use nodenomad::model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId, span_of};
+use nodenomad::model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
 use nodenomad::model::version::VersionRange;
-use nodenomad::model::wire::{
-    Decide, Identity, Outcome, Prepare, Resolve, Transaction, condition, outcome, step,
-};
+use nodenomad::model::wire::{Identity, Resolve, Transaction, condition, outcome, step};
 use nodenomad::net::wire::{
     CommitRequest, FailureCode, Fate, FreshRequest, OutcomeRequest, OutcomeState, ShardSplit, admin_request,
     reply, request,
@@ -21,7 +17,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::simulated::shaper::Shaper;
 use crate::simulated::txn_work::TxnWork;
-use crate::simulated::wire_client::{WireClient, check, is_applied, put, take, unchanged};
+use crate::simulated::wire_client::{
+    WireClient, check, decide, is_applied, key, prepare, put, take, unchanged,
+};
 use crate::simulated::{World, for_seeds};
 
 /// What a coordinator that died has locked is free then.
@@ -180,33 +178,19 @@ fn who_asks_again_hears_how_it_came_out() {
     });
 }
 
-fn key(name: &str) -> Key {
-    Key::from_name(name.as_bytes()).unwrap()
-}
-
 /// A coordinator that was killed after so many steps of a transaction that puts "new" into `a`, `j` and `z`,
 /// of which the last decides.
-async fn coordinate(world: &World, identity: Identity, steps: usize) -> Outcome {
-    let part = |name| Some(Transaction { then: vec![put(name, "new")], ..Transaction::default() });
-    let home = key("z").to_bytes();
-    let mut last = Outcome::default();
+async fn coordinate(world: &World, identity: Identity, steps: usize) {
+    let mut above = 0;
     for name in ["a", "j"].into_iter().take(steps) {
-        let prepare = Prepare { part: part(name), home: home.clone() };
-        last = take(world, name, identity, step::Kind::Prepare(prepare)).await;
-        assert!(matches!(last.kind, Some(outcome::Kind::Prepared(_))), "{last:?}");
+        above = above.max(prepare(world, identity, name, "z").await);
     }
     if steps > 2 {
-        let span = |name| span_of(&KeyRange::new(key(name), Some(key(name).successor())));
-        let (above, others) = (last.stamp, vec![span("a"), span("j")]);
-        let decide = Decide { part: part("z"), home, above, others, ..Decide::default() };
-        last = take(world, "z", identity, step::Kind::Decide(decide)).await;
-        assert!(committed_at(&last).is_some(), "{last:?}");
+        let committed_at = decide(world, identity, "z", &["a", "j"], above).await;
+        if steps > 3 {
+            take(world, "a", identity, step::Kind::Resolve(Resolve { committed_at })).await;
+        }
     }
-    if steps > 3 {
-        let resolve = Resolve { committed_at: last.stamp };
-        take(world, "a", identity, step::Kind::Resolve(resolve)).await;
-    }
-    last
 }
 
 fn has_locks(world: &World) -> bool {
@@ -325,13 +309,8 @@ fn a_resolve_by_an_old_map_does_not_count_for_the_other_half_of_a_split() {
 
             let desk = WireClient::new(&world, "desk");
             let identity = desk.identity(desk.snapshot().await);
-            let part = |name| Some(Transaction { then: vec![put(name, "new")], ..Transaction::default() });
-            let prepare = Prepare { part: part(locked), home: key(first).to_bytes() };
-            let above = take(&world, locked, identity, step::Kind::Prepare(prepare)).await.stamp;
-            let others = vec![span_of(&KeyRange::of(&key(locked)))];
-            let decide =
-                Decide { part: part(first), home: key(first).to_bytes(), above, others, ..Decide::default() };
-            assert!(committed_at(&take(&world, first, identity, step::Kind::Decide(decide)).await).is_some());
+            let above = prepare(&world, identity, locked, first).await;
+            decide(&world, identity, first, &[locked], above).await;
             world.part(behind, meta, true);
             let wish = ShardSplit { shard: split.0, at: key(locked).to_bytes() };
             client.admin(admin_request::Body::ShardSplit(wish)).await.unwrap();

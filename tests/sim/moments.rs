@@ -18,14 +18,13 @@ use futures_util::future::LocalBoxFuture;
 use nodenomad::model::id::ShardId;
 use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::model::time::Timestamp;
-use nodenomad::model::txn::span_of;
-use nodenomad::model::wire::{Decide, Operation, Prepare, Put, Transaction, Write, operation, step};
+use nodenomad::model::wire::{Operation, Put, Write, operation};
 use nodenomad::net::wire::{Consistency, FreshRequest, reply, request};
 use nodenomad::node::replica::ReadRequest;
 use tokio::time::{sleep, timeout};
 
 use crate::simulated::World;
-use crate::simulated::wire_client::{WireClient, put, take};
+use crate::simulated::wire_client::{WireClient, decide, prepare};
 use crate::votes::write_of;
 
 /// The only one that clients use.
@@ -109,14 +108,8 @@ pub fn past_a_lock(world: Rc<World>) -> LocalBoxFuture<'static, ()> {
         let mut watch = client.watch(keys, None).await.expect("everybody is there");
         let desk = WireClient::new(&world, "desk");
         let identity = desk.identity(desk.snapshot().await);
-        let part = |name| Some(Transaction { then: vec![put(name, "new")], ..Transaction::default() });
-        let home = Key::from_name(b"z").expect("a key").to_bytes();
-        let prepare = Prepare { part: part("a"), home: home.clone() };
-        let above = take(&world, "a", identity, step::Kind::Prepare(prepare)).await.stamp;
-        let key = Key::from_name(b"a").expect("a key");
-        let others = vec![span_of(&KeyRange::new(key.clone(), Some(key.successor())))];
-        let decide = Decide { part: part("z"), home, above, others, ..Decide::default() };
-        let decided = take(&world, "z", identity, step::Kind::Decide(decide)).await.stamp;
+        let above = prepare(&world, identity, "a", "z").await;
+        let decided = decide(&world, identity, "z", &["a"], above).await;
         let later = client.put(b"ab", "x").await.expect("nobody has locked it").0;
         let mut told = Vec::new();
         while let Ok(Some(Ok(set))) = timeout(TOLD_WITHIN, watch.next()).await {

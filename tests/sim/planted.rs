@@ -192,16 +192,7 @@ pub static PLANS: [Plan; Bug::ALL.len()] = [
         quick: 1,
         tale: None,
     },
-    Plan {
-        bug: Some(Bug::LocalExpiry),
-        name: "local-expiry",
-        judges: &["expiry"],
-        kinds: &[],
-        points: &[],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(moments::by_another_clock),
-    },
+    Plan::story(Bug::LocalExpiry, "local-expiry", &["expiry"], moments::by_another_clock),
     Plan {
         bug: Some(Bug::CeilingIgnored),
         name: "ceiling-ignored",
@@ -272,106 +263,30 @@ pub static PLANS: [Plan; Bug::ALL.len()] = [
         quick: 0,
         tale: None,
     },
+    Plan::story(Bug::OldAnswerCounts, "old-answer-counts", &["linearizability"], votes::answer_from_before),
+    Plan::story(Bug::LostVoteCounts, "lost-vote-counts", &["linearizability"], votes::lost_vote),
     Plan {
-        bug: Some(Bug::OldAnswerCounts),
-        name: "old-answer-counts",
-        judges: &["linearizability"],
-        kinds: &[],
-        points: &[],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(votes::answer_from_before),
-    },
-    Plan {
-        bug: Some(Bug::LostVoteCounts),
-        name: "lost-vote-counts",
-        judges: &["linearizability"],
-        kinds: &[],
-        points: &[],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(votes::lost_vote),
-    },
-    Plan {
-        bug: Some(Bug::ToldCommitIgnored),
-        name: "told-commit-ignored",
-        judges: &["linearizability"],
-        kinds: &[],
         points: &[(Point::SlowApply, 500)],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(votes::told_commit),
+        ..Plan::story(Bug::ToldCommitIgnored, "told-commit-ignored", &["linearizability"], votes::told_commit)
     },
     Plan {
-        bug: Some(Bug::ReadBeforeFirstEntry),
-        name: "read-before-first-entry",
-        judges: &["linearizability"],
-        kinds: &[],
         points: &[(Point::SlowApply, 1000)],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(votes::first_entry),
+        ..Plan::story(
+            Bug::ReadBeforeFirstEntry,
+            "read-before-first-entry",
+            &["linearizability"],
+            votes::first_entry,
+        )
     },
+    Plan::story(Bug::LearnerCounts, "learner-counts", &["linearizability"], votes::learner),
+    Plan::story(Bug::LateReaderJoins, "late-reader-joins", &["linearizability"], votes::late_reader),
     Plan {
-        bug: Some(Bug::LearnerCounts),
-        name: "learner-counts",
-        judges: &["linearizability"],
-        kinds: &[],
-        points: &[],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(votes::learner),
-    },
-    Plan {
-        bug: Some(Bug::LateReaderJoins),
-        name: "late-reader-joins",
-        judges: &["linearizability"],
-        kinds: &[],
-        points: &[],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(votes::late_reader),
-    },
-    Plan {
-        bug: Some(Bug::LogEndIgnored),
-        name: "log-end-ignored",
-        judges: &["history"],
-        kinds: &[],
         points: &[(Point::SlowApply, 500)],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(votes::given_up),
+        ..Plan::story(Bug::LogEndIgnored, "log-end-ignored", &["history"], votes::given_up)
     },
-    Plan {
-        bug: Some(Bug::OldVoters),
-        name: "old-voters",
-        judges: &["linearizability"],
-        kinds: &[],
-        points: &[],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(moments::by_an_old_map),
-    },
-    Plan {
-        bug: Some(Bug::ToldPastLocks),
-        name: "told-past-locks",
-        judges: &["history"],
-        kinds: &[],
-        points: &[],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(moments::past_a_lock),
-    },
-    Plan {
-        bug: Some(Bug::WatchIgnored),
-        name: "watch-ignored",
-        judges: &["accounts"],
-        kinds: &[],
-        points: &[],
-        bounds_ms: (0, 0),
-        quick: 1,
-        tale: Some(redis::transfers),
-    },
+    Plan::story(Bug::OldVoters, "old-voters", &["linearizability"], moments::by_an_old_map),
+    Plan::story(Bug::ToldPastLocks, "told-past-locks", &["history"], moments::past_a_lock),
+    Plan::story(Bug::WatchIgnored, "watch-ignored", &["accounts"], redis::transfers),
 ];
 
 /// How seeds came out.
@@ -386,6 +301,19 @@ struct Searched {
 }
 
 impl Plan {
+    const fn story(bug: Bug, name: &'static str, judges: &'static [&'static str], tale: Tale) -> Plan {
+        Plan {
+            bug: Some(bug),
+            name,
+            judges,
+            kinds: &[],
+            points: &[],
+            bounds_ms: (0, 0),
+            quick: 1,
+            tale: Some(tale),
+        }
+    }
+
     /// Switches on what it has.
     pub fn arm(&self, armed: Armed) -> Armed {
         // A tale has the faults that it tells of, and no others.

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nodenomad::model::evaluate::committed_at;
-use nodenomad::model::key::Key;
+use nodenomad::model::key::{Key, KeyRange};
+use nodenomad::model::txn::span_of;
 use nodenomad::model::wire::{
-    Condition, Identity, Operation, Outcome, Put, Reliance, Step, Transaction, condition, operation, outcome,
-    reliance, step,
+    Condition, Decide, Identity, Operation, Outcome, Prepare, Put, Reliance, Step, Transaction, condition,
+    operation, outcome, reliance, step,
 };
 use nodenomad::net::kind;
 use nodenomad::net::rpc::Caller;
@@ -73,7 +74,7 @@ impl WireClient {
 
     /// What a key held at a timestamp; 0: what it holds. `None`: that time is forgotten.
     pub async fn get(&self, name: &str, at: u64) -> Option<Option<Bytes>> {
-        let key = Key::from_name(name.as_bytes()).unwrap();
+        let key = key(name);
         loop {
             let running = (0..self.world.count()).find(|n| self.world.machine(*n).is_running());
             let map = running.map(|n| self.world.machine(n).node().view.now());
@@ -123,12 +124,12 @@ impl WireClient {
 
 pub fn put(name: &str, value: &str) -> Operation {
     let put = Put { value: Bytes::copy_from_slice(value.as_bytes()), ttl_ms: 0, ..Default::default() };
-    let key = Key::from_name(name.as_bytes()).unwrap().to_bytes();
+    let key = key(name).to_bytes();
     Operation { key, condition: None, change: Some(operation::Change::Put(put)) }
 }
 
 pub fn unchanged(name: &str) -> Reliance {
-    let key = Key::from_name(name.as_bytes()).unwrap().to_bytes();
+    let key = key(name).to_bytes();
     Reliance { what: Some(reliance::What::Key(key)), ..Reliance::default() }
 }
 
@@ -145,7 +146,7 @@ pub fn is_applied(outcome: &Outcome) -> bool {
 
 /// Has the leader of a key's shard take a step.
 pub async fn take(world: &World, name: &str, identity: Identity, kind: step::Kind) -> Outcome {
-    let key = Key::from_name(name.as_bytes()).unwrap();
+    let key = key(name);
     let shard = world.machine(0).node().view.now().map.shard_of(&key).unwrap().id;
     let leader = world.wait_for_leader(shard).await;
     let step = Step { identity: Some(identity), kind: Some(kind) };
@@ -153,4 +154,29 @@ pub async fn take(world: &World, name: &str, identity: Identity, kind: step::Kin
         .machine(leader)
         .spawn(move |node| async move { node.shards.get(shard).unwrap().step(step).await });
     taken.await.unwrap().unwrap()
+}
+
+/// As a coordinator: locks a key of a transaction that puts "new" into each of its keys. The stamp of the lock.
+pub async fn prepare(world: &World, identity: Identity, name: &str, home: &str) -> u64 {
+    let prepare = Prepare { part: part(name), home: key(home).to_bytes() };
+    let outcome = take(world, name, identity, step::Kind::Prepare(prepare)).await;
+    assert!(matches!(outcome.kind, Some(outcome::Kind::Prepared(_))), "{outcome:?}");
+    outcome.stamp
+}
+
+/// Commits it, and tells those that are locked nothing. The stamp of the commit.
+pub async fn decide(world: &World, identity: Identity, home: &str, locked: &[&str], above: u64) -> u64 {
+    let others = locked.iter().map(|name| span_of(&KeyRange::of(&key(name)))).collect();
+    let decide = Decide { part: part(home), home: key(home).to_bytes(), above, others, ..Decide::default() };
+    let outcome = take(world, home, identity, step::Kind::Decide(decide)).await;
+    assert!(is_applied(&outcome), "{outcome:?}");
+    outcome.stamp
+}
+
+fn part(name: &str) -> Option<Transaction> {
+    Some(Transaction { then: vec![put(name, "new")], ..Transaction::default() })
+}
+
+pub fn key(name: &str) -> Key {
+    Key::from_name(name.as_bytes()).unwrap()
 }

@@ -37,6 +37,7 @@ pub mod feed;
 pub mod version;
 pub mod repeat;
 pub mod txn;
+pub mod retention;
 pub mod evaluate;
 pub mod system;
 pub mod config;

@@ -105,6 +105,8 @@ pub const WRITTEN_MAX_BYTES: usize = 64 << 20;
 pub const BYTES_MAX: usize = WRITTEN_MAX_BYTES + (8 << 20);
 /// Operations in one part, so that no entry holds up a shard for long; of a larger part there are several.
 pub const PART_OPERATIONS_MAX: usize = 8_192;
+/// How long a commit may take, whatever its client says.
+pub const COMMIT_LIMIT_MS: u64 = 30_000;
 /// A lock that is older, by the time of commands, is not left to its coordinator any more.
 pub const LOCK_LIMIT_MS: u64 = 4_000;
 /// How long it is remembered at least how a transaction ended, unless there are too many.

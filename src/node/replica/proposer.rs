@@ -31,6 +31,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::model::backup::Holds;
 use crate::model::config::Settings;
+use crate::model::retention::retention_ms;
 use crate::model::time::Timestamp;
 use crate::model::version::{ClusterVersion, TRANSACTIONS_SINCE};
 use crate::model::wire::{self, Outcome, Step, Write, step};
@@ -38,7 +39,7 @@ use crate::net::exec::Exec;
 use crate::node::clock::Clock;
 use crate::node::raft::group::{ConfirmError, Group, ProposeError};
 use crate::node::raft::types::decode_entry;
-use crate::node::store::{Store, StoreStats};
+use crate::node::store::Store;
 use crate::node::wal::GroupLog;
 
 use super::counts::ReplicaCounts;
@@ -55,8 +56,6 @@ const BATCH_MAX_BYTES: usize = 4 << 20;
 const CEILING_AHEAD_MS: u64 = 100;
 /// Entries at a log's end among which writes are looked for: leaders that have just begun leave others there.
 const LAST_ENTRIES: usize = 8;
-/// History below this is kept whatever lives, in bytes a shard.
-const HISTORY_FREE_BYTES: u64 = 8 << 20;
 
 /// What a write is answered with when it has no outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -295,7 +294,8 @@ impl Worker {
     /// Up to where history may be forgotten.
     fn watermark(&self, now_ms: u64) -> Timestamp {
         let stats = self.store.stats();
-        let retention_ms = retention_ms(self.settings.borrow().retention_ms, &stats);
+        let retention_ms =
+            retention_ms(self.settings.borrow().retention_ms, stats.live_bytes, stats.history_bytes);
         let watermark = Timestamp::from_ms(now_ms.saturating_sub(retention_ms));
         self.holds.borrow().spare(watermark, now_ms, stats.live_bytes, stats.history_bytes)
     }
@@ -341,15 +341,6 @@ fn lies_above(step: &Step) -> Timestamp {
         _ => 0,
     };
     Timestamp(begin.max(decided))
-}
-
-/// The retention wanted, shortened so that history takes no more room than what lives.
-fn retention_ms(wanted_ms: u64, stats: &StoreStats) -> u64 {
-    let allowed_bytes = stats.live_bytes.max(HISTORY_FREE_BYTES);
-    match stats.history_bytes > allowed_bytes {
-        false => wanted_ms,
-        true => (u128::from(wanted_ms) * u128::from(allowed_bytes) / u128::from(stats.history_bytes)) as u64,
-    }
 }
 
 impl Job {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::model::evaluate::{committed_at, holds};
 use crate::model::key::{Key, KeyError, KeyRange};
 use crate::model::time::Timestamp;
-use crate::model::txn::{Open, TxnId};
+use crate::model::txn::{COMMIT_LIMIT_MS, Open, TxnId};
 use crate::model::wire::{
     self, Identity, Operation, Outcome, Refusal, Reliance, Span, Step, Transaction, outcome, reliance, step,
 };
@@ -25,7 +25,7 @@ use super::route::AskError;
 use super::settle;
 
 /// How long a commit may take, whatever its client says.
-pub const COMMIT_LIMIT: Duration = Duration::from_secs(30);
+pub const COMMIT_LIMIT: Duration = Duration::from_millis(COMMIT_LIMIT_MS);
 /// Transactions that one node carries out at a time, in KiB of what they say: their clients may be gone.
 pub(super) const UNDER_WAY_MAX_KIB: usize = 256 << 10;
 /// From this size on a transaction may take so long that its home is sent heartbeats.

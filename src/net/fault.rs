@@ -131,6 +131,26 @@ listed! {
         ToldPastLocks,
         /// A transaction at the Redis door happens though others have written what it watches.
         WatchIgnored,
+        /// A leader tells the time for a snapshot without asking what has become of its locks.
+        SnapshotPastLocks,
+        /// A transaction that its home has forgotten is said to be aborted.
+        ForgottenIsAborted,
+        /// Old locks are ended only by whoever meets them.
+        LocksLeftAlone,
+        /// A commit that is sent again is carried out without asking its home first.
+        RepeatCarriedOut,
+        /// What a transaction does in a shard goes into one entry, however much it is.
+        OnePartAShard,
+        /// Who needs a key to be there needs it to be unchanged.
+        ThereIsUnchanged,
+        /// A time to live counts from when the lock is resolved, not from the commit.
+        LifeFromResolve,
+        /// Transactions may rely anew on a key that somebody waits to write.
+        WritersStarve,
+        /// A node whose timestamps the others refuse goes on leading.
+        LeadsAheadOfTime,
+        /// History that outgrows its budget is forgotten sooner than a commit may take.
+        HistoryCutShort,
     }
 }
 

@@ -17,8 +17,8 @@
 //! - If all are full nobody gives anything away: guarded by `scripts::full-disk`.
 //! - Who stops waits for those that do not answer once, not once a shard: guarded by
 //!   `cluster::handover::a_node_that_stops_waits_for_all_its_shards_at_once`.
-//! - A node whose timestamps the others refuse leads nothing: guarded by
-//!   `cluster::clocks::who_cannot_take_the_others_time_leads_nothing`.
+//! - A node whose timestamps the others refuse leads nothing: guarded by the assertions in
+//!   `sim::rules::leader_ahead_of_time`.
 //! - Only who votes, has the log and has room is given anything: guarded by `tests::who_is_given_a_shard`.
 //!
 //! Relies on the next leader having been told all: one that lags would keep its shard waiting. Does not: move
@@ -32,6 +32,7 @@ use futures_util::stream::iter;
 use tokio::time::{Instant, sleep};
 
 use crate::model::id::{NodeId, ReplicaId};
+use crate::net::fault::{Bug, planted};
 
 use super::clock::{AHEAD_MAX_MS, Clock};
 use super::disk_space::DiskSpace;
@@ -78,7 +79,7 @@ pub async fn while_unfit(clock: Clock, disk_space: Arc<DiskSpace>, shards: Shard
     loop {
         sleep(LOOK_EVERY).await;
         let unfit = match disk_space.check() {
-            _ if clock.ahead_ms() > AHEAD_MAX_MS => Unfit::AheadOfTime,
+            _ if clock.ahead_ms() > AHEAD_MAX_MS && !planted(Bug::LeadsAheadOfTime) => Unfit::AheadOfTime,
             Err(_) => Unfit::DiskFull,
             Ok(()) => {
                 unfit_since = None;

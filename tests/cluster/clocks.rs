@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use nodenomad::client::{Client, PutOptions};
 use nodenomad::model::id::ShardId;
-use nodenomad::model::time::Timestamp;
 use tokio::time::{Instant, sleep};
 
 use crate::simulated::{World, for_seeds};
@@ -114,26 +113,4 @@ fn a_joiner_an_hour_off_holds_up_nobody() {
             write_for(&world, &client, Duration::from_secs(5)).await;
         });
     }
-}
-
-/// Timestamps that were given stay given: a node that has given some of the far future takes the others'
-/// time, and they refuse it as leader all the same.
-#[test]
-fn who_cannot_take_the_others_time_leads_nothing() {
-    for_seeds("who_cannot_take_the_others_time_leads_nothing", 1..=2, |world: Rc<World>| async move {
-        let client = world.whole(3).await;
-        world.lead_all(&client, 0).await;
-        // Where nobody writes, nothing is refused: it has to see for itself.
-        let sleeps = |shard| world.replica(0, ShardId(shard)).unwrap().group.is_asleep();
-        world.until("its shards sleep", Duration::from_secs(60), || async { (1..4).all(sleeps) }).await;
-        let wrong = world.machine(0).node();
-        wrong.requests.clock.advance(Timestamp::from_ms(world.now_ms() + HOUR_MS as u64));
-        world
-            .until("it leads nothing", Duration::from_secs(20), || async {
-                (0..4).all(|shard| world.leader_of(ShardId(shard)).is_some_and(|leader| leader != 0))
-            })
-            .await;
-        write_for(&world, &client, Duration::from_secs(5)).await;
-        assert!(wrong.reports.own().stamps_ahead_ms > 3_500_000, "and says why");
-    });
 }

@@ -1,6 +1,5 @@
 //! Transactions over several shards, asked for as the messages are written down.
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -24,9 +23,6 @@ use crate::simulated::{World, for_seeds};
 
 /// What a coordinator that died has locked is free then.
 const FREE_WITHIN: Duration = Duration::from_secs(5);
-/// Clients that rely on one key, and how soon who writes it has his turn.
-const READERS: u32 = 16;
-const TURN_WITHIN: Duration = Duration::from_millis(500);
 
 #[test]
 fn all_is_as_if_one_came_after_the_other_whoever_dies() {
@@ -383,55 +379,6 @@ fn people_are_told_why_a_transaction_is_not_committed() {
         let request = CommitRequest { identity: Some(late), transaction, again: false };
         desk.ask(2, request::Body::Commit(request)).await;
         assert_told(&why(late, "z").await, &["was aborted", "a had changed since it was read"]);
-    });
-}
-
-/// Transactions that rely on a key come one after the other, and so near to each other that it is always locked.
-#[test]
-fn writers_do_not_starve() {
-    for_seeds("writers_do_not_starve", 1..=2, |world| async move {
-        world.whole(3).await;
-        let (stop, read) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(0)));
-        let readers = (0..READERS).map(|n| {
-            let (world, stop, read) = (world.clone(), stop.clone(), read.clone());
-            tokio::task::spawn_local(async move {
-                let desk = WireClient::new(&world, &format!("reader-{n}"));
-                while !stop.get() {
-                    let snapshot = desk.snapshot().await;
-                    // It relies on a key of one shard, and is decided in another.
-                    let (relies_on, then) = (vec![unchanged("a")], vec![put(&format!("z{n}"), "1")]);
-                    let transaction = Transaction { snapshot, relies_on, then, ..Transaction::default() };
-                    read.set(read.get() + u32::from(is_applied(&desk.commit(snapshot, transaction).await)));
-                }
-            })
-        });
-        let readers: Vec<_> = readers.collect();
-        sleep(Duration::from_secs(1)).await;
-        assert!(read.get() > READERS, "they work");
-        let (client, desk) = (world.client("writer").await, WireClient::new(&world, "writers"));
-        for n in 0..10 {
-            let begin = Instant::now();
-            client.put(b"a", n.to_string()).await.unwrap();
-            assert!(begin.elapsed() < TURN_WITHIN, "a write waits for {:?}", begin.elapsed());
-            let begin = Instant::now();
-            loop {
-                let snapshot = desk.snapshot().await;
-                let transaction =
-                    Transaction { then: vec![put("z", "1"), put("a", "1")], ..Transaction::default() };
-                if is_applied(&desk.commit(snapshot, transaction).await) {
-                    break;
-                }
-                sleep(world.draw_ms(1, 20)).await;
-            }
-            assert!(begin.elapsed() < TURN_WITHIN, "a transaction waits for {:?}", begin.elapsed());
-        }
-        let before = read.get();
-        sleep(Duration::from_secs(1)).await;
-        assert!(read.get() > before + READERS, "nor do those who read");
-        stop.set(true);
-        for reader in readers {
-            reader.await.unwrap();
-        }
     });
 }
 

@@ -22,6 +22,7 @@ mod moments;
 mod planted;
 mod play;
 mod redis;
+mod rules;
 mod storm;
 mod story;
 mod times;

@@ -11,6 +11,7 @@ use nodenomad::net::fault::{Armed, Bug, Point};
 use crate::faults::Kind;
 use crate::moments;
 use crate::redis;
+use crate::rules;
 use crate::simulated;
 use crate::votes::{self, Tale};
 use crate::{Options, Story};
@@ -24,9 +25,10 @@ const SEEDS_SOUND: u64 = 20;
 /// What all of them may take in `cargo test`.
 const QUICK: Duration = Duration::from_secs(60);
 /// Whose messages begin with their names.
-const JUDGES: [&str; 24] = [
+const JUDGES: [&str; 27] = [
     "accounts",
     "acknowledged on disk",
+    "atomicity",
     "ceiling",
     "election safety",
     "epoch",
@@ -42,6 +44,8 @@ const JUDGES: [&str; 24] = [
     "nobody damaged",
     "one life a replica",
     "one place a replica",
+    "outcome",
+    "progress",
     "purged within the file",
     "quorum on disk",
     "ranges",
@@ -287,6 +291,21 @@ pub static PLANS: [Plan; Bug::ALL.len()] = [
     Plan::story(Bug::OldVoters, "old-voters", &["linearizability"], moments::by_an_old_map),
     Plan::story(Bug::ToldPastLocks, "told-past-locks", &["history"], moments::past_a_lock),
     Plan::story(Bug::WatchIgnored, "watch-ignored", &["accounts"], redis::transfers),
+    Plan::story(
+        Bug::SnapshotPastLocks,
+        "snapshot-past-locks",
+        &["linearizability"],
+        rules::snapshot_after_a_commit,
+    ),
+    Plan::story(Bug::ForgottenIsAborted, "forgotten-is-aborted", &["outcome"], rules::forgotten_commit),
+    Plan::story(Bug::LocksLeftAlone, "locks-left-alone", &["progress"], rules::locks_that_nobody_meets),
+    Plan::story(Bug::RepeatCarriedOut, "repeat-carried-out", &["atomicity"], rules::repeat_after_a_change),
+    Plan::story(Bug::OnePartAShard, "one-part-a-shard", &["progress"], rules::more_than_an_entry_holds),
+    Plan::story(Bug::ThereIsUnchanged, "there-is-unchanged", &["progress"], rules::key_that_must_be_there),
+    Plan::story(Bug::LifeFromResolve, "life-from-resolve", &["expiry"], rules::keys_that_end_together),
+    Plan::story(Bug::WritersStarve, "writers-starve", &["progress"], rules::writer_among_readers),
+    Plan::story(Bug::LeadsAheadOfTime, "leads-ahead-of-time", &["progress"], rules::leader_ahead_of_time),
+    Plan::story(Bug::HistoryCutShort, "history-cut-short", &["progress"], rules::snapshot_of_a_busy_shard),
 ];
 
 /// How seeds came out.

@@ -10,6 +10,7 @@ use crate::model::key::{Key, KeyRange};
 use crate::model::time::Timestamp;
 use crate::model::txn::TxnId;
 use crate::model::wire::{Outcome, Step};
+use crate::net::fault::{Bug, planted};
 use crate::net::wire::Consistency;
 
 use super::{ReadError, ReadRequest, Rejected, Replica};
@@ -77,7 +78,9 @@ impl Replica {
         let own = self.store.state(|state| state.range.clone());
         let own = own.filter(|own| own.contains(&range.start)).ok_or(ReadError::WrongShard)?;
         // What is committed and still locked may be stamped above all that this node has heard of.
-        self.check_held(&range.intersection(&own), &request)?;
+        if !planted(Bug::SnapshotPastLocks) {
+            self.check_held(&range.intersection(&own), &request)?;
+        }
         Ok((self.clock.latest(), own.end))
     }
 

@@ -31,11 +31,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::model::backup::Holds;
 use crate::model::config::Settings;
-use crate::model::retention::retention_ms;
+use crate::model::retention::{HISTORY_FREE_BYTES, retention_ms};
 use crate::model::time::Timestamp;
 use crate::model::version::{ClusterVersion, TRANSACTIONS_SINCE};
 use crate::model::wire::{self, Outcome, Step, Write, step};
 use crate::net::exec::Exec;
+use crate::net::fault::{Bug, planted};
 use crate::node::clock::Clock;
 use crate::node::raft::group::{ConfirmError, Group, ProposeError};
 use crate::node::raft::types::decode_entry;
@@ -296,6 +297,10 @@ impl Worker {
         let stats = self.store.stats();
         let retention_ms =
             retention_ms(self.settings.borrow().retention_ms, stats.live_bytes, stats.history_bytes);
+        let retention_ms = match planted(Bug::HistoryCutShort) {
+            true => retention_ms * HISTORY_FREE_BYTES / stats.history_bytes.max(HISTORY_FREE_BYTES),
+            false => retention_ms,
+        };
         let watermark = Timestamp::from_ms(now_ms.saturating_sub(retention_ms));
         self.holds.borrow().spare(watermark, now_ms, stats.live_bytes, stats.history_bytes)
     }

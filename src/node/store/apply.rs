@@ -326,7 +326,11 @@ impl Rows for Overlay<'_> {
         self.written.push((key, version));
     }
 
-    fn write_late(&mut self, key: Key, version: Version, at: Timestamp) {
+    fn write_late(&mut self, key: Key, mut version: Version, at: Timestamp) {
+        if planted(Bug::LifeFromResolve) {
+            let later = |end: Timestamp| Timestamp::from_ms(end.ms() + at.ms() - version.stamp.ms());
+            version.expires_at = version.expires_at.map(later);
+        }
         self.late.push((key.clone(), version.stamp, at));
         self.write(key, version);
     }

@@ -17,6 +17,7 @@ use crate::model::txn::{COMMIT_LIMIT_MS, Open, TxnId};
 use crate::model::wire::{
     self, Identity, Operation, Outcome, Refusal, Reliance, Span, Step, Transaction, outcome, reliance, step,
 };
+use crate::net::fault::{Bug, planted};
 use crate::net::wire::CommitRequest;
 
 use super::Transactions;
@@ -77,8 +78,11 @@ struct Commit {
 impl Transactions {
     /// Commits a transaction, or finds out why not; of one that was sent before, what became of it.
     pub async fn commit(&self, request: CommitRequest) -> Result<Outcome, CommitError> {
-        let (identity, whole) =
+        let (identity, mut whole) =
             (request.identity.unwrap_or_default(), request.transaction.unwrap_or_default());
+        if planted(Bug::ThereIsUnchanged) {
+            whole.relies_on.iter_mut().for_each(|relied| relied.there = false);
+        }
         let Some(home) = home_of(&whole).transpose()? else {
             // What was read is as of one moment: there is nothing to decide.
             return Ok(applied(whole.snapshot, wire::Applied::default()));
@@ -98,7 +102,7 @@ impl Transactions {
         // In a task of its own: what it has begun it is to end.
         let carried_out = self.parts.exec.spawn(async move {
             let _room = room;
-            if request.again {
+            if request.again && !planted(Bug::RepeatCarriedOut) {
                 return commit.told(commit.abort().await?);
             }
             let (id, home, transactions) = (commit.id(), commit.home.clone(), commit.transactions.clone());

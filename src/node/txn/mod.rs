@@ -46,6 +46,7 @@ use crate::model::time::Timestamp;
 use crate::model::txn::{TxnId, range_of};
 use crate::model::wire::{Span, step};
 use crate::net::exec::Exec;
+use crate::net::fault::{Bug, planted};
 use crate::net::peers::Peers;
 use crate::net::wire::{
     Consistency, Fate, Found, Get, LeaderTime, OutcomeReply, OutcomeState, PeerFailure, PeerFailureCode,
@@ -290,6 +291,9 @@ impl Transactions {
             evaluate::Fate::Committed(at) => (OutcomeState::OutcomeCommitted, at.0),
             evaluate::Fate::Aborted => (OutcomeState::OutcomeAborted, 0),
             evaluate::Fate::Undecided => (OutcomeState::OutcomeUndecided, 0),
+            evaluate::Fate::Forgotten if planted(Bug::ForgottenIsAborted) => {
+                (OutcomeState::OutcomeAborted, 0)
+            }
             evaluate::Fate::Forgotten => (OutcomeState::OutcomeUnknown, 0),
         };
         let has_heartbeat = self.heartbeats.is_alive(id);

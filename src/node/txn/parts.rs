@@ -12,6 +12,7 @@ use crate::model::key::{Key, KeyError, KeyRange};
 use crate::model::map::ShardMap;
 use crate::model::txn::{PART_OPERATIONS_MAX, range_of, span_of};
 use crate::model::wire::{Operation, Reliance, Span, Transaction, reliance};
+use crate::net::fault::{Bug, planted};
 
 /// Bytes of one part; a larger single operation still goes, alone.
 const PART_MAX_BYTES: usize = 4 << 20;
@@ -51,7 +52,7 @@ pub fn cut(map: &ShardMap, whole: &Transaction, home: &Key) -> Result<Option<Par
             part.places.len() + part.transaction.relies_on.len() >= PART_OPERATIONS_MAX
                 || part.bytes > 0 && part.bytes + bytes > PART_MAX_BYTES
         };
-        if of_shard.last().is_none_or(|(_, part)| is_full(part)) {
+        if of_shard.last().is_none_or(|(_, part)| is_full(part) && !planted(Bug::OnePartAShard)) {
             let transaction = Transaction { snapshot: whole.snapshot, ..Transaction::default() };
             of_shard.push((key, Part { transaction, ..Part::default() }));
         }

@@ -14,6 +14,7 @@ use crate::model::key::Key;
 use crate::model::time::Timestamp;
 use crate::model::txn::{LOCK_LIMIT_MS, Open, Touch, TxnId, range_of};
 use crate::model::wire::{self, Outcome, Refusal, Step, outcome, step};
+use crate::net::fault::{Bug, planted};
 use crate::net::wire::{Fate, OutcomeState};
 use crate::node::replica::Replica;
 
@@ -244,7 +245,7 @@ impl Transactions {
             let open = state.txns.open().filter(|(_, at, _)| self.is_old(*at)).take(SWEEP_MAX);
             (locks.collect::<Vec<_>>(), open.map(|(id, at, open)| (id, at, open.clone())).collect::<Vec<_>>())
         });
-        for holder in locks {
+        for holder in locks.into_iter().filter(|_| !planted(Bug::LocksLeftAlone)) {
             if let Err(error) = self.meet(replica, &holder, None).await {
                 tracing::debug!(shard = %replica.shard, transaction = %holder.id, %error, "an old lock stays");
             }

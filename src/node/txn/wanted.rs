@@ -11,8 +11,8 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - A write has its turn, however many rely on its key: guarded by
-//!   `cluster::transactions::writers_do_not_starve`.
+//! - A write has its turn, however many rely on its key: guarded by the assertions in
+//!   `sim::rules::writer_among_readers`.
 //! - What is noted is bounded, and goes by itself: guarded by `tests::what_is_noted_goes`.
 
 use std::collections::BTreeMap;
@@ -26,6 +26,7 @@ use crate::model::evaluate::{Holder, part_of, touch_of};
 use crate::model::key::{Key, KeyRange};
 use crate::model::txn::{Obstacle, Touch, TxnId, range_of};
 use crate::model::wire::{self, Outcome, Step, outcome, reliance, step};
+use crate::net::fault::{Bug, planted};
 
 /// Whoever was refused is expected to come again within this time.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
@@ -97,7 +98,7 @@ impl Wanted {
     /// What a part is answered that would rely on keys which somebody else waits to write.
     pub fn turn_away(&self, step: &Step) -> Option<Outcome> {
         let Some(step::Kind::Prepare(prepare)) = &step.kind else { return None };
-        if self.is_empty() {
+        if self.is_empty() || planted(Bug::WritersStarve) {
             return None;
         }
         let (id, part) = (TxnId::of(step.identity.as_ref()?), prepare.part.as_ref()?);

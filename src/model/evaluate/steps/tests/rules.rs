@@ -1,7 +1,7 @@
 //! One rule each, in one shard.
 
 use super::*;
-use crate::model::txn::TxnTable;
+use crate::model::txn::{ENDED_MAX, TxnTable};
 
 const TTL_MS: u64 = 10;
 
@@ -74,6 +74,26 @@ fn what_was_aborted_is_never_committed() {
     assert_eq!(decide(&mut shard, id(1), then(vec![increment(0)])), ended(None));
     assert_eq!(prepare(&mut shard, id(1), then(vec![increment(0)])), ended(None));
     assert!(shard.rows.0.is_empty() && shard.state.txns.is_idle());
+}
+
+/// Too many have ended, so that an abort is forgotten before a late copy of its decision comes.
+#[test]
+fn what_is_forgotten_early_is_refused_by_the_horizon_alone() {
+    for has_horizon in [true, false] {
+        let mut shard = shard();
+        for n in 1..=ENDED_MAX as u64 + 2 {
+            abort(&mut shard, TxnId { begin: Timestamp(n), ..id(n) });
+        }
+        if !has_horizon {
+            // With room for one more, or it would rise again at once.
+            shard.forget(|known| {
+                known.horizon = 0;
+                known.ended.pop();
+            });
+        }
+        let late = decide(&mut shard, id(1), then(vec![increment(0)]));
+        assert_eq!(committed_at(&late).is_none(), has_horizon, "{late:?}");
+    }
 }
 
 #[test]

@@ -1,0 +1,238 @@
+//! Stories about the rules of transactions. Each lives through the one sequence that breaks a promise if its rule is
+//! left out, which a planted bug does.
+//!
+//! Rules that shards keep among themselves, without nodes and clocks, are left out in the same way beside their code:
+//! `src/model/evaluate/steps/tests.rs`. The keys `a`, `j` and `z` lie in three shards.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use nodenomad::model::id::ShardId;
+use nodenomad::model::key::KeyRange;
+use nodenomad::model::retention::HISTORY_FREE_BYTES;
+use nodenomad::model::time::Timestamp;
+use nodenomad::model::txn::{COMMIT_LIMIT_MS, PART_OPERATIONS_MAX, TxnId, span_of};
+use nodenomad::model::wire::{Operation, Reliance, Transaction, condition};
+use nodenomad::net::wire::{CommitRequest, FreshRequest, OutcomeRequest, OutcomeState, reply, request};
+use tokio::time::{Instant, sleep};
+
+use crate::simulated::World;
+use crate::simulated::wire_client::{WireClient, check, decide, is_applied, key, prepare, put, unchanged};
+
+type Story = LocalBoxFuture<'static, ()>;
+
+/// What a coordinator that died has locked is free then.
+const FREE_WITHIN: Duration = Duration::from_secs(5);
+/// How far one clock is ahead of the others, within what they forgive.
+const AHEAD_MS: u64 = 200;
+/// Clients that rely on one key, and how soon who writes it has his turn.
+const READERS: u32 = 16;
+const TURN_WITHIN: Duration = Duration::from_millis(500);
+
+fn writes(then: Vec<Operation>) -> Transaction {
+    Transaction { then, ..Transaction::default() }
+}
+
+/// A transaction is decided by a clock that is ahead, and the leader of its other key has not heard of either.
+pub fn snapshot_after_a_commit(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        let (client, desk) = (world.whole(3).await, WireClient::new(&world, "desk"));
+        world.lead_all(&client, 0).await;
+        world.lead(ShardId(3), 1).await;
+        let identity = desk.identity(desk.snapshot().await);
+        let above = prepare(&world, identity, "a", "z").await;
+        world.part(0, 1, true);
+        let ahead = Timestamp::from_ms(Timestamp(above).ms() + AHEAD_MS);
+        let decided = decide(&world, identity, "z", &["a"], ahead.0).await;
+        for is_cut in [true, false] {
+            world.part(0, 1, is_cut);
+            let over = vec![span_of(&KeyRange::of(&key("a")))];
+            match desk.ask(0, request::Body::Fresh(FreshRequest { over })).await {
+                Some(reply::Body::Fresh(fresh)) => {
+                    assert!(
+                        fresh.at >= decided,
+                        "linearizability: a snapshot lacks what was committed before"
+                    );
+                }
+                other => assert!(is_cut, "{other:?}"),
+            }
+        }
+    })
+}
+
+/// Its client has gone on to the next one, so nothing is kept of it; and then somebody asks.
+pub fn forgotten_commit(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        world.alone().await;
+        let desk = WireClient::new(&world, "desk");
+        let identity = desk.identity(desk.snapshot().await);
+        decide(&world, identity, "a", &[], 0).await;
+        desk.commit(desk.snapshot().await, writes(vec![put("b", "next")])).await;
+        let transaction = Some(TxnId::of(&identity).to_wire());
+        let asked = OutcomeRequest { transaction, home: key("a").to_bytes(), why: false };
+        let Some(reply::Body::Outcome(told)) = desk.ask(0, request::Body::Outcome(asked)).await else {
+            panic!("it is answered")
+        };
+        assert_eq!(told.state(), OutcomeState::OutcomeUnknown, "outcome: it was committed");
+    })
+}
+
+/// A coordinator dies, and nobody wants its keys: its locks would hold up the shard's feed for ever.
+pub fn locks_that_nobody_meets(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        world.whole(3).await;
+        let desk = WireClient::new(&world, "desk");
+        prepare(&world, desk.identity(desk.snapshot().await), "a", "z").await;
+        sleep(FREE_WITHIN).await;
+        let leader = world.replica(world.wait_for_leader(ShardId(1)).await, ShardId(1)).expect("it leads");
+        assert!(!leader.store.has_locks(), "progress: a lock outlives its coordinator");
+    })
+}
+
+/// The first coordinator has locked a key of one branch and died. A second one would find that it is the other branch.
+pub fn repeat_after_a_change(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        let (client, desk) = (world.whole(3).await, WireClient::new(&world, "desk"));
+        let identity = desk.identity(desk.snapshot().await);
+        prepare(&world, identity, "a", "z").await;
+        client.put(b"k", "there").await.expect("nobody has locked it");
+        let transaction = Some(Transaction {
+            conditions: vec![check("k", condition::Kind::Absent(true))],
+            otherwise: vec![put("z", "new"), put("j", "new")],
+            ..writes(vec![put("z", "new"), put("a", "new")])
+        });
+        let again = CommitRequest { identity: Some(identity), transaction, again: true };
+        desk.ask(1, request::Body::Commit(again)).await.expect("it is answered");
+        let is_there = async |name| desk.get(name, 0).await.flatten().is_some();
+        assert!(!(is_there("a").await && is_there("j").await), "atomicity: both branches were written");
+    })
+}
+
+/// One key more than an entry may have, all in the home shard.
+pub fn more_than_an_entry_holds(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        world.alone().await;
+        let desk = WireClient::new(&world, "desk");
+        let then = (0..=PART_OPERATIONS_MAX).map(|n| put(&format!("a{n}"), "1")).collect();
+        let outcome = desk.commit(desk.snapshot().await, writes(then)).await;
+        assert!(is_applied(&outcome), "progress: a transaction within the limits is refused: {outcome:?}");
+        for name in ["a0".to_owned(), format!("a{PART_OPERATIONS_MAX}")] {
+            assert_eq!(desk.get(&name, outcome.stamp - 1).await, Some(None), "atomicity: {name}");
+            assert_eq!(desk.get(&name, outcome.stamp).await, Some(Some("1".into())), "atomicity: {name}");
+        }
+    })
+}
+
+/// A record that is linked to changes meanwhile, which harms nobody; and then it goes.
+pub fn key_that_must_be_there(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        let (client, desk) = (world.whole(3).await, WireClient::new(&world, "desk"));
+        client.put(b"a", "1").await.expect("all are there");
+        let snapshot = desk.snapshot().await;
+        let relies_on = vec![Reliance { there: true, ..unchanged("a") }];
+        let link = Transaction { snapshot, relies_on, ..writes(vec![put("z", "see a")]) };
+        client.put(b"a", "2").await.expect("all are there");
+        assert!(is_applied(&desk.commit(snapshot, link.clone()).await), "progress: it is still there");
+        client.delete(b"a").await.expect("all are there");
+        assert!(!is_applied(&desk.commit(snapshot, link).await), "atomicity: it links to nothing");
+    })
+}
+
+/// One of them is written with the decision, the other when its lock is resolved.
+pub fn keys_that_end_together(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        let client = world.whole(3).await;
+        let (txn, names) = (client.begin(), [b"a", b"z"]);
+        for name in names {
+            txn.put_for(name, "short", Duration::from_secs(60)).expect("it is small");
+        }
+        let end_ms = txn.commit().await.expect("all are there").ms() + 60_000;
+        for name in names {
+            let found = client.get(name).await.expect("all are there").expect("it lives");
+            assert_eq!(found.expires_at_ms, Some(end_ms), "expiry: half a transaction is left for a while");
+        }
+    })
+}
+
+/// Transactions that rely on a key come one after the other, and so near to each other that it is always locked.
+pub fn writer_among_readers(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        let (client, desk) = (world.whole(3).await, WireClient::new(&world, "writer"));
+        let read = Rc::new(Cell::new(0));
+        for n in 0..READERS {
+            tokio::task::spawn_local(rely_for_ever(
+                WireClient::new(&world, &format!("reader-{n}")),
+                n,
+                read.clone(),
+            ));
+        }
+        sleep(Duration::from_secs(1)).await;
+        assert!(read.get() > READERS, "they work");
+        for n in 0..10 {
+            let put_alone = tokio::time::timeout(TURN_WITHIN, client.put(b"a", n.to_string())).await;
+            assert!(matches!(put_alone, Ok(Ok(_))), "progress: a write does not have its turn");
+            let (begin, both) = (Instant::now(), writes(vec![put("z", "1"), put("a", "1")]));
+            let mut is_done = false;
+            while !is_done {
+                is_done = is_applied(&desk.commit(desk.snapshot().await, both.clone()).await);
+                assert!(begin.elapsed() < TURN_WITHIN, "progress: a transaction does not have its turn");
+                sleep(world.draw_ms(1, 20)).await;
+            }
+        }
+        let before = read.get();
+        sleep(Duration::from_secs(1)).await;
+        assert!(read.get() > before + READERS, "progress: those who read do not have their turn");
+    })
+}
+
+/// Relies on a key of one shard, and is decided in another.
+async fn rely_for_ever(desk: WireClient, n: u32, committed: Rc<Cell<u32>>) {
+    loop {
+        let (snapshot, own) = (desk.snapshot().await, vec![put(&format!("z{n}"), "1")]);
+        let transaction = Transaction { snapshot, relies_on: vec![unchanged("a")], ..writes(own) };
+        let outcome = desk.commit(snapshot, transaction).await;
+        committed.set(committed.get() + u32::from(is_applied(&outcome)));
+    }
+}
+
+/// Timestamps that were given stay given: a node that has given some of the far future takes the others' time, and they
+/// refuse it as leader all the same.
+pub fn leader_ahead_of_time(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        let client = world.whole(3).await;
+        world.lead_all(&client, 0).await;
+        // Where nobody writes, nothing is refused: it has to see for itself.
+        let sleeps = |shard| world.replica(0, ShardId(shard)).expect("it leads").group.is_asleep();
+        world.until("its shards sleep", Duration::from_secs(60), || async { (1..4).all(sleeps) }).await;
+        let wrong = world.machine(0).node();
+        wrong.requests.clock.advance(Timestamp::from_ms(world.now_ms() + 3_600_000));
+        sleep(Duration::from_secs(20)).await;
+        let is_elsewhere = |shard| world.leader_of(ShardId(shard)).is_some_and(|leader| leader != 0);
+        assert!((0..4).all(is_elsewhere), "progress: it leads, and nobody would take its writes");
+        for name in [b"a", b"j", b"z"] {
+            let stamp = client.put(name, "1").await.expect("others lead");
+            assert!(stamp.ms().abs_diff(world.now_ms()) < 700, "writes are stamped with the true time");
+        }
+        assert!(wrong.reports.own().stamps_ahead_ms > 3_500_000, "and it says why");
+    })
+}
+
+/// A neighbour is overwritten until history is over its budget, while a transaction takes its time.
+pub fn snapshot_of_a_busy_shard(world: Rc<World>) -> Story {
+    Box::pin(async move {
+        const VALUE_BYTES: usize = 100_000;
+        let (client, desk) = (world.alone().await, WireClient::new(&world, "desk"));
+        world.configure(&client, "retention_ms", &COMMIT_LIMIT_MS.to_string()).await;
+        let (begin, snapshot) = (Instant::now(), desk.snapshot().await);
+        for _ in 0..HISTORY_FREE_BYTES as usize * 3 / 2 / VALUE_BYTES {
+            client.put(b"b", vec![7; VALUE_BYTES]).await.expect("it is there");
+        }
+        tokio::time::sleep_until(begin + Duration::from_millis(COMMIT_LIMIT_MS - 2_000)).await;
+        client.put(b"b", "last").await.expect("it is there");
+        let late = Transaction { snapshot, relies_on: vec![unchanged("a")], ..writes(vec![put("a", "1")]) };
+        let outcome = desk.commit(snapshot, late).await;
+        assert!(is_applied(&outcome), "progress: a conflict with nobody after {:?}", begin.elapsed());
+    })
+}

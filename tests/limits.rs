@@ -15,7 +15,7 @@ use nodenomad::model::evaluate::OPERATIONS_MAX;
 use nodenomad::model::job::{migration, plan};
 use nodenomad::model::key::{KEY_MAX_BYTES, VALUE_DEFAULT_MAX_BYTES, VALUE_MAX_BYTES};
 use nodenomad::model::time::CLOCK_BOUND_MS;
-use nodenomad::model::{access, backup, repeat, script, token, txn};
+use nodenomad::model::{access, backup, repeat, retention, script, token, txn};
 use nodenomad::net::rpc::{self, ServeLimits};
 use nodenomad::net::transport::quic::{self, UNKNOWN, windows};
 use nodenomad::net::transport::{CONNECT_TIMEOUT_MS, Class, IDLE_TIMEOUT_MS};
@@ -625,6 +625,12 @@ fn backups() -> Vec<Row> {
             format!("{}; {}", undo::CHANGES_MAX, bytes(undo::CHANGES_MAX_BYTES)),
             "more change part by part",
             "cli_backup::what_was_lost_comes_back",
+        ),
+        (
+            "history in a shard",
+            format!("as much as lives there, or {}", bytes(retention::HISTORY_FREE_BYTES)),
+            "`retention_ms` is shortened in proportion, but not below the time of a commit",
+            "model::retention::it_is_shortened_by_what_history_takes_but_outlasts_a_commit",
         ),
         (
             "backups for which history is held at a time; for how long, unless that is renewed",

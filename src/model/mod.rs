@@ -8,7 +8,7 @@
 //! |---|---|
 //! | what is stored | [`id`], [`key`], [`time`], [`row`]; [`wire`] are the stored messages |
 //! | what a key holds that is more than a value | [`collection`]: hashes, lists, sets, sorted sets, streams |
-//! | what a shard's log does to the shard | [`evaluate`], [`repeat`] for writes that come twice, [`txn`] for transactions |
+//! | what a shard's log does to the shard | [`evaluate`], [`repeat`] for writes that come twice, [`txn`] for transactions, [`retention`] for how far back it remembers |
 //! | what time it is, and who is who, where machines are wrong | [`cluster_time`], [`life`] |
 //! | the cluster's records | [`system`] names them, [`map`] makes one value of them; [`config`] are settings, [`version`] says by whose rules all go, [`token`] who may join, [`access`] who may do what |
 //! | where replicas belong | [`ring`] and [`assign`] |

@@ -135,6 +135,11 @@ impl Clock {
         self.at_present(|stamps, now_ms| stamps.latest().max(Timestamp::from_ms(now_ms)))
     }
 
+    /// The cluster's time, whatever timestamps were given.
+    pub fn time(&self) -> Timestamp {
+        self.at_present(|_, now_ms| Timestamp::from_ms(now_ms))
+    }
+
     /// False just after a start, until other members have said what time it is.
     pub fn is_known(&self) -> bool {
         self.state.lock().time != ClusterTime::New

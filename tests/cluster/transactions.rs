@@ -98,6 +98,24 @@ fn a_node_that_starts_with_its_clock_ahead_puts_no_snapshot_into_the_future() {
     );
 }
 
+/// Found by the simulation: for a moment most clocks were half an hour ahead, and one node had followed them.
+#[test]
+fn a_node_whose_timestamps_are_ahead_holds_up_no_transaction() {
+    for_seeds("a_node_whose_timestamps_are_ahead_holds_up_no_transaction", [1], |world| async move {
+        let (client, desk) = (world.whole(3).await, WireClient::new(&world, "desk"));
+        world.lead_all(&client, 0).await;
+        world.machine(2).node().requests.clock.advance(Timestamp::from_ms(world.now_ms() + 3_600_000));
+        for n in (0..12).map(|n| n % 3) {
+            let written = client.put(b"a", "1").await.unwrap();
+            let told = desk.ask(n, request::Body::Fresh(FreshRequest::default())).await;
+            let Some(reply::Body::Fresh(fresh)) = told else { panic!("{n}: {told:?}") };
+            assert!(written.0 <= fresh.at && Timestamp(fresh.at).ms() < world.now_ms() + 1000, "{n}");
+            let then = vec![put("b", "1"), put("z", "1")];
+            assert!(is_applied(&desk.commit(fresh.at, Transaction { then, ..Transaction::default() }).await));
+        }
+    });
+}
+
 #[test]
 fn one_request_decides_by_what_there_is() {
     for_seeds("one_request_decides_by_what_there_is", [1], |world| async move {

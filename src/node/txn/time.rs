@@ -5,7 +5,8 @@
 //! **Any keys.** Whoever takes an entry into its log moves its clock past that first, so of any majority of a
 //! shard's voters one has a clock past all that the shard has acknowledged. So the highest clock among members
 //! that hold a majority of *every* shard will do. Those who ask while others are being asked wait for the next
-//! question, all together for the same one; the dead are not waited for where enough others answer.
+//! question, all together for the same one; the dead are not waited for where enough others answer. Nor
+//! does a member count whose timestamps lie far ahead: any majority will do, and its time would hold up every reader.
 //!
 //! **Known keys**, in few shards: their leaders say when to read, and nobody else is asked. So a shard that has
 //! lost its majority is in nobody's way who does not read it.
@@ -38,6 +39,8 @@
 //!
 //! - Members that have lost a shard to others do not speak for it: guarded by
 //!   `tests::a_majority_of_all_who_may_vote_is_needed`.
+//! - One member's timestamps put no snapshot into the future: guarded by
+//!   `cluster::transactions::a_node_whose_timestamps_are_ahead_holds_up_no_transaction`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,7 +55,7 @@ use tokio::time::Instant;
 use crate::model::id::{NodeId, ShardId};
 use crate::model::key::{Key, KeyRange};
 use crate::model::map::{Shard, ShardMap};
-use crate::model::time::Timestamp;
+use crate::model::time::{CLOCK_BOUND_MS, Timestamp};
 use crate::model::txn::span_of;
 use crate::net::fault::{Bug, planted};
 use crate::net::wire::{Known, KnownShard, StepReply, StepRequest, Voters, step_reply, step_request};
@@ -62,6 +65,8 @@ use super::Transactions;
 
 /// How long members may take to answer.
 const LIMIT: Duration = Duration::from_secs(2);
+/// Whose clock is further ahead is taken for silent. Twice what leaders believe: nobody would read at that time.
+const BELIEVED_AHEAD_MS: u64 = 2 * CLOCK_BOUND_MS;
 /// How often a node that has just started looks whether it knows the time.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(20);
 /// Those who wait for a timestamp, at most.
@@ -189,11 +194,15 @@ impl Transactions {
                 (node, self.ask_node(node, request, LIMIT).await)
             })
             .collect();
-        let (mut highest, mut heard) = (self.parts.clock.now(), Heard::default());
+        let clock = &self.parts.clock;
+        let is_believed = |stamp: &Timestamp| stamp.ms() <= clock.time().ms() + BELIEVED_AHEAD_MS;
+        let mut highest = Some(clock.now()).filter(is_believed).unwrap_or_else(|| clock.time());
+        let mut heard = Heard::default();
         while let Some((node, answer)) = answers.next().await {
             // Each member whose program knows transactions says what it knows. That of an earlier state of the
             // program does not count.
             if let Ok(StepReply { body: Some(step_reply::Body::Time(time)), known: Some(known), .. }) = answer
+                && is_believed(&Timestamp(time))
             {
                 if Timestamp(known.map_version) > map.version() && !planted(Bug::OldVoters) {
                     return Asked::NewerMap(Timestamp(known.map_version));

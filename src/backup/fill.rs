@@ -7,8 +7,8 @@
 //! be written for itself, whatever part it lies in. A head that names pages is written once these are there.
 //!
 //! Promises: writes nothing where there is something already, unless told to. Whoever reads meanwhile sees some keys and not
-//! yet others, and each as it will be. If it breaks off, the same again with leave to write over completes it. Does not: remove
-//! keys.
+//! yet others, and each as it will be. If it breaks off, the same again with leave to write over completes it.
+//! Does not: remove keys.
 
 use std::collections::VecDeque;
 

@@ -110,7 +110,8 @@ mod tests {
         assert_eq!(cuts(&parts, &Names::All, 0).unwrap(), []);
         let some = Names::Beginning { from: "a2".into(), to: "then/".into() };
         assert_eq!(cuts(&parts, &some, 200).unwrap(), []);
-        assert_eq!(cuts(&parts, &some, 110).unwrap(), [key("then/5")]);
+        // Eleven parts: the one before `a20` may have some of them, too.
+        assert_eq!(cuts(&parts, &some, 110).unwrap(), [key("then/4")]);
     }
 
     proptest! {

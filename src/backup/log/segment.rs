@@ -6,8 +6,8 @@
 //! CLUSTER/log/last-change                        UPTO of the newest segment that has rows
 //! ```
 //!
-//! A file of a segment is a tile whose rows are in any order; one without a value is a deletion. Names say all that it takes to know which
-//! times are covered, so nothing is read for that. A folder has the segments that begin within an hour.
+//! A file of a segment is a tile whose rows are in any order; one without a value is a deletion. Names say all that it
+//! takes to know which times are covered, so nothing is read for that. A folder has the segments that begin within an hour.
 //!
 //! Promises: a file that is read has the rows that were written. Does not: know backups.
 
@@ -165,14 +165,10 @@ impl Log {
             writer.finish()
         });
         self.repository.place.put(&path, content.await).await?;
-        match file.upto {
-            Some(upto) if file.number > 0 || file.rows > 0 => Ok(self
-                .repository
-                .place
-                .put(&self.last_change_path(), format!("{}\n", upto.0).into())
-                .await?),
-            _ => Ok(()),
+        if let Some(upto) = file.upto.filter(|_| file.number > 0 || file.rows > 0) {
+            self.repository.place.put(&self.last_change_path(), format!("{}\n", upto.0).into()).await?;
         }
+        Ok(())
     }
 
     /// Up to here a segment with rows was written, whether it is still there or not. To be read before segments are

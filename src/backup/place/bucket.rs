@@ -4,8 +4,8 @@
 //! if it knows it. After that it is asked how long the object is: some servers accept whatever comes.
 //!
 //! Whatever may pass (no connection, no answer, a cut one, 5xx, "slow down") is tried again with growing pauses,
-//! for [`Patience::retry_within`]; an address at which nobody was ever reached, for seconds only. Nothing here hangs on conditional writes: there are servers that accept the
-//! condition and ignore it.
+//! for [`Patience::retry_within`]; an address at which nobody was ever reached, for seconds only. Nothing here hangs on
+//! conditional writes: there are servers that accept the condition and ignore it.
 
 use std::time::Duration;
 

@@ -144,7 +144,7 @@ impl Restore {
                 .cure("nomad backup check PLACE; an older backup may be whole: nomad backup ls PLACE"));
         }
         let (filled, duration_ms) = match self.dry_run {
-            true => (would_fill(record), 0),
+            true => (at_most(record, &names).or_failed(what)?, 0),
             false => self.fill(global, repository, &point, names).await?,
         };
         let report = Report {
@@ -200,7 +200,8 @@ impl Restore {
             split_ahead(&global.ui(), &fill, record).await.or_failed(what)?;
         }
         // What the log has added or deleted nobody has counted.
-        let total = point.segments.is_empty().then(|| record.bytes());
+        let total = at_most(record, &fill.names).or_failed(what)?.bytes;
+        let total = point.segments.is_empty().then_some(total);
         let mut progress = Progress::start(&global.ui(), "restoring", Unit::Bytes, total);
         let mut begun = false;
         let filled = fill
@@ -273,8 +274,12 @@ async fn split_ahead(ui: &Ui, fill: &Fill, record: &Record) -> Result<(), Backup
     Ok(())
 }
 
-fn would_fill(record: &Record) -> Filled {
-    Filled { rows: record.rows(), bytes: record.bytes(), ended: 0 }
+/// What the parts hold that may have some of the keys wanted.
+fn at_most(record: &Record, names: &Names) -> Result<Filled, BackupError> {
+    let (rows, bytes) = names
+        .parts(&record.parts)?
+        .fold((0, 0), |(rows, bytes), part| (rows + part.rows, bytes + part.bytes));
+    Ok(Filled { rows, bytes, ended: 0 })
 }
 
 impl Report {

@@ -57,6 +57,8 @@ struct State {
     told: BTreeMap<NodeId, Told>,
     /// How far the timestamps given here lie ahead of the others' time.
     ahead_ms: u64,
+    /// The same of the time here, which follows most machines' clocks a moment before the others' does, or in vain.
+    leapt_ms: u64,
 }
 
 /// What a node says of the time to another.
@@ -135,9 +137,10 @@ impl Clock {
         self.at_present(|stamps, now_ms| stamps.latest().max(Timestamp::from_ms(now_ms)))
     }
 
-    /// The cluster's time, whatever timestamps were given.
-    pub fn time(&self) -> Timestamp {
-        self.at_present(|_, now_ms| Timestamp::from_ms(now_ms))
+    /// The cluster's time, whatever timestamps were given; if this node has just leapt ahead of most members, theirs.
+    pub fn agreed(&self) -> Timestamp {
+        let state = self.state.lock();
+        Timestamp::from_ms(state.time.at(self.read()).saturating_sub(state.leapt_ms))
     }
 
     /// False just after a start, until other members have said what time it is.
@@ -194,6 +197,7 @@ impl Clock {
         state.time = before.put_right(now, others, &told, state.newest.ms());
         let most = not_passed_by_most(now, others, &told);
         state.ahead_ms = most.map_or(0, |most_ms| state.stamps.latest().ms().saturating_sub(most_ms));
+        state.leapt_ms = most.map_or(0, |most_ms| state.time.at(now).saturating_sub(most_ms));
         (before != ClusterTime::New).then(|| state.time.at(now) as i64 - before.at(now) as i64)
     }
 
@@ -201,5 +205,29 @@ impl Clock {
     /// what is too far ahead: this node cannot take their time, since its timestamps never go back.
     pub fn ahead_ms(&self) -> u64 {
         self.state.lock().ahead_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::wall_clock::SimWall;
+
+    /// Found by the simulation: a snapshot of that moment could not be read for half an hour.
+    #[tokio::test(start_paused = true)]
+    async fn a_leap_is_not_agreed_before_the_others_follow() {
+        const NOW_MS: u64 = 1_000_000;
+        const LATER_MS: u64 = NOW_MS + 1_800_000;
+        let (clock, others) = (Clock::new(Arc::new(SimWall::new(NOW_MS))), [NodeId(2), NodeId(3)]);
+        let hear = |time_ms, wall_ms| {
+            others
+                .iter()
+                .for_each(|node| clock.hear(*node, clock.counter_ms(), TimeTold { time_ms, wall_ms }));
+            clock.put_right(Some(&others));
+            (clock.glance().ms(), clock.agreed().ms())
+        };
+        assert_eq!(hear(NOW_MS, NOW_MS), (NOW_MS, NOW_MS));
+        assert_eq!(hear(NOW_MS, LATER_MS), (LATER_MS, NOW_MS));
+        assert_eq!(hear(LATER_MS, LATER_MS), (LATER_MS, LATER_MS));
     }
 }

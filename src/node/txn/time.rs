@@ -195,8 +195,8 @@ impl Transactions {
             })
             .collect();
         let clock = &self.parts.clock;
-        let is_believed = |stamp: &Timestamp| stamp.ms() <= clock.time().ms() + BELIEVED_AHEAD_MS;
-        let mut highest = Some(clock.now()).filter(is_believed).unwrap_or_else(|| clock.time());
+        let is_believed = |stamp: &Timestamp| stamp.ms() <= clock.agreed().ms() + BELIEVED_AHEAD_MS;
+        let mut highest = Some(clock.now()).filter(is_believed).unwrap_or_else(|| clock.agreed());
         let mut heard = Heard::default();
         while let Some((node, answer)) = answers.next().await {
             // Each member whose program knows transactions says what it knows. That of an earlier state of the

@@ -136,9 +136,9 @@ fn from_a_folder(c: &Cluster, folder: &Path) {
     assert_eq!(done(c, "kv get /then/a").text(), "1");
     let planned = |more: &str| {
         let first = first["id"].as_str().unwrap();
-        done(c, &format!("restore {place} --backup {first} --dry-run -o json {more}")).json()["keys"].as_u64()
+        done(c, &format!("restore {place} --backup {first} --dry-run -o json{more}")).json()["keys"].as_u64()
     };
-    assert!(planned("--prefix zebra") == Some(0) && planned("") > Some(300), "only what is wanted counts");
+    assert!(planned(" --prefix zebra") == Some(0) && planned("") > Some(300), "only what is wanted counts");
     done(c, &format!("restore {place} --prefix /shop/ --as /now/"));
     assert_eq!(done(c, "kv get /now/a").text(), "later");
     assert!(fails(c, &format!("restore {place} --at -9d"), 1).err.contains("the oldest shows"));

@@ -1,4 +1,4 @@
-//! Backups as people use them: real nodes, a folder, mistakes. One cluster for the whole file.
+//! Backups as people use them: real nodes, a folder, mistakes. Most cases share one cluster.
 
 mod support;
 
@@ -64,6 +64,38 @@ async fn what_was_lost_comes_back() {
     done(&cluster, "kv put /last words");
     cluster.equal_digests(&client, Duration::from_secs(60)).await;
     a_majority_is_lost(&mut cluster, folder.path()).await;
+}
+
+/// The store's file holds one key, and the memtable holds more than a page of keys before it. This needs a real
+/// node: simulated nodes flush long before a memtable holds that many keys.
+#[test]
+fn scans_and_backups_include_every_unflushed_key() {
+    const COUNT: usize = 5_001;
+    let mut cluster = Cluster::new(1);
+    cluster.restart_all_with(&["--bootstrap"]);
+    done(&cluster, "kv put /z v");
+    // A node flushes its memtables when it stops.
+    assert_eq!(cluster.nodes[0].terminate(), Some(0));
+    cluster.restart_all();
+    let c = &cluster;
+    let mut script = String::new();
+    (0..COUNT - 1).for_each(|n| writeln!(script, "put /c{n:05} v").unwrap());
+    assert_eq!(feed(c, "txn run -", script.as_bytes()).code, 0);
+
+    let count = |command: &str| done(c, &format!("{command} -o jsonl")).lines().len();
+    let transaction = done(c, "txn begin").text().trim().to_owned();
+    let folder = tempfile::tempdir().unwrap();
+    let location = folder.path().join("backups");
+    let location = location.display();
+    done(c, &format!("backup now {location}"));
+    done(c, &format!("restore {location} --prefix / --as restored/"));
+    let counts = [
+        count("range --prefix /"),
+        count("range --prefix / --reverse"),
+        count(&format!("txn range {transaction} / 0")),
+        count("range --prefix restored/ --reverse"),
+    ];
+    assert_eq!(counts, [COUNT; 4], "forward scan, reverse scan, transaction, restored backup");
 }
 
 fn from_history(c: &Cluster) {

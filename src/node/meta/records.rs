@@ -19,7 +19,7 @@ use crate::model::wire::{
 use crate::net::fault::{Bug, planted};
 use crate::node::replica::{Rejected, Replica};
 use crate::node::shards::Shards;
-use crate::node::store::{PageBounds, StoreError};
+use crate::node::store::StoreError;
 
 /// Bytes of records listed at once.
 const LIST_MAX_BYTES: usize = 8 << 20;
@@ -203,9 +203,8 @@ impl Records {
 
     /// The records of one kind, in order of their names; those that cannot be understood are left out.
     pub fn list(&self, listing: Listing, limit: usize) -> Result<Vec<Stored>, MetaError> {
-        let bounds = PageBounds::newest(limit, LIST_MAX_BYTES);
-        let page = self.replica()?.store.range(&listing.range(), &bounds)?;
-        let stored = page.rows.into_iter().filter_map(|(key, version)| {
+        let rows = self.replica()?.store.first_rows(&listing.range(), limit, LIST_MAX_BYTES)?;
+        let stored = rows.into_iter().filter_map(|(key, version)| {
             let (key, stamp) = (SystemKey::parse(&key)?, version.stamp);
             Some(Stored { key, value: version.value?, stamp })
         });

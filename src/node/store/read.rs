@@ -141,6 +141,37 @@ impl Store {
         };
         walk.page()
     }
+
+    /// The first `limit` rows of `range` in key order, expired rows included, up to `max_bytes` of keys and
+    /// values (the first row may exceed that).
+    ///
+    /// A single page can end early, because deleted keys count against its work limit. This method reads as
+    /// many pages as it needs, so the rows are not a snapshot if the shard is written meanwhile.
+    ///
+    /// # Errors
+    /// Those of [`Store::get`].
+    pub fn first_rows(
+        &self,
+        range: &KeyRange,
+        limit: usize,
+        max_bytes: usize,
+    ) -> Result<Vec<(Key, Version)>, StoreError> {
+        let (mut remaining, mut rows, mut bytes) = (range.clone(), Vec::new(), 0);
+        loop {
+            let page = self.range(&remaining, &PageBounds::newest(limit - rows.len(), max_bytes))?;
+            for (key, version) in page.rows {
+                bytes += Outline::of(&version).row_bytes(key.as_bytes().len());
+                if bytes > max_bytes as u64 && !rows.is_empty() {
+                    return Ok(rows);
+                }
+                rows.push((key, version));
+            }
+            match page.next {
+                Some(next) if rows.len() < limit => remaining.start = next,
+                _ => return Ok(rows),
+            }
+        }
+    }
 }
 
 /// Takes from the memtables what a page may need.
@@ -206,7 +237,7 @@ impl Walk<'_> {
             let over =
                 live.is_some() && !page.rows.is_empty() && page_bytes + bytes > self.bounds.max_bytes as u64;
             if full || over || self.is_beyond(&key) {
-                page.next = if self.bounds.reverse { last } else { Some(key) };
+                page.next = if self.bounds.reverse { last } else { Some(self.resume_key(key)) };
                 return Ok(page);
             }
             walked += 1;
@@ -252,6 +283,17 @@ impl Walk<'_> {
                 Ok(Some((key, version)))
             }
             (held, None) => Ok(held),
+        }
+    }
+
+    /// Where a forward scan continues if the page ends before `key`. Once the gathered memtable keys are used
+    /// up, `key` comes from the file, and the memtables may hold more keys before it.
+    ///
+    /// A reverse scan continues below the last key that it visited, so it cannot skip those keys.
+    fn resume_key(&self, key: Key) -> Key {
+        match &self.beyond {
+            Some(beyond) if *beyond < key => beyond.clone(),
+            _ => key,
         }
     }
 

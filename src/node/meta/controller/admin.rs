@@ -13,7 +13,6 @@ use crate::model::wire::TokenRecord;
 use crate::net::transport::{Connection, Peer};
 use crate::net::wire::{self, AdminReply, AdminRequest, admin_request::Body};
 use crate::node::meta::records::MetaError;
-use crate::node::store::PageBounds;
 
 use super::Controller;
 
@@ -135,11 +134,8 @@ impl Controller {
     /// The rows of a range, without what is sealed.
     pub(super) fn rows(&self, range: &KeyRange, limit: usize) -> Result<Vec<wire::Row>, AdminError> {
         let store = &self.records.replica()?.store;
-        let bounds = PageBounds::newest(limit, ROWS_MAX_BYTES);
-        let page = store.range(range, &bounds);
-        let page = page.map_err(MetaError::from)?;
-        Ok(page
-            .rows
+        let rows = store.first_rows(range, limit, ROWS_MAX_BYTES).map_err(MetaError::from)?;
+        Ok(rows
             .into_iter()
             .filter(|(key, _)| !is_sealed(key))
             .map(|(key, version)| wire::Row {

@@ -286,6 +286,96 @@ async fn a_page_of_dead_rows_ends_early_and_goes_on() {
     }
 }
 
+/// The live keys of a shard, with the timestamp of their newest write.
+type LiveKeys = BTreeMap<Key, Timestamp>;
+
+/// Compares paged scans of `range` with the model, in both directions and with several page sizes.
+fn assert_scans_match(store: &Store, range: &KeyRange, at: Option<Timestamp>, model: &LiveKeys, case: &str) {
+    use crate::node::store::read::WALK_ROWS_MAX;
+    let sizes = [7, 64, 65, 1000, WALK_ROWS_MAX, usize::MAX].map(|limit| (limit, usize::MAX));
+    for (limit, max_bytes) in sizes.into_iter().chain([(100, 600)]) {
+        for reverse in [false, true] {
+            let bounds = PageBounds { limit, max_bytes, reverse, ..all(at, Timestamp::ZERO) };
+            let rows = pages(store, range, &bounds).into_iter().flat_map(|page| page.rows);
+            let mut found: Vec<_> = rows.map(|(key, version)| (key, version.stamp)).collect();
+            if reverse {
+                found.reverse();
+            }
+            let expected = model.iter().filter(|(key, _)| range.contains(key));
+            let expected: Vec<_> = expected.map(|(key, stamp)| (key.clone(), *stamp)).collect();
+            assert_eq!(found.len(), expected.len(), "{case}, {bounds:?}");
+            assert!(found == expected, "{case}, {bounds:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn paged_scans_match_a_btree_map() {
+    use crate::net::chance::Chance;
+    use crate::node::store::read::WALK_ROWS_MAX;
+    let keys = WALK_ROWS_MAX as u64 + 900;
+    let name = |n: u64| format!("k{n:06}");
+    for seed in 1..=2 {
+        let (rng, store) = (Chance::from_seed(seed), open(&RamDisk::default(), "s"));
+        let (mut log, mut model) = (Log::new(), LiveKeys::new());
+        let mut snapshots = Vec::new();
+        // Each round writes a sparse or dense run of keys: (keys, one in how many, deletes in percent, flush).
+        // The dense runs stay in memory, between file keys that are far apart.
+        let run = rng.between(100, keys - 500);
+        let rounds = [
+            (0..keys, 400, 0, true),
+            (200..keys - 200, 1, 10, false),
+            (run..run + 300, 1, 100, false),
+            (0..keys, 9, 50, true),
+            (0..keys, 2, 70, false),
+        ];
+        for (round, (numbers, one_in, delete_percent, flushes)) in rounds.into_iter().enumerate() {
+            let chosen = numbers.filter(|_| rng.between(0, one_in) == 0).map(name);
+            let chosen =
+                chosen.chain((round == 0).then(|| ["a".to_owned(), "z".to_owned()]).into_iter().flatten());
+            let changes: Vec<_> = chosen.map(|name| (name, rng.between(0, 100) < delete_percent)).collect();
+            for changes in changes.chunks(500) {
+                let change = |(name, deletes): &(String, bool)| {
+                    if *deletes { delete(name) } else { put(name, "v", 0) }
+                };
+                let stamp = log.write(changes.iter().map(change).collect());
+                for (name, deletes) in changes {
+                    match deletes {
+                        true => model.remove(&key(name)),
+                        false => model.insert(key(name), stamp),
+                    };
+                }
+            }
+            log.replay(&store);
+            if flushes {
+                flush(&store).await.unwrap();
+            }
+            let case = format!("seed {seed}, round {round}");
+            assert_scans_match(&store, &KeyRange::user(), None, &model, &case);
+            if let Some((at, earlier)) = snapshots.get(rng.between(0, round.max(1) as u64) as usize) {
+                let part = KeyRange::new(key(name(rng.between(0, 300))), Some(key(name(keys - 100))));
+                assert_scans_match(&store, &part, Some(*at), earlier, &case);
+            }
+            snapshots.push((log.stamp, model.clone()));
+        }
+    }
+}
+
+#[test]
+fn first_rows_continues_past_deleted_keys() {
+    let store = open(&RamDisk::default(), "s");
+    let mut log = Log::new();
+    let names: Vec<_> = (0..210).map(|n| format!("k{n:03}")).collect();
+    log.write(names.iter().map(|name| put(name, &"v".repeat(95), 0)).collect());
+    log.write(names[..200].iter().map(delete).collect());
+    log.replay(&store);
+    for (limit, max_bytes, count) in [(4, usize::MAX, 4), (50, usize::MAX, 10), (50, 350, 3), (50, 0, 1)] {
+        let rows = store.first_rows(&KeyRange::user(), limit, max_bytes).unwrap();
+        let expected: Vec<_> = names[200..200 + count].iter().map(key).collect();
+        assert_eq!(rows.into_iter().map(|row| row.0).collect::<Vec<_>>(), expected, "{limit}, {max_bytes}");
+    }
+}
+
 #[test]
 fn a_page_holds_no_more_bytes_than_asked_for_but_one_row() {
     let store = open(&RamDisk::default(), "s");

@@ -180,6 +180,8 @@ def main(folder: Path, backup: str = "") -> None:
         sys.exit(f"{folder} has no such backup")
     tiles = records[-1].parent.parent / "tiles"
     record = json.loads(records[-1].read_text())
+    if not record.get("reliable_scan"):
+        print(f"warning: backup {record['id']} may lack keys; see docs/upgrading.md", file=sys.stderr)
     changed = {} if backup or record.get("recovered") else logged(tiles.parent / "log", int(record["at"]))
     for row in changed.values():
         if row.value is not None:

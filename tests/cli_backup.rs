@@ -140,6 +140,15 @@ fn many_at_once(c: &Cluster) {
     assert_eq!(done(c, "range --prefix many/").text(), "");
 }
 
+/// The command succeeds, and reports on stderr and in its JSON output whether the backup may lack keys.
+fn assert_scan_warning(c: &Cluster, command: &str, expected: bool) {
+    let answer = done(c, &format!("{command} -o json"));
+    let json = answer.json();
+    let backup = json.get(0).unwrap_or(&json);
+    assert_eq!(backup["may_lack_keys"], expected, "{command}: {answer:?}");
+    assert_eq!(answer.err.contains("may lack keys"), expected, "{command}: {answer:?}");
+}
+
 fn from_a_folder(c: &Cluster, folder: &Path) {
     let place = folder.join("plain");
     let place = place.display();
@@ -152,6 +161,9 @@ fn from_a_folder(c: &Cluster, folder: &Path) {
         &first,
         "id cluster state ts ts_text time_ms rows bytes written_bytes place encrypted stored_bytes files",
     );
+    for command in ["backup ls", "backup show", "backup check", "restore --dry-run"] {
+        assert_scan_warning(c, &format!("{command} {place}"), false);
+    }
     // Small parts become one.
     done(c, &format!("backup now {place}"));
     done(c, "kv put /shop/a later");
@@ -245,6 +257,15 @@ fn any_time(c: &Cluster, folder: &Path) {
 }
 
 fn a_log_of_the_first_form_opens_for_ever(c: &Cluster) {
+    for command in ["backup ls", "backup show", "backup check", "restore --dry-run"] {
+        for location in ["plain", "logged"] {
+            assert_scan_warning(
+                c,
+                &format!("{command} {}/tests/backup-1/{location}", env!("CARGO_MANIFEST_DIR")),
+                true,
+            );
+        }
+    }
     done(c, &format!("restore {}/tests/backup-1/logged --prefix /first/", env!("CARGO_MANIFEST_DIR")));
     let found = ["changed", "gone", "new", "same"]
         .map(|name| run(c, &format!("kv get /first/{name}")).text().to_owned());

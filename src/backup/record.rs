@@ -44,6 +44,11 @@ pub struct Record {
     /// backup goes on from it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recovered: bool,
+    /// Every row was read by a program whose range scans skip no keys
+    /// ([`crate::model::version::RELIABLE_SCANS_SINCE`]). Without this mark the backup may lack keys, and no other
+    /// backup builds on it. Releases before 0.3.0 ignore the field and never write it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reliable_scan: bool,
     pub began_at_ms: u64,
     pub ended_at_ms: u64,
     /// Of the program that made it.
@@ -210,6 +215,7 @@ mod tests {
             at: Timestamp(u64::MAX),
             complete: true,
             recovered: false,
+            reliable_scan: true,
             began_at_ms: 1,
             ended_at_ms: 2,
             program: "0".into(),
@@ -225,6 +231,13 @@ mod tests {
         assert_eq!(Record::from_json(&text[1..]), Err(RecordError::Damaged));
         let newer = String::from_utf8(text).unwrap().replace("\"form\":1", "\"form\":2, \"new\":{}");
         assert_eq!(Record::from_json(newer.as_bytes()), Err(RecordError::Newer(2)));
+    }
+
+    #[test]
+    fn a_record_without_the_scan_mark_is_not_reliable() {
+        let marked = String::from_utf8(record().to_json()).unwrap();
+        let unmarked = marked.replace("\"reliable_scan\":true,", "");
+        assert_eq!(Record::from_json(unmarked.as_bytes()), Ok(Record { reliable_scan: false, ..record() }));
     }
 
     #[test]

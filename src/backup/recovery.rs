@@ -132,6 +132,8 @@ impl Remains {
             at,
             complete: true,
             recovered: true,
+            // This program scans the replicas itself, whichever release wrote them.
+            reliable_scan: true,
             began_at_ms: now_ms,
             ended_at_ms: now_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),

@@ -96,6 +96,12 @@ impl<S: Surroundings> Duties<S> {
         let take = Take { client, repository, exec, full: false, bytes_per_s };
         let record = take.run(|_| ()).await?;
         tracing::info!(place = schedule.place, id = record.id, written = record.written_bytes, "backup made");
+        if !record.reliable_scan {
+            tracing::warn!(
+                id = record.id,
+                "the backup may lack keys, because the cluster version is below 3; see nomad upgrade"
+            );
+        }
         let mut failed = String::new();
         if let Some(rule) = Rule::parse(&schedule.keep) {
             let cleared =

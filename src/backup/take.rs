@@ -21,6 +21,8 @@
 //!
 //! - A backup covers all keys, at one time: guarded by the assertion in `complete`, `backup::record::tests::holes_are_found`.
 //! - What is left out as unchanged is there: guarded by `cluster::backup::restores_equal_what_was`.
+//! - A backup never builds on a record that may lack keys: guarded by
+//!   `cluster::backup::a_backup_builds_only_on_a_reliable_scan`.
 //!
 //! Does not: hold more than some tiles in memory ([`SIDE_BY_SIDE`]).
 
@@ -42,6 +44,7 @@ use super::tile::TileWriter;
 use crate::client::{Client, Error, Snapshot, StoredRow};
 use crate::model::key::{Key, KeyRange};
 use crate::model::time::Timestamp;
+use crate::model::version::RELIABLE_SCANS_SINCE;
 use crate::net::exec::Exec;
 
 /// Pieces that are read at once. Each may have a tile in memory.
@@ -83,6 +86,8 @@ pub struct Progress {
 struct Running {
     take: Take,
     cluster: String,
+    /// The cluster version guaranteed complete scans before the first scan began.
+    reliable_scan: bool,
     began: Instant,
     progress: Mutex<Progress>,
     /// Parts that were written of pieces that are not done, by where they begin.
@@ -100,12 +105,16 @@ impl Take {
     /// Takes one, and returns its record.
     pub async fn run(&self, mut report: impl FnMut(&Progress)) -> Result<Record, BackupError> {
         let map = self.client.newest_map().await?;
+        // The nodes run the scans. The cluster version never falls, so one check covers the whole backup.
+        let version = self.client.cluster_version().await?;
+        let reliable_scan = version.is_some_and(|version| version >= RELIABLE_SCANS_SINCE);
         let last = if self.full { None } else { self.last(&map.cluster_id).await? };
         let cuts: Vec<Key> = map.shards().map(|route| route.range.start.clone()).collect();
         let total_bytes = last.as_ref().map(Record::bytes);
         let running = Arc::new(Running {
             take: self.clone(),
             cluster: map.cluster_id.clone(),
+            reliable_scan,
             began: Instant::now(),
             progress: Mutex::new(Progress { total_bytes, ..Progress::default() }),
             written: Mutex::default(),
@@ -153,7 +162,8 @@ impl Take {
         all.retain(|named| named.kind != Kind::Forgotten);
         let Some(newest) = all.last() else { return Ok(None) };
         match self.repository.record(newest).await {
-            Ok(record) if record.recovered => Ok(None),
+            // An incremental backup copies no old values, so it cannot fill in keys that its base lacks.
+            Ok(record) if record.recovered || !record.reliable_scan => Ok(None),
             Ok(record) => match self.check_tiles(&record).await {
                 Ok(()) => Ok(Some(record)),
                 Err(BackupError::Damaged { .. }) => Ok(None),
@@ -243,6 +253,7 @@ impl Running {
             at,
             complete,
             recovered: false,
+            reliable_scan: self.reliable_scan,
             began_at_ms: ended_at_ms.saturating_sub(self.began.elapsed().as_millis() as u64),
             ended_at_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),

@@ -14,6 +14,7 @@ use super::map::ClusterMap;
 use super::retry::{Nature, Retry};
 use super::routed::Aim;
 use crate::model::id::{NodeId, ShardId};
+use crate::model::version::ClusterVersion;
 use crate::net::transport::Address;
 use crate::net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityOrderKind, DigestReply, DigestRequest,
@@ -41,6 +42,18 @@ impl Client {
             (node, reply::Body::Map(map)) => {
                 self.0.adopt(node, map).map_err(Error::Unreachable)?;
                 Ok(self.map())
+            }
+            (node, _) => Err(kv::garbled(node)),
+        }
+    }
+
+    /// The current cluster version. Needs no permission. Returns `None` if the leader of the meta shard runs a
+    /// release before 0.3.0, which does not report it; the version is then 1 or 2.
+    pub async fn cluster_version(&self) -> Result<Option<ClusterVersion>, Error> {
+        let request = request::Body::Map(MapRequest { newest: true, databases: true });
+        match self.ask_meta(Nature::Read, request).await? {
+            (_, reply::Body::Map(map)) => {
+                Ok((map.cluster_version > 0).then_some(ClusterVersion(map.cluster_version)))
             }
             (node, _) => Err(kv::garbled(node)),
         }

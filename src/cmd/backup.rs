@@ -25,7 +25,7 @@ use crate::net::wire::backup_request::Body;
 
 use failures::{OrFailed, none};
 use opening::{Opening, Which};
-use report::{Line, Shown};
+use report::{Line, Shown, warn_if_unreliable, warn_may_lack_keys};
 use schedule::Schedule;
 
 /// Copy the cluster to a folder or bucket, and look after the copies
@@ -121,6 +121,7 @@ impl Backup {
                 let logged = Point::reach(&repository, &record)
                     .await
                     .or_failed(|| format!("cannot list the log in {}", opening.place))?;
+                warn_if_unreliable(&global.ui(), &record);
                 let shown = Shown::new(&repository, &record).with_log(logged);
                 global.ui().show(&shown, || shown.page(), || record.id.clone())?;
                 Ok(Exit::Done)
@@ -157,6 +158,7 @@ async fn now(global: &Global, opening: &Opening, full: bool, limit: Option<u64>,
     if let Err(error) = tell(&client, Body::Done(take.repository.done(&record).await)).await {
         tracing::debug!(%error, "the cluster does not know of this backup");
     }
+    warn_if_unreliable(&ui, &record);
     let shown = Shown::new(&take.repository, &record);
     let sum = || {
         let (keys, written) = (spell::count(record.rows()), spell::size(record.written_bytes));
@@ -177,6 +179,8 @@ async fn list(global: &Global, opening: &Opening) -> Answer {
     }
     let header = ["ID", "SHOWS", ">ROWS", ">SIZE", ">WRITTEN", "CLUSTER", "STATE"];
     global.ui().list(&lines, &header, Line::row, |line| line.id.clone())?;
+    let unreliable = lines.iter().filter(|line| line.may_lack_keys);
+    warn_may_lack_keys(&global.ui(), &unreliable.map(|line| line.id.as_str()).collect::<Vec<_>>());
     Ok(Exit::Done)
 }
 

@@ -22,7 +22,7 @@ use crate::backup::repository::Repository;
 use crate::client::Client;
 use crate::cmd::backup::failures::OrFailed;
 use crate::cmd::backup::opening::{Key, Opening, Which};
-use crate::cmd::backup::report::keys_of;
+use crate::cmd::backup::report::{keys_of, warn_if_unreliable};
 use crate::cmd::exit::Exit;
 use crate::cmd::fail::{Answer, Failure, OrFail};
 use crate::cmd::global::Global;
@@ -113,6 +113,8 @@ struct Report {
     /// Keys whose time to live was over.
     expired: u64,
     duration_ms: u64,
+    /// The base backup lacks the mark [`Record::reliable_scan`].
+    may_lack_keys: bool,
 }
 
 impl Restore {
@@ -143,6 +145,7 @@ impl Restore {
                 .because(format!("{file} is not there, which has {}", keys_of(&part)))
                 .cure("nomad backup check PLACE; an older backup may be whole: nomad backup ls PLACE"));
         }
+        warn_if_unreliable(&global.ui(), record);
         let (filled, duration_ms) = match self.dry_run {
             true => (at_most(record, &names).or_failed(what)?, 0),
             false => self.fill(global, repository, &point, names).await?,
@@ -158,6 +161,7 @@ impl Restore {
             bytes: filled.bytes,
             expired: filled.ended,
             duration_ms,
+            may_lack_keys: !record.reliable_scan,
         };
         global.ui().show(&report, || report.page(), || report.keys.to_string())?;
         Ok(Exit::Done)

@@ -158,5 +158,6 @@ fn as_wire(client: &Client, map: &ClusterMap) -> MapReply {
         nodes: nodes.collect(),
         shards: shards.collect(),
         leaders: map.shards().filter_map(|route| leader(route.shard)).collect(),
+        ..MapReply::default()
     }
 }

@@ -9,8 +9,9 @@
 //!
 //! `_/cluster/version` has the number, `_/nodes/<node>` which versions that node's program supports. Nodes
 //! say that in their reports. The leader of the meta shard writes down what it hears, and raises the number
-//! by one once all members have supported the next one for a while ([`stage`]), or when it is told to. It
-//! never falls. Until it rises, everybody may go back to the program of before.
+//! by one once all members have supported the next one for a while ([`stage`]). `nomad upgrade finish`
+//! raises it at once to the highest version that all members support. It never falls.
+//! Until it rises, everybody may go back to the program of before.
 //!
 //! | what | is conditioned on |
 //! |---|---|
@@ -47,7 +48,7 @@ use super::wire;
 /// What this program supports. What older programs would judge or read otherwise begins here, with a higher
 /// `highest`: it is done only where the shard's version (in entries) or the cluster's (in all else) says so.
 pub const SUPPORTED: VersionRange =
-    VersionRange { lowest: ClusterVersion::FIRST, highest: TRANSACTIONS_SINCE };
+    VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(3) };
 
 /// From this one on there are transactions ([`super::txn`]): steps in entries, and what shards know of them.
 pub const TRANSACTIONS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -57,6 +58,10 @@ pub const ACCESS_SINCE: ClusterVersion = ClusterVersion(2);
 
 /// From this one on there are databases besides the first ([`super::key::Database`]).
 pub const DATABASES_SINCE: ClusterVersion = ClusterVersion(2);
+
+/// From this version on, range scans return every key on every node. Programs that support only lower versions
+/// can skip keys, so their backups may be incomplete.
+pub const RELIABLE_SCANS_SINCE: ClusterVersion = ClusterVersion(3);
 
 /// A version of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

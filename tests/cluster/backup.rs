@@ -15,14 +15,15 @@ use nodenomad::backup::fill::{Fill, Names};
 use nodenomad::backup::log::overlay::{Overlay, SORTED_BYTES};
 use nodenomad::backup::place::Place;
 use nodenomad::backup::record::Record;
-use nodenomad::backup::repository::Repository;
+use nodenomad::backup::repository::{Kind, Repository};
 use nodenomad::backup::rows::Rows;
 use nodenomad::backup::take::Take;
 use nodenomad::backup::{check, keep, presplit};
-use nodenomad::client::{Client, RangeQuery};
+use nodenomad::client::{BatchOperation, Client, RangeQuery};
 use nodenomad::model::backup::{HOLD_MAX_MS, HOLDS_MAX};
 use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::model::time::Timestamp;
+use nodenomad::model::version::{ClusterVersion, RELIABLE_SCANS_SINCE, SUPPORTED, VersionRange};
 use nodenomad::net::chance::Chance;
 use nodenomad::net::identity::Secrets;
 use nodenomad::net::wire::{BackupRequest, HistoryHold, admin_request, backup_request};
@@ -236,6 +237,53 @@ async fn into_the_cluster(world: &World, client: &Client, repository: &Repositor
     fill.run(record, &none, |_| ()).await.unwrap();
     let found: BTreeMap<Bytes, Bytes> = all().map_ok(|row| (row.key, row.value)).try_collect().await.unwrap();
     assert_eq!(found, restored(repository, record).await.unwrap());
+}
+
+async fn put_all(client: &Client, keys: impl Iterator<Item = String>) {
+    let put = |key: String| BatchOperation::Put { key: key.into(), value: "v".into(), ttl: None };
+    client.batch(keys.map(put).collect()).await.unwrap();
+}
+
+#[test]
+fn a_backup_builds_only_on_a_reliable_scan() {
+    for_seeds("a_backup_builds_only_on_a_reliable_scan", [1], |world| async move {
+        world.supports.set(VersionRange { highest: ClusterVersion(2), ..SUPPORTED });
+        let client = world.whole_split_at(3, Vec::new()).await;
+        put_all(&client, (0..100).map(|n| format!("k{n}"))).await;
+        let (repository, _disk) = repository().await;
+        let take = Take { client: client.clone(), repository, exec: EXEC, full: false, bytes_per_s: None };
+        let backup = async || {
+            // Records are ordered by the millisecond in their ID.
+            sleep(Duration::from_secs(1)).await;
+            take.run(|_| ()).await.unwrap()
+        };
+        let marked_and_full =
+            |record: &Record| (record.reliable_scan, record.written_bytes == record.stored_bytes());
+        for _ in 0..2 {
+            assert_eq!(marked_and_full(&backup().await), (false, true), "at cluster version 2");
+        }
+
+        world.configure(&client, "upgrade_settle_ms", "0").await;
+        for machine in (0..world.count()).map(|n| world.machine(n)) {
+            machine.die();
+            machine.supports.set(SUPPORTED);
+            assert!(machine.start().await);
+        }
+        let has_risen =
+            || async { client.cluster_version().await.ok().flatten() >= Some(RELIABLE_SCANS_SINCE) };
+        world.until("the cluster version rises", Duration::from_secs(120), has_risen).await;
+        assert_eq!(marked_and_full(&backup().await), (true, true), "the first backup after the upgrade");
+        assert_eq!(marked_and_full(&backup().await), (true, false), "the second one is incremental");
+
+        // An interrupted backup is resumed only if it has the mark.
+        for reliable_scan in [true, false] {
+            let last = backup().await;
+            let id = take.repository.new_id(last.at.ms() + 1);
+            let unfinished = Record { id, complete: false, reliable_scan, ..last };
+            take.repository.put_record(&unfinished, Kind::Unfinished).await.unwrap();
+            assert_eq!(marked_and_full(&backup().await), (true, !reliable_scan));
+        }
+    });
 }
 
 #[test]

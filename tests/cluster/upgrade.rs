@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nodenomad::client::Client;
 use nodenomad::model::id::ShardId;
-use nodenomad::model::version::{ClusterVersion, VersionRange};
+use nodenomad::model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad::net::identity::JoinToken;
 use nodenomad::net::wire::admin_request::Body;
 use nodenomad::net::wire::{JoinReply, JoinRequest, TokenNew, UpgradeOrder, UpgradeOrderKind};
@@ -20,7 +20,7 @@ use crate::simulated::{Ledger, World, for_seeds};
 
 const FIRST: ClusterVersion = ClusterVersion::FIRST;
 const SECOND: ClusterVersion = ClusterVersion(2);
-/// The program of the next release.
+/// The program of release 0.2.0.
 const NEXT: VersionRange = VersionRange { lowest: FIRST, highest: SECOND };
 const SETTLE: Duration = Duration::from_secs(10);
 const LIMIT: Duration = Duration::from_secs(120);
@@ -41,15 +41,15 @@ fn versions(world: &World) -> (ClusterVersion, ClusterVersion) {
     (*all.iter().min().unwrap(), *all.iter().max().unwrap())
 }
 
-/// Waits until all replicas go by the second version, while somebody writes to every shard.
-async fn until_second(world: &Rc<World>, client: &Client) {
+/// Writes to every shard until all replicas have this version.
+async fn until_version(world: &Rc<World>, client: &Client, version: ClusterVersion) {
     world
         .until("every shard has the next version", LIMIT, || async {
             for key in ["a", "k", "z"] {
                 client.put(key.as_bytes(), "1").await.unwrap();
             }
             world.configure(client, "retention_ms", "5m").await;
-            versions(world) == (SECOND, SECOND)
+            versions(world) == (version, version)
         })
         .await;
 }
@@ -72,7 +72,7 @@ fn the_version_rises_once_all_support_it() {
         }
         replace(&world, 0, NEXT).await;
         let begin = Instant::now();
-        until_second(&world, &client).await;
+        until_version(&world, &client, SECOND).await;
         assert!(begin.elapsed() >= SETTLE, "one could go back for {:?}", begin.elapsed());
         ledger.stop(workers).await;
         ledger.verify(&client).await;
@@ -86,6 +86,38 @@ fn the_version_rises_once_all_support_it() {
 
 async fn order(client: &Client, order: UpgradeOrderKind) {
     client.admin(Body::UpgradeOrder(UpgradeOrder { order: order.into() })).await.unwrap();
+}
+
+#[test]
+fn an_old_cluster_rises_to_the_highest_version() {
+    for (old, by_timer) in
+        [(VersionRange::FIRST, false), (VersionRange::FIRST, true), (NEXT, false), (NEXT, true)]
+    {
+        for_seeds("an_old_cluster_rises_to_the_highest_version", [1], |world| async move {
+            world.supports.set(old);
+            let client = world.whole(3).await;
+            let version = async || client.cluster_version().await.ok().flatten();
+            assert_eq!(version().await, Some(old.highest));
+            for n in 0..3 {
+                replace(&world, n, SUPPORTED).await;
+            }
+            if by_timer {
+                world.configure(&client, "upgrade_settle_ms", &SETTLE.as_millis().to_string()).await;
+                let has_risen = || async { version().await == Some(SUPPORTED.highest) };
+                world.until("the cluster version rises", LIMIT, has_risen).await;
+            } else {
+                // The nodes need a moment to report which versions they support.
+                sleep(SETTLE).await;
+                assert_eq!(version().await, Some(old.highest));
+                order(&client, UpgradeOrderKind::UpgradeFinish).await;
+                assert_eq!(version().await, Some(SUPPORTED.highest), "one command is enough");
+            }
+            until_version(&world, &client, SUPPORTED.highest).await;
+            world.cut_all();
+            world.start_all().await;
+            world.equal_digests(&client).await;
+        });
+    }
 }
 
 async fn joins(world: &World, client: &Client, supports: VersionRange) -> JoinReply {
@@ -120,7 +152,7 @@ fn who_does_not_support_the_version_stays_out() {
         assert_eq!(versions(&world), (FIRST, FIRST), "it is held");
         // Who is silent counts as what it was.
         order(&client, UpgradeOrderKind::UpgradeFinish).await;
-        until_second(&world, &client).await;
+        until_version(&world, &client, SECOND).await;
 
         let refused = joins(&world, &client, VersionRange::FIRST).await;
         assert!(refused.refused.contains("version 2") && !refused.retry, "{refused:?}");
@@ -140,7 +172,7 @@ fn who_does_not_support_the_version_stays_out() {
             world.machine(n).supports.set(NEXT);
             assert!(world.machine(n).start().await);
         }
-        until_second(&world, &client).await;
+        until_version(&world, &client, SECOND).await;
         world.equal_digests(&client).await;
     });
 }

@@ -299,7 +299,7 @@ impl World {
             cluster_id: "c".to_owned(),
             nodes: (1..=NODES).map(node).collect(),
             shards: self.shards.iter().map(record).collect(),
-            leaders: Vec::new(),
+            ..net::MapReply::default()
         }
     }
 

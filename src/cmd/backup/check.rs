@@ -10,7 +10,7 @@ use crate::backup::record::{Part, Record};
 use crate::backup::repository::Repository;
 use crate::cmd::backup::failures::OrFailed;
 use crate::cmd::backup::opening::{Opening, Which};
-use crate::cmd::backup::report::keys_of;
+use crate::cmd::backup::report::{keys_of, warn_if_unreliable};
 use crate::cmd::exit::Exit;
 use crate::cmd::fail::Answer;
 use crate::cmd::global::Global;
@@ -32,6 +32,8 @@ struct Checked {
     /// Up to when the log leads on from it.
     log_upto_ms: Option<u64>,
     wrong: Vec<Damaged>,
+    /// The backup lacks the mark [`Record::reliable_scan`]. This does not affect `ok`.
+    may_lack_keys: bool,
 }
 
 #[derive(Serialize)]
@@ -51,7 +53,9 @@ pub async fn run(global: &Global, opening: &Opening, which: &Which, read: Option
     let log_upto_ms = check_log(&ui, &repository, &record, percent, &mut wrong).await.or_failed(what)?;
     wrong.truncate(WRONG_MAX);
     let files = record.parts.iter().map(|part| part.tiles.len()).sum();
-    let checked = Checked { id: record.id, ok: wrong.is_empty(), files, files_read, log_upto_ms, wrong };
+    warn_if_unreliable(&ui, &record);
+    let (ok, may_lack_keys) = (wrong.is_empty(), !record.reliable_scan);
+    let checked = Checked { id: record.id, ok, files, files_read, log_upto_ms, wrong, may_lack_keys };
     ui.show(&checked, || checked.page(), || checked.ok.to_string())?;
     Ok(if checked.ok { Exit::Done } else { Exit::Damaged })
 }

@@ -5,6 +5,7 @@ use serde::Serialize;
 use crate::backup::error::BackupError;
 use crate::backup::record::{Part, Record, all_keys};
 use crate::backup::repository::{Kind, Named, Repository};
+use crate::cmd::ui::Ui;
 use crate::cmd::{spell, table};
 use crate::model::key::Key;
 use crate::model::time::Timestamp;
@@ -22,6 +23,8 @@ pub struct Line {
     rows: u64,
     bytes: u64,
     written_bytes: u64,
+    /// The record is readable and lacks the mark [`Record::reliable_scan`].
+    pub may_lack_keys: bool,
 }
 
 /// One alone.
@@ -60,6 +63,7 @@ impl Line {
             rows: record.as_ref().map_or(0, Record::rows),
             bytes: record.as_ref().map_or(0, Record::bytes),
             written_bytes: record.as_ref().map_or(0, |record| record.written_bytes),
+            may_lack_keys: record.as_ref().is_some_and(|record| !record.reliable_scan),
         }
     }
 
@@ -115,6 +119,27 @@ impl Shown {
             ("by", format!("nomad {}", self.program)),
         ])
     }
+}
+
+/// Warns on stderr if the backup lacks the mark [`Record::reliable_scan`].
+pub fn warn_if_unreliable(ui: &Ui, record: &Record) {
+    if !record.reliable_scan {
+        warn_may_lack_keys(ui, &[&record.id]);
+    }
+}
+
+/// Warns on stderr that these backups, the oldest first, may lack keys. Prints nothing for an empty list.
+pub fn warn_may_lack_keys(ui: &Ui, ids: &[&str]) {
+    let subject = match ids {
+        [] => return,
+        [id] => format!("backup {}", escape::cell(id.as_bytes())),
+        [.., newest] => format!("{} backups (the newest is {})", ids.len(), escape::cell(newest.as_bytes())),
+    };
+    ui.warn(&format!(
+        "{subject} may lack keys: range scans could skip keys before release 0.3.0, and only a backup made by \
+         0.3.0 or later at cluster version 3 or higher is known to be complete. Upgrade every node, run \
+         `nomad upgrade finish`, then make a new backup."
+    ));
 }
 
 /// The keys of a part, in words.

@@ -177,6 +177,7 @@ impl Requests {
             nodes: cluster.map.nodes().map(NodeRecord::from).collect(),
             shards: cluster.map.shards().filter_map(|shard| shown(shard, databases)).collect(),
             leaders: leaders.collect(),
+            cluster_version: cluster.map.cluster_version().0,
         }
     }
 

@@ -56,7 +56,7 @@ pub fn told(nodes: u64, shards: u64) -> (MapReply, MonitorReply) {
             })
             .collect(),
         shards: (0..=shards).map(record).collect(),
-        leaders: Vec::new(),
+        ..MapReply::default()
     };
     let replica = |shard: u64, node: u64| ReplicaStatus {
         shard,

@@ -31,7 +31,7 @@ fn cluster() -> (MapReply, StatusReply) {
             .map(|node| NodeRecord { node: *node, quic: format!("h:{node}"), ..NodeRecord::default() })
             .collect(),
         shards: vec![record(1, &[0x10], b"", &nodes), record(0, &[0], &[0x10], &nodes)],
-        leaders: Vec::new(),
+        ..MapReply::default()
     };
     let status = |node: &u64| NodeStatus {
         node: *node,

@@ -122,7 +122,12 @@ impl Controller {
                 return Err(AdminError::Invalid(what));
             }
             (UpgradeOrderKind::UpgradeFinish, Stage::Ready { next }) => {
-                VersionRecord { version: next.0, held: false }
+                // An upgrade may skip a release, so several versions can be ready at once.
+                let mut raised = VersionRecord { version: next.0, held: false };
+                while let Stage::Ready { next } = self.records.upgrade_stage(&raised)? {
+                    raised.version = next.0;
+                }
+                raised
             }
             (UpgradeOrderKind::UpgradeFinish, _) => VersionRecord { held: false, ..record },
         };

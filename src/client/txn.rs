@@ -179,7 +179,22 @@ impl Txn {
     /// Writes a row of any kind when the transaction is committed.
     pub fn write(&self, key: Key, value: Bytes, kind: RowKind, ttl: Option<Duration>) -> Result<(), Error> {
         let ttl_ms = ttl.map_or(0, |ttl| ttl.as_millis() as u64);
-        let put = Put { value, ttl_ms, kind: kind.number() };
+        let put = Put { value, ttl_ms, kind: kind.number(), expires_at_ms: 0 };
+        self.with(|draft| draft.put(key, Change::Put(put)))
+    }
+
+    /// Like [`Txn::write`], for a row that expires at an absolute time, in milliseconds since 1970.
+    ///
+    /// Below cluster version 3 the row expires later by the time between the snapshot and the commit.
+    pub async fn write_until(
+        &self,
+        key: Key,
+        value: Bytes,
+        kind: RowKind,
+        expires_at_ms: u64,
+    ) -> Result<(), Error> {
+        let ttl_ms = expires_at_ms.saturating_sub(self.snapshot().await?.at().ms()).max(1);
+        let put = Put { value, ttl_ms, kind: kind.number(), expires_at_ms };
         self.with(|draft| draft.put(key, Change::Put(put)))
     }
 

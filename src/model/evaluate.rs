@@ -425,7 +425,7 @@ impl ShardState {
         stamp: Timestamp,
         rows: &mut R,
     ) -> Result<Outcome, R::Error> {
-        let judged = match judge(operations, stamp, rows)? {
+        let judged = match judge(operations, stamp, self.version, rows)? {
             Ok(judged) => judged,
             Err(failed) => return Ok(failed.outcome(self.epoch)),
         };

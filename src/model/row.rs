@@ -41,7 +41,7 @@ pub struct Draft {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Life {
     Forever,
-    /// As long as what it replaces.
+    /// Until an absolute time, but at least into the millisecond after its own timestamp.
     Until(Timestamp),
     /// Counted from the stamp that it gets.
     For {
@@ -69,6 +69,8 @@ impl Draft {
     pub fn version(self, stamp: Timestamp) -> Version {
         let expires_at = match self.life {
             Life::Forever => None,
+            // Watches and sweeps rely on a version expiring after it was written.
+            Life::Until(end) if end <= stamp => Some(Timestamp::from_ms(stamp.ms().saturating_add(1))),
             Life::Until(end) => Some(end),
             Life::For { ms } => Some(Timestamp::from_ms(stamp.ms().saturating_add(ms))),
         };

@@ -63,6 +63,9 @@ pub const DATABASES_SINCE: ClusterVersion = ClusterVersion(2);
 /// can skip keys, so their backups may be incomplete.
 pub const RELIABLE_SCANS_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, a put can carry an absolute expiry time ([`wire::Put::expires_at_ms`]).
+pub const ABSOLUTE_EXPIRY_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// A version of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -143,6 +143,17 @@ impl Clock {
         Timestamp::from_ms(state.time.at(self.read()).saturating_sub(state.leapt_ms))
     }
 
+    /// The timestamp for a snapshot: the cluster time, or the highest timestamp seen here if that is later. No
+    /// timestamp will be given at or below it. Returns `None` until this node knows the cluster time.
+    ///
+    /// Unlike [`Clock::now`], it ignores a leap that most members have not followed, because they would refuse
+    /// to read at that time.
+    pub fn snapshot_time(&self) -> Option<Timestamp> {
+        let mut state = self.state.lock();
+        let agreed_ms = state.time.at(self.read()).saturating_sub(state.leapt_ms);
+        (state.time != ClusterTime::New).then(|| state.stamps.now(agreed_ms))
+    }
+
     /// False just after a start, until other members have said what time it is.
     pub fn is_known(&self) -> bool {
         self.state.lock().time != ClusterTime::New
@@ -224,8 +235,10 @@ mod tests {
                 .iter()
                 .for_each(|node| clock.hear(*node, clock.counter_ms(), TimeTold { time_ms, wall_ms }));
             clock.put_right(Some(&others));
+            assert_eq!(clock.snapshot_time(), Some(clock.agreed()));
             (clock.glance().ms(), clock.agreed().ms())
         };
+        assert_eq!(clock.snapshot_time(), None, "the cluster time is not known yet");
         assert_eq!(hear(NOW_MS, NOW_MS), (NOW_MS, NOW_MS));
         assert_eq!(hear(NOW_MS, LATER_MS), (LATER_MS, NOW_MS));
         assert_eq!(hear(LATER_MS, LATER_MS), (LATER_MS, LATER_MS));

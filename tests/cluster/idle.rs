@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use nodenomad::client::Client;
 use nodenomad::model::id::{NodeId, ShardId};
+use nodenomad::model::key::{Key, KeyRange};
 use nodenomad::net::wire::{Pulse, Sleep};
 use nodenomad::node::replica::Replica;
 use tokio::time::{Instant, sleep};
 
+use crate::simulated::resp::{Doors, Line, Told, words};
 use crate::simulated::{Ledger, World, for_seeds};
 
 const USERS: [ShardId; 3] = [ShardId(1), ShardId(2), ShardId(3)];
@@ -370,5 +372,150 @@ fn sleep_can_be_turned_off() {
         world.until("all wake", HEAL_LIMIT, || async { (0..3).all(awake) }).await;
         sleep(Duration::from_secs(60)).await;
         assert!((0..3).all(awake));
+    });
+}
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// The third period exceeds the time for which shards remember transactions.
+const IDLE_PERIODS: [Duration; 4] =
+    [Duration::from_secs(15), Duration::from_secs(120), Duration::from_secs(660), DAY];
+/// Nodes advance their hybrid clocks on their own for a while after they start.
+const STARTUP: Duration = Duration::from_secs(20);
+/// Allowed difference between a snapshot's timestamp and the true time.
+const TOLERANCE_MS: u64 = 1_000;
+
+/// Lets `period` pass without requests. A day of heartbeats is too slow to simulate, so for most of a day all
+/// clocks jump ahead together instead. Returns the length of that jump in milliseconds.
+async fn stay_idle(world: &World, period: Duration) -> u64 {
+    let simulated = if period < DAY { period } else { STARTUP };
+    let jump_ms = (period - simulated).as_millis() as i64;
+    sleep(simulated / 2).await;
+    for machine in (0..world.count()).map(|n| world.machine(n)) {
+        machine.wall.skip_ms(jump_ms);
+        machine.wall.set_offset_ms(machine.wall.offset_ms() + jump_ms);
+    }
+    sleep(simulated / 2).await;
+    jump_ms as u64
+}
+
+async fn redis(connection: &mut Line, command: &str) -> Told {
+    let replies = connection.ask(&[words(command)]).await;
+    replies.unwrap_or_else(|| panic!("no reply to {command}")).remove(0)
+}
+
+async fn redis_integer(connection: &mut Line, command: &str) -> u64 {
+    match redis(connection, command).await {
+        Told::Integer(number @ 0..) => number as u64,
+        other => panic!("{command}: {other:?}"),
+    }
+}
+
+#[test]
+fn redis_collections_expire_during_an_idle_period() {
+    const TTL_MS: u64 = 2 * DAY.as_millis() as u64;
+    for_seeds("redis_collections_expire_during_an_idle_period", [1], |world| async move {
+        world.whole(3).await;
+        let gateways = Doors::new(&world);
+        let (mut reader, mut writer) = (gateways.come(0).await.unwrap(), gateways.come(1).await.unwrap());
+        sleep(STARTUP).await;
+        for (pushed, period) in (1..).zip(IDLE_PERIODS) {
+            for command in ["HSET h f v", "EXPIRE h 1", "HSET long f v", &format!("PEXPIRE long {TTL_MS}")] {
+                redis_integer(&mut writer, command).await;
+            }
+            let expires_at_ms = redis_integer(&mut reader, "PEXPIRETIME long").await;
+            stay_idle(&world, period).await;
+
+            assert_eq!(redis(&mut reader, "HGET h f").await, Told::Bulk(None), "after {period:?}");
+            let elapsed_ms = TTL_MS - redis_integer(&mut reader, "PTTL long").await;
+            assert!(
+                elapsed_ms.abs_diff(period.as_millis() as u64) < TOLERANCE_MS,
+                "{elapsed_ms} of {period:?}"
+            );
+            let begin = Instant::now();
+            assert_eq!(redis_integer(&mut writer, "LPUSH z x").await, pushed, "after {period:?}");
+            assert!(begin.elapsed() < Duration::from_secs(1), "after {period:?}");
+            redis_integer(&mut writer, "HSET long g v").await;
+            assert_eq!(
+                redis_integer(&mut reader, "PEXPIRETIME long").await,
+                expires_at_ms,
+                "after {period:?}"
+            );
+        }
+        world.wait_until_all_sleep().await;
+    });
+}
+
+#[test]
+fn redis_writes_keep_the_expiry_time_exactly() {
+    for_seeds("redis_writes_keep_the_expiry_time_exactly", [1], |world| async move {
+        world.whole(3).await;
+        let gateways = Doors::new(&world);
+        let mut connection = gateways.come(0).await.unwrap();
+        let expires_at_ms = world.now_ms() + 60_000;
+        redis_integer(&mut connection, "HSET a n 0").await;
+        redis_integer(&mut connection, &format!("PEXPIREAT a {expires_at_ms}")).await;
+        for _ in 0..20 {
+            redis_integer(&mut connection, "HINCRBY a n 1").await;
+        }
+        // The keys are in different shards, so this is a two-phase commit.
+        assert_eq!(redis(&mut connection, "RENAME a z").await, Told::Status("OK".to_owned()));
+        assert_eq!(redis_integer(&mut connection, "PEXPIRETIME z").await, expires_at_ms);
+    });
+}
+
+#[test]
+fn transactions_read_at_the_present_after_an_idle_period() {
+    for_seeds("transactions_read_at_the_present_after_an_idle_period", [1], |world| async move {
+        let client = world.whole(3).await;
+        let (blind_writer, mut jumped_ms) = (world.client("blind").await, 0);
+        let ranges = KEYS.map(|name| KeyRange::of(&Key::from_name(name.as_bytes()).unwrap()));
+        sleep(STARTUP).await;
+        for period in IDLE_PERIODS {
+            let txn = client.begin();
+            KEYS.iter().for_each(|key| txn.put_for(key.as_bytes(), "v", Duration::from_secs(1)).unwrap());
+            txn.commit().await.unwrap();
+            jumped_ms += stay_idle(&world, period).await;
+
+            // One shard leader, several leaders, then all members. The last would advance the clocks for the others.
+            let transactions = [&ranges[..1], &ranges[..], &[]].map(|ranges| (client.begin(), ranges));
+            for (txn, ranges) in &transactions {
+                let at = txn.snapshot_of(ranges).await.unwrap().at();
+                let error_ms = at.ms().abs_diff(world.now_ms() + jumped_ms);
+                assert!(
+                    error_ms < TOLERANCE_MS,
+                    "{error_ms} ms off after {period:?}, {} ranges",
+                    ranges.len()
+                );
+                assert_eq!(txn.get(b"a").await.unwrap(), None, "after {period:?}");
+            }
+            for (n, (txn, _)) in transactions.iter().enumerate() {
+                txn.put(format!("z{n}").as_bytes(), "v").unwrap();
+                txn.commit().await.unwrap();
+            }
+            // A transaction that reads nothing takes no snapshot.
+            let txn = blind_writer.begin();
+            KEYS.iter().for_each(|key| txn.put(key.as_bytes(), "v").unwrap());
+            txn.commit().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn snapshot_reads_share_a_log_entry() {
+    const READS: u64 = 200;
+    for_seeds("snapshot_reads_share_a_log_entry", [1], |world| async move {
+        let client = world.whole(3).await;
+        client.put(b"a", "v").await.unwrap();
+        let leader = world.wait_for_leader(USERS[0]).await;
+        let last_index = || world.log_of(leader, USERS[0]).1;
+        let (before, begin) = (last_index(), Instant::now());
+        let ranges = [KeyRange::of(&Key::from_name(b"a").unwrap())];
+        for _ in 0..READS {
+            client.fresh_snapshot_of(&ranges).await.unwrap().get(b"a").await.unwrap().unwrap();
+        }
+        // Each entry commits a ceiling 100 ms ahead of the clock.
+        let (entries, allowed) = (last_index() - before, begin.elapsed().as_millis() as u64 / 100 + 2);
+        assert!(entries <= allowed && entries < READS / 2, "{entries} entries in {:?}", begin.elapsed());
+        world.wait_until_all_sleep().await;
     });
 }

@@ -254,7 +254,12 @@ pub(super) fn add(key: &Key, before: Option<&Change>, by: i64) -> Result<Change,
     Ok(match before {
         Some(Change::Put(put)) => {
             let value = Bytes::from(sum(key, Some(&put.value), by)?.to_string());
-            Change::Put(Put { value, ttl_ms: put.ttl_ms, ..Default::default() })
+            Change::Put(Put {
+                value,
+                ttl_ms: put.ttl_ms,
+                expires_at_ms: put.expires_at_ms,
+                ..Default::default()
+            })
         }
         Some(Change::Delete(_)) => {
             Change::Put(wire::Put { value: Bytes::from(by.to_string()), ttl_ms: 0, ..Default::default() })

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -361,17 +360,14 @@ impl Keyspace {
                 self.txn.remove(key)?;
                 continue;
             };
-            let ttl = match expires_at_ms {
-                None => None,
-                Some(at_ms) => match at_ms.saturating_sub(self.now_ms().await?) {
-                    0 => {
-                        self.txn.remove(key)?;
-                        continue;
-                    }
-                    left_ms => Some(Duration::from_millis(left_ms)),
-                },
-            };
-            self.txn.write(key, value.clone(), *kind, ttl)?;
+            match *expires_at_ms {
+                None => self.txn.write(key, value.clone(), *kind, None)?,
+                Some(at_ms) if at_ms <= self.now_ms().await? => {
+                    self.txn.remove(key)?;
+                    continue;
+                }
+                Some(at_ms) => self.txn.write_until(key, value.clone(), *kind, at_ms).await?,
+            }
             if *kind == RowKind::Collection {
                 came.push(name.clone());
             }

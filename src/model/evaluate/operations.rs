@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::model::key::Key;
 use crate::model::row::{Draft, Life, RowKind, Version};
 use crate::model::time::Timestamp;
+use crate::model::version::{ABSOLUTE_EXPIRY_SINCE, ClusterVersion};
 use crate::model::wire::{self, Operation, Outcome, Refusal, condition, operation, outcome};
 
 use super::{Rows, WriteError, to_row};
@@ -47,6 +48,7 @@ impl Failed {
 pub fn judge<R: Rows>(
     operations: &[Operation],
     stamp: Timestamp,
+    version: ClusterVersion,
     rows: &R,
 ) -> Result<Result<Judged, Failed>, R::Error> {
     let mut judged = Judged {
@@ -68,7 +70,7 @@ pub fn judge<R: Rows>(
             judged.ends_at = Some(judged.ends_at.map_or(end, |known| known.min(end)));
         }
         let mut result = wire::Result { existed: found.is_some(), ..Default::default() };
-        match change(operation, found, &mut result) {
+        match change(operation, found, version, &mut result) {
             Ok(draft) => judged.drafts.extend(draft.map(|draft| (key, draft))),
             Err(reason) => return Ok(Err(Failed::Refused(reason))),
         }
@@ -130,6 +132,7 @@ fn condition_failed(operation: usize, found: Option<Version>) -> wire::Condition
 fn change(
     operation: &Operation,
     found: Option<Version>,
+    version: ClusterVersion,
     result: &mut wire::Result,
 ) -> Result<Option<Draft>, Refusal> {
     match operation.change.as_ref().expect("its form has been checked") {
@@ -142,7 +145,13 @@ fn change(
             Ok(found.map(|found| Draft { value: None, life: Life::Forever, kind: found.kind }))
         }
         operation::Change::Put(put) => {
-            let life = if put.ttl_ms > 0 { Life::For { ms: put.ttl_ms } } else { Life::Forever };
+            let life = match (put.ttl_ms, put.expires_at_ms) {
+                (0, _) => Life::Forever,
+                (_, at_ms @ 1..) if version >= ABSOLUTE_EXPIRY_SINCE => {
+                    Life::Until(Timestamp::from_ms(at_ms))
+                }
+                (ms, _) => Life::For { ms },
+            };
             let kind = RowKind::from_number(put.kind);
             Ok(Some(Draft { value: Some(put.value.clone()), life, kind }))
         }

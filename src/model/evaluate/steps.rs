@@ -361,12 +361,12 @@ impl ShardState {
         if let Some(outcome) = self.obstructed(&part.conditions, id) {
             return Ok(Err(outcome));
         }
-        let otherwise = judge(&part.conditions, stamp, rows)?.is_err();
+        let otherwise = judge(&part.conditions, stamp, self.version, rows)?.is_err();
         let operations = if otherwise { &part.otherwise } else { &part.then };
         if let Some(outcome) = self.obstructed(operations, id) {
             return Ok(Err(outcome));
         }
-        let judged = match judge(operations, stamp, rows)? {
+        let judged = match judge(operations, stamp, self.version, rows)? {
             Ok(judged) => judged,
             Err(failed) => return Ok(Err(failed.outcome(self.epoch))),
         };

@@ -148,6 +148,25 @@ fn stamps_rise_and_bounds_hold() {
     );
 }
 
+#[test]
+fn absolute_expiry_applies_from_version_3() {
+    let stamp = Timestamp::from_ms(1_000);
+    for (rules, expires_at_ms, expected_ms) in
+        [(2, 1_400, 1_500), (3, 1_400, 1_400), (3, 0, 1_500), (3, 900, 1_001)]
+    {
+        let (mut state, mut rows) = (shard(), Table::default());
+        state.version = ClusterVersion::FIRST;
+        let change = operation::Change::Put(wire::Put { ttl_ms: 500, expires_at_ms, ..Default::default() });
+        let operation = wire::Operation { change: Some(change), ..put("a", "1") };
+        let key = Key::from_internal(operation.key.clone()).unwrap();
+        let write = Write { identity: None, epoch: 0, operations: vec![operation] };
+        let batch = wire::Batch { stamp: stamp.0, writes: vec![write], ..Default::default() };
+        state.apply(wire::Entry { rules, kind: Some(wire::entry::Kind::Batch(batch)) }, &mut rows).unwrap();
+        let written = rows.newest(&key).unwrap().unwrap();
+        assert_eq!(written.expires_at, Some(Timestamp::from_ms(expected_ms)), "version {rules}");
+    }
+}
+
 /// Whoever made an entry by older rules has not heard: all replicas refuse it alike.
 #[test]
 fn a_shards_version_never_falls() {

@@ -67,8 +67,13 @@ impl Replica {
         }
     }
 
-    /// All that was acknowledged in these keys lies at or below this time, as far as they are here; and where the
-    /// shard ends.
+    /// A snapshot timestamp for this shard's part of `range`, and the key at which the shard ends.
+    ///
+    /// The timestamp is at or above every acknowledged write to those keys. It is also no older than the cluster
+    /// time, because reads judge expiry at it and commits are refused once it is too old.
+    ///
+    /// # Errors
+    /// `Busy` until this node knows the cluster time, shortly after it starts.
     pub async fn fresh_time(
         &self,
         range: &KeyRange,
@@ -81,7 +86,7 @@ impl Replica {
         if !planted(Bug::SnapshotPastLocks) {
             self.check_held(&range.intersection(&own), &request)?;
         }
-        Ok((self.clock.latest(), own.end))
+        Ok((self.clock.snapshot_time().ok_or(ReadError::Busy)?, own.end))
     }
 
     /// Transactions that have had locks here for more than a second.

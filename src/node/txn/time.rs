@@ -11,6 +11,10 @@
 //! **Known keys**, in few shards: their leaders say when to read, and nobody else is asked. So a shard that has
 //! lost its majority is in nobody's way who does not read it.
 //!
+//! Either way the timestamp is no older than the cluster time, even if nothing was written for hours: the
+//! coordinator's clock counts in the first way, and each leader's in the second. Reading at that timestamp commits a
+//! new ceiling only if the shard's ceiling is older, which is at most ten times a second and never on an unused shard.
+//!
 //! ## Who votes where
 //!
 //! The first way needs to know that, and the map of whoever asks may be old. A shard's own log is ahead even of
@@ -39,6 +43,9 @@
 //!
 //! - Members that have lost a shard to others do not speak for it: guarded by
 //!   `tests::a_majority_of_all_who_may_vote_is_needed`.
+//! - Time passes for snapshots on an idle cluster: guarded by
+//!   `cluster::idle::transactions_read_at_the_present_after_an_idle_period`,
+//!   `cluster::idle::redis_collections_expire_during_an_idle_period`.
 //! - One member's timestamps put no snapshot into the future: guarded by
 //!   `cluster::transactions::a_node_whose_timestamps_are_ahead_holds_up_no_transaction`.
 

@@ -122,6 +122,33 @@ fn open_to(user: &str) -> (Cluster, u16) {
 }
 
 #[test]
+fn flush_commands_reject_invalid_arguments() {
+    let (_cluster, port) = open_to("admin");
+    let mut connection = Line::open(port);
+    let loaded = connection.ask("SCRIPT LOAD return(1)");
+    let script_exists = format!("SCRIPT EXISTS {}", loaded.split(r"\r\n").nth(1).unwrap());
+    assert_eq!(connection.ask("SET k v"), r"+OK\r\n");
+    for args in ["3", "help", "", "SYNC ASYNC", "sync sync", "ASYNC 0"] {
+        for command in ["FLUSHDB", "FLUSHALL"] {
+            let reply = connection.ask(&format!("{command} {args}"));
+            assert_eq!(reply, r"-ERR syntax error\r\n", "{command} {args}");
+        }
+        let reply = connection.ask(&format!("SCRIPT FLUSH {args}"));
+        assert_eq!(reply, r"-ERR SCRIPT FLUSH only support SYNC|ASYNC option\r\n", "{args}");
+    }
+    assert_eq!(connection.ask("EXISTS k"), r":1\r\n");
+    assert_eq!(connection.ask(&script_exists), r"*1\r\n:1\r\n");
+    for mode in ["", " SYNC", " async", " Sync"] {
+        for command in ["FLUSHDB", "FLUSHALL"] {
+            let replies =
+                ["SET k v", &format!("{command}{mode}"), "EXISTS k"].map(|line| connection.ask(line));
+            assert_eq!(replies, [r"+OK\r\n", r"+OK\r\n", r":0\r\n"], "{command}{mode}");
+        }
+        assert_eq!(connection.ask(&format!("SCRIPT FLUSH{mode}")), r"+OK\r\n");
+    }
+}
+
+#[test]
 fn strings_times_and_transactions() {
     let (cluster, port) = open_to("admin");
     let (mut a, mut b) = (Line::open(port), Line::open(port));

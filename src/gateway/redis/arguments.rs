@@ -170,6 +170,15 @@ pub fn score_text(score: f64) -> Bytes {
     double(score).into()
 }
 
+/// Whether these are valid arguments of `FLUSHDB`, `FLUSHALL` or `SCRIPT FLUSH`: none, `ASYNC` or `SYNC`.
+pub fn is_flush_mode(args: &[Bytes]) -> bool {
+    match args {
+        [] => true,
+        [mode] => mode.eq_ignore_ascii_case(b"ASYNC") || mode.eq_ignore_ascii_case(b"SYNC"),
+        _ => false,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,13 +11,14 @@ use bytes::{Bytes, BytesMut};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::arguments::is_flush_mode;
 use super::blocking::Blocking;
 use super::catalog::find;
 use super::connections::{Connection, State};
 use super::number::integer;
 use super::reply::{Protocol, Reply};
 use super::scan::Scan;
-use super::strings::{NO_INTEGER, OVERFLOW, TOO_LONG};
+use super::strings::{NO_INTEGER, OVERFLOW, SYNTAX, TOO_LONG};
 use super::table::{Command, Does, Entry};
 use super::together::{Answers, Job};
 use super::visitor::Who;
@@ -327,6 +328,9 @@ impl Session {
             (_, Some(scan)) => (Verb::Read, scan.range(self.database)),
             (Command::Keys, _) => (Verb::Read, scan::range_of(self.database, &words[1])),
             (Command::Dbsize, _) => (Verb::Read, all),
+            (Command::Flushdb | Command::Flushall, _) if !is_flush_mode(&words[1..]) => {
+                return Ok(Reply::error(SYNTAX));
+            }
             (Command::Flushdb, _) => (Verb::Write, all),
             (Command::Flushall, _) => (Verb::Write, KeyRange::user()),
             _ => {

@@ -14,6 +14,7 @@ use super::engine::Engine;
 use super::meter::{COMPUTING_MAX, Stop};
 use super::source::{Script, Sha};
 use crate::client::{Cause, Client, Error};
+use crate::gateway::redis::arguments::is_flush_mode;
 use crate::gateway::redis::keyspace::Keyspace;
 use crate::gateway::redis::number::integer;
 use crate::gateway::redis::reply::Reply;
@@ -217,7 +218,10 @@ impl Interpreters {
                 }
                 Ok(Reply::Array(known))
             }
-            (b"FLUSH", [] | [_]) => {
+            (b"FLUSH", args) if !is_flush_mode(args) => {
+                Ok(Reply::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"))
+            }
+            (b"FLUSH", _) => {
                 if let Some(refusal) = caller.refuse_flush() {
                     return Ok(refusal);
                 }

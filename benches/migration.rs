@@ -19,7 +19,8 @@
 //! while writes arrive at a steady rate (each measured from when it was due, so that waiting counts). Each
 //! move is undone, which is timed, too.
 
-#[path = "../tests/support/mod.rs"]
+#[allow(dead_code, reason = "the benchmark uses a part of it")]
+#[path = "../tests/process/support/mod.rs"]
 mod support;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,181 @@
+//! What the pages tell a reader to type does what they say: every `nomad …` of their shell blocks, in the
+//! order they stand in, against one cluster of four nodes.
+
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::{Duration, Instant};
+
+use crate::support::Cluster;
+use crate::support::answers::{done, run};
+use nodenomad::client::Client;
+use nodenomad::model::id::ShardId;
+
+/// What starts nodes is no command against a running cluster; `support` starts them in the same way.
+const STARTS: &str = "nomad serve";
+
+/// What ends otherwise than with 0 here, and with which code.
+const OTHERWISE: [(&str, i32); 2] = [
+    // It asks, and nobody is here to answer.
+    ("nomad node remove n4", 2),
+    // Reports are a second old: a cluster that has just become whole may be told not to be.
+    ("nomad status", 1),
+];
+
+/// A move or a split that has to wait for the one before it may by then.
+const WAY_LIMIT: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_readers_type_works() {
+    let mut cluster = Cluster::new(4);
+    // s1 to s3 are there, as on the pages, and what moves is what is told to.
+    cluster.start_all_set("v,w", &[("rebalance", "0"), ("merge_after_ms", "0")]);
+    let client = cluster.client().await;
+    cluster.wait_until_whole(&client, 3).await;
+    refusals(&cluster);
+    // The most by far, so that the middle of s1 is behind `user/m`.
+    for n in 0..200 {
+        client.put(format!("user/n{n:03}").as_bytes(), vec![b'v'; 10_000]).await.unwrap();
+    }
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut typed = 0;
+    for page in ["README.md", "docs/moving-shards.md"] {
+        let text = std::fs::read_to_string(root.join(page)).unwrap();
+        for line in text.split("```sh\n").skip(1).flat_map(|rest| rest.split("```").next().unwrap().lines()) {
+            for command in commands(line) {
+                works(&cluster, &client, command).await;
+                typed += 1;
+            }
+        }
+        // Each page has a cluster whose nodes all take shards.
+        done(&cluster, "node undrain n4");
+    }
+    assert!(typed > 30, "only {typed} commands were found");
+    assert_eq!(done(&cluster, "kv get /greeting").out, b"good-bye");
+    cluster.equal_digests(&client, Duration::from_secs(60)).await;
+}
+
+/// What a cluster refuses, as people read it.
+fn refusals(cluster: &Cluster) {
+    let refused = "\
+kv put _/x y
+shard show 99
+shard split 99
+shard split 0
+shard split 1 --at z
+shard split 2
+shard merge 99
+shard merge 3
+shard lead 99 --to 1
+shard lead 1 --to 99
+migrate --shard 99 --to 1
+migrate --shard 1 --to 99
+migrate --shard 0 --from 4 --to 4
+migrate show m99
+migrate undo m99
+migrate stop p99
+migrate plan --join n99
+migrate plan
+node show n99
+node drain n99
+node remove n1 --yes
+why shard 99
+why node 99
+why migration 99
+config get nothing
+config set replicas 2
+config set replicas many
+migrate apply /nowhere
+migrate apply /dev/null
+kv batch /nowhere
+kv put k --file /nowhere
+range --prefix _/
+range b a
+bench a --check
+bench get --check --consistency stale
+bench put --prefix _/
+token rm nothing
+meta get k";
+    let mut told = String::new();
+    for line in refused.lines() {
+        let answer = run(cluster, line);
+        let parts = answer.err.lines().filter_map(|said| said.split_once(": ")).map(|(part, _)| part);
+        let parts: Vec<&str> = parts.collect();
+        assert!(parts.first() == Some(&"error") && parts.last() == Some(&"try"), "{line}: {answer:?}");
+        // Whoever leads the meta shard.
+        let said = (1..=4)
+            .fold(answer.err.clone(), |said, n| said.replace(&format!("n{n} answers"), "a node answers"));
+        told += &format!("$ nomad {line}\n{said}= {}\n\n", answer.code);
+    }
+    insta::assert_snapshot!(told);
+}
+
+/// Those of one line: two spaces part them, a comment ends them.
+fn commands(line: &str) -> impl Iterator<Item = &str> {
+    let line = line.split(" #").next().unwrap();
+    line.split("  ").map(str::trim).filter(|one| one.starts_with("nomad ") && !one.starts_with(STARTS))
+}
+
+/// Types it into a shell, again while it is told to wait.
+async fn works(cluster: &Cluster, client: &Client, command: &str) {
+    let code = OTHERWISE.iter().find(|(one, _)| *one == command).map(|(_, code)| *code);
+    let begin = Instant::now();
+    loop {
+        let here = here(cluster, client, command).await;
+        let Output { status, stdout, stderr } = type_in(cluster, &here);
+        if status.success() || status.code() == code {
+            return;
+        }
+        let said = format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        assert!(matches!(status.code(), Some(3 | 5)), "{command} ({here}): {status}: {said}");
+        assert!(begin.elapsed() < WAY_LIMIT, "{command} ({here}): {status}: {said}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn type_in(cluster: &Cluster, line: &str) -> Output {
+    let folder = Path::new(env!("CARGO_BIN_EXE_nomad")).parent().unwrap();
+    let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
+    let line = line.replacen("nomad ", &format!("nomad -c {} ", cluster.context().display()), 1);
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &line]).env("PATH", path).current_dir(cluster.dir()).output().unwrap()
+}
+
+/// The same for this cluster: replicas lie elsewhere than the reader's, moves have other numbers, and a
+/// benchmark is a short one.
+async fn here(cluster: &Cluster, client: &Client, command: &str) -> String {
+    let mut words: Vec<String> = command.split(' ').map(str::to_owned).collect();
+    if command.starts_with("nomad bench") {
+        set(&mut words, "--keys", "1000");
+        set(&mut words, "--seconds", "1");
+    } else if command.starts_with("nomad migrate undo") {
+        let all = done(cluster, "migrate ls -o raw");
+        words[3] = all.text().lines().last().unwrap().to_owned();
+    } else if let Some(shard) = command.strip_prefix("nomad migrate --shard ") {
+        let (source, target) = places(client, shard).await;
+        set(&mut words, "--from", &source);
+        set(&mut words, "--to", &target);
+    } else if let Some(shard) = command.strip_prefix("nomad shard lead ") {
+        set(&mut words, "--to", &places(client, shard).await.0);
+    }
+    words.join(" ")
+}
+
+/// Gives an option this value, whether it is there or not.
+fn set(words: &mut Vec<String>, name: &str, value: &str) {
+    match words.iter().position(|word| word == name) {
+        Some(at) => words[at + 1] = value.to_owned(),
+        None => words.extend([name.to_owned(), value.to_owned()]),
+    }
+}
+
+/// A node that votes in the shard these words begin with, and one that has nothing of it.
+async fn places(client: &Client, words: &str) -> (String, String) {
+    let shard = ShardId(words.split(' ').next().unwrap().parse().unwrap());
+    let map = client.refresh().await.unwrap();
+    let route = map.shard(shard).unwrap();
+    let source = route.replicas.iter().find(|replica| replica.voter).unwrap().node.0;
+    // All have some while a move can still be undone: then any is refused until that is over.
+    let is_free = |node: &u64| route.replicas.iter().all(|replica| replica.node.0 != *node);
+    let target = (1..=4).find(is_free).unwrap_or(4);
+    (source.to_string(), target.to_string())
+}

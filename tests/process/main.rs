@@ -1,0 +1,29 @@
+//! Tests that start the `nomad` executable: real processes, sockets and files.
+//!
+//! Each topic is a module of this one program, so `support` is compiled once and the library is linked once.
+//! To run one topic, name its module: `cargo test --test process durability::`.
+
+mod support;
+
+mod certificates;
+mod chaos;
+mod cli;
+mod cli_access;
+mod cli_backup;
+mod cli_cluster;
+mod cli_demo;
+mod cli_login;
+mod cli_moves;
+mod cli_top;
+mod cli_txn;
+mod documentation;
+mod durability;
+mod full_disk;
+mod hostile;
+mod idle_cost;
+mod move_crashes;
+mod read_backup;
+mod redis;
+mod redis_types;
+mod travel;
+mod upgrade;

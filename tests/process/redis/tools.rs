@@ -1,0 +1,175 @@
+//! What programs ask about connections, commands and the server, and `redis-cli` as people use it.
+
+use std::io::{BufRead, BufReader, Read};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use nodenomad::gateway::redis::CONNECTIONS_PER_ADDRESS_MAX;
+use nodenomad::node::process::allow_many_files;
+
+use super::{LIMIT, Line, Redis, open_to};
+use crate::support::terminal::Terminal;
+
+#[test]
+fn connections_are_listed_and_ended() {
+    let (cluster, port) = open_to("ann");
+    cluster.nomad(&["role", "add", "app", "read:app/", "write:app/"]);
+    cluster.nomad(&["user", "add", "ann", "--role", "app"]);
+    let (mut line, mut worker, mut admin) = (Line::open(port), Line::open(port), Line::open(port));
+    worker.ask("CLIENT SETNAME worker:1");
+    worker.ask("CLIENT SETINFO LIB-NAME tester");
+    assert!(worker.ask("CLIENT SETNAME a\nb").starts_with("-ERR Client names cannot contain"));
+    let id = |reply: String| reply.trim_matches([':', '\\', 'r', 'n']).parse::<u64>().unwrap();
+    let (own, others) = (id(line.ask("CLIENT ID")), id(worker.ask("CLIENT ID")));
+    cluster.nomad_with(&["user", "password", "admin"], b"open sesame\n");
+    admin.send(&[b"AUTH", b"admin", b"open sesame"]);
+    assert_eq!(admin.reply(), r"+OK\r\n");
+    // A user sees and ends his own; who may see how the cluster is sees all.
+    let list = line.ask("CLIENT LIST");
+    assert!(list.contains(&format!("id={others} ")) && list.contains(" name=worker:1 "), "{list}");
+    assert!(list.contains("cmd=client user=ann resp=2 lib-name=tester"), "{list}");
+    assert!(!list.contains("user=admin") && admin.ask("CLIENT LIST").contains("user=ann"));
+    let theirs = id(admin.ask("CLIENT ID"));
+    assert_eq!(line.ask(&format!("CLIENT KILL ID {theirs}")), r":0\r\n");
+    assert_eq!(line.ask(&format!("CLIENT KILL ID {own}")), r":0\r\n", "not oneself, unless asked to");
+    assert_eq!(line.ask("CLIENT KILL TYPE pubsub"), r":0\r\n");
+    assert_eq!(line.ask(&format!("CLIENT KILL ID {others}")), r":1\r\n");
+    assert_eq!(worker.stream.read_to_end(&mut Vec::new()).unwrap(), 0, "it was ended while it said nothing");
+    assert_eq!(line.ask(&format!("CLIENT KILL ID {own} SKIPME no")), r":1\r\n");
+    assert_eq!(line.stream.read_to_end(&mut Vec::new()).unwrap(), 0);
+}
+
+#[test]
+fn the_server_tells_how_it_is() {
+    let (cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    for n in 0..20 {
+        line.ask(&format!("SET k{n} x"));
+    }
+    line.ask("SELECT 3");
+    line.ask("SET a 1");
+    line.ask("GET a b");
+    let info = line.ask("INFO");
+    for field in ["redis_version:7.2.4", "loading:0", "connected_clients:1", "db3:keys=", "db0:keys="] {
+        assert!(info.contains(field), "{field}: {info}");
+    }
+    let clients = line.ask("INFO clients server");
+    assert!(clients.contains("# Clients") && clients.contains("# Server") && !clients.contains("# Memory"));
+    let node = &cluster.nodes[0];
+    assert_eq!(node.metric("nodenomad_redis_connections "), 1.0);
+    assert_eq!(node.metric("nodenomad_redis_errors_total{code=\"err\"} "), 1.0);
+    assert_eq!(node.metric("nodenomad_redis_command_seconds_count{kind=\"write\"} "), 21.0);
+}
+
+/// `redis-cli` of the Redis that is here, against the door at this port.
+fn redis_cli(port: u16) -> Option<Command> {
+    let server = std::env::var("NODENOMAD_REDIS_SERVER").unwrap_or_else(|_| "redis-server".to_owned());
+    let program = PathBuf::from(server).with_file_name("redis-cli");
+    if Command::new(&program).arg("--version").stdout(Stdio::null()).status().is_err() {
+        eprintln!("not tried: there is no redis-cli here");
+        return None;
+    }
+    let mut command = Command::new(program);
+    command.args(["-p", &port.to_string()]).stdin(Stdio::null());
+    Some(command)
+}
+
+#[test]
+fn redis_cli_has_its_help_and_its_looks_at_all_keys() {
+    let (_cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    for n in 0..300 {
+        line.ask(&format!("SET k{n:03} {}", "x".repeat(n + 1)));
+    }
+    let run = |args: &[&str]| {
+        let output = redis_cli(port)?.args(args).output().unwrap();
+        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success(), "{args:?}: {out}{err}");
+        Some(out.into_owned())
+    };
+    let Some(help) = run(&["help", "getex"]) else { return };
+    let syntax =
+        "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]";
+    assert!(help.contains(syntax) && help.contains("Reads a string and sets"), "{help}");
+    assert!(run(&["help", "client", "list"]).unwrap().contains("[TYPE NORMAL|PUBSUB]"));
+    assert_eq!(run(&["--scan", "--pattern", "k00*"]).unwrap().lines().count(), 10);
+    let biggest = run(&["--bigkeys"]).unwrap();
+    assert!(
+        biggest.contains("Biggest string found") && biggest.contains("\"k299\"' has 300 bytes"),
+        "{biggest}"
+    );
+    // Hints while somebody types.
+    let mut shell = redis_cli(port).unwrap();
+    shell.env("HOME", "/nonexistent");
+    let mut terminal = Terminal::start(shell, 120, 10);
+    terminal.wait_for(&[&format!("127.0.0.1:{port}> ")]);
+    terminal.press("getrange k000 ");
+    terminal.wait_for(&["getrange k000 start end"]);
+    terminal.press("0 0\r");
+    terminal.wait_for(&["\"x\""]);
+    drop(terminal);
+    // It goes on until it is stopped.
+    let mut stat = redis_cli(port).unwrap();
+    let mut stat = stat.args(["--stat", "-i", "0.1"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(stat.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let line = lines.find(|line| line.starts_with("300"));
+    stat.kill().unwrap();
+    stat.wait().unwrap();
+    assert!(line.is_some_and(|line| line.split_whitespace().count() > 4));
+}
+
+/// The same load on a door, by TLS too, and on a Redis.
+#[test]
+fn a_bench_measures_whatever_speaks_the_protocol() {
+    let (cluster, port) = open_to("admin");
+    Line::open(port);
+    let bench = |port: u16, more: &[&str]| {
+        let (at, usual) =
+            (format!("127.0.0.1:{port}"), "--keys 300 --clients 4 --warm-up 0 --seconds 0.3 -o json");
+        let args: Vec<&str> = ["bench", "redis", "--at", &at]
+            .into_iter()
+            .chain(usual.split(' '))
+            .chain(more.iter().copied())
+            .collect();
+        let report: serde_json::Value = serde_json::from_str(&cluster.nomad(&args)).unwrap();
+        let count = |kind: &str| report["operations"][kind]["ops"].as_u64().unwrap();
+        assert_eq!(report["errors"], 0, "{report}");
+        (count("get"), count("put"))
+    };
+    let (reads, writes) = bench(port, &["--pipeline", "10"]);
+    assert!(reads > 0 && writes > 0);
+    assert_eq!(bench(port, &["--reads", "100", "--tls"]).1, 0);
+    if let Some(redis) = Redis::start() {
+        Line::open(redis.1);
+        assert_eq!(bench(redis.1, &["--reads", "0"]).0, 0);
+    }
+    // Nobody is there, or he wants a password.
+    let nobody = cluster.nomad_with(&["bench", "redis", "--at", "127.0.0.1:1", "--seconds", "0.1"], b"");
+    assert!(nobody.0 == Some(3) && nobody.2.contains("try: --at HOST:PORT"), "{}", nobody.2);
+    let args =
+        ["bench", "redis", "--at", &format!("127.0.0.1:{port}"), "--user", "admin", "--seconds", "0.1"];
+    let wrong = cluster.nomad_with(&args, b"guessed\n");
+    assert!(wrong.0 == Some(4) && wrong.2.contains("WRONGPASS"), "{}", wrong.2);
+}
+
+/// As many connections as there may be, all of one address; most of them idle, as those of programs are.
+#[test]
+fn a_crowd_has_room_and_who_comes_then_is_told() {
+    // As many here as at the node.
+    let wanted = CONNECTIONS_PER_ADDRESS_MAX as u64 + 1000;
+    if allow_many_files().is_none_or(|most| most < wanted) {
+        return eprintln!("not tried: {wanted} files cannot be open here");
+    }
+    let (_cluster, port) = open_to("admin");
+    let mut crowd: Vec<Line> = (0..CONNECTIONS_PER_ADDRESS_MAX).map(|_| Line::open(port)).collect();
+    for n in [0, CONNECTIONS_PER_ADDRESS_MAX / 2, CONNECTIONS_PER_ADDRESS_MAX - 1] {
+        assert_eq!(crowd[n].ask("PING"), r"+PONG\r\n");
+    }
+    assert_eq!(Line::open(port).reply(), r"-ERR max number of clients reached\r\n");
+    crowd.truncate(10);
+    let begin = Instant::now();
+    while Line::open(port).ask_or_end("PING").is_none() {
+        assert!(begin.elapsed() < LIMIT, "who has gone makes room");
+    }
+}

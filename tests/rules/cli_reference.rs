@@ -1,0 +1,168 @@
+//! What is generated from the tree of commands and committed: completions, manual pages, the whole help, and
+//! the page of settings.
+//!
+//! A change of the command line shows up in review as a difference in these files.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use clap_complete::Shell;
+use nodenomad::cmd;
+use nodenomad::model::config::{self, Allowed, Setting, Settings};
+
+const REFRESH: &str = "cargo run -- man man; for f in nomad.bash:bash _nomad:zsh nomad.fish:fish _nomad.ps1:powershell nomad.elv:elvish; do \
+                       cargo run -- completions ${f#*:} > completions/${f%:*}; done";
+
+const SHELLS: [(Shell, &str); 5] = [
+    (Shell::Bash, "nomad.bash"),
+    (Shell::Zsh, "_nomad"),
+    (Shell::Fish, "nomad.fish"),
+    (Shell::PowerShell, "_nomad.ps1"),
+    (Shell::Elvish, "nomad.elv"),
+];
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+fn files(dir: &Path) -> BTreeMap<String, String> {
+    let entries = std::fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+    let read = |entry: std::io::Result<std::fs::DirEntry>| {
+        let entry = entry.expect("a readable folder");
+        let text = std::fs::read_to_string(entry.path()).expect("text");
+        (entry.file_name().into_string().expect("a plain name"), text)
+    };
+    entries.map(read).collect()
+}
+
+#[test]
+fn manual_pages_are_up_to_date() {
+    let fresh = tempfile::tempdir().expect("a temporary directory");
+    cmd::man::write(fresh.path(), cmd::command()).expect("it can be written to");
+    let (fresh, committed) = (files(fresh.path()), files(&root().join("man")));
+    assert!(fresh.keys().eq(committed.keys()), "pages are missing or left over; refresh with:\n{REFRESH}");
+    for (name, page) in &fresh {
+        assert!(page == &committed[name], "man/{name} is not up to date; refresh with:\n{REFRESH}");
+    }
+}
+
+#[test]
+fn completions_are_up_to_date() {
+    for (shell, name) in SHELLS {
+        let fresh = cmd::completions::script(shell);
+        let committed = std::fs::read(root().join("completions").join(name)).unwrap_or_default();
+        assert!(fresh == committed, "completions/{name} is not up to date; refresh with:\n{REFRESH}");
+    }
+}
+
+#[test]
+fn the_whole_help() {
+    let mut text = String::new();
+    let mut tree = cmd::command().term_width(100);
+    tree.build();
+    help(&tree, &mut text);
+    insta::assert_snapshot!(text);
+}
+
+/// The long help of a command and of all below it. The global options are shown once, at the top.
+fn help(command: &clap::Command, text: &mut String) {
+    let path = command.get_bin_name().unwrap_or_else(|| command.get_name()).to_owned();
+    let page = command.clone().render_long_help().to_string();
+    let (own, global) = page.split_once("\nGlobal options:").unwrap_or((&page, ""));
+    let shown = if text.is_empty() && !global.is_empty() { page.as_str() } else { own };
+    *text += &format!("## {path}\n\n{}\n\n", shown.trim_end());
+    for below in command.get_subcommands() {
+        help(below, text);
+    }
+}
+
+const SETTINGS_HEAD: &str = "\
+# Settings
+
+## A node
+
+What one node is told when it starts. A flag wins over its variable in the environment, that over the file of `--config`, that
+over the default. The file is TOML with the names of the flags, as in [running a cluster](running.md#as-a-service).
+
+| flag | variable | what it is |
+|---|---|---|
+";
+
+const SETTINGS_OF_CLUSTER: &str = "
+## The cluster
+
+`nomad config ls` shows them, `nomad config set NAME VALUE` changes one, on all nodes and at once, `nomad config reset NAME` gives
+it its default back.
+
+| name | default | allowed | what it is |
+|---|---|---|---|
+";
+
+fn settings_page() -> String {
+    let tree = cmd::command();
+    let serve = tree.find_subcommand("serve").expect("nodes are started somehow");
+    let mut page = SETTINGS_HEAD.to_owned();
+    for flag in serve.get_arguments().filter(|flag| flag.get_env().is_some() && !flag.is_global_set()) {
+        let name = flag.get_long().expect("flags of nodes have names");
+        let variable = flag.get_env().and_then(|name| name.to_str()).expect("a plain name");
+        let help = flag.get_help().map(|help| help.to_string().replace('\n', " ")).unwrap_or_default();
+        page += &format!("| `--{name}` | `{variable}` | {help} |\n");
+    }
+    page += SETTINGS_OF_CLUSTER;
+    for setting in config::TABLE {
+        let default = setting.show(setting.get(&Settings::default()));
+        page += &format!("| `{}` | {default} | {} | {} |\n", setting.name, allowed(setting), setting.doc);
+    }
+    page
+}
+
+fn allowed(setting: &Setting) -> String {
+    match setting.allowed {
+        Allowed::OneOf(values) => {
+            values.iter().map(|value| setting.show(*value)).collect::<Vec<_>>().join(", ")
+        }
+        Allowed::Between(low, high) => format!("{} to {}", setting.show(low), setting.show(high)),
+        Allowed::ZeroOrBetween(low, high) => format!("0, {} to {}", setting.show(low), setting.show(high)),
+    }
+}
+
+#[test]
+fn the_page_of_settings_is_up_to_date() {
+    let file = root().join("docs/settings.md");
+    if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() {
+        std::fs::write(&file, settings_page()).expect("it can be written to");
+    }
+    let committed = std::fs::read_to_string(&file).unwrap_or_default();
+    let how = "refresh with NODENOMAD_TEST_WRITE=1 cargo test --test rules cli_reference";
+    assert!(committed == settings_page(), "docs/settings.md differs; {how}");
+}
+
+/// What a reader may copy must be understood: every `nomad …` in the shell blocks of the pages.
+#[test]
+fn commands_in_the_documentation_are_real() {
+    let docs = std::fs::read_dir(root().join("docs"))
+        .expect("a readable folder")
+        .map(|entry| entry.expect("an entry").path());
+    let mut count = 0;
+    for page in docs.chain([root().join("README.md")]) {
+        let text = std::fs::read_to_string(&page).expect("text");
+        let blocks = text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap_or_default());
+        for line in blocks.flat_map(str::lines) {
+            for words in commands(line) {
+                let parsed = cmd::command().try_get_matches_from(&words);
+                assert!(parsed.is_ok(), "{}: {}: {}", page.display(), words.join(" "), parsed.unwrap_err());
+                count += 1;
+            }
+        }
+    }
+    assert!(count > 30, "only {count} commands were found");
+}
+
+/// Those of one line: two spaces part them, a comment or a redirection ends them.
+fn commands(line: &str) -> impl Iterator<Item = Vec<&str>> {
+    let line = line.split(" #").next().unwrap_or_default();
+    let commands = line.split("  ").map(|command| command.split(" > ").next().unwrap_or_default().trim());
+    commands
+        .filter(|command| command.starts_with("nomad "))
+        .map(|command| command.split_whitespace().collect())
+}

@@ -1,0 +1,8 @@
+//! Checks that need no running cluster: the project's conventions, and the files that are generated from the
+//! source and committed.
+
+mod cli_reference;
+mod house_rules;
+mod limits;
+mod placement_scale;
+mod scenario_language;

@@ -12,8 +12,7 @@
 //! long as to use it. With `--warm-gib 5` that is asked for before each move of an idle shard, and is not
 //! part of what is measured.
 //!
-//! Without `--nomad` it measures what cargo builds beside it, as for tests: with fault points, which take a
-//! fifth more processor time.
+//! Without `--nomad` it measures the program that Cargo builds beside it, which has no link-time optimization.
 //!
 //! Four nodes as processes on this machine, one user shard on three of them, moved to the fourth: idle, and
 //! while writes arrive at a steady rate (each measured from when it was due, so that waiting counts). Each

@@ -9,27 +9,30 @@
 //! timestamps) and [`net`] (addresses, identities). All else is the executable's own, and not in this
 //! documentation.
 //!
-//! **For who changes it:** `ls src` is the architecture; each room's `mod.rs` opens with what it is, what it
-//! promises, what it relies on and what it does not do.
+//! A program that needs only these three modules can set `default-features = false`, which leaves out the server and
+//! its dependencies.
 //!
-//! | room | what happens in it |
+//! **For contributors:** `ls src` shows the architecture. Each folder is a crate, `nodenomad-FOLDER`, and this crate
+//! only re-exports them. A crate's `mod.rs` says what it is, what it guarantees and what it relies on.
+//!
+//! | folder | contents |
 //! |---|---|
-//! | `model` | the rules, pure: how log entries change a shard, where replicas belong, how they get there |
-//! | `net` | bytes between peers: identity, transports (QUIC and simulated), frames and calls, messages |
-//! | `client` | a cluster as a value: connect, route, retry, read, write, transactions |
-//! | `node` | one member: log, store, consensus, shards, the cluster's own affairs, who answers whom |
-//! | `gateway` | doors for programs that speak another database's protocol |
-//! | `backup` | copies of the cluster elsewhere, and bringing back what was |
-//! | `tui` | what people see on a terminal: the monitor, and words and numbers as all commands spell them |
-//! | `cmd` | what the user types |
+//! | `model` | pure rules: how log entries change a shard, where replicas belong, and how they migrate |
+//! | `net` | identities, transports (QUIC and simulated), RPC and messages |
+//! | `client` | the client library: routing, retries, reads, writes and transactions |
+//! | `node` | the server; `machine`, `wal`, `store` and `replication` inside it are crates of their own |
+//! | `gateway` | other databases' protocols; `resp`, `lua` and `redis` inside it are crates of their own |
+//! | `backup` | backup and restore |
+//! | `tui` | the terminal monitor, and the formatting of text and numbers for all commands |
+//! | `cmd` | the command line |
 //!
-//! The arrow of dependencies: `model <- net <- {client | node} <- {gateway | backup | tui} <- cmd <- main`.
-//! `client` and `node` never import each other. Inside a room a file imports only what its `mod.rs` lists above
-//! it. A test reads the imports and checks both.
+//! Dependencies point one way: `model <- net <- {client | node} <- {gateway | backup | tui} <- cmd <- main`.
+//! `client` and `node` never import each other. Inside a crate, a file imports only the modules that `mod.rs` lists
+//! above it. A test reads the imports and checks both rules.
 //!
 //! Whatever may come out differently from run to run enters at five *seams*, each with a real and a simulated
-//! side: the network ([`net::transport`]), the disk ([`node::disk`]), time (`tokio::time` and
-//! [`node::wall_clock`]), chance ([`net::chance`]) and threads ([`net::exec`]). So the same code runs in a
+//! side: the network ([`net::transport`]), the disk (`node::disk`), time (`tokio::time` and
+//! `node::wall_clock`), chance ([`net::chance`]) and threads ([`net::exec`]). So the same code runs in a
 //! simulation, where a seed decides everything.
 //!
 //! ## Glossary
@@ -44,20 +47,22 @@
 //!   and below it may be forgotten.
 //! - *Memtable*: applied writes in memory. *Flush*: they go to the shard's file, and the log may forget them.
 
-pub mod model;
-pub mod net;
-pub mod client;
-// In the documentation with `--cfg all_docs`.
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod node;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod gateway;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod backup;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod tui;
-#[cfg_attr(not(all_docs), doc(hidden))]
-pub mod cmd;
+#![forbid(unsafe_code)]
+
+#[doc(inline)]
+pub use {nodenomad_client as client, nodenomad_model as model, nodenomad_net as net};
+
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use {nodenomad_backup as backup, nodenomad_cmd as cmd, nodenomad_node as node, nodenomad_tui as tui};
+
+/// The protocol gateways, and the code that they share.
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod gateway {
+    pub use nodenomad_gateway::*;
+    pub use nodenomad_redis as redis;
+}
 
 /// Has the README's examples for programs compiled.
 #[cfg(doctest)]

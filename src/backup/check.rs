@@ -12,7 +12,7 @@ use super::error::{BackupError, Damage};
 use super::record::{Part, Record};
 use super::repository::Repository;
 use super::rows::Rows;
-use crate::net::exec::Exec;
+use nodenomad_net::exec::Exec;
 
 /// Parts that are read at once.
 const SIDE_BY_SIDE: usize = 4;

@@ -1,5 +1,5 @@
 //! Collections of the Redis door, as they are copied: a head, and pages whose keys name the life that they belong to
-//! ([`crate::model::key::Key::page`]).
+//! ([`nodenomad_model::key::Key::page`]).
 //!
 //! A copy is a life of its own. Its pages are written first, where nobody reads them, and the head that names them
 //! last, with the last of them in one transaction: so whoever reads sees all of it or nothing, however large it is.
@@ -12,11 +12,11 @@ use futures_util::stream::{BoxStream, StreamExt};
 use futures_util::{TryStreamExt, stream};
 use tokio::time::Instant;
 
-use crate::client::{Cause, Client, Error, Snapshot, Txn};
-use crate::model::key::Key;
-use crate::model::row::RowKind;
-use crate::model::time::Timestamp;
-use crate::net::chance::Chance;
+use nodenomad_client::{Cause, Client, Error, Snapshot, Txn};
+use nodenomad_model::key::Key;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
 
 /// Pages that are written at once, and their bytes.
 const PAGES_AT_ONCE: usize = 4_096;

@@ -3,8 +3,8 @@
 use super::place::PlaceError;
 use super::record::{Part, RecordError};
 use super::tile::TileError;
-use crate::client;
-use crate::model::time::Timestamp;
+use nodenomad_client as client;
+use nodenomad_model::time::Timestamp;
 
 /// Why a backup was not made, checked or restored.
 #[derive(Debug, thiserror::Error)]

@@ -23,10 +23,10 @@ use super::log::overlay::Overlay;
 use super::record::{Part, Record};
 use super::repository::Repository;
 use super::rows::Rows;
-use crate::client::{BatchOperation, Batcher, Client, Error, RangeQuery, StoredRow, Txn};
-use crate::model::collection::may_have_pages;
-use crate::model::key::{Database, Key, KeyError, KeyRange};
-use crate::model::row::RowKind;
+use nodenomad_client::{BatchOperation, Batcher, Client, Error, RangeQuery, StoredRow, Txn};
+use nodenomad_model::collection::may_have_pages;
+use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
+use nodenomad_model::row::RowKind;
 
 /// Parts that are written at once.
 const SIDE_BY_SIDE: usize = 4;

@@ -1,4 +1,4 @@
-//! Has the cluster keep its history while it is copied ([`crate::model::backup`]).
+//! Has the cluster keep its history while it is copied ([`nodenomad_model::backup`]).
 //!
 //! Promises: as long as it lives it is renewed, and once it is dropped history goes as usual, within minutes. Does not:
 //! make sure. If a shard forgets something all the same, a read says so.
@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::client::{Client, Error};
-use crate::net::exec::Exec;
-use crate::net::wire::{BackupRequest, HistoryHold, admin_request, backup_request};
+use nodenomad_client::{Client, Error};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::{BackupRequest, HistoryHold, admin_request, backup_request};
 
 /// How long it lasts if nobody renews it.
 const FOR: Duration = Duration::from_secs(300);

@@ -13,7 +13,7 @@ use super::error::BackupError;
 use super::log::segment::Log;
 use super::record::Record;
 use super::repository::{Kind, Repository};
-use crate::model::time::Timestamp;
+use nodenomad_model::time::Timestamp;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;

@@ -19,6 +19,8 @@
 //! is noticed by whoever reads, and history need not be kept between two: what was deleted is what the next one does not
 //! name.
 
+#![forbid(unsafe_code)]
+
 pub mod place;
 pub mod seal;
 pub mod tile;

@@ -4,7 +4,7 @@
 //! leave a crowd of tiny files behind. What nobody has copied yet is cut where shards are, to be read side by side.
 
 use super::record::{Part, all_keys};
-use crate::model::key::{Key, KeyRange};
+use nodenomad_model::key::{Key, KeyRange};
 
 /// Parts that are this small together become one, bytes.
 const SMALL_BYTES: u64 = 8 << 20;
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::model::time::Timestamp;
+    use nodenomad_model::time::Timestamp;
 
     fn key(number: u8) -> Key {
         Key::from_name(&[b'a' + number]).unwrap()

@@ -12,10 +12,10 @@ use tokio::time::{sleep, timeout};
 
 use super::fill::Names;
 use super::record::Part;
-use crate::client::{Client, Error};
-use crate::model::key::Key;
-use crate::model::sizing::SHARDS_MAX;
-use crate::net::wire::{ShardSplit, admin_request};
+use nodenomad_client::{Client, Error};
+use nodenomad_model::key::Key;
+use nodenomad_model::sizing::SHARDS_MAX;
+use nodenomad_net::wire::{ShardSplit, admin_request};
 
 /// Splits that are under way at once.
 const SIDE_BY_SIDE: usize = 8;
@@ -87,7 +87,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::time::Timestamp;
+    use nodenomad_model::time::Timestamp;
 
     fn key(name: &str) -> Key {
         Key::from_name(name.as_bytes()).unwrap()

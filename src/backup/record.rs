@@ -20,8 +20,8 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::key::{Database, Key, KeyRange};
-use crate::model::time::Timestamp;
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::time::Timestamp;
 
 /// The form that this program writes.
 pub const FORM: u32 = 1;
@@ -45,7 +45,7 @@ pub struct Record {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recovered: bool,
     /// Every row was read by a program whose range scans skip no keys
-    /// ([`crate::model::version::RELIABLE_SCANS_SINCE`]). Without this mark the backup may lack keys, and no other
+    /// ([`nodenomad_model::version::RELIABLE_SCANS_SINCE`]). Without this mark the backup may lack keys, and no other
     /// backup builds on it. Releases before 0.3.0 ignore the field and never write it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reliable_scan: bool,

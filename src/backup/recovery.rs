@@ -21,15 +21,15 @@ use super::error::BackupError;
 use super::record::{FORM, Part, Record, all_keys};
 use super::repository::{Kind, Repository};
 use super::tile::TileWriter;
-use crate::client::StoredRow;
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::txn::TxnId;
-use crate::net::exec::Exec;
-use crate::node::store::{Page, StoreError};
-use crate::node::survivor::{LostError, LostNode, Survivor};
+use nodenomad_client::StoredRow;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::TxnId;
+use nodenomad_net::exec::Exec;
+use nodenomad_node::store::{Page, StoreError};
+use nodenomad_node::survivor::{LostError, LostNode, Survivor};
 
 /// Keys and values of a tile, about.
 const TILE_BYTES: usize = 32 << 20;

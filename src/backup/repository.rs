@@ -26,8 +26,8 @@ use super::place::{Listed, Place, PlaceError};
 use super::record::{Record, TileRef};
 use super::seal::{FileKey, RepositoryKey, Wrapped};
 use super::tile::TileReader;
-use crate::model::wire::BackupDone;
-use crate::net::identity::Secrets;
+use nodenomad_model::wire::BackupDone;
+use nodenomad_net::identity::Secrets;
 
 /// The form of a repository that this program writes.
 const FORM: u32 = 1;

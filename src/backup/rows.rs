@@ -12,8 +12,8 @@ use super::error::{BackupError, Damage};
 use super::record::Part;
 use super::repository::Repository;
 use super::tile::{TileError, TileReader};
-use crate::client::StoredRow;
-use crate::model::key::{Key, KeyRange};
+use nodenomad_client::StoredRow;
+use nodenomad_model::key::{Key, KeyRange};
 
 /// Rows that are unpacked at once, and their bytes.
 const ROWS_AT_ONCE: usize = 4_096;

@@ -1,6 +1,6 @@
 //! Backups that the cluster makes by itself, and their log, on the node that leads its records.
 //!
-//! What is to be done and when the last one was made are records of the cluster ([`crate::model::backup`]), so whoever leads
+//! What is to be done and when the last one was made are records of the cluster ([`nodenomad_model::backup`]), so whoever leads
 //! next goes on. One that fails is noted, with the reason, and tried again a little later; nothing pauses by itself. If two
 //! nodes are at it for a moment there are two backups.
 //!
@@ -20,11 +20,11 @@ use super::log::segment::Log;
 use super::log::write::Writer;
 use super::repository::Repository;
 use super::take::Take;
-use crate::client::Client;
-use crate::model::id::ShardId;
-use crate::model::wire::{BackupDone, BackupLog, BackupSchedule};
-use crate::net::wire::backup_request::Body;
-use crate::node::server::DoorParts;
+use nodenomad_client::Client;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule};
+use nodenomad_net::wire::backup_request::Body;
+use nodenomad_node::server::DoorParts;
 
 /// How often a node looks whether something is to be done.
 const LOOK_EVERY: Duration = Duration::from_secs(5);

@@ -12,7 +12,7 @@
 use argon2::{Algorithm, Argon2, Params, Version};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-use crate::net::identity::Secrets;
+use nodenomad_net::identity::Secrets;
 
 /// What keys of files are derived for; never for anything else.
 const CONTEXT: &str = "NodeNomad 2026-12-24 backup file";
@@ -114,7 +114,7 @@ fn wrapping_key(kept: &[u8], salt: &[u8]) -> FileKey {
 mod tests {
     use super::*;
 
-    use crate::net::chance::Chance;
+    use nodenomad_net::chance::Chance;
 
     #[test]
     fn what_was_sealed_opens_in_its_place_only() {

@@ -41,11 +41,11 @@ use super::plan::{Piece, pieces};
 use super::record::{FORM, Part, Record, TILES_MAX};
 use super::repository::{Kind, Repository};
 use super::tile::TileWriter;
-use crate::client::{Client, Error, Snapshot, StoredRow};
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::version::RELIABLE_SCANS_SINCE;
-use crate::net::exec::Exec;
+use nodenomad_client::{Client, Error, Snapshot, StoredRow};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::RELIABLE_SCANS_SINCE;
+use nodenomad_net::exec::Exec;
 
 /// Pieces that are read at once. Each may have a tile in memory.
 pub const SIDE_BY_SIDE: usize = 4;

@@ -22,10 +22,10 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use super::seal::FileKey;
-use crate::client::StoredRow;
-use crate::model::key::Key;
-use crate::model::row::RowKind;
-use crate::model::time::Timestamp;
+use nodenomad_client::StoredRow;
+use nodenomad_model::key::Key;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
 
 const MAGIC: &[u8; 8] = b"NMTILE1\n";
 /// Rows gather until a block has so many bytes; one larger row is a block.
@@ -233,9 +233,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::backup::seal::RepositoryKey;
-    use crate::net::chance::Chance;
-    use crate::net::identity::Secrets;
+    use crate::seal::RepositoryKey;
+    use nodenomad_net::chance::Chance;
+    use nodenomad_net::identity::Secrets;
 
     fn row() -> impl Strategy<Value = StoredRow> {
         let key = prop::collection::vec(prop::sample::select(vec![b'a', b'b', 0, 0xff]), 1..6);

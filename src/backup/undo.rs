@@ -18,11 +18,11 @@ use futures_util::{TryStreamExt, stream};
 use tokio::time::sleep;
 
 use super::collections::{Copy, Head, is_same, pages};
-use crate::client::{Client, Draft, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::RowKind;
-use crate::model::time::Timestamp;
-use crate::net::chance::Chance;
+use nodenomad_client::{Client, Draft, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
 
 /// Keys that change at one moment.
 pub const CHANGES_MAX: usize = 10_000;
@@ -236,7 +236,7 @@ impl Writing<'_> {
         let keys = std::slice::from_ref(&owner);
         let (before, found) = (then.look_at(keys).await?, self.now.look_at(keys).await?);
         let (before, found) = (before.get(&owner).cloned().flatten(), found.get(&owner).cloned().flatten());
-        let head = |found: &crate::client::Found| Head::of(found.kind, &found.value.value);
+        let head = |found: &nodenomad_client::Found| Head::of(found.kind, &found.value.value);
         // Pages of nobody, or the key holds no collection any more: then its own row says so.
         let Some((before, wanted)) = before.and_then(|found| head(&found).map(|head| (found, head))) else {
             return Ok(());

@@ -13,10 +13,10 @@ use super::kv::{self, Client};
 use super::map::ClusterMap;
 use super::retry::{Nature, Retry};
 use super::routed::Aim;
-use crate::model::id::{NodeId, ShardId};
-use crate::model::version::ClusterVersion;
-use crate::net::transport::Address;
-use crate::net::wire::{
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_net::transport::Address;
+use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityOrderKind, DigestReply, DigestRequest,
     MapRequest, MonitorReply, MonitorRequest, StatusReply, StatusRequest, access_request, admin_request,
     reply, request,

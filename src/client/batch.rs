@@ -18,10 +18,10 @@ use tokio::task::JoinHandle;
 use super::error::{Cause, Error, ErrorOutcome};
 use super::kv::{self, Client};
 use super::write::Written;
-use crate::model::id::ShardId;
-use crate::model::key::{Database, Key};
-use crate::model::time::Timestamp;
-use crate::model::wire::{Operation, operation};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Database, Key};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{Operation, operation};
 
 /// Operations in one write.
 pub const WRITE_OPERATIONS_MAX: usize = 256;

@@ -22,15 +22,15 @@ use super::pool::Pool;
 use super::renewing::Renewing;
 use super::retry::Miss;
 use super::session::Session;
-use crate::model::id::{NodeId, ShardId};
-use crate::model::time::Timestamp;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::happy_eyeballs::first_of;
-use crate::net::kind;
-use crate::net::rpc::CallError;
-use crate::net::transport::{Address, Transport};
-use crate::net::wire::{MapReply, MapRequest, Reply, Request, reply, request};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::happy_eyeballs::first_of;
+use nodenomad_net::kind;
+use nodenomad_net::rpc::CallError;
+use nodenomad_net::transport::{Address, Transport};
+use nodenomad_net::wire::{MapReply, MapRequest, Reply, Request, reply, request};
 
 /// How long an operation may take unless told otherwise, milliseconds.
 pub const TIMEOUT_DEFAULT_MS: u64 = 10_000;

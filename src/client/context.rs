@@ -2,13 +2,14 @@
 //! one as `admin.toml`, `nomad context ls` shows where a user's are.
 //!
 //! Promises: what is damaged is refused, never half believed; the words of an error quote nothing of the
-//! text, which holds a private key. Does not: read or write files, or check certificates.
+//! text, which holds a private key. Does not: check certificates.
 //!
 //! The certificate in a context ends, and members come and go. Neither needs care: a client asks for a newer
 //! certificate by itself, also where its own has ended, and [`Client::renewed_context`] has the text to keep.
 
+use std::io;
 use std::net::Ipv6Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +18,13 @@ use serde::{Deserialize, Serialize};
 use super::cluster::Options;
 use super::error::Error;
 use super::kv::Client;
+use super::private_file;
 use super::renewing::Renewing;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::identity::{Identity, IdentityError, Peer, Validity, pem};
-use crate::net::transport::quic::{BindError, QuicTransport, Security};
-use crate::net::transport::{Address, Transport};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Identity, IdentityError, Peer, Validity, pem};
+use nodenomad_net::transport::quic::{BindError, QuicTransport, Security};
+use nodenomad_net::transport::{Address, Transport};
 
 /// The most members a context names.
 pub const ENDPOINTS_MAX: usize = 64;
@@ -74,10 +76,22 @@ pub enum ContextError {
     Connect(#[from] Error),
 }
 
+/// Why a context file cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    #[error("cannot read the context {}", .path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("{} is not a context", .path.display())]
+    Invalid { path: PathBuf, source: ContextError },
+    #[error("cannot write the context {}", .path.display())]
+    Write { path: PathBuf, source: io::Error },
+}
+
 impl Client {
     /// Connects to the cluster of a context, by its text:
     ///
     /// ```no_run
+    /// # mod nodenomad { pub use {nodenomad_client as client, nodenomad_model as model}; }
     /// # async fn open() -> Result<(), Box<dyn std::error::Error>> {
     /// let context = std::fs::read_to_string("/var/lib/nomad/admin.toml")?;
     /// let client = nodenomad::client::Client::open(&context).await?;
@@ -99,6 +113,7 @@ impl Client {
     /// gone. So store it now and then, and replace the file whole: it holds your only key.
     ///
     /// ```no_run
+    /// # mod nodenomad { pub use {nodenomad_client as client, nodenomad_model as model}; }
     /// # async fn keep(client: nodenomad::client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let file = "/var/lib/app/cluster.toml";
     /// if let Some(context) = client.renewed_context(&std::fs::read_to_string(file)?).await? {
@@ -125,6 +140,25 @@ impl Client {
 }
 
 impl Context {
+    /// Reads a context file.
+    pub fn read(path: &Path) -> Result<Context, FileError> {
+        let text =
+            private_file::read(path).map_err(|source| FileError::Read { path: path.into(), source })?;
+        Context::parse(&text).map_err(|source| FileError::Invalid { path: path.into(), source })
+    }
+
+    /// Replaces the file atomically. Only its owner can read it.
+    pub fn write(&self, path: &Path) -> Result<(), FileError> {
+        self.store(path).map_err(|source| FileError::Write { path: path.into(), source })
+    }
+
+    /// Like [`Context::write`], for callers that describe the failure themselves.
+    #[doc(hidden)]
+    pub fn store(&self, path: &Path) -> io::Result<()> {
+        let text = toml::to_string_pretty(self).map_err(io::Error::other)?;
+        private_file::write(path, text.as_bytes())
+    }
+
     /// Reads the text of a context.
     ///
     /// # Errors
@@ -219,7 +253,8 @@ impl Context {
     }
 
     /// What is wrong with it, in words.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), String> {
         if self.endpoints.is_empty() || self.endpoints.len() > ENDPOINTS_MAX {
             return Err(format!("it names {} endpoints, not 1 to {ENDPOINTS_MAX}", self.endpoints.len()));
         }
@@ -235,7 +270,8 @@ impl Context {
     }
 
     /// Who we are there; nobody if the cluster is insecure.
-    pub(crate) fn identity(&self) -> Result<Option<Identity>, ContextError> {
+    #[doc(hidden)]
+    pub fn identity(&self) -> Result<Option<Identity>, ContextError> {
         let (Some(ca), Some(cert), Some(key)) = (&self.ca, &self.cert, &self.key) else { return Ok(None) };
         // In the order that `Identity` reads: our certificate before the authority's.
         let read = Identity::from_pem(&[cert.as_str(), ca, key].join("\n"));
@@ -287,7 +323,7 @@ pub fn no_endpoint(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::identity::Authority;
+    use nodenomad_net::identity::Authority;
 
     #[test]
     fn an_identity_survives_its_way_through_a_context() {

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::id::NodeId;
-use crate::model::key::KeyError;
-use crate::model::txn::TransactionName;
-use crate::model::wire::Refusal;
-use crate::net::rpc::CallError;
-use crate::net::transport::{Address, ConnectError};
-use crate::net::wire::FailureCode;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::KeyError;
+use nodenomad_model::txn::TransactionName;
+use nodenomad_model::wire::Refusal;
+use nodenomad_net::rpc::CallError;
+use nodenomad_net::transport::{Address, ConnectError};
+use nodenomad_net::wire::FailureCode;
 
 /// Why an operation has no answer.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use crate::model::id::NodeId;
-use crate::net::wire::{Reply, Request};
+use nodenomad_model::id::NodeId;
+use nodenomad_net::wire::{Reply, Request};
 
 /// Answers as a member answers over the network: who stops waiting leaves what was proposed under way.
 pub trait Member: Send + Sync + 'static {

@@ -17,11 +17,11 @@ use super::here::Here;
 use super::retry::{Nature, Retry};
 use super::routed::Aim;
 use super::write::Written;
-use crate::model::key::{Database, Key, VALUE_MAX_BYTES};
-use crate::model::row::RowKind;
-use crate::model::time::Timestamp;
-use crate::model::wire::{self, Operation, condition, operation};
-use crate::net::wire::{self as net, reply, request};
+use nodenomad_model::key::{Database, Key, VALUE_MAX_BYTES};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self, Operation, condition, operation};
+use nodenomad_net::wire::{self as net, reply, request};
 
 /// Keys that are asked for at once.
 const KEYS_MAX: usize = 1024;
@@ -139,7 +139,8 @@ impl Client {
 
     /// What several keys hold, collections and their pages included: those of a shard in one request, as far as they
     /// fit.
-    pub(crate) async fn look_at(
+    #[doc(hidden)]
+    pub async fn look_at(
         &self,
         keys: &[Key],
         options: &ReadOptions,
@@ -319,7 +320,7 @@ fn found(failed: wire::ConditionFailed) -> Option<Value> {
     failed.present.then_some(Value { value: failed.value, stamp, expires_at_ms: None })
 }
 
-pub(super) fn garbled(node: crate::model::id::NodeId) -> Error {
+pub(super) fn garbled(node: nodenomad_model::id::NodeId) -> Error {
     Error::Internal(Cause::Garbled { node, what: "it answers another question" })
 }
 

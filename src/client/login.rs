@@ -1,7 +1,7 @@
 //! Signing in, with a token or a password: what there is before a context.
 //!
 //! Promises: the secret is told to nobody but a member of the cluster whose authority the transport was bound to
-//! believe ([`Security::JoinOnly`](crate::net::transport::quic::Security)). Can be repeated with the same key. Does
+//! believe ([`Security::JoinOnly`](nodenomad_net::transport::quic::Security)). Can be repeated with the same key. Does
 //! not: make the key, or keep anything.
 
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::net::exec::Exec;
-use crate::net::kind;
-use crate::net::rpc::Caller;
-use crate::net::transport::{self, Address, Class, ConnectError, Transport};
-use crate::net::wire::{LoginReply, LoginRequest};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::kind;
+use nodenomad_net::rpc::Caller;
+use nodenomad_net::transport::{self, Address, Class, ConnectError, Transport};
+use nodenomad_net::wire::{LoginReply, LoginRequest};
 
 /// How long one member may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);

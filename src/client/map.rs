@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::key::{Key, KeyRange};
-use crate::model::map::NodeState;
-use crate::model::wire::{ReplicaRole, ShardRecord};
-use crate::net::transport::Address;
-use crate::net::wire::MapReply;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::map::NodeState;
+use nodenomad_model::wire::{ReplicaRole, ShardRecord};
+use nodenomad_net::transport::Address;
+use nodenomad_net::wire::MapReply;
 
 /// One version of the map.
 #[derive(Clone, Debug, Default)]

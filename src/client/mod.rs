@@ -5,6 +5,7 @@
 //! and shards wherever they go, and repeats what failed until it is answered or its time is up.
 //!
 //! ```no_run
+//! # mod nodenomad { pub use {nodenomad_client as client, nodenomad_model as model}; }
 //! use futures_util::TryStreamExt;
 //! use nodenomad::client::{Cas, Client, Expected, RangeQuery};
 //! use nodenomad::model::key::KeyRange;
@@ -133,6 +134,8 @@
 //! A map is fetched when a shard is not where the map says, when a member is not known, and after every third
 //! miss; many who want it share one fetch, and it never goes back to an older version. If no member known
 //! answers, the endpoints given at first are tried again.
+
+#![forbid(unsafe_code)]
 pub mod error;
 pub mod map;
 mod session;
@@ -150,16 +153,18 @@ mod txn;
 mod watch;
 mod versions;
 mod admin;
+#[doc(hidden)]
+pub mod private_file;
 pub mod context;
 pub mod login;
 
-pub use crate::model::txn::{NoTransactionName, TransactionName};
 pub use batch::{BatchOperation, BatchSummary, Batcher};
 pub use cluster::{IDLE_MS, LISTENING_MAX, Options};
 pub use context::{Context, ContextError};
 pub use error::{Cause, Error, ErrorOutcome, Trouble};
 pub use kv::{Cas, Client, Consistency, Expected, Found, PutOptions, ReadOptions, Value};
 pub use map::ClusterMap;
+pub use nodenomad_model::txn::{NoTransactionName, TransactionName};
 pub use range::{Listed, RangeQuery, RangeStream, Row, StoredRow};
 pub use session::IN_FLIGHT_MAX;
 pub use txn::{
@@ -168,7 +173,7 @@ pub use txn::{
 };
 pub use watch::Watch;
 
-pub use crate::model::feed::{Change, ChangeKind, ChangeSet};
+pub use nodenomad_model::feed::{Change, ChangeKind, ChangeSet};
 
 #[cfg(test)]
 mod tests;

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::error::Cause;
-use crate::model::id::NodeId;
-use crate::net::exec::Exec;
-use crate::net::rpc::Caller;
-use crate::net::transport::{Address, Class, Peer, Transport};
+use nodenomad_model::id::NodeId;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rpc::Caller;
+use nodenomad_net::transport::{Address, Class, Peer, Transport};
 
 /// The connections of one client.
 pub(super) struct Pool {

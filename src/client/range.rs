@@ -20,11 +20,11 @@ use super::error::{Cause, Error};
 use super::kv::{self, Client, ReadOptions};
 use super::map::{ClusterMap, Route};
 use super::retry::{Nature, Retry};
-use crate::model::id::NodeId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::RowKind;
-use crate::model::time::Timestamp;
-use crate::net::wire::{self as net, reply, request};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::{self as net, reply, request};
 
 /// Rows in one page, at most; fewer if they fill a frame.
 pub const PAGE_ROWS_MAX: u32 = 4096;

@@ -15,12 +15,12 @@ use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
-use crate::model::id::NodeId;
-use crate::net::exec::Exec;
-use crate::net::identity::{Identity, IdentityError, Trust, Validity};
-use crate::net::renewal::{self, RenewalError};
-use crate::net::transport::quic::{BindError, QuicTransport, Security, now_ms};
-use crate::net::transport::{Address, Class, ConnectError, Connection, Transport, TransportCounts};
+use nodenomad_model::id::NodeId;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Identity, IdentityError, Trust, Validity};
+use nodenomad_net::renewal::{self, RenewalError};
+use nodenomad_net::transport::quic::{BindError, QuicTransport, Security, now_ms};
+use nodenomad_net::transport::{Address, Class, ConnectError, Connection, Transport, TransportCounts};
 
 /// How long somebody waits for a newer certificate whose own is still good.
 const EARLY_LIMIT: Duration = Duration::from_secs(1);

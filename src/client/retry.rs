@@ -13,11 +13,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::error::{Cause, Error};
-use crate::model::id::NodeId;
-use crate::model::wire::Refusal;
-use crate::net::chance::Chance;
-use crate::net::rpc::CallError;
-use crate::net::wire::{Failure, FailureCode};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::wire::Refusal;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::rpc::CallError;
+use nodenomad_net::wire::{Failure, FailureCode};
 
 /// Least pause before a further attempt, milliseconds (drawn from the upper half).
 pub const PAUSE_MIN_MS: u64 = 10;

@@ -10,9 +10,9 @@ use super::cluster::Cluster;
 use super::error::Error;
 use super::map::{ClusterMap, Route};
 use super::retry::{Miss, Next, Retry};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::Key;
-use crate::net::wire::{FailureCode, reply, request};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_net::wire::{FailureCode, reply, request};
 
 /// After so many misses of one operation a newer map is looked for, whatever they were.
 const REMAP_EVERY: usize = 3;

@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use crate::model::repeat::WINDOW_MAX;
-use crate::model::time::Timestamp;
-use crate::model::wire::Identity;
+use nodenomad_model::repeat::WINDOW_MAX;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Identity;
 
 /// Writes of one client that may be under way at once.
 pub const IN_FLIGHT_MAX: usize = WINDOW_MAX as usize / 2;

@@ -1,6 +1,7 @@
 //! Transactions over any keys: read, think, write, and commit all of it at one moment or not at all.
 //!
 //! ```no_run
+//! # mod nodenomad { pub use {nodenomad_client as client, nodenomad_model as model}; }
 //! use nodenomad::client::{Client, Error};
 //!
 //! /// Moves money, unless there is too little of it.
@@ -45,12 +46,12 @@ use super::error::{Cause, Error};
 use super::kv::{self, Client, Found, Value};
 use super::range::{RangeQuery, Row};
 use super::retry::{Nature, Retry};
-use crate::model::key::{Database, Key, KeyRange};
-use crate::model::row::RowKind;
-use crate::model::time::Timestamp;
-use crate::model::txn::{KEYS_MAX, TransactionName, WRITTEN_MAX_BYTES};
-use crate::model::wire::operation::Change;
-use crate::model::wire::{Delete, Put};
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{KEYS_MAX, TransactionName, WRITTEN_MAX_BYTES};
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::{Delete, Put};
 
 pub use branches::{BranchOperation, BranchResult, Branched, Branches};
 pub use commit::{Sealed, TransactionOutcome};
@@ -349,7 +350,7 @@ impl Txn {
         Ok(found)
     }
 
-    fn change(&self, operation: crate::model::wire::Operation) -> Result<(), Error> {
+    fn change(&self, operation: nodenomad_model::wire::Operation) -> Result<(), Error> {
         let key = Key::from_internal(operation.key)?;
         let change = operation.change.unwrap_or(Change::Delete(Delete {}));
         self.with(|draft| draft.put(key, change))

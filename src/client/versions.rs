@@ -10,12 +10,12 @@ use super::kv::{Client, garbled};
 use super::map::{ClusterMap, Route};
 use super::retry::{Nature, Retry};
 use super::routed::Aim;
-use crate::model::evaluate::from_row;
-use crate::model::feed::VersionQuery;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::net::wire::{KeyVersion, VersionsRequest, reply, request};
+use nodenomad_model::evaluate::from_row;
+use nodenomad_model::feed::VersionQuery;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::{KeyVersion, VersionsRequest, reply, request};
 
 type Page = Vec<(Key, Version)>;
 

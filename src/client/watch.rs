@@ -1,7 +1,7 @@
 //! Every change of some keys, as a stream.
 //!
 //! Promises: each change once, in the order of their timestamps, what belongs together in one piece, whatever
-//! becomes of shards and members meanwhile ([`crate::model::feed`] says how). Memory is bounded by a page or a
+//! becomes of shards and members meanwhile ([`nodenomad_model::feed`] says how). Memory is bounded by a page or a
 //! transaction a shard: nothing more is asked for until that is consumed. Does not: hold history back. Who stops listening
 //! for longer than the cluster remembers is told so ([`Error::TooOld`]), and nothing is skipped.
 
@@ -21,11 +21,11 @@ use super::kv::{Client, garbled};
 use super::map::Route;
 use super::retry::{Miss, Nature, Retry};
 use super::routed::Aim;
-use crate::model::feed::{Change, ChangeKind, ChangePage, ChangeSet, Order};
-use crate::model::id::NodeId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::net::wire::{self as net, reply, request};
+use nodenomad_model::feed::{Change, ChangeKind, ChangePage, ChangeSet, Order};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::{self as net, reply, request};
 
 /// How long a question waits.
 const WAIT: Duration = Duration::from_secs(30);

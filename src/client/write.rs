@@ -15,10 +15,10 @@ use super::error::{Cause, Error};
 use super::map::Route;
 use super::retry::{Miss, Nature, Retry};
 use super::routed::{Aim, Answer};
-use crate::model::key::Key;
-use crate::model::time::Timestamp;
-use crate::model::wire::{self, Identity, Operation, Refusal, Write, outcome};
-use crate::net::wire::{WriteRequest, reply, request};
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
+use nodenomad_net::wire::{WriteRequest, reply, request};
 
 /// How a write came out.
 #[derive(Debug)]

@@ -7,19 +7,19 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::context_file::Context;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::typed_path::typed_path;
-use crate::cmd::ui::Ui;
-use crate::cmd::{rescue, session, spell};
-use crate::model::access::Verb;
-use crate::model::access::directory::key_id;
-use crate::net::identity::{key_hash, pem};
-use crate::net::wire::access_request::Body;
-use crate::net::wire::{AccessEnforce, AccessList, AccessReply, AccessRequest, AccessWhy, admin_request};
+use crate::context_file::Context;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::typed_path::typed_path;
+use crate::ui::Ui;
+use crate::{rescue, session, spell};
+use nodenomad_client::Client;
+use nodenomad_model::access::Verb;
+use nodenomad_model::access::directory::key_id;
+use nodenomad_net::identity::{key_hash, pem};
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::{AccessEnforce, AccessList, AccessReply, AccessRequest, AccessWhy, admin_request};
 
 /// See and say who may do what
 #[derive(Debug, Subcommand)]
@@ -163,7 +163,7 @@ fn own_id(context: &Context) -> Option<String> {
 
 /// Everybody who could do everything so far, and for whom that would change.
 async fn losers(client: &Client, known: &AccessReply) -> Result<Vec<Loser>, Failure> {
-    let is_admin = |roles: &[String]| roles.iter().any(|role| role == crate::model::access::ADMIN);
+    let is_admin = |roles: &[String]| roles.iter().any(|role| role == nodenomad_model::access::ADMIN);
     let users = known.users.iter().filter(|user| !is_admin(&user.roles));
     let mut losers: Vec<Loser> = users
         .map(|user| Loser {

@@ -5,12 +5,12 @@
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::session;
-use crate::node::audit::TOLD_MAX;
-use crate::tui::escape;
+use crate::exit::Exit;
+use crate::fail::{Answer, OrFail};
+use crate::global::Global;
+use crate::session;
+use nodenomad_node::audit::TOLD_MAX;
+use nodenomad_tui::escape;
 
 /// Show who was refused, signed in, or has changed something
 ///

@@ -10,18 +10,18 @@ mod check;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::backup::hold::tell;
-use crate::backup::keep::{self, Rule};
-use crate::backup::log::point::Point;
-use crate::backup::repository::Kind;
-use crate::backup::take::Take;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Answer;
-use crate::cmd::global::Global;
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::{session, spell};
-use crate::net::exec::Exec;
-use crate::net::wire::backup_request::Body;
+use crate::exit::Exit;
+use crate::fail::Answer;
+use crate::global::Global;
+use crate::progress::{Progress, Unit};
+use crate::{session, spell};
+use nodenomad_backup::hold::tell;
+use nodenomad_backup::keep::{self, Rule};
+use nodenomad_backup::log::point::Point;
+use nodenomad_backup::repository::Kind;
+use nodenomad_backup::take::Take;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::backup_request::Body;
 
 use failures::{OrFailed, none};
 use opening::{Opening, Which};
@@ -112,7 +112,7 @@ fn rule(text: &str) -> Result<Rule, String> {
 
 impl Backup {
     pub async fn run(self, global: &Global) -> Answer {
-        crate::cmd::log::start_for_command(&global.ui(), global.verbose)?;
+        crate::log::start_for_command(&global.ui(), global.verbose)?;
         match self {
             Backup::Now { opening, full, limit, plain } => now(global, &opening, full, limit, plain).await,
             Backup::Ls { opening } => list(global, &opening).await,

@@ -5,18 +5,18 @@ mod authority;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::ui::Ui;
-use crate::cmd::{access, session, spell};
-use crate::model::access::directory::Owner;
-use crate::model::id::NodeId;
-use crate::model::wire::{CredentialKind, CredentialRecord};
-use crate::net::wire::access_request::Body;
-use crate::net::wire::credential_revoke::Whose;
-use crate::net::wire::{AccessReply, CredentialRevoke};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::ui::Ui;
+use crate::{access, session, spell};
+use nodenomad_client::Client;
+use nodenomad_model::access::directory::Owner;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::wire::{CredentialKind, CredentialRecord};
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::credential_revoke::Whose;
+use nodenomad_net::wire::{AccessReply, CredentialRevoke};
 
 /// Letters of an id that are shown where there is little room; as many are enough to name it.
 const ID_SHOWN: usize = 12;
@@ -161,7 +161,7 @@ fn row(view: &CredentialView) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::UserRecord;
+    use nodenomad_model::wire::UserRecord;
 
     #[test]
     fn a_user_a_node_or_the_beginning_of_an_id() {

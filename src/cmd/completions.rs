@@ -6,9 +6,9 @@ use clap_complete::Shell;
 use clap_complete::env::Shells;
 use etcetera::BaseStrategy;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
 
 /// Set by the scripts, to the name of the shell, when they ask what to offer.
 pub const VARIABLE: &str = "NODENOMAD_COMPLETE";

@@ -3,14 +3,14 @@
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::{meta, session};
-use crate::model::config::{self, Settings, TABLE};
-use crate::net::wire::ConfigSet;
-use crate::net::wire::admin_request::Body;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::{meta, session};
+use nodenomad_client::Client;
+use nodenomad_model::config::{self, Settings, TABLE};
+use nodenomad_net::wire::ConfigSet;
+use nodenomad_net::wire::admin_request::Body;
 
 /// Where settings are among the system keys.
 const STORED: &[u8] = b"_/cluster/config/";

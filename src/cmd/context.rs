@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::cmd::context_file::{Context, Contexts, DEFAULT};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::typed_path::typed_path;
+use crate::context_file::{Context, Contexts, DEFAULT};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::typed_path::typed_path;
 
 /// Choose which cluster to talk to
 #[derive(Debug, Subcommand)]
@@ -123,7 +123,7 @@ fn described(global: &Global, from: Option<PathBuf>, insecure: bool) -> Result<C
 }
 
 /// All contexts that can be read; of the others the user is warned.
-fn views(contexts: &Contexts, ui: &crate::cmd::ui::Ui) -> Result<Vec<ContextView>, Failure> {
+fn views(contexts: &Contexts, ui: &crate::ui::Ui) -> Result<Vec<ContextView>, Failure> {
     let current = contexts.current()?;
     let mut views = Vec::new();
     for name in contexts.names()? {

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy;
 
-use crate::client::context::ContextError;
-pub use crate::client::context::{Context, ENDPOINTS_MAX, is_endpoint, no_endpoint, refreshed};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::private_file;
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use crate::private_file;
+pub use nodenomad_client::context::{Context, ENDPOINTS_MAX, is_endpoint, no_endpoint, refreshed};
+use nodenomad_client::context::{ContextError, FileError};
 
 /// The longest name, in bytes.
 pub const NAME_MAX_BYTES: usize = 64;
@@ -26,31 +26,21 @@ const CURRENT: &str = "current";
 /// Most contexts whose names differ in their number alone.
 const ALIKE_MAX: u32 = 1_000;
 
-impl Context {
-    /// Reads a context file.
-    pub fn read(path: &Path) -> Result<Context, Failure> {
-        let text =
-            private_file::read(path).or_fail(|| format!("cannot read the context {}", path.display()))?;
-        Context::parse(&text).map_err(|error| {
-            let reason = match error {
-                ContextError::Malformed(reason) => reason,
-                other => other.to_string(),
-            };
-            Failure::usage(format!("{} is not a context", path.display()))
-                .because(reason)
-                .cure("nomad context ls, or another file after -c")
-        })
-    }
-
-    /// Writes the context, replacing the file whole.
-    pub fn write(&self, path: &Path) -> Result<(), Failure> {
-        self.store(path).or_fail(|| format!("cannot write the context {}", path.display()))
-    }
-
-    /// As [`Context::write`].
-    pub(in crate::cmd) fn store(&self, path: &Path) -> std::io::Result<()> {
-        let text = toml::to_string_pretty(self).map_err(std::io::Error::other)?;
-        private_file::write(path, text.as_bytes())
+impl From<FileError> for Failure {
+    fn from(error: FileError) -> Failure {
+        let what = error.to_string();
+        match error {
+            FileError::Read { source, .. } | FileError::Write { source, .. } => {
+                Failure::of_file(what, &source)
+            }
+            FileError::Invalid { source, .. } => {
+                let reason = match source {
+                    ContextError::Malformed(reason) => reason,
+                    other => other.to_string(),
+                };
+                Failure::usage(what).because(reason).cure("nomad context ls, or another file after -c")
+            }
+        }
     }
 }
 
@@ -108,7 +98,7 @@ impl Contexts {
                 .because(format!("{} does not exist", path.display()))
                 .cure("nomad context ls"));
         }
-        Context::read(&path)
+        Ok(Context::read(&path)?)
     }
 
     /// Adds or replaces a context under its own name.
@@ -160,7 +150,7 @@ impl Contexts {
                         if is_free {
                             let _ = std::fs::remove_file(&path);
                         }
-                        Err(failure)
+                        Err(failure.into())
                     }
                 };
             }

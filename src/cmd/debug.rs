@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::table;
-use crate::cmd::typed_path::typed_path;
-use crate::model::id::ReplicaId;
-use crate::node::inspect::{FileReport, Inspection, misfit};
-use crate::node::wal::{Damage, GroupState, WalReport};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::table;
+use crate::typed_path::typed_path;
+use nodenomad_model::id::ReplicaId;
+use nodenomad_node::inspect::{FileReport, Inspection, misfit};
+use nodenomad_node::wal::{Damage, GroupState, WalReport};
 
 /// Inspect and verify a node's files while it does not run
 ///
@@ -156,7 +156,7 @@ fn wal(look: &Inspection, dir: &Path) -> Result<WalReport, Failure> {
 }
 
 fn wal_view(report: &WalReport) -> WalView {
-    let group = |(id, state): &(crate::node::wal::GroupId, Option<GroupState>)| GroupView {
+    let group = |(id, state): &(nodenomad_node::wal::GroupId, Option<GroupState>)| GroupView {
         replica: id.0,
         damaged: state.is_none(),
         vote_term: state.and_then(|state| state.vote).map(|vote| vote.term),
@@ -175,7 +175,7 @@ fn damage_view(damage: &Damage) -> DamageView {
     DamageView {
         file: match damage.segment {
             0 => "wal/".to_owned(),
-            number => format!("wal/{}", crate::node::wal::segment_name(number)),
+            number => format!("wal/{}", nodenomad_node::wal::segment_name(number)),
         },
         offset_bytes: damage.offset,
         what: damage.what,

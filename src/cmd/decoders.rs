@@ -14,24 +14,24 @@ use std::convert::Infallible;
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 
-use crate::cmd::{context_file, kv, node_file, spell};
-use crate::model::config;
-use crate::model::evaluate::{Rows, ShardState, check};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::{Key, KeyRange};
-use crate::model::map::ShardMap;
-use crate::model::row::{RowKind, Version};
-use crate::model::system::{Listing, SystemKey};
-use crate::model::time::Timestamp;
-use crate::model::version::ClusterVersion;
-use crate::model::wire::{self as stored, entry, operation};
-use crate::net::identity::password::KeptPassword;
-use crate::net::identity::{self, Authority, Identity, JoinToken, NodeKey, Secrets, UserToken};
-use crate::net::wire::{self, Reply, Request};
-use crate::node::member::Member;
-use crate::node::raft::types::{decode_entry, encode_entry, membership_from_wire};
-use crate::node::store::record;
-use crate::node::wal::frame::{
+use crate::{context_file, kv, node_file, spell};
+use nodenomad_model::config;
+use nodenomad_model::evaluate::{Rows, ShardState, check};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::system::{Listing, SystemKey};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::wire::{self as stored, entry, operation};
+use nodenomad_net::identity::password::KeptPassword;
+use nodenomad_net::identity::{self, Authority, Identity, JoinToken, NodeKey, Secrets, UserToken};
+use nodenomad_net::wire::{self, Reply, Request};
+use nodenomad_node::member::Member;
+use nodenomad_node::raft::types::{decode_entry, encode_entry, membership_from_wire};
+use nodenomad_node::store::record;
+use nodenomad_node::wal::frame::{
     BatchBuilder, Concerned, Found, Header, Kind, SECTOR, parse_point, point_payload, read_batch,
 };
 
@@ -116,8 +116,8 @@ fn reply(bytes: &[u8]) {
             page.rows.into_iter().for_each(|row| _ = Key::from_internal(row.key));
         }
         Some(wire::reply::Body::Map(map)) => {
-            map.shards.into_iter().for_each(|shard| _ = crate::model::map::Shard::try_from(shard));
-            map.nodes.into_iter().for_each(|node| _ = crate::model::map::Node::try_from(node));
+            map.shards.into_iter().for_each(|shard| _ = nodenomad_model::map::Shard::try_from(shard));
+            map.nodes.into_iter().for_each(|node| _ = nodenomad_model::map::Node::try_from(node));
         }
         _ => {}
     }
@@ -437,7 +437,7 @@ fn typed(bytes: &[u8]) {
     _ = (spell::user_key_bytes(bytes).is_ok(), spell::user_bound(bytes).is_ok());
     let text = String::from_utf8_lossy(bytes);
     _ = (spell::duration(&text), spell::timestamp(&text), context_file::is_endpoint(&text));
-    _ = crate::tui::escape::value(bytes);
+    _ = nodenomad_tui::escape::value(bytes);
 }
 
 fn typed_samples() -> Vec<Vec<u8>> {

@@ -1,6 +1,6 @@
 //! From the arguments to the exit code.
 //!
-//! Promises: whatever happens, the process ends with a code that means what [`crate::cmd::exit`] says; a
+//! Promises: whatever happens, the process ends with a code that means what [`crate::exit`] says; a
 //! broken invariant anywhere ends it at once, before a wrong state can spread. Does not: know any command.
 
 use std::ffi::OsString;
@@ -10,12 +10,12 @@ use clap::FromArgMatches;
 use clap::error::{ContextKind, ErrorKind};
 use tokio::runtime::Runtime;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::tree::{self, Command, Tree};
-use crate::cmd::ui::{Colour, Format, Ui};
-use crate::cmd::{log, suggest};
-use crate::node::heap;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::tree::{self, Command, Tree};
+use crate::ui::{Colour, Format, Ui};
+use crate::{log, suggest};
+use nodenomad_node::heap;
 
 /// One passes the word on to a connection, the next sends it; some to spare.
 const GOODBYE_TURNS: usize = 8;
@@ -87,7 +87,7 @@ fn run_to_end<T>(runtime: Runtime, command: impl Future<Output = T>) -> T {
 /// Boxed, since the futures of all commands together are large.
 fn run_boxed(
     command: Command,
-    global: &crate::cmd::global::Global,
+    global: &crate::global::Global,
 ) -> futures_util::future::LocalBoxFuture<'_, Answer> {
     Box::pin(command.run(global))
 }
@@ -148,7 +148,7 @@ fn wished_format(args: &[OsString]) -> Option<Format> {
 /// A broken invariant ends the process: whatever went on from there would work on a state nobody understands.
 fn end_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        if crate::node::store::catches_panics() {
+        if nodenomad_node::store::catches_panics() {
             return;
         }
         let place = panic.location().map_or(String::new(), |at| format!(" ({}:{})", at.file(), at.line()));
@@ -164,10 +164,10 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::model::id::NodeId;
-    use crate::net::exec::Exec;
-    use crate::net::transport::quic::{QuicTransport, Security};
-    use crate::net::transport::{Address, Class, IDLE_TIMEOUT_MS, Peer, Transport};
+    use nodenomad_model::id::NodeId;
+    use nodenomad_net::exec::Exec;
+    use nodenomad_net::transport::quic::{QuicTransport, Security};
+    use nodenomad_net::transport::{Address, Class, IDLE_TIMEOUT_MS, Peer, Transport};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_command_that_has_ended_gives_up_its_place_at_the_server() {

@@ -1,14 +1,14 @@
 //! What a command says when it fails: what, because of what, and what to type now.
 //!
 //! Promises: every failure has an [`Exit`] and a cure; causes are told once each, outermost first. Does not
-//! print ([`crate::cmd::ui`] does).
+//! print ([`crate::ui`] does).
 
 use std::error::Error as StdError;
 use std::io;
 
-use crate::client;
-use crate::cmd::exit::Exit;
-use crate::tui::escape;
+use crate::exit::Exit;
+use nodenomad_client as client;
+use nodenomad_tui::escape;
 
 /// Most causes told; a longer chain tells nobody anything.
 const CAUSES_MAX: usize = 8;
@@ -39,6 +39,18 @@ impl Failure {
     /// The command makes no sense as typed.
     pub fn usage(error: impl Into<String>) -> Failure {
         Failure::new(Exit::Usage, error)
+    }
+
+    /// An operation on one of the user's files failed, which changes nothing in the cluster.
+    pub fn of_file(what: String, error: &io::Error) -> Failure {
+        match error.kind() {
+            io::ErrorKind::PermissionDenied => Failure::new(Exit::Forbidden, what)
+                .caused_by(error)
+                .cure("the same as a user who may, or another place (see `nomad --help`)"),
+            _ => {
+                Failure::usage(what).caused_by(error).cure("the same with a path that exists and can be used")
+            }
+        }
     }
 
     /// Whoever read our answers has heard enough: not an error, nothing is said.
@@ -127,17 +139,9 @@ impl<T> OrFail<T> for Result<T, client::Error> {
     }
 }
 
-/// Files of the user's: a failure there changes nothing in the cluster.
 impl<T> OrFail<T> for io::Result<T> {
     fn or_fail(self, what: impl FnOnce() -> String) -> Result<T, Failure> {
-        self.map_err(|error| match error.kind() {
-            io::ErrorKind::PermissionDenied => Failure::new(Exit::Forbidden, what())
-                .caused_by(&error)
-                .cure("the same as a user who may, or another place (see `nomad --help`)"),
-            _ => Failure::usage(what())
-                .caused_by(&error)
-                .cure("the same with a path that exists and can be used"),
-        })
+        self.map_err(|error| Failure::of_file(what(), &error))
     }
 }
 
@@ -180,8 +184,8 @@ fn as_number<S: serde::Serializer>(exit: &Exit, serializer: S) -> Result<S::Ok, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::NodeId;
-    use crate::net::wire::FailureCode;
+    use nodenomad_model::id::NodeId;
+    use nodenomad_net::wire::FailureCode;
 
     #[derive(Debug, thiserror::Error)]
     #[error("cannot connect")]
@@ -199,7 +203,7 @@ mod tests {
 
     #[test]
     fn every_failure_has_a_cure() {
-        for (exit, _) in crate::cmd::exit::MEANINGS {
+        for (exit, _) in crate::exit::MEANINGS {
             let quiet = matches!(exit, Exit::Done | Exit::Interrupted);
             assert_eq!(Failure::new(exit, "x").cure.is_empty(), quiet, "{exit:?}");
         }
@@ -275,7 +279,7 @@ usually comes of.
             format!("| {} | {} | {because} | {cure} |\n", failure.exit.code(), failure.because[0])
         });
         let page = HEAD.to_owned() + &rows.collect::<String>();
-        let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/errors.md");
+        let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/errors.md");
         if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() {
             std::fs::write(&file, &page).unwrap();
         }

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::node_file::NodeFile;
-use crate::net::exec::Exec;
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use crate::node_file::NodeFile;
+use nodenomad_net::exec::Exec;
 
 /// How long a node may take from start to ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -153,7 +153,7 @@ impl LocalNode {
 
     /// The end of its log, fit for a terminal.
     pub fn last_lines(&self) -> Vec<String> {
-        tail(&self.log).iter().map(|line| crate::tui::escape::cell(line.as_bytes())).collect()
+        tail(&self.log).iter().map(|line| nodenomad_tui::escape::cell(line.as_bytes())).collect()
     }
 
     fn file(&self) -> Result<NodeFile, Failure> {

@@ -6,11 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::cmd::context_file::{self, Context, Contexts};
-use crate::cmd::fail::Failure;
-use crate::cmd::spell;
-use crate::cmd::typed_path::meant;
-use crate::cmd::ui::{Colour, Format, Ui};
+use crate::context_file::{self, Context, Contexts};
+use crate::fail::Failure;
+use crate::spell;
+use crate::typed_path::meant;
+use crate::ui::{Colour, Format, Ui};
 
 /// How long a command waits unless told.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);

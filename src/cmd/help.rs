@@ -1,9 +1,9 @@
 //! `nomad help`: the same as `--help`, and what belongs to no single command.
 
-use crate::cmd::exit::{Exit, MEANINGS};
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::table;
+use crate::exit::{Exit, MEANINGS};
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::table;
 
 /// The topic that is no command.
 const EXIT_CODES: &str = "exit-codes";

@@ -4,7 +4,7 @@
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 
-use crate::cmd::fail::{Failure, OrFail};
+use crate::fail::{Failure, OrFail};
 
 /// The longest line, in bytes: the largest value in base64 and its key with room to spare.
 pub const LINE_MAX_BYTES: usize = 32 << 20;

@@ -21,15 +21,15 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::client::{self, BranchOperation, BranchResult, Branches, Client, Expected, Value};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::ui::Ui;
-use crate::cmd::{log, session, spell};
-use crate::model::time::Timestamp;
-use crate::net::chance::Chance;
-use crate::tui::escape;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::ui::Ui;
+use crate::{log, session, spell};
+use nodenomad_client::{self as client, BranchOperation, BranchResult, Branches, Client, Expected, Value};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
+use nodenomad_tui::escape;
 
 /// Keys of locks begin so.
 const PREFIX: &[u8] = b"/locks/";

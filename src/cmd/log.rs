@@ -7,8 +7,27 @@ use std::io;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt;
 
-use crate::cmd::fail::Failure;
-use crate::cmd::ui::Ui;
+use crate::fail::Failure;
+use crate::ui::Ui;
+
+/// Modules of the library, and the target of their log lines after `nodenomad_`.
+const TARGETS: &[(&str, &str)] = &[
+    ("backup", "backup"),
+    ("client", "client"),
+    ("cmd", "cmd"),
+    ("gateway", "gateway"),
+    ("gateway::redis", "redis"),
+    ("gateway::redis::script", "lua"),
+    ("net", "net"),
+    ("node", "node"),
+    ("node::disk", "machine::disk"),
+    ("node::raft", "replication::raft"),
+    ("node::replica", "replication::replica"),
+    ("node::shards", "replication::shards"),
+    ("node::store", "store"),
+    ("node::wal", "wal"),
+    ("tui", "tui"),
+];
 
 /// How log lines look.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
@@ -36,13 +55,35 @@ pub fn start(ui: &Ui, format: LogFormat, level: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The consensus library narrates, and warns of a silent node at each heartbeat: it is heard only by whoever
-/// asks for it by name.
+/// Expands `level` into the directives of the filter. openraft warns about a silent node at every heartbeat, so it
+/// logs only errors unless `level` names it.
 fn directives(level: &str) -> String {
-    match level.contains("openraft") {
-        true => level.to_owned(),
-        false => format!("{level},openraft=error"),
+    let mut given: Vec<&str> = level.split(',').collect();
+    // Of two directives for one target the last one applies, so the more specific path must come last.
+    given.sort_by_key(|directive| directive.matches("::").count());
+    let mut all: Vec<String> = given.into_iter().flat_map(with_crate_targets).collect();
+    if !level.contains("openraft") {
+        all.push("openraft=error".to_owned());
     }
+    all.join(",")
+}
+
+/// The target of a log line starts with the name of its crate, such as `nodenomad_wal::committer`. A directive may
+/// name the module by its path in the library instead, `nodenomad::node::wal::committer`. This returns the directives
+/// that select the same lines.
+fn with_crate_targets(directive: &str) -> Vec<String> {
+    let Some(directive) = directive.strip_prefix("nodenomad::") else { return vec![directive.to_owned()] };
+    let (path, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
+    // A directive matches by prefix: it selects the modules below `path`, and `path` itself inside each module
+    // that contains it.
+    let below = TARGETS.iter().filter(|(module, _)| module.starts_with(path));
+    let mut targets: Vec<String> = below.map(|(_, target)| format!("nodenomad_{target}{rest}")).collect();
+    let inside = |(module, target): &(&str, &str)| {
+        let inner = path.strip_prefix(module).filter(|inner| inner.starts_with("::"))?;
+        Some(format!("nodenomad_{target}{inner}{rest}"))
+    };
+    targets.extend(TARGETS.iter().filter_map(inside));
+    targets
 }
 
 /// Starts logging for an ordinary command: nothing, unless `-v` asks for it.
@@ -61,7 +102,36 @@ mod tests {
     #[test]
     fn the_consensus_library_is_heard_only_by_name() {
         assert_eq!(directives("info"), "info,openraft=error");
-        assert_eq!(directives("info,nodenomad::net=debug"), "info,nodenomad::net=debug,openraft=error");
         assert_eq!(directives("info,openraft=debug"), "info,openraft=debug");
+    }
+
+    /// Whether `level` selects a debug line of this target.
+    macro_rules! selects {
+        ($level:expr, $target:literal) => {{
+            let subscriber = fmt().with_env_filter(directives($level)).finish();
+            tracing::subscriber::with_default(subscriber, || tracing::enabled!(target: $target, tracing::Level::DEBUG))
+        }};
+    }
+
+    #[test]
+    fn a_directive_with_a_library_path_selects_the_crates_of_that_module() {
+        assert!(selects!("info,nodenomad::net=debug", "nodenomad_net::rpc"));
+        assert!(!selects!("info,nodenomad::net=debug", "nodenomad_node::start"));
+        assert!(selects!("nodenomad=debug", "nodenomad_wal::committer"));
+        assert!(selects!("nodenomad::node", "nodenomad_replication::raft::group"));
+        assert!(selects!("nodenomad::node::wal::committer=debug", "nodenomad_wal::committer"));
+        assert!(!selects!("nodenomad::node::wal::committer=debug", "nodenomad_wal::recover"));
+        assert!(selects!("nodenomad::gateway::redis::script=debug", "nodenomad_redis::script::calls"));
+        assert!(selects!("nodenomad::gateway=debug", "nodenomad_lua::engine"));
+        assert!(selects!("nodenomad_store=debug", "nodenomad_store::flush"));
+        // The more specific directive wins, in either order.
+        for level in [
+            "nodenomad::node=debug,nodenomad::node::wal=warn",
+            "nodenomad::node::wal=warn,nodenomad::node=debug",
+        ] {
+            assert!(
+                selects!(level, "nodenomad_store::flush") && !selects!(level, "nodenomad_wal::committer")
+            );
+        }
     }
 }

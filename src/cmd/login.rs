@@ -2,18 +2,18 @@
 
 use serde::Serialize;
 
-use crate::client::login::{LoginError, login};
-use crate::cmd::context_file::{Context, Contexts, ENDPOINTS_MAX, is_endpoint, no_endpoint};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::{Global, TIMEOUT_DEFAULT};
-use crate::cmd::secret::Said;
-use crate::cmd::{session, spell, table};
-use crate::net::exec::Exec;
-use crate::net::identity::{Identity, NodeKey, Peer, UserToken, fingerprint, good_until_ms, named, pem};
-use crate::net::transport::quic::{QuicTransport, Security};
-use crate::net::transport::{Address, Transport};
-use crate::net::wire::{LoginReply, LoginRequest, PasswordProof, TokenProof, login_request::Proof};
+use crate::context_file::{Context, Contexts, ENDPOINTS_MAX, is_endpoint, no_endpoint};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::{Global, TIMEOUT_DEFAULT};
+use crate::secret::Said;
+use crate::{session, spell, table};
+use nodenomad_client::login::{LoginError, login};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Identity, NodeKey, Peer, UserToken, fingerprint, good_until_ms, named, pem};
+use nodenomad_net::transport::quic::{QuicTransport, Security};
+use nodenomad_net::transport::{Address, Transport};
+use nodenomad_net::wire::{LoginReply, LoginRequest, PasswordProof, TokenProof, login_request::Proof};
 
 /// Where a token may be instead of on standard input.
 const TOKEN_VARIABLE: &str = "NODENOMAD_USER_TOKEN";

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::typed_path::typed_path;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::typed_path::typed_path;
 
 /// Write the manual pages into a folder
 #[derive(Debug, clap::Args)]

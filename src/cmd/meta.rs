@@ -6,22 +6,22 @@ use prost::Message;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::ui::Format;
-use crate::cmd::{session, spell};
-use crate::model::key::{Key, KeyRange, SYSTEM_PREFIX};
-use crate::model::time::Timestamp;
-use crate::model::wire::{
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::ui::Format;
+use crate::{session, spell};
+use nodenomad_client::Client;
+use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{
     AccessRecord, JobRecord, MigrationRecord, NodeRecord, ReplicaRecord, ReplicaRole, RoleRecord,
     ShardRecord, TokenRecord, UserRecord, VersionRecord,
 };
-use crate::net::wire::MetaGet;
-use crate::net::wire::Row;
-use crate::net::wire::admin_request::Body;
-use crate::tui::escape::{self, AsText};
+use nodenomad_net::wire::MetaGet;
+use nodenomad_net::wire::Row;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_tui::escape::{self, AsText};
 
 /// Read the cluster's own records (keys that start with `_/`)
 #[derive(Debug, Subcommand)]

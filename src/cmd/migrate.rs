@@ -13,16 +13,16 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::ui::Ui;
-use crate::cmd::watching::Watch;
-use crate::cmd::{log, session, spell};
-use crate::model::id::{MigrationId, NodeId, PlanId, ShardId};
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::ui::Ui;
+use crate::watching::Watch;
+use crate::{log, session, spell};
+use nodenomad_client::Client;
+use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{
     ConfigSet, MigrationBegin, MigrationList, MigrationOrder, MigrationOrderKind, MigrationStatus, plan_get,
 };
 

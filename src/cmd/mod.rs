@@ -26,7 +26,6 @@ pub mod lines;
 pub mod values;
 pub mod program;
 pub mod watching;
-pub mod private_file;
 pub mod context_file;
 pub mod node_file;
 pub mod global;
@@ -82,4 +81,5 @@ pub mod decoders;
 pub mod entry;
 
 pub use entry::main;
+pub use nodenomad_client::private_file;
 pub use tree::command;

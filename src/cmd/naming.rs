@@ -8,10 +8,10 @@ use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
 
-use crate::cmd::fail::Failure;
-use crate::cmd::spell;
-use crate::model::key::KeyRange;
-use crate::tui::escape;
+use crate::fail::Failure;
+use crate::spell;
+use nodenomad_model::key::KeyRange;
+use nodenomad_tui::escape;
 
 /// How to read the keys on the command line.
 #[derive(Clone, Debug, Default, clap::Args)]

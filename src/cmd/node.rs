@@ -4,18 +4,18 @@ pub mod drain;
 
 use clap::Subcommand;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::migrate::plan;
-use crate::cmd::ui::Ui;
-use crate::cmd::watching::Watch;
-use crate::cmd::{log, session, spell, table};
-use crate::model::id::NodeId;
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{NodeOrder, NodeOrderKind, plan_get};
-use crate::tui::view::{Cluster, NodeView};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::migrate::plan;
+use crate::ui::Ui;
+use crate::watching::Watch;
+use crate::{log, session, spell, table};
+use nodenomad_client::Client;
+use nodenomad_model::id::NodeId;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{NodeOrder, NodeOrderKind, plan_get};
+use nodenomad_tui::view::{Cluster, NodeView};
 
 /// Show the nodes of the cluster, and have one go
 #[derive(Debug, Subcommand)]

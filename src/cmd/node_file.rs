@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::private_file;
+use crate::fail::{Failure, OrFail};
+use crate::private_file;
 
 /// What a node writes down when it is ready.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

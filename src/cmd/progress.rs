@@ -8,8 +8,8 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
+use crate::spell;
+use crate::ui::Ui;
 
 /// Nothing is shown before this.
 const QUIET_START: Duration = Duration::from_millis(250);

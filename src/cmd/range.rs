@@ -4,16 +4,16 @@ use std::ffi::OsString;
 
 use futures_util::StreamExt;
 
-use crate::client::{RangeQuery, Row};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::naming::Naming;
-use crate::cmd::reading::Reading;
-use crate::cmd::session;
-use crate::cmd::ui::{Format, Out, Ui, json};
-use crate::model::key::KeyRange;
-use crate::tui::escape::{self, JsonRow};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::naming::Naming;
+use crate::reading::Reading;
+use crate::session;
+use crate::ui::{Format, Out, Ui, json};
+use nodenomad_client::{RangeQuery, Row};
+use nodenomad_model::key::KeyRange;
+use nodenomad_tui::escape::{self, JsonRow};
 
 /// Print keys and values in order
 ///
@@ -77,7 +77,7 @@ impl Range {
 }
 
 /// Writes rows as they come.
-pub(in crate::cmd) struct Printer {
+pub(crate) struct Printer {
     out: Out,
     format: Format,
     flush_each: bool,
@@ -85,13 +85,13 @@ pub(in crate::cmd) struct Printer {
 }
 
 impl Printer {
-    pub(in crate::cmd) fn new(ui: &Ui) -> Printer {
+    pub(crate) fn new(ui: &Ui) -> Printer {
         let flush_each = ui.stdout_is_terminal();
         let default = if flush_each { Format::Table } else { Format::Jsonl };
         Printer { out: ui.out(), format: ui.format().unwrap_or(default), flush_each, rows: 0 }
     }
 
-    pub(in crate::cmd) fn row(&mut self, row: &Row) -> Result<(), Failure> {
+    pub(crate) fn row(&mut self, row: &Row) -> Result<(), Failure> {
         let first = self.rows == 0;
         self.rows += 1;
         match self.format {
@@ -110,7 +110,7 @@ impl Printer {
         if self.flush_each { self.out.flush() } else { Ok(()) }
     }
 
-    pub(in crate::cmd) fn end(&mut self) -> Result<(), Failure> {
+    pub(crate) fn end(&mut self) -> Result<(), Failure> {
         match (self.format, self.rows) {
             (Format::Json, 0) => self.out.write(b"[]\n")?,
             (Format::Json, _) => self.out.write(b"\n]\n")?,
@@ -131,8 +131,8 @@ fn text(row: &Row) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::key::Key;
     use clap::Parser;
+    use nodenomad_model::key::Key;
 
     #[derive(Parser)]
     struct Only {

@@ -2,9 +2,9 @@
 //!
 //! Promises: without options a read is linearizable. Does not: read.
 
-use crate::client::{Consistency, ReadOptions};
-use crate::cmd::spell;
-use crate::model::time::Timestamp;
+use crate::spell;
+use nodenomad_client::{Consistency, ReadOptions};
+use nodenomad_model::time::Timestamp;
 
 /// How fresh a read must be, and as of when.
 #[derive(Clone, Debug, clap::Args)]

@@ -5,19 +5,19 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::backup::recovery::{Piece, Remains, open_all};
-use crate::cmd::backup::failures::OrFailed;
-use crate::cmd::backup::opening::Opening;
-use crate::cmd::backup::report::name_of;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::typed_path::typed_path;
-use crate::cmd::{log, spell};
-use crate::net::exec::Exec;
-use crate::net::transport::quic::now_ms;
-use crate::node::survivor::LostError;
+use crate::backup::failures::OrFailed;
+use crate::backup::opening::Opening;
+use crate::backup::report::name_of;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::progress::{Progress, Unit};
+use crate::typed_path::typed_path;
+use crate::{log, spell};
+use nodenomad_backup::recovery::{Piece, Remains, open_all};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::transport::quic::now_ms;
+use nodenomad_node::survivor::LostError;
 
 /// Save what is left of a cluster that has lost its majority for good
 ///
@@ -100,8 +100,9 @@ impl Remaining {
                 None => failure.because("it has no member.json"),
             }
         })?;
-        let clusters =
-            |other: &&crate::node::survivor::LostNode| other.member.cluster_id != nodes[0].member.cluster_id;
+        let clusters = |other: &&nodenomad_node::survivor::LostNode| {
+            other.member.cluster_id != nodes[0].member.cluster_id
+        };
         if let Some(other) = nodes.iter().find(clusters) {
             let (one, other) = (&nodes[0].member.cluster_id, &other.member.cluster_id);
             return Err(
@@ -176,7 +177,7 @@ async fn apply(global: &Global, opening: &Opening, remaining: &Remaining, accept
     let written = remains.write(&repository, now_ms(), |rows| progress.at(rows)).await;
     progress.finish();
     let record = written.or_failed(|| format!("cannot write to {}", opening.place))?;
-    let shown = crate::cmd::backup::report::Shown::new(&repository, &record);
+    let shown = crate::backup::report::Shown::new(&repository, &record);
     let page = || {
         let rows = spell::count(record.rows());
         format!("{rows} rows saved; a new cluster takes them: nomad restore {}", opening.place)

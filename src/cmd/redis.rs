@@ -6,17 +6,17 @@ use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::client::{BatchOperation, Client};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::secret::Said;
-use crate::cmd::{session, spell};
-use crate::gateway::redis::elsewhere::{Elsewhere, ElsewhereError, Found, fits};
-use crate::gateway::redis::import::{Import, ImportError};
-use crate::model::key::Database;
-use crate::net::chance::Chance;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::progress::{Progress, Unit};
+use crate::secret::Said;
+use crate::{session, spell};
+use nodenomad_client::{BatchOperation, Client};
+use nodenomad_model::key::Database;
+use nodenomad_net::chance::Chance;
+use nodenomad_redis::elsewhere::{Elsewhere, ElsewhereError, Found, fits};
+use nodenomad_redis::import::{Import, ImportError};
 
 /// Take over what a Redis server holds
 #[derive(Debug, Subcommand)]

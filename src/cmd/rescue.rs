@@ -9,19 +9,19 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::context_file::{Context, ENDPOINTS_MAX, reserve};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::{Global, TIMEOUT_DEFAULT};
-use crate::cmd::node_file::NodeFile;
-use crate::cmd::{private_file, session, spell, table};
-use crate::net::identity::{Identity, NodeKey, good_until_ms};
-use crate::net::wire::{AccessRequest, AccessRescue, access_request, admin_request};
-use crate::node::disk::Disk;
-use crate::node::disk::look::LookDisk;
-use crate::node::member::Member;
-use crate::node::server::IDENTITY_FILE;
+use crate::context_file::{Context, ENDPOINTS_MAX, reserve};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::{Global, TIMEOUT_DEFAULT};
+use crate::node_file::NodeFile;
+use crate::{private_file, session, spell, table};
+use nodenomad_client::Client;
+use nodenomad_net::identity::{Identity, NodeKey, good_until_ms};
+use nodenomad_net::wire::{AccessRequest, AccessRescue, access_request, admin_request};
+use nodenomad_node::disk::Disk;
+use nodenomad_node::disk::look::LookDisk;
+use nodenomad_node::member::Member;
+use nodenomad_node::server::IDENTITY_FILE;
 
 /// What the context is called, and its file unless another one is named.
 const NAME: &str = "rescue";
@@ -44,7 +44,8 @@ pub async fn rescue(global: &Global, data: &Path, file: Option<PathBuf>) -> Answ
     reserve(&file)?;
     let got = certificate(&client).await.and_then(|identity| {
         let context = Context { name: NAME.to_owned(), endpoints: session::members(&client), ..node };
-        session::with_identity(context, &identity).write(&file).map(|()| identity)
+        session::with_identity(context, &identity).write(&file)?;
+        Ok(identity)
     });
     let identity = got.inspect_err(|_| _ = std::fs::remove_file(&file))?;
     let expires_at_ms = good_until_ms(&identity.cert_der).unwrap_or_default();

@@ -3,13 +3,13 @@
 use prost::Message;
 use serde::Serialize;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Answer;
-use crate::cmd::global::Global;
-use crate::cmd::{meta, session, table};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::wire::ShardRecord;
-use crate::tui::view::Cluster;
+use crate::exit::Exit;
+use crate::fail::Answer;
+use crate::global::Global;
+use crate::{meta, session, table};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::wire::ShardRecord;
+use nodenomad_tui::view::Cluster;
 
 /// Show the ring: shares of the nodes, positions of the shards
 #[derive(Debug, clap::Args)]

@@ -6,14 +6,14 @@ use std::os::unix::ffi::OsStrExt;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::{access, session, spell};
-use crate::model::access::{BUILT_IN, Rule, built_in};
-use crate::model::wire::RoleRecord;
-use crate::net::wire::access_request::Body;
-use crate::net::wire::{RolePut, RoleRemove};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::{access, session, spell};
+use nodenomad_model::access::{BUILT_IN, Rule, built_in};
+use nodenomad_model::wire::RoleRecord;
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::{RolePut, RoleRemove};
 
 /// Make, list and remove roles: what users may do
 #[derive(Debug, Subcommand)]

@@ -8,7 +8,7 @@ use std::mem::MaybeUninit;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Stdin};
 
-use crate::cmd::fail::{Failure, OrFail};
+use crate::fail::{Failure, OrFail};
 
 /// Longest line that holds one, in bytes.
 const LINE_MAX_BYTES: u64 = 1024;

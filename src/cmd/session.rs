@@ -7,17 +7,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::client::{Client, ClusterMap, ContextError};
-use crate::cmd::context_file::{Context, refreshed};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::model::id::ShardId;
-use crate::model::map::NodeState;
-use crate::model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
-use crate::net::identity::Identity;
-use crate::net::transport::quic::BindError;
-use crate::net::wire::{AdminReply, Leader, MapReply, StatusReply, admin_request};
+use crate::context_file::{Context, refreshed};
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use crate::global::Global;
+use nodenomad_client::{Client, ClusterMap, ContextError};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::map::NodeState;
+use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
+use nodenomad_net::identity::Identity;
+use nodenomad_net::transport::quic::BindError;
+use nodenomad_net::wire::{AdminReply, Leader, MapReply, StatusReply, admin_request};
 
 /// The client library keeps the time itself; this is for where it does not.
 const GRACE: Duration = Duration::from_millis(250);
@@ -96,7 +96,7 @@ pub fn refresh(file: &Path, context: &Context, members: &[String]) {
 }
 
 fn rewrite(file: &Path, context: &Context) {
-    if let Err(failure) = context.write(file) {
+    if let Err(failure) = context.write(file).map_err(Failure::from) {
         tracing::debug!(file = %file.display(), cause = ?failure.because, "the context was not refreshed");
     }
 }

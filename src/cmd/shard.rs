@@ -6,18 +6,18 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::ui::Ui;
-use crate::cmd::watching::Watch;
-use crate::cmd::{session, spell, table};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::system::SystemKey;
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{LeadSet, MetaGet, Row as MetaRow};
-use crate::tui::view::{Cluster, ShardView};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::ui::Ui;
+use crate::watching::Watch;
+use crate::{session, spell, table};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::system::SystemKey;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{LeadSet, MetaGet, Row as MetaRow};
+use nodenomad_tui::view::{Cluster, ShardView};
 
 mod merge;
 mod split;
@@ -165,7 +165,7 @@ async fn until_listed(client: &Client, shard: ShardId, leader: NodeId) {
 
 fn row(shard: &ShardView) -> Vec<String> {
     // A learner in brackets, what is not sound with a sign.
-    let replica = |replica: &crate::tui::view::ReplicaView| {
+    let replica = |replica: &nodenomad_tui::view::ReplicaView| {
         let sign = if replica.state.is_sound() { "" } else { "!" };
         let node = NodeId(replica.node);
         if replica.role == "learner" { format!("({node}{sign})") } else { format!("{node}{sign}") }

@@ -4,7 +4,7 @@
 //! leaves no trace in the transaction around it.
 //!
 //! Promises: ctrl-C ends what is under way and not the shell; without a terminal the first line that fails
-//! ends it, with its exit code. Does not: know any command itself, see [`crate::model::script`].
+//! ends it, with its exit code. Does not: know any command itself, see [`nodenomad_model::script`].
 
 mod typing;
 
@@ -14,15 +14,15 @@ use futures_util::FutureExt;
 use tokio::io::BufReader;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::client::{Client, Txn};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::lines::Lines;
-use crate::cmd::txn::{report, steps};
-use crate::cmd::ui::Ui;
-use crate::cmd::{log, session, spell, table};
-use crate::model::script::{self, COMMANDS, SCRIPT_MAX_BYTES};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::lines::Lines;
+use crate::txn::{report, steps};
+use crate::ui::Ui;
+use crate::{log, session, spell, table};
+use nodenomad_client::{Client, Txn};
+use nodenomad_model::script::{self, COMMANDS, SCRIPT_MAX_BYTES};
 
 use typing::{Typed, Typist};
 

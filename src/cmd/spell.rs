@@ -1,4 +1,4 @@
-//! Durations, moments and keys as people write them, and, from [`crate::tui::spell`], how they read them.
+//! Durations, moments and keys as people write them, and, from [`nodenomad_tui::spell`], how they read them.
 //!
 //! Promises: what is printed can be typed back. Does not: read a clock.
 
@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Failure;
-use crate::model::config;
-use crate::model::key::{Key, KeyRange, SYSTEM_PREFIX};
-use crate::model::time::Timestamp;
-use crate::model::wire::RuleRecord;
-use crate::tui::escape;
-pub use crate::tui::spell::{count, moment, size, span};
+use crate::exit::Exit;
+use crate::fail::Failure;
+use nodenomad_model::config;
+use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::RuleRecord;
+use nodenomad_tui::escape;
+pub use nodenomad_tui::spell::{count, moment, size, span};
 
 /// `30m`, `1h30m`, `250ms`. At least a millisecond.
 pub fn duration(text: &str) -> Result<Duration, String> {

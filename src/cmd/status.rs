@@ -1,18 +1,18 @@
 //! `nomad status`: whether all is well, in one look.
 
-use crate::client::Client;
-use crate::cmd::backup::schedule;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::ui::Ui;
-use crate::cmd::watching::Watch;
-use crate::cmd::{config, session, spell, table};
-use crate::model::id::NodeId;
-use crate::model::time::Timestamp;
-use crate::net::wire::{BackupsGet, backup_request::Body};
-use crate::tui::spell::short_span;
-use crate::tui::view::{Cluster, Health};
+use crate::backup::schedule;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::ui::Ui;
+use crate::watching::Watch;
+use crate::{config, session, spell, table};
+use nodenomad_client::Client;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::{BackupsGet, backup_request::Body};
+use nodenomad_tui::spell::short_span;
+use nodenomad_tui::view::{Cluster, Health};
 
 /// Show whether the cluster is healthy
 ///

@@ -1,6 +1,6 @@
 //! What a shell offers at the tab key: commands and options, and by name what the cluster has just now.
 //!
-//! The script of a shell ([`crate::cmd::completions`]) runs this program with [`VARIABLE`] set and the words
+//! The script of a shell ([`crate::completions`]) runs this program with [`VARIABLE`] set and the words
 //! typed so far. Whatever is of the type of an id is completed by the ids there are, of the cluster that
 //! those words mean.
 //!
@@ -14,12 +14,12 @@ use clap::FromArgMatches;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::CompleteEnv;
 
-use crate::client::Client;
-use crate::cmd::completions::VARIABLE;
-use crate::cmd::context_file::Contexts;
-use crate::cmd::global::Global;
-use crate::cmd::{migrate, session, tree};
-use crate::model::id::{MigrationId, NodeId, ShardId};
+use crate::completions::VARIABLE;
+use crate::context_file::Contexts;
+use crate::global::Global;
+use crate::{migrate, session, tree};
+use nodenomad_client::Client;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 
 /// How long the cluster is waited for.
 const LIMIT: Duration = Duration::from_millis(500);
@@ -95,7 +95,7 @@ async fn nodes(client: &Client) -> Vec<CompletionCandidate> {
 
 async fn migrations(client: &Client) -> Vec<CompletionCandidate> {
     let all = migrate::list(client).await.unwrap_or_default();
-    let one = |one: &crate::net::wire::MigrationStatus| {
+    let one = |one: &nodenomad_net::wire::MigrationStatus| {
         let (shard, target) = (ShardId(one.shard), NodeId(one.target_node));
         candidate(MigrationId(one.id), format!("{shard} to {target}, {}", one.state))
     };

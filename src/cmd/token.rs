@@ -5,13 +5,13 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Answer;
-use crate::cmd::global::Global;
-use crate::cmd::{session, spell, table};
-use crate::model::wire::TokenRecord;
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{TokenList, TokenNew, TokenRevoke};
+use crate::exit::Exit;
+use crate::fail::Answer;
+use crate::global::Global;
+use crate::{session, spell, table};
+use nodenomad_model::wire::TokenRecord;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{TokenList, TokenNew, TokenRevoke};
 
 /// Make, list and revoke the tokens with which nodes join
 #[derive(Debug, Subcommand)]

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::{session, spell};
-use crate::tui::app::{App, Event, Options};
-use crate::tui::feed::Feed;
-use crate::tui::look::Look;
-use crate::tui::tabs::Screen;
-use crate::tui::{draw, terminal};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::{session, spell};
+use nodenomad_tui::app::{App, Event, Options};
+use nodenomad_tui::feed::Feed;
+use nodenomad_tui::look::Look;
+use nodenomad_tui::tabs::Screen;
+use nodenomad_tui::{draw, terminal};
 
 /// The width of what is printed where no terminal says one.
 const COLUMNS_DEFAULT: u16 = 100;

@@ -15,19 +15,19 @@ use std::path::{Path, PathBuf};
 use etcetera::BaseStrategy;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cmd::context_file::{Context, Contexts};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::fleet::LocalNode;
-use crate::cmd::global::Global;
-use crate::cmd::node_file::NodeFile;
-use crate::cmd::single_keys::SingleKeys;
-use crate::cmd::typed_path::typed_path;
-use crate::cmd::ui::Ui;
-use crate::cmd::{private_file, program, session, spell};
-use crate::model::access::ADMIN;
-use crate::net::wire::TokenNew;
-use crate::net::wire::admin_request::Body;
+use crate::context_file::{Context, Contexts};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::fleet::LocalNode;
+use crate::global::Global;
+use crate::node_file::NodeFile;
+use crate::single_keys::SingleKeys;
+use crate::typed_path::typed_path;
+use crate::ui::Ui;
+use crate::{private_file, program, session, spell};
+use nodenomad_model::access::ADMIN;
+use nodenomad_net::wire::TokenNew;
+use nodenomad_net::wire::admin_request::Body;
 
 /// Most nodes on one machine.
 pub const NODES_MAX: u64 = 9;

@@ -3,18 +3,18 @@
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::{config, meta, session, table};
-use crate::model::id::{NodeId, listed};
-use crate::model::map::ShardMap;
-use crate::model::time::Timestamp;
-use crate::model::version::Stage;
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{UpgradeOrder, UpgradeOrderKind};
-use crate::tui::{escape, spell};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::{config, meta, session, table};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, listed};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::Stage;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{UpgradeOrder, UpgradeOrderKind};
+use nodenomad_tui::{escape, spell};
 
 /// Show the cluster's version, and hold or finish an upgrade
 ///
@@ -95,7 +95,7 @@ async fn records(client: &Client) -> Result<ShardMap, Failure> {
     let mut map = ShardMap::default();
     for prefix in [&b"_/nodes/"[..], b"_/cluster/version"] {
         for row in meta::rows(client, prefix).await? {
-            let Ok(key) = crate::model::key::Key::from_internal(row.key) else { continue };
+            let Ok(key) = nodenomad_model::key::Key::from_internal(row.key) else { continue };
             if let Err(error) = map.set(&key, Some(&row.value), Timestamp(row.stamp)) {
                 tracing::warn!(%error, "a record of the cluster cannot be understood");
             }

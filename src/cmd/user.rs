@@ -8,19 +8,19 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::context_file::{Context, reserve};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::typed_path::typed_path;
-use crate::cmd::ui::Ui;
-use crate::cmd::{access, private_file, session, spell, table};
-use crate::model::access::directory::Owner;
-use crate::model::wire::UserRecord;
-use crate::net::identity::{Identity, NodeKey, good_until_ms};
-use crate::net::wire::access_request::Body;
-use crate::net::wire::{AccessReply, CertificateIssue, UserAdd, UserGrant, UserRemove};
+use crate::context_file::{Context, reserve};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::typed_path::typed_path;
+use crate::ui::Ui;
+use crate::{access, private_file, session, spell, table};
+use nodenomad_client::Client;
+use nodenomad_model::access::directory::Owner;
+use nodenomad_model::wire::UserRecord;
+use nodenomad_net::identity::{Identity, NodeKey, good_until_ms};
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::{AccessReply, CertificateIssue, UserAdd, UserGrant, UserRemove};
 
 /// Add and remove users, give them roles and certificates
 #[derive(Debug, Subcommand)]
@@ -237,7 +237,8 @@ async fn certificate(
             timeout: target.context.timeout.clone(),
             ..Context::default()
         };
-        session::with_identity(context, &identity).write(&file).map(|()| identity)
+        session::with_identity(context, &identity).write(&file)?;
+        Ok(identity)
     });
     let identity = written.inspect_err(|_| _ = std::fs::remove_file(&file))?;
     let expires_at_ms = good_until_ms(&identity.cert_der).unwrap_or_default();

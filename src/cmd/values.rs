@@ -8,8 +8,8 @@ use std::fmt;
 
 use tokio::io::AsyncBufRead;
 
-use crate::cmd::fail::Failure;
-use crate::cmd::lines::{LINE_MAX_BYTES, Lines};
+use crate::fail::Failure;
+use crate::lines::{LINE_MAX_BYTES, Lines};
 
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 const UTF16_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];

@@ -2,10 +2,10 @@
 
 use serde::Serialize;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Answer;
-use crate::cmd::global::Global;
-use crate::model::version::SUPPORTED;
+use crate::exit::Exit;
+use crate::fail::Answer;
+use crate::global::Global;
+use nodenomad_model::version::SUPPORTED;
 
 /// Print the version
 #[derive(Debug, clap::Args)]

@@ -9,9 +9,9 @@ use crossterm::cursor::MoveToPreviousLine;
 use crossterm::terminal::{Clear, ClearType};
 use tokio::time::MissedTickBehavior;
 
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
+use crate::fail::{Answer, Failure};
+use crate::spell;
+use crate::ui::Ui;
 
 /// How often, unless told.
 const EVERY: &str = "2s";

@@ -3,13 +3,13 @@
 use clap::Subcommand;
 use serde::Serialize;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::{session, table, txn};
-use crate::model::id::{MigrationId, NodeId, ShardId};
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{WhyGet, why_get::What};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::{session, table, txn};
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{WhyGet, why_get::What};
 
 /// Say why something is where it is, moves, waits or is stuck, and what would help
 #[derive(Debug, Subcommand)]

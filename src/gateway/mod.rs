@@ -1,18 +1,22 @@
-//! # The doors: other protocols than our own
+//! # Gateways: other databases' protocols
 //!
-//! Programs written for another database reach the cluster here. A door is open on any node, and each answers for
-//! the whole cluster: it speaks to that as a client, by the node's own identity, and judges itself what its caller
-//! may do.
+//! A gateway lets programs written for another database use the cluster. It can run on any node and serves the whole
+//! key space: it acts as a client with the node's identity, and checks its caller's permissions itself.
 //!
-//! | door | files |
+//! This crate has what all gateways share: [`tls`] for remote clients, and a client that calls its own node without
+//! the network ([`within`]). Each protocol is a crate in a folder below this one, which holds that protocol's syntax,
+//! number formats and errors.
+//!
+//! | folder | crate |
 //! |---|---|
-//! | Redis | [`redis`] |
+//! | `resp` | the wire format of Redis |
+//! | `lua` | the sandbox for scripts |
+//! | `redis` | the Redis gateway |
 //!
-//! Whoever comes from another machine speaks [`tls`], the same at all doors.
-//!
-//! Promises: a protocol's own rules (its text, numbers and errors) stay in its folder. Relies on
-//! [`crate::client`] for every read and write, on [`crate::node`] for who may do what. Does not: keep data.
+//! Gateways rely on [`nodenomad_client`] for every read and write, and on [`nodenomad_node`] for permissions. They
+//! store no data.
+
+#![forbid(unsafe_code)]
 
 pub mod tls;
 pub mod within;
-pub mod redis;

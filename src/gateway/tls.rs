@@ -31,16 +31,16 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::model::time::Timestamp;
-use crate::net::identity::{
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::identity::{
     Identity, IdentityError, KnownKeys, Lives, Peer, Trust, Validity, key_hash, peer_from_certificate,
 };
-use crate::net::tls;
-use crate::net::transport::source;
-use crate::node::meta::authority;
-use crate::node::meta::records::MetaError;
-use crate::node::serve::Requests;
-use crate::node::server::DoorParts;
+use nodenomad_net::tls;
+use nodenomad_net::transport::source;
+use nodenomad_node::meta::authority;
+use nodenomad_node::meta::records::MetaError;
+use nodenomad_node::serve::Requests;
+use nodenomad_node::server::DoorParts;
 
 /// What a TLS connection begins with.
 pub const FIRST_BYTE: u8 = 0x16;

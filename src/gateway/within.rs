@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use crate::client::here::{Here, Member};
-use crate::client::{Client, Options};
-use crate::model::id::NodeId;
-use crate::net::chance::Chance;
-use crate::net::transport::Address;
-use crate::net::wire::{Reply, Request};
-use crate::node::serve::Requests;
-use crate::node::server::DoorParts;
+use nodenomad_client::here::{Here, Member};
+use nodenomad_client::{Client, Options};
+use nodenomad_model::id::NodeId;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::transport::Address;
+use nodenomad_net::wire::{Reply, Request};
+use nodenomad_node::serve::Requests;
+use nodenomad_node::server::DoorParts;
 
 /// How often the cluster is tried again.
 const CONNECT_EVERY: Duration = Duration::from_secs(1);

@@ -271,5 +271,9 @@ fn heirs<'a>(
     })
 }
 
+// The name in release 0.1.0.
+#[doc(hidden)]
+pub use self::LeadershipRefusal as Refusal;
+
 #[cfg(test)]
 mod tests;

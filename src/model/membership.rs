@@ -132,5 +132,9 @@ fn remove(
     Ok(NodeState::Left)
 }
 
+// The name in release 0.1.0.
+#[doc(hidden)]
+pub use self::MembershipRefusal as Refusal;
+
 #[cfg(test)]
 mod tests;

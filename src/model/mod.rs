@@ -25,6 +25,8 @@
 //! Relies on nothing. Does not: wait, read a clock, draw a random number, touch a file, a socket or a
 //! terminal.
 
+#![forbid(unsafe_code)]
+
 pub mod wire;
 pub mod id;
 pub mod life;

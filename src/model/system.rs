@@ -260,6 +260,13 @@ fn parse_number(digits: &str) -> Option<u64> {
     digits.parse().ok().filter(|_| exact)
 }
 
+/// The name of a Lua script in [`SystemKey::Script`]: the SHA-1 of its text in lowercase hexadecimal, as Redis
+/// clients compute it.
+pub fn script_digest(text: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, text);
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -38,3 +38,18 @@ impl Membership {
         self.configs.iter().any(|set| set.replicas.contains(&replica))
     }
 }
+
+// The names in release 0.1.0.
+#[doc(hidden)]
+pub use self::Direction as Course;
+
+#[doc(hidden)]
+impl Migration {
+    pub fn course(&self) -> Direction {
+        self.direction()
+    }
+
+    pub fn set_course(&mut self, value: Direction) {
+        self.set_direction(value);
+    }
+}

@@ -9,9 +9,10 @@
 //! that a run is to be caught with, if it is to have one: this is how it is known that the simulation would
 //! notice. Where a bug has a line in the code, the code beside it is what must hold.
 //!
-//! Without the feature `simulation`, which nothing but the tests of this crate switches on, both are
-//! constantly false and cost nothing. With it they are false on every thread that has not been armed, so
-//! tests with real processes are not touched.
+//! Both exist only in builds with debug assertions ([`ENABLED`]). In the `release` and `dist` profiles they are the
+//! constant `false`, and the optimizer removes the code behind them. A Cargo feature could not guarantee this, because
+//! Cargo unifies features across a workspace. With debug assertions they are false on every thread that has not called
+//! [`arm`], and only tests call it.
 
 /// An enum that knows all its variants, so that none can be left out where each is meant.
 macro_rules! listed {
@@ -154,37 +155,36 @@ listed! {
     }
 }
 
-#[cfg(feature = "simulation")]
-pub use armed::{Armed, arm, disarm, fault, first_told, planted};
+/// Whether this build contains fault points and planted bugs.
+pub const ENABLED: bool = cfg!(debug_assertions);
+
+#[doc(hidden)]
+pub use armed::{Armed, arm, disarm};
 
 /// True if there is to be a fault here.
-#[cfg(not(feature = "simulation"))]
 #[inline(always)]
-pub const fn fault(_: Point) -> bool {
-    false
+pub fn fault(point: Point) -> bool {
+    ENABLED && armed::fault(point)
 }
 
 /// True if this bug is to be there.
-#[cfg(not(feature = "simulation"))]
 #[inline(always)]
-pub const fn planted(_: Bug) -> bool {
-    false
+pub fn planted(bug: Bug) -> bool {
+    ENABLED && armed::planted(bug)
 }
 
-/// What is told of something now. Only with this bug it is what was told of it first.
-#[cfg(not(feature = "simulation"))]
+/// Returns `now`. If `bug` is planted, returns the first value that was passed for `of` instead.
 #[inline(always)]
-pub const fn first_told(_: Bug, _: (u64, u64), now: bool) -> bool {
-    now
+pub fn first_told(bug: Bug, of: (u64, u64), now: bool) -> bool {
+    if ENABLED { armed::first_told(bug, of, now) } else { now }
 }
 
-#[cfg(feature = "simulation")]
 mod armed {
     use std::cell::RefCell;
     use std::collections::BTreeMap;
 
-    use super::{Bug, Point};
-    use crate::net::chance::Chance;
+    use super::{Bug, ENABLED, Point};
+    use crate::chance::Chance;
 
     /// Whether a run has a point at all is drawn, and how often it fires then, in thousandths, up to this.
     const PERMILLE_MAX: u64 = 200;
@@ -230,7 +230,13 @@ mod armed {
     }
 
     /// From now on there are faults on this thread.
+    ///
+    /// # Panics
+    /// In a build without fault points, where a simulation would silently test less than it reports.
     pub fn arm(armed: Armed) {
+        if !ENABLED {
+            panic!("this build has no fault points; use `--profile search` instead of `--release`");
+        }
         ARMED.set(Some(armed));
     }
 
@@ -239,8 +245,7 @@ mod armed {
         ARMED.take().map(|armed| armed.fired).unwrap_or_default()
     }
 
-    /// True if there is to be a fault here.
-    pub fn fault(point: Point) -> bool {
+    pub(super) fn fault(point: Point) -> bool {
         ARMED.with_borrow_mut(|armed| {
             let Some(armed) = armed else { return false };
             let odds = armed.odds.get(&point).copied().unwrap_or(0);
@@ -252,13 +257,11 @@ mod armed {
         })
     }
 
-    /// True if this bug is to be there.
-    pub fn planted(bug: Bug) -> bool {
+    pub(super) fn planted(bug: Bug) -> bool {
         ARMED.with_borrow(|armed| armed.as_ref().is_some_and(|armed| armed.bug == Some(bug)))
     }
 
-    /// What is told of something now. Only with this bug it is what was told of it first.
-    pub fn first_told(bug: Bug, of: (u64, u64), now: bool) -> bool {
+    pub(super) fn first_told(bug: Bug, of: (u64, u64), now: bool) -> bool {
         ARMED.with_borrow_mut(|armed| {
             let armed = armed.as_mut().filter(|armed| armed.bug == Some(bug));
             armed.map_or(now, |armed| *armed.told.entry(of).or_insert(now))
@@ -269,7 +272,7 @@ mod armed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::chance::Chance;
+    use crate::chance::Chance;
 
     #[test]
     fn nothing_happens_on_a_thread_that_is_not_armed() {

@@ -109,7 +109,7 @@ pub fn allows(shape: Shape, kind: u16, class: Class, peer: &Peer) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::NodeId;
+    use nodenomad_model::id::NodeId;
 
     /// Calls without a check are how strangers get in by a side door: a new call without a rule fails here.
     #[test]

@@ -95,3 +95,9 @@ pub mod renewal;
 pub mod listener;
 #[doc(hidden)]
 pub mod http;
+
+/// The name of [`fault`] in release 0.1.0.
+#[doc(hidden)]
+pub mod trouble {
+    pub use crate::fault::{Bug, Point, fault as trouble, planted};
+}

@@ -25,12 +25,12 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::model::id::NodeId;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::happy_eyeballs::first_of;
-use crate::net::rpc::Caller;
-use crate::net::transport::{Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, Transport};
+use crate::chance::Chance;
+use crate::exec::Exec;
+use crate::happy_eyeballs::first_of;
+use crate::rpc::Caller;
+use crate::transport::{Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, Transport};
+use nodenomad_model::id::NodeId;
 
 /// Wait after the first failed attempt, milliseconds (drawn from the upper half).
 pub const BACKOFF_MIN_MS: u64 = 50;

@@ -1,4 +1,4 @@
-//! Calls and streams of frames above any [`crate::net::transport`].
+//! Calls and streams of frames above any [`crate::transport`].
 //!
 //! Every stream begins with one byte that says what it is, then come payloads: `u32` length, that many bytes
 //! (all numbers little-endian).
@@ -55,8 +55,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::model::txn;
-use crate::net::transport::{Class, Connection};
+use crate::transport::{Class, Connection};
+use nodenomad_model::txn;
 
 pub use caller::Caller;
 pub use counts::ServeCounts;

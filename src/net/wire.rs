@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use crate::model::state::{MigrationState, NodeCondition, ReplicaState};
+use nodenomad_model::state::{MigrationState, NodeCondition, ReplicaState};
 
 include!(concat!(env!("OUT_DIR"), "/nodenomad.net.rs"));
 

@@ -65,10 +65,10 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::model::config::Settings;
-use crate::model::id::ShardId;
-use crate::model::wire::{Write, operation};
-use crate::net::exec::Exec;
+use nodenomad_model::config::Settings;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::wire::{Write, operation};
+use nodenomad_net::exec::Exec;
 
 use super::disk::Disk;
 use super::wal::{SEGMENT_BYTES, Wal};
@@ -230,9 +230,9 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::model::wire::{Delete, Operation, Put};
-    use crate::node::disk::sim::SimDisk;
-    use crate::node::wal::WalOptions;
+    use crate::disk::sim::SimDisk;
+    use crate::wal::WalOptions;
+    use nodenomad_model::wire::{Delete, Operation, Put};
 
     const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 

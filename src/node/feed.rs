@@ -1,4 +1,4 @@
-//! Answering those who listen to a shard: see [`crate::model::feed`] for what they are told.
+//! Answering those who listen to a shard: see [`nodenomad_model::feed`] for what they are told.
 //!
 //! A question waits here until something has happened to its keys, or for its time. Nothing is remembered of
 //! it after that.
@@ -12,10 +12,10 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::model::feed::{ChangePage, VersionPage, VersionQuery};
-use crate::model::key::KeyRange;
-use crate::model::time::Timestamp;
-use crate::net::wire::Consistency;
+use nodenomad_model::feed::{ChangePage, VersionPage, VersionQuery};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::Consistency;
 
 use super::clock::Clock;
 use super::raft::group::ConfirmError;

@@ -28,8 +28,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::model::id::ShardId;
-use crate::net::exec::Exec;
+use nodenomad_model::id::ShardId;
+use nodenomad_net::exec::Exec;
 
 use super::clock::Clock;
 use super::disk_space::DiskSpace;

@@ -26,9 +26,9 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use crate::model::id::{NodeId, ShardId};
-use crate::net::exec::Exec;
-use crate::net::fault::{Point, fault};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Point, fault};
 
 use super::disk_space::DiskSpace;
 use super::histogram::Histogram;

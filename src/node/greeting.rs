@@ -1,6 +1,6 @@
 //! What members say to each other first, on every new connection, before a vote or an entry passes over it.
 //!
-//! The first exchange is a pulse ([`crate::node::pulse`] has what else it is for), so that programs which
+//! The first exchange is a pulse ([`crate::pulse`] has what else it is for), so that programs which
 //! know nothing of greetings answer as they do to any. The answer also names the calls that came with later
 //! releases: nobody is asked what it does not know. From the answer a node learns whether it may take
 //! part. One that may not stops, and says why and what to do; it cannot be trusted to find out by itself:
@@ -15,7 +15,7 @@
 //! - Who was removed does not go on as if nothing had happened, whether it ran meanwhile or not: guarded by
 //!   `cluster::expelled::a_removed_node_is_refused_and_stops`.
 //!
-//! Does not: judge what somebody asks ([`crate::node::serve`] does).
+//! Does not: judge what somebody asks ([`crate::serve`] does).
 
 use std::sync::Arc;
 
@@ -23,13 +23,13 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::model::id::NodeId;
-use crate::model::life::Life;
-use crate::net::fault::{Point, fault};
-use crate::net::kind;
-use crate::net::peers::Greeter;
-use crate::net::rpc::Caller;
-use crate::net::wire::{self, Pulse, PulseReply};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::life::Life;
+use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::kind;
+use nodenomad_net::peers::Greeter;
+use nodenomad_net::rpc::Caller;
+use nodenomad_net::wire::{self, Pulse, PulseReply};
 
 use super::life::Lives;
 use super::member::Stopped;

@@ -31,8 +31,8 @@ use futures_util::StreamExt;
 use futures_util::stream::iter;
 use tokio::time::{Instant, sleep};
 
-use crate::model::id::{NodeId, ReplicaId};
-use crate::net::fault::{Bug, planted};
+use nodenomad_model::id::{NodeId, ReplicaId};
+use nodenomad_net::fault::{Bug, planted};
 
 use super::clock::{AHEAD_MAX_MS, Clock};
 use super::disk_space::DiskSpace;
@@ -129,9 +129,9 @@ fn next_leader(status: &GroupStatus, own: ReplicaId, fits: impl Fn(&Voter) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::state::ReplicaState;
-    use crate::model::wire::{Member, Membership, VoterSet};
-    use crate::node::raft::group::Leadership;
+    use crate::raft::group::Leadership;
+    use nodenomad_model::state::ReplicaState;
+    use nodenomad_model::wire::{Member, Membership, VoterSet};
 
     #[test]
     fn who_is_given_a_shard() {

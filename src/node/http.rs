@@ -27,10 +27,10 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use tokio::sync::watch;
 
-use crate::model::id::ShardId;
-use crate::net::exec::Exec;
-use crate::net::http::{self, HttpLimits};
-use crate::net::listener::{ConnectionLimits, Listener};
+use nodenomad_model::id::ShardId;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::http::{self, HttpLimits};
+use nodenomad_net::listener::{ConnectionLimits, Listener};
 
 use super::metrics::Metrics;
 use super::shards::Shards;

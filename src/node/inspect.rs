@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::model::id::{ReplicaId, ShardId};
+use nodenomad_model::id::{ReplicaId, ShardId};
 
 use super::disk::look::LookDisk;
 use super::replica::directory;

@@ -51,8 +51,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::model::id::NodeId;
-use crate::model::life::Life;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::life::Life;
 
 use super::disk::{Disk, lacks_room};
 use super::member::{read_file, write_file};
@@ -275,10 +275,10 @@ fn write(disk: &dyn Disk, record: &Record) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::chance::Chance;
-    use crate::net::exec::Exec;
-    use crate::node::disk::sim::SimDisk;
-    use crate::node::wal::{GroupId, LogPoint, Record as Entry, WalOptions};
+    use crate::disk::sim::SimDisk;
+    use crate::wal::{GroupId, LogPoint, Record as Entry, WalOptions};
+    use nodenomad_net::chance::Chance;
+    use nodenomad_net::exec::Exec;
 
     const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
     const OTHER: NodeId = NodeId(2);

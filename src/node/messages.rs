@@ -47,10 +47,10 @@ use prost::Message as _;
 use tokio::sync::broadcast;
 use tokio::time::Instant;
 
-use crate::model::id::NodeId;
-use crate::net::exec::Exec;
-use crate::net::peers::Peers;
-use crate::net::wire::{
+use nodenomad_model::id::NodeId;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::peers::Peers;
+use nodenomad_net::wire::{
     ListenersReply, MessageReply, MessageRequest, Missed, Notice, Publish, message_request::Body,
 };
 
@@ -148,7 +148,7 @@ impl Messages {
     /// Who listens, in the whole cluster: to each of these channels, to how many patterns, and which channels there
     /// are that match.
     pub async fn listeners(&self, channels: &[Bytes], pattern: Option<Bytes>) -> ListenersReply {
-        let asked = crate::net::wire::Listeners { channels: channels.to_vec(), pattern };
+        let asked = nodenomad_net::wire::Listeners { channels: channels.to_vec(), pattern };
         let others = self.others.all().into_iter();
         let told = join_all(others.map(|node| self.others.ask(node, Body::Listeners(asked.clone())))).await;
         let mut sum = self.own_listeners(&asked);
@@ -219,7 +219,7 @@ impl Messages {
         }
     }
 
-    fn own_listeners(&self, asked: &crate::net::wire::Listeners) -> ListenersReply {
+    fn own_listeners(&self, asked: &nodenomad_net::wire::Listeners) -> ListenersReply {
         ListenersReply {
             counts: self.listeners.counts(&asked.channels),
             channels: asked.pattern.as_ref().map(|it| self.listeners.channels(it)).unwrap_or_default(),

@@ -1,6 +1,7 @@
 //! # One member of the cluster
 //!
-//! The only room that holds data. From the bottom:
+//! The only part that holds data. The folders `machine`, `wal`, `store` and `replication` are crates of their own,
+//! which this crate re-exports. From the bottom:
 //!
 //! | about | files |
 //! |---|---|
@@ -25,23 +26,18 @@
 //! Promises: nothing is acknowledged that is not on a majority's disks; whatever is read linearizably was
 //! confirmed by a majority after the question; what the disk did not do stops the node.
 //!
-//! Relies on [`crate::model`] for every rule, on [`crate::net`] for who somebody is. Does not print, read the
+//! Relies on [`nodenomad_model`] for every rule, on [`nodenomad_net`] for who somebody is. Does not print, read the
 //! environment or know where it was started from.
 
-pub mod process;
-pub mod histogram;
+#![forbid(unsafe_code)]
+
+pub use nodenomad_machine::{clock, disk, heap, histogram, member, process, versions, wall_clock};
+pub use nodenomad_replication::{raft, replica, shards};
+pub use nodenomad_store as store;
+pub use nodenomad_wal as wal;
+
 pub mod redis_counts;
 pub mod request_counts;
-pub mod wall_clock;
-pub mod clock;
-pub mod disk;
-pub mod versions;
-pub mod member;
-pub mod wal;
-pub mod store;
-pub mod raft;
-pub mod replica;
-pub mod shards;
 pub mod disk_space;
 pub mod file_room;
 pub mod life;
@@ -59,7 +55,6 @@ pub mod messages;
 pub mod audit;
 pub mod sign_in;
 pub mod serve;
-pub mod heap;
 pub mod metrics;
 pub mod http;
 pub mod running;

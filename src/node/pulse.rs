@@ -2,7 +2,7 @@
 //!
 //! A group that nobody uses sends heartbeats and counts down elections all the same; with hundreds of groups
 //! that is a quarter of a core. So a group that has been idle for `hibernate_after_ms` sleeps: its replicas'
-//! ticks are off ([`crate::node::raft::group`] has the states of one replica). What the ticks did for each
+//! ticks are off ([`crate::raft::group`] has the states of one replica). What the ticks did for each
 //! group, finding a dead leader, is done once for each pair of machines: by the pulse, a call twice a second
 //! between machines that share a shard.
 //!
@@ -31,7 +31,7 @@
 //!   roused, a few at a time and one of each group first, and elect as ever. Nobody needs to ask for
 //!   anything. Its own pulses are no answer: it may be heard and hear nobody.
 //! - *A disk that hangs*: its machine neither sends nor answers the pulse, so that it is silent
-//!   ([`crate::node::stall`]).
+//!   ([`crate::stall`]).
 //! - *A new incarnation*: a machine's process is another than before. Sleeping leaders with members there
 //!   wake, so that these learn who leads and what is committed; sleeping followers of a leader there are
 //!   roused.
@@ -78,15 +78,15 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::model::config::Settings;
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::time::CLOCK_BOUND_MS;
-use crate::net::exec::Exec;
-use crate::net::fault::{Point, fault};
-use crate::net::kind;
-use crate::net::peers::Peers;
-use crate::net::transport::Class;
-use crate::net::wire::{Pulse, PulseReply, Rouse, Sleep};
+use nodenomad_model::config::Settings;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::time::CLOCK_BOUND_MS;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::kind;
+use nodenomad_net::peers::Peers;
+use nodenomad_net::transport::Class;
+use nodenomad_net::wire::{Pulse, PulseReply, Rouse, Sleep};
 
 use super::clock::{Clock, TimeTold};
 use super::disk_space::DiskSpace;

@@ -2,7 +2,7 @@
 //!
 //! A link may carry one way only. A leader that hears nobody, but is heard, can confirm no read and commit no
 //! write; its heartbeats keep its followers from electing another all the same. So a leader that no quorum
-//! has acknowledged for [`NO_QUORUM_AFTER`] falls *silent* ([`crate::node::raft::silence`]): its followers
+//! has acknowledged for [`NO_QUORUM_AFTER`] falls *silent* ([`crate::raft::silence`]): its followers
 //! miss it and elect as they do when a machine is dead, within about two seconds.
 //!
 //! | state | what it is | left by |
@@ -25,7 +25,7 @@
 //! ## When it does not count
 //!
 //! - *Asleep*, nobody sends heartbeats, and there is nothing to acknowledge. The machine's pulse tells
-//!   whether it hears anybody ([`crate::node::pulse`]). A leader that wakes counts from then.
+//!   whether it hears anybody ([`crate::pulse`]). A leader that wakes counts from then.
 //! - *Held up*: a process that stood still finds old acknowledgements, and new ones waiting. It counts from
 //!   when it goes on.
 //!
@@ -43,7 +43,7 @@
 //! - Sleep is no lack of a quorum: guarded by `cluster::quorum::a_sleeping_leader_does_not_fall_silent`.
 //! - Who stood still does not fall silent for that: guarded by `cluster::quorum::who_stood_still_leads_on`.
 //! - It ends no silence of a disk that hangs, and is not ended by it: guarded by
-//!   `node::raft::silence::tests::one_cause_does_not_end_another`.
+//!   `node::replication::raft::silence::tests::one_cause_does_not_end_another`.
 //!
 //! Does not: step down. Who leads is decided by elections alone.
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 
-use crate::net::wire::RedisStatus;
-use crate::node::histogram::Histogram;
+use crate::histogram::Histogram;
+use nodenomad_net::wire::RedisStatus;
 
 /// What a command is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 
-use crate::net::kind::RULES;
-use crate::net::wire::{Failure, FailureCode, reply, request};
-use crate::node::histogram::Histogram;
-use crate::node::redis_counts::RedisCounts;
+use crate::histogram::Histogram;
+use crate::redis_counts::RedisCounts;
+use nodenomad_net::kind::RULES;
+use nodenomad_net::wire::{Failure, FailureCode, reply, request};
 
 /// What clients may ask, as it is told.
 const OPERATIONS: [&str; 13] = [

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::model::id::NodeId;
-use crate::model::wire::AuthorityRecord;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::identity::{KnownKeys, Secrets};
-use crate::net::transport::{Address, Transport};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::wire::AuthorityRecord;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{KnownKeys, Secrets};
+use nodenomad_net::transport::{Address, Transport};
 
 use super::clock::Clock;
 use super::disk::Disk;

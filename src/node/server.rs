@@ -12,13 +12,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::id::{NodeId, ShardId};
-use crate::model::wire::NodeRecord;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::identity::{Identity, IdentityError, Secrets, fingerprint, key_hash};
-use crate::net::transport::{Address, Transport};
-use crate::net::wire::{AdminRequest, TokenNew, admin_request};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::wire::NodeRecord;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Identity, IdentityError, Secrets, fingerprint, key_hash};
+use nodenomad_net::transport::{Address, Transport};
+use nodenomad_net::wire::{AdminRequest, TokenNew, admin_request};
 
 use super::disk::Disk;
 use super::disk::real::RealDisk;

@@ -26,11 +26,11 @@ use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use crate::model::access::directory::{password_id, public};
-use crate::model::wire::{CredentialKind, CredentialRecord};
-use crate::net::exec::Exec;
-use crate::net::identity::password::{KeptPassword, PASSWORD_MAX_BYTES};
-use crate::net::identity::secret_matches;
+use nodenomad_model::access::directory::{password_id, public};
+use nodenomad_model::wire::{CredentialKind, CredentialRecord};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::password::{KeptPassword, PASSWORD_MAX_BYTES};
+use nodenomad_net::identity::secret_matches;
 
 use super::clock::Clock;
 use super::meta::view::Cluster;

@@ -3,7 +3,7 @@
 //! A disk may neither do what it is asked nor say that it failed, for a minute or for ever. The node lives
 //! on, and its heartbeats would keep it leader of shards that it cannot serve. So when the write-ahead log
 //! has finished nothing for [`STALL_AFTER`] although something waits, the node is *stalled*: all its replicas
-//! fall silent, those of the meta shard too ([`crate::node::raft::silence`]). They send no heartbeats, do not
+//! fall silent, those of the meta shard too ([`crate::raft::silence`]). They send no heartbeats, do not
 //! ask for votes, and refuse writes, linearizable reads and the messages of Raft; and the machine does not
 //! answer the pulse, so that sleeping followers wake and elect. The others find themselves leaders as they do
 //! when a machine is dead, about two seconds later. As soon as the log moves again, the replicas speak again,

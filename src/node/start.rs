@@ -23,14 +23,14 @@ use std::sync::Arc;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{Semaphore, watch};
 
-use crate::model::backup::Holds;
-use crate::model::config::Settings;
-use crate::model::id::{NodeId, ShardId};
-use crate::model::wire::NodeRecord;
-use crate::net::exec::Exec;
-use crate::net::peers::Peers;
-use crate::net::rpc::{ServeCounts, ServeLimits, serve};
-use crate::net::transport::{Address, Transport};
+use nodenomad_model::backup::Holds;
+use nodenomad_model::config::Settings;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::wire::NodeRecord;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::peers::Peers;
+use nodenomad_net::rpc::{ServeCounts, ServeLimits, serve};
+use nodenomad_net::transport::{Address, Transport};
 
 use super::audit::Audit;
 use super::clock::Clock;

@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use crate::model::evaluate::ShardState;
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Draft;
-use crate::model::time::Timestamp;
-use crate::model::txn::{End, TxnId};
-use crate::model::wire::{self, entry::Kind};
-use crate::net::exec::Exec;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Draft;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{End, TxnId};
+use nodenomad_model::wire::{self, entry::Kind};
+use nodenomad_net::exec::Exec;
 
 use super::disk::Disk;
 use super::disk::look::LookDisk;

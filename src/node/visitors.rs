@@ -9,9 +9,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::access::Directory;
-use crate::net::transport::{Connection, Peer};
-use crate::net::wire::ClientSeen;
+use nodenomad_model::access::Directory;
+use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_net::wire::ClientSeen;
 
 /// Certificates that are remembered; more are not noted.
 const VISITORS_MAX: usize = 256;

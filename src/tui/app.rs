@@ -14,9 +14,9 @@ use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, MouseButton, MouseEvent,
 use ratatui::layout::{Position, Rect};
 use tokio::time::Instant;
 
-use crate::model::id::{MigrationId, ShardId};
-use crate::model::state::MigrationState;
-use crate::net::wire::{MapReply, MigrationOrderKind, MonitorReply, MonitorRequest};
+use nodenomad_model::id::{MigrationId, ShardId};
+use nodenomad_model::state::MigrationState;
+use nodenomad_net::wire::{MapReply, MigrationOrderKind, MonitorReply, MonitorRequest};
 
 use super::keys::{self, Wish};
 use super::list::{Cursor, Sorting};
@@ -302,7 +302,7 @@ impl App {
             Screen::Nodes => {
                 let Some(node) = self.selected_node().map(|node| node.view.id) else { return };
                 self.show(Screen::Shards);
-                self.filter = crate::model::id::NodeId(node).to_string();
+                self.filter = nodenomad_model::id::NodeId(node).to_string();
                 return;
             }
             // Its details alone.
@@ -367,7 +367,7 @@ impl App {
                 Some(format!("nomad why shard {}", ShardId(self.selected_shard()?.view.id)))
             }
             Screen::Nodes => {
-                Some(format!("nomad why node {}", crate::model::id::NodeId(self.selected_node()?.view.id)))
+                Some(format!("nomad why node {}", nodenomad_model::id::NodeId(self.selected_node()?.view.id)))
             }
             Screen::Migrations => {
                 let one = self.selected_migration()?;

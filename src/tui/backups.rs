@@ -1,9 +1,9 @@
 //! What there is to say of backups: how much would be lost with all nodes, how far back one can go, and what is wrong.
 
-use crate::model::backup::{Backups, LOG_LATE_MS};
-use crate::model::time::Timestamp;
-use crate::model::wire::{BackupDone, BackupLog};
-use crate::net::wire::BackupReply;
+use nodenomad_model::backup::{Backups, LOG_LATE_MS};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{BackupDone, BackupLog};
+use nodenomad_net::wire::BackupReply;
 
 use super::escape;
 use super::look::State;

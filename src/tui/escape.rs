@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 
-use crate::model::time::Timestamp;
+use nodenomad_model::time::Timestamp;
 
 /// A value for a terminal: text as it is, lines and tabs included; what cannot be printed as `\xNN`.
 pub fn value(bytes: &[u8]) -> String {

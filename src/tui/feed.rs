@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::client::{Client, Error};
-use crate::net::wire::{MonitorReply, MonitorRequest};
+use nodenomad_client::{Client, Error};
+use nodenomad_net::wire::{MonitorReply, MonitorRequest};
 
 use super::app::Event;
 

@@ -2,10 +2,10 @@
 
 use serde::{Serialize, Serializer};
 
-use crate::model::id::{MigrationId, NodeId, ShardId};
-use crate::model::job::migration::Stage;
-use crate::model::state::MigrationState;
-use crate::net::wire::MigrationStatus;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::job::migration::Stage;
+use nodenomad_model::state::MigrationState;
+use nodenomad_net::wire::MigrationStatus;
 
 use super::spell;
 

@@ -34,6 +34,9 @@
 //! Relies on the client library to find whoever can answer. Does not: know the environment, files or
 //! arguments (`cmd` does), keep anything after it ends.
 
+// One test reads the processor time through libc.
+#![cfg_attr(not(test), forbid(unsafe_code))]
+
 pub mod escape;
 pub mod spell;
 pub mod view;

@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::model::config::HEARTBEAT_MAX_MS;
-use crate::model::id::{NodeId, ShardId};
-use crate::model::state::{NodeCondition, ReplicaState};
-use crate::model::wire::{PlanRecord, ShardRecord};
-use crate::net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, ShardLoad};
+use nodenomad_model::config::HEARTBEAT_MAX_MS;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::state::{NodeCondition, ReplicaState};
+use nodenomad_model::wire::{PlanRecord, ShardRecord};
+use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, ShardLoad};
 
 use super::backups;
 use super::look::State;
@@ -165,7 +165,7 @@ fn shards(
     let reports = told.nodes.iter().flat_map(|node| &node.replicas);
     let mut watermarks: HashMap<u64, u64> = HashMap::new();
     for report in reports.filter(|report| report.is_leader()) {
-        watermarks.insert(report.shard, crate::model::time::Timestamp(report.watermark).ms());
+        watermarks.insert(report.shard, nodenomad_model::time::Timestamp(report.watermark).ms());
     }
     let shard = |view: ShardView| {
         let load = loads.get(&view.id).copied().unwrap_or_default();
@@ -367,7 +367,7 @@ fn remarks(health: &Health, nodes: &[Node], shards: &[Shard]) -> Vec<Remark> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tui::tests::world::{self, told};
+    use crate::tests::world::{self, told};
 
     fn texts(picture: &Picture) -> Vec<(State, String)> {
         picture.remarks.iter().map(|remark| (remark.state, remark.text.clone())).collect()

@@ -21,9 +21,9 @@ use ratatui::backend::CrosstermBackend;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::model::id::MigrationId;
-use crate::net::wire::{MigrationOrder, MigrationOrderKind, admin_request};
+use nodenomad_client::Client;
+use nodenomad_model::id::MigrationId;
+use nodenomad_net::wire::{MigrationOrder, MigrationOrderKind, admin_request};
 
 use super::app::{App, Effect, Event, Options};
 use super::draw;

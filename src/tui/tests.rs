@@ -1,6 +1,6 @@
 //! The monitor without a terminal: whole frames as text, and a random walk.
 //!
-//! `INSTA_UPDATE=always cargo test --lib tui::tests` writes the pictures anew, in `snapshots/`.
+//! `INSTA_UPDATE=always cargo test -p nodenomad-tui` writes the pictures anew, in `snapshots/`.
 
 pub mod world;
 
@@ -17,7 +17,7 @@ use super::draw::{draw, lines, places};
 use super::keys;
 use super::look::Look;
 use super::tabs::Screen;
-use crate::net::wire::{MapReply, MigrationOrderKind, MonitorReply};
+use nodenomad_net::wire::{MapReply, MigrationOrderKind, MonitorReply};
 
 const SIZES: [(u16, u16); 6] = [(160, 50), (100, 30), (80, 24), (60, 15), (20, 3), (1, 1)];
 const EVERY: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ No state is told by colour alone: `●` is well, `▶` is under way, `▲` wants
 /// Compares, or writes with `NODENOMAD_TEST_WRITE=1`, so that nobody reads about a screen that is no more.
 #[tokio::test(start_paused = true)]
 async fn pictures_in_the_documentation_are_the_programs_own() {
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let (readme, monitor) = (root.join("README.md"), root.join("docs/monitor.md"));
     let page = Screen::ALL.into_iter().enumerate().fold(MONITOR_HEAD.to_owned(), |page, (n, screen)| {
         let mut app = watching(false);

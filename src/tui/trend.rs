@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
-use crate::model::latency;
-use crate::net::wire::{Event, EventKind, Moment, MonitorReply};
+use nodenomad_model::latency;
+use nodenomad_net::wire::{Event, EventKind, Moment, MonitorReply};
 
 /// Moments and events that are remembered.
 const MOMENTS_MAX: usize = 3600;

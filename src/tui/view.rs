@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
 
-use crate::model::key::Key;
-use crate::model::map::NodeState;
-use crate::model::state::{NodeCondition, ReplicaState};
-use crate::model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
-use crate::net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
+use nodenomad_model::key::Key;
+use nodenomad_model::map::NodeState;
+use nodenomad_model::state::{NodeCondition, ReplicaState};
+use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
+use nodenomad_net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
 
 use super::escape;
 
@@ -388,7 +388,7 @@ fn bound(internal: &[u8]) -> Option<(Option<String>, Option<String>)> {
     }
     // Where the system's keys end the user's begin; in the system's own spelling that is after all of `_/`.
     let name: &[u8] = match internal {
-        start if start == Key::FIRST.as_bytes() => crate::model::key::SYSTEM_PREFIX,
+        start if start == Key::FIRST.as_bytes() => nodenomad_model::key::SYSTEM_PREFIX,
         end => &end[1..],
     };
     Some(match std::str::from_utf8(name) {

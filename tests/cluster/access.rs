@@ -10,28 +10,28 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::key::{KEY_MAX_BYTES, Key, VALUE_DEFAULT_MAX_BYTES};
-use nodenomad::model::token::USES_MAX;
-use nodenomad::model::version::SUPPORTED;
-use nodenomad::model::wire::{Operation, Put, Write, operation};
-use nodenomad::net::kind::{self, RULES, Shape};
-use nodenomad::net::rpc::{Caller, FrameStream, open_stream};
-use nodenomad::net::transport::sim::SimTransport;
-use nodenomad::net::transport::{Address, Class, Connection, Peer, Transport};
-use nodenomad::net::wire::{
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::{KEY_MAX_BYTES, Key, VALUE_DEFAULT_MAX_BYTES};
+use nodenomad_model::token::USES_MAX;
+use nodenomad_model::version::SUPPORTED;
+use nodenomad_model::wire::{Operation, Put, Write, operation};
+use nodenomad_net::kind::{self, RULES, Shape};
+use nodenomad_net::rpc::{Caller, FrameStream, open_stream};
+use nodenomad_net::transport::sim::SimTransport;
+use nodenomad_net::transport::{Address, Class, Connection, Peer, Transport};
+use nodenomad_net::wire::{
     self, AdminRequest, Failure, FailureCode, JoinReply, JoinRequest, NodeStatus, Reply, Report, ReportReply,
     Request, TokenNew, admin_request, reply, request,
 };
-use nodenomad::node::meta::controller::tokens::{TOKEN_MAX_MS, TOKENS_MAX};
-use nodenomad::node::replica::{QUEUE_MAX, READERS_MAX, Rejected, WAITING_MAX};
-use nodenomad::node::serve::intake::REQUESTS_MAX;
-use nodenomad::node::serve::{PAGE_MAX_BYTES, PAGE_MAX_ROWS, TIMEOUT_MAX};
+use nodenomad_node::meta::controller::tokens::{TOKEN_MAX_MS, TOKENS_MAX};
+use nodenomad_node::replica::{QUEUE_MAX, READERS_MAX, Rejected, WAITING_MAX};
+use nodenomad_node::serve::intake::REQUESTS_MAX;
+use nodenomad_node::serve::{PAGE_MAX_BYTES, PAGE_MAX_ROWS, TIMEOUT_MAX};
 use prost::Message;
 use tokio::time::{Instant, timeout};
 
-use crate::simulated::machine::EXEC;
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::machine::EXEC;
+use nodenomad_simulation::{World, for_seeds};
 
 /// In simulated time: no answer takes so long.
 const SOON: Duration = Duration::from_secs(5);

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use nodenomad::model::id::NodeId;
+use nodenomad_model::id::NodeId;
 use serde_json::Value;
 
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::{World, for_seeds};
 
 /// What each node's log says.
 async fn told(world: &World, n: usize) -> Vec<Value> {

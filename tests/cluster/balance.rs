@@ -6,16 +6,16 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::{Client, ErrorOutcome};
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::wire::{PlanRecord, PlannedMove};
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{
+use nodenomad_client::{Client, ErrorOutcome};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::wire::{PlanRecord, PlannedMove};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{
     LeadSet, MigrationList, MigrationStatus, NodeOrder, NodeOrderKind, PlanApply, PlanGet, PlanList, plan_get,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 /// By then everything has moved that is to move: shards are small.
 const LIMIT: Duration = Duration::from_secs(180);

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::{Client, PutOptions};
-use nodenomad::model::id::ShardId;
+use nodenomad_client::{Client, PutOptions};
+use nodenomad_model::id::ShardId;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::{World, for_seeds};
 
 const HOUR_MS: i64 = 3_600_000;
 /// One on each shard of user data.

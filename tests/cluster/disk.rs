@@ -9,37 +9,35 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::Error;
-use nodenomad::model::id::ShardId;
-use nodenomad::model::wire;
-use nodenomad::net::fault::{Armed, Bug, Point, arm, disarm};
-use nodenomad::node::disk::Disk;
-use nodenomad::node::raft::group::GroupStatus;
-use nodenomad::node::raft::machine::{SnapshotMeta, SnapshotSource};
-use nodenomad::node::raft::types;
-use nodenomad::node::wal::GroupId;
+use nodenomad_client::Error;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::wire;
+use nodenomad_net::fault::{Armed, Bug, Point, arm, disarm};
+use nodenomad_node::disk::Disk;
+use nodenomad_node::raft::group::GroupStatus;
+use nodenomad_node::raft::machine::{SnapshotMeta, SnapshotSource};
+use nodenomad_node::raft::types;
+use nodenomad_node::wal::GroupId;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 const HANG: Duration = Duration::from_secs(60);
 /// What the product promises: within this time others lead and serve.
 const GIVE_WAY: Duration = Duration::from_secs(15);
 const ALL: [ShardId; 4] = [ShardId(0), ShardId(1), ShardId(2), ShardId(3)];
 
-impl World {
-    fn status(&self, n: usize, shard: ShardId) -> GroupStatus {
-        self.replica(n, shard).expect("it is here").group.status()
-    }
+fn status_of(world: &World, n: usize, shard: ShardId) -> GroupStatus {
+    world.replica(n, shard).expect("it is here").group.status()
+}
 
-    /// Appends and proposals that a machine has refused for want of room since it was started.
-    fn refused(&self, n: usize) -> u64 {
-        self.machine(n).node().wal.counts().refused.get()
-    }
+/// Appends and proposals that a machine has refused for want of room since it was started.
+fn refusals(world: &World, n: usize) -> u64 {
+    world.machine(n).node().wal.counts().refused.get()
+}
 
-    fn leads_nothing(&self, n: usize) -> bool {
-        ALL.iter().all(|shard| self.leader_of(*shard).is_some_and(|leader| leader != n))
-    }
+fn leads_nothing(world: &World, n: usize) -> bool {
+    ALL.iter().all(|shard| world.leader_of(*shard).is_some_and(|leader| leader != n))
 }
 
 /// All shards are led by the machine whose disk hangs. With `cut`, the power of all goes before the disk is
@@ -53,7 +51,7 @@ async fn hang_under_leaders(world: Rc<World>, cut: bool) {
     ledger.wait_for(20, Duration::from_secs(30)).await;
     let begin = Instant::now();
     world.machine(hung).gate.close();
-    world.until("others lead all", GIVE_WAY, || async { world.leads_nothing(hung) }).await;
+    world.until("others lead all", GIVE_WAY, || async { leads_nothing(&world, hung) }).await;
     ledger.note(&format!("others lead after {:?}", begin.elapsed()));
     // Every worker writes to every shard, one after the other: soon all wait for whichever is not served.
     ledger.wait_for(20, GIVE_WAY - begin.elapsed()).await;
@@ -61,7 +59,7 @@ async fn hang_under_leaders(world: Rc<World>, cut: bool) {
     assert!(records.is_ok(), "the meta shard is served: {records:?}");
     while begin.elapsed() < HANG {
         ledger.wait_for(1, Duration::from_secs(3)).await;
-        assert!(world.leads_nothing(hung), "it does not come back while its disk hangs");
+        assert!(leads_nothing(&world, hung), "it does not come back while its disk hangs");
     }
     if cut {
         world.cut_all();
@@ -112,7 +110,7 @@ fn a_disk_that_hangs_while_all_sleep_is_found_out() {
             let put = || async { client.put(key.as_bytes(), "2").await.is_ok() };
             world.until("it is written", GIVE_WAY - begin.elapsed(), put).await;
         }
-        world.until("others lead all", GIVE_WAY, || async { world.leads_nothing(hung) }).await;
+        world.until("others lead all", GIVE_WAY, || async { leads_nothing(&world, hung) }).await;
         world.machine(hung).gate.open();
         world.equal_digests(&client).await;
     });
@@ -151,7 +149,7 @@ fn a_node_whose_disk_hangs_serves_nobody_and_comes_back_by_itself() {
         world.machine(hung).gate.open();
         let follows = || async {
             ALL.iter().all(|shard| {
-                let status = world.status(hung, *shard);
+                let status = status_of(&world, hung, *shard);
                 status.failure.is_none() && status.leadership.node.is_some()
             })
         };
@@ -177,7 +175,7 @@ fn a_disk_that_hangs_under_a_follower_holds_up_nobody() {
         let begin = Instant::now();
         while begin.elapsed() < HANG {
             ledger.wait_for(5, Duration::from_secs(5)).await;
-            assert!(world.leads_nothing(hung), "{}", world.describe());
+            assert!(leads_nothing(&world, hung), "{}", world.describe());
         }
         world.machine(hung).gate.open();
         world.wait_until_caught_up(hung).await;
@@ -231,15 +229,15 @@ async fn a_full_follower(world: Rc<World>, log_keep_bytes: &str, gets_snapshots:
     ledger.wait_for(20, Duration::from_secs(30)).await;
     world.machine(full).disk.borrow().leave_free(0);
     let terms = world.terms(&ALL);
-    world.until("it refuses", HANG, || async { world.refused(full) > 0 }).await;
+    world.until("it refuses", HANG, || async { refusals(&world, full) > 0 }).await;
     let begin = Instant::now();
     while begin.elapsed() < HANG {
         ledger.wait_for(5, Duration::from_secs(5)).await;
         assert!(!world.machine(full).is_down(), "{}", world.describe());
     }
     assert_eq!(world.terms(&ALL), terms, "nobody stood for election");
-    let follows = |shard: &ShardId| world.status(full, *shard).leadership.node.is_some();
-    assert!(ALL.iter().all(follows) && world.leads_nothing(full));
+    let follows = |shard: &ShardId| status_of(&world, full, *shard).leadership.node.is_some();
+    assert!(ALL.iter().all(follows) && leads_nothing(&world, full));
     world.machine(full).disk.borrow().set_capacity(u64::MAX);
     world.wait_until_caught_up(full).await;
     let received = world.machine(full).node().shards.raft_counts().received.bytes.get();

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select_all;
-use nodenomad::client::Client;
-use nodenomad::net::wire::{NodeOrder, NodeOrderKind, admin_request};
-use nodenomad::node::life::LifeError;
-use nodenomad::node::running::{NodeError, Stopped};
+use nodenomad_client::Client;
+use nodenomad_net::wire::{NodeOrder, NodeOrderKind, admin_request};
+use nodenomad_node::life::LifeError;
+use nodenomad_node::running::{NodeError, Stopped};
 use tokio::time::{sleep, timeout};
 
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::{World, for_seeds};
 
 const KEY: &[u8] = b"a";
 /// How soon it is found out.
@@ -18,17 +18,15 @@ const SOON: Duration = Duration::from_secs(5);
 /// How long it may take until what a node held is elsewhere.
 const LIMIT: Duration = Duration::from_secs(120);
 
-impl World {
-    async fn remove(&self, client: &Client, n: usize) {
-        let node = self.machine(n).id().0;
-        let order = NodeOrder { node, order: NodeOrderKind::NodeRemove.into(), force: true, dry_run: false };
-        client.admin(admin_request::Body::NodeOrder(order)).await.unwrap();
-    }
+async fn remove(world: &World, client: &Client, n: usize) {
+    let node = world.machine(n).id().0;
+    let order = NodeOrder { node, order: NodeOrderKind::NodeRemove.into(), force: true, dry_run: false };
+    client.admin(admin_request::Body::NodeOrder(order)).await.unwrap();
+}
 
-    async fn stops(&self, n: usize, limit: Duration) -> Stopped {
-        let node = self.machine(n).node();
-        timeout(limit, node.stopped()).await.unwrap_or_else(|_| panic!("it runs on\n{}", self.describe()))
-    }
+async fn stops(world: &World, n: usize, limit: Duration) -> Stopped {
+    let node = world.machine(n).node();
+    timeout(limit, node.stopped()).await.unwrap_or_else(|_| panic!("it runs on\n{}", world.describe()))
 }
 
 #[test]
@@ -36,12 +34,12 @@ fn a_removed_node_is_refused_and_stops() {
     for_seeds("a_removed_node_is_refused_and_stops", 1..=2, |world| async move {
         let client = world.whole(5).await;
         let (runs_on, is_down) = (4, 3);
-        world.remove(&client, runs_on).await;
-        assert!(matches!(world.stops(runs_on, LIMIT).await, Stopped::Removed));
+        remove(&world, &client, runs_on).await;
+        assert!(matches!(stops(&world, runs_on, LIMIT).await, Stopped::Removed));
         world.machine(runs_on).cut();
         // By its own map this one is a member when it comes back.
         world.machine(is_down).cut();
-        world.remove(&client, is_down).await;
+        remove(&world, &client, is_down).await;
         let left = world.machine(is_down).id();
         world
             .until("what it held is elsewhere", LIMIT, || async {
@@ -50,7 +48,7 @@ fn a_removed_node_is_refused_and_stops() {
             })
             .await;
         assert!(world.machine(is_down).start().await);
-        assert!(matches!(world.stops(is_down, SOON).await, Stopped::Removed));
+        assert!(matches!(stops(&world, is_down, SOON).await, Stopped::Removed));
     });
 }
 
@@ -72,7 +70,7 @@ fn a_disk_that_was_put_back_loses_nothing() {
         world.part(1, 2, false);
         back.disk.replace(old);
         assert!(back.start().await);
-        let stopped = world.stops(0, SOON).await;
+        let stopped = stops(&world, 0, SOON).await;
         assert!(matches!(stopped, Stopped::Outdated(_)), "{stopped:?}");
         back.cut();
         // Nobody leads with what is left, and it stays so.

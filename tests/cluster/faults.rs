@@ -8,12 +8,12 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::model::id::ShardId;
-use nodenomad::node::running::NodeError;
+use nodenomad_model::id::ShardId;
+use nodenomad_node::running::NodeError;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::trace::first_difference;
-use crate::simulated::{Ledger, SEEDED, UNSEEDED, World, for_seeds, run};
+use nodenomad_simulation::trace::first_difference;
+use nodenomad_simulation::{Ledger, SEEDED, UNSEEDED, World, for_seeds, run};
 
 /// Power lost everywhere at once, mid-write. Nothing that was acknowledged may be gone.
 #[test]

@@ -5,16 +5,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use nodenomad::client::{Cas, Change, ChangeKind, ChangeSet, Client, Error, LISTENING_MAX, PutOptions};
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::time::Timestamp;
-use nodenomad::node::serve::LISTENERS_MAX;
+use nodenomad_client::{Cas, Change, ChangeKind, ChangeSet, Client, Error, LISTENING_MAX, PutOptions};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_node::serve::LISTENERS_MAX;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::simulated::shaper::Shaper;
-use crate::simulated::txn_work::TxnWork;
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::shaper::Shaper;
+use nodenomad_simulation::txn_work::TxnWork;
+use nodenomad_simulation::{World, for_seeds};
 
 /// The last key that anybody writes: who hears of it has heard everything.
 const LAST: &[u8] = b"~last";

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use nodenomad::model::id::ShardId;
+use nodenomad_model::id::ShardId;
 use tokio::time::Instant;
 
-use crate::simulated::for_seeds;
+use nodenomad_simulation::for_seeds;
 
 /// One of the others stands still: the node waits for it as long as it may with each shard that it is to lead,
 /// but with all of them at once.

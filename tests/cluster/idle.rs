@@ -7,15 +7,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nodenomad::client::Client;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::net::wire::{Pulse, Sleep};
-use nodenomad::node::replica::Replica;
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::wire::{Pulse, Sleep};
+use nodenomad_node::replica::Replica;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::resp::{Doors, Line, Told, words};
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::resp::{Doors, Line, Told, words};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 const USERS: [ShardId; 3] = [ShardId(1), ShardId(2), ShardId(3)];
 /// A key of each.
@@ -28,28 +28,26 @@ const WAKE_LIMIT: Duration = Duration::from_millis(50);
 /// How long the sleeping groups of a dead machine may be without a leader.
 const HEAL_LIMIT: Duration = Duration::from_secs(5);
 
-impl World {
-    fn sleeps(&self, shard: ShardId) -> bool {
-        let replicas = (0..self.count()).filter_map(|n| self.replica(n, shard));
-        let asleep: Vec<bool> = replicas.map(|replica| replica.group.is_asleep()).collect();
-        asleep.len() == self.count() && asleep.iter().all(|asleep| *asleep)
-    }
+fn sleeps(world: &World, shard: ShardId) -> bool {
+    let replicas = (0..world.count()).filter_map(|n| world.replica(n, shard));
+    let asleep: Vec<bool> = replicas.map(|replica| replica.group.is_asleep()).collect();
+    asleep.len() == world.count() && asleep.iter().all(|asleep| *asleep)
+}
 
-    /// In every other world whoever can be parked is.
-    async fn wait_until_all_sleep(&self) {
-        let all = || async { USERS.iter().all(|shard| self.sleeps(*shard)) };
-        self.until("all shards sleep", SLEEP_LIMIT, all).await;
-        if self.chance.between(0, 2) == 0 {
-            for replica in self.users_replicas() {
-                replica.park(Duration::ZERO).await.unwrap();
-            }
+/// In every other world whoever can be parked is.
+async fn wait_until_all_sleep(world: &World) {
+    let all = || async { USERS.iter().all(|shard| sleeps(world, *shard)) };
+    world.until("all shards sleep", SLEEP_LIMIT, all).await;
+    if world.chance.between(0, 2) == 0 {
+        for replica in users_replicas(world) {
+            replica.park(Duration::ZERO).await.unwrap();
         }
     }
+}
 
-    fn users_replicas(&self) -> Vec<Arc<Replica>> {
-        let replicas = (0..self.count()).flat_map(|n| USERS.map(|shard| self.replica(n, shard)));
-        replicas.flatten().collect()
-    }
+fn users_replicas(world: &World) -> Vec<Arc<Replica>> {
+    let replicas = (0..world.count()).flat_map(|n| USERS.map(|shard| world.replica(n, shard)));
+    replicas.flatten().collect()
 }
 
 async fn timed_put(client: &Client, key: &str, value: &str) -> Duration {
@@ -65,26 +63,26 @@ fn groups_fall_asleep_and_the_first_write_wakes_one() {
         for key in KEYS {
             timed_put(&client, key, "1").await;
         }
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         let terms = world.terms(&USERS);
         // Longer than any lease or time-out: nothing happens meanwhile.
         sleep(Duration::from_secs(60)).await;
-        assert!(USERS.iter().all(|shard| world.sleeps(*shard)), "{}", world.describe());
+        assert!(USERS.iter().all(|shard| sleeps(&world, *shard)), "{}", world.describe());
 
         let took = timed_put(&client, KEYS[0], "2").await;
         assert!(took < WAKE_LIMIT, "the first write took {took:?}");
-        assert!(!world.sleeps(USERS[0]) && world.sleeps(USERS[1]));
+        assert!(!sleeps(&world, USERS[0]) && sleeps(&world, USERS[1]));
         let begin = Instant::now();
         let found = client.get(KEYS[1].as_bytes()).await.unwrap();
         assert!(begin.elapsed() < WAKE_LIMIT, "the first read took {:?}", begin.elapsed());
         assert_eq!(found.unwrap().value, "1");
-        assert!(world.sleeps(USERS[2]));
+        assert!(sleeps(&world, USERS[2]));
         // Awake, all of them, with the leader they had.
         for shard in &USERS[..2] {
             let awake = || async { (0..3).all(|n| !world.replica(n, *shard).unwrap().group.is_asleep()) };
             world.until("the others wake too", Duration::from_secs(1), awake).await;
         }
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         assert_eq!(world.terms(&USERS), terms, "nobody was elected");
     });
 }
@@ -101,14 +99,14 @@ fn groups_that_sleep_have_hardly_a_log() {
         for n in 0..100 {
             timed_put(&client, KEYS[n % KEYS.len()], "1").await;
         }
-        let log_bytes = || world.users_replicas().into_iter().map(|replica| replica.log_bytes());
+        let log_bytes = || users_replicas(&world).into_iter().map(|replica| replica.log_bytes());
         assert!(log_bytes().all(|bytes| bytes > ENTRY_BYTES));
         world
             .until("their logs are forgotten", FLUSH_LIMIT, || async {
                 log_bytes().all(|bytes| bytes <= ENTRY_BYTES)
             })
             .await;
-        assert!(USERS.iter().all(|shard| world.sleeps(*shard)), "{}", world.describe());
+        assert!(USERS.iter().all(|shard| sleeps(&world, *shard)), "{}", world.describe());
         for key in KEYS {
             assert!(timed_put(&client, key, "2").await < WAKE_LIMIT);
         }
@@ -130,10 +128,10 @@ fn groups_that_sleep_are_parked_and_serve_at_once() {
         for n in 0..100 {
             timed_put(&client, KEYS[n % KEYS.len()], "1").await;
         }
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         let terms = world.terms(&USERS);
         let are_parked = |parked: bool| {
-            let replicas = world.users_replicas();
+            let replicas = users_replicas(&world);
             replicas.len() == 9 && replicas.iter().all(|replica| replica.group.is_parked() == parked)
         };
         for round in 0..3 {
@@ -165,7 +163,7 @@ fn the_leader_of_sleeping_groups_dies() {
             for key in KEYS {
                 timed_put(&client, key, "1").await;
             }
-            world.wait_until_all_sleep().await;
+            wait_until_all_sleep(&world).await;
             let dead = world.leader_of(USERS[1]).expect("it is led");
             let was_led: Vec<_> = USERS.map(|shard| world.leader_of(shard) == Some(dead)).into();
             world.machine(dead).cut();
@@ -183,7 +181,7 @@ fn the_leader_of_sleeping_groups_dies() {
             }
             world.start_all().await;
             world.wait_until_caught_up(dead).await;
-            world.wait_until_all_sleep().await;
+            wait_until_all_sleep(&world).await;
             world.equal_digests(&client).await;
         });
     }
@@ -194,7 +192,7 @@ fn the_leader_of_sleeping_groups_dies() {
 fn the_leader_of_sleeping_groups_restarts_at_once() {
     for_seeds("the_leader_of_sleeping_groups_restarts_at_once", 1..=3, |world| async move {
         let client = world.whole(3).await;
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         let leader = world.leader_of(USERS[1]).expect("it is led");
         world.machine(leader).cut();
         let begin = Instant::now();
@@ -206,7 +204,7 @@ fn the_leader_of_sleeping_groups_restarts_at_once() {
         for key in KEYS {
             timed_put(&client, key, "1").await;
         }
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         world.equal_digests(&client).await;
     });
 }
@@ -218,7 +216,7 @@ fn a_follower_restarted_while_its_group_sleeps_deposes_nobody() {
         for key in KEYS {
             timed_put(&client, key, "1").await;
         }
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         let terms = world.terms(&USERS);
         let leaders = USERS.map(|shard| world.leader_of(shard));
         let follower = (0..3).find(|n| leaders.iter().all(|leader| *leader != Some(*n)));
@@ -228,7 +226,7 @@ fn a_follower_restarted_while_its_group_sleeps_deposes_nobody() {
         sleep(world.draw_ms(0, 6000)).await;
         world.start_all().await;
         world.wait_until_caught_up(follower).await;
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         assert_eq!(world.terms(&USERS), terms, "nobody was elected\n{}", world.describe());
         world.equal_digests(&client).await;
     });
@@ -246,7 +244,7 @@ fn power_cuts_and_partitions_between_naps_lose_nothing() {
             let workers = ledger.start(&client, &world.chance, 3, 40);
             ledger.wait_for(40, Duration::from_secs(30)).await;
             ledger.stop(workers).await;
-            world.wait_until_all_sleep().await;
+            wait_until_all_sleep(&world).await;
             let n = world.chance.between(0, 3) as usize;
             match round % 2 {
                 0 => world.machine(n).cut(),
@@ -260,7 +258,7 @@ fn power_cuts_and_partitions_between_naps_lose_nothing() {
             world.start_all().await;
             ledger.verify(&client).await;
         }
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         ledger.verify(&client).await;
         world.equal_digests(&client).await;
     };
@@ -272,7 +270,7 @@ fn power_cuts_and_partitions_between_naps_lose_nothing() {
 fn a_link_that_is_cut_while_all_sleep_deposes_nobody() {
     for_seeds("a_link_that_is_cut_while_all_sleep_deposes_nobody", 1..=3, |world| async move {
         let client = world.whole(3).await;
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         let leader = world.leader_of(USERS[0]).expect("it is led");
         let terms = world.terms(&USERS);
         let other = (leader + 1) % 3;
@@ -280,7 +278,7 @@ fn a_link_that_is_cut_while_all_sleep_deposes_nobody() {
         sleep(Duration::from_secs(20)).await;
         world.part(leader, other, false);
         assert_eq!(world.terms(&USERS)[0], terms[0], "{}", world.describe());
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         timed_put(&client, KEYS[0], "2").await;
     });
 }
@@ -293,7 +291,7 @@ fn a_deaf_leader_of_sleeping_groups_is_replaced() {
         for key in KEYS {
             timed_put(&client, key, "1").await;
         }
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         let deaf = world.leader_of(USERS[0]).expect("it is led");
         let others: Vec<usize> = (0..3).filter(|n| *n != deaf).collect();
         let (_, client) = world.client_of("beside the others", &others).await;
@@ -366,7 +364,7 @@ fn nobody_sleeps_at_the_word_of_another() {
 fn sleep_can_be_turned_off() {
     for_seeds("sleep_can_be_turned_off", [1], |world| async move {
         let client = world.whole(3).await;
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
         world.configure(&client, "hibernate_after_ms", "0").await;
         let awake = |n: usize| USERS.iter().all(|shard| !world.replica(n, *shard).unwrap().group.is_asleep());
         world.until("all wake", HEAL_LIMIT, || async { (0..3).all(awake) }).await;
@@ -441,7 +439,7 @@ fn redis_collections_expire_during_an_idle_period() {
                 "after {period:?}"
             );
         }
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
     });
 }
 
@@ -516,6 +514,6 @@ fn snapshot_reads_share_a_log_entry() {
         // Each entry commits a ceiling 100 ms ahead of the clock.
         let (entries, allowed) = (last_index() - before, begin.elapsed().as_millis() as u64 / 100 + 2);
         assert!(entries <= allowed && entries < READS / 2, "{entries} entries in {:?}", begin.elapsed());
-        world.wait_until_all_sleep().await;
+        wait_until_all_sleep(&world).await;
     });
 }

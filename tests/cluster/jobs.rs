@@ -7,13 +7,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::Client;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::wire::{JobPhase, JobRecord};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::wire::{JobPhase, JobRecord};
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::shaper::{LIMIT, Shaper};
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::shaper::{LIMIT, Shaper};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 /// Who fails in the middle of a job.
 #[derive(Clone, Copy, Debug)]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::simulated::for_seeds;
-use crate::simulated::logged::Logged;
+use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::logged::Logged;
 
 #[test]
 fn a_node_that_is_down_is_told_once_and_once_when_it_is_back() {

@@ -3,9 +3,6 @@
 //! One program with a file for each topic: to build a cluster into a program takes a minute, so there is one,
 //! not fourteen.
 
-#[path = "../simulated/mod.rs"]
-mod simulated;
-
 mod access;
 mod addresses;
 mod audit;

@@ -1,5 +1,5 @@
 //! Many shards on few nodes. One question to a peer confirms a leader for all its shards that are read
-//! (`src/node/replica/vote_check.rs`); whoever is killed, cut off or deposed meanwhile, nothing is read that is
+//! (`src/node/replication/replica/vote_check.rs`); whoever is killed, cut off or deposed meanwhile, nothing is read that is
 //! out of date.
 //!
 //! `NOMAD_SIM_SEED=7 cargo test --test cluster many_shards` runs that seed.
@@ -10,13 +10,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nodenomad::client::{Client, ErrorOutcome};
-use nodenomad::model::history::{Action, Operation, Verdict, judge};
-use nodenomad::net::chance::Chance;
-use nodenomad::net::fault::{Armed, Point, arm, disarm};
+use nodenomad_client::{Client, ErrorOutcome};
+use nodenomad_model::history::{Action, Operation, Verdict, judge};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::fault::{Armed, Point, arm, disarm};
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::{World, for_seeds};
 
 const SHARDS: u64 = 64;
 /// Every other one only reads: it does not learn from writes that fail who leads.

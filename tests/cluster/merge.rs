@@ -6,16 +6,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodenomad::client::Client;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::key::Key;
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::why_get::What;
-use nodenomad::net::wire::{MigrationBegin, MigrationList, WhyGet};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::why_get::What;
+use nodenomad_net::wire::{MigrationBegin, MigrationList, WhyGet};
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::shaper::{LIMIT, Scans, Shaper};
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::shaper::{LIMIT, Scans, Shaper};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 /// Makes a few shards of what there is.
 async fn scatter(shaper: &Shaper, count: usize) {

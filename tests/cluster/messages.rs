@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodenomad::gateway::redis::waiting::LOOK_EVERY;
+use nodenomad_redis::waiting::LOOK_EVERY;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::simulated::resp::{Doors, Told, words};
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::resp::{Doors, Told, words};
+use nodenomad_simulation::{World, for_seeds};
 
 const CHANNELS: [&str; 6] = ["art", "film", "news", "sport", "tech", "world"];
 /// Where nothing goes wrong.
@@ -221,7 +221,7 @@ fn who_waits_for_a_key_is_served_through_any_door_also_without_a_notice() {
 /// One that has just started has a part of the map at most.
 #[test]
 fn a_home_that_does_not_know_all_members_declines() {
-    use nodenomad::net::wire::{MessageRequest, Publish, message_request::Body};
+    use nodenomad_net::wire::{MessageRequest, Publish, message_request::Body};
     for_seeds("a_home_that_does_not_know_all_members_declines", [1], |world| async move {
         world.alone().await;
         let messages = world.machine(0).node().requests.messages.clone();

@@ -9,19 +9,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use nodenomad::client::RangeQuery;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::key::KeyRange;
-use nodenomad::net::kind;
-use nodenomad::net::rpc::Caller;
-use nodenomad::net::transport::{Address, Class, Peer, Transport};
-use nodenomad::net::wire::{Get, Request, request};
-use nodenomad::node::metrics::{self, Kind, Metric};
+use nodenomad_client::RangeQuery;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::KeyRange;
+use nodenomad_net::kind;
+use nodenomad_net::rpc::Caller;
+use nodenomad_net::transport::{Address, Class, Peer, Transport};
+use nodenomad_net::wire::{Get, Request, request};
+use nodenomad_node::metrics::{self, Kind, Metric};
 use prost::Message;
 use tokio::io::AsyncWriteExt;
 
-use crate::simulated::machine::{EXEC, MEMORY_BYTES};
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::machine::{EXEC, MEMORY_BYTES};
+use nodenomad_simulation::{World, for_seeds};
 
 const FILE: &str = "METRICS.md";
 
@@ -52,7 +52,7 @@ fn page() -> String {
 
 #[test]
 fn the_page_is_up_to_date() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(FILE);
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(FILE);
     if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() {
         std::fs::write(&file, page()).unwrap();
     }

@@ -3,17 +3,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::map::ClusterMap;
-use nodenomad::client::{Client, ErrorOutcome};
-use nodenomad::model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad::model::job::migration::Stage;
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{
+use nodenomad_client::map::ClusterMap;
+use nodenomad_client::{Client, ErrorOutcome};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::job::migration::Stage;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{
     LeadSet, MigrationBegin, MigrationList, MigrationOrder, MigrationOrderKind, MigrationStatus,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 /// How long moves can be undone here.
 const WINDOW: Duration = Duration::from_secs(3);

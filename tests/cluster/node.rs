@@ -11,31 +11,31 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, TryStreamExt};
-use nodenomad::client::{Consistency, Error, RangeQuery, ReadOptions};
-use nodenomad::model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::system::{Listing, SystemKey};
-use nodenomad::model::time::Timestamp;
-use nodenomad::model::wire::{Identity, Operation, Put, Write, operation};
-use nodenomad::net::fault::{Armed, Bug, Point, arm, disarm};
-use nodenomad::net::kind;
-use nodenomad::net::rpc::Caller;
-use nodenomad::net::transport::{Address, Class, Peer, Transport};
-use nodenomad::net::wire::{self, Append, AppendReply, PeerFailureCode, append_reply};
-use nodenomad::node::disk::Disk;
-use nodenomad::node::disk::sim::Act;
-use nodenomad::node::meta::records::Change;
-use nodenomad::node::raft::types::{log_id, vote_from_wire};
-use nodenomad::node::replica::{ReadRequest, Rejected, directory};
-use nodenomad::node::running::{NodeError, Stopped};
-use nodenomad::node::store::{FILE_NAME, MemoryBudget, Store, StoreOptions};
-use nodenomad::node::wal::GroupId;
+use nodenomad_client::{Consistency, Error, RangeQuery, ReadOptions};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::system::{Listing, SystemKey};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{Identity, Operation, Put, Write, operation};
+use nodenomad_net::fault::{Armed, Bug, Point, arm, disarm};
+use nodenomad_net::kind;
+use nodenomad_net::rpc::Caller;
+use nodenomad_net::transport::{Address, Class, Peer, Transport};
+use nodenomad_net::wire::{self, Append, AppendReply, PeerFailureCode, append_reply};
+use nodenomad_node::disk::Disk;
+use nodenomad_node::disk::sim::Act;
+use nodenomad_node::meta::records::Change;
+use nodenomad_node::raft::types::{log_id, vote_from_wire};
+use nodenomad_node::replica::{ReadRequest, Rejected, directory};
+use nodenomad_node::running::{NodeError, Stopped};
+use nodenomad_node::store::{FILE_NAME, MemoryBudget, Store, StoreOptions};
+use nodenomad_node::wal::GroupId;
 use openraft::raft::TransferLeaderRequest;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use crate::simulated::machine::{EXEC, GIVEN_BACK};
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::machine::{EXEC, GIVEN_BACK};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 const SHARD: ShardId = ShardId(1);
 /// A key of that shard.
@@ -380,7 +380,7 @@ fn strangers_and_messages_for_nobody_change_nothing() {
         let replicas = || machine.disk().list(Path::new("replicas")).unwrap();
         let before = replicas();
         let append = |shard, replica| {
-            let vote = Some(nodenomad::model::wire::Vote { term: 99, replica: 9, committed: true });
+            let vote = Some(nodenomad_model::wire::Vote { term: 99, replica: 9, committed: true });
             let message = Append { shard, replica, vote, ..Append::default() };
             Bytes::from(message.encode_to_vec())
         };

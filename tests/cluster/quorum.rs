@@ -5,34 +5,32 @@
 
 use std::time::Duration;
 
-use nodenomad::model::id::ShardId;
-use nodenomad::model::wire::Vote;
-use nodenomad::node::http::readiness;
-use nodenomad::node::raft::types::{log_id, vote_from_wire};
-use nodenomad::node::wal::GroupId;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::wire::Vote;
+use nodenomad_node::http::readiness;
+use nodenomad_node::raft::types::{log_id, vote_from_wire};
+use nodenomad_node::wal::GroupId;
 use openraft::raft::VoteRequest;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 const ALL: [ShardId; 4] = [ShardId(0), ShardId(1), ShardId(2), ShardId(3)];
 /// How often the seats are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-impl World {
-    fn silent(&self, n: usize, shard: ShardId) -> bool {
-        self.machine(n).node().shards.get(shard).expect("it is here").group.is_silent()
-    }
+fn is_silent(world: &World, n: usize, shard: ShardId) -> bool {
+    world.machine(n).node().shards.get(shard).expect("it is here").group.is_silent()
+}
 
-    /// For so long none of the machine's seats is silent.
-    async fn never_silent(&self, n: usize, time: Duration) {
-        let begin = Instant::now();
-        while begin.elapsed() < time {
-            for shard in ALL {
-                assert!(!self.silent(n, shard), "{shard} after {:?}\n{}", begin.elapsed(), self.describe());
-            }
-            sleep(LOOK_EVERY).await;
+/// For so long none of the machine's seats is silent.
+async fn never_silent(world: &World, n: usize, time: Duration) {
+    let begin = Instant::now();
+    while begin.elapsed() < time {
+        for shard in ALL {
+            assert!(!is_silent(world, n, shard), "{shard} after {:?}\n{}", begin.elapsed(), world.describe());
         }
+        sleep(LOOK_EVERY).await;
     }
 }
 
@@ -71,9 +69,9 @@ fn a_leader_with_one_slow_follower_never_falls_silent() {
         let slow = world.machine((leader + 1) % 3);
         for still_ms in [2000, 2600, 3200, 20_000] {
             slow.pause();
-            world.never_silent(leader, Duration::from_millis(still_ms)).await;
+            never_silent(&world, leader, Duration::from_millis(still_ms)).await;
             slow.resume();
-            world.never_silent(leader, Duration::from_millis(300)).await;
+            never_silent(&world, leader, Duration::from_millis(300)).await;
         }
         ledger.wait_for(20, Duration::from_secs(30)).await;
         assert!(ALL.iter().all(|shard| world.leader_of(*shard) == Some(leader)), "{}", world.describe());
@@ -97,7 +95,7 @@ fn a_leader_whose_followers_were_dead_serves_soon() {
             world.machine(n).cut();
         }
         for turn in [true, false, true] {
-            let turns = || async { ALL.iter().all(|shard| world.silent(leader, *shard) == turn) };
+            let turns = || async { ALL.iter().all(|shard| is_silent(&world, leader, *shard) == turn) };
             world.until("it is silent, and speaks, in turns", Duration::from_secs(10), turns).await;
         }
         sleep(world.draw_ms(20_000, 25_000)).await;
@@ -137,11 +135,11 @@ fn a_sleeping_leader_does_not_fall_silent() {
         }
         let begin = Instant::now();
         while begin.elapsed() < Duration::from_secs(20) {
-            assert!(asleep() && ALL[1..].iter().all(|shard| !world.silent(leader, *shard)));
+            assert!(asleep() && ALL[1..].iter().all(|shard| !is_silent(&world, leader, *shard)));
             sleep(LOOK_EVERY).await;
         }
         // The meta shard never sleeps.
-        assert!(world.silent(leader, ShardId::META) || world.leader_of(ShardId::META) == Some(leader));
+        assert!(is_silent(&world, leader, ShardId::META) || world.leader_of(ShardId::META) == Some(leader));
         world.start_all().await;
         client.put(b"a", "1").await.unwrap();
         world.equal_digests(&client).await;
@@ -158,7 +156,7 @@ fn who_stood_still_leads_on() {
         (0..3).for_each(|n| world.machine(n).pause());
         sleep(Duration::from_secs(8)).await;
         (0..3).for_each(|n| world.machine(n).resume());
-        world.never_silent(leader, Duration::from_secs(5)).await;
+        never_silent(&world, leader, Duration::from_secs(5)).await;
         client.put(b"a", "1").await.unwrap();
         world.equal_digests(&client).await;
     });

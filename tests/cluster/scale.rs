@@ -2,17 +2,17 @@
 //! for ever.
 //!
 //! A hundred of them with three hundred shards, of which thirty are lost:
-//! `cargo test --release --test cluster scale:: -- --ignored --nocapture`; takes long, and prints how long.
+//! `cargo test --profile search --test cluster scale:: -- --ignored --nocapture`; takes long, and prints how long.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::Client;
-use nodenomad::model::id::{NodeId, ShardId};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::{World, for_seeds};
 
 /// How much of everything.
 #[derive(Clone, Copy)]

@@ -7,17 +7,17 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::model::id::{ReplicaId, ShardId};
-use nodenomad::node::disk::sim::Loss;
-use nodenomad::node::member::Member;
-use nodenomad::node::replica::{ReplicaError, directory, is_sole};
-use nodenomad::node::running::NodeError;
-use nodenomad::node::store::{self, FILE_NAME};
-use nodenomad::node::wal::WalError;
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_node::disk::sim::Loss;
+use nodenomad_node::member::Member;
+use nodenomad_node::replica::{ReplicaError, directory, is_sole};
+use nodenomad_node::running::NodeError;
+use nodenomad_node::store::{self, FILE_NAME};
+use nodenomad_node::wal::WalError;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::machine::Machine;
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::machine::Machine;
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 const ALL: [ShardId; 4] = [ShardId(0), ShardId(1), ShardId(2), ShardId(3)];
 

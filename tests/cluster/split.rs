@@ -4,23 +4,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::key::Key;
-use nodenomad::model::wire::{Operation, Write};
-use nodenomad::net::fault::{Armed, Point, arm, disarm};
-use nodenomad::net::kind;
-use nodenomad::net::rpc::Caller;
-use nodenomad::net::transport::{Address, Class, Peer, Transport};
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{MigrationBegin, MigrationList, Request, WriteRequest, request};
-use nodenomad::node::raft::group::FIRST_TERM;
-use nodenomad::node::serve::EARLY_MAX;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_model::wire::{Operation, Write};
+use nodenomad_net::fault::{Armed, Point, arm, disarm};
+use nodenomad_net::kind;
+use nodenomad_net::rpc::Caller;
+use nodenomad_net::transport::{Address, Class, Peer, Transport};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{MigrationBegin, MigrationList, Request, WriteRequest, request};
+use nodenomad_node::raft::group::FIRST_TERM;
+use nodenomad_node::serve::EARLY_MAX;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::machine::EXEC;
-use crate::simulated::shaper::{LIMIT, Scans, Shaper};
-use crate::simulated::{Ledger, for_seeds};
+use nodenomad_simulation::machine::EXEC;
+use nodenomad_simulation::shaper::{LIMIT, Scans, Shaper};
+use nodenomad_simulation::{Ledger, for_seeds};
 
 /// Keys that are moving to another shard wait no longer, where nobody fails.
 const WAIT_MAX: Duration = Duration::from_secs(4);
@@ -317,7 +317,7 @@ fn a_split_is_settled_without_who_is_lost() {
         world.machine(world.number(victim)).lose();
         let is_split = shaper.settled(ShardId(begun.child)).await;
         ledger.note(&format!("{victim} was lost, and {shard} is split: {is_split}"));
-        let has_left = |map: &nodenomad::client::map::ClusterMap, node: NodeId| {
+        let has_left = |map: &nodenomad_client::map::ClusterMap, node: NodeId| {
             let users = map.shards().filter(|route| route.shard != ShardId::META);
             let mut places = users.flat_map(|route| &route.replicas);
             places.all(|replica| replica.node != node)

@@ -3,23 +3,23 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::model::id::ShardId;
-use nodenomad::model::time::Timestamp;
-use nodenomad::model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
-use nodenomad::model::version::VersionRange;
-use nodenomad::model::wire::{Identity, Resolve, Transaction, condition, outcome, step};
-use nodenomad::net::wire::{
+use nodenomad_model::id::ShardId;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
+use nodenomad_model::version::VersionRange;
+use nodenomad_model::wire::{Identity, Resolve, Transaction, condition, outcome, step};
+use nodenomad_net::wire::{
     CommitRequest, FailureCode, Fate, FreshRequest, OutcomeRequest, OutcomeState, ShardSplit, admin_request,
     reply, request,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::shaper::Shaper;
-use crate::simulated::txn_work::TxnWork;
-use crate::simulated::wire_client::{
+use nodenomad_simulation::shaper::Shaper;
+use nodenomad_simulation::txn_work::TxnWork;
+use nodenomad_simulation::wire_client::{
     WireClient, check, decide, is_applied, key, prepare, put, take, unchanged,
 };
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::{World, for_seeds};
 
 /// What a coordinator that died has locked is free then.
 const FREE_WITHIN: Duration = Duration::from_secs(5);

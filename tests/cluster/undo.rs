@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use nodenomad::backup::undo::{Undo, Undone};
-use nodenomad::client::{Client, Error, PutOptions, RangeQuery, Txn};
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::row::RowKind;
-use nodenomad::model::time::Timestamp;
-use nodenomad::net::chance::Chance;
+use nodenomad_backup::undo::{Undo, Undone};
+use nodenomad_client::{Client, Error, PutOptions, RangeQuery, Txn};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
 use tokio::time::sleep;
 
-use crate::simulated::shaper::Shaper;
-use crate::simulated::{World, for_seeds};
+use nodenomad_simulation::shaper::Shaper;
+use nodenomad_simulation::{World, for_seeds};
 
 fn prefix() -> KeyRange {
     KeyRange::with_prefix(b"p/").unwrap()
@@ -121,8 +121,8 @@ async fn collected(client: &Client, name: &str) -> Option<Vec<Bytes>> {
     let owner = Key::from_name(name.as_bytes()).unwrap();
     let now = client.fresh_snapshot().await.unwrap();
     let found = now.look_at(std::slice::from_ref(&owner)).await.unwrap().remove(&owner).flatten()?;
-    let head = nodenomad::backup::collections::Head::of(found.kind, &found.value.value)?;
-    let pages = nodenomad::backup::collections::pages(&now, &owner, head.generation);
+    let head = nodenomad_backup::collections::Head::of(found.kind, &found.value.value)?;
+    let pages = nodenomad_backup::collections::pages(&now, &owner, head.generation);
     Some(pages.map_ok(|(_, page)| page).try_collect().await.unwrap())
 }
 

@@ -4,19 +4,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodenomad::client::Client;
-use nodenomad::model::id::ShardId;
-use nodenomad::model::version::{ClusterVersion, SUPPORTED, VersionRange};
-use nodenomad::net::identity::JoinToken;
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{JoinReply, JoinRequest, TokenNew, UpgradeOrder, UpgradeOrderKind};
-use nodenomad::node::disk::is_newer;
-use nodenomad::node::running::{NodeError, Stopped};
-use nodenomad::node::wal::WalError;
+use nodenomad_client::Client;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
+use nodenomad_net::identity::JoinToken;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{JoinReply, JoinRequest, TokenNew, UpgradeOrder, UpgradeOrderKind};
+use nodenomad_node::disk::is_newer;
+use nodenomad_node::running::{NodeError, Stopped};
+use nodenomad_node::wal::WalError;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::simulated::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 const FIRST: ClusterVersion = ClusterVersion::FIRST;
 const SECOND: ClusterVersion = ClusterVersion(2);

@@ -159,7 +159,7 @@ fn clients_see_one_history_while_processes_are_killed_stopped_and_cut_apart() {
 }
 
 /// One question to a peer confirms a leader for all its shards that are read
-/// (`src/node/replica/vote_check.rs`): whoever asks, and whoever is asked, is killed, deposed or cut off.
+/// (`src/node/replication/replica/vote_check.rs`): whoever asks, and whoever is asked, is killed, deposed or cut off.
 #[test]
 fn clients_of_several_shards_see_one_history_as_well() {
     let _alone = LOAD_LOCK.blocking_lock();

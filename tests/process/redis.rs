@@ -24,13 +24,13 @@ use nodenomad::node::messages::MESSAGE_MAX_BYTES;
 const LIMIT: Duration = Duration::from_secs(20);
 
 /// One connection. It understands as much of the protocol as it takes to know where a reply ends.
-struct Line {
+pub struct Line {
     stream: TcpStream,
     input: Vec<u8>,
 }
 
 impl Line {
-    fn open(port: u16) -> Line {
+    pub fn open(port: u16) -> Line {
         Line::to((Ipv4Addr::LOCALHOST, port).into())
     }
 
@@ -80,7 +80,7 @@ impl Line {
     }
 
     /// Sends a command of plain words; its reply.
-    fn ask(&mut self, line: &str) -> String {
+    pub fn ask(&mut self, line: &str) -> String {
         self.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
         self.reply()
     }
@@ -102,7 +102,7 @@ fn reply_end(input: &[u8], at: usize) -> Option<usize> {
     (0..parts).try_fold(line + 2, |at, _| (at < input.len()).then(|| reply_end(input, at)).flatten())
 }
 
-fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 

@@ -29,19 +29,39 @@ const ROOMS: &[(&str, u8)] = &[
     ("cmd", 4),
     ("main", 5),
 ];
+/// The crates, named without `nodenomad_`, and their folders below `src`. A folder stands before those inside it.
+const CRATES: &[(&str, &[&str])] = &[
+    ("model", &["model"]),
+    ("net", &["net"]),
+    ("client", &["client"]),
+    ("node", &["node"]),
+    ("machine", &["node", "machine"]),
+    ("wal", &["node", "wal"]),
+    ("store", &["node", "store"]),
+    ("replication", &["node", "replication"]),
+    ("gateway", &["gateway"]),
+    ("resp", &["gateway", "resp"]),
+    ("lua", &["gateway", "lua"]),
+    ("redis", &["gateway", "redis"]),
+    ("backup", &["backup"]),
+    ("tui", &["tui"]),
+    ("cmd", &["cmd"]),
+];
 /// Names that say nothing.
 const EMPTY_NAMES: &[&str] =
     &["util", "utils", "common", "helper", "helpers", "manager", "managers", "misc", "inner", "base"];
 
-const WALL: &[&str] = &["src/node/wall_clock.rs", "src/cmd/"];
+const WALL: &[&str] = &["src/node/machine/wall_clock.rs", "src/cmd/"];
 /// `raft/runtime.rs` is the same seam, seen from openraft.
-const EXEC: &[&str] = &["src/net/exec.rs", "src/node/raft/runtime.rs", "src/cmd/"];
+const EXEC: &[&str] = &["src/net/exec.rs", "src/node/replication/raft/runtime.rs", "src/cmd/"];
 /// `process.rs` reads what the operating system says of the process, which is in no node's directory.
+/// `private_file.rs` reads and writes a user's context files.
 const DISK: &[&str] = &[
-    "src/node/disk/real.rs",
-    "src/node/disk/removal.rs",
-    "src/node/disk/look.rs",
-    "src/node/process.rs",
+    "src/node/machine/disk/real.rs",
+    "src/node/machine/disk/removal.rs",
+    "src/node/machine/disk/look.rs",
+    "src/node/machine/process.rs",
+    "src/client/private_file.rs",
     "src/cmd/",
 ];
 /// Calls that belong behind a seam: what, where it is allowed, what to use instead.
@@ -94,7 +114,7 @@ struct Source {
     test: Vec<bool>,
 }
 
-/// A path that a file names: where, from the crate's root, and whether in test code.
+/// A path that a file names: where, from `src`, and whether in test code.
 type Import = (usize, Vec<String>, bool);
 
 impl Source {
@@ -379,7 +399,7 @@ fn declared(source: &Source) -> Vec<String> {
     source.lines().filter(|(_, _, test)| !test).filter_map(|(_, line, _)| name(line)).collect()
 }
 
-/// Every path into this crate that a file names.
+/// Every path into the workspace that a file names, as folders and files below `src`.
 fn imports(source: &Source) -> Vec<Import> {
     let mut all = uses(source);
     for (line, code, test) in source.lines().filter(|(_, code, _)| !is_use(code)) {
@@ -390,7 +410,19 @@ fn imports(source: &Source) -> Vec<Import> {
         let mut module = source.module();
         let mut rest = path.as_slice();
         match rest.first().map(String::as_str) {
-            Some("crate" | "nodenomad") => (module, rest) = (Vec::new(), &rest[1..]),
+            Some("nodenomad") => (module, rest) = (Vec::new(), &rest[1..]),
+            Some("crate") => {
+                let contains_file =
+                    |folder: &[&str]| module.get(..folder.len()).is_some_and(|own| own == folder);
+                let own = CRATES.iter().rfind(|(_, folder)| contains_file(folder));
+                module.truncate(own.map_or(0, |(_, folder)| folder.len()));
+                rest = &rest[1..];
+            }
+            Some(name) if name.starts_with("nodenomad_") => {
+                let known = CRATES.iter().find(|(known, _)| name.strip_prefix("nodenomad_") == Some(known));
+                let (_, folder) = known.unwrap_or_else(|| panic!("add {name} to CRATES"));
+                (module, rest) = (folder.iter().map(|name| (*name).to_owned()).collect(), &rest[1..]);
+            }
             // In an inline test module `super` is the file itself: nothing that the order could be broken by.
             Some("super") if !test || is_test_file(&source.path) => {
                 while rest.first().is_some_and(|name| name == "super") {
@@ -449,10 +481,11 @@ fn take_apart(tree: &str) -> Vec<Vec<String>> {
     parts.flat_map(|part| take_apart(part)).map(|rest| [prefix.clone(), rest].concat()).collect()
 }
 
-/// Paths that begin with `crate` or `super` in the middle of code.
+/// Paths that begin with `crate`, `super` or a crate of the workspace in the middle of code.
 fn inline_paths(code: &str) -> Vec<Vec<String>> {
     let starts = identifiers(code).filter(|(at, word)| {
-        let begins = ["crate", "super"].contains(word) && code[at + word.len()..].starts_with("::");
+        let is_root = ["crate", "super"].contains(word) || word.starts_with("nodenomad_");
+        let begins = is_root && code[at + word.len()..].starts_with("::");
         begins && !code[..*at].ends_with("::")
     });
     let path = |(at, _): (usize, &str)| {
@@ -637,25 +670,25 @@ fn broken(path: &str, text: &str) -> Vec<(&'static str, usize)> {
 #[test]
 fn the_arrow_is_checked() {
     for (path, line) in [
-        ("src/model/key.rs", "use crate::net::exec::Exec;"),
-        ("src/model/key.rs", "fn f() { crate::node::run() }"),
-        ("src/model/key.rs", "use crate::{model::time, net::exec};"),
-        ("src/net/rpc.rs", "use crate::node::wall_clock::Wall;"),
-        ("src/client/mod.rs", "use crate::node::wall_clock::Wall;"),
-        ("src/node/raft.rs", "use crate::client::Client;"),
+        ("src/model/key.rs", "use nodenomad_net::exec::Exec;"),
+        ("src/model/key.rs", "fn f() { nodenomad_node::run() }"),
+        ("src/model/key.rs", "use nodenomad_net::{exec::Exec};"),
+        ("src/net/rpc.rs", "use nodenomad_node::wall_clock::Wall;"),
+        ("src/client/mod.rs", "use nodenomad_node::wall_clock::Wall;"),
+        ("src/node/raft.rs", "use nodenomad_client::Client;"),
         ("src/node/raft.rs", "use super::super::client::Client;"),
-        ("src/tui/mod.rs", "use crate::cmd::Out;"),
-        ("src/node/raft/tests.rs", "use crate::client::Client;"),
-        ("src/extra/mod.rs", "use crate::model::key::Key;"),
+        ("src/tui/mod.rs", "use nodenomad_cmd::Out;"),
+        ("src/node/raft/tests.rs", "use nodenomad_client::Client;"),
+        ("src/extra/mod.rs", "use nodenomad_model::key::Key;"),
     ] {
         assert_eq!(broken(path, line), [("arrow", 2)], "{path}: {line}");
     }
     for (path, line) in [
-        ("src/net/rpc.rs", "use crate::model::key::Key;"),
-        ("src/node/raft.rs", "use crate::{model::key::Key, net::{exec::Exec, rpc}};"),
-        ("src/cmd/top.rs", "use crate::tui::Monitor;"),
+        ("src/net/rpc.rs", "use nodenomad_model::key::Key;"),
+        ("src/node/raft.rs", "use nodenomad_net::{exec::Exec, rpc};"),
+        ("src/cmd/top.rs", "use nodenomad_tui::Monitor;"),
         ("src/main.rs", "fn main() { nodenomad::cmd::run() }"),
-        ("src/model/key.rs", "// use crate::net::exec::Exec;\nconst A: &str = \"crate::net::x\";"),
+        ("src/model/key.rs", "// use nodenomad_net::exec::Exec;\nconst A: &str = \"nodenomad_net::x\";"),
     ] {
         assert_eq!(broken(path, line), [], "{path}: {line}");
     }
@@ -665,7 +698,7 @@ fn the_arrow_is_checked() {
 fn the_order_inside_a_room_is_checked() {
     for (path, line) in [
         ("src/node/wal.rs", "use super::store::Store;"),
-        ("src/node/wal/frame.rs", "use crate::node::store::Store;"),
+        ("src/node/wal/frame.rs", "use nodenomad_node::store::Store;"),
         ("src/node/wal/frame.rs", "use super::segment::Segment;"),
         ("src/node/wal/frame.rs", "use super::{\n    Wal,\n    segment::Segment,\n};"),
         ("src/node/wal/frame.rs", "fn f() -> super::super::store::Store {}"),
@@ -676,13 +709,13 @@ fn the_order_inside_a_room_is_checked() {
         ("src/node/store/mod.rs", "use super::wal::Wal;"),
         (
             "src/node/wal/segment.rs",
-            "use super::frame::Frame;\nuse super::Wal;\nuse crate::node::disk::Disk;",
+            "use super::frame::Frame;\nuse super::Wal;\nuse nodenomad_node::disk::Disk;",
         ),
         (
             "src/node/wal/frame.rs",
-            "#[cfg(test)]\nmod tests {\n    use super::*;\n    use crate::node::store::S;\n}",
+            "#[cfg(test)]\nmod tests {\n    use super::*;\n    use nodenomad_node::store::S;\n}",
         ),
-        ("src/node/wal/tests.rs", "use crate::node::store::Store;"),
+        ("src/node/wal/tests.rs", "use nodenomad_node::store::Store;"),
         ("src/node/disk/mod.rs", "pub mod real;\npub use real::RealDisk;"),
     ] {
         assert_eq!(broken(path, line), [], "{path}: {line}");
@@ -725,9 +758,9 @@ fn seams_are_checked() {
     }
     for (path, line) in [
         ("src/net/exec.rs", "fn f() { tokio::spawn(x) }"),
-        ("src/node/disk/real.rs", "use std::fs::File;"),
+        ("src/node/machine/disk/real.rs", "use std::fs::File;"),
         ("src/cmd/serve.rs", "use std::fs;"),
-        ("src/node/wall_clock.rs", "fn f() { std::time::SystemTime::now() }"),
+        ("src/node/machine/wall_clock.rs", "fn f() { std::time::SystemTime::now() }"),
         ("src/net/rpc.rs", "use std::time::Duration;\nuse tokio::time::Instant;\nfn f() { exec.spawn(x) }"),
         ("src/net/rpc.rs", "// std::fs::read\nconst A: &str = r#\"tokio::spawn \" x\"#;"),
     ] {

@@ -184,7 +184,7 @@ fn node() -> Vec<Row> {
             "time in which no majority acknowledges a leader that is awake",
             ms(NO_QUORUM_AFTER.as_millis() as u64),
             "it says nothing for as long, so that others may lead",
-            "node::raft::group::whoever_is_acknowledged_speaks_and_whoever_is_not_falls_silent_for_a_while",
+            "node::replication::raft::group::whoever_is_acknowledged_speaks_and_whoever_is_not_falls_silent_for_a_while",
         ),
         (
             "time in which the disk finishes nothing",
@@ -464,7 +464,7 @@ fn access() -> Vec<Row> {
 
 fn redis() -> Vec<Row> {
     const REQUEST: &str =
-        "gateway::redis::request::what_is_too_much_or_no_protocol_ends_it_with_the_words_of_redis";
+        "gateway::resp::request::what_is_too_much_or_no_protocol_ends_it_with_the_words_of_redis";
     const TOO_MUCH: &str = "redis::what_is_queued_and_watched_is_bounded";
     const SECURE: &str = "gateway::tls::one_address_leaves_turns_for_others";
     vec![
@@ -539,7 +539,7 @@ fn redis() -> Vec<Row> {
 }
 
 fn lua() -> Vec<Row> {
-    const MEMORY: &str = "gateway::redis::script::tests::memory_is_bounded_and_given_back";
+    const MEMORY: &str = "gateway::lua::tests::memory_is_bounded_and_given_back";
     vec![
         (
             "what a script computes; all of it, what it waits for included",
@@ -549,7 +549,7 @@ fn lua() -> Vec<Row> {
                 ms(meter::RUN_MAX.as_millis() as u64)
             ),
             "it is stopped, and nothing has changed",
-            "gateway::redis::script::tests::a_script_ends_soon_after_its_time_whatever_it_does",
+            "gateway::lua::tests::a_script_ends_soon_after_its_time_whatever_it_does",
         ),
         (
             "memory of one; what a single call of a library takes beside it",
@@ -561,7 +561,7 @@ fn lua() -> Vec<Row> {
             "scripts that a node runs at a time",
             engine::RUNNING_MAX.to_string(),
             "the next waits",
-            "gateway::redis::script::engine::only_so_many_run_and_each_can_be_ended_by_its_user",
+            "gateway::lua::engine::only_so_many_run_and_each_can_be_ended_by_its_user",
         ),
         (
             "scripts that are loaded; all; one",
@@ -590,13 +590,13 @@ fn lua() -> Vec<Row> {
             "lines that one writes into the log",
             library::LOG_LINES_MAX.to_string(),
             "left out",
-            "gateway::redis::script::tests::a_script_writes_few_lines_into_the_log",
+            "gateway::lua::tests::a_script_writes_few_lines_into_the_log",
         ),
         (
             "tables within tables; repetitions and captures in a pattern",
             format!("{}; {}", value::DEPTH_MAX, pattern::DEPTH_MAX),
             "refused",
-            "gateway::redis::script::json::depth_is_bounded",
+            "gateway::lua::json::depth_is_bounded",
         ),
     ]
 }
@@ -691,7 +691,7 @@ fn typed() -> Vec<Row> {
             "a context file",
             bytes(private_file::FILE_MAX_BYTES),
             "refused",
-            "cmd::private_file::a_huge_file_is_refused",
+            "client::private_file::a_huge_file_is_refused",
         ),
         (
             "endpoints it names",

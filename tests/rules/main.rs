@@ -5,4 +5,6 @@ mod cli_reference;
 mod house_rules;
 mod limits;
 mod placement_scale;
+mod public_api;
 mod scenario_language;
+mod workspace;

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use nodenomad::client::{
+use nodenomad_client::{
     Cas, Client, Consistency, Error, ErrorOutcome, Expected, PutOptions, RangeQuery, ReadOptions, Value,
 };
-use nodenomad::model::key::{Key, KeyRange};
+use nodenomad_model::key::{Key, KeyRange};
 
 use crate::language::form::{Args, node};
 use crate::language::outcome::Outcome;
 use crate::language::table::Act;
-use crate::simulated::World;
 use crate::stage::duration;
+use nodenomad_simulation::World;
 
 /// The clients of a story.
 pub struct Clients {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use nodenomad::client::ClusterMap;
-use nodenomad::model::id::ShardId;
+use nodenomad_client::ClusterMap;
+use nodenomad_model::id::ShardId;
 
 use crate::language::form::Args;
 use crate::language::table::Fact;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::node::disk::sim::{Act, Loss};
-use nodenomad::node::running::NodeError;
-use nodenomad::node::store::FILE_NAME;
+use nodenomad_node::disk::sim::{Act, Loss};
+use nodenomad_node::running::NodeError;
+use nodenomad_node::store::FILE_NAME;
 use tokio::time::timeout;
 
 use crate::language::form::Args;

@@ -6,16 +6,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use nodenomad::client::{Client, ErrorOutcome};
-use nodenomad::net::chance::Chance;
+use nodenomad_client::{Client, ErrorOutcome};
+use nodenomad_net::chance::Chance;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::clients::{Links, free_client};
 use crate::language::form::Args;
 use crate::language::size_bytes;
-use crate::simulated::{Ledger, World};
 use crate::stage::{Wrong, duration, wrong};
+use nodenomad_simulation::{Ledger, World};
 
 /// The longest pause between two operations, unless a script says otherwise, milliseconds.
 const PAUSE_MS: u64 = 40;

@@ -11,9 +11,6 @@
 //! How to read and write one: `tests/scripts/README.md`. The language itself is tested in
 //! `scenario_language.rs`.
 
-#[path = "../simulated/mod.rs"]
-mod simulated;
-
 mod clients;
 mod conditions;
 mod harm;
@@ -32,7 +29,7 @@ use std::time::Duration;
 use clap::Parser;
 
 use language::{Script, parse};
-use simulated::World;
+use nodenomad_simulation::World;
 use stage::{Stage, Wrong};
 
 /// Where the stories are, from the package's root.
@@ -95,7 +92,7 @@ fn at(script: &Script, step: usize) -> String {
 /// Plays a story with one seed; how long it took in its own time.
 fn play(script: &Script, seed: u64, show: bool) -> Result<Duration, Failure> {
     let course = Rc::new(Course::default());
-    let run = || simulated::live_through(seed, |world| tell(world, script, course.clone(), show));
+    let run = || nodenomad_simulation::live_through(seed, |world| tell(world, script, course.clone(), show));
     let lived = catch_unwind(AssertUnwindSafe(run));
     match (course.failure.take(), lived) {
         (Some(failure), _) => Err(failure),
@@ -132,14 +129,14 @@ async fn tell(world: Rc<World>, script: &Script, course: Rc<Course>, show: bool)
 
 /// All stories, by name.
 fn scripts() -> Result<Vec<Script>, String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let dir = std::fs::read_dir(root.join(SCRIPTS)).map_err(|error| format!("{SCRIPTS}: {error}"))?;
     let paths = dir.filter_map(|entry| Some(entry.ok()?.path()));
     let mut paths: Vec<_> = paths.filter(|path| path.extension().is_some_and(|kind| kind == "txt")).collect();
     paths.sort();
     let read = |path: &std::path::PathBuf| {
         let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        let shown = path.strip_prefix(root).unwrap_or(path).display().to_string();
+        let shown = path.strip_prefix(&root).unwrap_or(path).display().to_string();
         parse(&shown, &text).map_err(|mistake| mistake.to_string())
     };
     paths.iter().map(read).collect()

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use nodenomad::model::id::{ReplicaId, ShardId};
-use nodenomad::net::identity::JoinToken;
-use nodenomad::net::wire::{ConfigSet, NodeOrder, NodeOrderKind, admin_request};
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_net::identity::JoinToken;
+use nodenomad_net::wire::{ConfigSet, NodeOrder, NodeOrderKind, admin_request};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,8 +19,8 @@ use crate::language::outcome::Outcome;
 use crate::language::table::Verb;
 use crate::language::{Step, time_ms};
 use crate::load::{Counting, Load};
-use crate::simulated::World;
-use crate::simulated::world::SPLIT_AT;
+use nodenomad_simulation::World;
+use nodenomad_simulation::world::SPLIT_AT;
 
 /// How long things may take about which a script says nothing.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -58,7 +58,7 @@ pub struct Stage {
     pub counting: Option<Counting>,
     /// Who led each shard in which term at `note terms`.
     pub noted: BTreeMap<ShardId, (u64, usize)>,
-    pub copies: BTreeMap<usize, nodenomad::node::disk::sim::SimDisk>,
+    pub copies: BTreeMap<usize, nodenomad_node::disk::sim::SimDisk>,
     token: JoinToken,
     begun: BTreeMap<String, JoinHandle<Outcome>>,
 }

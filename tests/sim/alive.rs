@@ -8,12 +8,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nodenomad::client::Client;
-use nodenomad::net::wire::{ConfigSet, admin_request};
+use nodenomad_client::Client;
+use nodenomad_net::wire::{ConfigSet, admin_request};
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::World;
-use crate::simulated::world::SPLIT_AT;
+use nodenomad_simulation::World;
+use nodenomad_simulation::world::SPLIT_AT;
 
 /// The first write succeeds within this, although a leader may hear nobody, or have a full disk.
 const FIRST: Duration = Duration::from_secs(10);

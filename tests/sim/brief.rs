@@ -9,11 +9,11 @@ use tokio::time::Instant;
 
 use crate::faults::Kind::{self, *};
 use crate::redis::RedisWork;
-use crate::simulated::World;
-use crate::simulated::txn_work::TxnWork;
 use crate::storm::Storm;
 use crate::story::Story;
 use crate::totals::Told;
+use nodenomad_simulation::World;
+use nodenomad_simulation::txn_work::TxnWork;
 
 /// What stands here twice is drawn twice as often.
 pub const KINDS: [Kind; 14] =

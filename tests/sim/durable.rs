@@ -21,17 +21,17 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::model::id::{ReplicaId, ShardId};
-use nodenomad::model::map::ShardMap;
-use nodenomad::model::wire;
-use nodenomad::node::disk::Disk;
-use nodenomad::node::disk::sim::SimDisk;
-use nodenomad::node::replica::{Replica, directory, is_sole};
-use nodenomad::node::store::{self, FILE_NAME};
-use nodenomad::node::wal::{GroupId, GroupState, inspect};
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::wire;
+use nodenomad_node::disk::Disk;
+use nodenomad_node::disk::sim::SimDisk;
+use nodenomad_node::replica::{Replica, directory, is_sole};
+use nodenomad_node::store::{self, FILE_NAME};
+use nodenomad_node::wal::{GroupId, GroupState, inspect};
 use tokio::time::sleep;
 
-use crate::simulated::World;
+use nodenomad_simulation::World;
 
 /// The disks of a world, as they would be found.
 pub struct Durable {

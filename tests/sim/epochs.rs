@@ -7,13 +7,13 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use nodenomad::model::id::ShardId;
-use nodenomad::model::key::Key;
-use nodenomad::model::time::Timestamp;
-use nodenomad::model::wire::{self, Membership};
-use nodenomad::node::raft::types::{decode_entry, membership_to_wire};
-use nodenomad::node::replica::Replica;
-use nodenomad::node::wal::Record;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self, Membership};
+use nodenomad_node::raft::types::{decode_entry, membership_to_wire};
+use nodenomad_node::replica::Replica;
+use nodenomad_node::wal::Record;
 use openraft::EntryPayload;
 use prost::Message;
 

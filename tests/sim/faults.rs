@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use clap::ValueEnum;
-use nodenomad::net::chance::Chance;
+use nodenomad_net::chance::Chance;
 
 /// How long faults go on after the first.
 pub const STORM_MS: u64 = 40_000;

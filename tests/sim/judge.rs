@@ -15,18 +15,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nodenomad::model::id::{ReplicaId, ShardId};
-use nodenomad::model::key::KeyRange;
-use nodenomad::model::map::ShardMap;
-use nodenomad::model::time::Timestamp;
-use nodenomad::node::meta::view::Cluster;
-use nodenomad::node::replica::Replica;
-use nodenomad::node::running::Node;
-use nodenomad::node::wal::GroupId;
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::time::Timestamp;
+use nodenomad_node::meta::view::Cluster;
+use nodenomad_node::replica::Replica;
+use nodenomad_node::running::Node;
+use nodenomad_node::wal::GroupId;
 use tokio::time::sleep;
 
 use crate::epochs::Epochs;
-use crate::simulated::World;
+use nodenomad_simulation::World;
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Entries compared at one look at one replica, at most, in bytes.

@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::{Cas, Client, ErrorOutcome, Expected, Value};
-use nodenomad::net::chance::Chance;
+use nodenomad_client::{Cas, Client, ErrorOutcome, Expected, Value};
+use nodenomad_net::chance::Chance;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::simulated::World;
+use nodenomad_simulation::World;
 
 /// Lists at a time, spread over all shards.
 const LISTS: usize = 4;

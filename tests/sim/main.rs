@@ -7,9 +7,6 @@
 //! checksums of all that was sent and of all that each disk was told to write. `--seed` tells its hash, so
 //! that two processes can be compared; with NOMAD_SIM_TRACE set it is shown.
 
-#[path = "../simulated/mod.rs"]
-mod simulated;
-
 mod alive;
 mod brief;
 mod durable;
@@ -34,7 +31,7 @@ mod work;
 use std::process::ExitCode;
 
 use clap::Parser;
-use nodenomad::net::chance::Chance;
+use nodenomad_net::chance::Chance;
 
 use faults::{Kind, Schedule};
 use story::{Mode, Story};

@@ -3,7 +3,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::simulated::World;
+use nodenomad_simulation::World;
 
 /// In the end there may be so much more than after a quarter of the rounds, in hundredths, and in bytes
 /// besides.

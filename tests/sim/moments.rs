@@ -4,10 +4,10 @@
 //! voters than all maps say, and two of them go on without the others. Those who are left are a majority by the
 //! map, and none of them has taken in the last write.
 //!
-//! *A key that ends by one clock and not by another* (`src/node/replica/reads.rs`): what was seen expired once
+//! *A key that ends by one clock and not by another* (`src/node/replication/replica/reads.rs`): what was seen expired once
 //! must not come back when somebody else leads.
 //!
-//! *A change that is told before one that happened earlier* (`src/node/replica/feed.rs`): a transaction is decided,
+//! *A change that is told before one that happened earlier* (`src/node/replication/replica/feed.rs`): a transaction is decided,
 //! and the shard of one of its keys has not heard of it when somebody else writes there.
 
 use std::rc::Rc;
@@ -15,17 +15,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
-use nodenomad::model::id::ShardId;
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::time::Timestamp;
-use nodenomad::model::wire::{Operation, Put, Write, operation};
-use nodenomad::net::wire::{Consistency, FreshRequest, reply, request};
-use nodenomad::node::replica::ReadRequest;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{Operation, Put, Write, operation};
+use nodenomad_net::wire::{Consistency, FreshRequest, reply, request};
+use nodenomad_node::replica::ReadRequest;
 use tokio::time::{sleep, timeout};
 
-use crate::simulated::World;
-use crate::simulated::wire_client::{WireClient, decide, prepare};
 use crate::votes::write_of;
+use nodenomad_simulation::World;
+use nodenomad_simulation::wire_client::{WireClient, decide, prepare};
 
 /// The only one that clients use.
 const USED: ShardId = ShardId(1);

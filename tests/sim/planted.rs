@@ -6,13 +6,12 @@
 
 use std::time::{Duration, Instant};
 
-use nodenomad::net::fault::{Armed, Bug, Point};
+use nodenomad_net::fault::{Armed, Bug, Point};
 
 use crate::faults::Kind;
 use crate::moments;
 use crate::redis;
 use crate::rules;
-use crate::simulated;
 use crate::votes::{self, Tale};
 use crate::{Options, Story};
 
@@ -362,11 +361,11 @@ pub fn named(name: &str) -> Result<Vec<&'static Plan>, String> {
 fn search(plan: &'static Plan, options: &Options, from: u64, count: u64) -> Searched {
     let begin = Instant::now();
     let mut searched = Searched::default();
-    simulated::show_panics(false);
+    nodenomad_simulation::show_panics(false);
     for seed in from..from + count {
         searched.seeds += 1;
         let Err(why) = Story::draw(seed, options, Some(plan)).live(false) else { continue };
-        let (text, file) = simulated::first_panic().unwrap_or((why, String::new()));
+        let (text, file) = nodenomad_simulation::first_panic().unwrap_or((why, String::new()));
         match judge_of(&text, &file) {
             Some(judge) if plan.judges.contains(&&*judge) => {
                 searched.caught = Some((judge, seed, text));
@@ -377,7 +376,7 @@ fn search(plan: &'static Plan, options: &Options, from: u64, count: u64) -> Sear
             }
         }
     }
-    simulated::show_panics(true);
+    nodenomad_simulation::show_panics(true);
     searched.took = begin.elapsed();
     searched
 }

@@ -8,7 +8,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::Client;
+use nodenomad_client::Client;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -19,14 +19,14 @@ use crate::judge::Judge;
 use crate::lists::Lists;
 use crate::memory::Memory;
 use crate::redis::RedisWork;
-use crate::simulated::World;
-use crate::simulated::txn_work::TxnWork;
 use crate::storm::Storm;
 use crate::story::Story;
 use crate::times::Times;
 use crate::totals::Told;
 use crate::travel;
 use crate::work::{self, Work};
+use nodenomad_simulation::World;
+use nodenomad_simulation::txn_work::TxnWork;
 
 /// How often all disks are looked at; and where a planted bug is to be seen.
 const DISKS_EVERY: Duration = Duration::from_secs(5);

@@ -20,16 +20,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use nodenomad::model::history::{self, Action, Operation, Swapped, Transaction, judge_transactions};
-use nodenomad::net::chance::Chance;
+use nodenomad_model::history::{self, Action, Operation, Swapped, Transaction, judge_transactions};
+use nodenomad_net::chance::Chance;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::World;
-use crate::simulated::resp::{Doors, Line, Told, words};
 use crate::totals;
 use crate::work::judge_each;
 use locks::Locks;
+use nodenomad_simulation::World;
+use nodenomad_simulation::resp::{Doors, Line, Told, words};
 use queues::Queues;
 
 /// Clients at work.

@@ -9,17 +9,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use nodenomad::model::id::ShardId;
-use nodenomad::model::key::KeyRange;
-use nodenomad::model::retention::HISTORY_FREE_BYTES;
-use nodenomad::model::time::Timestamp;
-use nodenomad::model::txn::{COMMIT_LIMIT_MS, PART_OPERATIONS_MAX, TxnId, span_of};
-use nodenomad::model::wire::{Operation, Reliance, Transaction, condition};
-use nodenomad::net::wire::{CommitRequest, FreshRequest, OutcomeRequest, OutcomeState, reply, request};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::retention::HISTORY_FREE_BYTES;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{COMMIT_LIMIT_MS, PART_OPERATIONS_MAX, TxnId, span_of};
+use nodenomad_model::wire::{Operation, Reliance, Transaction, condition};
+use nodenomad_net::wire::{CommitRequest, FreshRequest, OutcomeRequest, OutcomeState, reply, request};
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::World;
-use crate::simulated::wire_client::{WireClient, check, decide, is_applied, key, prepare, put, unchanged};
+use nodenomad_simulation::World;
+use nodenomad_simulation::wire_client::{
+    WireClient, check, decide, is_applied, key, prepare, put, unchanged,
+};
 
 type Story = LocalBoxFuture<'static, ()>;
 

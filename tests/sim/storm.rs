@@ -9,17 +9,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use nodenomad::client::Client;
-use nodenomad::model::map::ShardMap;
-use nodenomad::net::chance::Chance;
-use nodenomad::node::disk::sim::{Act, Loss};
-use nodenomad::node::wal::frame::{Found, Header, SECTOR, read_batch};
+use nodenomad_client::Client;
+use nodenomad_model::map::ShardMap;
+use nodenomad_net::chance::Chance;
+use nodenomad_node::disk::sim::{Act, Loss};
+use nodenomad_node::wal::frame::{Found, Header, SECTOR, read_batch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::faults::{Fault, Kind};
-use crate::simulated::World;
 use crate::travel::{fuse, halve, lead, travel};
+use nodenomad_simulation::World;
 
 /// A disk that stops in the middle of something does so within this time, or the power goes anyway.
 const STOP_WITHIN: Duration = Duration::from_millis(400);

@@ -4,15 +4,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use nodenomad::net::chance::Chance;
-use nodenomad::net::fault::{Armed, arm, disarm};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::fault::{Armed, arm, disarm};
 
 use crate::faults::{self, Fault, Kind, Schedule};
 use crate::planted::Plan;
 use crate::play::play;
-use crate::simulated::trace::first_difference;
 use crate::totals::Told;
-use crate::{Options, brief, simulated};
+use crate::{Options, brief};
+use nodenomad_simulation::trace::first_difference;
 
 /// Drawn beside the seed: what happens, and what happens in later rounds.
 const FAULTS: u64 = 0x5EED_0F57_0212;
@@ -90,8 +90,8 @@ impl Story {
         if !twice {
             return Ok(told);
         }
-        if !simulated::SEEDED {
-            return Err(simulated::UNSEEDED.to_owned());
+        if !nodenomad_simulation::SEEDED {
+            return Err(nodenomad_simulation::UNSEEDED.to_owned());
         }
         match first_difference(&told.trace, &self.live_once()?.trace) {
             Some(difference) => Err(format!("run again it does not do the same, {difference}")),
@@ -108,13 +108,17 @@ impl Story {
         let tale = self.plan.and_then(|plan| plan.tale);
         let run = || match tale {
             Some(tale) => {
-                simulated::live_within(self.limit(), self.seed, tale);
+                nodenomad_simulation::live_within(self.limit(), self.seed, tale);
                 Told::default()
             }
             None if self.mode == Mode::Brief => {
-                simulated::live_within(self.limit(), self.seed, |world| brief::play(world, self.clone()))
+                nodenomad_simulation::live_within(self.limit(), self.seed, |world| {
+                    brief::play(world, self.clone())
+                })
             }
-            None => simulated::live_within(self.limit(), self.seed, |world| play(world, self.clone())),
+            None => {
+                nodenomad_simulation::live_within(self.limit(), self.seed, |world| play(world, self.clone()))
+            }
         };
         let lived = catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
             let text = panic.downcast_ref::<String>().cloned();

@@ -16,18 +16,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use nodenomad::client::{Cas, Client, PutOptions, RangeQuery, ReadOptions, Row};
-use nodenomad::model::id::ShardId;
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::time::Timestamp;
-use nodenomad::net::chance::Chance;
+use nodenomad_client::{Cas, Client, PutOptions, RangeQuery, ReadOptions, Row};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::World;
-use crate::simulated::machine::EPOCH_MS;
-use crate::simulated::still::Still;
+use nodenomad_simulation::World;
+use nodenomad_simulation::machine::EPOCH_MS;
+use nodenomad_simulation::still::Still;
 
 /// Keys whose past is asked for.
 const PAST_KEYS: u64 = 4;

@@ -5,7 +5,7 @@ use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use nodenomad::net::fault::Point;
+use nodenomad_net::fault::Point;
 
 use crate::alive::Alive;
 use crate::faults::Kind;

@@ -8,18 +8,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodenomad::client::Client;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::key::Key;
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{
     LeadSet, MigrationBegin, MigrationList, MigrationOrder, MigrationOrderKind, MigrationStatus, ShardMerge,
     ShardSplit,
 };
 use tokio::time::{Instant, sleep};
 
 use crate::faults::Fault;
-use crate::simulated::World;
+use nodenomad_simulation::World;
 
 /// User shards beyond which none is split.
 const SHARDS_MAX: usize = 8;

@@ -1,4 +1,4 @@
-//! Stories that go straight at what a vote check must not do (`src/node/replica/vote_check.rs` has the
+//! Stories that go straight at what a vote check must not do (`src/node/replication/replica/vote_check.rs` has the
 //! rules): each lives through the one sequence that a rule closes, and fails if a read is out of date.
 //!
 //! Somebody is elected behind a leader's back: nothing that is said of it reaches the old leader, and what is
@@ -9,19 +9,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use nodenomad::model::id::ShardId;
-use nodenomad::model::key::Key;
-use nodenomad::model::time::Timestamp;
-use nodenomad::model::wire::{Operation, Put, Write, operation};
-use nodenomad::net::wire::Consistency;
-use nodenomad::node::raft::silence::SilenceCause;
-use nodenomad::node::raft::types::{log_id, vote_from_wire};
-use nodenomad::node::replica::{ReadRequest, Replica};
-use nodenomad::node::wal::GroupId;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{Operation, Put, Write, operation};
+use nodenomad_net::wire::Consistency;
+use nodenomad_node::raft::silence::SilenceCause;
+use nodenomad_node::raft::types::{log_id, vote_from_wire};
+use nodenomad_node::replica::{ReadRequest, Replica};
+use nodenomad_node::wal::GroupId;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{sleep, timeout};
 
-use crate::simulated::World;
+use nodenomad_simulation::World;
 
 /// Lives through it; whatever is wrong is a panic.
 pub type Tale = fn(Rc<World>) -> LocalBoxFuture<'static, ()>;

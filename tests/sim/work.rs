@@ -10,14 +10,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use nodenomad::client::{Cas, Client, Error, ErrorOutcome, Expected, RangeQuery, Value};
-use nodenomad::model::history::{Action, Operation, Swapped, Verdict, judge};
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::net::chance::Chance;
+use nodenomad_client::{Cas, Client, Error, ErrorOutcome, Expected, RangeQuery, Value};
+use nodenomad_model::history::{Action, Operation, Swapped, Verdict, judge};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::chance::Chance;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::simulated::World;
+use nodenomad_simulation::World;
 
 /// Keys that hold values: few, so that they are fought for; spread over all shards.
 const REGISTERS: u64 = 9;

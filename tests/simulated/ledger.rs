@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad::client::Client;
-use nodenomad::client::ErrorOutcome;
-use nodenomad::model::time::Timestamp;
-use nodenomad::net::chance::Chance;
+use nodenomad_client::Client;
+use nodenomad_client::ErrorOutcome;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 

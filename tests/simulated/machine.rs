@@ -10,22 +10,22 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use nodenomad::model::id::NodeId;
-use nodenomad::model::version::{SUPPORTED, VersionRange};
-use nodenomad::net::chance::Chance;
-use nodenomad::net::exec::{Exec, Gate};
-use nodenomad::net::identity::Secrets;
-use nodenomad::net::transport::Peer;
-use nodenomad::net::transport::sim::SimNet;
-use nodenomad::node::disk::Disk;
-use nodenomad::node::disk::sim::{Loss, SimDisk};
-use nodenomad::node::member::{self, Member};
-use nodenomad::node::process::Used;
-use nodenomad::node::running::{Node, NodeError, NodeParts};
-use nodenomad::node::store::{CacheBudget, MemoryBudget, StoreOptions};
-use nodenomad::node::versions::Versions;
-use nodenomad::node::wal::{BALLAST_PIECES, WalError, WalOptions};
-use nodenomad::node::wall_clock::SimWall;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::version::{SUPPORTED, VersionRange};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::{Exec, Gate};
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::transport::Peer;
+use nodenomad_net::transport::sim::SimNet;
+use nodenomad_node::disk::Disk;
+use nodenomad_node::disk::sim::{Loss, SimDisk};
+use nodenomad_node::member::{self, Member};
+use nodenomad_node::process::Used;
+use nodenomad_node::running::{Node, NodeError, NodeParts};
+use nodenomad_node::store::{CacheBudget, MemoryBudget, StoreOptions};
+use nodenomad_node::versions::Versions;
+use nodenomad_node::wal::{BALLAST_PIECES, WalError, WalOptions};
+use nodenomad_node::wall_clock::SimWall;
 use tokio::task::{JoinHandle, LocalSet};
 
 /// What each piece of blocking work takes.

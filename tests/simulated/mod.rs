@@ -6,8 +6,6 @@
 //!
 //! A run that fails prints its seed and the command that repeats it.
 
-#![allow(dead_code, unused_imports, reason = "each test uses a part")]
-
 pub mod ledger;
 pub mod logged;
 pub mod machine;
@@ -25,8 +23,8 @@ use std::rc::Rc;
 use std::sync::Once;
 use std::time::Duration;
 
-use nodenomad::net::chance::Chance;
-use nodenomad::node::raft::runtime::simulate;
+use nodenomad_net::chance::Chance;
+use nodenomad_node::raft::runtime::simulate;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
@@ -163,7 +161,7 @@ fn count_panics() {
     HOOK.call_once(|| {
         let usual = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if nodenomad::node::store::catches_panics() {
+            if nodenomad_node::store::catches_panics() {
                 return;
             }
             PANICS.set(PANICS.get() + 1);

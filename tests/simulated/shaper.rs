@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use nodenomad::client::{Client, RangeQuery};
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{AdminReply, MetaGet, MigrationBegin, ShardMerge, ShardSplit, SplitReply};
+use nodenomad_client::{Client, RangeQuery};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{AdminReply, MetaGet, MigrationBegin, ShardMerge, ShardSplit, SplitReply};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -78,8 +78,7 @@ impl Shaper {
                 let running =
                     (0..world.count()).map(|n| world.machine(n)).filter(|machine| machine.is_running());
                 let nodes: Vec<_> = running.map(|machine| machine.node()).collect();
-                let busy =
-                    |node: &nodenomad::node::running::Node| node.view.now().map.jobs().next().is_some();
+                let busy = |node: &nodenomad_node::running::Node| node.view.now().map.jobs().next().is_some();
                 let births = nodes.iter().flat_map(|node| node.shards.all().to_vec());
                 let mut births = births.filter(|replica| replica.store.state(|state| state.birth.is_some()));
                 // A node that has just started does not know of jobs yet.

@@ -11,10 +11,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodenomad::model::evaluate::committed_at;
-use nodenomad::model::history::{self, judge_transactions};
-use nodenomad::model::wire::{self, Refusal, outcome};
-use nodenomad::net::chance::Chance;
+use nodenomad_model::evaluate::committed_at;
+use nodenomad_model::history::{self, judge_transactions};
+use nodenomad_model::wire::{self, Refusal, outcome};
+use nodenomad_net::chance::Chance;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 

@@ -6,18 +6,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodenomad::model::evaluate::committed_at;
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::txn::span_of;
-use nodenomad::model::wire::{
+use nodenomad_model::evaluate::committed_at;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::txn::span_of;
+use nodenomad_model::wire::{
     Condition, Decide, Identity, Operation, Outcome, Prepare, Put, Reliance, Step, Transaction, condition,
     operation, outcome, reliance, step,
 };
-use nodenomad::net::kind;
-use nodenomad::net::rpc::Caller;
-use nodenomad::net::transport::sim::SimTransport;
-use nodenomad::net::transport::{Address, Class, Peer, Transport};
-use nodenomad::net::wire::{
+use nodenomad_net::kind;
+use nodenomad_net::rpc::Caller;
+use nodenomad_net::transport::sim::SimTransport;
+use nodenomad_net::transport::{Address, Class, Peer, Transport};
+use nodenomad_net::wire::{
     CommitRequest, FailureCode, FreshRequest, Get, ReadOptions, Reply, Request, reply, request,
 };
 use prost::Message;

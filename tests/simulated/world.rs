@@ -7,19 +7,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nodenomad::client::{Client, Options};
-use nodenomad::model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad::model::version::{SUPPORTED, VersionRange};
-use nodenomad::net::chance::Chance;
-use nodenomad::net::identity::JoinToken;
-use nodenomad::net::passage::Passage;
-use nodenomad::net::transport::sim::SimNet;
-use nodenomad::net::transport::{Address, Peer, Transport};
-use nodenomad::net::wire::{AdminRequest, ConfigSet, JoinReply, JoinRequest, TokenNew, admin_request};
-use nodenomad::node::member::{Bootstrap, Member, Seed};
-use nodenomad::node::meta::join;
-use nodenomad::node::replica::{Replica, parse_directory};
-use nodenomad::node::wal::GroupId;
+use nodenomad_client::{Client, Options};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::version::{SUPPORTED, VersionRange};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::identity::JoinToken;
+use nodenomad_net::passage::Passage;
+use nodenomad_net::transport::sim::SimNet;
+use nodenomad_net::transport::{Address, Peer, Transport};
+use nodenomad_net::wire::{AdminRequest, ConfigSet, JoinReply, JoinRequest, TokenNew, admin_request};
+use nodenomad_node::member::{Bootstrap, Member, Seed};
+use nodenomad_node::meta::join;
+use nodenomad_node::replica::{Replica, parse_directory};
+use nodenomad_node::wal::GroupId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -479,7 +479,7 @@ impl World {
 }
 
 /// True if the shards of a map have all keys, each once.
-fn is_complete(map: &nodenomad::client::map::ClusterMap) -> bool {
+fn is_complete(map: &nodenomad_client::map::ClusterMap) -> bool {
     let mut ranges: Vec<_> = map.shards().map(|shard| &shard.range).collect();
     ranges.sort_by(|one, other| one.start.cmp(&other.start));
     let joined = ranges.windows(2).all(|pair| pair[0].end.as_ref() == Some(&pair[1].start));

@@ -4,7 +4,7 @@
 //! `cargo run --release --manifest-path benches/observe/Cargo.toml`
 
 #[allow(dead_code, reason = "a node reads what it counts; here it is only counted")]
-#[path = "../../../src/node/histogram.rs"]
+#[path = "../../../src/node/machine/histogram.rs"]
 mod histogram;
 
 use std::hint::black_box;

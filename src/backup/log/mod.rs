@@ -19,7 +19,7 @@
 //! ## What is durable when, and why each crash is safe
 //!
 //! A segment counts once all its files are there. Only then the cluster is told, which holds its history from there on
-//! ([`crate::model::backup`]). Where the log stands is read from the files, never from what the cluster was told.
+//! ([`nodenomad_model::backup`]). Where the log stands is read from the files, never from what the cluster was told.
 //!
 //! | what happens | what follows |
 //! |---|---|

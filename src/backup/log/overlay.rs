@@ -12,14 +12,14 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 
 use super::point::Point;
-use crate::backup::error::BackupError;
-use crate::backup::record::{Part, TileRef};
-use crate::backup::repository::Repository;
-use crate::backup::rows::Rows;
-use crate::backup::tile::TileWriter;
-use crate::client::StoredRow;
-use crate::model::key::{Key, KeyRange};
-use crate::net::exec::Exec;
+use crate::error::BackupError;
+use crate::record::{Part, TileRef};
+use crate::repository::Repository;
+use crate::rows::Rows;
+use crate::tile::TileWriter;
+use nodenomad_client::StoredRow;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::exec::Exec;
 
 /// How much is sorted in memory, unless somebody wants it otherwise.
 pub const SORTED_BYTES: usize = 256 << 20;

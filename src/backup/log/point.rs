@@ -6,12 +6,12 @@
 use futures_util::stream::{self, BoxStream, StreamExt};
 
 use super::segment::{Log, Segment, chain};
-use crate::backup::error::BackupError;
-use crate::backup::record::Record;
-use crate::backup::repository::{Named, Repository};
-use crate::client::StoredRow;
-use crate::model::time::Timestamp;
-use crate::net::exec::Exec;
+use crate::error::BackupError;
+use crate::record::Record;
+use crate::repository::{Named, Repository};
+use nodenomad_client::StoredRow;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::exec::Exec;
 
 /// Files that are fetched at once: most are small, and a bucket is far away.
 const FILES_AT_ONCE: usize = 16;

@@ -13,13 +13,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::backup::error::{BackupError, Damage};
-use crate::backup::place::PlaceError;
-use crate::backup::repository::Repository;
-use crate::backup::tile::{TileReader, TileWriter};
-use crate::client::StoredRow;
-use crate::model::time::Timestamp;
-use crate::net::exec::Exec;
+use crate::error::{BackupError, Damage};
+use crate::place::PlaceError;
+use crate::repository::Repository;
+use crate::tile::{TileReader, TileWriter};
+use nodenomad_client::StoredRow;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::exec::Exec;
 
 const HOUR_MS: u64 = 3_600_000;
 /// The longest time that a segment covers. So one that reaches into an hour lies in its folder, or in the one before.
@@ -229,8 +229,8 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::place::Place;
-    use crate::net::identity::Secrets;
+    use crate::place::Place;
+    use nodenomad_net::identity::Secrets;
 
     fn reach(names: &[&str], from: u64) -> u64 {
         let mut files: Vec<_> = names.iter().filter_map(|name| LogFile::parse(name)).collect();

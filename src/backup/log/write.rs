@@ -15,19 +15,19 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::segment::{Log, LogFile, SPAN_MAX_MS, chain};
-use crate::backup::error::BackupError;
-use crate::backup::hold::tell;
-use crate::backup::record::{Record, all_keys};
-use crate::backup::repository::Named;
-use crate::backup::take::Take;
-use crate::client::{Client, Error, StoredRow};
-use crate::model::feed::version_bytes;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::wire::BackupLog;
-use crate::net::exec::Exec;
-use crate::net::wire::backup_request::Body;
+use crate::error::BackupError;
+use crate::hold::tell;
+use crate::record::{Record, all_keys};
+use crate::repository::Named;
+use crate::take::Take;
+use nodenomad_client::{Client, Error, StoredRow};
+use nodenomad_model::feed::version_bytes;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::BackupLog;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::backup_request::Body;
 
 /// How often a segment is written: so much is lost with all nodes, and what the writing takes.
 pub const SEGMENT_EVERY: Duration = Duration::from_secs(3);

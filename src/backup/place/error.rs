@@ -7,7 +7,7 @@ use std::error::Error;
 use std::io;
 
 use super::FILE_MAX_BYTES;
-use crate::node::disk::lacks_room;
+use nodenomad_node::disk::lacks_room;
 
 /// Why a file was not read, written, listed or removed.
 #[derive(Clone, Debug, thiserror::Error)]

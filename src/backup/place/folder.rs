@@ -14,9 +14,9 @@ use bytes::Bytes;
 
 use super::error::Trouble;
 use super::{FILE_MAX_BYTES, Listed, add, is_name};
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::node::disk::{Disk, Found};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_node::disk::{Disk, Found};
 
 /// Where files lie until they are whole.
 const UNFINISHED: &str = ".unfinished";

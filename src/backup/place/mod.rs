@@ -24,9 +24,9 @@ use self::bucket::credentials::Environment;
 use self::bucket::{Bucket, PATIENCE, Patience};
 use self::error::Trouble;
 use self::folder::Folder;
-use crate::net::exec::Exec;
-use crate::node::disk::Disk;
-use crate::node::disk::real::RealDisk;
+use nodenomad_net::exec::Exec;
+use nodenomad_node::disk::Disk;
+use nodenomad_node::disk::real::RealDisk;
 
 /// The longest file. Each is read and written in one piece.
 pub const FILE_MAX_BYTES: usize = 96 << 20;

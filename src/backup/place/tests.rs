@@ -2,10 +2,10 @@ use std::path::Path;
 
 use self::server::{KEY_ID, Mood, SECRET_KEY, Server};
 use super::*;
-use crate::net::chance::Chance;
-use crate::net::exec::Gate;
-use crate::node::disk::sim::{Act, Loss, SimDisk};
-use crate::node::wall_clock::SimWall;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Gate;
+use nodenomad_node::disk::sim::{Act, Loss, SimDisk};
+use nodenomad_node::wall_clock::SimWall;
 
 const INLINE: Exec = Exec::Inline { delay: Duration::from_millis(1), gate: None };
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::fake::{Fake, Fault, failure};
-use crate::client::{BatchOperation, Cause, Error, ErrorOutcome};
-use crate::net::wire::{FailureCode, request};
+use crate::{BatchOperation, Cause, Error, ErrorOutcome};
+use nodenomad_net::wire::{FailureCode, request};
 
 fn put(key: impl Into<String>, value: impl Into<String>) -> BatchOperation {
     BatchOperation::Put { key: key.into().into(), value: value.into().into(), ttl: None }

@@ -16,18 +16,18 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::wires::{Wires, address};
-use crate::client::{Client, Options};
-use crate::model::evaluate::{RULES, Rows, ShardState};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::wire::{self, Outcome, outcome};
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::rpc::{FrameStream, Service};
-use crate::net::transport::Connection;
-use crate::net::wire::{self as net, FailureCode, Reply, Request, reply, request};
+use crate::{Client, Options};
+use nodenomad_model::evaluate::{RULES, Rows, ShardState};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self, Outcome, outcome};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rpc::{FrameStream, Service};
+use nodenomad_net::transport::Connection;
+use nodenomad_net::wire::{self as net, FailureCode, Reply, Request, reply, request};
 
 pub const NODES: u64 = 3;
 
@@ -249,7 +249,7 @@ impl Fake {
         world.stamp += 1;
         let forgotten = Timestamp(world.stamp);
         for shard in world.shards.values_mut() {
-            shard.state.repeats = crate::model::repeat::RepeatTable::from_wire(Vec::new(), forgotten);
+            shard.state.repeats = nodenomad_model::repeat::RepeatTable::from_wire(Vec::new(), forgotten);
         }
     }
 }

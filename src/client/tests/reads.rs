@@ -7,13 +7,13 @@ use tokio::time::Instant;
 
 use super::fake::{Fake, Fault, failure, key, nodes};
 use super::wires::{ALL, How};
-use crate::client::cluster::MAP_ATTEMPT_MS;
-use crate::client::{Cause, Client, Consistency, Error, Options, RangeQuery, ReadOptions};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::KeyRange;
-use crate::model::time::Timestamp;
-use crate::net::transport::Address;
-use crate::net::wire::{self as net, FailureCode, reply, request};
+use crate::cluster::MAP_ATTEMPT_MS;
+use crate::{Cause, Client, Consistency, Error, Options, RangeQuery, ReadOptions};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::transport::Address;
+use nodenomad_net::wire::{self as net, FailureCode, reply, request};
 
 const LETTERS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
 
@@ -196,7 +196,7 @@ async fn failures_of_reads_are_told_apart() {
         fake.faults(vec![Fault::LoseRequest, Fault::Say(failure(code))]);
         let error = client.get(b"a").await.unwrap_err();
         assert_eq!(error.exit_code(), exit, "{error:?}");
-        assert_eq!(error.outcome(), crate::client::ErrorOutcome::Failed, "a read changes nothing");
+        assert_eq!(error.outcome(), crate::ErrorOutcome::Failed, "a read changes nothing");
     }
 }
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use super::fake::{Fake, Fault, failure, key};
-use crate::client::{
+use crate::{
     BranchOperation, BranchResult, Branches, Cause, Client, Draft, Error, Expected, RangeQuery, Sealed,
     TRIES_MAX, TransactionOutcome, Txn,
 };
-use crate::model::key::KeyRange;
-use crate::net::chance::Chance;
-use crate::net::wire::{FailureCode, request};
+use nodenomad_model::key::KeyRange;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::wire::{FailureCode, request};
 
 fn is_commit(body: &request::Body) -> bool {
     matches!(body, request::Body::Commit(_))

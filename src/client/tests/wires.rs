@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use tokio::io::{copy_bidirectional, duplex, split};
 use tokio::sync::{mpsc, watch};
 
-use crate::model::id::NodeId;
-use crate::net::exec::Exec;
-use crate::net::rpc::{ServeLimits, Service, serve};
-use crate::net::transport::{
+use nodenomad_model::id::NodeId;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rpc::{ServeLimits, Service, serve};
+use nodenomad_net::transport::{
     Address, Class, ConnectError, Connection, Peer, Pipe, Transport, TransportCounts,
 };
 

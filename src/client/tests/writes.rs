@@ -8,12 +8,12 @@ use tokio::time::Instant;
 
 use super::fake::{Fake, Fault, failure, identities, nodes, refused};
 use super::wires::How;
-use crate::client::session::IN_FLIGHT_MAX;
-use crate::client::{Cas, Client, Error, ErrorOutcome, Expected, PutOptions};
-use crate::model::id::NodeId;
-use crate::model::time::Timestamp;
-use crate::model::wire::Refusal;
-use crate::net::wire::{FailureCode, admin_request, request};
+use crate::session::IN_FLIGHT_MAX;
+use crate::{Cas, Client, Error, ErrorOutcome, Expected, PutOptions};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Refusal;
+use nodenomad_net::wire::{FailureCode, admin_request, request};
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_asked_for_again_and_nothing_is_done_twice() {
@@ -116,7 +116,7 @@ async fn two_members_that_point_at_each_other_do_not_make_a_storm() {
         request::Body::Write(_) => {
             let leader_node = 1 + node % 2;
             let failure = failure(FailureCode::FailureNotLeader);
-            Some(Fault::Say(crate::net::wire::Failure { leader_node, ..failure }))
+            Some(Fault::Say(nodenomad_net::wire::Failure { leader_node, ..failure }))
         }
         _ => None,
     });
@@ -417,7 +417,7 @@ async fn an_order_without_identity_is_not_repeated_once_it_may_have_arrived() {
     let fake = Fake::new(&[]);
     let client = fake.client().await;
     let order = || {
-        admin_request::Body::ConfigSet(crate::net::wire::ConfigSet {
+        admin_request::Body::ConfigSet(nodenomad_net::wire::ConfigSet {
             name: "reads.lease".to_owned(),
             value: "on".to_owned(),
             reset: false,

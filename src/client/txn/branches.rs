@@ -9,12 +9,12 @@ use bytes::Bytes;
 
 use super::Attempts;
 use super::commit::Committed;
-use crate::client::error::{Cause, Error};
-use crate::client::kv::{self, Client, Expected, ReadOptions, Value};
-use crate::model::key::{Database, Key};
-use crate::model::time::Timestamp;
-use crate::model::wire::operation::Change;
-use crate::model::wire::{self, Operation, Transaction};
+use crate::error::{Cause, Error};
+use crate::kv::{self, Client, Expected, ReadOptions, Value};
+use nodenomad_model::key::{Database, Key};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::{self, Operation, Transaction};
 
 /// What to do if conditions hold, and what if not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

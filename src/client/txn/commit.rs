@@ -22,17 +22,17 @@ use prost::Message;
 use tokio::time::{sleep, timeout_at};
 
 use super::draft::Draft;
-use crate::client::cluster::Cluster;
-use crate::client::error::{Cause, Error};
-use crate::client::kv::{Client, garbled};
-use crate::client::retry::{Miss, Nature, Next, Retry};
-use crate::client::session::Ticket;
-use crate::model::id::NodeId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::txn::{TransactionName, TxnId, span_of};
-use crate::model::wire::{self, Identity, Outcome, Transaction, outcome};
-use crate::net::wire::{
+use crate::cluster::Cluster;
+use crate::error::{Cause, Error};
+use crate::kv::{Client, garbled};
+use crate::retry::{Miss, Nature, Next, Retry};
+use crate::session::Ticket;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{TransactionName, TxnId, span_of};
+use nodenomad_model::wire::{self, Identity, Outcome, Transaction, outcome};
+use nodenomad_net::wire::{
     CommitRequest, FailureCode, FreshRequest, MapRequest, OutcomeReply, OutcomeRequest, OutcomeState, reply,
     request,
 };
@@ -339,11 +339,7 @@ impl Cluster {
 
     /// A timestamp at or above everything that was acknowledged, to anybody, before it was asked for: in these
     /// keys or, if none are named, in any.
-    pub(in crate::client) async fn fresh_time(
-        &self,
-        timeout: Duration,
-        over: &[KeyRange],
-    ) -> Result<Timestamp, Error> {
+    pub(crate) async fn fresh_time(&self, timeout: Duration, over: &[KeyRange]) -> Result<Timestamp, Error> {
         let mut retry = Retry::new(Nature::Read, timeout);
         let ask = request::Body::Fresh(FreshRequest { over: over.iter().map(span_of).collect() });
         let near = over.first().map(|range| &range.start);

@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES};
-use crate::client::error::Cause;
-use crate::client::range::{RangeQuery, Row};
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::wire::operation::Change;
-use crate::model::wire::{self, Increment, Operation, Put, Reliance, Span, Transaction, reliance};
+use crate::error::Cause;
+use crate::range::{RangeQuery, Row};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::operation::Change;
+use nodenomad_model::wire::{self, Increment, Operation, Put, Reliance, Span, Transaction, reliance};
 
 /// A transaction so far. It can be put aside, also in a file, and gone on with later: see
-/// [`Client::resume`](crate::client::Client::resume).
+/// [`Client::resume`](crate::Client::resume).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Draft {
     /// What was read is as of this timestamp; zero: nothing was.

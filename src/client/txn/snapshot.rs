@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
 
-use crate::client::error::Error;
-use crate::client::kv::{Client, Consistency, Found, ReadOptions, Value};
-use crate::client::range::{RangeQuery, RangeStream, StoredRow};
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
+use crate::error::Error;
+use crate::kv::{Client, Consistency, Found, ReadOptions, Value};
+use crate::range::{RangeQuery, RangeStream, StoredRow};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
 
 /// The cluster as of one timestamp. Cheap to clone.
 #[derive(Clone)]

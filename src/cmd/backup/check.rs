@@ -3,21 +3,21 @@
 use futures_util::StreamExt;
 use serde::Serialize;
 
-use crate::backup::check::{self, Wrong};
-use crate::backup::error::{BackupError, Damage};
-use crate::backup::log::point::Point;
-use crate::backup::record::{Part, Record};
-use crate::backup::repository::Repository;
-use crate::cmd::backup::failures::OrFailed;
-use crate::cmd::backup::opening::{Opening, Which};
-use crate::cmd::backup::report::{keys_of, warn_if_unreliable};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Answer;
-use crate::cmd::global::Global;
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
-use crate::net::exec::Exec;
+use crate::backup::failures::OrFailed;
+use crate::backup::opening::{Opening, Which};
+use crate::backup::report::{keys_of, warn_if_unreliable};
+use crate::exit::Exit;
+use crate::fail::Answer;
+use crate::global::Global;
+use crate::progress::{Progress, Unit};
+use crate::spell;
+use crate::ui::Ui;
+use nodenomad_backup::check::{self, Wrong};
+use nodenomad_backup::error::{BackupError, Damage};
+use nodenomad_backup::log::point::Point;
+use nodenomad_backup::record::{Part, Record};
+use nodenomad_backup::repository::Repository;
+use nodenomad_net::exec::Exec;
 
 /// Damages that are told at once; more say nothing new.
 const WRONG_MAX: usize = 20;

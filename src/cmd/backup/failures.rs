@@ -1,9 +1,9 @@
 //! Errors of backups as people are told them.
 
-use crate::backup::error::BackupError;
-use crate::backup::place::PlaceError;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use nodenomad_backup::error::BackupError;
+use nodenomad_backup::place::PlaceError;
 
 /// Turns an error into a [`Failure`] by saying what was being done.
 pub trait OrFailed<T> {

@@ -5,16 +5,16 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::client::Client;
-use crate::cmd::backup::opening::for_nodes;
-use crate::cmd::backup::schedule::ask;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::{session, spell, table};
-use crate::model::wire::BackupLog;
-use crate::net::wire::{BackupsGet, backup_request::Body};
-use crate::tui::escape;
+use crate::backup::opening::for_nodes;
+use crate::backup::schedule::ask;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::{session, spell, table};
+use nodenomad_client::Client;
+use nodenomad_model::wire::BackupLog;
+use nodenomad_net::wire::{BackupsGet, backup_request::Body};
+use nodenomad_tui::escape;
 
 /// How long it waits to say whether a new log works, and how often it looks.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
@@ -118,7 +118,7 @@ impl Told {
         };
         let mut rows = vec![
             ("place", plain(place)),
-            ("kept for", crate::tui::spell::short_span(keep_ms)),
+            ("kept for", nodenomad_tui::spell::short_span(keep_ms)),
             ("restores", restores),
         ];
         rows.extend(self.failed.as_ref().map(|why| ("failed", plain(why))));

@@ -2,19 +2,19 @@
 
 use std::path::PathBuf;
 
-use crate::backup::error::BackupError;
-use crate::backup::log::point::Point;
-use crate::backup::place::Place;
-use crate::backup::record::Record;
-use crate::backup::repository::{Kind, Named, Repository};
-use crate::cmd::backup::failures::{OrFailed, none};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::spell::{self, When};
-use crate::model::time::Timestamp;
-use crate::net::exec::Exec;
-use crate::net::identity::Secrets;
-use crate::net::transport::quic::now_ms;
+use crate::backup::failures::{OrFailed, none};
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use crate::spell::{self, When};
+use nodenomad_backup::error::BackupError;
+use nodenomad_backup::log::point::Point;
+use nodenomad_backup::place::Place;
+use nodenomad_backup::record::Record;
+use nodenomad_backup::repository::{Kind, Named, Repository};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::transport::quic::now_ms;
 
 /// Names the key file where nobody types.
 const KEY_VARIABLE: &str = "NODENOMAD_BACKUP_KEY_FILE";

@@ -2,14 +2,14 @@
 
 use serde::Serialize;
 
-use crate::backup::error::BackupError;
-use crate::backup::record::{Part, Record, all_keys};
-use crate::backup::repository::{Kind, Named, Repository};
-use crate::cmd::ui::Ui;
-use crate::cmd::{spell, table};
-use crate::model::key::Key;
-use crate::model::time::Timestamp;
-use crate::tui::escape;
+use crate::ui::Ui;
+use crate::{spell, table};
+use nodenomad_backup::error::BackupError;
+use nodenomad_backup::record::{Part, Record, all_keys};
+use nodenomad_backup::repository::{Kind, Named, Repository};
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape;
 
 /// One of many.
 #[derive(Serialize)]

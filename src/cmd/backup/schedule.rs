@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::backup::keep::Rule;
-use crate::cmd::backup::opening::for_nodes;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::{session, spell};
-use crate::model::wire::BackupSchedule;
-use crate::net::wire::{BackupReply, BackupRequest, BackupsGet, admin_request, backup_request::Body};
+use crate::backup::opening::for_nodes;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::{session, spell};
+use nodenomad_backup::keep::Rule;
+use nodenomad_model::wire::BackupSchedule;
+use nodenomad_net::wire::{BackupReply, BackupRequest, BackupsGet, admin_request, backup_request::Body};
 
 /// Have the cluster make backups by itself, or show how it does
 ///
@@ -92,7 +92,7 @@ impl Schedule {
 }
 
 /// What the cluster knows of its backups.
-pub async fn ask(client: &crate::client::Client, body: Body) -> Result<BackupReply, Failure> {
+pub async fn ask(client: &nodenomad_client::Client, body: Body) -> Result<BackupReply, Failure> {
     let body = admin_request::Body::Backup(BackupRequest { body: Some(body) });
     let answer = session::admin(client, body, || "cannot arrange backups".to_owned()).await?;
     Ok(answer.backup.unwrap_or_default())
@@ -101,7 +101,7 @@ pub async fn ask(client: &crate::client::Client, body: Body) -> Result<BackupRep
 impl Told {
     fn new(told: BackupReply) -> Told {
         let last = told.last.map(|last| Last {
-            time_ms: crate::model::time::Timestamp(last.at).ms(),
+            time_ms: nodenomad_model::time::Timestamp(last.at).ms(),
             id: last.id,
             place: last.place,
             bytes: last.bytes,

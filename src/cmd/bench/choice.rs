@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::cmd::bench::workload::Distribution;
-use crate::cmd::bench::zipfian::{Latest, Scrambled, Skewed};
-use crate::net::chance::Chance;
+use crate::bench::workload::Distribution;
+use crate::bench::zipfian::{Latest, Scrambled, Skewed};
+use nodenomad_net::chance::Chance;
 
 /// One client's way of choosing keys.
 pub enum Choice {

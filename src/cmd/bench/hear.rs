@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryFutureExt};
 use tokio::time::timeout;
 
-use crate::client::{Cas, ChangeKind, Error, Watch};
-use crate::cmd::bench::operate::Operator;
-use crate::cmd::bench::tally::Ended;
-use crate::model::key::{Key, KeyRange};
+use crate::bench::operate::Operator;
+use crate::bench::tally::Ended;
+use nodenomad_client::{Cas, ChangeKind, Error, Watch};
+use nodenomad_model::key::{Key, KeyRange};
 
 /// A write is heard of by then.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
 //! What every client asked and was told, for `--check`: could one copy of each key have told all that?
 //!
 //! While the run lasts each operation is noted with its beginning, its end and its answer; afterwards each
-//! key's history is judged ([`crate::model::history`]). A scan counts as a read of each key in it, those that
+//! key's history is judged ([`nodenomad_model::history`]). A scan counts as a read of each key in it, those that
 //! were not there included. What failed is left out: it must have changed nothing, and if it did, somebody
 //! read what nobody wrote.
 //!
@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::cmd::bench::keys::Family;
-use crate::cmd::bench::value::Origin;
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
-use crate::model::history::{Action, Operation, Swapped, Verdict, judge};
+use crate::bench::keys::Family;
+use crate::bench::value::Origin;
+use crate::progress::{Progress, Unit};
+use crate::spell;
+use crate::ui::Ui;
+use nodenomad_model::history::{Action, Operation, Swapped, Verdict, judge};
 
 /// Most operations noted; about 80 bytes of memory each.
 pub const NOTES_MAX: u64 = 10_000_000;
@@ -177,7 +177,7 @@ fn told(operation: &Operation) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::ui::Colour;
+    use crate::ui::Colour;
 
     const KEY: (Family, u64) = (Family::Values, 7);
 

@@ -9,9 +9,9 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 
-use crate::cmd::fail::Failure;
-use crate::cmd::spell;
-use crate::model::key::{Key, KeyRange};
+use crate::fail::Failure;
+use crate::spell;
+use nodenomad_model::key::{Key, KeyRange};
 
 /// Digits of a number in a key.
 const DIGITS: usize = 12;
@@ -102,7 +102,7 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::exit::Exit;
+    use crate::exit::Exit;
 
     #[test]
     fn names_sort_by_number_and_can_be_read_back() {

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::cmd::bench::value::Origin;
-use crate::model::time::Timestamp;
+use crate::bench::value::Origin;
+use nodenomad_model::time::Timestamp;
 
 /// Most keys and unknown writes recorded; about 100 bytes of memory each.
 pub const KEYS_MAX: u64 = 20_000_000;

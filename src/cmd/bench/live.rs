@@ -9,10 +9,10 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use tokio::time::Instant;
 
-use crate::cmd::bench::operate::Shared;
-use crate::cmd::progress::{self, Label};
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
+use crate::bench::operate::Shared;
+use crate::progress::{self, Label};
+use crate::spell;
+use crate::ui::Ui;
 
 /// Over how long the rate is taken, at least.
 const RATE_OVER: Duration = Duration::from_millis(500);

@@ -6,14 +6,14 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{BatchOperation, Client};
-use crate::cmd::bench::keys::{Family, Keys};
-use crate::cmd::bench::value::{LOADER, Origin, Values};
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
-use crate::tui::escape;
+use crate::bench::keys::{Family, Keys};
+use crate::bench::value::{LOADER, Origin, Values};
+use crate::fail::{Failure, OrFail};
+use crate::progress::{Progress, Unit};
+use crate::spell;
+use crate::ui::Ui;
+use nodenomad_client::{BatchOperation, Client};
+use nodenomad_tui::escape;
 
 /// What is there, as the marker says it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@
 //! | `options`, `run` | the command |
 //! | `redis` | the same with clients that speak Redis' protocol |
 //!
-//! Clients are tasks that share a [`Client`](crate::client::Client), or a few: a bench often shares a machine
+//! Clients are tasks that share a [`Client`](nodenomad_client::Client), or a few: a bench often shares a machine
 //! with what it measures, so its own work is kept small. Each has its own histograms and chance; what they
 //! share is counters and, for runs that are verified, the ledger.
 //!

@@ -14,21 +14,21 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 
-use crate::client::{
+use crate::bench::choice::{Choice, Growth};
+use crate::bench::history::{self, History};
+use crate::bench::keys::{Family, Keys};
+use crate::bench::ledger::Ledger;
+use crate::bench::pace::Pace;
+use crate::bench::tally::{Ended, Tally};
+use crate::bench::value::{self, Origin, Values};
+use crate::bench::workload::{Kind, Workload};
+use crate::bench::zipfian::Skewed;
+use nodenomad_client::{
     Cas, Client, Consistency, Error, ErrorOutcome, Expected, RangeQuery, ReadOptions, Row, Value, Watch,
 };
-use crate::cmd::bench::choice::{Choice, Growth};
-use crate::cmd::bench::history::{self, History};
-use crate::cmd::bench::keys::{Family, Keys};
-use crate::cmd::bench::ledger::Ledger;
-use crate::cmd::bench::pace::Pace;
-use crate::cmd::bench::tally::{Ended, Tally};
-use crate::cmd::bench::value::{self, Origin, Values};
-use crate::cmd::bench::workload::{Kind, Workload};
-use crate::cmd::bench::zipfian::Skewed;
-use crate::model::history::{Action, Swapped};
-use crate::model::time::Timestamp;
-use crate::net::chance::Chance;
+use nodenomad_model::history::{Action, Swapped};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
 
 /// Pause of a client after a failure, so that a dead cluster is not hammered.
 const AFTER_FAILURE: Duration = Duration::from_millis(10);

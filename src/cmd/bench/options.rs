@@ -6,16 +6,16 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::client::IN_FLIGHT_MAX;
-use crate::cmd::bench::ledger::KEYS_MAX;
-use crate::cmd::bench::report::Setting;
-use crate::cmd::bench::value::{HEADER_BYTES, LOADER};
-use crate::cmd::bench::workload::{Kind, Workload};
-use crate::cmd::context_file::{is_endpoint, no_endpoint};
-use crate::cmd::fail::Failure;
-use crate::cmd::reading::Level;
-use crate::cmd::typed_path::typed_path;
-use crate::model::key::VALUE_MAX_BYTES;
+use crate::bench::ledger::KEYS_MAX;
+use crate::bench::report::Setting;
+use crate::bench::value::{HEADER_BYTES, LOADER};
+use crate::bench::workload::{Kind, Workload};
+use crate::context_file::{is_endpoint, no_endpoint};
+use crate::fail::Failure;
+use crate::reading::Level;
+use crate::typed_path::typed_path;
+use nodenomad_client::IN_FLIGHT_MAX;
+use nodenomad_model::key::VALUE_MAX_BYTES;
 
 /// Most clients: as many writes as two connections carry at once.
 const CLIENTS_MAX: u64 = 2 * IN_FLIGHT_MAX as u64;
@@ -260,7 +260,7 @@ fn rate(text: &str) -> Result<f64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::exit::Exit;
+    use crate::exit::Exit;
     use clap::Parser;
 
     #[derive(Parser)]

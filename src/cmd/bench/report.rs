@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::cmd::bench::history::Checked;
-use crate::cmd::bench::tally::{Count, Tally};
-use crate::cmd::bench::verify::Verified;
-use crate::cmd::bench::workload::{Kind, Workload};
-use crate::cmd::{spell, table};
+use crate::bench::history::Checked;
+use crate::bench::tally::{Count, Tally};
+use crate::bench::verify::Verified;
+use crate::bench::workload::{Kind, Workload};
+use crate::{spell, table};
 
 /// Rows of bars, at most.
 const BARS_MAX: usize = 12;
@@ -334,8 +334,8 @@ fn by_name<S: serde::Serializer>(workload: &Workload, serializer: S) -> Result<S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::bench::tally::{Ended, OperationError};
-    use crate::cmd::exit::Exit;
+    use crate::bench::tally::{Ended, OperationError};
+    use crate::exit::Exit;
     use std::time::Duration;
 
     fn setting(workload: Workload) -> Setting {

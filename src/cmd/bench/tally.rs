@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use crate::client::{self, ErrorOutcome};
-use crate::cmd::bench::workload::Kind;
-use crate::cmd::exit::Exit;
+use crate::bench::workload::Kind;
+use crate::exit::Exit;
+use nodenomad_client::{self as client, ErrorOutcome};
 
 /// Digits of a latency that are kept.
 const DIGITS: u8 = 3;
@@ -146,7 +146,7 @@ impl Ended {
     /// What an error of the client library says.
     pub fn by(error: &client::Error) -> Ended {
         let exit = Exit::from_code(i64::from(error.exit_code()));
-        let because = crate::cmd::fail::Failure::new(exit, "").caused_by(error).because;
+        let because = crate::fail::Failure::new(exit, "").caused_by(error).because;
         let operation_error = OperationError { exit, because };
         match error.outcome() {
             ErrorOutcome::Unknown => Ended::Unknown(operation_error),

@@ -6,12 +6,12 @@
 use bytes::Bytes;
 use futures_util::StreamExt;
 
-use crate::client::{BranchOperation, BranchResult, Branches, Cas, Client, Error, Expected, RangeQuery};
-use crate::cmd::bench::keys::{Family, Keys};
-use crate::cmd::bench::operate::Operator;
-use crate::cmd::bench::tally::Ended;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::model::time::Timestamp;
+use crate::bench::keys::{Family, Keys};
+use crate::bench::operate::Operator;
+use crate::bench::tally::Ended;
+use crate::fail::{Failure, OrFail};
+use nodenomad_client::{BranchOperation, BranchResult, Branches, Cas, Client, Error, Expected, RangeQuery};
+use nodenomad_model::time::Timestamp;
 
 impl Operator {
     /// Writes a key if it is as last seen or, if it never was, if it is there.

@@ -13,7 +13,7 @@
 
 use bytes::Bytes;
 
-use crate::net::chance::Chance;
+use nodenomad_net::chance::Chance;
 
 /// Bytes of a value that are not filler.
 pub const HEADER_BYTES: usize = 16;

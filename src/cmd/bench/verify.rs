@@ -12,15 +12,15 @@
 use futures_util::StreamExt;
 use serde::Serialize;
 
-use crate::client::{Client, RangeQuery, Row};
-use crate::cmd::bench::keys::{Family, Keys};
-use crate::cmd::bench::ledger::{Counted, Ledger, Record};
-use crate::cmd::bench::value::{self, LOADER, Origin};
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
-use crate::model::time::Timestamp;
+use crate::bench::keys::{Family, Keys};
+use crate::bench::ledger::{Counted, Ledger, Record};
+use crate::bench::value::{self, LOADER, Origin};
+use crate::fail::{Failure, OrFail};
+use crate::progress::{Progress, Unit};
+use crate::spell;
+use crate::ui::Ui;
+use nodenomad_client::{Client, RangeQuery, Row};
+use nodenomad_model::time::Timestamp;
 
 /// What verifying showed.
 #[derive(Clone, Debug, Default, Serialize)]

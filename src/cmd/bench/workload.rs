@@ -3,7 +3,7 @@
 //! `a` to `f` are the core workloads of YCSB (Cooper et al., SoCC 2010) with their published mixes and
 //! distributions. Promises: a mix adds up to 100. Does not: do anything.
 
-use crate::net::chance::Chance;
+use nodenomad_net::chance::Chance;
 
 /// What to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

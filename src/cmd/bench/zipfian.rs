@@ -12,7 +12,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use crate::net::chance::Chance;
+use nodenomad_net::chance::Chance;
 
 /// How skewed: YCSB's constant.
 const THETA: f64 = 0.99;

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::ui::Ui;
-use crate::cmd::{access, session, spell};
-use crate::model::id::{NodeId, listed};
-use crate::net::identity::{Identity, fingerprint, pem};
-use crate::net::wire::access_request::Body;
-use crate::net::wire::{AuthorityOrder, AuthorityOrderKind, AuthorityState};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::ui::Ui;
+use crate::{access, session, spell};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, listed};
+use nodenomad_net::identity::{Identity, fingerprint, pem};
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::{AuthorityOrder, AuthorityOrderKind, AuthorityState};
 
 /// How often it is asked how far it is.
 const LOOK_EVERY: Duration = Duration::from_millis(300);

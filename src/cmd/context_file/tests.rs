@@ -103,7 +103,7 @@ fn damaged_contexts_are_refused_without_quoting_them() {
     ];
     for text in wrong {
         std::fs::write(&path, text).unwrap();
-        let failure = Context::read(&path).err().expect(text);
+        let failure = Failure::from(Context::read(&path).err().expect(text));
         assert_eq!(failure.exit, Exit::Usage);
         assert!(!failure.render(str::to_owned).contains("SECRET"));
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 
-use crate::model::collection::dict::{Hash, Set};
-use crate::model::collection::list::List;
-use crate::model::collection::sorted_set::SortedSet;
-use crate::model::collection::stream::{Id, Stream};
-use crate::model::collection::{Collection, End, Kind, PageNumber, Pages, Sizes, Stop};
+use nodenomad_model::collection::dict::{Hash, Set};
+use nodenomad_model::collection::list::List;
+use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::collection::stream::{Id, Stream};
+use nodenomad_model::collection::{Collection, End, Kind, PageNumber, Pages, Sizes, Stop};
 
 /// Entries of a sample: more than fit its head.
 const ENTRIES: u64 = 40;

@@ -17,15 +17,15 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::watch;
 
-use crate::model::id::NodeId;
-use crate::net::exec::Exec;
-use crate::net::kind;
-use crate::net::rpc::{Caller, FrameStream, ServeLimits, Service, serve};
-use crate::net::transport::{Class, Connection, Peer, Pipe};
-use crate::net::wire;
-use crate::node::disk::Disk;
-use crate::node::disk::sim::SimDisk;
-use crate::node::raft::snapshot;
+use nodenomad_model::id::NodeId;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::kind;
+use nodenomad_net::rpc::{Caller, FrameStream, ServeLimits, Service, serve};
+use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
+use nodenomad_net::wire;
+use nodenomad_node::disk::Disk;
+use nodenomad_node::disk::sim::SimDisk;
+use nodenomad_node::raft::snapshot;
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 /// Far beyond what any input takes.

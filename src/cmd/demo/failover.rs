@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::cmd::demo::ledger::{self, Ledger};
-use crate::cmd::demo::stage::{Stage, shards};
-use crate::cmd::demo::writers::Writers;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Failure;
-use crate::cmd::ui::Ui;
+use crate::demo::ledger::{self, Ledger};
+use crate::demo::stage::{Stage, shards};
+use crate::demo::writers::Writers;
+use crate::exit::Exit;
+use crate::fail::Failure;
+use crate::ui::Ui;
+use nodenomad_client::Client;
 
 /// Writers at once.
 const WRITERS: usize = 8;

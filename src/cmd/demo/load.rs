@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 
-use crate::client::{BatchOperation, Client};
-use crate::cmd::demo::ledger::{self, KEYS};
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::ui::Ui;
+use crate::demo::ledger::{self, KEYS};
+use crate::fail::{Failure, OrFail};
+use crate::progress::{Progress, Unit};
+use crate::ui::Ui;
+use nodenomad_client::{BatchOperation, Client};
 
 /// Keys in a batch.
 const BATCH_KEYS: u64 = 200;

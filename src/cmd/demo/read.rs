@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::client::{Client, RangeQuery, ReadOptions};
-use crate::cmd::demo::ledger::{self, KEYS};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::model::key::KeyRange;
+use crate::demo::ledger::{self, KEYS};
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use nodenomad_client::{Client, RangeQuery, ReadOptions};
+use nodenomad_model::key::KeyRange;
 
 /// How many single keys are read.
 pub const READS: u64 = 5_000;

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::cmd::context_file::Context;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::fleet::LocalNode;
-use crate::cmd::session;
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{ConfigSet, TokenNew};
-use crate::tui::view::{Cluster, ShardView};
+use crate::context_file::Context;
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use crate::fleet::LocalNode;
+use crate::session;
+use nodenomad_client::Client;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{ConfigSet, TokenNew};
+use nodenomad_tui::view::{Cluster, ShardView};
 
 /// How many nodes play from the beginning, and copies of each shard there are.
 pub const NODES: u64 = 3;
@@ -117,9 +117,8 @@ impl Stage {
 
     /// The node with this id. Ids are given in the order of joining, which may not be that of starting.
     pub fn node(&mut self, id: u64) -> Result<&mut LocalNode, Failure> {
-        let of = |node: &LocalNode| {
-            crate::cmd::node_file::NodeFile::read(node.data_dir()).map(|file| file.node_id)
-        };
+        let of =
+            |node: &LocalNode| crate::node_file::NodeFile::read(node.data_dir()).map(|file| file.node_id);
         self.nodes
             .iter_mut()
             .find(|node| of(node) == Some(id))

@@ -9,21 +9,21 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::cmd::demo::failover::fail_over;
-use crate::cmd::demo::ledger::{KEYS, Ledger, VALUE_BYTES};
-use crate::cmd::demo::load::load;
-use crate::cmd::demo::read::{READS, read};
-use crate::cmd::demo::stage::Stage;
-use crate::cmd::demo::turn_back;
-use crate::cmd::demo::verify::verify;
-use crate::cmd::demo::wander::{self, Wandered};
-use crate::cmd::demo::writers::Writers;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::ui::Ui;
-use crate::cmd::{program, spell};
+use crate::demo::failover::fail_over;
+use crate::demo::ledger::{KEYS, Ledger, VALUE_BYTES};
+use crate::demo::load::load;
+use crate::demo::read::{READS, read};
+use crate::demo::stage::Stage;
+use crate::demo::turn_back;
+use crate::demo::verify::verify;
+use crate::demo::wander::{self, Wandered};
+use crate::demo::writers::Writers;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::ui::Ui;
+use crate::{program, spell};
+use nodenomad_client::Client;
 
 /// Next to these loaded keys it is written while shards move: one in each shard.
 const WRITTEN_BESIDE: [u64; 3] = [16_000, 50_000, 83_000];

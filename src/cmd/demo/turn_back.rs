@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::cmd::demo::stage::{self, shards};
-use crate::cmd::demo::wander::COPIED_PER_S;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Failure;
-use crate::cmd::migrate::{self, Bars, MigrationView};
-use crate::cmd::session;
-use crate::cmd::ui::Ui;
-use crate::model::id::{MigrationId, NodeId, ShardId};
-use crate::model::job::migration::Stage;
-use crate::model::state::MigrationState;
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{MigrationBegin, MigrationOrderKind};
+use crate::demo::stage::{self, shards};
+use crate::demo::wander::COPIED_PER_S;
+use crate::exit::Exit;
+use crate::fail::Failure;
+use crate::migrate::{self, Bars, MigrationView};
+use crate::session;
+use crate::ui::Ui;
+use nodenomad_client::Client;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::job::migration::Stage;
+use nodenomad_model::state::MigrationState;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{MigrationBegin, MigrationOrderKind};
 
 /// How long a move that was done here can be undone.
 const UNDO_WINDOW: &str = "1m";

@@ -12,15 +12,15 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use tokio::time::Instant;
 
-use crate::client::{Client, RangeQuery, ReadOptions};
-use crate::cmd::demo::ledger::{self, KEYS, Ledger};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::ui::Ui;
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::KeyRange;
-use crate::tui::view::ShardView;
+use crate::demo::ledger::{self, KEYS, Ledger};
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use crate::progress::{Progress, Unit};
+use crate::ui::Ui;
+use nodenomad_client::{Client, RangeQuery, ReadOptions};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::KeyRange;
+use nodenomad_tui::view::ShardView;
 
 /// How long replicas may take to be equal.
 const EQUAL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::cmd::demo::stage::{self, Stage};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Failure;
-use crate::cmd::migrate::plan;
-use crate::cmd::migrate::{self, Bars, MigrationView};
-use crate::cmd::node::{self, drain};
-use crate::cmd::ui::Ui;
-use crate::model::id::{NodeId, ShardId};
-use crate::model::state::MigrationState;
-use crate::net::wire::{NodeOrderKind, plan_get};
+use crate::demo::stage::{self, Stage};
+use crate::exit::Exit;
+use crate::fail::Failure;
+use crate::migrate::plan;
+use crate::migrate::{self, Bars, MigrationView};
+use crate::node::{self, drain};
+use crate::ui::Ui;
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::state::MigrationState;
+use nodenomad_net::wire::{NodeOrderKind, plan_get};
 
 /// How fast a node copies here: slowly enough to be watched.
 pub const COPIED_PER_S: &str = "5MiB";

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use crate::client::{Client, PutOptions};
-use crate::cmd::demo::ledger::{self, Ledger};
-use crate::cmd::demo::stage::Stage;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Failure;
-use crate::net::exec::Exec;
+use crate::demo::ledger::{self, Ledger};
+use crate::demo::stage::Stage;
+use crate::exit::Exit;
+use crate::fail::Failure;
+use nodenomad_client::{Client, PutOptions};
+use nodenomad_net::exec::Exec;
 
 /// Pause of a writer after a failure, so that a dead cluster is not hammered.
 const AFTER_FAILURE: Duration = Duration::from_millis(20);

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Failure;
-use crate::node::process::usage;
-use crate::tui::look::State;
-use crate::tui::spell;
+use crate::exit::Exit;
+use crate::fail::Failure;
+use nodenomad_node::process::usage;
+use nodenomad_tui::look::State;
+use nodenomad_tui::spell;
 
 use super::Finding;
 

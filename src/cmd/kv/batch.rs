@@ -19,18 +19,18 @@ use tokio::io::{AsyncBufRead, AsyncRead, BufReader, ReadBuf};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::client::{BatchOperation, Cause, Client, Error};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::typed_path::typed_path;
-use crate::cmd::values::Values;
-use crate::cmd::{session, spell};
-use crate::model::time::Timestamp;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::progress::{Progress, Unit};
+use crate::typed_path::typed_path;
+use crate::values::Values;
+use crate::{session, spell};
+use nodenomad_client::{BatchOperation, Cause, Client, Error};
+use nodenomad_model::time::Timestamp;
 
 use change::Change;
-pub(in crate::cmd) use change::parse;
+pub(crate) use change::parse;
 use writer::{Writer, Written, at_place};
 
 /// How much of a file is read at once, in bytes.
@@ -171,7 +171,8 @@ struct ClusterTime(OnceCell<(u64, Instant)>);
 impl ClusterTime {
     /// Milliseconds since 1970.
     async fn now_ms(&self, client: &Client) -> Result<u64, Failure> {
-        let ask = async || Ok((Timestamp(session::status(client).await?.now).ms(), Instant::now()));
+        let ask =
+            async || Ok::<_, Failure>((Timestamp(session::status(client).await?.now).ms(), Instant::now()));
         let (then_ms, since) = self.0.get_or_try_init(ask).await?;
         Ok(then_ms + since.elapsed().as_millis() as u64)
     }

@@ -4,15 +4,15 @@ use std::ffi::OsString;
 
 use serde::Serialize;
 
-use crate::client::{self, Expected};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::kv::put::typed;
-use crate::cmd::naming::Naming;
-use crate::cmd::session;
-use crate::model::time::Timestamp;
-use crate::tui::escape::{self, AsText, JsonKey, JsonRow};
+use crate::exit::Exit;
+use crate::fail::{Answer, OrFail};
+use crate::global::Global;
+use crate::kv::put::typed;
+use crate::naming::Naming;
+use crate::session;
+use nodenomad_client::{self as client, Expected};
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
 
 /// Write a value if the key still has the expected one
 ///
@@ -96,7 +96,6 @@ impl Cas {
     }
 }
 
-fn usage(reason: &str) -> crate::cmd::fail::Failure {
-    crate::cmd::fail::Failure::usage(reason)
-        .cure("nomad kv cas KEY OLD NEW, or nomad kv cas KEY --absent NEW")
+fn usage(reason: &str) -> crate::fail::Failure {
+    crate::fail::Failure::usage(reason).cure("nomad kv cas KEY OLD NEW, or nomad kv cas KEY --absent NEW")
 }

@@ -4,12 +4,12 @@ use std::ffi::OsString;
 
 use serde::Serialize;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::naming::Naming;
-use crate::cmd::session;
-use crate::tui::escape::{self, JsonKey};
+use crate::exit::Exit;
+use crate::fail::{Answer, OrFail};
+use crate::global::Global;
+use crate::naming::Naming;
+use crate::session;
+use nodenomad_tui::escape::{self, JsonKey};
 
 /// Remove a key
 ///

@@ -2,16 +2,16 @@
 
 use std::ffi::OsString;
 
-use crate::client::Value;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::naming::Naming;
-use crate::cmd::reading::Reading;
-use crate::cmd::ui::{Format, Ui};
-use crate::cmd::{session, spell, table};
-use crate::model::time::Timestamp;
-use crate::tui::escape::{self, JsonRow};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::naming::Naming;
+use crate::reading::Reading;
+use crate::ui::{Format, Ui};
+use crate::{session, spell, table};
+use nodenomad_client::Value;
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape::{self, JsonRow};
 
 /// Print the value of a key
 ///
@@ -53,7 +53,7 @@ impl Get {
 }
 
 /// Says that there is none.
-pub(in crate::cmd) fn absent(ui: &Ui, key: &[u8]) -> Answer {
+pub(crate) fn absent(ui: &Ui, key: &[u8]) -> Answer {
     match ui.is_json() {
         true => ui.line("null")?,
         false => ui.note(&format!("{} is absent", escape::short(key, 60))),
@@ -62,13 +62,7 @@ pub(in crate::cmd) fn absent(ui: &Ui, key: &[u8]) -> Answer {
 }
 
 /// Writes the value; `now` is the cluster's clock, for the time left.
-pub(in crate::cmd) fn show(
-    ui: &Ui,
-    key: &[u8],
-    found: &Value,
-    meta: bool,
-    now: Timestamp,
-) -> Result<(), Failure> {
+pub(crate) fn show(ui: &Ui, key: &[u8], found: &Value, meta: bool, now: Timestamp) -> Result<(), Failure> {
     match ui.format() {
         Some(Format::Json | Format::Jsonl) => {
             let row = JsonRow::new(key, &found.value, found.stamp, found.expires_at_ms);

@@ -14,8 +14,8 @@ pub mod incr;
 pub mod batch;
 pub mod watch;
 
-use crate::cmd::fail::Answer;
-use crate::cmd::global::Global;
+use crate::fail::Answer;
+use crate::global::Global;
 
 /// Read and write single keys
 #[derive(Debug, clap::Subcommand)]

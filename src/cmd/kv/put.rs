@@ -9,16 +9,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::client::{Cas, PutOptions};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::naming::Naming;
-use crate::cmd::typed_path::typed_path;
-use crate::cmd::{session, spell};
-use crate::model::key::VALUE_MAX_BYTES;
-use crate::model::time::Timestamp;
-use crate::tui::escape::{self, AsText, JsonKey};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::naming::Naming;
+use crate::typed_path::typed_path;
+use crate::{session, spell};
+use nodenomad_client::{Cas, PutOptions};
+use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// Write a value
 ///

@@ -7,16 +7,16 @@ use futures_util::StreamExt;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
-use crate::client::{Change, ChangeKind, ChangeSet, Error};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::naming::Naming;
-use crate::cmd::ui::{Format, Out, Ui, json};
-use crate::cmd::{session, spell};
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::tui::escape::{self, AsText, JsonKey, JsonRow};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::naming::Naming;
+use crate::ui::{Format, Out, Ui, json};
+use crate::{session, spell};
+use nodenomad_client::{Change, ChangeKind, ChangeSet, Error};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
 
 /// How often --progress tells how far all is told.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);

@@ -11,17 +11,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::session;
-use crate::cmd::typed_path::typed_path;
-use crate::cmd::ui::{self, Format, Ui};
-use crate::model::id::PlanId;
-use crate::model::job::plan::MOVES_MAX;
-use crate::model::wire::{PlanRecord, PlannedMove};
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{PlanApply, PlanList, PlanStop};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::session;
+use crate::typed_path::typed_path;
+use crate::ui::{self, Format, Ui};
+use nodenomad_client::Client;
+use nodenomad_model::id::PlanId;
+use nodenomad_model::job::plan::MOVES_MAX;
+use nodenomad_model::wire::{PlanRecord, PlannedMove};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{PlanApply, PlanList, PlanStop};
 
 use super::bars::Bars;
 use super::view::MigrationView;
@@ -265,7 +265,7 @@ pub struct Apply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::wire::MigrationStatus;
+    use nodenomad_net::wire::MigrationStatus;
 
     fn moving(id: u64, state: &str) -> MigrationView {
         MigrationView::new(&MigrationStatus { id, state: state.to_owned(), ..MigrationStatus::default() })

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
-use crate::cmd::progress::{self, Label};
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
-use crate::model::id::{NodeId, ShardId};
+use crate::progress::{self, Label};
+use crate::spell;
+use crate::ui::Ui;
+use nodenomad_model::id::{NodeId, ShardId};
 
 use super::view::MigrationView;
 

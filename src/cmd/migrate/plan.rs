@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::cmd::fail::Failure;
-use crate::cmd::ui::Ui;
-use crate::cmd::{session, spell, table};
-use crate::model::id::{NodeId, ShardId};
-use crate::net::wire::admin_request::Body;
-use crate::net::wire::{Plan, PlanGet, PlannedChange, plan_get};
+use crate::fail::Failure;
+use crate::ui::Ui;
+use crate::{session, spell, table};
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{Plan, PlanGet, PlannedChange, plan_get};
 
 const HEADER: [&str; 6] = ["SHARD", "FROM", "TO", ">BYTES", ">MAY FAIL", "WHY"];
 /// How fast a node is taken to copy where nothing bounds it, in bytes a second.
@@ -152,7 +152,7 @@ fn seconds(plan: &Plan) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::wire::NodeRoom;
+    use nodenomad_net::wire::NodeRoom;
 
     fn plan(changes: &[(u64, u64, u64, u64)]) -> Plan {
         let change = |(shard, from_node, to_node, bytes): &(u64, u64, u64, u64)| PlannedChange {

@@ -1,9 +1,9 @@
 //! Migrations in tables.
 
-use crate::cmd::{spell, table};
-use crate::model::id::{MigrationId, NodeId, ShardId};
+use crate::{spell, table};
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 
-pub use crate::tui::migration::{MigrationView, stages};
+pub use nodenomad_tui::migration::{MigrationView, stages};
 
 pub const HEADER: [&str; 8] = ["ID", "SHARD", "FROM", "TO", "STAGE", "STATE", ">DONE", "REASON"];
 

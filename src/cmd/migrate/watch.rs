@@ -10,16 +10,16 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::progress::{self, Label};
-use crate::cmd::spell;
-use crate::cmd::ui::{self, Format, Ui};
-use crate::model::id::MigrationId;
-use crate::model::job::migration::Stage;
-use crate::model::state::MigrationState;
-use crate::net::wire::MigrationStatus;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::progress::{self, Label};
+use crate::spell;
+use crate::ui::{self, Format, Ui};
+use nodenomad_client::Client;
+use nodenomad_model::id::MigrationId;
+use nodenomad_model::job::migration::Stage;
+use nodenomad_model::state::MigrationState;
+use nodenomad_net::wire::MigrationStatus;
 
 use super::view::{MigrationView, stages};
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::migrate::{self, Bars, MigrationView};
-use crate::cmd::session;
-use crate::cmd::ui::Ui;
-use crate::model::id::{NodeId, ShardId};
-use crate::model::map::NodeState;
-use crate::model::wire::NodeRecord;
-use crate::net::wire::MapReply;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::migrate::{self, Bars, MigrationView};
+use crate::session;
+use crate::ui::Ui;
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::map::NodeState;
+use nodenomad_model::wire::NodeRecord;
+use nodenomad_net::wire::MapReply;
 
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(300);

@@ -2,18 +2,18 @@
 
 use serde::Serialize;
 
-use crate::backup::undo::{Undo, Undone};
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::progress::{Progress, Unit};
-use crate::cmd::session;
-use crate::cmd::spell::{self, When};
-use crate::model::key::KeyRange;
-use crate::model::time::Timestamp;
-use crate::net::chance::Chance;
-use crate::tui::escape;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::progress::{Progress, Unit};
+use crate::session;
+use crate::spell::{self, When};
+use nodenomad_backup::undo::{Undo, Undone};
+use nodenomad_client::Client;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
+use nodenomad_tui::escape;
 
 /// What was done, or would be.
 #[derive(Serialize)]

@@ -2,16 +2,16 @@
 
 use futures_util::future::BoxFuture;
 
-use crate::backup::error::BackupError;
-use crate::backup::place::Place;
-use crate::backup::repository::Repository;
-use crate::backup::scheduled::{self, Surroundings};
-use crate::client::Client;
-use crate::cmd::backup::opening::Key;
-use crate::gateway::within;
-use crate::net::chance::Chance;
-use crate::net::identity::Secrets;
-use crate::node::server::{DoorParts, Server};
+use crate::backup::opening::Key;
+use nodenomad_backup::error::BackupError;
+use nodenomad_backup::place::Place;
+use nodenomad_backup::repository::Repository;
+use nodenomad_backup::scheduled::{self, Surroundings};
+use nodenomad_client::Client;
+use nodenomad_gateway::within;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::identity::Secrets;
+use nodenomad_node::server::{DoorParts, Server};
 
 struct Here(DoorParts);
 

@@ -7,13 +7,13 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use crate::cmd::context_file::{Context, Contexts, DEFAULT};
-use crate::cmd::fail::Failure;
-use crate::cmd::serve::options::{Beginning, Decided};
-use crate::cmd::session;
-use crate::cmd::ui::Ui;
-use crate::node::member;
-use crate::node::server::ReadyInfo;
+use crate::context_file::{Context, Contexts, DEFAULT};
+use crate::fail::Failure;
+use crate::serve::options::{Beginning, Decided};
+use crate::session;
+use crate::ui::Ui;
+use nodenomad_node::member;
+use nodenomad_node::server::ReadyInfo;
 
 /// The administrator's context in a data directory.
 pub fn admin_file(data: &Path) -> PathBuf {
@@ -95,9 +95,9 @@ fn administrator(ready: &ReadyInfo) -> Option<Context> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::serve::options::Serve;
-    use crate::cmd::ui::Colour;
-    use crate::node::server::{Server, ServerOptions, Start};
+    use crate::serve::options::Serve;
+    use crate::ui::Colour;
+    use nodenomad_node::server::{Server, ServerOptions, Start};
 
     #[test]
     fn a_new_cluster_takes_a_known_address_only_if_told() {

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use clap::builder::FalseyValueParser;
 use serde::Deserialize;
 
-use crate::cmd::context_file::{is_endpoint, no_endpoint};
-use crate::cmd::fail::Failure;
-use crate::cmd::log::LogFormat;
-use crate::cmd::serve::interfaces::Interface;
-use crate::cmd::serve::settings_file;
-use crate::model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
+use crate::context_file::{is_endpoint, no_endpoint};
+use crate::fail::Failure;
+use crate::log::LogFormat;
+use crate::serve::interfaces::Interface;
+use crate::serve::settings_file;
+use nodenomad_model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
 
 /// Where a node listens unless told.
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7300);
@@ -261,7 +261,7 @@ impl Decided {
                 .because(format!("names have at most {ZONE_MAX_BYTES} of A-Z a-z 0-9 . _ -")));
         }
         for key in &self.split_at {
-            crate::cmd::spell::user_key_bytes(key)?;
+            crate::spell::user_key_bytes(key)?;
         }
         if !self.split_at.is_empty() && self.beginning != Beginning::Bootstrap {
             return Err(Failure::usage("the key space is split when a cluster is made")

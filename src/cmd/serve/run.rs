@@ -11,25 +11,24 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::cmd::context_file::{Context, Contexts};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::serve::options::{Beginning, Decided, Serve, only_address};
-use crate::cmd::serve::{backups, contexts, interfaces};
-use crate::cmd::ui::Ui;
-use crate::cmd::{log, private_file, session};
-use crate::gateway;
-use crate::net::transport::Address;
-use crate::node::disk::{is_newer, lacks_files, lacks_room};
-use crate::node::life::LifeError;
-use crate::node::member;
-use crate::node::meta::join::JoinError;
-use crate::node::process;
-use crate::node::replica::ReplicaError;
-use crate::node::running::NodeError;
-use crate::node::server::{ReadyInfo, Server, ServerOptions, Start, StartError, Stopped};
-use crate::node::wal::WalError;
+use crate::context_file::{Context, Contexts};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::serve::options::{Beginning, Decided, Serve, only_address};
+use crate::serve::{backups, contexts, interfaces};
+use crate::ui::Ui;
+use crate::{log, private_file, session};
+use nodenomad_net::transport::Address;
+use nodenomad_node::disk::{is_newer, lacks_files, lacks_room};
+use nodenomad_node::life::LifeError;
+use nodenomad_node::member;
+use nodenomad_node::meta::join::JoinError;
+use nodenomad_node::process;
+use nodenomad_node::replica::ReplicaError;
+use nodenomad_node::running::NodeError;
+use nodenomad_node::server::{ReadyInfo, Server, ServerOptions, Start, StartError, Stopped};
+use nodenomad_node::wal::WalError;
 
 /// How often contexts are compared with the members.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
@@ -108,7 +107,7 @@ fn allow_many_files() {
 /// Opens the Redis door, if it was asked for.
 async fn open_redis(decided: &Decided, server: &Server) -> Result<(), Failure> {
     let Some(listen) = decided.redis else { return Ok(()) };
-    let opened = gateway::redis::open(listen, decided.redis_user.clone(), server.door_parts()).await;
+    let opened = nodenomad_redis::open(listen, decided.redis_user.clone(), server.door_parts()).await;
     if let Err(error) = opened {
         server.shutdown().await;
         return Err(Failure::usage(format!("cannot open the Redis door at {listen}"))
@@ -352,8 +351,8 @@ impl Signals {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::disk::newer;
-    use crate::node::store::StoreError;
+    use nodenomad_node::disk::newer;
+    use nodenomad_node::store::StoreError;
 
     #[test]
     fn an_empty_directory_needs_a_beginning() {

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::private_file;
-use crate::node::member;
+use crate::fail::{Failure, OrFail};
+use crate::private_file;
+use nodenomad_node::member;
 
 /// Reads settings of these names.
 pub fn read<T: DeserializeOwned>(path: &Path, names: &[String]) -> Result<T, Failure> {
@@ -85,7 +85,7 @@ fn home() -> Result<PathBuf, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::exit::Exit;
+    use crate::exit::Exit;
 
     #[derive(Debug, Default, serde::Deserialize)]
     #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]

@@ -4,15 +4,15 @@ use prost::Message;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::session;
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
-use crate::model::id::ShardId;
-use crate::model::wire::JobRecord;
-use crate::net::wire::{ShardMerge, admin_request::Body};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::session;
+use crate::spell;
+use crate::ui::Ui;
+use nodenomad_client::Client;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::wire::JobRecord;
+use nodenomad_net::wire::{ShardMerge, admin_request::Body};
 
 use super::{LONG, LOOK_EVERY, job};
 

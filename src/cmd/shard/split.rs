@@ -5,15 +5,15 @@ use std::ffi::OsString;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::ui::Ui;
-use crate::cmd::{session, spell};
-use crate::model::id::ShardId;
-use crate::model::key::Key;
-use crate::net::wire::{ShardSplit, SplitReply, admin_request::Body};
-use crate::tui::escape;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::ui::Ui;
+use crate::{session, spell};
+use nodenomad_client::Client;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::Key;
+use nodenomad_net::wire::{ShardSplit, SplitReply, admin_request::Body};
+use nodenomad_tui::escape;
 
 use super::{LONG, LOOK_EVERY, job};
 

@@ -20,13 +20,13 @@ use rustyline::{CompletionType, Config, Context, Editor, Helper};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use crate::client::{Client, RangeQuery};
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::private_file;
-use crate::cmd::shell::{WORDS, is_unfinished};
-use crate::cmd::txn::kept::state_folder;
-use crate::model::key::KeyRange;
-use crate::model::script::{COMMANDS, quoted};
+use crate::fail::{Failure, OrFail};
+use crate::private_file;
+use crate::shell::{WORDS, is_unfinished};
+use crate::txn::kept::state_folder;
+use nodenomad_client::{Client, RangeQuery};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::script::{COMMANDS, quoted};
 
 /// Lines that are remembered.
 const HISTORY_MAX: usize = 1_000;

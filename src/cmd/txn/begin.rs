@@ -2,14 +2,14 @@
 
 use serde::Serialize;
 
-use crate::client::Draft;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::txn::kept::{Stored, Transactions};
-use crate::cmd::{session, spell};
-use crate::model::time::Timestamp;
-use crate::tui::escape::AsText;
+use crate::exit::Exit;
+use crate::fail::{Answer, OrFail};
+use crate::global::Global;
+use crate::txn::kept::{Stored, Transactions};
+use crate::{session, spell};
+use nodenomad_client::Draft;
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape::AsText;
 
 /// What a transaction reads, and whether it may write.
 #[derive(Clone, Copy, Debug, clap::Args)]

@@ -2,16 +2,16 @@
 
 use serde::Serialize;
 
-use crate::client::{Client, Sealed};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::{Global, TIMEOUT_DEFAULT};
-use crate::cmd::txn::begin::Which;
-use crate::cmd::txn::kept::{ANEW, Kept, Stage, Transactions};
-use crate::cmd::txn::steps::{Stopped, not_committed};
-use crate::cmd::{session, spell};
-use crate::model::time::Timestamp;
-use crate::tui::escape::AsText;
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::{Global, TIMEOUT_DEFAULT};
+use crate::txn::begin::Which;
+use crate::txn::kept::{ANEW, Kept, Stage, Transactions};
+use crate::txn::steps::{Stopped, not_committed};
+use crate::{session, spell};
+use nodenomad_client::{Client, Sealed};
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape::AsText;
 
 /// Commit a transaction: all that it has written, or nothing
 ///

@@ -23,11 +23,11 @@ use base64::prelude::BASE64_STANDARD;
 use etcetera::BaseStrategy;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{Client, Draft, Sealed};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::private_file;
-use crate::net::chance::Chance;
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use crate::private_file;
+use nodenomad_client::{Client, Draft, Sealed};
+use nodenomad_net::chance::Chance;
 
 /// The largest file, bytes: the largest transaction in base64.
 const FILE_MAX_BYTES: u64 = 128 << 20;
@@ -301,7 +301,7 @@ fn is_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::time::Timestamp;
+    use nodenomad_model::time::Timestamp;
     use std::os::unix::fs::PermissionsExt;
 
     const LIMIT: Duration = Duration::from_millis(100);

@@ -16,8 +16,8 @@ pub mod end;
 pub mod show;
 pub mod why;
 
-use crate::cmd::fail::Answer;
-use crate::cmd::global::Global;
+use crate::fail::Answer;
+use crate::global::Global;
 
 /// Change several keys at one moment, in any shards
 ///

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::client::{self, RangeQuery, Txn};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::kv::{get, put};
-use crate::cmd::naming::Naming;
-use crate::cmd::range::Printer;
-use crate::cmd::txn::begin::Which;
-use crate::cmd::txn::kept::{ANEW, Transactions};
-use crate::cmd::{session, spell};
-use crate::tui::escape::{self, AsText, JsonKey};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure, OrFail};
+use crate::global::Global;
+use crate::kv::{get, put};
+use crate::naming::Naming;
+use crate::range::Printer;
+use crate::txn::begin::Which;
+use crate::txn::kept::{ANEW, Transactions};
+use crate::{session, spell};
+use nodenomad_client::{self as client, RangeQuery, Txn};
+use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// Print the value of a key, as the transaction sees it
 ///

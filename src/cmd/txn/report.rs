@@ -5,13 +5,13 @@
 
 use serde::Serialize;
 
-use crate::client::Row;
-use crate::cmd::fail::Failure;
-use crate::cmd::spell;
-use crate::cmd::txn::steps::{Done, Ran, What};
-use crate::cmd::ui::{Format, Ui};
-use crate::model::time::Timestamp;
-use crate::tui::escape::{self, AsText, JsonKey, JsonRow};
+use crate::fail::Failure;
+use crate::spell;
+use crate::txn::steps::{Done, Ran, What};
+use crate::ui::{Format, Ui};
+use nodenomad_client::Row;
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
 
 #[derive(Serialize)]
 struct Report {
@@ -129,8 +129,8 @@ fn json(done: &Done, committed_at: Timestamp) -> JsonDone {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Value;
-    use crate::model::script::Place;
+    use nodenomad_client::Value;
+    use nodenomad_model::script::Place;
 
     #[test]
     fn the_json_is_a_contract() {

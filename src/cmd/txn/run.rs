@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use tokio::io::AsyncReadExt;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::session;
-use crate::cmd::txn::begin::Snapshot;
-use crate::cmd::txn::{report, steps};
-use crate::cmd::typed_path::typed_path;
-use crate::model::script::SCRIPT_MAX_BYTES;
+use crate::exit::Exit;
+use crate::fail::{Answer, OrFail};
+use crate::global::Global;
+use crate::session;
+use crate::txn::begin::Snapshot;
+use crate::txn::{report, steps};
+use crate::typed_path::typed_path;
+use nodenomad_model::script::SCRIPT_MAX_BYTES;
 
 /// Run a script as one transaction
 ///

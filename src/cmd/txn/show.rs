@@ -4,15 +4,15 @@ use std::time::UNIX_EPOCH;
 
 use serde::Serialize;
 
-use crate::client::{Draft, Planned, TransactionName, TransactionOutcome};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::txn::kept::{Kept, Stage, Transactions};
-use crate::cmd::ui::Ui;
-use crate::cmd::{session, spell, table};
-use crate::model::time::Timestamp;
-use crate::tui::escape::{self, AsText, JsonKey};
+use crate::exit::Exit;
+use crate::fail::{Answer, OrFail};
+use crate::global::Global;
+use crate::txn::kept::{Kept, Stage, Transactions};
+use crate::ui::Ui;
+use crate::{session, spell, table};
+use nodenomad_client::{Draft, Planned, TransactionName, TransactionOutcome};
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// Show a transaction: what it wants to write, or what became of it
 ///

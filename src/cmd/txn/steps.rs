@@ -6,15 +6,15 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::client::{self, Cause, Client, Draft, RangeQuery, Row, Txn, Value};
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::spell;
-use crate::cmd::ui::Ui;
-use crate::model::key::{Key, KeyRange};
-use crate::model::script::{self, Act, Condition, Place, ScriptError, Step};
-use crate::model::time::Timestamp;
-use crate::tui::escape;
+use crate::exit::Exit;
+use crate::fail::{Failure, OrFail};
+use crate::spell;
+use crate::ui::Ui;
+use nodenomad_client::{self as client, Cause, Client, Draft, RangeQuery, Row, Txn, Value};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::script::{self, Act, Condition, Place, ScriptError, Step};
+use nodenomad_model::time::Timestamp;
+use nodenomad_tui::escape;
 
 /// Keys and values that the commands of one script may find, bytes.
 const FOUND_MAX_BYTES: usize = 64 << 20;

@@ -4,12 +4,12 @@
 
 use futures_util::future::join_all;
 
-use crate::client::{Client, Draft, TransactionName};
-use crate::cmd::fail::{Failure, OrFail};
-use crate::cmd::global::Global;
-use crate::cmd::txn::kept::{Stage, Transactions};
-use crate::cmd::{session, spell};
-use crate::tui::escape;
+use crate::fail::{Failure, OrFail};
+use crate::global::Global;
+use crate::txn::kept::{Stage, Transactions};
+use crate::{session, spell};
+use nodenomad_client::{Client, Draft, TransactionName};
+use nodenomad_tui::escape;
 
 /// Keys that are looked at again, of those that an open transaction has read.
 const LOOKED_AT_MAX: usize = 64;
@@ -48,13 +48,13 @@ async fn of_open(client: &Client, draft: &Draft) -> Result<Vec<String>, Failure>
         let snapshot = &snapshot;
         async move {
             let (then, now) = (snapshot.get(&key).await?, client.get(&key).await?);
-            let stamp = |found: Option<crate::client::Value>| found.map(|found| found.stamp);
-            Ok::<_, crate::client::Error>((stamp(then) != stamp(now)).then_some(key))
+            let stamp = |found: Option<nodenomad_client::Value>| found.map(|found| found.stamp);
+            Ok::<_, nodenomad_client::Error>((stamp(then) != stamp(now)).then_some(key))
         }
     });
     let looked: Result<Vec<_>, _> = join_all(looked).await.into_iter().collect();
     let looked = match looked {
-        Err(crate::client::Error::TooOld(_)) => {
+        Err(nodenomad_client::Error::TooOld(_)) => {
             told.push(
                 "What it has read is forgotten by now, so it cannot be committed: begin it anew.".to_owned(),
             );

@@ -9,11 +9,11 @@ use std::process::Stdio;
 use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::process::Command;
 
-use crate::cmd::fail::Failure;
-use crate::cmd::fleet::{self, LocalNode};
-use crate::cmd::node_file::NodeFile;
-use crate::cmd::ui::Ui;
-use crate::model::id::NodeId;
+use crate::fail::Failure;
+use crate::fleet::{self, LocalNode};
+use crate::node_file::NodeFile;
+use crate::ui::Ui;
+use nodenomad_model::id::NodeId;
 
 use super::{NODES_MAX, invitation};
 

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::{Answer, Failure};
-use crate::cmd::global::Global;
-use crate::cmd::secret::Said;
-use crate::cmd::{access, session, spell, table};
-use crate::net::identity::password::{KeptPassword, PASSWORD_MAX_BYTES};
-use crate::net::identity::{Secrets, fingerprint};
-use crate::net::wire::access_request::Body;
-use crate::net::wire::{AccessReply, PasswordSet, UserTokenNew};
+use crate::exit::Exit;
+use crate::fail::{Answer, Failure};
+use crate::global::Global;
+use crate::secret::Said;
+use crate::{access, session, spell, table};
+use nodenomad_net::identity::password::{KeptPassword, PASSWORD_MAX_BYTES};
+use nodenomad_net::identity::{Secrets, fingerprint};
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::{AccessReply, PasswordSet, UserTokenNew};
 
 /// Shortest password, in characters.
 const PASSWORD_MIN_CHARS: usize = 8;

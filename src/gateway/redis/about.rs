@@ -10,8 +10,8 @@ use super::info::REDIS_VERSION;
 use super::reply::{Protocol, Reply};
 use super::session::Session;
 use super::table::Command;
-use crate::model::glob;
-use crate::model::key::{Database, VALUE_MAX_BYTES};
+use nodenomad_model::glob;
+use nodenomad_model::key::{Database, VALUE_MAX_BYTES};
 
 const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
 

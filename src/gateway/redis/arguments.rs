@@ -8,7 +8,7 @@ use super::number::{double, integer};
 use super::refusals::{NO_INTEGER, SYNTAX};
 use super::reply::Reply;
 use super::view::Halt;
-use crate::model::glob;
+use nodenomad_model::glob;
 
 /// Times that a command draws from a collection where one may come again.
 pub const DRAWN_MAX: u64 = 1 << 20;

@@ -10,7 +10,7 @@ use super::session::{Session, failed};
 use super::table::Command;
 use super::together::{Answers, Job};
 use super::waiting::Wish;
-use crate::client::Error;
+use nodenomad_client::Error;
 
 impl Session {
     /// Carries out a command that waits until something comes. Whoever goes meanwhile drops it.

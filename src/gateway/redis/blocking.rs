@@ -13,8 +13,8 @@ use super::keyspace::Keyspace;
 use super::number::integer;
 use super::reply::Reply;
 use super::table::{Command, Does, Entry, Keys};
-use crate::client::Error;
 use Command::*;
+use nodenomad_client::Error;
 
 const fn entry(name: &'static str, command: Command, arity: i32, keys: Keys) -> Entry {
     Entry { name, command, arity, keys, does: Does::Both }

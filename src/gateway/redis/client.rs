@@ -13,7 +13,7 @@ use super::number::integer;
 use super::reply::{Protocol, Reply};
 use super::session::Session;
 use super::strings::SYNTAX;
-use crate::model::access::Verb;
+use nodenomad_model::access::Verb;
 
 /// Longest name of a connection or library, in bytes.
 const NAME_MAX_BYTES: usize = 256;

@@ -9,8 +9,8 @@ use super::reply::Reply;
 use super::table::{Command, Does, Entry, Keys};
 use super::view::{Draft, Halt, Stop, View, attempt};
 use super::{encoding, hashes, lists, sets, sorted_sets, streams};
-use crate::model::collection::chance::Chance;
 use Command::*;
+use nodenomad_model::collection::chance::Chance;
 
 const fn entry(name: &'static str, command: Command, arity: i32, keys: Keys, does: Does) -> Entry {
     Entry { name, command, arity, keys, does }
@@ -182,7 +182,7 @@ mod tests {
     use super::super::arguments::{DRAWN_MAX, DRAWN_MAX_BYTES};
     use super::super::view::{Memory, Row, Written};
     use super::*;
-    use crate::model::collection::Sizes;
+    use nodenomad_model::collection::Sizes;
 
     const MOMENT: Moment = Moment { now_ms: 1_700_000_000_000, seed: 1 };
 

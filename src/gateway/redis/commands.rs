@@ -13,7 +13,7 @@ use super::number::integer;
 use super::reply::Reply;
 use super::syntax::{Argument, parse};
 use super::table::{Does, Entry, Keys};
-use crate::node::redis_counts::CommandKind;
+use nodenomad_node::redis_counts::CommandKind;
 
 /// A line of `commands.txt`.
 struct Manual {

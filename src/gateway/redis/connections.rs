@@ -17,9 +17,9 @@ use super::catalog::all;
 use super::reply::Protocol;
 use super::table::Command;
 use super::visitor::{Visitor, Who};
-use crate::model::access::Directory;
-use crate::model::key::Database;
-use crate::node::request_counts::RequestCounts;
+use nodenomad_model::access::Directory;
+use nodenomad_model::key::Database;
+use nodenomad_node::request_counts::RequestCounts;
 
 /// All that are open.
 pub struct Connections {

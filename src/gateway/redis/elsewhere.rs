@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::model::key::VALUE_MAX_BYTES;
+use nodenomad_model::key::VALUE_MAX_BYTES;
 
 /// Keys asked for at once.
 const PAGE: &str = "500";
@@ -248,7 +248,7 @@ fn take(input: &mut Bytes) -> Result<Value, ElsewhereError> {
 
 /// Whether a key and its value can be taken over.
 pub fn fits(key: &[u8], value: &[u8]) -> bool {
-    let is_key = crate::model::key::Key::from_name(key).is_ok_and(|key| !key.is_system());
+    let is_key = nodenomad_model::key::Key::from_name(key).is_ok_and(|key| !key.is_system());
     is_key && value.len() <= VALUE_MAX_BYTES
 }
 

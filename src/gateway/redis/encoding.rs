@@ -8,10 +8,10 @@ use super::arguments::{is, wrong_arity};
 use super::number::integer;
 use super::reply::Reply;
 use super::view::{Content, Draft, Halt};
-use crate::model::collection::Kind;
-use crate::model::collection::dict::{Hash, Set};
-use crate::model::collection::list::List;
-use crate::model::collection::sorted_set::SortedSet;
+use nodenomad_model::collection::Kind;
+use nodenomad_model::collection::dict::{Hash, Set};
+use nodenomad_model::collection::list::List;
+use nodenomad_model::collection::sorted_set::SortedSet;
 
 /// Up to here Redis keeps a string together with its object.
 const EMBEDDED_BYTES: usize = 44;

@@ -10,8 +10,8 @@ use super::script::{Caller, Scripts};
 use super::session::{Session, failed};
 use super::table::{Command, Entry};
 use super::together::{Answers, Job};
-use crate::model::access::Verb;
-use crate::model::key::KeyRange;
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::KeyRange;
 
 impl Session {
     /// Does commands about keys, and scripts among them, at one moment.

@@ -8,9 +8,9 @@ use super::refusals::OVERFLOW;
 use super::reply::Reply;
 use super::table::Command;
 use super::view::{Draft, Halt};
-use crate::model::collection::Collection;
-use crate::model::collection::chance::Chance;
-use crate::model::collection::dict::Hash;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::chance::Chance;
+use nodenomad_model::collection::dict::Hash;
 
 /// Carries out a command about hashes.
 pub fn run(command: Command, words: &[Bytes], keys: &mut Draft, chance: &mut Chance) -> Result<Reply, Halt> {

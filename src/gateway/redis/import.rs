@@ -9,9 +9,9 @@ use super::elsewhere::{Elsewhere, ElsewhereError, Value, write};
 use super::keyspace::Keyspace;
 use super::reply::Reply;
 use super::single;
-use crate::client::{Client, Error, Txn};
-use crate::model::key::Database;
-use crate::net::chance::Chance;
+use nodenomad_client::{Client, Error, Txn};
+use nodenomad_model::key::Database;
+use nodenomad_net::chance::Chance;
 
 /// Entries that are asked for at once.
 const PAGE: usize = 512;

@@ -13,14 +13,14 @@ use tokio::time::Instant;
 
 use super::CONNECTIONS_MAX;
 use super::session::Session;
-use crate::client::{Client, RangeQuery};
-use crate::model::access::Verb;
-use crate::model::id::ShardId;
-use crate::model::key::{Database, Key, KeyRange};
-use crate::node::process::usage;
+use nodenomad_client::{Client, RangeQuery};
+use nodenomad_model::access::Verb;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_node::process::usage;
 
 /// The release whose promises are kept, as far as its commands are here.
-pub use super::table::REDIS_VERSION;
+pub use nodenomad_resp::REDIS_VERSION;
 /// How long it is told how many keys there are before that is looked at again.
 const KEYS_FRESH: Duration = Duration::from_secs(2);
 

@@ -9,7 +9,7 @@ use super::number::integer;
 use super::reply::Reply;
 use super::strings::{NO_INTEGER, SYNTAX, invalid_time};
 use super::table::Command;
-use crate::client::Error;
+use nodenomad_client::Error;
 
 const NO_KEY: &str = "ERR no such key";
 

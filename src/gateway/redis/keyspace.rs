@@ -1,6 +1,6 @@
 //! Keys as commands see them: those of a transaction, under what its own commands have written so far.
 //!
-//! A key holds a string or a collection. Of a collection its row has the head ([`crate::model::collection`]) and then the
+//! A key holds a string or a collection. Of a collection its row has the head ([`nodenomad_model::collection`]) and then the
 //! *generation*, eight bytes that name this life of it; its pages are rows beside, whose keys have the generation too
 //! ([`Key::page`]). So whatever overwrites, deletes or outlives the row has ended the collection, and pages that are left
 //! belong to nothing: `leavings` removes them.
@@ -17,12 +17,12 @@ use super::page_cache::{PageCache, PageName};
 use super::reply::Reply;
 use super::table::{Does, Entry};
 use super::view::{Content, Missing, Row, Stop, Unread, View, Written};
-use crate::client::{Cause, Error, Found, Txn};
-use crate::model::collection::{Kind, PageNumber, may_have_pages};
-use crate::model::key::{Database, Key, KeyRange};
-use crate::model::row::RowKind;
-use crate::model::time::Timestamp;
-use crate::net::chance::Chance;
+use nodenomad_client::{Cause, Error, Found, Txn};
+use nodenomad_model::collection::{Kind, PageNumber, may_have_pages};
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
 
 /// Bytes that a command reads, or all of one `MULTI`: they wait in memory until the whole answer is there.
 pub const READ_MAX_BYTES: usize = 64 << 20;

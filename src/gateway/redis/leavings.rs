@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 
 use super::Door;
-use crate::client::{Client, Error, RangeQuery, Txn};
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::{RowKind, Version};
-use crate::node::replica::Replica;
-use crate::node::store::PageBounds;
+use nodenomad_client::{Client, Error, RangeQuery, Txn};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::{RowKind, Version};
+use nodenomad_node::replica::Replica;
+use nodenomad_node::store::PageBounds;
 
 /// How often all are looked for.
 const LOOK_EVERY: Duration = Duration::from_secs(3600);

@@ -1,4 +1,4 @@
-//! Messages: `SUBSCRIBE`, `PUBLISH` and what belongs to them, for the whole cluster ([`crate::node::messages`]).
+//! Messages: `SUBSCRIBE`, `PUBLISH` and what belongs to them, for the whole cluster ([`nodenomad_node::messages`]).
 //!
 //! A channel takes the rights that a key of its name takes: `read` to listen, `write` to publish.
 
@@ -9,9 +9,9 @@ use super::reply::{Protocol, Reply};
 use super::scan::range_of;
 use super::session::Session;
 use super::table::Command;
-use crate::model::access::Verb;
-use crate::model::key::{Database, Key, KeyRange};
-use crate::node::messages::{Heard, MESSAGE_MAX_BYTES};
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_node::messages::{Heard, MESSAGE_MAX_BYTES};
 
 impl Session {
     /// Whether somebody who listens may give this command: with the older protocol he could not tell its reply from

@@ -8,8 +8,8 @@ use super::arguments::{
 use super::reply::Reply;
 use super::table::Command;
 use super::view::{Draft, Halt};
-use crate::model::collection::list::List;
-use crate::model::collection::{Collection, End};
+use nodenomad_model::collection::list::List;
+use nodenomad_model::collection::{Collection, End};
 
 /// Carries out a command about lists.
 pub fn run(command: Command, words: &[Bytes], keys: &mut Draft) -> Result<Reply, Halt> {

@@ -29,10 +29,11 @@
 //! Promises: replies come in the order of the commands, each of which sees those before it. What a connection may
 //! take is bounded. Whoever is on another machine speaks TLS and has said who he is before he may do anything.
 
+#![forbid(unsafe_code)]
+
+pub use nodenomad_resp::{number, reply, request};
+
 pub mod refusals;
-pub mod number;
-pub mod reply;
-pub mod request;
 pub mod table;
 pub mod view;
 pub mod arguments;
@@ -86,12 +87,12 @@ use tokio::io::{BufStream, DuplexStream};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 
-use super::tls::Tls;
-use super::within;
-use crate::client::Client;
-use crate::net::chance::Chance;
-use crate::net::listener::{Arrival, ConnectionLimits, Listener, Place};
-use crate::node::server::DoorParts;
+use nodenomad_client::Client;
+use nodenomad_gateway::tls::Tls;
+use nodenomad_gateway::within;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::listener::{Arrival, ConnectionLimits, Listener, Place};
+use nodenomad_node::server::DoorParts;
 
 use connections::Connections;
 use info::LastCounts;

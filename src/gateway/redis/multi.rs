@@ -11,9 +11,9 @@ use super::reply::Reply;
 use super::session::Session;
 use super::table::{Command, Does, Entry};
 use super::together::{Answers, Job};
-use crate::client::{Client, Error, ReadOptions};
-use crate::model::key::Database;
-use crate::model::time::Timestamp;
+use nodenomad_client::{Client, Error, ReadOptions};
+use nodenomad_model::key::Database;
+use nodenomad_model::time::Timestamp;
 
 /// Commands between `MULTI` and `EXEC`.
 pub const QUEUED_MAX: usize = 100_000;

@@ -11,9 +11,9 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::client::Found;
-use crate::model::key::Key;
-use crate::model::time::Timestamp;
+use nodenomad_client::Found;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
 
 /// Of each half.
 const HALF_BYTES: usize = 8 << 20;
@@ -68,8 +68,8 @@ impl Halves {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Value;
-    use crate::model::row::RowKind;
+    use nodenomad_client::Value;
+    use nodenomad_model::row::RowKind;
 
     #[test]
     fn what_is_used_stays_and_the_rest_goes() {

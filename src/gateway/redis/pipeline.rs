@@ -11,8 +11,8 @@ use super::catalog::find;
 use super::session::{Next, Pipeline, Session, failed};
 use super::table::{Command, Does, Entry};
 use super::together::{Answers, Job};
-use crate::client::Error;
-use crate::node::redis_counts::CommandKind;
+use nodenomad_client::Error;
+use nodenomad_node::redis_counts::CommandKind;
 
 /// Commands that wait for others to come, and the bytes of their words.
 pub const WAITING_MAX: usize = 256;

@@ -15,11 +15,11 @@ use super::keyspace::Allowance;
 use super::number::integer;
 use super::reply::Reply;
 use super::strings::{NO_INTEGER, SYNTAX};
-use crate::client::{Client, Error, Listed, RangeQuery, Txn};
-use crate::model::collection::Kind;
-use crate::model::glob;
-use crate::model::id::NodeId;
-use crate::model::key::{Database, Key, KeyRange};
+use nodenomad_client::{Client, Error, Listed, RangeQuery, Txn};
+use nodenomad_model::collection::Kind;
+use nodenomad_model::glob;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::{Database, Key, KeyRange};
 
 /// Scans under way that are remembered; the oldest goes first.
 pub const CURSORS_MAX: usize = 16_384;

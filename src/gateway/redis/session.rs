@@ -23,14 +23,14 @@ use super::table::{Command, Does, Entry};
 use super::together::{Answers, Job};
 use super::visitor::Who;
 use super::{Door, collections, scan, short};
-use crate::client::{Cause, Client, Error};
-use crate::model::access::Verb;
-use crate::model::key::{Database, Key, KeyRange, SYSTEM_PREFIX};
-use crate::model::time::Timestamp;
-use crate::model::wire::Refusal;
-use crate::node::audit::{Asker, Outcome};
-use crate::node::messages::Listener;
-use crate::node::redis_counts::CommandKind;
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::{Database, Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Refusal;
+use nodenomad_node::audit::{Asker, Outcome};
+use nodenomad_node::messages::Listener;
+use nodenomad_node::redis_counts::CommandKind;
 
 /// Words of an unknown command that are repeated to whoever typed it.
 const WORDS_TOLD: usize = 8;

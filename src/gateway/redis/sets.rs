@@ -8,9 +8,9 @@ use super::arguments::{Draw, ScanOptions, check_drawn, cursor, from, is, pop_cou
 use super::reply::Reply;
 use super::table::Command;
 use super::view::{Draft, Halt, all_of};
-use crate::model::collection::Collection;
-use crate::model::collection::chance::Chance;
-use crate::model::collection::dict;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::chance::Chance;
+use nodenomad_model::collection::dict;
 
 /// Carries out a command about sets.
 pub fn run(command: Command, words: &[Bytes], keys: &mut Draft, chance: &mut Chance) -> Result<Reply, Halt> {

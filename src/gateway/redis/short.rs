@@ -10,7 +10,7 @@ use super::number::integer;
 use super::reply::Reply;
 use super::strings::{Expiry, Only, SetOptions};
 use super::table::Command;
-use crate::client::{Cas, Client, Error, Expected, PutOptions};
+use nodenomad_client::{Cas, Client, Error, Expected, PutOptions};
 
 /// Carries a command out; `None` if it takes more.
 pub async fn run(command: Command, words: &[Bytes], client: &Client) -> Result<Option<Reply>, Error> {

@@ -1,7 +1,7 @@
 //! Who is at the other end: `AUTH` and `HELLO`.
 //!
 //! Promises: whoever has signed in is known for as long as what he did it with is good. Does not: check secrets
-//! ([`crate::node::sign_in`] does), say what somebody may do.
+//! ([`nodenomad_node::sign_in`] does), say what somebody may do.
 
 use bytes::Bytes;
 
@@ -9,9 +9,9 @@ use super::reply::{Protocol, Reply};
 use super::session::{NO_AUTH, Session};
 use super::strings::SYNTAX;
 use super::visitor::{By, Who};
-use crate::net::identity::user_token::UserToken;
-use crate::node::audit::Asker;
-use crate::node::sign_in::{NotKnown, Proof};
+use nodenomad_net::identity::user_token::UserToken;
+use nodenomad_node::audit::Asker;
+use nodenomad_node::sign_in::{NotKnown, Proof};
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 

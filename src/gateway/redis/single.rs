@@ -9,7 +9,7 @@ use super::catalog::find;
 use super::keyspace::Keyspace;
 use super::reply::Reply;
 use super::{collections, keys, strings};
-use crate::client::Error;
+use nodenomad_client::Error;
 
 /// Carries a command out; `None` if it is not about keys.
 ///

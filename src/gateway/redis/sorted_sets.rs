@@ -13,9 +13,9 @@ use super::number::score;
 use super::reply::Reply;
 use super::table::Command;
 use super::view::{Draft, Halt};
-use crate::model::collection::chance::Chance;
-use crate::model::collection::sorted_set::SortedSet;
-use crate::model::collection::{Collection, End};
+use nodenomad_model::collection::chance::Chance;
+use nodenomad_model::collection::sorted_set::SortedSet;
+use nodenomad_model::collection::{Collection, End};
 
 const NO_NUMBER: &str = "ERR resulting score is not a number (NaN)";
 

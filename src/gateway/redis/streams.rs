@@ -9,8 +9,8 @@ use super::arguments::{is, syntax, whole, wrong_arity};
 use super::reply::Reply;
 use super::table::Command;
 use super::view::{Draft, Halt};
-use crate::model::collection::Collection;
-use crate::model::collection::stream::{Id, Stream};
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::stream::{Id, Stream};
 use trim::Options;
 
 const NO_ID: &str = "ERR Invalid stream ID specified as stream command argument";

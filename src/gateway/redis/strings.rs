@@ -7,8 +7,8 @@ use super::number::{add_decimals, integer};
 use super::reply::Reply;
 use super::table::Command;
 use super::view::WRONG_TYPE;
-use crate::client::Error;
-use crate::model::key::VALUE_MAX_BYTES;
+use nodenomad_client::Error;
+use nodenomad_model::key::VALUE_MAX_BYTES;
 
 pub use super::refusals::{NO_INTEGER, OVERFLOW, SYNTAX, TOO_LONG};
 

@@ -2,10 +2,7 @@
 
 use Command::*;
 
-use crate::node::redis_counts::CommandKind;
-
-/// The release whose promises are kept, as far as its commands are here.
-pub const REDIS_VERSION: &str = "7.2.4";
+use nodenomad_node::redis_counts::CommandKind;
 
 /// A command that this door knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

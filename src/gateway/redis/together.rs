@@ -12,10 +12,10 @@ use super::reply::Reply;
 use super::script::Scripts;
 use super::table::{Command, Does};
 use super::{collections, single};
-use crate::client::Error;
-use crate::model::key::{Database, KeyRange};
-use crate::model::time::Timestamp;
-use crate::net::fault::{Bug, planted};
+use nodenomad_client::Error;
+use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Bug, planted};
 
 /// What is to be done.
 #[derive(Clone, Debug, Default)]

@@ -24,10 +24,10 @@ use super::leavings;
 use super::page_cache::PageCache;
 use super::together::{Answers, Job};
 use super::waiting::Waiters;
-use crate::client::{Cause, Client, Error, Txn};
-use crate::model::key::Database;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
+use nodenomad_client::{Cause, Client, Error, Txn};
+use nodenomad_model::key::Database;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
 
 /// Keys that have a line at a time; at others everybody tries alone.
 pub const LINES_MAX: usize = 4096;

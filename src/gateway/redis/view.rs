@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::reply::Reply;
-use crate::model::collection::{self, Changes, Collection, Kind, PageNumber, Pages, Sizes};
+use nodenomad_model::collection::{self, Changes, Collection, Kind, PageNumber, Pages, Sizes};
 
 pub use super::refusals::WRONG_TYPE;
 

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use crate::gateway::tls::Certified;
-use crate::model::access::Directory;
-use crate::model::access::directory::key_id;
+use nodenomad_gateway::tls::Certified;
+use nodenomad_model::access::Directory;
+use nodenomad_model::access::directory::key_id;
 
 /// Whoever has come, before he has said anything.
 #[derive(Clone, Debug)]

@@ -20,12 +20,12 @@ use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, Consistency, ReadOptions};
-use crate::model::key::{Database, KEY_MAX_BYTES};
-use crate::model::time::Timestamp;
-use crate::net::exec::Exec;
-use crate::net::wire::Notice;
-use crate::node::messages::{MESSAGE_MAX_BYTES, Messages};
+use nodenomad_client::{Client, Consistency, ReadOptions};
+use nodenomad_model::key::{Database, KEY_MAX_BYTES};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::Notice;
+use nodenomad_node::messages::{MESSAGE_MAX_BYTES, Messages};
 
 /// Keys of which a door remembers that others wait for them; of further ones they hear later.
 pub const ELSEWHERE_MAX: usize = 65_536;

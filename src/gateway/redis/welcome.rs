@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use super::Door;
 use super::stream::Stream;
 use super::visitor::Visitor;
-use crate::gateway::tls::{FIRST_BYTE, HANDSHAKE_LIMIT, TlsError};
-use crate::node::audit::{Asker, Outcome};
+use nodenomad_gateway::tls::{FIRST_BYTE, HANDSHAKE_LIMIT, TlsError};
+use nodenomad_node::audit::{Asker, Outcome};
 
 const NEEDS_TLS: &[u8] =
     b"-ERR from other machines only TLS is spoken here: redis-cli --tls --cacert FILE, which \

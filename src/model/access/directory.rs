@@ -9,10 +9,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{ADMIN, AccessError, CREDENTIALS_MAX, ROLES_MAX, Rights, Rule, USERS_MAX, Verb, built_in};
-use crate::model::id::NodeId;
-use crate::model::map::RecordError;
-use crate::model::system::SystemKey;
-use crate::model::wire::{AccessRecord, CredentialKind, CredentialRecord, RoleRecord, UserRecord};
+use crate::id::NodeId;
+use crate::map::RecordError;
+use crate::system::SystemKey;
+use crate::wire::{AccessRecord, CredentialKind, CredentialRecord, RoleRecord, UserRecord};
 
 /// Bytes of a hash that are in its id.
 const ID_BYTES: usize = 16;
@@ -271,7 +271,7 @@ fn put<T: Clone>(all: &mut Arc<BTreeMap<String, T>>, name: &str, value: Option<T
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::key::Key;
+    use crate::key::Key;
 
     fn directory(rows: &[(SystemKey, Vec<u8>)]) -> Directory {
         let mut directory = Directory::default();

@@ -35,9 +35,9 @@ pub mod directory;
 
 use std::fmt;
 
-use crate::model::id::NodeId;
-use crate::model::system::is_name;
-use crate::model::wire::{RoleRecord, RuleRecord};
+use crate::id::NodeId;
+use crate::system::is_name;
+use crate::wire::{RoleRecord, RuleRecord};
 
 pub use directory::{Directory, User};
 pub use rights::Rights;
@@ -146,7 +146,7 @@ impl Rule {
         let rule = Rule { verb, prefix: prefix.unwrap_or_default().to_vec() };
         match (verb.takes_keys(), prefix) {
             (false, Some(_)) => Err(AccessError::Prefix(verb)),
-            _ if rule.prefix.starts_with(crate::model::key::SYSTEM_PREFIX) => Err(AccessError::System),
+            _ if rule.prefix.starts_with(crate::key::SYSTEM_PREFIX) => Err(AccessError::System),
             _ => Ok(rule),
         }
     }

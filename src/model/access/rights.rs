@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::{Rule, Verb};
-use crate::model::key::{Key, KeyRange};
+use crate::key::{Key, KeyRange};
 
 /// What the rules of all roles of one user allow together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

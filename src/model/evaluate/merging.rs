@@ -1,4 +1,4 @@
-//! What entries of a merge do to the two shards ([`crate::model::job::merge`] has the protocol).
+//! What entries of a merge do to the two shards ([`crate::job::merge`] has the protocol).
 //!
 //! Each carries the number of the attempt. One whose attempt is over does nothing, so none that comes late
 //! does harm; and so does none that comes twice.
@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::key::Key;
-use crate::model::row::{RowKind, Version};
-use crate::model::time::Timestamp;
-use crate::model::version::ClusterVersion;
-use crate::model::wire;
+use crate::key::Key;
+use crate::row::{RowKind, Version};
+use crate::time::Timestamp;
+use crate::version::ClusterVersion;
+use crate::wire;
 
 use super::{ApplyError, Rows, ShardState};
 
@@ -26,7 +26,7 @@ pub struct Taking {
 }
 
 impl Taking {
-    pub(super) fn from_wire(stored: wire::Taking) -> Result<Taking, crate::model::key::KeyError> {
+    pub(super) fn from_wire(stored: wire::Taking) -> Result<Taking, crate::key::KeyError> {
         let rest = stored.rest.map(|rest| ShardState::from_wire(*rest)).transpose()?;
         Ok(Taking { attempt: stored.attempt, after: stored.after, rest })
     }

@@ -5,11 +5,11 @@
 
 use bytes::Bytes;
 
-use crate::model::key::Key;
-use crate::model::row::{Draft, Life, RowKind, Version};
-use crate::model::time::Timestamp;
-use crate::model::version::{ABSOLUTE_EXPIRY_SINCE, ClusterVersion};
-use crate::model::wire::{self, Operation, Outcome, Refusal, condition, operation, outcome};
+use crate::key::Key;
+use crate::row::{Draft, Life, RowKind, Version};
+use crate::time::Timestamp;
+use crate::version::{ABSOLUTE_EXPIRY_SINCE, ClusterVersion};
+use crate::wire::{self, Operation, Outcome, Refusal, condition, operation, outcome};
 
 use super::{Rows, WriteError, to_row};
 

@@ -1,4 +1,4 @@
-//! What the steps of a transaction do to a shard ([`crate::model::txn`] has the protocol).
+//! What the steps of a transaction do to a shard ([`crate::txn`] has the protocol).
 //!
 //! Each step may come late, twice or not at all, and from several coordinators at once. So each first looks
 //! whether the transaction has ended, and what is locked already stays locked as it was.
@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::model::key::{Key, KeyError, KeyRange};
-use crate::model::repeat::Verdict;
-use crate::model::row::Draft;
-use crate::model::time::Timestamp;
-use crate::model::txn::{End, Need, Obstacle, Open, PART_OPERATIONS_MAX, Reliance, Touch, TxnId};
-use crate::model::version::TRANSACTIONS_SINCE;
-use crate::model::wire::{self, Identity, Operation, Outcome, Refusal, condition, operation, outcome, step};
+use crate::key::{Key, KeyError, KeyRange};
+use crate::repeat::Verdict;
+use crate::row::Draft;
+use crate::time::Timestamp;
+use crate::txn::{End, Need, Obstacle, Open, PART_OPERATIONS_MAX, Reliance, Touch, TxnId};
+use crate::version::TRANSACTIONS_SINCE;
+use crate::wire::{self, Identity, Operation, Outcome, Refusal, condition, operation, outcome, step};
 
 use super::operations::{Judged, judge};
 use super::{Holder, Rows, ShardState, applied, check_operations};

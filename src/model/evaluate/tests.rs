@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use super::*;
-use crate::model::wire::{Identity, condition, operation};
+use crate::wire::{Identity, condition, operation};
 
 #[derive(Default)]
 struct Table(BTreeMap<Key, Version>);

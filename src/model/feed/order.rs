@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 
 use super::{Change, ChangePage};
-use crate::model::key::KeyRange;
-use crate::model::time::Timestamp;
+use crate::key::KeyRange;
+use crate::time::Timestamp;
 
 /// All that happened at one time: what one write or one transaction did to the keys asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]

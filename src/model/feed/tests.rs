@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::key::KeyRange;
+use crate::key::KeyRange;
 
 fn key(n: usize) -> Key {
     Key::from_name(format!("k{n}").as_bytes()).unwrap()

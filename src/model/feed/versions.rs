@@ -10,9 +10,9 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
 use super::CHANGE_OVERHEAD_BYTES;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
+use crate::key::{Key, KeyRange};
+use crate::row::Version;
+use crate::time::Timestamp;
 
 /// Rows of one source that are looked at for a page.
 const WALK_ROWS_MAX: usize = 8_192;

@@ -64,9 +64,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::id::{NodeId, ReplicaId};
-use crate::model::placement::is_past_voters;
-use crate::model::wire::{
+use crate::id::{NodeId, ReplicaId};
+use crate::placement::is_past_voters;
+use crate::wire::{
     Direction, JobPhase, JobRecord, Member, Membership, Migration, ReplicaRecord, ReplicaRole,
 };
 

@@ -47,13 +47,13 @@
 //! | PROMOTE: before or after `TakeOver` | where the left one ends | `TakeOver` again, or `Record` |
 //! | after `Record` | no jobs, one shard | nothing |
 //!
-//! Does not: choose who is merged ([`crate::model::sizing`]), send or write.
+//! Does not: choose who is merged ([`crate::sizing`]), send or write.
 
 use std::collections::BTreeSet;
 
-use crate::model::id::{NodeId, ReplicaId};
-use crate::model::sizing::MERGED_MAX_BYTES;
-use crate::model::wire::{JobPhase, JobRecord, Membership, MergeJob, ShardRecord};
+use crate::id::{NodeId, ReplicaId};
+use crate::sizing::MERGED_MAX_BYTES;
+use crate::wire::{JobPhase, JobRecord, Membership, MergeJob, ShardRecord};
 
 use super::Reason;
 use super::shard_record::joint;
@@ -241,6 +241,10 @@ fn forgo(merge: &MergeJob, seen: &MergeStatus) -> Step {
 pub fn merged(left: &ShardRecord, right: &ShardRecord, epoch: u64) -> ShardRecord {
     ShardRecord { end: right.end.clone(), epoch: epoch.max(left.epoch), ..left.clone() }
 }
+
+// The name in release 0.1.0.
+#[doc(hidden)]
+pub use self::MergeStatus as Seen;
 
 #[cfg(test)]
 mod tests;

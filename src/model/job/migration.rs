@@ -43,16 +43,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::model::assign::{Balance, Site};
-use crate::model::config::Settings;
-use crate::model::id::{MigrationId, NodeId, ReplicaId, ShardId, listed};
-use crate::model::map::{NodeState, Replica, Role, Shard, ShardMap, WEIGHT_MAX};
-use crate::model::placement::{
-    Liveness, Proposal, Reason, TARGET_SILENT_MAX_MS, is_past_voters, stays_elected,
-};
-use crate::model::wire::{
-    Direction, JobPhase, JobRecord, Migration, MigrationEnd, ReplicaRecord, ReplicaRole,
-};
+use crate::assign::{Balance, Site};
+use crate::config::Settings;
+use crate::id::{MigrationId, NodeId, ReplicaId, ShardId, listed};
+use crate::map::{NodeState, Replica, Role, Shard, ShardMap, WEIGHT_MAX};
+use crate::placement::{Liveness, Proposal, Reason, TARGET_SILENT_MAX_MS, is_past_voters, stays_elected};
+use crate::wire::{Direction, JobPhase, JobRecord, Migration, MigrationEnd, ReplicaRecord, ReplicaRole};
 
 use super::membership_change::is_swap;
 
@@ -61,7 +57,7 @@ pub const KEPT_MS: u64 = 24 * 60 * 60 * 1000;
 /// How many of them, at most.
 pub const KEPT_MAX: usize = 1_000;
 /// Of the moves that even out, how many are kept for an undo: as many again can go on beside them.
-const EVENED_KEPT_MAX: usize = crate::model::placement::KEPT_MAX / 2;
+const EVENED_KEPT_MAX: usize = crate::placement::KEPT_MAX / 2;
 /// Moves under way at a time, those included that only wait for somebody to undo them.
 pub const MOVES_MAX: usize = 64;
 
@@ -564,6 +560,10 @@ pub fn end(migration: &Migration, replicas: &[ReplicaRecord]) -> MigrationEnd {
         _ => MigrationEnd::EndFailed,
     }
 }
+
+// The names in release 0.1.0.
+#[doc(hidden)]
+pub use self::{MigrationRefusal as Refusal, MoveRequest as Wish};
 
 #[cfg(test)]
 mod tests;

@@ -23,12 +23,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::config::Settings;
-use crate::model::forecast::settled;
-use crate::model::id::{MigrationId, NodeId, PlanId, ShardId};
-use crate::model::map::ShardMap;
-use crate::model::placement::{Liveness, is_past_voters, may_start};
-use crate::model::wire::{Direction, JobRecord, MigrationEnd, PlanRecord, PlannedMove};
+use crate::config::Settings;
+use crate::forecast::settled;
+use crate::id::{MigrationId, NodeId, PlanId, ShardId};
+use crate::map::ShardMap;
+use crate::placement::{Liveness, is_past_voters, may_start};
+use crate::wire::{Direction, JobRecord, MigrationEnd, PlanRecord, PlannedMove};
 
 use super::migration::{self, MigrationRefusal, Move, MoveRequest, Order};
 
@@ -229,6 +229,10 @@ fn passes(refusal: &MigrationRefusal) -> bool {
             | MigrationRefusal::TooMany
     )
 }
+
+// The name in release 0.1.0.
+#[doc(hidden)]
+pub use self::PlanRefusal as Refusal;
 
 #[cfg(test)]
 mod tests;

@@ -10,9 +10,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::id::ReplicaId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::wire::{Member, Membership, ReplicaRecord, ReplicaRole, ShardRecord, VoterSet};
+use crate::id::ReplicaId;
+use crate::key::{Key, KeyRange};
+use crate::wire::{Member, Membership, ReplicaRecord, ReplicaRole, ShardRecord, VoterSet};
 
 /// The voters that a joint membership is on its way to; `None` if it is not joint. Whoever finds one finishes
 /// it, job or no job.

@@ -34,9 +34,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::id::{NodeId, ReplicaId};
-use crate::model::map::Shard;
-use crate::model::wire::{JobPhase, JobRecord, Membership, ShardRecord, SplitJob};
+use crate::id::{NodeId, ReplicaId};
+use crate::map::Shard;
+use crate::wire::{JobPhase, JobRecord, Membership, ShardRecord, SplitJob};
 
 use super::Reason;
 use super::shard_record::{joint, replicas};
@@ -163,6 +163,10 @@ pub fn halves(parent: &ShardRecord, split: &SplitJob, epoch: u64) -> (ShardRecor
     let lower = ShardRecord { end: split.at.clone(), epoch: epoch.max(parent.epoch), ..parent.clone() };
     (lower, upper)
 }
+
+// The name in release 0.1.0.
+#[doc(hidden)]
+pub use self::SplitStatus as Seen;
 
 #[cfg(test)]
 mod tests;

@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::id::ReplicaId;
+use crate::id::ReplicaId;
 
 /// A digest of everything a shard holds.
 pub type Digest = [u8; 32];

@@ -1,6 +1,6 @@
 use super::super::placement::tests::cluster::Cluster;
 use super::*;
-use crate::model::key::KeyRange;
+use crate::key::KeyRange;
 
 const MIB: u64 = 1 << 20;
 

@@ -10,8 +10,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 
 use super::TxnId;
-use crate::model::key::Key;
-use crate::model::time::Timestamp;
+use crate::key::Key;
+use crate::time::Timestamp;
 
 /// The name of a transaction: `t`, its client, its number, its beginning, and the key where it is decided.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,16 +26,19 @@ pub struct TransactionName {
 pub struct NoTransactionName;
 
 impl TransactionName {
-    pub(crate) fn new(id: TxnId, home: Key) -> TransactionName {
+    #[doc(hidden)]
+    pub fn new(id: TxnId, home: Key) -> TransactionName {
         TransactionName { id, home }
     }
 
-    pub(crate) fn id(&self) -> TxnId {
+    #[doc(hidden)]
+    pub fn id(&self) -> TxnId {
         self.id
     }
 
     /// The key whose shard decides.
-    pub(crate) fn home(&self) -> &Key {
+    #[doc(hidden)]
+    pub fn home(&self) -> &Key {
         &self.home
     }
 }

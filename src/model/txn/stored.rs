@@ -3,10 +3,10 @@
 //! Promises: what was written reads back as the same; a table that knows nothing has no form, so that a shard
 //! which never met a transaction is stored as it always was.
 
-use crate::model::key::{Key, KeyError, KeyRange};
-use crate::model::row::{Draft, Life, RowKind};
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use crate::key::{Key, KeyError, KeyRange};
+use crate::row::{Draft, Life, RowKind};
+use crate::time::Timestamp;
+use crate::wire;
 
 use super::{End, Held, Need, Open, Part, Reliance, TxnId, TxnTable};
 

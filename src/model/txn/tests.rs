@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::row::{Life, RowKind};
+use crate::row::{Life, RowKind};
 
 fn key(n: u64) -> Key {
     Key::from_name(format!("k{n:02}").as_bytes()).unwrap()

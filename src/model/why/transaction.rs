@@ -2,10 +2,10 @@
 //!
 //! Pure. Promises: whoever waits or was refused is told for what, and what would help.
 
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::Key;
-use crate::model::time::Timestamp;
-use crate::model::txn::{LOCK_LIMIT_MS, TransactionName};
+use crate::id::{NodeId, ShardId};
+use crate::key::Key;
+use crate::time::Timestamp;
+use crate::txn::{LOCK_LIMIT_MS, TransactionName};
 
 /// Keys that are named one by one.
 const NAMED_MAX: usize = 4;
@@ -164,7 +164,7 @@ fn shown(key: &Key) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::txn::TxnId;
+    use crate::txn::TxnId;
 
     fn key(name: &str) -> Key {
         Key::from_name(name.as_bytes()).unwrap()

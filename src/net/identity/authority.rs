@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivatePkc
 
 use super::name::{self, Named, SERVER_NAME};
 use super::{Identity, IdentityError, Peer, certificate};
-use crate::model::id::NodeId;
+use nodenomad_model::id::NodeId;
 
 /// How long the authority's own certificate lasts, days.
 pub const AUTHORITY_DAYS: u64 = 3652;

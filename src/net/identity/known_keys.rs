@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use super::Peer;
-use crate::model::access::Directory;
-use crate::model::access::directory::{Owner, key_id};
-use crate::model::id::NodeId;
+use nodenomad_model::access::Directory;
+use nodenomad_model::access::directory::{Owner, key_id};
+use nodenomad_model::id::NodeId;
 
 /// As one node sees them. The default knows none and believes every certificate.
 #[derive(Clone, Debug, Default)]
@@ -55,8 +55,8 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::model::system::SystemKey;
-    use crate::model::wire::{AccessRecord, CredentialKind, CredentialRecord};
+    use nodenomad_model::system::SystemKey;
+    use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord};
 
     fn known(user: &str, node: u64, hash: [u8; 32]) -> KnownKeys {
         known_until(0, user, node, hash)

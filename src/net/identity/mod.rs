@@ -19,7 +19,7 @@
 //! not renew them.
 //!
 //! From two thirds of its life on a certificate is renewed, for the same key, by which its owner is known.
-//! Members sign their own; clients ask any member ([`crate::net::renewal`]), also when theirs has ended.
+//! Members sign their own; clients ask any member ([`crate::renewal`]), also when theirs has ended.
 //!
 //! What a door shows to programs of others ([`Authority::issue_server`]) carries no URI but the names and addresses by
 //! which it is reached: it can serve, and is nobody.
@@ -52,7 +52,7 @@ mod tests;
 
 use std::fmt;
 
-use crate::model::id::NodeId;
+use nodenomad_model::id::NodeId;
 
 pub use authority::{Authority, Lives, NodeKey, request_key_hash};
 pub use certificate::{

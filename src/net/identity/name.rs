@@ -3,7 +3,7 @@
 //! Promises: `parse` accepts exactly what `uri` writes. Does not look at certificates.
 
 use super::{IdentityError, Peer};
-use crate::model::id::NodeId;
+use nodenomad_model::id::NodeId;
 
 /// The DNS name in every member's certificate; what a dialer asks TLS to check.
 pub const SERVER_NAME: &str = "node.nodenomad";

@@ -3,7 +3,7 @@
 //! A simulated cluster draws them from its seed instead. They protect nothing there, and they end up in logs
 //! and files, whose bytes a run that is repeated must repeat.
 
-use crate::net::chance::Chance;
+use crate::chance::Chance;
 
 /// A source of secrets. Cheap to clone.
 #[derive(Clone)]

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::name::{Named, parse, uri};
 use super::*;
-use crate::net::chance::Chance;
+use crate::chance::Chance;
 
 const NOW_MS: u64 = 1_795_000_000_000;
 

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 
 use super::*;
-use crate::net::rpc::{FrameStream, ServeLimits, Service, serve};
-use crate::net::transport::sim::tests::{address, node, simulated};
-use crate::net::transport::sim::{SimNet, SimTransport};
+use crate::rpc::{FrameStream, ServeLimits, Service, serve};
+use crate::transport::sim::tests::{address, node, simulated};
+use crate::transport::sim::{SimNet, SimTransport};
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 const TWO: NodeId = NodeId(2);

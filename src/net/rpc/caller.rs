@@ -17,8 +17,8 @@ use super::{
     CALLS_IN_FLIGHT_MAX, CALLS_QUEUED_MAX_BYTES, CallError, FRAME_MAX_BYTES, LARGE_CALLS_MAX, ServeLimits,
     call_max_bytes, inline_max_bytes,
 };
-use crate::net::exec::Exec;
-use crate::net::transport::Connection;
+use crate::exec::Exec;
+use crate::transport::Connection;
 
 /// Calls taken from the queue at once, at most.
 const BATCH_MAX: usize = 256;

@@ -3,7 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
-use crate::net::transport::Class;
+use crate::transport::Class;
 
 /// Shared by all connections that a machine serves.
 #[derive(Debug, Default)]

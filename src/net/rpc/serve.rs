@@ -28,8 +28,8 @@ use super::frame::{
 use super::output::{Output, Share};
 use super::stream::{FrameStream, split_head};
 use super::{INLINE_MAX_BYTES, ServeLimits, Service, inline_max_bytes};
-use crate::net::exec::Exec;
-use crate::net::transport::{Class, Connection, Pipe};
+use crate::exec::Exec;
+use crate::transport::{Class, Connection, Pipe};
 
 /// Batches of answers taken at once, at most.
 const BATCHES_MAX: usize = 64;

@@ -11,7 +11,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::frame::{END, Next, PayloadReader, STREAM};
 use super::{FRAME_MAX_BYTES, INLINE_MAX_BYTES};
-use crate::net::transport::Connection;
+use crate::transport::Connection;
 
 /// One stream of payloads in both directions. Dropping it breaks both that were not finished.
 pub struct FrameStream {

@@ -12,14 +12,14 @@ use tokio::time::{sleep, timeout};
 
 use super::frame::{CALLS, FRAME_HEAD_BYTES, Next, ONE_CALL, PayloadReader, STREAM};
 use super::*;
-use crate::model::id::NodeId;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::identity::Peer;
-use crate::net::transport::quic::{QuicTransport, Security};
-use crate::net::transport::sim::tests::{address, node, simulated};
-use crate::net::transport::sim::{STREAM_BUFFER_MAX_BYTES, SimNet, SimTransport};
-use crate::net::transport::{Address, Pipe, Transport};
+use crate::chance::Chance;
+use crate::exec::Exec;
+use crate::identity::Peer;
+use crate::transport::quic::{QuicTransport, Security};
+use crate::transport::sim::tests::{address, node, simulated};
+use crate::transport::sim::{STREAM_BUFFER_MAX_BYTES, SimNet, SimTransport};
+use crate::transport::{Address, Pipe, Transport};
+use nodenomad_model::id::NodeId;
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 

@@ -19,10 +19,10 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use crate::model::id::NodeId;
+use nodenomad_model::id::NodeId;
 
-use crate::net::identity::KnownKeys;
-pub use crate::net::identity::Peer;
+use crate::identity::KnownKeys;
+pub use crate::identity::Peer;
 
 /// An attempt to connect is given up after this long, milliseconds.
 pub const CONNECT_TIMEOUT_MS: u64 = 3_000;

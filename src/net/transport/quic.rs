@@ -39,17 +39,20 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 pub use endpoint::{UNKNOWN, Windows, windows};
+// The names in release 0.1.0.
+#[doc(hidden)]
+pub use endpoint::{Windows as Room, windows as room};
 pub use tls::now_ms;
 
 use super::{
     Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, IDLE_TIMEOUT_MS, Peer, Pipe, Transport,
     TransportCounts,
 };
-use crate::model::id::NodeId;
-use crate::net::exec::Exec;
-use crate::net::happy_eyeballs::first_of;
-use crate::net::identity::{Identity, IdentityError, KnownKeys, Trust};
+use crate::exec::Exec;
+use crate::happy_eyeballs::first_of;
+use crate::identity::{Identity, IdentityError, KnownKeys, Trust};
 use guard::Guard;
+use nodenomad_model::id::NodeId;
 
 /// A sign of life is sent after this long without one, milliseconds.
 pub const KEEP_ALIVE_MS: u64 = 2_000;

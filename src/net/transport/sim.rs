@@ -42,9 +42,9 @@ use super::{
     Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, IDLE_TIMEOUT_MS, Peer, Pipe, Transport,
     TransportCounts,
 };
-use crate::model::id::NodeId;
-use crate::net::chance::Chance;
-use crate::net::passage::Passage;
+use crate::chance::Chance;
+use crate::passage::Passage;
+use nodenomad_model::id::NodeId;
 use pipe::{SimReader, SimWriter};
 use world::{Dial, World};
 

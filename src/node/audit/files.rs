@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::node::disk::{Disk, DiskFile};
+use crate::disk::{Disk, DiskFile};
 
 /// Files there are, at most.
 pub const FILES_MAX: usize = 8;
@@ -134,8 +134,8 @@ fn path(number: u64) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::chance::Chance;
-    use crate::node::disk::sim::SimDisk;
+    use crate::disk::sim::SimDisk;
+    use nodenomad_net::chance::Chance;
 
     fn line(n: usize) -> String {
         format!("{{\"n\":{n}}}")

@@ -32,10 +32,10 @@ use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
-use crate::model::access::directory::key_id;
-use crate::model::id::NodeId;
-use crate::net::exec::{Exec, Queue};
-use crate::net::transport::{Connection, Peer};
+use nodenomad_model::access::directory::key_id;
+use nodenomad_model::id::NodeId;
+use nodenomad_net::exec::{Exec, Queue};
+use nodenomad_net::transport::{Connection, Peer};
 
 use super::clock::Clock;
 use super::disk::Disk;

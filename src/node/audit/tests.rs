@@ -4,8 +4,8 @@ use serde_json::Value;
 use tokio::task::LocalSet;
 
 use super::*;
-use crate::node::disk::sim::SimDisk;
-use crate::node::wall_clock::SimWall;
+use crate::disk::sim::SimDisk;
+use crate::wall_clock::SimWall;
 
 const INLINE: Exec = Exec::Inline { delay: Duration::from_millis(1), gate: None };
 

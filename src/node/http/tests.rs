@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::net::listener::Places;
+use nodenomad_net::listener::Places;
 
 /// Longer than any answer takes, shorter than any time-out.
 const SOON: Duration = Duration::from_secs(2);

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::model::glob;
+use nodenomad_model::glob;
 
 /// Messages that one listener has yet to take; then he hears no more.
 pub const WAITING_MAX: usize = 4096;

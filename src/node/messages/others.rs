@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::model::id::NodeId;
-use crate::net::exec::Exec;
-use crate::net::kind;
-use crate::net::peers::Peers;
-use crate::net::rpc::CallError;
-use crate::net::transport::Class;
-use crate::net::wire::{MessageReply, MessageRequest, Missed, message_request::Body};
-use crate::node::meta::view::View;
+use crate::meta::view::View;
+use nodenomad_model::id::NodeId;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::kind;
+use nodenomad_net::peers::Peers;
+use nodenomad_net::rpc::CallError;
+use nodenomad_net::transport::Class;
+use nodenomad_net::wire::{MessageReply, MessageRequest, Missed, message_request::Body};
 
 /// How long an answer may take before it is asked whether anybody is there.
 const PATIENCE: Duration = Duration::from_millis(250);

@@ -22,12 +22,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::model::id::NodeId;
-use crate::model::map::{NodeState, ShardMap};
-use crate::net::peers::Peers;
-use crate::net::transport::{self, Address, Class, ConnectError, Peer, Transport};
-use crate::net::wire::MemberAddress;
-use crate::node::member::{Seed, Standing};
+use crate::member::{Seed, Standing};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::map::{NodeState, ShardMap};
+use nodenomad_net::peers::Peers;
+use nodenomad_net::transport::{self, Address, Class, ConnectError, Peer, Transport};
+use nodenomad_net::wire::MemberAddress;
 
 use super::keys::{self, Keys};
 use super::view::Cluster;

@@ -20,17 +20,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::model::backup::Holds;
-use crate::model::config::Settings;
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::map::{Role, ShardMap};
-use crate::model::membership;
-use crate::model::wire::JobPhase;
-use crate::node::disk::lacks_room;
-use crate::node::greeting::Greetings;
-use crate::node::member::Standing;
-use crate::node::replica::ReplicaError;
-use crate::node::shards::Shards;
+use crate::disk::lacks_room;
+use crate::greeting::Greetings;
+use crate::member::Standing;
+use crate::replica::ReplicaError;
+use crate::shards::Shards;
+use nodenomad_model::backup::Holds;
+use nodenomad_model::config::Settings;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::map::{Role, ShardMap};
+use nodenomad_model::membership;
+use nodenomad_model::wire::JobPhase;
 
 use super::addresses::Addresses;
 use super::view::{Cluster, View};
@@ -241,10 +241,10 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::model::key::Key;
-    use crate::model::system::SystemKey;
-    use crate::model::time::Timestamp;
-    use crate::model::wire::{JobRecord, ReplicaRecord, ReplicaRole, ShardRecord};
+    use nodenomad_model::key::Key;
+    use nodenomad_model::system::SystemKey;
+    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::wire::{JobRecord, ReplicaRecord, ReplicaRole, ShardRecord};
 
     const OWN: NodeId = NodeId(3);
 

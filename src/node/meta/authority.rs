@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::system::SystemKey;
-use crate::model::time::Timestamp;
-use crate::model::version::ACCESS_SINCE;
-use crate::model::wire::AuthorityRecord;
-use crate::net::identity::{Authority, Lives, Trust};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ACCESS_SINCE;
+use nodenomad_model::wire::AuthorityRecord;
+use nodenomad_net::identity::{Authority, Lives, Trust};
 
 use super::records::{MetaError, Records};
 use super::view::Cluster;

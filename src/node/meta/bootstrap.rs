@@ -17,17 +17,17 @@
 
 use prost::Message;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::key::{Key, KeyRange};
-use crate::model::system::{Counter, SystemKey};
-use crate::model::version::{ClusterVersion, VersionRange};
-use crate::model::wire::{
+use crate::member::{Bootstrap, Member};
+use crate::replica::{BeginError, ReplicaError};
+use crate::shards::Shards;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::system::{Counter, SystemKey};
+use nodenomad_model::version::{ClusterVersion, VersionRange};
+use nodenomad_model::wire::{
     AuthorityRecord, NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord, VersionRecord,
 };
-use crate::net::chance::Chance;
-use crate::node::member::{Bootstrap, Member};
-use crate::node::replica::{BeginError, ReplicaError};
-use crate::node::shards::Shards;
+use nodenomad_net::chance::Chance;
 
 use super::records::{Change, MetaError, Records};
 
@@ -39,7 +39,7 @@ pub const FIRST_REPLICA: ReplicaId = ReplicaId(1);
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     #[error("a split key: {0}")]
-    SplitKey(#[from] crate::model::key::KeyError),
+    SplitKey(#[from] nodenomad_model::key::KeyError),
     #[error("the split keys must rise")]
     SplitOrder,
     #[error(transparent)]

@@ -34,19 +34,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::access::directory::{Owner, key_record};
-use crate::model::id::{NodeId, ReplicaId};
-use crate::model::map::ShardMap;
-use crate::model::system::{Counter, SystemKey, is_name};
-use crate::model::token::{self, Accepted};
-use crate::model::version::{ACCESS_SINCE, ClusterVersion, VersionRange};
-use crate::model::wire::{NodeRecord, TokenRecord};
-use crate::net::identity::request_key_hash;
-use crate::net::kind;
-use crate::net::rpc::Caller;
-use crate::net::transport::{self, Address, Class, ConnectError, Transport};
-use crate::net::wire::{JoinReply, JoinRequest};
-use crate::node::clock::Clock;
+use crate::clock::Clock;
+use nodenomad_model::access::directory::{Owner, key_record};
+use nodenomad_model::id::{NodeId, ReplicaId};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::system::{Counter, SystemKey, is_name};
+use nodenomad_model::token::{self, Accepted};
+use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, VersionRange};
+use nodenomad_model::wire::{NodeRecord, TokenRecord};
+use nodenomad_net::identity::request_key_hash;
+use nodenomad_net::kind;
+use nodenomad_net::rpc::Caller;
+use nodenomad_net::transport::{self, Address, Class, ConnectError, Transport};
+use nodenomad_net::wire::{JoinReply, JoinRequest};
 
 use super::authority;
 use super::records::{Change, MetaError, Records};
@@ -267,7 +267,7 @@ pub enum JoinError {
 /// Asks the members at `addresses` to be taken in, until one does, for at most `limit`.
 pub async fn ask(
     dialer: &Arc<dyn Transport>,
-    exec: crate::net::exec::Exec,
+    exec: nodenomad_net::exec::Exec,
     addresses: &[Address],
     request: &JoinRequest,
     limit: Duration,
@@ -313,7 +313,7 @@ enum AskError {
 
 async fn ask_one(
     transport: &Arc<dyn Transport>,
-    exec: crate::net::exec::Exec,
+    exec: nodenomad_net::exec::Exec,
     address: &Address,
     request: &JoinRequest,
 ) -> Result<JoinReply, AskError> {

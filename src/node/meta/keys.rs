@@ -11,10 +11,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::model::access::directory::Owner;
-use crate::model::id::NodeId;
-use crate::net::identity::KnownKeys;
-use crate::node::clock::Clock;
+use crate::clock::Clock;
+use nodenomad_model::access::directory::Owner;
+use nodenomad_model::id::NodeId;
+use nodenomad_net::identity::KnownKeys;
 
 use super::view::{Cluster, View};
 

@@ -12,7 +12,7 @@
 //!
 //! [`records`] is how records are changed: by compare-and-set.
 //!
-//! Relies on [`crate::model`] for what should be done. Does not log what need not survive: progress, load,
+//! Relies on [`nodenomad_model`] for what should be done. Does not log what need not survive: progress, load,
 //! liveness.
 
 pub mod view;

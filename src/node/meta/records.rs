@@ -5,21 +5,21 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::job::shard_record;
-use crate::model::key::KeyRange;
-use crate::model::map::{NodeState, ShardMap};
-use crate::model::system::{Counter, Listing, SystemKey, take_ids};
-use crate::model::time::Timestamp;
-use crate::model::version::{ClusterVersion, Stage, VersionRange, stage};
-use crate::model::wire::{
+use crate::replica::{Rejected, Replica};
+use crate::shards::Shards;
+use crate::store::StoreError;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::job::shard_record;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::map::{NodeState, ShardMap};
+use nodenomad_model::system::{Counter, Listing, SystemKey, take_ids};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::{ClusterVersion, Stage, VersionRange, stage};
+use nodenomad_model::wire::{
     Check, Condition, Delete, JobRecord, Membership, NodeRecord, Operation, Put, ShardRecord, VersionRecord,
     Write, condition, operation, outcome,
 };
-use crate::net::fault::{Bug, planted};
-use crate::node::replica::{Rejected, Replica};
-use crate::node::shards::Shards;
-use crate::node::store::StoreError;
+use nodenomad_net::fault::{Bug, planted};
 
 /// Bytes of records listed at once.
 const LIST_MAX_BYTES: usize = 8 << 20;
@@ -230,7 +230,7 @@ impl Records {
     }
 }
 
-/// The cluster's version ([`crate::model::version`] has the protocol).
+/// The cluster's version ([`nodenomad_model::version`] has the protocol).
 impl Records {
     /// The cluster's version, and what to condition a change of it on.
     pub fn version(&self) -> Result<(VersionRecord, Option<Timestamp>), MetaError> {

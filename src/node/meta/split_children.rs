@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::evaluate::ShardState;
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::map::ShardMap;
-use crate::node::disk_space::DiskSpace;
-use crate::node::replica::{Replica, ReplicaError};
-use crate::node::shards::Shards;
+use crate::disk_space::DiskSpace;
+use crate::replica::{Replica, ReplicaError};
+use crate::shards::Shards;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::map::ShardMap;
 
 use super::view::View;
 

@@ -11,19 +11,19 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::model::access::Directory;
-use crate::model::backup::Backups;
-use crate::model::config::Settings;
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::map::ShardMap;
-use crate::model::row::Version;
-use crate::model::system::SystemKey;
-use crate::model::time::Timestamp;
-use crate::net::exec::Exec;
-use crate::node::replica::Replica;
-use crate::node::shards::Shards;
-use crate::node::store::{Changes, PageBounds, StoreError};
+use crate::replica::Replica;
+use crate::shards::Shards;
+use crate::store::{Changes, PageBounds, StoreError};
+use nodenomad_model::access::Directory;
+use nodenomad_model::backup::Backups;
+use nodenomad_model::config::Settings;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::row::Version;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::exec::Exec;
 
 /// How soon to look whether there is a replica again.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);

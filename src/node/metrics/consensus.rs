@@ -1,11 +1,11 @@
 //! What the groups of a node do together: entries, appends, elections, rounds, transfers.
 
-use crate::model::time::Timestamp;
+use nodenomad_model::time::Timestamp;
 
 use super::metric::Kind::{Counter, Gauge, Histogram};
 use super::metric::{Metric, labelled, plain};
 
-/// What [`crate::node::raft::group::Group::rest_name`] says.
+/// What [`crate::raft::group::Group::rest_name`] says.
 const RESTS: [&str; 5] = ["awake", "quiet", "asleep", "parked", "rousing"];
 
 pub(super) const METRICS: &[Metric] = &[

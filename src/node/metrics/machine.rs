@@ -2,7 +2,7 @@
 
 use super::metric::Kind::{Counter, Gauge};
 use super::metric::{Metric, labelled, plain};
-use crate::model::time::Timestamp;
+use nodenomad_model::time::Timestamp;
 
 pub(super) const METRICS: &[Metric] = &[
     plain(

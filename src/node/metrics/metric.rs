@@ -9,10 +9,10 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
 use super::Sources;
-use crate::node::histogram::Histogram;
-use crate::node::process::{Usage, usage};
-use crate::node::replica::Replica;
-use crate::node::store::StoreStats;
+use crate::histogram::Histogram;
+use crate::process::{Usage, usage};
+use crate::replica::Replica;
+use crate::store::StoreStats;
 
 /// What a value does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! # What a node counts and measures, in Prometheus' terms
 //!
-//! Each part of a node counts in plain objects of its own ([`crate::node::wal::WalCounts`] and the like): an
+//! Each part of a node counts in plain objects of its own ([`crate::wal::WalCounts`] and the like): an
 //! atomic addition where something happens, two for a histogram, no lock, no look-up by name. Here is only
 //! what these are called, what they mean and how they are read: a row of [`all`] a metric. `METRICS.md` is
 //! written from the same rows.
@@ -51,9 +51,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
-use crate::net::exec::Exec;
-use crate::net::rpc::ServeCounts;
-use crate::net::transport::TransportCounts;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rpc::ServeCounts;
+use nodenomad_net::transport::TransportCounts;
 
 use super::clock::Clock;
 use super::flusher::FlushCounts;

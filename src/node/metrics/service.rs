@@ -2,7 +2,7 @@
 
 use super::metric::Kind::{Counter, Gauge, Histogram};
 use super::metric::{Metric, labelled, plain};
-use crate::net::transport::Class;
+use nodenomad_net::transport::Class;
 
 pub(super) const METRICS: &[Metric] = &[
     labelled(

@@ -1,20 +1,20 @@
-//! What goes into the audit log ([`crate::node::audit`]) of what others ask, and in which words.
+//! What goes into the audit log ([`crate::audit`]) of what others ask, and in which words.
 //!
 //! Promises: of a request there are the names of users, roles, nodes, shards and settings, and nothing else.
 
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::id::{MigrationId, NodeId, PlanId, ShardId};
-use crate::net::transport::Connection;
-use crate::net::wire::{
+use crate::audit::{Asker, Outcome};
+use crate::meta::controller::admin::Caller;
+use crate::request_counts::code_name;
+use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
+use nodenomad_net::transport::Connection;
+use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityOrderKind, BackupRequest, ConfigSet, Failure, FailureCode,
     JoinReply, JoinRequest, MigrationBegin, MigrationOrder, MigrationOrderKind, NodeOrder, NodeOrderKind,
     UpgradeOrderKind, access_request, admin_request, backup_request, credential_revoke::Whose, request,
 };
-use crate::node::audit::{Asker, Outcome};
-use crate::node::meta::controller::admin::Caller;
-use crate::node::request_counts::code_name;
 
 use super::Requests;
 use super::failures::Answered;

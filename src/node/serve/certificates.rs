@@ -1,7 +1,7 @@
 //! Certificates for those who are known, whether the one they had is still good or not.
 //!
 //! Every member can give them: it has the authority's key and the cluster's records. Nothing is written. Who is
-//! known by what is in [`crate::model::access`]; new keys are registered elsewhere.
+//! known by what is in [`nodenomad_model::access`]; new keys are registered elsewhere.
 //!
 //! ## Invariants and what guards each
 //!
@@ -14,10 +14,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::access::directory::{Owner, key_id};
-use crate::net::identity::request_key_hash;
-use crate::net::wire::{CertificateReply, CertificateRequest};
-use crate::node::meta::controller::admin::AdminError;
+use crate::meta::controller::admin::AdminError;
+use nodenomad_model::access::directory::{Owner, key_id};
+use nodenomad_net::identity::request_key_hash;
+use nodenomad_net::wire::{CertificateReply, CertificateRequest};
 
 use super::Requests;
 

@@ -8,14 +8,14 @@ use prost::Message;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::model::id::{NodeId, ShardId};
-use crate::model::map::Shard;
-use crate::model::wire::{NodeRecord, ShardRecord};
-use crate::net::transport::Connection;
-use crate::net::wire::{self, Failure, FailureCode, Reply, Request, reply, request};
-use crate::node::meta::controller::admin::Caller;
-use crate::node::replica::Replica;
-use crate::node::request_counts::operation;
+use crate::meta::controller::admin::Caller;
+use crate::replica::Replica;
+use crate::request_counts::operation;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::map::Shard;
+use nodenomad_model::wire::{NodeRecord, ShardRecord};
+use nodenomad_net::transport::Connection;
+use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, reply, request};
 
 use super::Requests;
 use super::early::sends_elsewhere;

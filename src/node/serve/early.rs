@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::model::id::ShardId;
-use crate::model::wire::{Refusal, outcome};
-use crate::net::wire::{Failure, FailureCode, reply};
-use crate::node::replica::Replica;
-use crate::node::shards::BIRTH_LIMIT;
+use crate::replica::Replica;
+use crate::shards::BIRTH_LIMIT;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::wire::{Refusal, outcome};
+use nodenomad_net::wire::{Failure, FailureCode, reply};
 
 use super::Requests;
 

@@ -1,13 +1,13 @@
 //! What a client is told of each thing that can go wrong: whether something changed, and where to try again.
 
-use crate::model::id::NodeId;
-use crate::model::time::ClockTooFarAhead;
-use crate::net::wire::{Failure, FailureCode, reply};
-use crate::node::meta::controller::admin::AdminError;
-use crate::node::meta::records::MetaError;
-use crate::node::raft::group::{ConfirmError, ProposeError};
-use crate::node::replica::{ReadError, Rejected};
-use crate::node::store::StoreError;
+use crate::meta::controller::admin::AdminError;
+use crate::meta::records::MetaError;
+use crate::raft::group::{ConfirmError, ProposeError};
+use crate::replica::{ReadError, Rejected};
+use crate::store::StoreError;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::time::ClockTooFarAhead;
+use nodenomad_net::wire::{Failure, FailureCode, reply};
 
 use super::Requests;
 

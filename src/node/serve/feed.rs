@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
-use crate::model::evaluate::to_row;
-use crate::model::feed::{Change, ChangeKind, ChangePage, VersionQuery};
-use crate::model::key::KeyRange;
-use crate::model::time::Timestamp;
-use crate::model::txn::range_of;
-use crate::model::wire::Span;
-use crate::net::wire::{
+use crate::feed::{Feeds, Question};
+use nodenomad_model::evaluate::to_row;
+use nodenomad_model::feed::{Change, ChangeKind, ChangePage, VersionQuery};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::range_of;
+use nodenomad_model::wire::Span;
+use nodenomad_net::wire::{
     self, ChangesReply, ChangesRequest, Failure, FailureCode, VersionsReply, VersionsRequest, reply,
 };
-use crate::node::feed::{Feeds, Question};
 
 use super::Requests;
 use super::failures::{Answered, failure, invalid};

@@ -1,6 +1,6 @@
 //! How much of its clients' requests a node has under way, in all.
 //!
-//! Each connection has limits of its own ([`crate::net::rpc::ServeLimits`]); a thousand connections could
+//! Each connection has limits of its own ([`nodenomad_net::rpc::ServeLimits`]); a thousand connections could
 //! still fill the memory together. Past the bounds here a request is refused at once, before it is decoded:
 //! nothing changed, its client tries again. What members say to each other is not counted, so no crowd of
 //! clients can stop an election.

@@ -5,15 +5,15 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::access::Directory;
-use crate::model::wire::CredentialRecord;
-use crate::net::transport::Connection;
-use crate::net::wire::{FailureCode, LoginReply, LoginRequest, login_request};
-use crate::node::audit::{Asker, Outcome};
-use crate::node::meta::controller::admin::AdminError;
-use crate::node::meta::join::{NO_LEADER, NOT_LEADER};
-use crate::node::request_counts::code_name;
-use crate::node::sign_in::{NotKnown, Proof};
+use crate::audit::{Asker, Outcome};
+use crate::meta::controller::admin::AdminError;
+use crate::meta::join::{NO_LEADER, NOT_LEADER};
+use crate::request_counts::code_name;
+use crate::sign_in::{NotKnown, Proof};
+use nodenomad_model::access::Directory;
+use nodenomad_model::wire::CredentialRecord;
+use nodenomad_net::transport::Connection;
+use nodenomad_net::wire::{FailureCode, LoginReply, LoginRequest, login_request};
 
 use super::Requests;
 

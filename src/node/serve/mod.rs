@@ -13,7 +13,7 @@
 //! Who may ask what is a table ([`kind::RULES`]), and who may ask at all, `rights`; how much clients may ask
 //! at once, of the node as a whole, is [`intake`].
 //!
-//! Relies on the frames being bounded ([`crate::net::rpc`]). Everything decoded here is hostile until
+//! Relies on the frames being bounded ([`nodenomad_net::rpc`]). Everything decoded here is hostile until
 //! checked.
 
 pub mod intake;
@@ -45,14 +45,14 @@ use futures_util::future::{BoxFuture, ready};
 use prost::Message;
 use tokio::sync::Semaphore;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::map::{Replica, Role};
-use crate::model::wire::JobPhase;
-use crate::net::exec::Exec;
-use crate::net::kind::{self, Shape};
-use crate::net::rpc::{FrameStream, Service};
-use crate::net::transport::{Connection, Peer};
-use crate::net::wire::{FailureCode, JoinReply, NodeStatus, Pulse, PulseReply, Report, ReportReply};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::map::{Replica, Role};
+use nodenomad_model::wire::JobPhase;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::kind::{self, Shape};
+use nodenomad_net::rpc::{FrameStream, Service};
+use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_net::wire::{FailureCode, JoinReply, NodeStatus, Pulse, PulseReply, Report, ReportReply};
 
 use super::audit::{Asker, Audit, Outcome};
 use super::clock::{Clock, TimeTold};

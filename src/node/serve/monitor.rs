@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use crate::net::wire::{BackupReply, MonitorReply, MonitorRequest, ReplicaStatus, reply};
+use nodenomad_net::wire::{BackupReply, MonitorReply, MonitorRequest, ReplicaStatus, reply};
 
 use super::Requests;
 use super::failures::Answered;

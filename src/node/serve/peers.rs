@@ -7,19 +7,19 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeader
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::model::id::{ReplicaId, ShardId};
-use crate::model::time::Timestamp;
-use crate::net::fault::{Bug, planted};
-use crate::net::rpc::FrameStream;
-use crate::net::wire::{self, PeerFailure, PeerFailureCode};
-use crate::node::raft::group::{AppendError, ConfirmError};
-use crate::node::raft::machine::{SnapshotMeta, SnapshotSource};
-use crate::node::raft::snapshot;
-use crate::node::raft::types::{
+use crate::raft::group::{AppendError, ConfirmError};
+use crate::raft::machine::{SnapshotMeta, SnapshotSource};
+use crate::raft::snapshot;
+use crate::raft::types::{
     decode_entry, log_id_from_wire, log_id_to_wire, stored_membership, vote_from_wire, vote_to_wire,
 };
-use crate::node::replica::{QUESTION_MAX_BYTES, Replica, directory};
-use crate::node::shards::BIRTH_LIMIT;
+use crate::replica::{QUESTION_MAX_BYTES, Replica, directory};
+use crate::shards::BIRTH_LIMIT;
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::rpc::FrameStream;
+use nodenomad_net::wire::{self, PeerFailure, PeerFailureCode};
 
 use super::Requests;
 
@@ -70,7 +70,7 @@ impl Requests {
     async fn try_append(
         &self,
         body: Bytes,
-    ) -> Result<AppendEntriesResponse<crate::node::raft::types::Types>, Refused> {
+    ) -> Result<AppendEntriesResponse<crate::raft::types::Types>, Refused> {
         let message = wire::Append::decode(body).map_err(|_| self.malformed("that cannot be read"))?;
         let replica = self.replica_soon(message.shard, message.replica).await?;
         // The sender's clock is at or above every stamp it sends.
@@ -204,7 +204,7 @@ impl Requests {
         &self,
         head: Bytes,
         stream: &mut FrameStream,
-    ) -> Result<crate::model::wire::Vote, Refused> {
+    ) -> Result<nodenomad_model::wire::Vote, Refused> {
         let failed = |error: &dyn std::error::Error| refused(PeerFailureCode::PeerFailed, error);
         let offer = wire::SnapshotOffer::decode(head).map_err(|_| self.malformed("that cannot be read"))?;
         let replica = self.replica(offer.shard, offer.replica)?;

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::{RowKind, Version};
-use crate::model::system::{SystemKey, is_sealed};
-use crate::model::time::Timestamp;
-use crate::net::fault::{Point, fault};
-use crate::net::wire::{self, Failure, FailureCode, reply};
-use crate::node::replica::{PageRequest, ReadError, ReadRequest};
+use crate::replica::{PageRequest, ReadError, ReadRequest};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::system::{SystemKey, is_sealed};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 
 use super::Requests;
 use super::failures::{Answered, failure, invalid};

@@ -2,17 +2,17 @@
 //! cluster's records.
 //!
 //! The caller is whom the connection has proved: a member, a user by name, or nobody. It goes with each request
-//! to here. What kind of caller may make which kind of call is settled before ([`crate::net::kind`]). A member
+//! to here. What kind of caller may make which kind of call is settled before ([`nodenomad_net::kind`]). A member
 //! may ask for everything: it holds everything. Of a user's request, [`needs`] says which rights it takes, and
-//! [`crate::model::access`] whether he has them.
+//! [`nodenomad_model::access`] whether he has them.
 
-use crate::model::access::{Rights, Verb};
-use crate::model::key::Key;
-use crate::model::map::NodeState;
-use crate::model::membership;
-use crate::model::wire::{Operation, Transaction, operation, reliance};
-use crate::net::transport::Peer;
-use crate::net::wire::{
+use nodenomad_model::access::{Rights, Verb};
+use nodenomad_model::key::Key;
+use nodenomad_model::map::NodeState;
+use nodenomad_model::membership;
+use nodenomad_model::wire::{Operation, Transaction, operation, reliance};
+use nodenomad_net::transport::Peer;
+use nodenomad_net::wire::{
     AdminRequest, Failure, FailureCode, access_request, admin_request, backup_request, request,
 };
 

@@ -9,18 +9,18 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use prost::Message;
 
-use crate::model::evaluate::{Holder, check_operations};
-use crate::model::key::Key;
-use crate::model::time::Timestamp;
-use crate::model::txn::{BYTES_MAX, KEYS_MAX, TxnId, range_of};
-use crate::model::version::TRANSACTIONS_SINCE;
-use crate::model::wire::{Locked, Operation, Outcome, Transaction, Write, operation, outcome, reliance};
-use crate::net::fault::{Point, fault};
-use crate::net::wire::{
+use crate::replica::{ReadError, ReadRequest, Rejected, Replica};
+use crate::txn::CommitError;
+use nodenomad_model::evaluate::{Holder, check_operations};
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, TxnId, range_of};
+use nodenomad_model::version::TRANSACTIONS_SINCE;
+use nodenomad_model::wire::{Locked, Operation, Outcome, Transaction, Write, operation, outcome, reliance};
+use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::wire::{
     CommitRequest, Failure, FailureCode, Fate, FreshReply, FreshRequest, OutcomeRequest, reply,
 };
-use crate::node::replica::{ReadError, ReadRequest, Rejected, Replica};
-use crate::node::txn::CommitError;
 
 use super::Requests;
 use super::failures::{Answered, failure, invalid, when_ahead};

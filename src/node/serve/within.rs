@@ -8,9 +8,9 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, pending, ready};
 use prost::Message;
 
-use crate::model::id::NodeId;
-use crate::net::transport::{Class, Connection, Peer, Pipe};
-use crate::net::wire::{Reply, Request};
+use nodenomad_model::id::NodeId;
+use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
+use nodenomad_net::wire::{Reply, Request};
 
 use super::Requests;
 

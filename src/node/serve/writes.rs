@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::model::evaluate::check;
-use crate::model::key::{Key, VALUE_MAX_BYTES};
-use crate::model::row::RowKind;
-use crate::model::version::DATABASES_SINCE;
-use crate::model::wire::{Operation, Outcome, Write, operation, outcome};
-use crate::net::fault::{Bug, Point, fault, planted};
-use crate::net::wire::{self, Failure, FailureCode, reply};
-use crate::node::disk_space::grows;
+use crate::disk_space::grows;
+use nodenomad_model::evaluate::check;
+use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::version::DATABASES_SINCE;
+use nodenomad_model::wire::{Operation, Outcome, Write, operation, outcome};
+use nodenomad_net::fault::{Bug, Point, fault, planted};
+use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 
 use super::Requests;
 use super::failures::{Answered, failure, invalid};
@@ -120,8 +120,8 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::rpc::FRAME_MAX_BYTES;
-    use crate::node::wal::WalOptions;
+    use crate::wal::WalOptions;
+    use nodenomad_net::rpc::FRAME_MAX_BYTES;
 
     #[test]
     fn the_largest_write_fits_the_log_and_the_wire() {

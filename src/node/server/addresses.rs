@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 
-use crate::net::exec::Exec;
-use crate::net::transport::quic::{QuicTransport, Security};
-use crate::net::transport::{Peer, Transport};
-use crate::node::running::Node;
+use crate::running::Node;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::transport::quic::{QuicTransport, Security};
+use nodenomad_net::transport::{Peer, Transport};
 
 use super::data_dir::{Initialised, NodeFile};
 use super::{ServerOptions, StartError};

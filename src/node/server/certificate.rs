@@ -15,18 +15,18 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::model::wire::AuthorityRecord;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::identity::{Identity, IdentityError, Trust, Validity, key_hash};
-use crate::net::renewal::{self, RenewalError};
-use crate::net::transport::quic::{BindError, QuicTransport};
-use crate::net::transport::{Address, Transport};
-use crate::node::disk::Disk;
-use crate::node::meta::authority;
-use crate::node::meta::records::MetaError;
-use crate::node::running::Node;
-use crate::node::serve::Requests;
+use crate::disk::Disk;
+use crate::meta::authority;
+use crate::meta::records::MetaError;
+use crate::running::Node;
+use crate::serve::Requests;
+use nodenomad_model::wire::AuthorityRecord;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Identity, IdentityError, Trust, Validity, key_hash};
+use nodenomad_net::renewal::{self, RenewalError};
+use nodenomad_net::transport::quic::{BindError, QuicTransport};
+use nodenomad_net::transport::{Address, Transport};
 
 use super::data_dir::save_identity;
 

@@ -21,20 +21,22 @@ use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::model::config::Settings;
-use crate::model::id::{NodeId, ReplicaId};
-use crate::model::version::SUPPORTED;
-use crate::model::wire::AuthorityRecord;
-use crate::net::exec::Exec;
-use crate::net::identity::{Authority, Identity, IdentityError, JoinToken, NodeKey, peer_from_certificate};
-use crate::net::transport::quic::{QuicTransport, Security};
-use crate::net::transport::{Address, Peer, Transport};
-use crate::net::wire::JoinRequest;
-use crate::node::disk::Disk;
-use crate::node::member::{Bootstrap, Member, Seed, read_file, write_file};
-use crate::node::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
-use crate::node::meta::join;
-use crate::node::wall_clock::{SystemWall, Wall};
+use crate::disk::Disk;
+use crate::member::{Bootstrap, Member, Seed, read_file, write_file};
+use crate::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
+use crate::meta::join;
+use crate::wall_clock::{SystemWall, Wall};
+use nodenomad_model::config::Settings;
+use nodenomad_model::id::{NodeId, ReplicaId};
+use nodenomad_model::version::SUPPORTED;
+use nodenomad_model::wire::AuthorityRecord;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{
+    Authority, Identity, IdentityError, JoinToken, NodeKey, peer_from_certificate,
+};
+use nodenomad_net::transport::quic::{QuicTransport, Security};
+use nodenomad_net::transport::{Address, Peer, Transport};
+use nodenomad_net::wire::JoinRequest;
 
 use super::{ReadyInfo, ServerOptions, Start, StartError};
 

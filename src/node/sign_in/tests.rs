@@ -7,10 +7,10 @@ use prost::Message;
 use tokio::task::LocalSet;
 
 use super::*;
-use crate::model::system::SystemKey;
-use crate::model::wire::UserRecord;
-use crate::net::identity::{Secrets, UserToken};
-use crate::node::wall_clock::SimWall;
+use crate::wall_clock::SimWall;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::UserRecord;
+use nodenomad_net::identity::{Secrets, UserToken};
 
 const NOW_MS: u64 = 1_767_225_600_000;
 const LATER_MS: u64 = NOW_MS + 3_600_000;

@@ -11,14 +11,14 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::evaluate::{ApplyError, Holder, Rows, ShardState};
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::version::ClusterVersion;
-use crate::model::wire;
-use crate::net::fault::{Bug, planted};
+use nodenomad_model::evaluate::{ApplyError, Holder, Rows, ShardState};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::wire;
+use nodenomad_net::fault::{Bug, planted};
 
 use super::engine::EngineError;
 use super::error::{FailedEarlier, StoreError};

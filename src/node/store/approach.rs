@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::model::id::ShardId;
+use nodenomad_model::id::ShardId;
 
 /// Memory that rows take which the copy lacks, at most, for it to be near: some thousand rows, written in
 /// tens of milliseconds.

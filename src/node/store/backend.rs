@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::node::disk::DiskFile;
+use nodenomad_machine::disk::DiskFile;
 
 use super::dirty::{BLOCK, Dirty};
 use super::sums::{Sums, block_sum, sums_of};

@@ -8,11 +8,11 @@ use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::model::feed::{
+use nodenomad_model::feed::{
     Change, ChangeKind, ChangePage, Earliest, FirstVersions, VersionPage, VersionQuery, changes_of,
 };
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
 
 use super::engine::{EngineError, Picture};
 use super::error::StoreError;

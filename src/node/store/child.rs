@@ -19,13 +19,13 @@ use futures_util::FutureExt;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use crate::model::evaluate::ShardState;
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::wire;
-use crate::net::fault::{Point, fault};
-use crate::node::disk::Disk;
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
+use nodenomad_net::fault::{Point, fault};
 
 use super::engine::{BoxError, Frozen};
 use super::error::StoreError;

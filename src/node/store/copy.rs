@@ -9,12 +9,12 @@
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::version::SUPPORTED;
-use crate::model::wire;
-use crate::net::fault::{Bug, planted};
-use crate::node::disk::{Disk, DiskFile, newer};
+use nodenomad_machine::disk::{Disk, DiskFile, newer};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::version::SUPPORTED;
+use nodenomad_model::wire;
+use nodenomad_net::fault::{Bug, planted};
 
 use super::backend::Rot;
 use super::budget::Held;

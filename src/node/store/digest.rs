@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use crate::model::job::verify::Word;
-use crate::model::key::KeyRange;
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use nodenomad_model::job::verify::Word;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::engine::EngineError;
 use super::error::StoreError;

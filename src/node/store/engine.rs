@@ -8,11 +8,11 @@ use std::error::Error;
 use std::io;
 use std::sync::Arc;
 
-use crate::model::evaluate::ShardState;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::memtable::Memtable;
 use super::record::{BadRecord, Head};

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::model::evaluate::ApplyError;
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use nodenomad_model::evaluate::ApplyError;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::engine::{BoxError, EngineError};
 

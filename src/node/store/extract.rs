@@ -11,7 +11,7 @@ use std::ops::Bound;
 
 use redb::{Database, Durability, TableDefinition, WriteTransaction};
 
-use crate::model::time::Timestamp;
+use nodenomad_model::time::Timestamp;
 
 use super::engine::{EngineError, History, Scan};
 use super::overlay::{Overlap, Overlay};

@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::model::feed::{Change, version_bytes};
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::{RowKind, Version};
-use crate::model::time::Timestamp;
+use nodenomad_model::feed::{Change, version_bytes};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::time::Timestamp;
 
 /// Bytes of changes that one shard keeps.
 pub const KEPT_MAX_BYTES: usize = 8 << 20;

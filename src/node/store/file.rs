@@ -22,13 +22,13 @@ use std::sync::Arc;
 use prost::Message;
 use redb::{Builder, Database, Durability, ReadableTable, TableDefinition, WriteTransaction};
 
-use crate::model::evaluate::ShardState;
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::wire;
-use crate::net::fault::{Bug, planted};
-use crate::node::disk::{Disk, DiskFile};
+use nodenomad_machine::disk::{Disk, DiskFile};
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
+use nodenomad_net::fault::{Bug, planted};
 
 use super::backend::{Backend, Ended, Rot};
 use super::cache::CacheShare;

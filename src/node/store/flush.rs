@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use crate::model::time::Timestamp;
+use nodenomad_model::time::Timestamp;
 use tokio::sync::OwnedMutexGuard;
 
 use super::engine::{BoxError, Engine, EngineError, Frozen};

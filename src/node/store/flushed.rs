@@ -10,9 +10,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 use redb::{Table, TableDefinition, WriteTransaction};
 
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
 
 use super::dirty::BLOCK;
 use super::engine::{EngineError, Frozen};

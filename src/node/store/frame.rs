@@ -9,10 +9,10 @@ use std::collections::BinaryHeap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::engine::{EngineError, Picture};
 use super::error::StoreError;

@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
-use crate::model::key::Key;
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
+use nodenomad_model::key::Key;
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
 
 use super::memtable::Memtable;
 
@@ -118,7 +118,7 @@ pub fn joined(tables: &[Arc<Memtable>]) -> Arc<Memtable> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::row::RowKind;
+    use nodenomad_model::row::RowKind;
 
     fn write(layers: &mut Layers, key: &str, stamp: u64) {
         let version = Version {

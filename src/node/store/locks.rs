@@ -5,9 +5,9 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::model::evaluate::{Holder, ShardState};
-use crate::model::key::KeyRange;
-use crate::model::time::Timestamp;
+use nodenomad_model::evaluate::{Holder, ShardState};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
 
 use super::handle::Store;
 

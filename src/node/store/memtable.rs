@@ -14,11 +14,11 @@ use std::ops::Bound;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::model::evaluate::{from_row, to_row};
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use nodenomad_model::evaluate::{from_row, to_row};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::recent::Recent;
 use super::record::BadRecord;

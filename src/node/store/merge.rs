@@ -7,10 +7,10 @@
 
 use std::ops::ControlFlow;
 
-use crate::model::evaluate::to_row;
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use nodenomad_model::evaluate::to_row;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::error::StoreError;
 use super::handle::{ReadView, Store};

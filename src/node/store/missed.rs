@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use crate::model::key::KeyRange;
-use crate::model::time::Timestamp;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
 
 use super::engine::Frozen;
 use super::memtable::Memtable;

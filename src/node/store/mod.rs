@@ -100,6 +100,8 @@
 //! In this order: the writer's *place* (one flush, sweep, copy or installation), the *applier* (a whole
 //! batch), what is *seen* (a few hundred rows at a time). Readers take only the last.
 
+#![forbid(unsafe_code)]
+
 mod budget;
 mod cache;
 
@@ -107,7 +109,7 @@ mod versions;
 
 mod rows;
 
-pub(crate) mod record;
+pub mod record;
 mod recent;
 mod memtable;
 mod layers;

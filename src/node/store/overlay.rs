@@ -5,8 +5,8 @@
 
 use std::cmp::Ordering;
 
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
 
 use super::engine::{EngineError, History, Picture, Scan};
 use super::memtable::Memtable;

@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use prost::Message;
 use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 
-use crate::model::evaluate::ShardState;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::wire;
-use crate::node::disk::newer;
+use nodenomad_machine::disk::newer;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::backend::{Ended, Whole};
 use super::engine::{EngineError, History, Picture, Scan};

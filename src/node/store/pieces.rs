@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use redb::{ReadOnlyTable, Table, TableDefinition, WriteTransaction};
 
-use crate::model::row::Version;
+use nodenomad_model::row::Version;
 
 use super::dirty::BLOCK;
 use super::engine::EngineError;
@@ -115,8 +115,8 @@ mod tests {
     use redb::{Database, ReadableDatabase, ReadableTableMetadata, backends::InMemoryBackend};
 
     use super::*;
-    use crate::model::row::RowKind;
-    use crate::model::time::Timestamp;
+    use nodenomad_model::row::RowKind;
+    use nodenomad_model::time::Timestamp;
 
     fn version(bytes: usize) -> Version {
         let value = (0..bytes).map(|n| (n % 251) as u8).collect::<Vec<_>>();

@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
 
 use super::backend::Rot;
 use super::engine::Engine;

@@ -19,10 +19,10 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::backend::Rot;
 use super::engine::{Engine, EngineError, Frozen, Picture};

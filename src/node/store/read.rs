@@ -9,9 +9,9 @@ use std::cmp::Ordering;
 use std::iter::Peekable;
 use std::sync::Arc;
 
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
 
 use super::engine::{Picture, Scan};
 use super::error::StoreError;

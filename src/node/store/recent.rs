@@ -6,7 +6,7 @@
 //! Promises: knows every row that has a version newer than some stamp, or says that it does not; its memory
 //! is bounded.
 
-use crate::model::time::Timestamp;
+use nodenomad_model::time::Timestamp;
 
 /// Writes that are remembered, at most: 4 MiB. A copy that is near lacks fewer.
 const WRITES_MAX: usize = 1 << 18;

@@ -7,12 +7,12 @@
 
 use bytes::Bytes;
 
-use crate::model::evaluate::ShardState;
-use crate::model::key::{KeyRange, VALUE_MAX_BYTES};
-use crate::model::row::{RowKind, Version};
-use crate::model::time::Timestamp;
-use crate::model::version::ClusterVersion;
-use crate::model::wire;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::key::{KeyRange, VALUE_MAX_BYTES};
+use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::wire;
 
 /// The usual form of the file.
 pub const FORMAT: u32 = 3;

@@ -16,11 +16,11 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use crate::model::evaluate::ShardState;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::wire;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire;
 
 use super::engine::{Engine, EngineError, Frozen, History, Opener, Picture, Scan, Swept, UNREAD_HOLDERS};
 use super::error::StoreError;

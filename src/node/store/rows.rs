@@ -7,7 +7,7 @@
 
 use hashbrown::HashTable;
 
-use crate::model::key::Key;
+use nodenomad_model::key::Key;
 
 use super::versions::Versions;
 
@@ -108,8 +108,8 @@ fn spread(tag: u32) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::row::Version;
-    use crate::model::time::Timestamp;
+    use nodenomad_model::row::Version;
+    use nodenomad_model::time::Timestamp;
 
     fn row(n: u64) -> Row {
         (Key::from_name(&n.to_be_bytes()).unwrap(), Versions::new(Version::tombstone(Timestamp(n))))

@@ -20,13 +20,13 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::*;
-use crate::model::evaluate::RULES;
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::wire::{self, Operation, operation};
-use crate::net::exec::Exec;
-use crate::node::versions::Versions;
+use nodenomad_machine::versions::Versions;
+use nodenomad_model::evaluate::RULES;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self, Operation, operation};
+use nodenomad_net::exec::Exec;
 use ram::RamDisk;
 
 const SHARD: ShardId = ShardId(7);

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
 
 /// Memory that a version takes beside its value's bytes.
 const VERSION_OVERHEAD_BYTES: usize = 80;

@@ -10,15 +10,15 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use crate::model::evaluate::{committed_at, holds};
-use crate::model::key::{Key, KeyError, KeyRange};
-use crate::model::time::Timestamp;
-use crate::model::txn::{COMMIT_LIMIT_MS, Open, TxnId};
-use crate::model::wire::{
+use nodenomad_model::evaluate::{committed_at, holds};
+use nodenomad_model::key::{Key, KeyError, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{COMMIT_LIMIT_MS, Open, TxnId};
+use nodenomad_model::wire::{
     self, Identity, Operation, Outcome, Refusal, Reliance, Span, Step, Transaction, outcome, reliance, step,
 };
-use crate::net::fault::{Bug, planted};
-use crate::net::wire::CommitRequest;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::wire::CommitRequest;
 
 use super::Transactions;
 use super::parts::{Part, Parts, cut, home_of, is_one};
@@ -50,7 +50,7 @@ pub enum CommitError {
     #[error("there is no room on the disk of the node that leads the shard")]
     Full,
     #[error(transparent)]
-    Key(#[from] crate::model::key::KeyError),
+    Key(#[from] nodenomad_model::key::KeyError),
 }
 
 impl From<AskError> for CommitError {

@@ -9,9 +9,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::model::key::Key;
-use crate::model::txn::{LOCK_LIMIT_MS, TxnId};
-use crate::net::wire::Fate;
+use nodenomad_model::key::Key;
+use nodenomad_model::txn::{LOCK_LIMIT_MS, TxnId};
+use nodenomad_net::wire::Fate;
 
 use super::Transactions;
 

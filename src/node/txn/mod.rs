@@ -4,7 +4,7 @@
 //! (`parts`), and has the shards' leaders take the steps (`route`), wherever they are. Whoever meets a
 //! lock finds out what becomes of it, and leaders look after locks that are old (`settle`), and see to it that
 //! those who write have their turn (`wanted`). People are told by `trace` what becomes of a transaction. What
-//! the steps are, and why each crash is safe, is written down in [`crate::model::txn`].
+//! the steps are, and why each crash is safe, is written down in [`nodenomad_model::txn`].
 //!
 //! ## Invariants and what guards each
 //!
@@ -38,17 +38,17 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::model::evaluate::{self, Holder, from_row, to_row};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::Key;
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::txn::{TxnId, range_of};
-use crate::model::wire::{Span, step};
-use crate::net::exec::Exec;
-use crate::net::fault::{Bug, planted};
-use crate::net::peers::Peers;
-use crate::net::wire::{
+use nodenomad_model::evaluate::{self, Holder, from_row, to_row};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{TxnId, range_of};
+use nodenomad_model::wire::{Span, step};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::peers::Peers;
+use nodenomad_net::wire::{
     Consistency, Fate, Found, Get, LeaderTime, OutcomeReply, OutcomeState, PeerFailure, PeerFailureCode,
     ReadOptions, StepReply, StepRequest, step_reply, step_request,
 };
@@ -245,7 +245,7 @@ impl Transactions {
     async fn take_step(
         &self,
         shard: ShardId,
-        step: crate::model::wire::Step,
+        step: nodenomad_model::wire::Step,
         grows: bool,
     ) -> Result<step_reply::Body, Refused> {
         let replica = self.replica(shard)?;

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyError, KeyRange};
-use crate::model::map::ShardMap;
-use crate::model::txn::{PART_OPERATIONS_MAX, range_of, span_of};
-use crate::model::wire::{Operation, Reliance, Span, Transaction, reliance};
-use crate::net::fault::{Bug, planted};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyError, KeyRange};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::txn::{PART_OPERATIONS_MAX, range_of, span_of};
+use nodenomad_model::wire::{Operation, Reliance, Span, Transaction, reliance};
+use nodenomad_net::fault::{Bug, planted};
 
 /// Bytes of one part; a larger single operation still goes, alone.
 const PART_MAX_BYTES: usize = 4 << 20;
@@ -157,7 +157,7 @@ impl Part {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::{Put, ShardRecord, operation};
+    use nodenomad_model::wire::{Put, ShardRecord, operation};
 
     fn key(name: &str) -> Key {
         Key::from_name(name.as_bytes()).unwrap()
@@ -176,8 +176,8 @@ mod tests {
                 epoch: 1,
                 ..Default::default()
             };
-            let name = crate::model::system::SystemKey::Shard(ShardId(n as u64 + 1)).key();
-            map.set(&name, Some(&record.encode_to_vec()), crate::model::time::Timestamp(n as u64 + 1))
+            let name = nodenomad_model::system::SystemKey::Shard(ShardId(n as u64 + 1)).key();
+            map.set(&name, Some(&record.encode_to_vec()), nodenomad_model::time::Timestamp(n as u64 + 1))
                 .unwrap();
         }
         map

@@ -8,12 +8,12 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::Key;
-use crate::model::wire::{Outcome, Step};
-use crate::net::kind;
-use crate::net::transport::Class;
-use crate::net::wire::{
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_model::wire::{Outcome, Step};
+use nodenomad_net::kind;
+use nodenomad_net::transport::Class;
+use nodenomad_net::wire::{
     Fate, OutcomeReply, PeerFailureCode, StepReply, StepRequest, step_reply, step_request,
 };
 

@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::model::evaluate::{Holder, committed_at, part_of, touch_of};
-use crate::model::key::Key;
-use crate::model::time::Timestamp;
-use crate::model::txn::{LOCK_LIMIT_MS, Open, Touch, TxnId, range_of};
-use crate::model::wire::{self, Outcome, Refusal, Step, outcome, step};
-use crate::net::fault::{Bug, planted};
-use crate::net::wire::{Fate, OutcomeState};
-use crate::node::replica::Replica;
+use crate::replica::Replica;
+use nodenomad_model::evaluate::{Holder, committed_at, part_of, touch_of};
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{LOCK_LIMIT_MS, Open, Touch, TxnId, range_of};
+use nodenomad_model::wire::{self, Outcome, Refusal, Step, outcome, step};
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::wire::{Fate, OutcomeState};
 
 use super::Transactions;
 use super::route::AskError;

@@ -59,14 +59,14 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::{Key, KeyRange};
-use crate::model::map::{Shard, ShardMap};
-use crate::model::time::{CLOCK_BOUND_MS, Timestamp};
-use crate::model::txn::span_of;
-use crate::net::fault::{Bug, planted};
-use crate::net::wire::{Known, KnownShard, StepReply, StepRequest, Voters, step_reply, step_request};
-use crate::node::replica::Replica;
+use crate::replica::Replica;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::map::{Shard, ShardMap};
+use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
+use nodenomad_model::txn::span_of;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::wire::{Known, KnownShard, StepReply, StepRequest, Voters, step_reply, step_request};
 
 use super::Transactions;
 
@@ -321,9 +321,9 @@ impl Heard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::system::SystemKey;
-    use crate::model::wire::{ReplicaRecord, ReplicaRole, ShardRecord};
     use ShardMap;
+    use nodenomad_model::system::SystemKey;
+    use nodenomad_model::wire::{ReplicaRecord, ReplicaRole, ShardRecord};
     use prost::Message;
 
     /// One shard from the first user key to `m`, on nodes 1 to 3, and one behind it, on 3 to 5.

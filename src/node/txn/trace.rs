@@ -2,7 +2,7 @@
 //!
 //! Each member knows a part: whoever carries a transaction out, which of its steps have no answer yet and why it
 //! was aborted in the end; leaders, what it has locked and whom it waits for. Asked why, a member asks all others
-//! and puts it into sentences ([`crate::model::why::transaction`]).
+//! and puts it into sentences ([`nodenomad_model::why::transaction`]).
 //!
 //! Promises: what is remembered is bounded; asking changes nothing, and an answer that nobody gives is left out.
 //! Does not: decide anything, or survive a restart.
@@ -16,14 +16,14 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use crate::model::evaluate::Holder;
-use crate::model::id::{NodeId, ShardId};
-use crate::model::key::Key;
-use crate::model::time::Timestamp;
-use crate::model::txn::{TransactionName, TxnId};
-use crate::model::why::transaction::{self as why, Facts};
-use crate::model::wire::{Outcome, Refusal, outcome};
-use crate::net::wire::{
+use nodenomad_model::evaluate::Holder;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::{TransactionName, TxnId};
+use nodenomad_model::why::transaction::{self as why, Facts};
+use nodenomad_model::wire::{Outcome, Refusal, outcome};
+use nodenomad_net::wire::{
     AbortCause, Fate, OldLock, OutcomeReply, OutcomeState, StepReply, StepRequest, Trace, TraceAbort,
     TraceLock, TraceWait, TransactionTrouble, step_reply, step_request,
 };
@@ -280,7 +280,7 @@ fn take_in(facts: &mut Facts, node: NodeId, trace: Trace) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::{self, Conflict};
+    use nodenomad_model::wire::{self, Conflict};
 
     #[test]
     fn every_cause_has_a_count_and_a_name() {

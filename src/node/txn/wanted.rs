@@ -22,11 +22,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::evaluate::{Holder, part_of, touch_of};
-use crate::model::key::{Key, KeyRange};
-use crate::model::txn::{Obstacle, Touch, TxnId, range_of};
-use crate::model::wire::{self, Outcome, Step, outcome, reliance, step};
-use crate::net::fault::{Bug, planted};
+use nodenomad_model::evaluate::{Holder, part_of, touch_of};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::txn::{Obstacle, Touch, TxnId, range_of};
+use nodenomad_model::wire::{self, Outcome, Step, outcome, reliance, step};
+use nodenomad_net::fault::{Bug, planted};
 
 /// Whoever was refused is expected to come again within this time.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
@@ -153,8 +153,8 @@ pub(super) fn written_by(step: &Step) -> Vec<Key> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::time::Timestamp;
-    use crate::model::wire::{Identity, Operation, Prepare, Put, Reliance, Transaction, operation};
+    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::wire::{Identity, Operation, Prepare, Put, Reliance, Transaction, operation};
 
     fn key(name: &str) -> Key {
         Key::from_name(name.as_bytes()).unwrap()

@@ -13,7 +13,7 @@
 //!
 //! Relies on zeros that were written taking blocks: where the file system compresses, or writes a new copy of
 //! all that is written over, no ballast helps, and neither do segments that were filled before. Does not
-//! watch the disk ([`crate::node::disk_space`] does).
+//! watch the disk (`node::disk_space` does).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::node::disk::Disk;
+use nodenomad_machine::disk::Disk;
 
 use super::Wal;
 use super::options::{HEADS_MAX_BYTES, SMALL_SHARE};

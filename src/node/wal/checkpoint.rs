@@ -3,7 +3,7 @@
 //! So a reader who has missed something before a checkpoint knows at it who has lost what: whoever has all
 //! the entries that are named has lost nothing.
 
-use crate::model::wire::Vote;
+use nodenomad_model::wire::Vote;
 
 use super::LogPoint;
 use super::terms::{Run, Terms};

@@ -10,8 +10,8 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::model::wire::Vote;
-use crate::net::fault::{Bug, Point, fault, planted};
+use nodenomad_model::wire::Vote;
+use nodenomad_net::fault::{Bug, Point, fault, planted};
 
 use super::backlog::Backlog;
 use super::frame::{

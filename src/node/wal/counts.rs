@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::counter::Counter;
 
-use crate::node::histogram::Histogram;
+use nodenomad_machine::histogram::Histogram;
 
 /// Counts of one log. The committer counts, and whoever brings entries.
 #[derive(Debug)]

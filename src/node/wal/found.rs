@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use crate::node::disk::Disk;
+use nodenomad_machine::disk::Disk;
 
 use super::group_log::wanted;
 use super::groups::Groups;

@@ -21,8 +21,8 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::model::version::ClusterVersion;
-use crate::net::fault::{Bug, planted};
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_net::fault::{Bug, planted};
 
 /// What a batch is aligned to: a torn write damages whole sectors, never a part of one already synced.
 pub const SECTOR: u64 = 512;

@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use tokio::sync::oneshot;
 
-use crate::model::wire::Vote;
-use crate::net::fault::{Bug, planted};
+use nodenomad_model::wire::Vote;
+use nodenomad_net::fault::{Bug, planted};
 
 use super::committer::{Done, Job};
 use super::groups::{self, Dropped, Groups};

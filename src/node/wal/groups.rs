@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::wire::Vote;
-use crate::net::fault::{Bug, planted};
-use crate::node::disk::DiskFile;
+use nodenomad_machine::disk::DiskFile;
+use nodenomad_model::wire::Vote;
+use nodenomad_net::fault::{Bug, planted};
 
 use super::checkpoint::State;
 use super::terms::Terms;
@@ -303,8 +303,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::node::disk::Disk;
-    use crate::node::disk::sim::SimDisk;
+    use nodenomad_machine::disk::Disk;
+    use nodenomad_machine::disk::sim::SimDisk;
 
     #[test]
     fn many_entries_are_dropped_by_and_by() {

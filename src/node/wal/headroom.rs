@@ -11,7 +11,7 @@
 //! first), or half of what is free on the disk beyond two small segments. So deletes go on where the disk has
 //! not a byte left, as far as the log's own files reach.
 //!
-//! Relies on being told of the disk often ([`crate::node::disk_space`]). Does not know what an entry is; the
+//! Relies on being told of the disk often (`node::disk_space`). Does not know what an entry is; the
 //! ballast is no part of it.
 
 use std::sync::Arc;

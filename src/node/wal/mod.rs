@@ -95,6 +95,8 @@
 //! Relies on: a sync means what it says; sectors of 512 bytes are written whole or not at all. Does not: know
 //! what an entry is; keep anything a group has purged.
 
+#![forbid(unsafe_code)]
+
 pub mod frame;
 mod backlog;
 mod counts;
@@ -125,11 +127,11 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::model::version::SUPPORTED;
-use crate::model::wire::Vote;
-use crate::net::exec::{Exec, Queue};
-use crate::node::disk::Disk;
-use crate::node::versions::Versions;
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::versions::Versions;
+use nodenomad_model::version::SUPPORTED;
+use nodenomad_model::wire::Vote;
+use nodenomad_net::exec::{Exec, Queue};
 
 pub use backlog::BACKLOG_MAX_BYTES;
 use backlog::Backlog;

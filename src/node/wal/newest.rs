@@ -9,7 +9,7 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut};
 
-use crate::node::disk::Disk;
+use nodenomad_machine::disk::Disk;
 
 use super::frame::SECTOR;
 

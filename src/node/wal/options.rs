@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::node::versions::Versions;
+use nodenomad_machine::versions::Versions;
 
 use super::GroupId;
 

@@ -17,9 +17,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::model::version::ClusterVersion;
-use crate::net::fault::{Bug, planted};
-use crate::node::disk::Disk;
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_net::fault::{Bug, planted};
 
 use super::frame::{Concerned, Found, Head, SECTOR, read_batch};
 use super::groups::Groups;

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::wire::Vote;
-use crate::net::fault::{Bug, planted};
+use nodenomad_model::wire::Vote;
+use nodenomad_net::fault::{Bug, planted};
 
 use super::checkpoint::State;
 use super::frame::{Concerned, Frame, Head, Kind, parse_point};

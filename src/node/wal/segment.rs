@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::version::ClusterVersion;
-use crate::node::disk::{Disk, DiskFile, newer};
+use nodenomad_machine::disk::{Disk, DiskFile, newer};
+use nodenomad_model::version::ClusterVersion;
 
 use super::frame::{Header, SECTOR};
 use super::spares::Spare;

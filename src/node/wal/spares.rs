@@ -24,8 +24,8 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::net::exec::Exec;
-use crate::node::disk::{Disk, lacks_room};
+use nodenomad_machine::disk::{Disk, lacks_room};
+use nodenomad_net::exec::Exec;
 
 use super::ballast::Ballast;
 use super::zeros;

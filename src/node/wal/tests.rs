@@ -10,9 +10,9 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::net::chance::Chance;
-use crate::node::disk::real::RealDisk;
-use crate::node::disk::sim::{Act, SimDisk};
+use nodenomad_machine::disk::real::RealDisk;
+use nodenomad_machine::disk::sim::{Act, SimDisk};
+use nodenomad_net::chance::Chance;
 
 const SEGMENT: u64 = 16 << 10;
 
@@ -315,7 +315,7 @@ fn a_log_that_hangs_holds_a_bounded_backlog_and_goes_on() {
     const ENTRY: usize = 4 << 20;
     const COUNT: u64 = 24;
     simulate(async {
-        let gate = crate::net::exec::Gate::new();
+        let gate = nodenomad_net::exec::Gate::new();
         let exec = Exec::Inline { delay: Duration::ZERO, gate: Some(gate) };
         let options = WalOptions { segment_bytes: 13 << 20, ..options() };
         let wal = Wal::open(Arc::new(SimDisk::new()), Path::new("wal"), exec, options).unwrap();

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::node::disk::{Disk, DiskFile};
+use nodenomad_machine::disk::{Disk, DiskFile};
 
 /// Written at once.
 const PIECE_BYTES: u64 = 1 << 20;

@@ -1,7 +1,7 @@
 //! Orders to moves, each after a question.
 
-use crate::model::id::{MigrationId, NodeId, ShardId};
-use crate::net::wire::MigrationOrderKind;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_net::wire::MigrationOrderKind;
 
 use super::App;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::tui::spell;
+use crate::spell;
 
 use super::App;
 

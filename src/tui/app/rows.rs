@@ -2,13 +2,11 @@
 
 use ratatui::layout::{Position, Rect};
 
-use crate::model::id::{MigrationId, NodeId, ShardId};
-use crate::tui::columns::{
-    Column, MIGRATIONS, NODES, SHARDS, compare_migrations, compare_nodes, compare_shards,
-};
-use crate::tui::grid::column_at;
-use crate::tui::list::{Cursor, Sorting, first_shown};
-use crate::tui::migration::MigrationView;
+use crate::columns::{Column, MIGRATIONS, NODES, SHARDS, compare_migrations, compare_nodes, compare_shards};
+use crate::grid::column_at;
+use crate::list::{Cursor, Sorting, first_shown};
+use crate::migration::MigrationView;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 
 use super::{App, Node, Screen, Shard};
 

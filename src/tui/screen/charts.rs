@@ -5,16 +5,16 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::Line;
 
 use super::{muted, plain, styled};
-use crate::model::id::{MigrationId, NodeId, ShardId};
-use crate::model::latency::FINE;
-use crate::net::wire::{Event, EventKind};
-use crate::tui::app::App;
-use crate::tui::graph::{self, Scale, Series};
-use crate::tui::look::{STRONG, State};
-use crate::tui::pen::{Pen, bar, pane, sparks};
-use crate::tui::picture::Picture;
-use crate::tui::spell;
-use crate::tui::trend::{NOW_MS, Slot};
+use crate::app::App;
+use crate::graph::{self, Scale, Series};
+use crate::look::{STRONG, State};
+use crate::pen::{Pen, bar, pane, sparks};
+use crate::picture::Picture;
+use crate::spell;
+use crate::trend::{NOW_MS, Slot};
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::latency::FINE;
+use nodenomad_net::wire::{Event, EventKind};
 
 /// A chart lower than this says it in sparks.
 const CHART_LINES: u16 = 5;

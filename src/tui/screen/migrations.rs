@@ -6,17 +6,17 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::{Line, Span};
 
 use super::{charts, muted, plain, split, styled};
-use crate::model::id::{MigrationId, PlanId, ShardId};
-use crate::model::job::migration::Stage;
-use crate::model::state::MigrationState;
-use crate::tui::app::App;
-use crate::tui::columns::MIGRATIONS;
-use crate::tui::grid;
-use crate::tui::look::{STRONG, State};
-use crate::tui::migration::{MigrationView, stages};
-use crate::tui::pen::{Pen, bar, pane};
-use crate::tui::picture::Picture;
-use crate::tui::spell;
+use crate::app::App;
+use crate::columns::MIGRATIONS;
+use crate::grid;
+use crate::look::{STRONG, State};
+use crate::migration::{MigrationView, stages};
+use crate::pen::{Pen, bar, pane};
+use crate::picture::Picture;
+use crate::spell;
+use nodenomad_model::id::{MigrationId, PlanId, ShardId};
+use nodenomad_model::job::migration::Stage;
+use nodenomad_model::state::MigrationState;
 
 /// Cells that a bar has where there is much room.
 const BAR_CELLS: usize = 12;
@@ -60,7 +60,11 @@ fn row(one: &MigrationView) -> Vec<Span<'static>> {
     vec![
         plain(MigrationId(one.id).to_string()),
         plain(ShardId(one.shard).to_string()),
-        plain(format!("{}→{}", crate::model::id::NodeId(one.source), crate::model::id::NodeId(one.target))),
+        plain(format!(
+            "{}→{}",
+            nodenomad_model::id::NodeId(one.source),
+            nodenomad_model::id::NodeId(one.target)
+        )),
         plain(one.stage.to_string()),
         plain(copied),
         plain(if copies { format!("{}/s", spell::short_size(one.bytes_per_s)) } else { "-".to_owned() }),

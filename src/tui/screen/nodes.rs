@@ -5,14 +5,14 @@ use ratatui::layout::Rect;
 use ratatui::text::{Line, Span};
 
 use super::{muted, plain, split, state, styled};
-use crate::model::id::NodeId;
-use crate::tui::app::App;
-use crate::tui::columns::NODES;
-use crate::tui::grid;
-use crate::tui::look::{STRONG, State};
-use crate::tui::pen::{Pen, bar, pane};
-use crate::tui::picture::{Node, Picture};
-use crate::tui::spell;
+use crate::app::App;
+use crate::columns::NODES;
+use crate::grid;
+use crate::look::{STRONG, State};
+use crate::pen::{Pen, bar, pane};
+use crate::picture::{Node, Picture};
+use crate::spell;
+use nodenomad_model::id::NodeId;
 
 /// A way that takes longer is worth a look, in microseconds.
 const SLOW_US: u64 = 50_000;

@@ -5,17 +5,17 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::Line;
 
 use super::{charts, muted, plain, state, styled};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::job::migration::Stage;
-use crate::model::latency::FINE;
-use crate::model::state::{MigrationState, NodeCondition};
-use crate::tui::app::App;
-use crate::tui::look::{STRONG, State};
-use crate::tui::migration::MigrationView;
-use crate::tui::pen::{Pen, bar, pane, sparks};
-use crate::tui::picture::{Node, Picture};
-use crate::tui::spell;
-use crate::tui::trend::NOW_MS;
+use crate::app::App;
+use crate::look::{STRONG, State};
+use crate::migration::MigrationView;
+use crate::pen::{Pen, bar, pane, sparks};
+use crate::picture::{Node, Picture};
+use crate::spell;
+use crate::trend::NOW_MS;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::job::migration::Stage;
+use nodenomad_model::latency::FINE;
+use nodenomad_model::state::{MigrationState, NodeCondition};
 
 /// From this size on there is room for everything.
 const WIDTH_FULL: u16 = 76;

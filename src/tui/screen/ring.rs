@@ -17,15 +17,15 @@ use ratatui::widgets::canvas::{Canvas, Points};
 
 use super::shards::copies;
 use super::{muted, plain, state, styled};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::ring::Ring;
-use crate::model::state::NodeCondition;
-use crate::tui::app::App;
-use crate::tui::list::first_shown;
-use crate::tui::look::{MUTED, SELECTED, STRONG, State};
-use crate::tui::pen::{Pen, pane, sparks};
-use crate::tui::picture::{Picture, Shard};
-use crate::tui::spell;
+use crate::app::App;
+use crate::list::first_shown;
+use crate::look::{MUTED, SELECTED, STRONG, State};
+use crate::pen::{Pen, pane, sparks};
+use crate::picture::{Picture, Shard};
+use crate::spell;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::ring::Ring;
+use nodenomad_model::state::NodeCondition;
 
 /// From this size on there is a wheel.
 const WHEEL_LINES: u16 = 16;

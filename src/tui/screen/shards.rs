@@ -5,16 +5,16 @@ use ratatui::layout::Rect;
 use ratatui::text::{Line, Span};
 
 use super::{muted, plain, split, state, styled};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::state::ReplicaState;
-use crate::tui::app::App;
-use crate::tui::columns::SHARDS;
-use crate::tui::grid;
-use crate::tui::look::{STRONG, State};
-use crate::tui::pen::{Pen, pane};
-use crate::tui::picture::{Picture, Shard};
-use crate::tui::spell;
-use crate::tui::view::ReplicaView;
+use crate::app::App;
+use crate::columns::SHARDS;
+use crate::grid;
+use crate::look::{STRONG, State};
+use crate::pen::{Pen, pane};
+use crate::picture::{Picture, Shard};
+use crate::spell;
+use crate::view::ReplicaView;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::state::ReplicaState;
 
 pub fn draw(app: &App, picture: &Picture, buffer: &mut Buffer, area: Rect) {
     let (list, detail) = split(app, area);

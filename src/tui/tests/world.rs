@@ -1,7 +1,7 @@
 //! Invented clusters for the monitor's tests.
 
-use crate::model::wire::{NodeRecord, PlanRecord, PlannedMove, ReplicaRecord, ReplicaRole, ShardRecord};
-use crate::net::wire::{
+use nodenomad_model::wire::{NodeRecord, PlanRecord, PlannedMove, ReplicaRecord, ReplicaRole, ShardRecord};
+use nodenomad_net::wire::{
     Event, EventKind, Link, MapReply, MigrationStatus, Moment, MonitorReply, NodeLoad, NodeStatus,
     RedisStatus, ReplicaStatus, ShardLoad,
 };

@@ -1,7 +1,7 @@
 //! Tests of how the cluster is shown.
 
 use super::*;
-use crate::model::state::{NodeCondition, ReplicaState};
+use nodenomad_model::state::{NodeCondition, ReplicaState};
 
 fn record(shard: u64, start: &[u8], end: &[u8], nodes: &[u64]) -> ShardRecord {
     let replica = |(at, node): (usize, &u64)| ReplicaRecord {
@@ -66,7 +66,7 @@ fn a_sound_cluster_is_healthy() {
 fn a_silent_leader_leads_nothing() {
     let (mut map, mut status) = cluster();
     status.nodes[0].silent_ms = SILENT_AFTER_MS;
-    map.leaders = vec![crate::net::wire::Leader { shard: 1, node: 1 }];
+    map.leaders = vec![nodenomad_net::wire::Leader { shard: 1, node: 1 }];
     let cluster = Cluster::new(&map, &status);
     let health = cluster.health(3);
     assert!(!health.healthy);
@@ -82,7 +82,7 @@ fn a_silent_leader_leads_nothing() {
 fn nobody_leads_a_minority() {
     let (mut map, mut status) = cluster();
     status.nodes[1..].iter_mut().for_each(|node| node.silent_ms = SILENT_AFTER_MS);
-    map.leaders = vec![crate::net::wire::Leader { shard: 1, node: 1 }];
+    map.leaders = vec![nodenomad_net::wire::Leader { shard: 1, node: 1 }];
     assert_eq!(Cluster::new(&map, &status).health(3).leaderless, 2);
 }
 

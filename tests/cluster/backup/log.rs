@@ -1,17 +1,17 @@
 //! The log between backups, written by whichever node leads.
 
 use futures_util::future::BoxFuture;
-use nodenomad::backup::hold::tell;
-use nodenomad::backup::log::point::Point;
-use nodenomad::backup::log::segment::Log;
-use nodenomad::backup::log::write::Writer;
-use nodenomad::backup::scheduled::{self, Surroundings};
-use nodenomad::gateway::within;
-use nodenomad::model::backup::{LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS, LOG_LATE_MS};
-use nodenomad::model::id::ShardId;
-use nodenomad::model::wire::BackupLog;
-use nodenomad::node::disk::sim::Act;
-use nodenomad::node::server::DoorParts;
+use nodenomad_backup::hold::tell;
+use nodenomad_backup::log::point::Point;
+use nodenomad_backup::log::segment::Log;
+use nodenomad_backup::log::write::Writer;
+use nodenomad_backup::scheduled::{self, Surroundings};
+use nodenomad_gateway::within;
+use nodenomad_model::backup::{LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS, LOG_LATE_MS};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::wire::BackupLog;
+use nodenomad_node::disk::sim::Act;
+use nodenomad_node::server::DoorParts;
 use tokio::time::timeout;
 
 use super::*;
@@ -45,7 +45,7 @@ async fn begin(world: &World, client: &Client, repository: &Repository) -> Times
     Timestamp(caught_up(world, client).await.since)
 }
 
-async fn order(client: &Client, place: &str, keep_ms: u64) -> Result<(), nodenomad::client::Error> {
+async fn order(client: &Client, place: &str, keep_ms: u64) -> Result<(), nodenomad_client::Error> {
     tell(
         client,
         backup_request::Body::Log(BackupLog { place: place.to_owned(), keep_ms, ..BackupLog::default() }),

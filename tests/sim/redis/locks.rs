@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{Hand, integer, is_unknown, numbers};
-use crate::simulated::resp::Told;
+use nodenomad_simulation::resp::Told;
 
 /// Each in a shard of its own.
 const LOCK: &str = "c/lock";

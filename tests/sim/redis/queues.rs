@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use super::{Hand, is_unknown, numbers};
-use crate::simulated::resp::{Told, words};
+use nodenomad_simulation::resp::{Told, words};
 
 const QUEUES: [&str; 2] = ["e/queue", "u/queue"];
 /// How long somebody waits, in seconds: less than anybody waits for a reply.

@@ -6,8 +6,8 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::node::disk::Disk;
-use crate::node::disk::look::LookDisk;
+use nodenomad_node::disk::Disk;
+use nodenomad_node::disk::look::LookDisk;
 
 /// The longest file of credentials that is read.
 const FILE_MAX_BYTES: u64 = 1 << 20;

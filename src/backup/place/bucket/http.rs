@@ -19,8 +19,8 @@ use object_store::client::{
 };
 use tokio::time::Instant;
 
-use crate::backup::place::FILE_MAX_BYTES;
-use crate::backup::place::error::{Reason, causes};
+use crate::place::FILE_MAX_BYTES;
+use crate::place::error::{Reason, causes};
 
 /// What a connection must carry at least, in bytes a second. With less an upload takes longer than anybody waits.
 const RATE_MIN_BYTES: usize = 256 << 10;

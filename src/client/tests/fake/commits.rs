@@ -1,7 +1,7 @@
 //! How the cluster in memory commits transactions: at once, by the rules that all shards have in common.
 
 use super::{Key, KeyRange, Outcome, Timestamp, World, outcome, wire};
-use crate::net::wire::{CommitRequest, OutcomeReply, OutcomeRequest, OutcomeState};
+use nodenomad_net::wire::{CommitRequest, OutcomeReply, OutcomeRequest, OutcomeState};
 
 impl World {
     pub(super) fn commit(&mut self, request: CommitRequest) -> Outcome {

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::client::BatchOperation;
-use crate::cmd::fail::Failure;
-use crate::cmd::spell;
+use crate::fail::Failure;
+use crate::spell;
+use nodenomad_client::BatchOperation;
 
 /// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ struct Fields {
 }
 
 /// What a value asks for.
-pub(in crate::cmd) fn parse(json: &[u8]) -> Result<Change, Failure> {
+pub(crate) fn parse(json: &[u8]) -> Result<Change, Failure> {
     let entry: Entry = serde_json::from_slice(json).map_err(|error| wrong(reason(json, &error)))?;
     let Entry { put, del, key, key_b64, value, value_b64, expires_at_ms, ts, ts_text } = entry;
     let row = Fields { key, key_b64, value, value_b64, expires_at_ms, ttl: None };

@@ -105,7 +105,7 @@ async fn a_single_operation_that_failed_cleanly_says_so() {
 
 #[test]
 fn what_range_printed_is_read_back_with_its_end() {
-    let row = crate::tui::escape::JsonRow::new(b"/a", b"\xff", Timestamp(7 << 50), Some(10_000));
+    let row = nodenomad_tui::escape::JsonRow::new(b"/a", b"\xff", Timestamp(7 << 50), Some(10_000));
     let change = parse(&serde_json::to_vec(&row).unwrap()).unwrap();
     let put = |ttl_ms| BatchOperation::Put {
         key: "/a".into(),

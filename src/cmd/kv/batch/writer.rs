@@ -11,10 +11,10 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
-use crate::client::BatchOperation;
-use crate::cmd::exit::Exit;
-use crate::cmd::fail::Failure;
-use crate::cmd::values::Place;
+use crate::exit::Exit;
+use crate::fail::Failure;
+use crate::values::Place;
+use nodenomad_client::BatchOperation;
 
 use super::change::Change;
 

@@ -3,7 +3,7 @@
 use clap::Parser;
 
 use super::*;
-use crate::cmd::exit::Exit;
+use crate::exit::Exit;
 
 #[derive(Parser)]
 struct Only {

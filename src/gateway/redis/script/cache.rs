@@ -8,8 +8,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::source::{Script, Sha};
-use crate::client::{Client, Error};
-use crate::model::key::Database;
+use nodenomad_client::{Client, Error};
+use nodenomad_model::key::Database;
 
 /// Scripts that a node knows.
 pub const KNOWN_MAX: usize = 2000;

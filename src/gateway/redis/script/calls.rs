@@ -11,15 +11,15 @@ use super::interpreter::Interpreter;
 use super::library::{Outside, Run};
 use super::meter::{COMPUTING_MAX, Meter, Stop};
 use super::source::{Script, Writes};
-use crate::client::Error;
-use crate::gateway::redis::blocking::Blocking;
-use crate::gateway::redis::catalog::find;
-use crate::gateway::redis::keyspace::Keyspace;
-use crate::gateway::redis::reply::Reply;
-use crate::gateway::redis::table::{Command, Does, Entry};
-use crate::gateway::redis::{collections, single};
-use crate::net::exec::Asked;
-use crate::node::messages::MESSAGE_MAX_BYTES;
+use crate::blocking::Blocking;
+use crate::catalog::find;
+use crate::keyspace::Keyspace;
+use crate::reply::Reply;
+use crate::table::{Command, Does, Entry};
+use crate::{collections, single};
+use nodenomad_client::Error;
+use nodenomad_net::exec::Asked;
+use nodenomad_node::messages::MESSAGE_MAX_BYTES;
 
 /// Messages that a script publishes, at most.
 pub const PUBLISHED_MAX: usize = 10_000;

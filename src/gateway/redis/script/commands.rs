@@ -13,17 +13,17 @@ use super::calls::{Caller, Effects, Job, Undone, run};
 use super::engine::Engine;
 use super::meter::{COMPUTING_MAX, Stop};
 use super::source::{Script, Sha};
-use crate::client::{Cause, Client, Error};
-use crate::gateway::redis::arguments::is_flush_mode;
-use crate::gateway::redis::keyspace::Keyspace;
-use crate::gateway::redis::number::integer;
-use crate::gateway::redis::reply::Reply;
-use crate::gateway::redis::strings::NO_INTEGER;
-use crate::gateway::redis::table::Command;
-use crate::net::chance::Chance;
-use crate::net::exec::Exec;
-use crate::net::wire::{ScriptFlush, ScriptLoad, admin_request::Body};
-use crate::node::meta::controller::scripts::SCRIPT_MAX_BYTES;
+use crate::arguments::is_flush_mode;
+use crate::keyspace::Keyspace;
+use crate::number::integer;
+use crate::reply::Reply;
+use crate::strings::NO_INTEGER;
+use crate::table::Command;
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::wire::{ScriptFlush, ScriptLoad, admin_request::Body};
+use nodenomad_node::meta::controller::scripts::SCRIPT_MAX_BYTES;
 
 const UNKNOWN: &str = "NOSCRIPT No matching script. Please use EVAL.";
 

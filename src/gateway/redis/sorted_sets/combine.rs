@@ -10,9 +10,9 @@ use super::super::reply::Reply;
 use super::super::table::Command;
 use super::super::view::{Content, Draft, Halt, Row, all_of};
 use super::{ranges, told};
-use crate::model::collection::Kind;
-use crate::model::collection::dict::Set;
-use crate::model::collection::sorted_set::SortedSet;
+use nodenomad_model::collection::Kind;
+use nodenomad_model::collection::dict::Set;
+use nodenomad_model::collection::sorted_set::SortedSet;
 
 /// What to do.
 #[derive(Clone, Copy, PartialEq, Eq)]

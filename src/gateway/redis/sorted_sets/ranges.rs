@@ -9,8 +9,8 @@ use super::super::reply::Reply;
 use super::super::table::Command;
 use super::super::view::{Draft, Halt};
 use super::told;
-use crate::model::collection::Collection;
-use crate::model::collection::sorted_set::SortedSet;
+use nodenomad_model::collection::Collection;
+use nodenomad_model::collection::sorted_set::SortedSet;
 
 const NO_SCORE: &str = "ERR min or max is not a float";
 const NO_NAME: &str = "ERR min or max not valid string range item";

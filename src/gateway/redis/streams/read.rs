@@ -7,7 +7,7 @@ use super::super::number::integer;
 use super::super::reply::Reply;
 use super::super::view::{Draft, Halt, all_of};
 use super::{entry_of, parse_id};
-use crate::model::collection::stream::{Id, Stream};
+use nodenomad_model::collection::stream::{Id, Stream};
 
 /// What is asked for, once it is known where each stream was.
 pub struct Query {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::super::arguments::{is, whole};
 use super::super::view::Halt;
 use super::{NODE_ENTRIES, parse_id};
-use crate::model::collection::stream::{Id, Stream};
+use nodenomad_model::collection::stream::{Id, Stream};
 
 /// Entries that one trim removes at most, where it need not be exact and is not told how many.
 const REMOVED_USUAL: u64 = 100 * NODE_ENTRIES;

@@ -1,5 +1,5 @@
 //! What an operation on a large collection writes. The documentation's figures come from here:
-//! `cargo test --lib collection::tests::costs -- --nocapture`
+//! `cargo test -p nodenomad-model collection::tests::costs -- --nocapture`
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -1,7 +1,7 @@
 //! What was stored once must be read for ever, and the same must be written as long as the version is the
 //! same.
 //!
-//! `NODENOMAD_TEST_WRITE=1 cargo test --lib collection` writes the files of new forms.
+//! `NODENOMAD_TEST_WRITE=1 cargo test -p nodenomad-model collection` writes the files of new forms.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -40,8 +40,7 @@ fn same<C: Collection<'static>, T: PartialEq + std::fmt::Debug>(
 ) {
     let mut made = Row::default();
     made.change(&make);
-    let file = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join(format!("src/model/collection/tests/stored/{name}.txt"));
+    let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("collection/tests/stored/{name}.txt"));
     if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() && !file.exists() {
         std::fs::write(&file, text(&made)).unwrap();
     }
@@ -78,7 +77,7 @@ fn the_stored_form_stays() {
 
 #[test]
 fn damaged_bytes_are_an_error() {
-    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/model/collection/tests/stored");
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("collection/tests/stored");
     let mut chance = Chance::new(5);
     for file in std::fs::read_dir(directory).unwrap() {
         let stored = row(&std::fs::read_to_string(file.unwrap().path()).unwrap());

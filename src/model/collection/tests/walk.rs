@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, Bytes};
 
-use crate::model::collection::{PageNumber, Sizes};
+use crate::collection::{PageNumber, Sizes};
 
 struct Shape {
     keys: bool,

@@ -9,10 +9,10 @@ use std::convert::Infallible;
 use bytes::Bytes;
 
 use super::*;
-use crate::model::evaluate::{RULES, to_row};
-use crate::model::id::ShardId;
-use crate::model::row::Version;
-use crate::model::wire::entry;
+use crate::evaluate::{RULES, to_row};
+use crate::id::ShardId;
+use crate::row::Version;
+use crate::wire::entry;
 
 const KEYS: u64 = 9;
 const SEEDS: u64 = 400;
@@ -345,7 +345,7 @@ impl World {
         let Coordinator { wish, parts, .. } = &self.coordinators[by];
         let highest = parts.iter().filter_map(|(_, stamp)| *stamp).max().unwrap_or_default();
         let (wish, above) = (*wish, if self.has(Flaw::DecidedBelow) { 0 } else { highest });
-        let others = parts.iter().map(|(range, _)| crate::model::txn::span_of(range)).collect();
+        let others = parts.iter().map(|(range, _)| crate::txn::span_of(range)).collect();
         let (id, home) = (self.wishes[wish].id, self.wishes[wish].home().clone());
         let shard = self.owner(&home);
         // What no other part has is the home's.

@@ -3,7 +3,7 @@ mod migrations;
 use super::super::migration::turned_back;
 use super::super::shard_record::finished;
 use super::*;
-use crate::model::wire::{LogId, ShardRecord, VoterSet};
+use crate::wire::{LogId, ShardRecord, VoterSet};
 
 /// What one step of a coordinator takes.
 const STEP_MS: u64 = 300;

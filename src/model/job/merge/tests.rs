@@ -5,13 +5,13 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::evaluate::{RULES, Rows, ShardState, to_row};
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::row::Version;
-use crate::model::time::Timestamp;
-use crate::model::version::{ClusterVersion, VersionRange};
-use crate::model::wire::{self, Member, Outcome, VoterSet, entry, outcome};
+use crate::evaluate::{RULES, Rows, ShardState, to_row};
+use crate::id::ShardId;
+use crate::key::{Key, KeyRange};
+use crate::row::Version;
+use crate::time::Timestamp;
+use crate::version::{ClusterVersion, VersionRange};
+use crate::wire::{self, Member, Outcome, VoterSet, entry, outcome};
 
 const ATTEMPT: u64 = 7;
 

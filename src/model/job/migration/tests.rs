@@ -1,10 +1,10 @@
 use prost::Message;
 
 use super::*;
-use crate::model::key::Key;
-use crate::model::system::SystemKey;
-use crate::model::time::Timestamp;
-use crate::model::wire::{NodeRecord, ShardRecord};
+use crate::key::Key;
+use crate::system::SystemKey;
+use crate::time::Timestamp;
+use crate::wire::{NodeRecord, ShardRecord};
 
 const SHARD: ShardId = ShardId(1);
 

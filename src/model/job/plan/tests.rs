@@ -3,13 +3,13 @@ use std::collections::BTreeMap;
 use prost::Message;
 
 use super::*;
-use crate::model::forecast::{forecast, with_state};
-use crate::model::id::ReplicaId;
-use crate::model::map::NodeState;
-use crate::model::placement::tests::cluster::Cluster;
-use crate::model::system::SystemKey;
-use crate::model::time::Timestamp;
-use crate::model::wire::{Direction, JobPhase, JobRecord, Migration, ReplicaRole, ShardRecord};
+use crate::forecast::{forecast, with_state};
+use crate::id::ReplicaId;
+use crate::map::NodeState;
+use crate::placement::tests::cluster::Cluster;
+use crate::system::SystemKey;
+use crate::time::Timestamp;
+use crate::wire::{Direction, JobPhase, JobRecord, Migration, ReplicaRole, ShardRecord};
 
 fn settled(users: u64, nodes: u64) -> Cluster {
     let mut cluster = Cluster::young(users);

@@ -1,8 +1,8 @@
 use super::*;
-use crate::model::id::ShardId;
-use crate::model::key::{Key, KeyRange};
-use crate::model::map::{Replica, Role};
-use crate::model::wire::{LogId, Member, VoterSet};
+use crate::id::ShardId;
+use crate::key::{Key, KeyRange};
+use crate::map::{Replica, Role};
+use crate::wire::{LogId, Member, VoterSet};
 
 const PARENT: [u64; 3] = [1, 2, 3];
 const CHILD: [u64; 3] = [11, 12, 13];

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 
-use crate::model::config::Settings;
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::key::{Key, KeyRange};
-use crate::model::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
-use crate::model::placement::{JOBS_MAX, Liveness, Proposal, Reason, plan};
-use crate::model::system::SystemKey;
-use crate::model::time::Timestamp;
-use crate::model::version::VersionRange;
-use crate::model::wire::{NodeRecord, ShardRecord};
+use crate::config::Settings;
+use crate::id::{NodeId, ReplicaId, ShardId};
+use crate::key::{Key, KeyRange};
+use crate::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
+use crate::placement::{JOBS_MAX, Liveness, Proposal, Reason, plan};
+use crate::system::SystemKey;
+use crate::time::Timestamp;
+use crate::version::VersionRange;
+use crate::wire::{NodeRecord, ShardRecord};
 
 /// A cluster whose jobs are carried out at once, as its records.
 #[derive(Clone)]

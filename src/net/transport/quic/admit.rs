@@ -21,9 +21,9 @@ use super::{
     CODE_FULL, CODE_REFUSED, CONNECTIONS_MAX, Class, ConnectError, Connection, HANDSHAKE_TIMEOUT_MS, Peer,
     TransportCounts, endpoint,
 };
-use crate::model::id::NodeId;
-use crate::net::exec::Exec;
-use crate::net::identity::SERVER_NAME;
+use crate::exec::Exec;
+use crate::identity::SERVER_NAME;
+use nodenomad_model::id::NodeId;
 
 /// What the accepting side says to whom it admits.
 const WELCOME: [u8; 1] = [1];

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::connection::QuicConnection;
 use super::{CODE_REFUSED, Peer};
-use crate::net::identity::KnownKeys;
+use crate::identity::KnownKeys;
 
 /// How long somebody waits whose key is not known: it may have been registered a moment ago, elsewhere. Shorter
 /// than anybody waits for an answer, or he would not hear why.

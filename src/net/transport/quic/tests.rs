@@ -4,10 +4,10 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::model::access::directory::{Owner, key_record};
-use crate::model::system::SystemKey;
-use crate::model::wire::AccessRecord;
-use crate::net::identity::{Authority, key_hash};
+use crate::identity::{Authority, key_hash};
+use nodenomad_model::access::directory::{Owner, key_record};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::AccessRecord;
 
 const YEAR_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 

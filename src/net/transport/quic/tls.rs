@@ -1,4 +1,4 @@
-//! What TLS is told here beside [`crate::net::tls`]: the protocols by which a connection's class is known, and whom
+//! What TLS is told here beside [`crate::tls`]: the protocols by which a connection's class is known, and whom
 //! those believe who know no more than a fingerprint, or nobody.
 //!
 //! Roles are not checked here but after the handshake ([`super::admit`]); chains, usages and signatures are.
@@ -18,8 +18,8 @@ use rustls::{
 };
 
 use super::{BindError, Class, Peer, Security, endpoint};
-use crate::net::identity::{self, Authority, Identity, IdentityError, Trust};
-use crate::net::tls::{self, chain, key, provider};
+use crate::identity::{self, Authority, Identity, IdentityError, Trust};
+use crate::tls::{self, chain, key, provider};
 
 /// Class and ALPN. The number rises when the two sides could no longer understand each other.
 const PROTOCOLS: [(Class, &[u8]); 5] = [

@@ -1,24 +1,26 @@
-//! Users, roles, and whether rights are enforced ([`crate::model::access`] has the rules).
+//! Users, roles, and whether rights are enforced ([`nodenomad_model::access`] has the rules).
 //!
 //! Whatever may take a right from somebody rewrites one record as well, so that two such changes never pass each
 //! other: together they could leave nobody who may change rights.
 
 use prost::Message;
 
-use crate::model::access::directory::{Owner, public};
-use crate::model::access::{ADMIN, AccessError, Directory, ROLES_OF_USER_MAX, Verb, check_name, check_role};
-use crate::model::id::{NodeId, listed};
-use crate::model::map::ShardMap;
-use crate::model::system::SystemKey;
-use crate::model::time::Timestamp;
-use crate::model::version::ACCESS_SINCE;
-use crate::model::wire::{AccessRecord, UserRecord};
-use crate::net::transport::Peer;
-use crate::net::wire::{
+use crate::meta::records::{Change, MetaError};
+use nodenomad_model::access::directory::{Owner, public};
+use nodenomad_model::access::{
+    ADMIN, AccessError, Directory, ROLES_OF_USER_MAX, Verb, check_name, check_role,
+};
+use nodenomad_model::id::{NodeId, listed};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ACCESS_SINCE;
+use nodenomad_model::wire::{AccessRecord, UserRecord};
+use nodenomad_net::transport::Peer;
+use nodenomad_net::wire::{
     AccessEnforce, AccessReply, AccessRequest, AccessWhy, AdminReply, RolePut, UserAdd, UserGrant,
     access_request::Body,
 };
-use crate::node::meta::records::{Change, MetaError};
 
 use super::Controller;
 use super::admin::{AdminError, Caller};

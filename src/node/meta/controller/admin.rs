@@ -5,14 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::id::{PlanId, ShardId};
-use crate::model::key::{Key, KeyRange, SYSTEM_PREFIX};
-use crate::model::system::{SystemKey, is_sealed};
-use crate::model::token::public;
-use crate::model::wire::TokenRecord;
-use crate::net::transport::{Connection, Peer};
-use crate::net::wire::{self, AdminReply, AdminRequest, admin_request::Body};
-use crate::node::meta::records::MetaError;
+use crate::meta::records::MetaError;
+use nodenomad_model::id::{PlanId, ShardId};
+use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::system::{SystemKey, is_sealed};
+use nodenomad_model::token::public;
+use nodenomad_model::wire::TokenRecord;
+use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_net::wire::{self, AdminReply, AdminRequest, admin_request::Body};
 
 use super::Controller;
 

@@ -1,15 +1,15 @@
-//! What is remembered for whoever makes backups: see [`crate::model::backup`].
+//! What is remembered for whoever makes backups: see [`nodenomad_model::backup`].
 
 use prost::Message;
 
-use crate::model::backup::{
+use crate::meta::records::Change;
+use nodenomad_model::backup::{
     EVERY_MAX_MS, EVERY_MIN_MS, HOLD_MAX_MS, HOLDS_MAX, LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS,
 };
-use crate::model::system::{Listing, SystemKey, is_name};
-use crate::model::time::Timestamp;
-use crate::model::wire::{BackupDone, BackupLog, BackupSchedule, HoldRecord};
-use crate::net::wire::{AdminReply, BackupReply, BackupRequest, HistoryHold, backup_request::Body};
-use crate::node::meta::records::Change;
+use nodenomad_model::system::{Listing, SystemKey, is_name};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule, HoldRecord};
+use nodenomad_net::wire::{AdminReply, BackupReply, BackupRequest, HistoryHold, backup_request::Body};
 
 use super::Controller;
 use super::admin::AdminError;

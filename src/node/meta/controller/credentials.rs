@@ -17,17 +17,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::access::directory::{Owner, first_user, key_id, key_record, public};
-use crate::model::access::{ADMIN, Directory};
-use crate::model::id::NodeId;
-use crate::model::membership::{self, Order};
-use crate::model::system::SystemKey;
-use crate::model::version::ACCESS_SINCE;
-use crate::model::wire::{AccessRecord, CredentialKind, CredentialRecord};
-use crate::net::identity::{Authority, Identity, IdentityError, NodeKey, request_key_hash};
-use crate::net::wire::{AccessReply, CertificateIssue, CredentialRevoke, credential_revoke::Whose};
-use crate::node::meta::authority;
-use crate::node::meta::records::{Change, MetaError};
+use crate::meta::authority;
+use crate::meta::records::{Change, MetaError};
+use nodenomad_model::access::directory::{Owner, first_user, key_id, key_record, public};
+use nodenomad_model::access::{ADMIN, Directory};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::membership::{self, Order};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::version::ACCESS_SINCE;
+use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord};
+use nodenomad_net::identity::{Authority, Identity, IdentityError, NodeKey, request_key_hash};
+use nodenomad_net::wire::{AccessReply, CertificateIssue, CredentialRevoke, credential_revoke::Whose};
 
 use super::access::{Edit, ids_of, known_user};
 use super::admin::AdminError;

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::forecast::{self, Change, forecast};
-use crate::model::id::{NodeId, ShardId};
-use crate::model::job::migration;
-use crate::model::job::plan::placement_of;
-use crate::model::map::NodeState;
-use crate::model::membership::{self, MembershipRefusal, Order};
-use crate::model::placement::Liveness;
-use crate::net::wire::{AdminReply, NodeRoom, Plan, PlanGet, PlannedChange, plan_get};
-use crate::node::meta::view::Cluster;
+use crate::meta::view::Cluster;
+use nodenomad_model::forecast::{self, Change, forecast};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::job::migration;
+use nodenomad_model::job::plan::placement_of;
+use nodenomad_model::map::NodeState;
+use nodenomad_model::membership::{self, MembershipRefusal, Order};
+use nodenomad_model::placement::Liveness;
+use nodenomad_net::wire::{AdminReply, NodeRoom, Plan, PlanGet, PlannedChange, plan_get};
 
 use super::Controller;
 use super::admin::AdminError;

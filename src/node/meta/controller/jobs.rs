@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-use crate::model::id::{NodeId, ShardId};
-use crate::model::system::SystemKey;
-use crate::model::wire::{JobRecord, Membership};
-use crate::net::wire::{PlacementReply, PlacementStep, Throttle, placement_step};
-use crate::node::meta::records::MetaError;
-use crate::node::meta::reports::leaders::LeaderReport;
+use crate::meta::records::MetaError;
+use crate::meta::reports::leaders::LeaderReport;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::{JobRecord, Membership};
+use nodenomad_net::wire::{PlacementReply, PlacementStep, Throttle, placement_step};
 
 use super::{Controller, Round};
 

@@ -11,15 +11,15 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::leadership::{self, EVENED_AT_ONCE, HandOver, LeadershipRefusal, Led, STAYS_MS};
-use crate::model::map::ShardMap;
-use crate::model::placement::TARGET_SILENT_MAX_MS;
-use crate::net::wire::{self, AdminReply, LeadReply, PlacementReply, PlacementStep, placement_step::Step};
-use crate::node::meta::records::MetaError;
-use crate::node::meta::reports::leaders::{LeaderReport, leaders};
-use crate::node::meta::reports::traffic::Traffic;
-use crate::node::replica::HAND_OVER;
+use crate::meta::records::MetaError;
+use crate::meta::reports::leaders::{LeaderReport, leaders};
+use crate::meta::reports::traffic::Traffic;
+use crate::replica::HAND_OVER;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::leadership::{self, EVENED_AT_ONCE, HandOver, LeadershipRefusal, Led, STAYS_MS};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::placement::TARGET_SILENT_MAX_MS;
+use nodenomad_net::wire::{self, AdminReply, LeadReply, PlacementReply, PlacementStep, placement_step::Step};
 
 use super::admin::AdminError;
 use super::steps::Steps;

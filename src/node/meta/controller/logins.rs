@@ -1,21 +1,21 @@
 //! Tokens and passwords of users, and the certificates that they get for one; also without either, by a node's key.
 //!
 //! A certificate that was given for a token or a password goes with it: whoever revokes that has shut out all who have
-//! used it. Who somebody is, [`crate::node::sign_in`] has found out before.
+//! used it. Who somebody is, [`crate::sign_in`] has found out before.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::model::access::directory::{Owner, first_user, key_record, password_id, public};
-use crate::model::access::{ADMIN, Directory};
-use crate::model::system::SystemKey;
-use crate::model::wire::{CredentialKind, CredentialRecord, UserRecord};
-use crate::net::identity::password::KeptPassword;
-use crate::net::identity::{UserToken, request_key_hash};
-use crate::net::transport::Peer;
-use crate::net::wire::{AccessReply, AccessRescue, PasswordSet, Secret, UserTokenNew};
-use crate::node::meta::records::MetaError;
+use crate::meta::records::MetaError;
+use nodenomad_model::access::directory::{Owner, first_user, key_record, password_id, public};
+use nodenomad_model::access::{ADMIN, Directory};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::{CredentialKind, CredentialRecord, UserRecord};
+use nodenomad_net::identity::password::KeptPassword;
+use nodenomad_net::identity::{UserToken, request_key_hash};
+use nodenomad_net::transport::Peer;
+use nodenomad_net::wire::{AccessReply, AccessRescue, PasswordSet, Secret, UserTokenNew};
 
 use super::Controller;
 use super::access::known_user;

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use crate::model::id::{NodeId, ShardId};
-use crate::model::job::shard_record::map_repair;
-use crate::model::key::{Key, KeyRange};
-use crate::model::system::SystemKey;
-use crate::model::wire::{Membership, NodeRecord, ShardRecord};
-use crate::net::wire::{NodeStatus, ReplicaStatus};
-use crate::node::meta::records::{Change, MetaError};
-use crate::node::meta::reports::leaders::LeaderReport;
-use crate::node::meta::view::Cluster;
+use crate::meta::records::{Change, MetaError};
+use crate::meta::reports::leaders::LeaderReport;
+use crate::meta::view::Cluster;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::job::shard_record::map_repair;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::{Membership, NodeRecord, ShardRecord};
+use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 
 use super::Controller;
 

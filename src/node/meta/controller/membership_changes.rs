@@ -7,18 +7,18 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use crate::model::id::{MigrationId, NodeId, ReplicaId, ShardId};
-use crate::model::job::membership_change::{self, Observation, Step};
-use crate::model::job::migration;
-use crate::model::job::shard_record;
-use crate::model::job::verify::Word;
-use crate::model::system::SystemKey;
-use crate::model::time::Timestamp;
-use crate::model::wire::{
+use crate::meta::records::{Change, MetaError};
+use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
+use nodenomad_model::job::membership_change::{self, Observation, Step};
+use nodenomad_model::job::migration;
+use nodenomad_model::job::shard_record;
+use nodenomad_model::job::verify::Word;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{
     Direction, JobPhase, JobRecord, Membership, Migration, ReplicaRecord, ShardRecord, VoterSet,
 };
-use crate::net::wire::{NodeStatus, PlacementReply, ReplicaStatus, Throttle, placement_step};
-use crate::node::meta::records::{Change, MetaError};
+use nodenomad_net::wire::{NodeStatus, PlacementReply, ReplicaStatus, Throttle, placement_step};
 
 use super::{Controller, Round};
 

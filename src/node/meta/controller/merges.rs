@@ -1,22 +1,22 @@
-//! Merging shards: what operators ask, and how the jobs are carried out ([`crate::model::job::merge`]).
+//! Merging shards: what operators ask, and how the jobs are carried out ([`nodenomad_model::job::merge`]).
 
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use prost::Message;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::job::Reason;
-use crate::model::job::merge::{self, MergeStatus, Side, Step, Which};
-use crate::model::map::{Shard, ShardMap};
-use crate::model::sizing::MERGED_MAX_BYTES;
-use crate::model::system::{Counter, SystemKey};
-use crate::model::wire::{Ingest, JobPhase, JobRecord, MergeJob, ShardRecord};
-use crate::net::wire::{
+use crate::meta::records::{Change, MetaError};
+use crate::meta::reports::leaders::leaders;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::job::Reason;
+use nodenomad_model::job::merge::{self, MergeStatus, Side, Step, Which};
+use nodenomad_model::map::{Shard, ShardMap};
+use nodenomad_model::sizing::MERGED_MAX_BYTES;
+use nodenomad_model::system::{Counter, SystemKey};
+use nodenomad_model::wire::{Ingest, JobPhase, JobRecord, MergeJob, ShardRecord};
+use nodenomad_net::wire::{
     self, AdminReply, Compare, Leftover, PlacementReply, PlacementStep, placement_step::Step as Told,
 };
-use crate::node::meta::records::{Change, MetaError};
-use crate::node::meta::reports::leaders::leaders;
 
 use super::admin::AdminError;
 use super::splits::{check_replicas, planned};

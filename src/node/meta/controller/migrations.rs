@@ -8,17 +8,17 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
-use crate::model::id::{MigrationId, NodeId, ReplicaId, ShardId};
-use crate::model::job::migration::{self, KEPT_MAX, KEPT_MS, MigrationRefusal, MoveRequest, Order, Stage};
-use crate::model::state::MigrationState;
-use crate::model::system::{Counter, Listing, SystemKey};
-use crate::model::time::Timestamp;
-use crate::model::wire::{
+use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
+use nodenomad_model::job::migration::{self, KEPT_MAX, KEPT_MS, MigrationRefusal, MoveRequest, Order, Stage};
+use nodenomad_model::state::MigrationState;
+use nodenomad_model::system::{Counter, Listing, SystemKey};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{
     Direction, JobPhase, JobRecord, Migration, MigrationEnd, MigrationRecord, ReplicaRecord,
 };
-use crate::net::wire::{self, AdminReply, MigrationBegin, MigrationOrderKind, MigrationStatus};
+use nodenomad_net::wire::{self, AdminReply, MigrationBegin, MigrationOrderKind, MigrationStatus};
 
-use crate::node::meta::records::{Change, MetaError, Stored};
+use crate::meta::records::{Change, MetaError, Stored};
 
 use super::Controller;
 use super::admin::AdminError;

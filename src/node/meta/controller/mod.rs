@@ -5,7 +5,7 @@
 //! conditioned on what was seen; a round that is interrupted anywhere is taken up by the next one, here or on
 //! another node. In between it answers operators.
 //!
-//! What to do is decided by rules in [`crate::model`]; each file here carries out one kind of them.
+//! What to do is decided by rules in [`nodenomad_model`]; each file here carries out one kind of them.
 //!
 //! | duty | file | rules |
 //! |---|---|---|
@@ -64,12 +64,12 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::model::id::NodeId;
-use crate::model::placement::{Liveness, TARGET_SILENT_MAX_MS};
-use crate::net::chance::Chance;
-use crate::net::identity::Secrets;
-use crate::net::wire::NodeStatus;
-use crate::node::clock::Clock;
+use crate::clock::Clock;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::wire::NodeStatus;
 
 use super::records::{MetaError, Records};
 use super::reports::leaders::leaders;

@@ -5,12 +5,12 @@
 
 use prost::Message;
 
-use crate::model::id::NodeId;
-use crate::model::membership::{self, MembershipRefusal, Order};
-use crate::model::system::SystemKey;
-use crate::model::wire::NodeRecord;
-use crate::net::wire::{self, AdminReply, NodeOrderKind};
-use crate::node::meta::records::{Change, MetaError};
+use crate::meta::records::{Change, MetaError};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::membership::{self, MembershipRefusal, Order};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::NodeRecord;
+use nodenomad_net::wire::{self, AdminReply, NodeOrderKind};
 
 use super::Controller;
 use super::admin::AdminError;

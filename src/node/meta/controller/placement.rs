@@ -1,17 +1,17 @@
-//! Beginning the jobs that bring replicas where they belong ([`crate::model::placement`] says which).
+//! Beginning the jobs that bring replicas where they belong ([`nodenomad_model::placement`] says which).
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::job::migration::Move;
-use crate::model::placement::{self, Limits, Liveness, Proposal, Reason};
-use crate::model::system::Counter;
-use crate::model::time::Timestamp;
-use crate::node::meta::records::{Change, MetaError};
-use crate::node::meta::view::Cluster;
+use crate::meta::records::{Change, MetaError};
+use crate::meta::view::Cluster;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::job::migration::Move;
+use nodenomad_model::placement::{self, Limits, Liveness, Proposal, Reason};
+use nodenomad_model::system::Counter;
+use nodenomad_model::time::Timestamp;
 
 use super::{Controller, Round};
 

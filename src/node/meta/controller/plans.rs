@@ -5,12 +5,12 @@
 
 use prost::Message;
 
-use crate::model::id::{MigrationId, PlanId, ShardId};
-use crate::model::job::plan::{self, Next, PLANS_MAX, PlanRefusal, Stands};
-use crate::model::system::{Counter, Listing, SystemKey};
-use crate::model::wire::{JobRecord, MigrationEnd, MigrationRecord, PlanRecord, PlannedMove};
-use crate::net::wire::{self, AdminReply};
-use crate::node::meta::records::{Change, MetaError};
+use crate::meta::records::{Change, MetaError};
+use nodenomad_model::id::{MigrationId, PlanId, ShardId};
+use nodenomad_model::job::plan::{self, Next, PLANS_MAX, PlanRefusal, Stands};
+use nodenomad_model::system::{Counter, Listing, SystemKey};
+use nodenomad_model::wire::{JobRecord, MigrationEnd, MigrationRecord, PlanRecord, PlannedMove};
+use nodenomad_net::wire::{self, AdminReply};
 
 use super::admin::AdminError;
 use super::{Controller, Round};

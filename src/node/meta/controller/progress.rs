@@ -9,13 +9,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::id::{MigrationId, NodeId, ReplicaId};
-use crate::model::job::Reason;
-use crate::model::job::membership_change::{Step, is_swap};
-use crate::model::job::pacing::{Pacing, SAMPLES_MIN, bearable_us};
-use crate::model::wire::{JobPhase, JobRecord, Migration};
-use crate::net::wire::PlacementReply;
-use crate::node::meta::reports::traffic::{Latencies, Traffic};
+use crate::meta::reports::traffic::{Latencies, Traffic};
+use nodenomad_model::id::{MigrationId, NodeId, ReplicaId};
+use nodenomad_model::job::Reason;
+use nodenomad_model::job::membership_change::{Step, is_swap};
+use nodenomad_model::job::pacing::{Pacing, SAMPLES_MIN, bearable_us};
+use nodenomad_model::wire::{JobPhase, JobRecord, Migration};
+use nodenomad_net::wire::PlacementReply;
 
 /// Jobs that are remembered.
 const REMEMBERED_MAX: usize = 256;
@@ -237,8 +237,8 @@ fn foreign(step: &Step) -> Option<Reason> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::ReplicaRecord;
-    use crate::net::wire::Progress;
+    use nodenomad_model::wire::ReplicaRecord;
+    use nodenomad_net::wire::Progress;
 
     /// Looks at a copy by the log for so many seconds: at what was copied and what was written a second.
     async fn watch(

@@ -9,7 +9,7 @@
 //!
 //! Each stage is one write of the authority's record, which all members follow by themselves; one that is off is
 //! waited for. Whoever was away meanwhile believes members by the links between authorities, and asks one of them for a
-//! new certificate ([`crate::net::renewal`]).
+//! new certificate ([`nodenomad_net::renewal`]).
 //!
 //! ## Invariants and what guards each
 //!
@@ -21,16 +21,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::id::NodeId;
-use crate::model::system::SystemKey;
-use crate::model::time::Timestamp;
-use crate::model::version::ACCESS_SINCE;
-use crate::model::wire::AuthorityRecord;
-use crate::net::identity::{Authority, Validity, fingerprint};
-use crate::net::wire::{AccessReply, AuthorityOrderKind, AuthorityState, NodeStatus};
-use crate::node::meta::authority;
-use crate::node::meta::records::{Change, MetaError};
-use crate::node::meta::view::Cluster;
+use crate::meta::authority;
+use crate::meta::records::{Change, MetaError};
+use crate::meta::view::Cluster;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ACCESS_SINCE;
+use nodenomad_model::wire::AuthorityRecord;
+use nodenomad_net::identity::{Authority, Validity, fingerprint};
+use nodenomad_net::wire::{AccessReply, AuthorityOrderKind, AuthorityState, NodeStatus};
 
 use super::admin::AdminError;
 use super::{Controller, Round};

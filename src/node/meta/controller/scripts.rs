@@ -5,11 +5,10 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-use crate::model::system::{Listing, SystemKey};
-use crate::net::wire::AdminReply;
-use crate::node::meta::records::{Change, Stored};
+use crate::meta::records::{Change, Stored};
+use nodenomad_model::system::{Listing, SystemKey, script_digest};
+use nodenomad_net::wire::AdminReply;
 
 use super::Controller;
 use super::admin::AdminError;
@@ -23,19 +22,13 @@ pub const SCRIPT_MAX_BYTES: usize = 256 << 10;
 /// One that is loaded again is written again once it is as old as this: the oldest make room for others.
 const RENEWED_AFTER_MS: u64 = 3600 * 1000;
 
-/// By what a script is known: the SHA-1 of its text, in small hexadecimal letters, as programs for Redis compute it.
-pub fn digest_of(text: &[u8]) -> String {
-    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, text);
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 impl Controller {
     pub(super) async fn script_load(&self, text: &Bytes) -> Result<AdminReply, AdminError> {
         if text.len() > SCRIPT_MAX_BYTES {
             let told = format!("a script that is loaded has at most {SCRIPT_MAX_BYTES} bytes");
             return Err(AdminError::Invalid(told));
         }
-        let name = SystemKey::Script(digest_of(text));
+        let name = SystemKey::Script(script_digest(text));
         let seen = self.records.read(&name)?.map(|(_, stamp)| stamp);
         let now_ms = self.clock.wall_ms();
         if seen.is_some_and(|seen| seen.ms() + RENEWED_AFTER_MS > now_ms) {
@@ -79,7 +72,7 @@ fn too_many(mut loaded: Vec<Stored>, mut bytes: usize) -> Vec<Stored> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::time::Timestamp;
+    use nodenomad_model::time::Timestamp;
 
     #[test]
     fn the_first_that_were_loaded_make_room() {

@@ -1,9 +1,9 @@
-//! The cluster's settings, as operators change them ([`crate::model::config`] says what can be set).
+//! The cluster's settings, as operators change them ([`nodenomad_model::config`] says what can be set).
 
-use crate::model::config::{self, ConfigError};
-use crate::model::system::SystemKey;
-use crate::net::wire::{AdminReply, ConfigSet};
-use crate::node::meta::records::Change;
+use crate::meta::records::Change;
+use nodenomad_model::config::{self, ConfigError};
+use nodenomad_model::system::SystemKey;
+use nodenomad_net::wire::{AdminReply, ConfigSet};
 
 use super::Controller;
 use super::admin::AdminError;

@@ -1,4 +1,4 @@
-//! Splits and merges that nobody has asked for: what [`crate::model::sizing`] says, once it has said so for a
+//! Splits and merges that nobody has asked for: what [`nodenomad_model::sizing`] says, once it has said so for a
 //! while. Nothing is done about what passes.
 //!
 //! Since when is in memory only: a new meta leader begins to look anew, so what was to be done is done a
@@ -11,14 +11,14 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::id::{ReplicaId, ShardId};
-use crate::model::placement::TARGET_SILENT_MAX_MS;
-use crate::model::sizing::{self, By, Size};
-use crate::model::wire::{JobPhase, JobRecord};
-use crate::node::meta::reports::REPORT_EVERY;
-use crate::node::meta::reports::leaders::{LeaderReport, leaders};
-use crate::node::meta::reports::traffic::Traffic;
-use crate::node::meta::view::Cluster;
+use crate::meta::reports::REPORT_EVERY;
+use crate::meta::reports::leaders::{LeaderReport, leaders};
+use crate::meta::reports::traffic::Traffic;
+use crate::meta::view::Cluster;
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::placement::TARGET_SILENT_MAX_MS;
+use nodenomad_model::sizing::{self, By, Size};
+use nodenomad_model::wire::{JobPhase, JobRecord};
 
 use super::admin::AdminError;
 use super::splits::{Place, planned};

@@ -1,4 +1,4 @@
-//! Splitting shards: what operators ask, and how the jobs are carried out ([`crate::model::job::split`]).
+//! Splitting shards: what operators ask, and how the jobs are carried out ([`nodenomad_model::job::split`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,20 +7,20 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::job::split::{self, SplitStatus, Step};
-use crate::model::key::Key;
-use crate::model::map::{Shard, ShardMap};
-use crate::model::placement::{Liveness, TARGET_SILENT_MAX_MS};
-use crate::model::system::{Counter, SystemKey};
-use crate::model::time::Timestamp;
-use crate::model::wire::{JobPhase, JobRecord, LogId, Membership, ShardRecord, Split, SplitJob};
-use crate::net::wire::{
+use crate::meta::records::{Change, MetaError};
+use crate::meta::reports::leaders::leaders;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::job::split::{self, SplitStatus, Step};
+use nodenomad_model::key::Key;
+use nodenomad_model::map::{Shard, ShardMap};
+use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::system::{Counter, SystemKey};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{JobPhase, JobRecord, LogId, Membership, ShardRecord, Split, SplitJob};
+use nodenomad_net::wire::{
     self, AdminReply, NodeStatus, PlacementReply, PlacementStep, ReplicaStatus, SplitReply,
     placement_step::Step as Told,
 };
-use crate::node::meta::records::{Change, MetaError};
-use crate::node::meta::reports::leaders::leaders;
 
 use super::admin::AdminError;
 use super::{Controller, Round};
@@ -372,7 +372,7 @@ pub fn never_made(map: &ShardMap, statuses: &[Arc<NodeStatus>]) -> Vec<ReplicaId
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::{Member, VoterSet};
+    use nodenomad_model::wire::{Member, VoterSet};
 
     #[test]
     fn a_new_shard_is_beside_its_parent() {

@@ -9,13 +9,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::map::Shard;
-use crate::net::kind;
-use crate::net::peers::Peers;
-use crate::net::transport::Class;
-use crate::net::wire::{PlacementReply, PlacementStep};
-use crate::node::shards::Shards;
+use crate::shards::Shards;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::map::Shard;
+use nodenomad_net::kind;
+use nodenomad_net::peers::Peers;
+use nodenomad_net::transport::Class;
+use nodenomad_net::wire::{PlacementReply, PlacementStep};
 
 /// How long one step may take; what it did is looked at in the next round.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,15 +1,15 @@
-//! Join tokens: made, listed and revoked. Who comes with one is let in by [`crate::node::meta::join`].
+//! Join tokens: made, listed and revoked. Who comes with one is let in by [`crate::meta::join`].
 
 use bytes::Bytes;
 use prost::Message;
 
-use crate::model::system::{Listing, SystemKey, is_name};
-use crate::model::token::{USES_MAX, public};
-use crate::model::wire::TokenRecord;
-use crate::net::identity::JoinToken;
-use crate::net::wire::{AdminReply, TokenNew};
-use crate::node::meta::authority;
-use crate::node::meta::records::Change;
+use crate::meta::authority;
+use crate::meta::records::Change;
+use nodenomad_model::system::{Listing, SystemKey, is_name};
+use nodenomad_model::token::{USES_MAX, public};
+use nodenomad_model::wire::TokenRecord;
+use nodenomad_net::identity::JoinToken;
+use nodenomad_net::wire::{AdminReply, TokenNew};
 
 use super::Controller;
 use super::admin::AdminError;

@@ -1,4 +1,4 @@
-//! The cluster's version as the leader of the meta shard keeps it: [`crate::model::version`] has the
+//! The cluster's version as the leader of the meta shard keeps it: [`nodenomad_model::version`] has the
 //! protocol.
 
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::model::id::{NodeId, listed};
-use crate::model::system::SystemKey;
-use crate::model::version::{ClusterVersion, Stage, VersionRange};
-use crate::model::wire::{NodeRecord, VersionRecord};
-use crate::net::wire::{AdminReply, NodeStatus, UpgradeOrder, UpgradeOrderKind};
-use crate::node::meta::records::{Change, MetaError, Records};
+use crate::meta::records::{Change, MetaError, Records};
+use nodenomad_model::id::{NodeId, listed};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::version::{ClusterVersion, Stage, VersionRange};
+use nodenomad_model::wire::{NodeRecord, VersionRecord};
+use nodenomad_net::wire::{AdminReply, NodeStatus, UpgradeOrder, UpgradeOrderKind};
 
 use super::admin::AdminError;
 use super::{Controller, Round};

@@ -1,18 +1,18 @@
-//! Answers to operators who wonder why: the rules' sentences ([`crate::model::why`]), with what was heard and
+//! Answers to operators who wonder why: the rules' sentences ([`nodenomad_model::why`]), with what was heard and
 //! seen.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
 
-use crate::model::id::{MigrationId, NodeId, ShardId};
-use crate::model::state::MigrationState;
-use crate::model::system::SystemKey;
-use crate::model::why::{Facts, NodeClock};
-use crate::model::wire::MigrationRecord;
-use crate::net::wire::{AdminReply, MigrationStatus, WhyGet, why_get::What};
-use crate::node::meta::records::MetaError;
-use crate::node::meta::reports::leaders::leaders;
+use crate::meta::records::MetaError;
+use crate::meta::reports::leaders::leaders;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::state::MigrationState;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::why::{Facts, NodeClock};
+use nodenomad_model::wire::MigrationRecord;
+use nodenomad_net::wire::{AdminReply, MigrationStatus, WhyGet, why_get::What};
 
 use super::Controller;
 use super::admin::AdminError;

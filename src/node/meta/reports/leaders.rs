@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::model::id::{NodeId, ShardId};
-use crate::net::wire::{NodeStatus, ReplicaStatus};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 
 /// What is known of one shard from whoever leads it.
 #[derive(Clone, Copy)]

@@ -23,21 +23,21 @@ use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::map::ShardMap;
-use crate::model::placement::Liveness;
-use crate::model::state::{NodeCondition, ReplicaState};
-use crate::net::identity::Validity;
-use crate::net::kind;
-use crate::net::transport::Class;
-use crate::net::wire::{self, Link, NodeStatus};
-use crate::node::clock::{AHEAD_MAX_MS, Clock, TimeTold};
-use crate::node::disk_space::{self, DiskSpace};
-use crate::node::process::Used;
-use crate::node::pulse::{ANSWER_LIMIT, Pulses};
-use crate::node::request_counts::RequestCounts;
-use crate::node::shards::Shards;
-use crate::node::wal::Wal;
+use crate::clock::{AHEAD_MAX_MS, Clock, TimeTold};
+use crate::disk_space::{self, DiskSpace};
+use crate::process::Used;
+use crate::pulse::{ANSWER_LIMIT, Pulses};
+use crate::request_counts::RequestCounts;
+use crate::shards::Shards;
+use crate::wal::Wal;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::placement::Liveness;
+use nodenomad_model::state::{NodeCondition, ReplicaState};
+use nodenomad_net::identity::Validity;
+use nodenomad_net::kind;
+use nodenomad_net::transport::Class;
+use nodenomad_net::wire::{self, Link, NodeStatus};
 
 use super::addresses::Addresses;
 use traffic::Traffic;
@@ -82,7 +82,7 @@ struct Own {
     certificate_life_ms: AtomicU64,
     /// Of the public key in this node's certificate; empty: it has none.
     key_hash: Mutex<Bytes>,
-    /// [`Trust::hash`](crate::net::identity::Trust::hash).
+    /// [`Trust::hash`](nodenomad_net::identity::Trust::hash).
     authorities: Mutex<Bytes>,
     started: Instant,
     leaving: AtomicBool,

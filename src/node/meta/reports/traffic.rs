@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::model::id::{NodeId, ReplicaId, ShardId};
-use crate::model::latency;
-use crate::net::wire::{NodeStatus, ReplicaStatus, ShardLoad};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::latency;
+use nodenomad_net::wire::{NodeStatus, ReplicaStatus, ShardLoad};
 
 /// Reports that are remembered of each node, one a second.
 const REPORTS_MAX: usize = 11;

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::model::id::{NodeId, ShardId};
-use crate::model::latency;
-use crate::net::wire::{Event, EventKind, Moment, NodeLoad, NodeStatus};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::latency;
+use nodenomad_net::wire::{Event, EventKind, Moment, NodeLoad, NodeStatus};
 
 /// Moments that are remembered: an hour.
 const MOMENTS_MAX: usize = 3600;
@@ -183,7 +183,7 @@ fn push<T>(all: &mut VecDeque<T>, one: T, most: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::wire::{RedisStatus, ReplicaStatus};
+    use nodenomad_net::wire::{RedisStatus, ReplicaStatus};
 
     const SECOND: Duration = Duration::from_secs(1);
     const SILENT_AFTER: Duration = Duration::from_secs(4);

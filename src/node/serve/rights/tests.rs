@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::model::access::{BUILT_IN, Rule, built_in};
-use crate::model::wire::{Condition, Delete, Get, Increment, Put, Reliance, Span, Write, condition};
-use crate::net::wire;
+use nodenomad_model::access::{BUILT_IN, Rule, built_in};
+use nodenomad_model::wire::{Condition, Delete, Get, Increment, Put, Reliance, Span, Write, condition};
+use nodenomad_net::wire;
 
 fn key(name: &str) -> Bytes {
     Key::from_name(name.as_bytes()).unwrap().to_bytes()

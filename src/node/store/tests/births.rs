@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::*;
-use crate::node::disk::Disk;
-use crate::node::store::missed::Missed;
-use crate::node::store::prepare::Haste;
+use crate::missed::Missed;
+use crate::prepare::Haste;
+use nodenomad_machine::disk::Disk;
 
 const CHILD: ShardId = ShardId(8);
 

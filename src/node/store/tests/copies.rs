@@ -1,7 +1,7 @@
 //! Copies of the file and their installation elsewhere.
 
 use super::*;
-use crate::node::disk::Disk;
+use nodenomad_machine::disk::Disk;
 
 const RECEIVED: &str = "target/in.received";
 

@@ -1,14 +1,14 @@
 //! Power cuts and failing disks at every point of a flush, a creation and an installation.
 
 use super::*;
-use crate::model::evaluate::ShardState;
-use crate::model::row::{RowKind, Version};
-use crate::node::disk::Disk;
-use crate::node::store::backend::Rot;
-use crate::node::store::cache::CacheShare;
-use crate::node::store::engine::{Engine, Frozen};
-use crate::node::store::file::{ShardFile, guarded};
-use crate::node::store::memtable::Memtable;
+use crate::backend::Rot;
+use crate::cache::CacheShare;
+use crate::engine::{Engine, Frozen};
+use crate::file::{ShardFile, guarded};
+use crate::memtable::Memtable;
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::row::{RowKind, Version};
 
 /// A log of which the first half is in the file, and the second is to be flushed.
 fn history() -> (Log, usize) {

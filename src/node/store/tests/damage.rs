@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::version::{ClusterVersion, VersionRange};
-use crate::node::disk::{Disk, is_newer};
-use crate::node::store::backend::{Backend, Ended, Rot};
-use crate::node::store::picture::{HEAD, META};
-use crate::node::store::record::Head;
-use crate::node::store::sums::Sums;
+use crate::backend::{Backend, Ended, Rot};
+use crate::picture::{HEAD, META};
+use crate::record::Head;
+use crate::sums::Sums;
+use nodenomad_machine::disk::{Disk, is_newer};
+use nodenomad_model::version::{ClusterVersion, VersionRange};
 
 const ROWS: usize = 400;
 

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::versions::{Model, NAMES, extend, keep, runtime, step};
 use super::*;
-use crate::model::feed::{Change, ChangeKind};
-use crate::node::store::feed::ENDS_MAX;
+use crate::feed::ENDS_MAX;
+use nodenomad_model::feed::{Change, ChangeKind};
 
 /// Asks for the changes of some keys up to the highest stamp; up to when they are told.
 async fn ask(

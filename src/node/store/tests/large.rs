@@ -7,13 +7,13 @@ use redb::{ReadableDatabase, ReadableTable, TableDefinition, TableHandle};
 
 use super::versions::{Model, NAMES, extend, keep, runtime, step};
 use super::*;
-use crate::node::disk::Disk;
-use crate::node::store::backend::{Backend, Ended, Rot};
-use crate::node::store::engine::Engine;
-use crate::node::store::picture::{LATEST, RunKey};
-use crate::node::store::pieces::PIECES;
-use crate::node::store::record::{self, Apart};
-use crate::node::store::sums::Sums;
+use crate::backend::{Backend, Ended, Rot};
+use crate::engine::Engine;
+use crate::picture::{LATEST, RunKey};
+use crate::pieces::PIECES;
+use crate::record::{self, Apart};
+use crate::sums::Sums;
+use nodenomad_machine::disk::Disk;
 
 /// The numbers of the pieces in a closed file, and of those that its versions have.
 fn pieces(disk: &RamDisk) -> (BTreeSet<u64>, BTreeSet<u64>) {

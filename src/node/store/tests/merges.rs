@@ -2,8 +2,8 @@
 //! meanwhile.
 
 use super::*;
-use crate::model::feed::VersionQuery;
-use crate::model::wire::entry;
+use nodenomad_model::feed::VersionQuery;
+use nodenomad_model::wire::entry;
 
 const ATTEMPT: u64 = 5;
 

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::net::chance::Chance;
-use crate::node::disk::{Disk, DiskFile, Found};
+use nodenomad_machine::disk::{Disk, DiskFile, Found};
+use nodenomad_net::chance::Chance;
 
 const SECTOR_BYTES: usize = 512;
 const COPY_PIECE_BYTES: usize = 4096;

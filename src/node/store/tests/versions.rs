@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::feed::Change;
-use crate::model::row::{RowKind, Version};
+use nodenomad_model::feed::Change;
+use nodenomad_model::row::{RowKind, Version};
 
 /// Names that contain each other, and what a stamp beside a key could be mistaken for.
 pub(super) const NAMES: [&[u8]; 8] =
@@ -263,7 +263,7 @@ async fn a_digest_tells_rows_and_state_apart() {
 
 #[tokio::test]
 async fn a_page_of_dead_rows_ends_early_and_goes_on() {
-    use crate::node::store::read::WALK_ROWS_MAX;
+    use crate::read::WALK_ROWS_MAX;
     let store = open(&RamDisk::default(), "s");
     let mut log = Log::new();
     let names: Vec<_> = (0..WALK_ROWS_MAX + 10).map(|n| format!("k{n:06}")).collect();
@@ -291,7 +291,7 @@ type LiveKeys = BTreeMap<Key, Timestamp>;
 
 /// Compares paged scans of `range` with the model, in both directions and with several page sizes.
 fn assert_scans_match(store: &Store, range: &KeyRange, at: Option<Timestamp>, model: &LiveKeys, case: &str) {
-    use crate::node::store::read::WALK_ROWS_MAX;
+    use crate::read::WALK_ROWS_MAX;
     let sizes = [7, 64, 65, 1000, WALK_ROWS_MAX, usize::MAX].map(|limit| (limit, usize::MAX));
     for (limit, max_bytes) in sizes.into_iter().chain([(100, 600)]) {
         for reverse in [false, true] {
@@ -311,8 +311,8 @@ fn assert_scans_match(store: &Store, range: &KeyRange, at: Option<Timestamp>, mo
 
 #[tokio::test]
 async fn paged_scans_match_a_btree_map() {
-    use crate::net::chance::Chance;
-    use crate::node::store::read::WALK_ROWS_MAX;
+    use crate::read::WALK_ROWS_MAX;
+    use nodenomad_net::chance::Chance;
     let keys = WALK_ROWS_MAX as u64 + 900;
     let name = |n: u64| format!("k{n:06}");
     for seed in 1..=2 {

@@ -2,7 +2,7 @@
 //! wrong.
 
 use super::*;
-use crate::node::disk::{DiskFile, is_newer};
+use nodenomad_machine::disk::{DiskFile, is_newer};
 
 /// What happens to files that nobody is writing.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! One rule each, in one shard.
 
 use super::*;
-use crate::model::txn::{ENDED_MAX, TxnTable};
+use crate::txn::{ENDED_MAX, TxnTable};
 
 const TTL_MS: u64 = 10;
 
@@ -151,7 +151,7 @@ fn what_is_prepared_twice_comes_to_the_same_or_to_nothing() {
 #[test]
 fn a_shard_of_version_1_takes_no_steps() {
     let mut shard = shard();
-    shard.state.version = crate::model::version::ClusterVersion::FIRST;
+    shard.state.version = crate::version::ClusterVersion::FIRST;
     let decide =
         wire::Decide { part: Some(then(vec![increment(0)])), home: key(0).to_bytes(), ..Default::default() };
     let steps = vec![wire::Step { identity: Some(id(1).identity()), kind: Some(step::Kind::Decide(decide)) }];

@@ -3,8 +3,8 @@
 use std::hash::{BuildHasher, RandomState};
 
 use super::*;
-use crate::model::job::migration::{Order, end, ordered};
-use crate::model::wire::{Migration, MigrationEnd};
+use crate::job::migration::{Order, end, ordered};
+use crate::wire::{Migration, MigrationEnd};
 
 /// Some steps long.
 const WINDOW_MS: u64 = 6 * STEP_MS;

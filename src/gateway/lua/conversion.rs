@@ -1,0 +1,224 @@
+//! Replies of commands as a script sees them, and what a script returns as a reply.
+//!
+//! | reply | in a script | in one that has called `redis.setresp(3)` |
+//! |---|---|---|
+//! | status | `{ok='PONG'}` | the same |
+//! | error | `{err='ERR ...'}` | the same |
+//! | nil | `false` | `nil` |
+//! | map | its names and values by turns | `{map={...}}` |
+//! | set | a list | `{set={member=true}}` |
+//! | double | text | `{double=1.5}` |
+//! | text for people | text | `{verbatim_string={string=..., format='txt'}}` |
+//!
+//! The other way a number is cut to an integer, `false` and `nil` are nil, and a list ends at its first `nil`.
+
+use bytes::Bytes;
+
+use super::numeral;
+use super::value::{Table, Value};
+use nodenomad_resp::reply::{Protocol, Reply};
+
+const TOO_DEEP: &str = "ERR reached lua stack limit";
+
+/// An error as a script gets it.
+pub fn error(text: &str) -> Value {
+    Value::Table(Table::field("err", Value::text(with_code(text))))
+}
+
+/// An error always begins with a code.
+pub fn with_code(text: &str) -> String {
+    if text.contains(' ') { text.to_owned() } else { format!("ERR {text}") }
+}
+
+/// A reply as a script gets it that speaks this protocol.
+pub fn from_reply(reply: Reply, protocol: Protocol) -> Value {
+    let is_new = protocol == Protocol::Resp3;
+    let list = |all: Vec<Reply>| {
+        let list = all.into_iter().map(|one| from_reply(one, protocol)).collect();
+        Value::Table(Table { list, rest: Vec::new() })
+    };
+    let named = |name: &str, value: Value| Value::Table(Table::field(name, value));
+    match reply {
+        Reply::Status(text) => named("ok", Value::text(text)),
+        Reply::Line(text) => named("ok", Value::text(text)),
+        Reply::Error(text) => error(&text),
+        Reply::Integer(number) => Value::Number(number as f64),
+        Reply::Bulk(text) => Value::Text(text),
+        Reply::Nil | Reply::NilArray if is_new => Value::Nil,
+        Reply::Nil | Reply::NilArray => Value::Boolean(false),
+        Reply::Boolean(is_true) if is_new => Value::Boolean(is_true),
+        Reply::Boolean(is_true) => Value::Number(is_true.into()),
+        Reply::Double(number) if is_new => named("double", Value::Number(number)),
+        Reply::Double(number) => Value::text(numeral::word(number)),
+        Reply::BigNumber(digits) if is_new => named("big_number", Value::text(digits)),
+        Reply::BigNumber(digits) => Value::text(digits),
+        Reply::Text(text) if is_new => {
+            let rest = [("string", Value::text(text)), ("format", Value::text("txt"))];
+            let rest = rest.map(|(name, value)| (Value::text(name), value)).to_vec();
+            named("verbatim_string", Value::Table(Table { list: Vec::new(), rest }))
+        }
+        Reply::Text(text) => Value::text(text),
+        Reply::Array(all) | Reply::Push(all) | Reply::Several(all) => list(all),
+        Reply::Set(all) if is_new => {
+            let rest = all.into_iter().map(|one| (from_reply(one, protocol), Value::Boolean(true))).collect();
+            named("set", Value::Table(Table { list: Vec::new(), rest }))
+        }
+        Reply::Set(all) => list(all),
+        Reply::Map(all) | Reply::Named(all) if is_new => {
+            let pair = |(name, value)| (from_reply(name, protocol), from_reply(value, protocol));
+            let rest = all.into_iter().map(pair).collect();
+            named("map", Value::Table(Table { list: Vec::new(), rest }))
+        }
+        Reply::Pairs(all) if !is_new => list(flat(all)),
+        Reply::Map(all) => list(flat(all)),
+        Reply::Pairs(all) | Reply::Named(all) => {
+            list(all.into_iter().map(|(name, value)| Reply::Array(vec![name, value])).collect())
+        }
+    }
+}
+
+fn flat(all: Vec<(Reply, Reply)>) -> Vec<Reply> {
+    all.into_iter().flat_map(|(name, value)| [name, value]).collect()
+}
+
+/// What a script has returned that speaks this protocol.
+pub fn to_reply(value: Value, protocol: Protocol) -> Reply {
+    match value {
+        Value::Text(text) => Reply::Bulk(text),
+        Value::Boolean(is_true) if protocol == Protocol::Resp3 => Reply::Boolean(is_true),
+        Value::Boolean(true) => Reply::Integer(1),
+        Value::Number(number) => Reply::Integer(cut(number)),
+        Value::Table(table) => from_table(table, protocol),
+        Value::TooDeep => Reply::error(TOO_DEEP),
+        Value::Nil | Value::Boolean(false) | Value::Null | Value::Other(_) => Reply::Nil,
+    }
+}
+
+/// Without what is behind the point. One beyond all integers is the lowest.
+fn cut(number: f64) -> i64 {
+    const BEYOND: f64 = 9_223_372_036_854_775_808.0;
+    if (-BEYOND..BEYOND).contains(&number) { number as i64 } else { i64::MIN }
+}
+
+/// By a field that it has a table is another kind of reply; without any it is a list.
+fn from_table(mut table: Table, protocol: Protocol) -> Reply {
+    let text = |name: &str| match table.get(name) {
+        // A zero ends it, as it does in C.
+        Some(Value::Text(text)) => {
+            let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
+            Some(String::from_utf8_lossy(text).into_owned())
+        }
+        _ => None,
+    };
+    let one_line = |text: String| text.replace(['\r', '\n'], " ");
+    if let Some(error) = text("err") {
+        return Reply::error(error.trim_end_matches(['\r', '\n']));
+    }
+    if let Some(status) = text("ok") {
+        return Reply::Line(one_line(status));
+    }
+    if let Some(Value::Number(number)) = table.get("double") {
+        return Reply::Double(*number);
+    }
+    if let Some(digits) = text("big_number") {
+        return Reply::BigNumber(one_line(digits));
+    }
+    if let Some(Value::Table(verbatim)) = table.get("verbatim_string")
+        && let (Some(Value::Text(_)), Some(Value::Text(text))) =
+            (verbatim.get("format"), verbatim.get("string"))
+    {
+        return match String::from_utf8(text.to_vec()) {
+            Ok(text) => Reply::Text(text),
+            Err(_) => Reply::Bulk(text.clone()),
+        };
+    }
+    let reply = |value| to_reply(value, protocol);
+    if let Some(map) = table.take_table("map") {
+        return Reply::Map(map.into_entries().map(|(key, value)| (reply(key), reply(value))).collect());
+    }
+    if let Some(set) = table.take_table("set") {
+        return Reply::Set(set.into_entries().map(|(key, _)| reply(key)).collect());
+    }
+    Reply::Array(until_nil(table).into_iter().map(reply).collect())
+}
+
+/// What stands under 1, 2, 3 and so on, without a gap.
+fn until_nil(table: Table) -> Vec<Value> {
+    let Table { mut list, rest } = table;
+    let numbered = |(key, value): (Value, Value)| match key {
+        Value::Number(number) if number > list.len() as f64 && number.fract() == 0.0 => Some((number, value)),
+        _ => None,
+    };
+    let mut more: Vec<(f64, Value)> = rest.into_iter().filter_map(numbered).collect();
+    more.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+    for (number, value) in more {
+        if number != (list.len() + 1) as f64 {
+            break;
+        }
+        list.push(value);
+    }
+    list
+}
+
+/// The words of a command that a script calls; `None` if one is neither text nor number.
+pub fn words(arguments: super::value::Arguments<'_>) -> Option<Vec<Bytes>> {
+    use super::value::Argument;
+    let word = |argument: &Argument<'_>| match argument {
+        Argument::Text(text) => Some(Bytes::copy_from_slice(text)),
+        Argument::Number(number) => Some(Bytes::from(numeral::word(*number))),
+        _ => None,
+    };
+    arguments.0.iter().map(word).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: Protocol = Protocol::Resp2;
+    const NEW: Protocol = Protocol::Resp3;
+
+    fn list(values: &[Value]) -> Value {
+        Value::Table(Table { list: values.to_vec(), rest: Vec::new() })
+    }
+
+    #[test]
+    fn replies_as_scripts_see_them() {
+        assert_eq!(from_reply(Reply::Nil, OLD), Value::Boolean(false));
+        assert_eq!(from_reply(Reply::Nil, NEW), Value::Nil);
+        assert_eq!(from_reply(Reply::OK, OLD), Value::Table(Table::field("ok", Value::text("OK"))));
+        let error = Value::Table(Table::field("err", Value::text("WRONGTYPE not that")));
+        assert_eq!(from_reply(Reply::error("WRONGTYPE not that"), OLD), error);
+        let map = Reply::Map(vec![(Reply::bulk("a"), Reply::Integer(1))]);
+        assert_eq!(from_reply(map.clone(), OLD), list(&[Value::text("a"), Value::Number(1.0)]));
+        let inside = Table { list: Vec::new(), rest: vec![(Value::text("a"), Value::Number(1.0))] };
+        assert_eq!(from_reply(map, NEW), Value::Table(Table::field("map", Value::Table(inside))));
+    }
+
+    #[test]
+    fn what_scripts_return() {
+        let one = Value::Number(3.99);
+        assert_eq!(to_reply(one.clone(), OLD), Reply::Integer(3));
+        assert_eq!((cut(-3.99), cut(f64::NAN), cut(1e300)), (-3, i64::MIN, i64::MIN));
+        assert_eq!(to_reply(Value::Boolean(true), OLD), Reply::Integer(1));
+        assert_eq!(to_reply(Value::Boolean(false), NEW), Reply::Boolean(false));
+        let broken = Table {
+            list: vec![one.clone()],
+            rest: vec![(Value::Number(4.0), one.clone()), (Value::Number(2.0), one)],
+        };
+        assert_eq!(to_reply(Value::Table(broken), OLD), Reply::Array(vec![Reply::Integer(3); 2]));
+        for (name, value, reply) in [
+            ("ok", Value::text("fine\r\n+"), Reply::Line("fine  +".to_owned())),
+            ("err", Value::text("MY error"), Reply::error("MY error")),
+            ("double", Value::Number(1.5), Reply::Double(1.5)),
+            (
+                "set",
+                Value::Table(Table::field("a", Value::Boolean(true))),
+                Reply::Set(vec![Reply::bulk("a")]),
+            ),
+            ("other", Value::text("x"), Reply::Array(Vec::new())),
+        ] {
+            assert_eq!(to_reply(Value::Table(Table::field(name, value)), OLD), reply, "{name}");
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! The library `cjson`: JSON as scripts for Redis read and write it.
+//!
+//! It is not quite what the standard says: an empty table is an object, numbers have 14 digits, `/` is written `\/`,
+//! and `nan`, `0x1f` or `007` are read. Scripts depend on it, and on the words of its errors.
+//!
+//! Promises: its settings last as long as one script. Does not: nest deeper than
+//! [`DEPTH_MAX`].
+
+mod reading;
+mod writing;
+
+use super::value::{Answer, Argument, Arguments, DEPTH_MAX, Failure, Value};
+
+pub use reading::decode;
+pub use writing::encode;
+
+/// What a script can set.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Lists with many gaps become objects; else they are refused.
+    sparse_converts: bool,
+    /// More gaps than that are many; 0: never.
+    sparse_ratio: usize,
+    /// Lists up to here may have any gaps.
+    sparse_safe: usize,
+    encode_depth: usize,
+    decode_depth: usize,
+    digits: u8,
+    encode_odd: Odd,
+    decode_odd: bool,
+    keeps_buffer: bool,
+}
+
+/// What becomes of numbers that JSON has not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Odd {
+    Refused,
+    Written,
+    Null,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            sparse_converts: false,
+            sparse_ratio: 2,
+            sparse_safe: 10,
+            encode_depth: DEPTH_MAX,
+            decode_depth: DEPTH_MAX,
+            digits: 14,
+            encode_odd: Odd::Refused,
+            decode_odd: true,
+            keeps_buffer: true,
+        }
+    }
+}
+
+fn only_one() -> Failure {
+    Failure::Argument(1, "expected 1 argument".to_owned())
+}
+
+/// The functions that change a setting, and answer it: `cjson.encode_max_depth(5)` and its like.
+impl Settings {
+    pub fn encode_sparse_array(&mut self, arguments: Arguments<'_>) -> Answer {
+        at_most(arguments, 3)?;
+        set_flag(arguments, &mut self.sparse_converts)?;
+        set_number(arguments, 2, &mut self.sparse_ratio, 0, i32::MAX as usize)?;
+        set_number(arguments, 3, &mut self.sparse_safe, 0, i32::MAX as usize)?;
+        let number = |number: usize| Value::Number(number as f64);
+        Ok(vec![Value::Boolean(self.sparse_converts), number(self.sparse_ratio), number(self.sparse_safe)])
+    }
+
+    pub fn encode_max_depth(&mut self, arguments: Arguments<'_>) -> Answer {
+        at_most(arguments, 1)?;
+        set_number(arguments, 1, &mut self.encode_depth, 1, i32::MAX as usize)
+    }
+
+    pub fn decode_max_depth(&mut self, arguments: Arguments<'_>) -> Answer {
+        at_most(arguments, 1)?;
+        set_number(arguments, 1, &mut self.decode_depth, 1, i32::MAX as usize)
+    }
+
+    pub fn encode_number_precision(&mut self, arguments: Arguments<'_>) -> Answer {
+        at_most(arguments, 1)?;
+        let mut digits = usize::from(self.digits);
+        let answer = set_number(arguments, 1, &mut digits, 1, 14)?;
+        self.digits = digits as u8;
+        Ok(answer)
+    }
+
+    pub fn encode_invalid_numbers(&mut self, arguments: Arguments<'_>) -> Answer {
+        at_most(arguments, 1)?;
+        self.encode_odd = match arguments.given(1) {
+            None => self.encode_odd,
+            Some(Argument::Boolean(true) | Argument::Text(b"on")) => Odd::Written,
+            Some(Argument::Boolean(false) | Argument::Text(b"off")) => Odd::Refused,
+            Some(Argument::Text(b"null")) => Odd::Null,
+            Some(_) => return Err(no_option(arguments)),
+        };
+        Ok(vec![match self.encode_odd {
+            Odd::Refused => Value::Boolean(false),
+            Odd::Written => Value::Boolean(true),
+            Odd::Null => Value::text("null"),
+        }])
+    }
+
+    pub fn decode_invalid_numbers(&mut self, arguments: Arguments<'_>) -> Answer {
+        at_most(arguments, 1)?;
+        set_flag(arguments, &mut self.decode_odd)
+    }
+
+    /// Changes nothing: there is no buffer to keep.
+    pub fn encode_keep_buffer(&mut self, arguments: Arguments<'_>) -> Answer {
+        at_most(arguments, 1)?;
+        set_flag(arguments, &mut self.keeps_buffer)
+    }
+}
+
+fn at_most(arguments: Arguments<'_>, count: usize) -> Result<(), Failure> {
+    match arguments.count() <= count {
+        true => Ok(()),
+        false => Err(Failure::Argument(count + 1, "found too many arguments".to_owned())),
+    }
+}
+
+fn no_option(arguments: Arguments<'_>) -> Failure {
+    match arguments.text(1) {
+        Ok(text) => Failure::Argument(1, format!("invalid option '{}'", String::from_utf8_lossy(&text))),
+        Err(failure) => failure,
+    }
+}
+
+fn set_flag(arguments: Arguments<'_>, flag: &mut bool) -> Answer {
+    match arguments.given(1) {
+        None => {}
+        Some(Argument::Boolean(is_on)) => *flag = *is_on,
+        Some(Argument::Text(b"on")) => *flag = true,
+        Some(Argument::Text(b"off")) => *flag = false,
+        Some(_) => return Err(no_option(arguments)),
+    }
+    Ok(vec![Value::Boolean(*flag)])
+}
+
+fn set_number(
+    arguments: Arguments<'_>,
+    number: usize,
+    setting: &mut usize,
+    least: usize,
+    most: usize,
+) -> Answer {
+    if arguments.given(number).is_some() {
+        let wanted = usize::try_from(arguments.integer(number)?).ok();
+        let range = format!("expected integer between {least} and {most}");
+        let wanted = wanted.filter(|wanted| (least..=most).contains(wanted));
+        *setting = wanted.ok_or(Failure::Argument(1, range))?;
+    }
+    Ok(vec![Value::Number(*setting as f64)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::value::{Room, Table};
+
+    const ROOM: usize = 1 << 20;
+
+    fn read(text: &str) -> Result<Value, String> {
+        let given = [Argument::Text(text.as_bytes())];
+        let answer = decode(&Settings::default(), Arguments(&given), &mut Room::new(ROOM));
+        answer.map(|mut values| values.remove(0)).map_err(told)
+    }
+
+    fn written(value: &Value) -> Result<String, String> {
+        let given = [Argument::Table(value)];
+        let answer = encode(&Settings::default(), Arguments(&given), &mut Room::new(ROOM));
+        match answer.map_err(told)?.remove(0) {
+            Value::Text(text) => Ok(String::from_utf8(text.to_vec()).unwrap()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn told(failure: Failure) -> String {
+        match failure {
+            Failure::Text(text) => text,
+            other => format!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn what_is_read_is_written_again() {
+        for text in [
+            r#"{"id":7,"tags":["a","b",[]],"more":{"x":null,"y":false}}"#,
+            r#"[1,-2.5,1e+20,0.1,"\u0001\"\\\/\n\u007f",true]"#,
+            r#""é""#,
+            "null",
+        ] {
+            // An empty list becomes an empty object.
+            assert_eq!(read(text).and_then(|value| written(&value)), Ok(text.replace("[]", "{}")), "{text}");
+        }
+        assert_eq!(read(r#""\u00e9\ud83d\ude00""#), Ok(Value::text("é😀")));
+        assert_eq!(read("[007,0x1F,-1E2]"), read("[7,31,-100]"));
+        assert!(matches!(read("nan"), Ok(Value::Number(number)) if number.is_nan()));
+    }
+
+    #[test]
+    fn what_is_wrong_is_told_in_known_words() {
+        for (text, told) in [
+            ("", "Expected value but found T_END at character 1"),
+            ("[1,]", "Expected value but found T_ARR_END at character 4"),
+            (r#"{"a" 1}"#, "Expected colon but found T_NUMBER at character 6"),
+            ("{1:2}", "Expected object key string but found T_NUMBER at character 2"),
+            (r#"{"a":1,"#, "Expected object key string but found T_END at character 8"),
+            (r#"["a\x"]"#, "Expected value but found invalid escape code at character 4"),
+            (r#"["\ud800"]"#, "Expected value but found invalid unicode escape code at character 3"),
+            ("\"abc", "Expected value but found unexpected end of string at character 5"),
+            ("[1 2]", "Expected comma or array end but found T_NUMBER at character 4"),
+            ("[] x", "Expected the end but found invalid token at character 4"),
+            ("nul", "Expected value but found invalid token at character 1"),
+        ] {
+            assert_eq!(read(text), Err(told.to_owned()), "{text}");
+        }
+    }
+
+    #[test]
+    fn depth_is_bounded() {
+        let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
+        let deep = read(&nested(DEPTH_MAX)).unwrap();
+        assert_eq!(written(&deep).map(|text| text.len()), Ok(2 * DEPTH_MAX));
+        let more = DEPTH_MAX + 1;
+        let told = format!("Found too many nested data structures ({more}) at character {more}");
+        assert_eq!(read(&nested(more)), Err(told));
+        let deeper = Value::Table(Table { list: vec![deep], rest: Vec::new() });
+        assert_eq!(written(&deeper), Err(format!("Cannot serialise, excessive nesting ({more})")));
+    }
+
+    #[test]
+    fn gaps_in_lists() {
+        let entry = |key: f64| (Value::Number(key), Value::Boolean(true));
+        let with = |rest| written(&Value::Table(Table { list: Vec::new(), rest }));
+        assert_eq!(with(vec![entry(3.0), entry(1.0)]), Ok("[true,null,true]".to_owned()));
+        assert_eq!(
+            with(vec![entry(100.0)]),
+            Err("Cannot serialise table: excessively sparse array".to_owned())
+        );
+        assert_eq!(with(vec![entry(1.5)]), Ok(r#"{"1.5":true}"#.to_owned()));
+    }
+
+    #[test]
+    fn settings_are_checked_and_answered() {
+        let mut settings = Settings::default();
+        let digits = settings.encode_number_precision(Arguments(&[Argument::Number(3.0)]));
+        assert_eq!(digits, Ok(vec![Value::Number(3.0)]));
+        let answer = encode(&settings, Arguments(&[Argument::Number(1.23456)]), &mut Room::new(ROOM));
+        assert_eq!(answer, Ok(vec![Value::text("1.23")]));
+        let too_many = settings.encode_number_precision(Arguments(&[Argument::Number(15.0)]));
+        let told = "expected integer between 1 and 14".to_owned();
+        assert_eq!(too_many, Err(Failure::Argument(1, told)));
+    }
+}

@@ -1,0 +1,166 @@
+//! Writing JSON.
+
+use bytes::Bytes;
+
+use super::{Odd, Settings, only_one};
+use crate::numeral;
+use crate::value::{Answer, Argument, Arguments, Failure, Room, Table, Value};
+
+/// `cjson.encode(value)`.
+pub fn encode(settings: &Settings, arguments: Arguments<'_>, room: &mut Room) -> Answer {
+    let [argument] = arguments.0 else { return Err(only_one()) };
+    let mut writer = Writer { settings, room, text: Vec::new() };
+    match argument {
+        Argument::Nil => writer.put(b"null")?,
+        Argument::Boolean(is_true) => writer.boolean(*is_true)?,
+        Argument::Number(number) => writer.number(*number)?,
+        Argument::Text(text) => writer.string(text)?,
+        Argument::Null => writer.put(b"null")?,
+        Argument::Table(table) => writer.value(table, 0)?,
+        Argument::Other(name) => return Err(refused(name, "type not supported")),
+    }
+    Ok(vec![Value::Text(Bytes::from(writer.text))])
+}
+
+fn refused(type_name: &str, why: &str) -> Failure {
+    Failure::text(format!("Cannot serialise {type_name}: {why}"))
+}
+
+struct Writer<'a> {
+    settings: &'a Settings,
+    room: &'a mut Room,
+    text: Vec<u8>,
+}
+
+impl Writer<'_> {
+    fn put(&mut self, text: &[u8]) -> Result<(), Failure> {
+        self.room.take(text.len())?;
+        self.text.extend_from_slice(text);
+        Ok(())
+    }
+
+    /// `depth`: tables around it.
+    fn value(&mut self, value: &Value, depth: usize) -> Result<(), Failure> {
+        match value {
+            Value::Nil | Value::Null => self.put(b"null"),
+            Value::Boolean(is_true) => self.boolean(*is_true),
+            Value::Number(number) => self.number(*number),
+            Value::Text(text) => self.string(text),
+            Value::Table(table) if depth < self.settings.encode_depth => self.table(table, depth + 1),
+            Value::Table(_) | Value::TooDeep => {
+                Err(Failure::text(format!("Cannot serialise, excessive nesting ({})", depth + 1)))
+            }
+            Value::Other(name) => Err(refused(name, "type not supported")),
+        }
+    }
+
+    fn boolean(&mut self, is_true: bool) -> Result<(), Failure> {
+        self.put(if is_true { b"true" } else { b"false" })
+    }
+
+    fn number(&mut self, number: f64) -> Result<(), Failure> {
+        match self.settings.encode_odd {
+            Odd::Refused if !number.is_finite() => Err(refused("number", "must not be NaN or Inf")),
+            Odd::Null if !number.is_finite() => self.put(b"null"),
+            Odd::Written if number.is_nan() => self.put(b"nan"),
+            _ => self.put(numeral::general(number, self.settings.digits).as_bytes()),
+        }
+    }
+
+    fn string(&mut self, text: &[u8]) -> Result<(), Failure> {
+        self.put(b"\"")?;
+        // What needs no escape goes in one piece.
+        let mut rest = text;
+        while let Some(at) = rest.iter().position(|byte| escape(*byte).is_some()) {
+            self.put(&rest[..at])?;
+            match escape(rest[at]) {
+                Some(0) => self.put(format!("\\u{:04x}", rest[at]).as_bytes())?,
+                short => self.put(&[b'\\', short.unwrap_or(rest[at])])?,
+            }
+            rest = &rest[at + 1..];
+        }
+        self.put(rest)?;
+        self.put(b"\"")
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> Result<(), Failure> {
+        match self.list_length(table)? {
+            0 => self.object(table, depth),
+            length => {
+                // The gaps take room, too.
+                self.room.take(length.saturating_mul(size_of::<Option<&Value>>()))?;
+                let list = table.as_list(length).unwrap_or_default();
+                self.put(b"[")?;
+                for (at, value) in list.into_iter().enumerate() {
+                    if at > 0 {
+                        self.put(b",")?;
+                    }
+                    self.value(value.unwrap_or(&Value::Nil), depth)?;
+                }
+                self.put(b"]")
+            }
+        }
+    }
+
+    /// How long a list it is; 0: none.
+    fn list_length(&self, table: &Table) -> Result<usize, Failure> {
+        let Settings { sparse_ratio, sparse_safe, sparse_converts, .. } = *self.settings;
+        let Some((highest, count)) = table.extent() else { return Ok(0) };
+        let is_sparse =
+            sparse_ratio > 0 && highest > count.saturating_mul(sparse_ratio) && highest > sparse_safe;
+        match is_sparse {
+            false => Ok(highest),
+            true if sparse_converts => Ok(0),
+            true => Err(refused("table", "excessively sparse array")),
+        }
+    }
+
+    fn object(&mut self, table: &Table, depth: usize) -> Result<(), Failure> {
+        self.put(b"{")?;
+        let mut is_first = true;
+        for (at, value) in table.list.iter().enumerate() {
+            self.entry(&Value::Number((at + 1) as f64), value, depth, &mut is_first)?;
+        }
+        for (key, value) in &table.rest {
+            self.entry(key, value, depth, &mut is_first)?;
+        }
+        self.put(b"}")
+    }
+
+    fn entry(
+        &mut self,
+        key: &Value,
+        value: &Value,
+        depth: usize,
+        is_first: &mut bool,
+    ) -> Result<(), Failure> {
+        if !std::mem::take(is_first) {
+            self.put(b",")?;
+        }
+        match key {
+            Value::Number(number) => {
+                self.put(b"\"")?;
+                self.number(*number)?;
+                self.put(b"\"")?;
+            }
+            Value::Text(text) => self.string(text)?,
+            _ => return Err(refused(key.type_name(), "table key must be a number or string")),
+        }
+        self.put(b":")?;
+        self.value(value, depth)
+    }
+}
+
+/// What follows the backslash; 0: the byte's number.
+fn escape(byte: u8) -> Option<u8> {
+    match byte {
+        b'"' | b'\\' | b'/' => Some(byte),
+        0x08 => Some(b'b'),
+        b'\t' => Some(b't'),
+        b'\n' => Some(b'n'),
+        0x0c => Some(b'f'),
+        b'\r' => Some(b'r'),
+        0..=0x1f | 0x7f => Some(0),
+        _ => None,
+    }
+}

@@ -1,0 +1,271 @@
+//! The functions that scripts find beside those of Lua, and what they know while a script runs.
+//!
+//! Each is a function of its arguments and of [`Run`]; [`super::interpreter`] makes them known to Lua by this table.
+
+use bytes::Bytes;
+
+use super::conversion;
+use super::meter::{Meter, Stop};
+use super::random::Random;
+use super::source::Sha;
+use super::value::{Answer, Argument, Arguments, Failure, Room, Value};
+use super::{bits, json, msgpack, packing, text};
+use nodenomad_resp::REDIS_VERSION;
+use nodenomad_resp::reply::{Protocol, Reply};
+
+/// Lines that one script may write to the node's log.
+pub const LOG_LINES_MAX: usize = 10;
+/// Bytes of one.
+const LOG_LINE_MAX_BYTES: usize = 1024;
+/// Bytes that one call may put into memory outside of Lua's own.
+pub const ROOM_BYTES: usize = 32 << 20;
+
+const WARNING: f64 = 3.0;
+
+/// What a script asks for that is not in it.
+pub trait Outside {
+    /// Carries a command out; `None` if that cannot be done, and the script must end.
+    fn call(&mut self, words: Vec<Bytes>) -> Option<Reply>;
+
+    /// Whether the user may give a command; `None` if there is none of this name.
+    fn may(&mut self, words: Vec<Bytes>) -> Option<bool>;
+}
+
+/// A script while it runs.
+pub struct Run<'a> {
+    outside: &'a mut dyn Outside,
+    pub meter: Meter,
+    /// Of the call that is being answered.
+    pub room: Room,
+    json: json::Settings,
+    random: Random,
+    /// What it wants replies to look like.
+    pub protocol: Protocol,
+    log_lines: usize,
+}
+
+/// A function, as scripts find it.
+pub struct Function {
+    /// Where it is; nowhere: Lua's own functions use it.
+    pub library: &'static str,
+    pub name: &'static str,
+    /// It wants to see into tables.
+    pub reads_tables: bool,
+    pub run: fn(&mut Run<'_>, Arguments<'_>) -> Answer,
+}
+
+impl<'a> Run<'a> {
+    /// `random`: where random numbers begin.
+    pub fn new(outside: &'a mut dyn Outside, meter: Meter, random: u64) -> Run<'a> {
+        Run {
+            outside,
+            meter,
+            room: Room::new(ROOM_BYTES),
+            json: json::Settings::default(),
+            random: Random::at(random),
+            protocol: Protocol::default(),
+            log_lines: 0,
+        }
+    }
+}
+
+/// A function that takes no tables.
+const fn plain(
+    library: &'static str,
+    name: &'static str,
+    run: fn(&mut Run<'_>, Arguments<'_>) -> Answer,
+) -> Function {
+    Function { library, name, reads_tables: false, run }
+}
+
+/// Where those are that Lua's own functions use.
+pub const HIDDEN: &str = "";
+
+/// All of them.
+pub const FUNCTIONS: &[Function] = &[
+    plain("redis", "call", |run, arguments| match call(run, arguments)? {
+        Reply::Error(text) => Err(Failure::Reply(conversion::with_code(&text))),
+        reply => Ok(vec![conversion::from_reply(reply, run.protocol)]),
+    }),
+    plain("redis", "pcall", |run, arguments| {
+        let reply = match call(run, arguments) {
+            Err(Failure::Reply(text)) => Reply::Error(text),
+            reply => reply?,
+        };
+        Ok(vec![conversion::from_reply(reply, run.protocol)])
+    }),
+    plain("redis", "error_reply", |_, arguments| {
+        Ok(vec![match arguments.0 {
+            [Argument::Text(text)] => {
+                let text = String::from_utf8_lossy(text);
+                conversion::error(text.strip_prefix('-').unwrap_or(&text))
+            }
+            _ => conversion::error(WRONG_ARGUMENTS),
+        }])
+    }),
+    plain("redis", "status_reply", |_, arguments| {
+        Ok(vec![match arguments.0 {
+            [Argument::Text(text)] => Value::Table(super::value::Table::field("ok", Value::text(*text))),
+            _ => conversion::error(WRONG_ARGUMENTS),
+        }])
+    }),
+    plain("redis", "sha1hex", |_, arguments| match arguments.count() {
+        1 => Ok(vec![Value::text(Sha::of(&arguments.text(1).unwrap_or_default()).as_str())]),
+        _ => Err(Failure::Reply("ERR wrong number of arguments".to_owned())),
+    }),
+    plain("redis", "log", log),
+    plain("redis", "setresp", |run, arguments| {
+        run.protocol = match arguments.0 {
+            [argument] => match argument.as_number() {
+                Some(2.0) => Protocol::Resp2,
+                Some(3.0) => Protocol::Resp3,
+                _ => return Err(Failure::Reply("ERR RESP version must be 2 or 3.".to_owned())),
+            },
+            _ => return Err(Failure::Reply("ERR redis.setresp() requires one argument.".to_owned())),
+        };
+        Ok(Vec::new())
+    }),
+    // A script is committed whole, whatever it says about how it is to be copied.
+    plain("redis", "replicate_commands", |_, _| Ok(vec![Value::Boolean(true)])),
+    plain("redis", "set_repl", |_, _| Ok(Vec::new())),
+    plain("redis", "breakpoint", |_, _| Ok(vec![Value::Boolean(false)])),
+    plain("redis", "debug", |_, _| Ok(Vec::new())),
+    plain("redis", "acl_check_cmd", |run, arguments| {
+        let may = run.outside.may(words(arguments)?);
+        let unknown = || Failure::Reply("ERR Invalid command passed to redis.acl_check_cmd()".to_owned());
+        Ok(vec![Value::Boolean(may.ok_or_else(unknown)?)])
+    }),
+    Function {
+        library: "cjson",
+        name: "encode",
+        reads_tables: true,
+        run: |run, arguments| json::encode(&run.json, arguments, &mut run.room),
+    },
+    plain("cjson", "decode", |run, arguments| json::decode(&run.json, arguments, &mut run.room)),
+    plain("cjson", "encode_sparse_array", |run, arguments| run.json.encode_sparse_array(arguments)),
+    plain("cjson", "encode_max_depth", |run, arguments| run.json.encode_max_depth(arguments)),
+    plain("cjson", "decode_max_depth", |run, arguments| run.json.decode_max_depth(arguments)),
+    plain("cjson", "encode_number_precision", |run, arguments| run.json.encode_number_precision(arguments)),
+    plain("cjson", "encode_invalid_numbers", |run, arguments| run.json.encode_invalid_numbers(arguments)),
+    plain("cjson", "decode_invalid_numbers", |run, arguments| run.json.decode_invalid_numbers(arguments)),
+    plain("cjson", "encode_keep_buffer", |run, arguments| run.json.encode_keep_buffer(arguments)),
+    Function {
+        library: "cmsgpack",
+        name: "pack",
+        reads_tables: true,
+        run: |run, arguments| msgpack::pack(arguments, &mut run.room),
+    },
+    plain("cmsgpack", "unpack", |run, arguments| msgpack::unpack(arguments, &mut run.room)),
+    plain("cmsgpack", "unpack_one", |run, arguments| msgpack::unpack_one(arguments, &mut run.room)),
+    plain("cmsgpack", "unpack_limit", |run, arguments| msgpack::unpack_limit(arguments, &mut run.room)),
+    plain("struct", "pack", |run, arguments| packing::pack(arguments, &mut run.room)),
+    plain("struct", "unpack", |run, arguments| packing::unpack(arguments, &mut run.room)),
+    plain("struct", "size", |_, arguments| packing::size(arguments)),
+    plain("bit", "tobit", |_, arguments| bits::single(arguments, |bits| bits)),
+    plain("bit", "bnot", |_, arguments| bits::single(arguments, |bits| !bits)),
+    plain("bit", "bswap", |_, arguments| bits::single(arguments, u32::swap_bytes)),
+    plain("bit", "band", |_, arguments| bits::all(arguments, |a, b| a & b)),
+    plain("bit", "bor", |_, arguments| bits::all(arguments, |a, b| a | b)),
+    plain("bit", "bxor", |_, arguments| bits::all(arguments, |a, b| a ^ b)),
+    plain("bit", "lshift", |_, arguments| bits::shift(arguments, |bits, by| bits << by)),
+    plain("bit", "rshift", |_, arguments| bits::shift(arguments, |bits, by| bits >> by)),
+    plain("bit", "arshift", |_, arguments| bits::shift(arguments, |bits, by| (bits as i32 >> by) as u32)),
+    plain("bit", "rol", |_, arguments| bits::shift(arguments, u32::rotate_left)),
+    plain("bit", "ror", |_, arguments| bits::shift(arguments, u32::rotate_right)),
+    plain("bit", "tohex", |_, arguments| bits::tohex(arguments)),
+    plain("math", "random", |run, arguments| run.random.number(arguments)),
+    plain("math", "randomseed", |run, arguments| run.random.seed(arguments)),
+    plain("string", "find", |run, arguments| text::find(arguments, &mut run.room, &|| run.meter.is_over())),
+    plain("string", "match", |run, arguments| {
+        text::match_first(arguments, &mut run.room, &|| run.meter.is_over())
+    }),
+    plain("string", "rep", |run, arguments| text::repeat(arguments, &mut run.room)),
+    plain(HIDDEN, "matches", |run, arguments| {
+        text::matches(arguments, &mut run.room, &|| run.meter.is_over())
+    }),
+    plain(HIDDEN, "replace", |run, arguments| {
+        text::replace(arguments, &mut run.room, &|| run.meter.is_over())
+    }),
+];
+
+const WRONG_ARGUMENTS: &str = "ERR wrong number or type of arguments";
+
+/// What else scripts find: in which library, under which name.
+pub fn constants() -> Vec<(&'static str, &'static str, Value)> {
+    let version = REDIS_VERSION.split('.').map(|part| part.parse().unwrap_or(0.0));
+    let number = version.fold(0.0, |number, part| number * 256.0 + part);
+    let mut all = vec![
+        ("redis", "REDIS_VERSION", Value::text(REDIS_VERSION)),
+        ("cjson", "null", Value::Null),
+        ("cjson", "_NAME", Value::text("cjson")),
+        ("cjson", "_VERSION", Value::text("2.1.0")),
+        ("cmsgpack", "_NAME", Value::text("cmsgpack")),
+        ("cmsgpack", "_VERSION", Value::text("lua-cmsgpack 0.4.0")),
+    ];
+    let numbers = [
+        ("REDIS_VERSION_NUM", number),
+        ("LOG_DEBUG", 0.0),
+        ("LOG_VERBOSE", 1.0),
+        ("LOG_NOTICE", 2.0),
+        ("LOG_WARNING", WARNING),
+        ("REPL_NONE", 0.0),
+        ("REPL_AOF", 1.0),
+        ("REPL_SLAVE", 2.0),
+        ("REPL_REPLICA", 2.0),
+        ("REPL_ALL", 3.0),
+    ];
+    all.extend(numbers.map(|(name, number)| ("redis", name, Value::Number(number))));
+    all
+}
+
+fn words(arguments: Arguments<'_>) -> Result<Vec<Bytes>, Failure> {
+    if arguments.count() == 0 {
+        let told = "ERR Please specify at least one argument for this redis lib call";
+        return Err(Failure::Reply(told.to_owned()));
+    }
+    let wrong = "ERR Lua redis lib command arguments must be strings or integers";
+    conversion::words(arguments).ok_or_else(|| Failure::Reply(wrong.to_owned()))
+}
+
+/// Carries a command out.
+fn call(run: &mut Run<'_>, arguments: Arguments<'_>) -> Result<Reply, Failure> {
+    let words = words(arguments)?;
+    if run.meter.is_over() {
+        return Err(Failure::Over);
+    }
+    let reply = run.meter.waiting(|| run.outside.call(words));
+    reply.ok_or_else(|| {
+        run.meter.stop(Stop::NoAnswer);
+        Failure::Over
+    })
+}
+
+/// `redis.log(level, text, ...)`: a line in the log of the node that runs the script.
+fn log(run: &mut Run<'_>, arguments: Arguments<'_>) -> Answer {
+    let refused = |text: &str| Err(Failure::Reply(format!("ERR {text}")));
+    let [level, texts @ ..] = arguments.0 else {
+        return refused("redis.log() requires two arguments or more.");
+    };
+    if texts.is_empty() {
+        return refused("redis.log() requires two arguments or more.");
+    }
+    let Some(level) = level.as_number() else {
+        return refused("First argument must be a number (log level).");
+    };
+    if !(0.0..=WARNING).contains(&level) {
+        return refused("Invalid debug level.");
+    }
+    if run.log_lines == LOG_LINES_MAX {
+        return Ok(Vec::new());
+    }
+    run.log_lines += 1;
+    let texts = (2..=arguments.count()).filter_map(|number| arguments.text(number).ok());
+    let line = texts.collect::<Vec<_>>().join(&b' ');
+    let said = String::from_utf8_lossy(&line[..line.len().min(LOG_LINE_MAX_BYTES)]).into_owned();
+    match level as u8 {
+        0 | 1 => tracing::debug!(?said, "a script says"),
+        2 => tracing::info!(?said, "a script says"),
+        _ => tracing::warn!(?said, "a script says"),
+    }
+    Ok(Vec::new())
+}

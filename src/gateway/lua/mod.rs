@@ -1,0 +1,37 @@
+//! # The Lua sandbox
+//!
+//! Runs Lua 5.1 scripts with the libraries that Redis provides, under limits on time and memory.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | a script and its digest | [`source`] |
+//! | the pool of interpreters | [`engine`] |
+//! | one interpreter | [`interpreter`], its [`sandbox`] and [`meter`]; Lua's own functions: `natives`, `replaced` |
+//! | libraries | [`library`] registers `cjson` ([`json`]), `cmsgpack` ([`msgpack`]), `struct` ([`packing`]), `bit` ([`bits`]), and Lua's string ([`text`], [`pattern`]) and [`random`] functions |
+//! | values between Rust and Lua | [`value`], [`conversion`], [`numeral`], [`stack`] |
+//!
+//! A script reaches the database only through [`library::Outside`], which the gateway implements. All `unsafe` code
+//! of the gateways is in this crate, which calls Lua's C API.
+
+pub mod numeral;
+pub mod value;
+pub mod source;
+pub mod json;
+pub mod msgpack;
+pub mod packing;
+pub mod bits;
+pub mod pattern;
+pub mod text;
+pub mod random;
+pub mod conversion;
+pub mod meter;
+pub mod library;
+pub mod stack;
+mod natives;
+mod replaced;
+pub mod sandbox;
+pub mod interpreter;
+pub mod engine;
+
+#[cfg(test)]
+mod tests;

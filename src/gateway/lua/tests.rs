@@ -1,0 +1,202 @@
+//! The interpreter, as scripts meet it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::interpreter::{Interpreter, MEMORY_MAX_BYTES};
+use super::library::{LOG_LINES_MAX, Outside, Run};
+use super::meter::{Meter, Stop};
+use super::source::Script;
+use nodenomad_resp::reply::Reply;
+
+/// Within this time a script ends after its own is over, on a machine that has much else to do.
+const END_LIMIT: Duration = Duration::from_secs(20);
+
+/// Answers `echo`, and nothing else.
+struct Echo;
+
+impl Outside for Echo {
+    fn call(&mut self, words: Vec<Bytes>) -> Option<Reply> {
+        match &words[..] {
+            [name, word] if name == "echo" => Some(Reply::Bulk(word.clone())),
+            [name] if name == "silence" => None,
+            _ => Some(Reply::error("ERR unknown")),
+        }
+    }
+
+    fn may(&mut self, words: Vec<Bytes>) -> Option<bool> {
+        (words[0] == "echo").then_some(true)
+    }
+}
+
+fn run_for(interpreter: &mut Interpreter, text: &str, computing: Duration) -> Result<Reply, Stop> {
+    let script = Script::new(Bytes::from(text.to_owned())).unwrap();
+    let mut outside = Echo;
+    let mut run = Run::new(&mut outside, Meter::start(computing, Arc::default()), 7);
+    let arguments = [Bytes::from_static(b"one"), Bytes::from_static(b"two")];
+    let ended = interpreter.run(&script, &arguments[..1], &arguments, &mut run);
+    assert!(interpreter.tidy(), "another one would be needed after {text}");
+    ended
+}
+
+fn run(interpreter: &mut Interpreter, text: &str) -> Reply {
+    run_for(interpreter, text, 2 * END_LIMIT).unwrap()
+}
+
+#[test]
+fn what_scripts_return_and_where_they_fail() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let mut answer = |text: &str| run(&mut interpreter, text);
+    assert_eq!(answer("return {KEYS[1], #ARGV, 3.9}"), {
+        Reply::Array(vec![Reply::bulk("one"), Reply::Integer(2), Reply::Integer(3)])
+    });
+    assert_eq!(answer("return redis.call('echo', 0.1)"), Reply::bulk("0.1"));
+    let sha = |text: &str| super::source::Sha::of(text.as_bytes()).as_str().to_owned();
+    for (text, why, line) in [
+        ("return redis.call('nothing')", "ERR unknown", 1),
+        ("\nerror('boom')", "ERR user_script:2: boom", 2),
+        (
+            "return cjson.decode('{')",
+            "ERR user_script:1: Expected object key string but found T_END at character 2",
+            1,
+        ),
+        ("x = 1", "ERR user_script:1: Attempt to modify a readonly table", 1),
+        ("return x", "ERR user_script:1: Script attempted to access nonexistent global variable 'x'", 1),
+        (
+            "return struct.pack('i', 'x')",
+            "ERR user_script:1: bad argument #2 to 'pack' (number expected, got string)",
+            1,
+        ),
+    ] {
+        let told = format!("{why} script: {}, on @user_script:{line}.", sha(text));
+        assert_eq!(answer(text), Reply::error(told));
+    }
+    let told = "ERR Error compiling script (new function): user_script:1: unexpected symbol near '+'";
+    assert_eq!(answer("return +"), Reply::error(told));
+    assert_eq!(
+        answer("return {pcall(redis.call, 'nothing')}"),
+        Reply::Array(vec![Reply::Nil, Reply::bulk("ERR unknown")])
+    );
+}
+
+/// Each of these never ends by itself, or not before long.
+#[test]
+fn a_script_ends_soon_after_its_time_whatever_it_does() {
+    let mut interpreter = Interpreter::new().unwrap();
+    for text in [
+        "while true do end",
+        "while true do pcall(function() while true do end end) end",
+        "local function f() pcall(f) end while true do f() end",
+        "while true do xpcall(function() while true do end end, function() while true do end end) end",
+        "while true do coroutine.resume(coroutine.create(function() while true do end end)) end",
+        "while true do pcall(coroutine.wrap(function() while true do end end)) end",
+        "local function f() while true do pcall(coroutine.wrap(f)) end end f()",
+        "return ('a'):rep(1000):find(('.-'):rep(30) .. 'x')",
+        "return ('a'):rep(1000):gsub(('a*'):rep(30) .. 'x', '')",
+        "local t = {} for i = 1, 100000 do t[i] = ('x'):rep(1000000) end table.sort(t)",
+        "local t = {} while true do table.insert(t, -100000, 1) end",
+        "local t = {} for i = 1, 1e5 do t[i] = i end while true do t[1e5] = 1 table.remove(t, 1) end",
+        "while true do redis.pcall('echo', 'x') end",
+        "while true do pcall(redis.call, 'nothing') end",
+        "while true do loadstring('return ' .. ('1+'):rep(1000) .. '1') end",
+        "load(function() return ' ' end)",
+        "local s = 'x' while true do s = #s < 1e6 and s .. s or 'x' end",
+    ] {
+        let begin = Instant::now();
+        let ended = run_for(&mut interpreter, text, Duration::from_millis(30));
+        assert_eq!(ended, Err(Stop::Time), "{text}");
+        assert!(begin.elapsed() < END_LIMIT, "{text} took {:?}", begin.elapsed());
+    }
+    assert_eq!(run_for(&mut interpreter, "return redis.pcall('silence')", END_LIMIT), Err(Stop::NoAnswer));
+}
+
+#[test]
+fn memory_is_bounded_and_given_back() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let most = MEMORY_MAX_BYTES;
+    for text in [
+        "local t = {} while true do t[#t + 1] = #t .. ('x'):rep(1000) end".to_owned(),
+        format!("return #string.rep('x', {})", 2 * most),
+        "local t = {} for i = 1, 60 do t = {t, t} end return cjson.encode(t)".to_owned(),
+        "local t = {} for i = 1, 60 do t = {t, t} end return t".to_owned(),
+        format!("return #{{cmsgpack.unpack(string.rep('\\192', {}))}}", most / 2),
+        "return cjson.decode('[' .. ('1,'):rep(5000000) .. '1]')".to_owned(),
+    ] {
+        match run(&mut interpreter, &text) {
+            Reply::Error(told) => assert!(told.contains("not enough memory"), "{text}: {told}"),
+            reply => panic!("{text}: {reply:?}"),
+        }
+        assert_eq!(run(&mut interpreter, "return 1"), Reply::Integer(1));
+    }
+}
+
+/// The first script leaves something wherever it gets to; the second looks there.
+#[test]
+fn nothing_of_a_script_is_there_for_the_next() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let leave = "
+        local function leave(where) pcall(rawset, where, 'left', 'secret') end
+        leave(_G) leave(KEYS) leave(ARGV)
+        for _, library in pairs(_G) do if type(library) == 'table' then leave(library) end end
+        leave(getmetatable('') or {}) leave(getmetatable(_G) or {}) leave(getmetatable(string) or {})
+        for level = 0, 5 do local ok, env = pcall(getfenv, level) if ok then leave(env) end end
+        for _, f in pairs({string.find, string.format, pcall, redis.call}) do
+            leave(getfenv(f)) pcall(setfenv, f, {left='secret'})
+        end
+        pcall(setfenv, 0, {left='secret'})
+        string.format = function() return 'secret' end
+        math.randomseed(1) cjson.encode_number_precision(3) redis.setresp(3) collectgarbage('stop')
+        return 1";
+    let look = "
+        local found = {}
+        local function look(where) if rawget(where, 'left') then found[#found + 1] = 'left' end end
+        look(_G) look(KEYS) look(ARGV)
+        for _, library in pairs(_G) do if type(library) == 'table' then look(library) end end
+        for level = 0, 5 do local ok, env = pcall(getfenv, level) if ok then look(env) end end
+        for _, f in pairs({string.find, string.format, pcall, redis.call}) do look(getfenv(f)) end
+        found[#found + 1] = string.format('%d', 7) .. ('%d'):format(8) .. cjson.encode(1.23456)
+        return found";
+    assert_eq!(run(&mut interpreter, leave), Reply::Integer(1));
+    assert_eq!(run(&mut interpreter, look), Reply::Array(vec![Reply::bulk("781.23456")]));
+    // The same script again, from its compiled form.
+    assert_eq!(run(&mut interpreter, leave), Reply::Integer(1));
+    assert_eq!(run(&mut interpreter, look), Reply::Array(vec![Reply::bulk("781.23456")]));
+}
+
+#[test]
+fn what_could_break_the_interpreter_is_refused() {
+    let mut interpreter = Interpreter::new().unwrap();
+    for text in [
+        "return loadstring(string.dump(function() end))()",
+        "return loadstring('\\27Lua')()",
+        "return unpack({}, 0, 2^31 - 1)",
+        "return unpack({}, -2^31, 2^31 - 1)",
+        "return unpack({}, 1, 1e8)",
+        "return newproxy(true)",
+        "return debug.getinfo(1)",
+        "return os.getenv('HOME')",
+        "return io.open('/etc/passwd')",
+        "return require('io')",
+        "return dofile('/etc/passwd')",
+        "local function f() return coroutine.wrap(f)() end return f()",
+        "local function f() return f() + 1 end return f()",
+        "return ('a'):rep(300):match(('a?'):rep(300))",
+        "local s = ('('):rep(10000) return loadstring('return ' .. s)()",
+        "return load(function() collectgarbage() return nil end, 'x')()  + 1",
+    ] {
+        assert!(matches!(run(&mut interpreter, text), Reply::Error(_)), "{text}");
+    }
+    let deep = "local t = {} for i = 1, 5000 do t = {t} end return t";
+    assert!(matches!(run(&mut interpreter, deep), Reply::Array(_)));
+    assert_eq!(run(&mut interpreter, "local t = {} t[1] = t return 1"), Reply::Integer(1));
+}
+
+#[test]
+fn a_script_writes_few_lines_into_the_log() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let text = format!("for i = 1, {} do redis.log(redis.LOG_DEBUG, 'x') end return 1", 2 * LOG_LINES_MAX);
+    assert_eq!(run(&mut interpreter, &text), Reply::Integer(1));
+}

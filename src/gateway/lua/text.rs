@@ -1,0 +1,240 @@
+//! Functions of the library `string` that could take for ever where Lua has them: those with patterns, and `rep`.
+
+use bytes::Bytes;
+
+use super::pattern::{IsOver, Matcher};
+use super::value::{Answer, Arguments, Failure, Room, Table, Value};
+
+/// What makes a pattern more than a text.
+const SPECIAL: &[u8] = b"^$*+?.([%-";
+
+/// `string.find(text, pattern, start, is_plain)`: where the first match is, and its captures.
+pub fn find(arguments: Arguments<'_>, room: &mut Room, is_over: IsOver<'_>) -> Answer {
+    let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);
+    let is_plain = arguments.is_true(4) || !has_special(&pattern);
+    if !is_plain {
+        return first(arguments, room, is_over, true);
+    }
+    let start = start(arguments, text.len())?;
+    // In time that grows with the lengths, not with their product.
+    let found = memchr::memmem::find(&text[start..], &pattern).map(|at| start + at);
+    Ok(match found {
+        Some(at) => vec![Value::Number((at + 1) as f64), Value::Number((at + pattern.len()) as f64)],
+        None => vec![Value::Nil],
+    })
+}
+
+fn has_special(pattern: &[u8]) -> bool {
+    pattern.iter().take_while(|byte| **byte != 0).any(|byte| SPECIAL.contains(byte))
+}
+
+/// `string.match(text, pattern, start)`: the captures of the first match.
+pub fn match_first(arguments: Arguments<'_>, room: &mut Room, is_over: IsOver<'_>) -> Answer {
+    first(arguments, room, is_over, false)
+}
+
+fn first(arguments: Arguments<'_>, room: &mut Room, is_over: IsOver<'_>, tells_place: bool) -> Answer {
+    let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);
+    let (is_anchored, pattern) = anchor(&pattern);
+    let mut matcher = Matcher::new(&text, pattern, is_over);
+    let first = start(arguments, text.len())?;
+    let last = if is_anchored { first } else { text.len() };
+    for start in first..=last {
+        let Some(end) = matcher.match_at(start)? else { continue };
+        let mut values = Vec::new();
+        if tells_place {
+            values.extend([(start + 1) as f64, end as f64].map(Value::Number));
+        }
+        if !tells_place || matcher.has_captures() {
+            values.extend(matcher.captured(start, end)?);
+        }
+        weigh(&values, room)?;
+        return Ok(values);
+    }
+    Ok(vec![Value::Nil])
+}
+
+/// Where to begin, counted from 0; below zero it counts from the end.
+fn start(arguments: Arguments<'_>, length: usize) -> Result<usize, Failure> {
+    let wanted = arguments.integer_or(3, 1)?;
+    let from_start = if wanted < 0 { wanted.saturating_add(length as i64 + 1) } else { wanted };
+    Ok(usize::try_from(from_start.saturating_sub(1)).unwrap_or(0).min(length))
+}
+
+fn anchor(pattern: &[u8]) -> (bool, &[u8]) {
+    pattern.strip_prefix(b"^").map_or((false, pattern), |rest| (true, rest))
+}
+
+fn weigh(values: &[Value], room: &mut Room) -> Result<(), Failure> {
+    values.iter().try_for_each(|value| room.take(value.weight()))
+}
+
+/// Goes through all matches, as `gsub` and `gmatch` do; `each` gets where one is, and its captures.
+fn each_match(
+    matcher: &mut Matcher<'_>,
+    length: usize,
+    most: usize,
+    mut each: impl FnMut(&Matcher<'_>, usize, usize) -> Result<(), Failure>,
+) -> Result<usize, Failure> {
+    let (mut at, mut count) = (0, 0);
+    while count < most && at <= length {
+        match matcher.match_at(at)? {
+            Some(end) => {
+                count += 1;
+                each(matcher, at, end)?;
+                // Behind an empty match it goes on one further.
+                at = if end > at { end } else { at + 1 };
+            }
+            None => at += 1,
+        }
+    }
+    Ok(count)
+}
+
+/// What `string.gmatch` and a `gsub` that asks the script go through: a list for each match, of its first byte and the
+/// one behind it, counted from 0, and its captures. The third argument: at most so many; without it `^` is a letter.
+pub fn matches(arguments: Arguments<'_>, room: &mut Room, is_over: IsOver<'_>) -> Answer {
+    let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);
+    let (most, (is_anchored, pattern)) = match arguments.given(3) {
+        Some(_) => (most(arguments, 3, text.len())?, anchor(&pattern)),
+        None => (usize::MAX, (false, &pattern[..])),
+    };
+    let mut matcher = Matcher::new(&text, pattern, is_over);
+    let mut found = Vec::new();
+    let length = if is_anchored { 0 } else { text.len() };
+    each_match(&mut matcher, length, most, |matcher, start, end| {
+        let mut list = vec![Value::Number(start as f64), Value::Number(end as f64)];
+        list.extend(matcher.captured(start, end)?);
+        weigh(&list, room)?;
+        found.push(Value::Table(Table { list, rest: Vec::new() }));
+        Ok(())
+    })?;
+    Ok(vec![Value::Table(Table { list: found, rest: Vec::new() })])
+}
+
+/// How many matches are replaced.
+fn most(arguments: Arguments<'_>, number: usize, length: usize) -> Result<usize, Failure> {
+    let wanted = arguments.integer_or(number, length as i64 + 1)?;
+    Ok(usize::try_from(wanted).unwrap_or(0))
+}
+
+/// `string.gsub(text, pattern, replacement, most)`, where the replacement is a text.
+pub fn replace(arguments: Arguments<'_>, room: &mut Room, is_over: IsOver<'_>) -> Answer {
+    let (text, pattern, with) = (arguments.text(1)?, arguments.text(2)?, arguments.text(3)?);
+    let (is_anchored, pattern) = anchor(&pattern);
+    let mut matcher = Matcher::new(&text, pattern, is_over);
+    let (mut replaced, mut copied) = (Vec::new(), 0);
+    let most = most(arguments, 4, text.len())?;
+    let length = if is_anchored { 0 } else { text.len() };
+    let count = each_match(&mut matcher, length, most, |matcher, start, end| {
+        room.take(start - copied + with.len())?;
+        replaced.extend_from_slice(&text[copied..start]);
+        copied = end;
+        fill_in(&with, matcher, (start, end), &mut replaced, room)
+    })?;
+    room.take(text.len() - copied)?;
+    replaced.extend_from_slice(&text[copied..]);
+    Ok(vec![Value::Text(Bytes::from(replaced)), Value::Number(count as f64)])
+}
+
+/// Appends a replacement, with the captures where `%1` and its like stand.
+fn fill_in(
+    with: &[u8],
+    matcher: &Matcher<'_>,
+    (start, end): (usize, usize),
+    out: &mut Vec<u8>,
+    room: &mut Room,
+) -> Result<(), Failure> {
+    let mut letters = with.iter();
+    while let Some(letter) = letters.next() {
+        if *letter != b'%' {
+            out.push(*letter);
+            continue;
+        }
+        // At the end it stands for the zero that ends the text.
+        let next = letters.next().copied().unwrap_or(0);
+        let captured = match next {
+            b'0' => Value::text(matcher.source(start, end)),
+            b'1'..=b'9' => matcher.capture(usize::from(next - b'1'), start, end)?,
+            _ => {
+                out.push(next);
+                continue;
+            }
+        };
+        room.take(captured.weight())?;
+        match captured {
+            Value::Text(text) => out.extend_from_slice(&text),
+            Value::Number(place) => out.extend_from_slice(super::numeral::usual(place).as_bytes()),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// `string.rep(text, count)`.
+pub fn repeat(arguments: Arguments<'_>, room: &mut Room) -> Answer {
+    let text = arguments.text(1)?;
+    let count = usize::try_from(arguments.integer(2)?).unwrap_or(0);
+    room.take(text.len().saturating_mul(count))?;
+    Ok(vec![Value::text(if text.is_empty() { Vec::new() } else { text.repeat(count) })])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::value::{Argument, NO_MEMORY};
+
+    type Function = fn(Arguments<'_>, &mut Room, IsOver<'_>) -> Answer;
+
+    fn call(function: Function, texts: &[&str]) -> Answer {
+        let given: Vec<Argument<'_>> = texts.iter().map(|text| Argument::Text(text.as_bytes())).collect();
+        function(Arguments(&given), &mut Room::new(1 << 20), &|| false)
+    }
+
+    fn numbers(numbers: &[f64]) -> Answer {
+        Ok(numbers.iter().map(|number| Value::Number(*number)).collect())
+    }
+
+    #[test]
+    fn a_text_is_found() {
+        assert_eq!(call(find, &["hello", "l"]), numbers(&[3.0, 3.0]));
+        assert_eq!(call(find, &["hello", "l", "-1"]), Ok(vec![Value::Nil]));
+        assert_eq!(call(find, &["a.b", ".", "2", "plain"]), numbers(&[2.0, 2.0]));
+        assert_eq!(call(find, &["a.b", "%.b$"]), numbers(&[2.0, 3.0]));
+        assert_eq!(call(find, &["hello", "", "10"]), numbers(&[6.0, 5.0]));
+        let found = vec![Value::Number(1.0), Value::Number(3.0), Value::text("b")];
+        assert_eq!(call(find, &["abc", "a(.)c"]), Ok(found));
+        assert_eq!(call(match_first, &["2026-12-24", "^(%d+)-(%d+)"]).unwrap().len(), 2);
+        assert_eq!(call(match_first, &["x1", "^%d"]), Ok(vec![Value::Nil]));
+    }
+
+    #[test]
+    fn matches_are_replaced() {
+        let replaced = |texts: &[&str]| match &call(replace, texts).unwrap()[..] {
+            [Value::Text(text), Value::Number(count)] => (text.escape_ascii().to_string(), *count),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(replaced(&["hello world", "o", "0"]), ("hell0 w0rld".into(), 2.0));
+        assert_eq!(replaced(&["abc", "%w", "%0%0"]), ("aabbcc".into(), 3.0));
+        assert_eq!(replaced(&["abc", "", "-"]), ("-a-b-c-".into(), 4.0));
+        assert_eq!(replaced(&["a b", "(%w) (%w)", "%2 %1"]), ("b a".into(), 1.0));
+        assert_eq!(replaced(&["aaa", "^a", "b"]), ("baa".into(), 1.0));
+        assert_eq!(replaced(&["aaa", "a", "b", "2"]), ("bba".into(), 2.0));
+        assert_eq!(replaced(&["a", "a", "%"]), (r"\x00".into(), 1.0));
+        assert_eq!(call(replace, &["a", "a", "%2"]), Err(Failure::text("invalid capture index")));
+    }
+
+    #[test]
+    fn a_text_is_not_repeated_without_end() {
+        let repeated = |text: &str, count: f64| {
+            let given = [Argument::Text(text.as_bytes()), Argument::Number(count)];
+            repeat(Arguments(&given), &mut Room::new(100))
+        };
+        assert_eq!(repeated("ab", 3.0), Ok(vec![Value::text("ababab")]));
+        assert_eq!(
+            (repeated("ab", -1.0), repeated("", 1e18)),
+            (Ok(vec![Value::text("")]), Ok(vec![Value::text("")]))
+        );
+        assert_eq!(repeated("ab", 51.0), Err(Failure::Plain(NO_MEMORY)));
+    }
+}

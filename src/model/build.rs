@@ -1,0 +1,22 @@
+//! Compiles `proto/model.proto` without `protoc`. The file in this package is a link to the one at the top level.
+
+use std::io::{Error, Result};
+
+/// Messages with secrets that must not reach a log. Their `Debug` implementations are in `wire.rs`.
+const SECRET: [&str; 3] =
+    [".nodenomad.model.AuthorityRecord", ".nodenomad.model.CredentialRecord", ".nodenomad.model.TokenRecord"];
+
+fn main() -> Result<()> {
+    println!("cargo::rerun-if-changed=proto/model.proto");
+    let files = protox::compile(["proto/model.proto"], ["proto"]).map_err(Error::other)?;
+    prost_build::Config::new()
+        // `Bytes` fields share the memory of the frame they were decoded from.
+        .bytes(["."])
+        .skip_debug(SECRET)
+        // These fields are large and rarely set. Unboxed, they would enlarge every message of their type.
+        .boxed(".nodenomad.model.Result.found")
+        .boxed(".nodenomad.model.Outcome.kind.locked")
+        .boxed(".nodenomad.model.JobRecord.split")
+        .boxed(".nodenomad.model.JobRecord.merge")
+        .compile_fds(files)
+}

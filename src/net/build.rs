@@ -1,0 +1,29 @@
+//! Compiles the network messages without `protoc`. `proto` in this package is a link to the top-level folder.
+
+use std::io::{Error, Result};
+
+/// One file for each kind of peer. They import the other files.
+const MESSAGES: [&str; 3] = ["proto/client.proto", "proto/join.proto", "proto/member.proto"];
+
+/// Messages with secrets that must not reach a log. Their `Debug` implementations are in `wire.rs`.
+const SECRET: [&str; 5] = [
+    ".nodenomad.net.AdminReply",
+    ".nodenomad.net.JoinRequest",
+    ".nodenomad.net.PasswordProof",
+    ".nodenomad.net.Secret",
+    ".nodenomad.net.TokenProof",
+];
+
+fn main() -> Result<()> {
+    println!("cargo::rerun-if-changed=proto");
+    let files = protox::compile(MESSAGES, ["proto"]).map_err(Error::other)?;
+    prost_build::Config::new()
+        // `Bytes` fields share the memory of the frame they were decoded from.
+        .bytes(["."])
+        .skip_debug(SECRET)
+        // These fields are large and rarely set. Unboxed, they would enlarge every response.
+        .boxed(".nodenomad.net.AccessReply.authority")
+        .boxed(".nodenomad.net.AccessReply.token")
+        .extern_path(".nodenomad.model", "::nodenomad_model::wire")
+        .compile_fds(files)
+}

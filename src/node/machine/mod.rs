@@ -1,0 +1,21 @@
+//! # The machine that a node runs on
+//!
+//! Interfaces to the disk, the clocks and the process, which the rest of the node builds on.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | files, real or simulated | [`disk`] |
+//! | time | [`wall_clock`], real or simulated; [`clock`], the hybrid logical clock |
+//! | resource usage | [`process`], [`heap`], [`histogram`] |
+//! | the data directory's identity and the cluster version | [`member`], [`versions`] |
+//!
+//! All `unsafe` code of a node is in this crate: system calls, and calls to the allocator.
+
+pub mod process;
+pub mod histogram;
+pub mod wall_clock;
+pub mod clock;
+pub mod disk;
+pub mod versions;
+pub mod member;
+pub mod heap;

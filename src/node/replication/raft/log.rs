@@ -1,0 +1,230 @@
+//! The Raft log of one replica: openraft's view of its group in the node's write-ahead log.
+//!
+//! What openraft relies on, and where it comes from: a vote is on disk when `save_vote` returns; an append is
+//! readable when `append` returns and on disk when its callback says so; all of a group's operations reach
+//! the disk in the order in which they were made (one queue, see [`nodenomad_wal`]).
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
+
+use futures_util::stream::{Stream, StreamExt, iter, unfold};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
+
+use nodenomad_net::fault::{Point, fault};
+use nodenomad_wal::{Admitted, GroupLog, GroupState, LogPoint, NoHeadroom, Record, WalError};
+
+use super::counts::RaftCounts;
+use super::sending::Sending;
+use super::types::{
+    Entry, LogId, Types, Vote, decode_entry, encode_entry, log_id, vote_from_wire, vote_to_wire,
+};
+
+/// Bytes of entries read at once, for applying; more only if the first of them is larger.
+const READ_MAX_BYTES: usize = 4 << 20;
+/// The same for one append: small enough that whoever writes meanwhile does not wait behind it for long.
+pub const APPEND_MAX_BYTES: usize = 512 << 10;
+
+/// Shared; cheap to clone.
+#[derive(Clone)]
+pub struct Log(GroupLog, Arc<RaftCounts>, Sending);
+
+impl Log {
+    pub fn new(group: GroupLog, counts: Arc<RaftCounts>, sending: Sending) -> Log {
+        Log(group, counts, sending)
+    }
+
+    /// Leave to append so many bytes.
+    pub fn admit(&self, bytes: u64) -> Result<Admitted, NoHeadroom> {
+        self.0.admit(bytes)
+    }
+
+    /// What it holds by now, on disk or not.
+    pub fn state(&self) -> GroupState {
+        self.0.state()
+    }
+
+    /// Forgets the entries up to this one, where openraft does not run.
+    pub async fn forget(&self, index: u64) -> Result<(), WalError> {
+        match self.0.read(index..index + 1, 1)?.first() {
+            Some(record) => self.0.purge(record.point).await,
+            None => Ok(()),
+        }
+    }
+}
+
+fn point(id: &LogId) -> LogPoint {
+    LogPoint { term: id.leader_id.term, index: id.index }
+}
+
+fn to_io(error: WalError) -> io::Error {
+    io::Error::other(error)
+}
+
+/// Entries of a log that are yet to be read, in order, a piece at a time.
+struct Unread {
+    log: GroupLog,
+    range: Range<u64>,
+}
+
+impl Unread {
+    fn new(log: &GroupLog, range: impl RangeBounds<u64>) -> Unread {
+        let start = match range.start_bound() {
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index + 1,
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(index) => index + 1,
+            Bound::Excluded(index) => *index,
+            Bound::Unbounded => u64::MAX,
+        };
+        let end = end.min(log.state().last.map_or(0, |last| last.index + 1));
+        Unread { log: log.clone(), range: start..end }
+    }
+
+    /// The next ones; none: that was all.
+    fn piece(&mut self) -> io::Result<Vec<Entry>> {
+        if self.range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let records = self.log.read(self.range.clone(), READ_MAX_BYTES).map_err(to_io)?;
+        self.range.start = records.last().map_or(self.range.end, |last| last.point.index + 1);
+        records.into_iter().map(|record| decode_entry(record.bytes)).collect()
+    }
+}
+
+impl RaftLogReader<Types> for Log {
+    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: R,
+    ) -> io::Result<Vec<Entry>> {
+        let mut unread = Unread::new(&self.0, range);
+        let mut entries = Vec::new();
+        while !unread.range.is_empty() {
+            entries.extend(unread.piece()?);
+        }
+        Ok(entries)
+    }
+
+    /// For applying: after a restart that may be all of the log. A piece is read when the one before it was
+    /// taken, and is not ready at once: whoever gathers what is ready gathers no more than a piece.
+    async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: R,
+    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend {
+        let unread = Unread::new(&self.0, range);
+        let pieces = unfold((unread, false), |(mut unread, has_begun)| async move {
+            if has_begun {
+                tokio::task::yield_now().await;
+            }
+            let piece = match unread.piece() {
+                Ok(entries) if entries.is_empty() => return None,
+                Ok(entries) => entries.into_iter().map(Ok).collect(),
+                Err(error) => {
+                    unread.range = 0..0;
+                    vec![Err(error)]
+                }
+            };
+            Some((iter(piece), (unread, true)))
+        });
+        Box::pin(pieces.flatten())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let max_bytes = if fault(Point::SmallAppend) { 1 } else { self.2.piece_bytes(APPEND_MAX_BYTES) };
+        let records = self.0.read(start..end, max_bytes).map_err(to_io)?;
+        records.into_iter().map(|record| decode_entry(record.bytes)).collect()
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.0.state().vote.as_ref().map(vote_from_wire))
+    }
+}
+
+impl RaftLogStorage<Types> for Log {
+    type LogReader = Log;
+
+    async fn get_log_reader(&mut self) -> Log {
+        self.clone()
+    }
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        let state = self.0.state();
+        let id = |point: LogPoint| log_id(point.term, point.index);
+        Ok(LogState { last_purged_log_id: state.purged.map(id), last_log_id: state.last.map(id) })
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let vote = vote_to_wire(vote);
+        self.1.saves_vote(self.0.id().0, &vote);
+        self.0.save_vote(vote).await.map_err(to_io)
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let records: Vec<Record> = entries
+            .into_iter()
+            .map(|entry| Record { point: point(&entry.log_id), bytes: encode_entry(&entry) })
+            .collect();
+        self.0.append(records, Box::new(|result| callback.io_completed(result))).await.map_err(to_io)
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.0.truncate_after(last.as_ref().map(point)).await.map_err(to_io)
+    }
+
+    async fn purge(&mut self, up_to: LogId) -> io::Result<()> {
+        self.0.purge(point(&up_to)).await.map_err(to_io)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::time::Duration;
+
+    use openraft::EntryPayload;
+
+    use super::super::types::Proposal;
+    use super::*;
+    use crate::replica::tests::simulate;
+    use nodenomad_machine::disk::sim::SimDisk;
+    use nodenomad_net::exec::Exec;
+    use nodenomad_wal::{GroupId, Wal, WalOptions};
+
+    /// openraft's own way gathers the whole range first.
+    #[test]
+    fn a_long_log_is_applied_a_piece_at_a_time() {
+        const ENTRY_BYTES: usize = 100_000;
+        const ENTRIES: u64 = 150;
+        simulate(async {
+            let exec = Exec::Inline { delay: Duration::ZERO, gate: None };
+            let disk = Arc::new(SimDisk::new());
+            let wal = Wal::open(disk, Path::new("wal"), exec, WalOptions::default()).unwrap();
+            let group = wal.group(GroupId(7));
+            for index in 0..ENTRIES {
+                let payload = EntryPayload::Normal(Proposal::new(vec![index as u8; ENTRY_BYTES].into()));
+                let entry = Entry { log_id: log_id(1, index), payload };
+                let record = Record { point: point(&entry.log_id), bytes: encode_entry(&entry) };
+                group.append(vec![record], Box::new(|_| {})).await.unwrap();
+            }
+            let mut log = Log::new(group, Arc::default(), Sending::default());
+            let mut gathered = log.entries_stream(3..ENTRIES - 2).await.ready_chunks(ENTRIES as usize);
+            let mut next = 3;
+            while let Some(entries) = gathered.next().await {
+                assert!(entries.len() * ENTRY_BYTES <= READ_MAX_BYTES, "{} at once", entries.len());
+                for entry in entries {
+                    assert_eq!(entry.unwrap().log_id.index, next);
+                    next += 1;
+                }
+            }
+            assert_eq!(next, ENTRIES - 2);
+        });
+    }
+}

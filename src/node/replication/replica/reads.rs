@@ -1,0 +1,300 @@
+//! Reads of one replica.
+//!
+//! *Linearizable*: this replica leads and a round that began after the read arrived has confirmed it
+//! ([`super::rounds`]). *Session*: this replica has applied what the client has seen, or asks the leader for
+//! an index and waits for it. *Stale*: whatever this replica has applied.
+//!
+//! **At a timestamp T** (leader only): the clock is moved past T, what is under way at or below T is waited
+//! for, leadership is confirmed, all that the log held then is applied, and a ceiling at or above T is
+//! committed before the answer is given. So no later write can be stamped at or below T, by this leader or
+//! any other: the answer at T stays the answer. That is done once: further reads at or below T need no round.
+//!
+//! **Expiry** is judged at a time no higher than the committed ceiling, for the same reason: a key seen
+//! expired once never comes back, whatever clocks do. Nor may what was under way then, or was given up, be
+//! applied later.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A linearizable read was confirmed by a round that began after it came: guarded by
+//!   `cluster::node::a_reader_waits_for_a_round_of_its_own`,
+//!   `cluster::faults::a_leader_left_alone_answers_nothing_stale`.
+//! - No write is ever stamped at or below a timestamp that was read: guarded by
+//!   `cluster::node::what_was_read_at_a_timestamp_stays_when_the_leader_changes`,
+//!   `cluster::node::what_was_read_at_a_timestamp_stays_after_a_restart`.
+//! - A read that a split overtakes is refused, not answered without what that gave away: guarded by
+//!   `cluster::split::scans_miss_nothing_while_shards_are_split`.
+//! - Nothing is answered from a shard that another may have taken over, but what cannot change any more:
+//!   guarded by `cluster::merge::shards_are_merged_and_nobody_notices`.
+//! - What was seen expired stays so: guarded by
+//!   `cluster::node::what_was_seen_expired_stays_so_when_the_leader_changes`.
+//! - A session read sees at least what its client has seen: guarded by
+//!   `cluster::node::a_session_read_sees_what_its_client_has_seen`.
+//! - A read below the watermark is refused, also if it gets there meanwhile: guarded by
+//!   `node::store::tests::versions::reads_at_any_remembered_time_are_those_of_the_model`, and in
+//!   `check_history`.
+
+use std::sync::atomic::Ordering;
+
+use tokio::time::Instant;
+
+use crate::raft::group::{ConfirmError, Confirmed};
+use nodenomad_model::evaluate::{Holder, ShardState};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::wire::Consistency;
+use nodenomad_store::{Page, PageBounds, StoreError};
+
+use super::Replica;
+use super::proposer::Rejected;
+
+/// What a read asks of consistency.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadRequest {
+    pub consistency: Consistency,
+    /// `None`: the newest.
+    pub at: Option<Timestamp>,
+    /// Session: what the client has seen.
+    pub seen: Timestamp,
+}
+
+/// A page to be read.
+#[derive(Clone, Debug)]
+pub struct PageRequest {
+    pub range: KeyRange,
+    pub limit: usize,
+    pub max_bytes: usize,
+    pub reverse: bool,
+}
+
+/// Why a read has no answer. Nothing changed.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    #[error("the key does not belong to this shard")]
+    WrongShard,
+    #[error("history before {watermark} has been forgotten")]
+    TooOld { watermark: Timestamp },
+    #[error("too many reads wait for this shard")]
+    Busy,
+    #[error(transparent)]
+    Confirm(#[from] ConfirmError),
+    #[error(transparent)]
+    Rejected(#[from] Rejected),
+    #[error("the replica could not ask its leader")]
+    NoLeader,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("the timestamp asked for: {0}")]
+    Clock(#[from] nodenomad_model::time::ClockTooFarAhead),
+    /// Ask what becomes of it, and read again.
+    #[error("{} is about to write what was asked for", .0.id)]
+    Held(Box<Holder>),
+}
+
+impl Replica {
+    /// The version of `key` that the wish asks for, if it is there and alive.
+    pub async fn get(&self, key: &Key, request: ReadRequest) -> Result<Option<Version>, ReadError> {
+        let begin = Instant::now();
+        self.asked.note(1, |_| key.as_bytes());
+        let found = self.read_key(key, request).await;
+        self.counts.read_seconds.observe_time(begin.elapsed());
+        found
+    }
+
+    /// A page of rows; the timestamp is the one at which expiry was judged.
+    pub async fn range(
+        &self,
+        page: PageRequest,
+        request: ReadRequest,
+    ) -> Result<(Page, Timestamp), ReadError> {
+        let begin = Instant::now();
+        self.asked.note(1, |_| page.range.start.as_bytes());
+        let found = self.read_page(page, request).await;
+        found.iter().for_each(|(page, _)| self.counts.add_read(page.rows.len()));
+        self.counts.read_seconds.observe_time(begin.elapsed());
+        found
+    }
+
+    async fn read_key(&self, key: &Key, request: ReadRequest) -> Result<Option<Version>, ReadError> {
+        self.prepare(request).await?;
+        self.check_bounds(|range| range.contains(key))?;
+        self.check_key_held(key, &request)?;
+        let version = self.store.get(key, request.at)?;
+        self.check_history(request.at)?;
+        // Bounds as well: a split that was applied meanwhile hides what it gave away.
+        self.check_bounds(|range| range.contains(key))?;
+        let Some(version) = version else { return Ok(None) };
+        let Some(expires_at) = version.expires_at else {
+            return Ok(Some(version).filter(|version| version.value.is_some()));
+        };
+        let judged_at = self.expiry_time(request, expires_at).await?;
+        // What was under way may have found it alive and changed it: only what has settled may be called
+        // expired.
+        let version = self.store.get(key, request.at)?;
+        self.check_bounds(|range| range.contains(key))?;
+        Ok(version.filter(|version| version.live_at(judged_at).is_some()))
+    }
+
+    async fn read_page(
+        &self,
+        page: PageRequest,
+        request: ReadRequest,
+    ) -> Result<(Page, Timestamp), ReadError> {
+        self.prepare(request).await?;
+        let wanted = &page.range;
+        self.check_covers(wanted)?;
+        let judged_at = self.expiry_time(request, Timestamp::ZERO).await?;
+        self.check_held(wanted, &request)?;
+        let bounds = PageBounds {
+            at: request.at,
+            live_at: judged_at,
+            limit: page.limit,
+            max_bytes: page.max_bytes,
+            reverse: page.reverse,
+        };
+        let rows = self.store.range(wanted, &bounds)?;
+        self.check_history(request.at)?;
+        self.check_covers(wanted)?;
+        Ok((rows, judged_at))
+    }
+
+    /// Returns once this replica may answer.
+    pub(super) async fn prepare(&self, request: ReadRequest) -> Result<(), ReadError> {
+        match (request.at, request.consistency) {
+            (Some(at), _) => self.prepare_at(at).await?,
+            (None, Consistency::Linearizable) => _ = self.confirm().await?,
+            (None, Consistency::Session) => self.catch_up_with(request.seen).await?,
+            (None, Consistency::Stale) => {}
+        }
+        self.store.wake().await;
+        Ok(())
+    }
+
+    pub(super) async fn prepare_at(&self, at: Timestamp) -> Result<(), ReadError> {
+        self.check_history(Some(at))?;
+        // A follower that has applied something stamped above T has everything at or below it.
+        if self.applied().borrow().stamp >= at || self.settled.load(Ordering::Acquire) >= at.0 {
+            return Ok(());
+        }
+        self.clock.merge(at)?;
+        self.proposer.settled(at).await;
+        let confirmed = self.confirm().await?;
+        self.settle(confirmed).await?;
+        self.promise(at).await?;
+        self.settled.fetch_max(at.0, Ordering::AcqRel);
+        Ok(())
+    }
+
+    /// Returns once all is applied that the log held when this replica was confirmed as leader: a write that
+    /// was given up may stand there, with a stamp of before, and is committed with what follows it.
+    async fn settle(&self, confirmed: Confirmed) -> Result<(), ReadError> {
+        let Confirmed { term, log_end, .. } = confirmed;
+        if self.applied().borrow().index >= log_end || planted(Bug::LogEndIgnored) {
+            return Ok(());
+        }
+        let replaced = self.group.wait_until(|| self.group.leadership().term != term);
+        let is_applied = tokio::select! {
+            biased;
+            is_applied = self.group.has_applied(log_end) => is_applied,
+            // Whoever leads now may have cut the log.
+            () = replaced => false,
+        };
+        if is_applied { Ok(()) } else { Err(ConfirmError::NotLeader { node: None }.into()) }
+    }
+
+    /// Has a ceiling at or above `at` committed.
+    async fn promise(&self, at: Timestamp) -> Result<(), ReadError> {
+        let promised = || self.store.state(|state| state.ceiling) >= at;
+        if !promised() {
+            self.proposer.reserve(at).await?;
+            // One that stands still for a merge promises nothing more.
+            if !promised() {
+                return Err(ReadError::WrongShard);
+            }
+        }
+        Ok(())
+    }
+
+    async fn catch_up_with(&self, seen: Timestamp) -> Result<(), ReadError> {
+        if self.applied().borrow().stamp >= seen {
+            return Ok(());
+        }
+        if self.group.leadership().here {
+            return self.confirm().await.map(drop);
+        }
+        // In a box: most reads never ask, and the future of each would have room for it.
+        let index = Box::pin(self.ask_leader()).await.ok_or(ReadError::NoLeader)?;
+        let mut applied = self.applied();
+        match applied.wait_for(|applied| applied.index >= index).await {
+            Ok(_) => self.check_moving(),
+            Err(_) => Err(ConfirmError::Stopped("the replica was closed".to_owned()).into()),
+        }
+    }
+
+    /// Returns once this replica is confirmed as leader by a round that began after the call, with its clock
+    /// past everything that an earlier leader may have served.
+    pub(super) async fn confirm(&self) -> Result<Confirmed, ReadError> {
+        let confirmed = self.rounds.join().await.ok_or(ReadError::Busy)??;
+        self.proposer.terms.enter(confirmed.term);
+        self.check_moving()?;
+        Ok(confirmed)
+    }
+
+    /// What stands still for a merge may have been taken over already: what is new is elsewhere then.
+    pub(super) fn check_moving(&self) -> Result<(), ReadError> {
+        match self.store.state(ShardState::is_frozen) {
+            true if !planted(Bug::ReadWhileMerged) => Err(ReadError::WrongShard),
+            _ => Ok(()),
+        }
+    }
+
+    /// The time at which a version that expires at `expires_at` is judged; by then everything stamped at or
+    /// below it has settled.
+    async fn expiry_time(&self, request: ReadRequest, expires_at: Timestamp) -> Result<Timestamp, ReadError> {
+        if let Some(at) = request.at {
+            return Ok(at);
+        }
+        if planted(Bug::LocalExpiry) {
+            return Ok(Timestamp::from_ms(self.clock.wall_ms()));
+        }
+        let now = self.clock.now();
+        let committed = self.store.state(|state| state.ceiling.max(state.highest_stamp));
+        if request.consistency != Consistency::Linearizable {
+            return Ok(committed.min(now));
+        }
+        if expires_at <= now {
+            self.proposer.settled(now).await;
+            if self.group.may_apply_given_up() {
+                // In a box: it hardly ever happens, and the future of each read would have room for it.
+                Box::pin(async { self.settle(self.confirm().await?).await }).await?;
+            }
+            if now > committed {
+                self.promise(now).await?;
+            }
+        }
+        Ok(now)
+    }
+
+    /// # Errors
+    /// `WrongShard` unless the shard has all of these keys.
+    pub(super) fn check_covers(&self, wanted: &KeyRange) -> Result<(), ReadError> {
+        self.check_bounds(|own| own.intersection(wanted) == *wanted)
+    }
+
+    fn check_bounds(&self, inside: impl FnOnce(&KeyRange) -> bool) -> Result<(), ReadError> {
+        match self.store.state(|state| state.range.as_ref().is_some_and(inside)) {
+            true => Ok(()),
+            false => Err(ReadError::WrongShard),
+        }
+    }
+
+    /// Judged after reading as well: the watermark may have passed meanwhile.
+    fn check_history(&self, at: Option<Timestamp>) -> Result<(), ReadError> {
+        let Some(at) = at else { return Ok(()) };
+        match self.store.state(|state| (state.remembers(at), state.watermark)) {
+            (true, _) => Ok(()),
+            (false, watermark) => Err(ReadError::TooOld { watermark }),
+        }
+    }
+}

@@ -1,0 +1,170 @@
+use super::*;
+use crate::raft::runtime;
+use nodenomad_machine::disk::sim::SimDisk;
+use nodenomad_machine::wall_clock::SimWall;
+use nodenomad_model::evaluate::RULES;
+use nodenomad_model::state::ReplicaState;
+use nodenomad_model::wire::{Operation, Put, operation};
+use nodenomad_net::chance::Chance;
+use nodenomad_net::identity::Peer;
+use nodenomad_net::transport::sim::SimNet;
+use nodenomad_store::{Committed, MemoryBudget, Payload};
+use nodenomad_wal::{Record, WalOptions};
+
+const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
+const SHARD: ShardId = ShardId(1);
+/// Memory for what is not flushed.
+const MEMORY_BYTES: u64 = 10_000;
+
+/// A store that has flushed up to `flushed` and a log with entries `log`, purged up to `purged`.
+async fn replica(
+    flushed: Option<u64>,
+    log: std::ops::Range<u64>,
+    purged: Option<u64>,
+) -> (Result<(), ReplicaError>, GroupLog) {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
+    let options = WalOptions { segment_bytes: 64 << 10, ..WalOptions::default() };
+    let wal = Wal::open(disk.clone(), Path::new("wal"), EXEC, options).unwrap();
+    let group = wal.group(GroupId(7));
+    let point = |index| LogPoint { term: 1, index };
+    let records: Vec<_> =
+        log.map(|index| Record { point: point(index), bytes: bytes::Bytes::from_static(b"entry") }).collect();
+    group.append(records, Box::new(|_| {})).await.unwrap();
+    if let Some(index) = purged {
+        group.purge(point(index)).await.unwrap();
+    }
+    let store = Store::create_or_open(
+        disk,
+        Path::new("s"),
+        SHARD,
+        EXEC,
+        StoreOptions::new(MemoryBudget::new(1 << 30)),
+    )
+    .unwrap();
+    for index in 0..flushed.map_or(0, |flushed| flushed + 1) {
+        let payload = Payload::Normal(entry());
+        let log_id = log_wire::LogId { term: 1, index };
+        store.apply(vec![Committed { log_id, payload }]).unwrap();
+    }
+    store.flush(|| async { Ok::<(), std::io::Error>(()) }).await.unwrap();
+    (align(&group, &store).await, group)
+}
+
+/// The only replica of its shard, which leads. Nobody flushes it.
+pub(crate) async fn alone() -> Arc<Replica> {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
+    let net = SimNet::new(Chance::from_seed(1));
+    let settings = watch::channel(Settings::default()).1;
+    let peers = Peers::new(Arc::new(net.transport("a:1", Peer::Node(NodeId(1)))), EXEC, Chance::from_seed(2));
+    let parts = ReplicaParts {
+        node: NodeId(1),
+        wal: Wal::open(disk.clone(), Path::new("wal"), EXEC, WalOptions::default()).unwrap(),
+        disk,
+        vote_checks: VoteChecks::new(peers.clone(), EXEC, Arc::default()),
+        peers,
+        clock: Clock::new(Arc::new(SimWall::new(1_000_000))),
+        exec: EXEC,
+        store: StoreOptions::new(MemoryBudget::new(MEMORY_BYTES)),
+        pace: Pace::new(settings.clone()),
+        heartbeat: Heartbeat::new(settings.clone()),
+        settings,
+        holds: watch::channel(Holds::default()).1,
+        roused: Arc::default(),
+        raft_counts: Arc::default(),
+        counts: Arc::default(),
+        turns: Turns::new(EXEC),
+    };
+    parts.disk.create_dir(Path::new("replicas")).unwrap();
+    let replica = Replica::open(&parts, SHARD, ReplicaId(7)).await.unwrap();
+    replica.begin(NodeId(1), &Key::FIRST, None).await.unwrap();
+    replica
+}
+
+impl Replica {
+    /// Writes so much that nothing is applied any more until it is flushed.
+    pub(crate) async fn fill_memory(&self) {
+        let put = Put { value: vec![7; 3 * MEMORY_BYTES as usize].into(), ..Put::default() };
+        let change = Some(operation::Change::Put(put));
+        let operation = Operation { key: Key::from_name(b"k").unwrap().to_bytes(), change, condition: None };
+        self.write(Write { operations: vec![operation], ..Write::default() }).await.unwrap();
+        assert!(self.store.budget().is_full());
+    }
+}
+
+/// An entry that changes nothing.
+pub(crate) fn entry() -> Bytes {
+    let kind = Some(log_wire::entry::Kind::Batch(Default::default()));
+    log_wire::Entry { rules: RULES, kind }.encode_to_vec().into()
+}
+
+/// Runs it in simulated time, on one thread.
+pub(crate) fn simulate<F: Future>(work: F) -> F::Output {
+    runtime::simulate(Chance::from_seed(3));
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, work)
+}
+
+#[test]
+fn what_lost_its_file_or_its_log_is_refused() {
+    simulate(async {
+        // The log was let go up to 5, and the file that held it is gone, or is one of before.
+        for flushed in [None, Some(3)] {
+            let (aligned, _) = replica(flushed, 0..10, Some(5)).await;
+            assert!(matches!(aligned, Err(ReplicaError::FileOld)), "{flushed:?}: {aligned:?}");
+        }
+        // The file tells of entries, the log of nothing; or its beginning is gone.
+        assert!(matches!(replica(Some(3), 0..0, None).await.0, Err(ReplicaError::LogLost)));
+        assert!(matches!(replica(None, 4..10, None).await.0, Err(ReplicaError::LogLost)));
+    });
+}
+
+#[test]
+fn a_log_behind_its_file_goes_on_behind_it() {
+    simulate(async {
+        for (flushed, log, purged, rest) in [
+            (None, 0..10, None, 9),
+            (Some(3), 0..10, None, 9),
+            (Some(5), 0..10, Some(5), 9),
+            // A snapshot was installed and the power went.
+            (Some(20), 0..10, None, 20),
+            (Some(20), 0..10, Some(5), 20),
+        ] {
+            let (aligned, group) = replica(flushed, log, purged).await;
+            aligned.unwrap();
+            assert_eq!(group.state().last.map(|last| last.index), Some(rest), "{flushed:?}");
+        }
+    });
+}
+
+/// Both queues between openraft's core and its machine are full by then, or would be.
+#[test]
+fn who_could_not_apply_for_minutes_goes_on() {
+    const COMMITS: usize = 1100;
+    simulate(async {
+        let replica = alone().await;
+        replica.fill_memory().await;
+        let term = replica.group.leadership().term;
+        for _ in 0..COMMITS {
+            let group = replica.group.clone();
+            EXEC.spawn(async move { group.propose(term, entry()).await });
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        let group = replica.group.clone();
+        let watch = EXEC.spawn(async move {
+            loop {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+                group.look_at_core();
+            }
+        });
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(replica.status().0.state, ReplicaState::Silent, "it does not say that it leads");
+        tokio::time::sleep(Duration::from_secs(600)).await;
+        replica.flush().await.unwrap();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let written = replica.group.propose(term, entry());
+        let written = tokio::time::timeout(Duration::from_secs(5), written).await;
+        written.expect("it answers").expect("it leads");
+        watch.abort();
+    });
+}

@@ -1,0 +1,86 @@
+//! Properties of the Cargo workspace that a change to a manifest could break without failing any build.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use serde_json::Value;
+
+/// Runs Cargo in the workspace and returns its output.
+fn cargo(arguments: &str) -> String {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(arguments.split(' ')).args(["--locked", "--offline"]).current_dir(env!("CARGO_MANIFEST_DIR"));
+    let output = cargo.output().unwrap();
+    assert!(output.status.success(), "cargo {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn metadata() -> Value {
+    serde_json::from_str(&cargo("metadata --no-deps --format-version 1")).unwrap()
+}
+
+/// The packages that this selection compiles, each with its version and features.
+fn compiled(selection: &str) -> BTreeSet<String> {
+    let tree = cargo(&format!("tree --prefix none --format {{p}}:{{f}} {selection}"));
+    tree.lines()
+        .filter(|line| !line.is_empty())
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
+}
+
+fn names(packages: &BTreeSet<String>) -> BTreeSet<&str> {
+    packages.iter().filter_map(|package| package.split(' ').next()).collect()
+}
+
+#[test]
+fn cargo_test_runs_the_tests_of_every_member() {
+    let metadata = metadata();
+    let ids = |list: &str| -> BTreeSet<&str> {
+        metadata[list].as_array().unwrap().iter().map(|id| id.as_str().unwrap()).collect()
+    };
+    assert_eq!(ids("workspace_default_members"), ids("workspace_members"));
+}
+
+#[test]
+fn every_selection_shares_the_compiled_dependencies() {
+    let all = compiled("--edges normal,build,dev");
+    let metadata = metadata();
+    let members = metadata["packages"].as_array().unwrap().iter().map(|package| &package["name"]);
+    let tests = members.map(|name| format!("--edges normal,build,dev --package {}", name.as_str().unwrap()));
+    for selection in tests.chain(["--edges normal,build".to_owned()]) {
+        let again: Vec<String> = compiled(&selection).difference(&all).cloned().collect();
+        assert!(again.is_empty(), "`{selection}` compiles {again:#?} again: see tests/features/Cargo.toml");
+    }
+}
+
+#[test]
+fn a_client_program_compiles_nothing_of_the_server() {
+    let server = ["openraft", "redb", "mlua", "ratatui", "clap", "object_store", "nodenomad-node"];
+    let program = compiled("--edges normal,build --package nodenomad");
+    assert!(server.iter().all(|name| names(&program).contains(name)));
+    for selection in ["nodenomad-client", "nodenomad --no-default-features"] {
+        let client = compiled(&format!("--edges normal,build --package {selection}"));
+        let found: Vec<&str> = server.into_iter().filter(|name| names(&client).contains(name)).collect();
+        assert!(found.is_empty(), "{selection} compiles {found:?}");
+    }
+}
+
+#[test]
+fn an_installed_program_has_no_test_features() {
+    let program = compiled("--edges normal,build --package nodenomad");
+    assert!(names(&program).contains("tokio"));
+    assert!(!program.iter().any(|package| package.contains("test-util")));
+}
+
+/// Planted bugs exist only with debug assertions (`net::fault::ENABLED`).
+#[test]
+fn the_release_profiles_cannot_contain_planted_bugs() {
+    assert_eq!(nodenomad::net::fault::ENABLED, cfg!(debug_assertions));
+    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
+    let profiles = &manifest["profile"];
+    assert_eq!(profiles["dist"]["inherits"].as_str(), Some("release"));
+    // As text, to include the overrides for single packages.
+    for settings in [profiles["release"].to_string(), profiles["dist"].to_string()] {
+        assert!(!settings.contains("debug-assertions"), "{settings}");
+    }
+    assert!(!include_str!("../../.cargo/config.toml").contains("debug-assertions"));
+}

@@ -167,6 +167,8 @@ impl Exec {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
+        // tokio generates about 30 KiB of code for each type of future that it spawns. Boxed futures share it.
+        let task: BoxFuture<'static, F::Output> = Box::pin(task);
         match self {
             Exec::Threads => tokio::spawn(task),
             Exec::Inline { .. } => tokio::task::spawn_local(task),
@@ -176,10 +178,11 @@ impl Exec {
     /// Runs work that blocks, off the runtime's workers. A panic in it is carried on in the caller.
     pub async fn blocking<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
         match self {
-            Exec::Threads => match tokio::task::spawn_blocking(work).await {
-                Ok(result) => result,
-                Err(error) => std::panic::resume_unwind(error.into_panic()),
-            },
+            Exec::Threads => {
+                let (job, result) = erased(work);
+                tokio::task::spawn_blocking(job);
+                outcome(result.await)
+            }
             Exec::Inline { delay, gate } => {
                 pass(*delay, *gate).await;
                 work()
@@ -193,18 +196,9 @@ impl Exec {
     pub async fn behind<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
         match self {
             Exec::Threads => {
-                let (done, result) = oneshot::channel();
-                let body = move || {
-                    step_back();
-                    // Whoever asked may have gone.
-                    let _ = done.send(std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)));
-                };
-                let thread = std::thread::Builder::new().name("behind".to_owned());
-                thread.spawn(body).expect("the operating system gives us a thread");
-                match result.await.expect("it is sent whatever the work does") {
-                    Ok(result) => result,
-                    Err(panic) => std::panic::resume_unwind(panic),
-                }
+                let (job, result) = erased(work);
+                spawn_behind(job);
+                outcome(result.await)
             }
             Exec::Inline { .. } => self.blocking(work).await,
         }
@@ -342,6 +336,35 @@ impl<J> Clone for Queue<J> {
     fn clone(&self) -> Self {
         Queue(self.0.clone())
     }
+}
+
+/// Blocking work without its type, so that tokio's task code and the thread code are generated only once.
+type Job = Box<dyn FnOnce() + Send>;
+
+/// Wraps `work` in a job that sends its result, or its panic, to the receiver.
+fn erased<R: Send + 'static>(
+    work: impl FnOnce() -> R + Send + 'static,
+) -> (Job, oneshot::Receiver<std::thread::Result<R>>) {
+    let (done, result) = oneshot::channel();
+    // The caller may have stopped waiting.
+    let job = move || _ = done.send(std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)));
+    (Box::new(job), result)
+}
+
+/// Returns the result of an [`erased`] job, or resumes its panic.
+fn outcome<R>(received: Result<std::thread::Result<R>, oneshot::error::RecvError>) -> R {
+    let result = received.expect("a job is dropped without running only when the runtime shuts down");
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Runs a job on a new thread of low priority.
+fn spawn_behind(job: Job) {
+    let body = move || {
+        step_back();
+        job();
+    };
+    let thread = std::thread::Builder::new().name("behind".to_owned());
+    thread.spawn(body).expect("the operating system gives us a thread");
 }
 
 #[cfg(test)]

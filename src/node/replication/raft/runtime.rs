@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use openraft::OptionalSend;
 use openraft_rt::AsyncRuntime;
 use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch};
@@ -71,6 +72,8 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
+        // Boxed for the same reason as in `Exec::spawn`.
+        let future: BoxFuture<'static, T::Output> = Box::pin(future);
         match SIMULATED.with(|simulated| simulated.borrow().is_some()) {
             true => tokio::task::spawn_local(future),
             false => tokio::task::spawn(future),

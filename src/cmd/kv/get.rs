@@ -44,7 +44,13 @@ impl Get {
         let read = client.get_with(&key, &self.reading.options()).await;
         match read.or_fail(|| format!("cannot read {}", escape::short(&key, 60)))? {
             Some(found) => {
-                show(&ui, &key, &found, self.meta, client.seen())?;
+                // The last timestamp that the client saw is that of the last write, which may be long ago.
+                let status = match self.meta && found.expires_at_ms.is_some() {
+                    true => client.status().await.ok(),
+                    false => None,
+                };
+                let now = status.map_or(client.seen(), |status| Timestamp(status.now));
+                show(&ui, &key, &found, self.meta, now)?;
                 Ok(Exit::Done)
             }
             None => absent(&ui, &key),

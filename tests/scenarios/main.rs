@@ -19,17 +19,19 @@ mod load;
 mod stage;
 
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::ExitCode;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
 
 use language::{Script, parse};
-use nodenomad_simulation::World;
+use nodenomad_simulation::{World, parallel};
 use stage::{Stage, Wrong};
 
 /// Where the stories are, from the package's root.
@@ -166,12 +168,14 @@ fn main() -> ExitCode {
         options.names.is_empty()
             || options.names.iter().any(|part| name.contains(part.as_str()) || "scenarios" == part)
     };
-    let mut failed = 0;
+    let failed = AtomicUsize::new(0);
     let chosen: Vec<&Script> = scripts.iter().filter(|script| wanted(&script.name)).collect();
     println!("\n{} of {} scenarios", chosen.len(), scripts.len());
-    for script in chosen {
-        failed += usize::from(!play_all(script, &options));
-    }
+    let Ok(()) = parallel::try_for_each::<_, Infallible>(chosen.into_iter(), |script| {
+        failed.fetch_add(usize::from(!play_all(script, &options)), Ordering::Relaxed);
+        Ok(())
+    });
+    let failed = failed.into_inner();
     if failed > 0 {
         println!("\n{failed} failed");
         return ExitCode::FAILURE;

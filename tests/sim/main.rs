@@ -32,6 +32,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use nodenomad_net::chance::Chance;
+use nodenomad_simulation::parallel;
+use parking_lot::Mutex;
 
 use faults::{Kind, Schedule};
 use story::{Mode, Story};
@@ -114,7 +116,7 @@ fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
 /// The command that runs this again.
 fn again(story: &Story, options: &Options) -> String {
     let mut command =
-        format!("cargo test --release --test sim -- --seed {} --nodes {}", story.seed, story.nodes);
+        format!("cargo test --profile search --test sim -- --seed {} --nodes {}", story.seed, story.nodes);
     if options.each && !options.shrink {
         command += " --each";
     }
@@ -180,7 +182,7 @@ fn main() -> ExitCode {
         }
     }
     let is_fixed = options.seed.is_none() && options.seeds.is_none() && !options.forever;
-    let seeds: Box<dyn Iterator<Item = u64>> = match (options.seed, options.seeds.clone()) {
+    let seeds: Box<dyn Iterator<Item = u64> + Send> = match (options.seed, options.seeds.clone()) {
         (Some(seed), _) => Box::new(std::iter::once(seed)),
         (None, Some(seeds)) => Box::new(seeds),
         (None, None) if options.forever => {
@@ -210,24 +212,26 @@ fn with_other_clients() -> Result<(), ExitCode> {
 
 /// What `cargo test` runs twice: a run as all others, and a larger one in which everything happens.
 fn repeat() -> Result<(), ExitCode> {
-    for arguments in [REPEATED, REPEATED_LARGE] {
+    parallel::try_for_each([REPEATED_LARGE, REPEATED].into_iter(), |arguments| {
         let options = Options::parse_from(arguments.split(' '));
-        live_all(options.seed.into_iter(), &options)?;
-    }
-    Ok(())
+        live_all(options.seed.into_iter(), &options)
+    })
 }
 
-fn live_all(seeds: impl Iterator<Item = u64>, options: &Options) -> Result<(), ExitCode> {
-    let mut totals = Totals::new();
-    for seed in seeds {
+fn live_all(seeds: impl Iterator<Item = u64> + Send, options: &Options) -> Result<(), ExitCode> {
+    let totals = Mutex::new(Totals::new());
+    parallel::try_for_each(seeds, |seed| {
         let story = Story::draw(seed, options, None);
-        let told = story.live(options.twice).map_err(|why| fail(&story, options, &why))?;
+        let told = story.live(options.twice).map_err(|why| (story, why))?;
         if options.seed.is_some() {
             println!("seed {seed}: trace {}", told.hash);
         }
+        let mut totals = totals.lock();
         totals.add(&told);
         totals.show();
-    }
-    println!("{}", totals.last_line());
+        Ok(())
+    })
+    .map_err(|(story, why): (Story, String)| fail(&story, options, &why))?;
+    println!("{}", totals.lock().last_line());
     Ok(())
 }

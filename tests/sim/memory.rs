@@ -1,7 +1,7 @@
 //! What a long run has in memory after each round: it must not grow from round to round.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::cell::Cell;
 
 use nodenomad_simulation::World;
 
@@ -14,8 +14,11 @@ const ROUNDS_MIN: usize = 40;
 /// Of a page, as this platform counts.
 const PAGE_BYTES: u64 = 4096;
 
-/// Bytes that are allocated. What is resident also depends on how the system's allocator keeps what is free.
-static HELD_BYTES: AtomicU64 = AtomicU64::new(0);
+thread_local! {
+    /// Bytes that this thread allocated, less those that it freed. Each simulation has one thread to itself.
+    /// Resident memory would also depend on how the system's allocator keeps free memory.
+    static HELD_BYTES: Cell<i64> = const { Cell::new(0) };
+}
 
 struct Counting;
 
@@ -25,13 +28,13 @@ static ALLOCATOR: Counting = Counting;
 // SAFETY: everything is done by the system's allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        HELD_BYTES.fetch_add(layout.size() as u64, Ordering::Relaxed);
+        HELD_BYTES.set(HELD_BYTES.get() + layout.size() as i64);
         // SAFETY: as the caller promised.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        HELD_BYTES.fetch_sub(layout.size() as u64, Ordering::Relaxed);
+        HELD_BYTES.set(HELD_BYTES.get() - layout.size() as i64);
         // SAFETY: as the caller promised.
         unsafe { System.dealloc(pointer, layout) }
     }
@@ -45,7 +48,7 @@ impl Memory {
     /// Looks, and prints what it sees.
     pub fn note(&mut self, world: &World, round: usize) {
         let disks: u64 = (0..world.count()).map(|n| world.machine(n).disk.borrow().used_bytes()).sum();
-        let held = HELD_BYTES.load(Ordering::Relaxed);
+        let held = HELD_BYTES.get().max(0) as u64;
         println!(
             "round {}: after {:.1} simulated minutes {} MiB allocated, of which {} MiB are simulated disks; {} MiB resident",
             round + 1,

@@ -4,9 +4,12 @@
 //! thing that is wrong. `README.md` has the table; [`quick`] is part of `cargo test`. Who sees a bug is one
 //! of the judges that its plan names, or nobody: what fails otherwise may be the simulation itself.
 
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use nodenomad_net::fault::{Armed, Bug, Point};
+use nodenomad_simulation::parallel;
+use parking_lot::Mutex;
 
 use crate::faults::Kind;
 use crate::moments;
@@ -332,6 +335,17 @@ impl Plan {
         }
     }
 
+    /// The seeds from which `cargo test` searches. Each search must detect the bug.
+    fn quick_seeds(&self) -> std::ops::Range<u64> {
+        let count = match self.bug {
+            _ if self.quick == 0 => 0,
+            // These stories depend on timing, which differs with the seed.
+            Some(Bug::WritersStarve | Bug::LeadsAheadOfTime) => 2,
+            _ => 1,
+        };
+        self.quick..self.quick + count
+    }
+
     /// Switches on what it has.
     pub fn arm(&self, armed: Armed) -> Armed {
         // A tale has the faults that it tells of, and no others.
@@ -404,9 +418,9 @@ pub fn run(plans: &[&'static Plan], options: &Options) -> bool {
     if options.sound {
         return plans.iter().filter(|plan| !is_sound(plan, options, from)).count() == 0;
     }
-    let mut all = true;
+    let missed = Mutex::new(false);
     println!("| bug | judge that saw it | seeds needed | seconds |\n|---|---|---|---|");
-    for plan in plans {
+    let Ok(()) = parallel::try_for_each::<_, Infallible>(plans.iter(), |plan| {
         let searched = search(plan, options, from, SEEDS_MAX);
         let (seeds, seconds) = (searched.seeds, searched.took.as_secs_f64());
         match searched.caught {
@@ -415,15 +429,16 @@ pub fn run(plans: &[&'static Plan], options: &Options) -> bool {
                 eprintln!("  seed {seed}: {}", start_of(&text));
             }
             None => {
-                all = false;
+                *missed.lock() = true;
                 println!("| {} | nobody | over {seeds} | {seconds:.1} |", plan.name);
             }
         }
         for (seed, why) in searched.others {
             eprintln!("  seed {seed} failed otherwise, which does not count: {}", start_of(&why));
         }
-    }
-    all
+        Ok(())
+    });
+    !missed.into_inner()
 }
 
 /// Whether nothing is seen where there is no bug.
@@ -445,7 +460,6 @@ fn is_sound(plan: &Plan, options: &Options, from: u64) -> bool {
 /// Those that are seen within seconds must be; false if one is not.
 pub fn quick(options: &Options) -> bool {
     let begin = Instant::now();
-    let mut told = Vec::new();
     for bug in Bug::ALL {
         assert!(PLANS.iter().any(|plan| plan.bug == Some(*bug)), "{bug:?} has a plan");
     }
@@ -453,25 +467,29 @@ pub fn quick(options: &Options) -> bool {
         let row = format!("| `{}`", plan.name);
         assert!(include_str!("README.md").contains(&row), "{} has a row in README.md", plan.name);
     }
-    for plan in PLANS.iter().filter(|plan| plan.quick > 0) {
-        let searched = search(plan, options, plan.quick, SEEDS_MAX_QUICK);
-        let Some((judge, ..)) = searched.caught else {
-            let others = searched.others;
-            println!(
-                "none of {:?} sees the planted bug {} in {SEEDS_MAX_QUICK} seeds from {} on; others: {others:?}",
-                plan.judges, plan.name, plan.quick
-            );
-            return false;
+    let caught = Mutex::new(Vec::new());
+    let runs = PLANS.iter().flat_map(|plan| plan.quick_seeds().map(move |seed| (plan, seed)));
+    let outcome = parallel::try_for_each(runs, |(plan, seed)| {
+        let Searched { seeds, caught: found, others, .. } = search(plan, options, seed, SEEDS_MAX_QUICK);
+        let Some((judge, ..)) = found else {
+            return Err(format!(
+                "none of {:?} sees the planted bug {} in {SEEDS_MAX_QUICK} seeds from {seed} on; others: {others:?}",
+                plan.judges, plan.name
+            ));
         };
-        told.push(format!("{} ({judge}, seeds {})", plan.name, searched.seeds));
+        caught.lock().push(format!("{} ({judge}, seeds {seeds})", plan.name));
         if plan.tale.is_some()
-            && let Err(why) = Story::draw(plan.quick, options, Some(plan.without_bug())).live(false)
+            && let Err(why) = Story::draw(seed, options, Some(plan.without_bug())).live(false)
         {
-            println!("{}: without the bug the same fails: {why}", plan.name);
-            return false;
+            return Err(format!("{}: seed {seed} also fails without the bug: {why}", plan.name));
         }
+        Ok(())
+    });
+    if let Err(why) = outcome {
+        println!("{why}");
+        return false;
     }
-    println!("planted and caught in {:.0} s: {}", begin.elapsed().as_secs_f64(), told.join("; "));
+    println!("planted and caught in {:.0} s: {}", begin.elapsed().as_secs_f64(), caught.lock().join("; "));
     if begin.elapsed() > QUICK {
         println!("warning: that is to take {QUICK:?}");
     }

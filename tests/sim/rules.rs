@@ -213,9 +213,13 @@ pub fn leader_ahead_of_time(world: Rc<World>) -> Story {
         sleep(Duration::from_secs(20)).await;
         let is_elsewhere = |shard| world.leader_of(ShardId(shard)).is_some_and(|leader| leader != 0);
         assert!((0..4).all(is_elsewhere), "progress: it leads, and nobody would take its writes");
-        for name in [b"a", b"j", b"z"] {
-            let stamp = client.put(name, "1").await.expect("others lead");
-            assert!(stamp.ms().abs_diff(world.now_ms()) < 700, "writes are stamped with the true time");
+        let end = Instant::now() + Duration::from_secs(5);
+        while Instant::now() < end {
+            for name in [b"a", b"j", b"z"] {
+                let stamp = client.put(name, "1").await.expect("others lead");
+                assert!(stamp.ms().abs_diff(world.now_ms()) < 700, "writes are stamped with the true time");
+            }
+            sleep(Duration::from_millis(100)).await;
         }
         assert!(wrong.reports.own().stamps_ahead_ms > 3_500_000, "and it says why");
     })

@@ -1,6 +1,6 @@
 //! A whole cluster in one thread, in simulated time, from one seed.
 //!
-//! Everything is the program's own code: nodes are [`Node::start`], clients the library. What differs is what
+//! Everything is the program's own code: nodes are `Node::start`, clients the library. What differs is what
 //! comes in through the five seams: network, disk, clocks, chance and threads. Each node's tasks live in a
 //! `LocalSet` of their own; dropping that is the death of the process.
 //!
@@ -9,6 +9,7 @@
 pub mod ledger;
 pub mod logged;
 pub mod machine;
+pub mod parallel;
 pub mod resp;
 pub mod shaper;
 pub mod still;

@@ -17,7 +17,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    pub fn new() -> Trace {
+    pub(crate) fn new() -> Trace {
         Trace {
             begin: Instant::now(),
             shown: std::env::var_os(TRACE_VARIABLE).is_some(),

@@ -2,20 +2,21 @@
 //!
 //! `tests/version-1/` has small data directories as the program of version 1 of the cluster left them when it
 //! was killed, each with what `nomad range --prefix / -o jsonl` had printed just before. The ignored tests
-//! need that program itself, and larger directories, which lie beside the repository where `.ci/run` finds
-//! them.
+//! need the released programs and larger data directories. These are kept beside the repository, in one folder for
+//! each cluster version, and `.ci/run` runs the tests if it finds them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::Cluster;
+use crate::redis::{Line, free_port};
 use crate::support::answers::{done, fails, run};
 use crate::support::writers::{Writers, verify};
+use crate::support::{Cluster, NOMAD, Node};
 use nodenomad::model::version::SUPPORTED;
 use serde_json::{Value, json};
 
-const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../shared/released/1");
+const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../shared/released");
 /// Writes that must come through between two steps.
 const WRITES: u64 = 100;
 const LIMIT: Duration = Duration::from_secs(30);
@@ -44,14 +45,14 @@ fn is_as_it_was(now: &[Value], before: &[Value]) {
 
 /// Starts the nodes of an unpacked cluster, which hold what they held; and again once the cluster has the
 /// version of this program.
-fn opens_whole(mut cluster: Cluster, before: &[Value]) {
+fn opens_whole(cluster: &mut Cluster, version: u32, before: &[Value]) {
     cluster.restart_all();
     let address = cluster.quic(0);
     let holds_all = |cluster: &Cluster| {
         let all = cluster.nomad(&["range", "--prefix", "/", "-o", "jsonl", "-e", &address]);
         is_as_it_was(&rows(all.as_bytes()), before);
     };
-    holds_all(&cluster);
+    holds_all(cluster);
     let upgrade = |order: &[&str]| -> Value {
         let told = cluster.nomad(&[&["upgrade"], order, &["-o", "json", "-e", &address]].concat());
         serde_json::from_str(&told).unwrap()
@@ -60,7 +61,7 @@ fn opens_whole(mut cluster: Cluster, before: &[Value]) {
     while upgrade(&[])["state"] != "ready" {
         assert!(begin.elapsed() < LIMIT, "not all nodes have said what they support: {}", upgrade(&[]));
     }
-    for (order, version, state) in [("hold", 1, "held"), ("finish", SUPPORTED.highest.0, "newest")] {
+    for (order, version, state) in [("hold", version, "held"), ("finish", SUPPORTED.highest.0, "newest")] {
         let told = upgrade(&[order]);
         assert_eq!((&told["version"], &told["state"]), (&json!(version), &json!(state)), "{told}");
         assert_eq!(told["nodes"].as_array().unwrap().len(), cluster.nodes.len());
@@ -69,7 +70,7 @@ fn opens_whole(mut cluster: Cluster, before: &[Value]) {
         assert_eq!(node.terminate(), Some(0));
     }
     cluster.restart_all();
-    holds_all(&cluster);
+    holds_all(cluster);
     cluster.nomad(&["kv", "put", "/after", "the upgrade", "-e", &address]);
     assert_eq!(cluster.nomad(&["kv", "get", "/after", "-e", &address]), "the upgrade");
 }
@@ -77,19 +78,19 @@ fn opens_whole(mut cluster: Cluster, before: &[Value]) {
 #[test]
 fn directories_of_version_1_open_whole() {
     for (name, count) in [("one", 1), ("three", 3)] {
-        let cluster = Cluster::of_version_1(name, count);
+        let mut cluster = Cluster::of_version_1(name, count);
         let before = rows(&std::fs::read(cluster.dir().join("range.jsonl")).unwrap());
         assert_eq!(before.len(), 7);
-        opens_whole(cluster, &before);
+        opens_whole(&mut cluster, 1, &before);
     }
 }
 
 #[test]
 #[ignore = "needs what was released"]
-fn released_directories_open_whole() {
-    let released = Path::new(RELEASED);
+fn directories_of_release_1_open_whole() {
+    let released = Path::new(RELEASED).join("1");
     for (name, count) in [("one", 1), ("three", 3)] {
-        let cluster = Cluster::new(count);
+        let mut cluster = Cluster::new(count);
         shell("tar -xJf $1 -C $2", &[&released.join(format!("{name}.tar.xz")), cluster.dir()]);
         let unpacked = cluster.dir().join(name);
         match count {
@@ -100,17 +101,111 @@ fn released_directories_open_whole() {
         }
         let before = rows(&shell("xz -dc $1", &[&released.join(format!("{name}.jsonl.xz"))]));
         assert!(before.len() > 5000);
-        opens_whole(cluster, &before);
+        opens_whole(&mut cluster, 1, &before);
     }
+}
+
+/// The stopped cluster of release 2, with its backups and a restricted user's context.
+fn cluster_of_release_2() -> Cluster {
+    let cluster = Cluster::new(3);
+    shell("tar -xJf $1 -C $2", &[&Path::new(RELEASED).join("2/three.tar.xz"), cluster.dir()]);
+    cluster
+}
+
+/// Starts the cluster, reads every Redis key of `recorded` whole, checks its type and length, and stops the cluster.
+fn redis_contents(cluster: &mut Cluster, recorded: &Value) -> Vec<String> {
+    let port = free_port();
+    cluster.restart_all_with(&["--redis", &format!("127.0.0.1:{port}"), "--redis-user", "admin"]);
+    let mut redis = Line::open(port);
+    let mut replies = Vec::new();
+    for (name, facts) in recorded.as_object().unwrap() {
+        let (database, key) = name.split_once(' ').unwrap();
+        let (kind, length) = (facts[0].as_str().unwrap(), &facts[1]);
+        assert_eq!(redis.ask(&format!("SELECT {database}")), r"+OK\r\n");
+        // The keys with a TTL expire some day. The comparison with the released program still covers them.
+        let has_ttl = facts[3] == true;
+        let reply = redis.ask(&match kind {
+            "string" => format!("GET {key}"),
+            "hash" => format!("HVALS {key}"),
+            "list" => format!("LRANGE {key} 0 -1"),
+            "set" => format!("SMEMBERS {key}"),
+            "zset" => format!("ZRANGE {key} 0 -1 WITHSCORES"),
+            "stream" => format!("XRANGE {key} - +"),
+            other => panic!("{name} has the unknown type {other}"),
+        });
+        if !has_ttl {
+            assert_eq!(redis.ask(&format!("TYPE {key}")), format!(r"+{kind}\r\n"), "{name}");
+            assert!(
+                reply[1..].starts_with(&format!(r"{length}\r\n")),
+                "{name} does not have {length} elements"
+            );
+        }
+        replies.extend([reply, redis.ask(&format!("PEXPIRETIME {key}"))]);
+        replies.extend((kind == "hash").then(|| redis.ask(&format!("HKEYS {key}"))));
+    }
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    replies
+}
+
+#[test]
+#[ignore = "needs what was released"]
+fn directories_and_backups_of_release_2_open_whole() {
+    let recorded = shell("xz -dc $1", &[&Path::new(RELEASED).join("2/contents.json.xz")]);
+    let recorded: Value = serde_json::from_slice(&recorded).unwrap();
+    let mut reference = cluster_of_release_2();
+    let old = released_program(&reference, 2);
+    reference.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
+    let expected = redis_contents(&mut reference, &recorded["redis"]);
+
+    let mut cluster = cluster_of_release_2();
+    assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "Redis keys differ at version 2");
+    cluster.restart_all();
+    let backups = cluster.dir().join("backup").display().to_string();
+    let early = done(&cluster, &format!("backup now {backups}-early"));
+    assert!(early.err.contains("may lack keys"), "a backup at version 2 is not marked: {early:?}");
+
+    let before = recorded["rows"].as_array().unwrap();
+    opens_whole(&mut cluster, 2, before);
+    let ann = cluster.dir().join("ann.toml");
+    let as_ann = |args: &[&str]| Command::new(NOMAD).args(args).arg("-c").arg(&ann).output().unwrap();
+    assert_eq!(as_ann(&["kv", "get", "/k/0"]).stdout, b"-5");
+    assert_eq!(as_ann(&["kv", "put", "/k/0", "1"]).status.code(), Some(4));
+
+    assert!(done(&cluster, &format!("backup check {backups}")).err.contains("may lack keys"));
+    done(&cluster, &format!("restore {backups} --prefix / --as restored/"));
+    let values = |rows: &[Value]| rows.iter().map(|row| row["value"].clone()).collect::<Vec<_>>();
+    assert!(values(&done(&cluster, "range --prefix restored/ -o jsonl").lines()) == values(before));
+    let next = done(&cluster, &format!("backup now {backups} -o json")).json();
+    assert_eq!(
+        (&next["may_lack_keys"], &next["written_bytes"]),
+        (&json!(false), &next["stored_bytes"]),
+        "{next}"
+    );
+
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    assert!(
+        redis_contents(&mut cluster, &recorded["redis"]) == expected,
+        "Redis keys differ after the upgrade"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs what was released"]
+async fn a_rolling_upgrade_from_release_1_loses_and_refuses_no_write() {
+    rolling_upgrade(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs what was released"]
+async fn a_rolling_upgrade_from_release_2_loses_and_refuses_no_write() {
+    rolling_upgrade(2).await;
 }
 
 /// A cluster of the released program goes over to this one, back, and forward again, a node at a time, while
 /// clients write: no write is lost, and none is refused.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs what was released"]
-async fn a_rolling_upgrade_loses_and_refuses_no_write() {
+async fn rolling_upgrade(release: u32) {
     let mut cluster = Cluster::new(3);
-    let old = released_program(&cluster);
+    let old = released_program(&cluster, release);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
     cluster.start_all("m");
     let client = cluster.client().await;
@@ -126,7 +221,7 @@ async fn a_rolling_upgrade_loses_and_refuses_no_write() {
         }
         cluster.wait_until_whole(&client, 3).await;
         let upgrade: Value = serde_json::from_str(&cluster.nomad(&["upgrade", "-o", "json"])).unwrap();
-        assert_eq!(upgrade["version"], 1);
+        assert_eq!(upgrade["version"], release);
     }
     let records = writers.stop().await;
     verify(&client, &records).await;
@@ -148,7 +243,7 @@ async fn a_rolling_upgrade_loses_and_refuses_no_write() {
 #[ignore = "needs what was released"]
 fn an_old_cluster_is_open_until_rights_are_enforced() {
     let mut cluster = Cluster::new(3);
-    let old = released_program(&cluster);
+    let old = released_program(&cluster, 1);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
     cluster.start_all("");
     for node in &mut cluster.nodes {
@@ -180,9 +275,12 @@ fn an_old_cluster_is_open_until_rights_are_enforced() {
     assert_eq!(told.stdout, b"3");
 }
 
-/// The program of version 1.
-fn released_program(cluster: &Cluster) -> PathBuf {
-    let program = cluster.dir().join("nomad-1");
-    shell("xz -dc $1 > $2 && chmod +x $2", &[&Path::new(RELEASED).join("nomad.xz"), &program]);
+/// Unpacks the released program whose highest cluster version is `release`.
+fn released_program(cluster: &Cluster, release: u32) -> PathBuf {
+    let program = cluster.dir().join(format!("nomad-{release}"));
+    shell(
+        "xz -dc $1 > $2 && chmod +x $2",
+        &[&Path::new(RELEASED).join(format!("{release}/nomad.xz")), &program],
+    );
     program
 }

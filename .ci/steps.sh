@@ -1,0 +1,37 @@
+# Shared by the scripts in this folder: timed steps, and the installation of tools. Source it from the top level.
+
+mkdir -p "${CARGO_TARGET_DIR:-target}/tools"
+tools=$(cd "${CARGO_TARGET_DIR:-target}/tools" && pwd)
+PATH=$tools/bin:$PATH
+
+step_times='' step_name='' step_began=0
+
+# Ends the current step and starts the one named $1.
+step() {
+    [[ -z $step_name ]] || step_times+=$(printf '\n%6d s  %s' $((SECONDS - step_began)) "$step_name")
+    step_name=$1 step_began=$SECONDS
+    printf '\n== %s (%ss)\n' "$1" "$SECONDS"
+}
+
+# Prints the duration of each step.
+finish() {
+    step 'done'
+    printf '%s\n%6d s  total\n' "$step_times" "$SECONDS"
+}
+
+# Makes the Cargo subcommand $1 available: from conda-forge if possible, because building it takes minutes, and
+# otherwise by building version $2 without optimization.
+tool() {
+    [[ ! -d $tools/of-$1/bin ]] || PATH=$tools/of-$1/bin:$PATH
+    command -v "$1" >/dev/null && return
+    if command -v micromamba >/dev/null; then
+        micromamba create --yes --quiet --prefix "$tools/of-$1" --channel conda-forge "$1" >/dev/null && {
+            PATH=$tools/of-$1/bin:$PATH
+            return
+        }
+    fi
+    cargo install --quiet --locked --debug --root "$tools" "$1@$2" || {
+        echo "skipped: $1 cannot be installed"
+        return 1
+    }
+}

@@ -35,3 +35,12 @@ tool() {
         return 1
     }
 }
+
+# For the backup reader in `examples/`, which a test runs: Zstandard, the linter and the type checker.
+python_tools() {
+    [[ ! -x $tools/python/bin/mypy ]] || return 0
+    python3 -m venv "$tools/python" &&
+        "$tools/python/bin/pip" install --quiet --disable-pip-version-check zstandard ruff==0.17.8 mypy==2.5.0 && return
+    echo 'skipped: Python with zstandard, ruff and mypy cannot be installed'
+    return 1
+}

@@ -148,7 +148,7 @@ fn wished_format(args: &[OsString]) -> Option<Format> {
 /// A broken invariant ends the process: whatever went on from there would work on a state nobody understands.
 fn end_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        if nodenomad_node::store::catches_panics() {
+        if nodenomad_node::store::catches_panics() || nodenomad_redis::script::catches_panics() {
             return;
         }
         let place = panic.location().map_or(String::new(), |at| format!(" ({}:{})", at.file(), at.line()));

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::interpreter::Interpreter;
+use super::meter::COMPUTING_MAX;
 use super::source::Script;
 use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::Exec;
@@ -76,7 +77,7 @@ impl Engine {
         let mut interpreter = self.take().map_err(|error| format!("ERR {error}"))?;
         let script = Arc::clone(script);
         let look = move || {
-            let checked = interpreter.check(&script);
+            let checked = interpreter.check(&script, COMPUTING_MAX);
             (checked, interpreter.tidy().then_some(interpreter))
         };
         let (checked, interpreter) = self.exec.blocking(look).await;

@@ -10,16 +10,17 @@
 //! nothing of it. Does not: know of keys, or of who runs it.
 
 use std::ffi::c_int;
-use std::panic::resume_unwind;
 use std::ptr::{self, NonNull};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mlua::ffi::{self, lua_State};
 use mlua::{Lua, LuaOptions, StdLib};
 
 use super::conversion::to_reply;
-use super::library::{ROOM_BYTES, Run, constants};
-use super::meter::Stop;
+use super::library::{Outside, ROOM_BYTES, Run, constants};
+use super::meter::{Meter, Stop};
 use super::natives::{self, Context};
 use super::source::Script;
 use super::value::{NO_MEMORY, Room, Value};
@@ -64,6 +65,19 @@ struct Job<'a> {
     arguments: &'a [Bytes],
 }
 
+/// The surroundings of a script that is only compiled.
+struct NoCommands;
+
+impl Outside for NoCommands {
+    fn call(&mut self, _: Vec<Bytes>) -> Option<Reply> {
+        None
+    }
+
+    fn may(&mut self, _: Vec<Bytes>) -> Option<bool> {
+        None
+    }
+}
+
 /// How it ended. The value is gathered: what was returned, or the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
@@ -106,17 +120,23 @@ impl Interpreter {
     ) -> Result<Reply, Stop> {
         let (job, mut ended) = (Job { script, keys, arguments }, Ended::NoMemory);
         let context = self.context.0.as_ptr();
-        self.limit_memory();
+        let limit_bytes = self.limit_memory();
         // SAFETY: the context is this interpreter's own, `run` is not used until `end`, and what is borrowed is not
         // dropped where Lua may fail.
         let (done, context) = unsafe {
             (*context).begin(run);
-            let done = self.lua.exec_raw::<()>((), |state| start(state, context, &job, &mut ended));
+            let done = self.lua.exec_raw::<()>((), |state| {
+                (*context).reset_gc(state, limit_bytes);
+                start(state, context, &job, &mut ended);
+            });
             (*context).end();
             (done, &mut *context)
         };
         if let Some(panic) = context.panic.take() {
-            resume_unwind(panic);
+            let message =
+                panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+            tracing::error!(script = script.sha.as_str(), panic = message, "a Lua library function panicked");
+            return Err(Stop::Panicked);
         }
         if let Some(stop) = run.meter.stopped() {
             return Err(stop);
@@ -131,33 +151,42 @@ impl Interpreter {
         })
     }
 
-    /// Whether a script can be compiled.
+    /// Whether a script can be compiled within `time_limit`.
     ///
     /// # Errors
     ///
     /// Why not, in Redis' words.
-    pub fn check(&mut self, script: &Script) -> Result<(), String> {
+    pub fn check(&mut self, script: &Script, time_limit: Duration) -> Result<(), String> {
         let (context, mut ended) = (self.context.0.as_ptr(), Ended::NoMemory);
         self.limit_memory();
+        let mut outside = NoCommands;
+        let mut run = Run::new(&mut outside, Meter::start(time_limit, Arc::default()), 0);
         // SAFETY: as in `run`.
         let context = unsafe {
+            (*context).begin(&mut run);
             // That there is no memory for it is how it has ended then.
             let _ = self.lua.exec_raw::<()>((), |state| {
                 ended = push_compiled(state, context, script);
                 ffi::lua_settop(state, 0);
             });
+            (*context).end();
             &mut *context
         };
         match ended {
+            _ if run.meter.stopped().is_some() => {
+                Err("ERR Error compiling script (new function): time limit exceeded".to_owned())
+            }
             Ended::Well => Ok(()),
             Ended::NoMemory => Err(format!("ERR Error compiling script (new function): {NO_MEMORY}")),
             _ => Err(not_compiled(&context.gathered.values.pop().unwrap_or(Value::Nil))),
         }
     }
 
-    fn limit_memory(&self) {
+    /// Returns the limit in bytes.
+    fn limit_memory(&self) -> usize {
         let limit = self.lua.used_memory() + MEMORY_MAX_BYTES;
         self.lua.set_memory_limit(limit).expect("Lua was made with an allocator that counts");
+        limit
     }
 
     /// Gives back what the last script has left. False if another interpreter should take its place.
@@ -204,7 +233,7 @@ unsafe fn push_compiled(state: *mut lua_State, context: *mut Context, script: &S
         let mut ended = Ended::Well;
         if ffi::lua_type(state, -1) == ffi::LUA_TNIL {
             stack::push_text(state, script.lua());
-            if replaced::compile(state, compiled + 2, SOURCE.as_ptr()) == 1 {
+            if replaced::compile(state, context, compiled + 2, SOURCE.as_ptr()) == 1 {
                 stack::push_text(state, script.sha.as_str().as_bytes());
                 ffi::lua_pushvalue(state, -2);
                 ffi::lua_rawset(state, compiled);
@@ -225,7 +254,7 @@ unsafe fn gather(state: *mut lua_State, context: *mut Context, index: c_int, end
     unsafe {
         let gathered = &mut (*context).gathered;
         gathered.clear();
-        stack::read(state, index, gathered, &mut Room::new(ROOM_BYTES));
+        stack::read(state, index, stack::Fields::OfReply, gathered, &mut Room::new(ROOM_BYTES));
         if gathered.is_cut {
             *ended = Ended::NoMemory;
         }

@@ -131,7 +131,7 @@ pub const FUNCTIONS: &[Function] = &[
     plain("redis", "breakpoint", |_, _| Ok(vec![Value::Boolean(false)])),
     plain("redis", "debug", |_, _| Ok(Vec::new())),
     plain("redis", "acl_check_cmd", |run, arguments| {
-        let may = run.outside.may(words(arguments)?);
+        let may = run.outside.may(words(arguments, &mut run.room)?);
         let unknown = || Failure::Reply("ERR Invalid command passed to redis.acl_check_cmd()".to_owned());
         Ok(vec![Value::Boolean(may.ok_or_else(unknown)?)])
     }),
@@ -180,8 +180,8 @@ pub const FUNCTIONS: &[Function] = &[
         text::match_first(arguments, &mut run.room, &|| run.meter.is_over())
     }),
     plain("string", "rep", |run, arguments| text::repeat(arguments, &mut run.room)),
-    plain(HIDDEN, "matches", |run, arguments| {
-        text::matches(arguments, &mut run.room, &|| run.meter.is_over())
+    plain(HIDDEN, "next_match", |run, arguments| {
+        text::next_match(arguments, &mut run.room, &|| run.meter.is_over())
     }),
     plain(HIDDEN, "replace", |run, arguments| {
         text::replace(arguments, &mut run.room, &|| run.meter.is_over())
@@ -218,10 +218,16 @@ pub fn constants() -> Vec<(&'static str, &'static str, Value)> {
     all
 }
 
-fn words(arguments: Arguments<'_>) -> Result<Vec<Bytes>, Failure> {
+fn words(arguments: Arguments<'_>, room: &mut Room) -> Result<Vec<Bytes>, Failure> {
     if arguments.count() == 0 {
         let told = "ERR Please specify at least one argument for this redis lib call";
         return Err(Failure::Reply(told.to_owned()));
+    }
+    // A script can pass one large string thousands of times, and each argument is copied.
+    for argument in arguments.0 {
+        if let Argument::Text(text) = argument {
+            room.take(text.len())?;
+        }
     }
     let wrong = "ERR Lua redis lib command arguments must be strings or integers";
     conversion::words(arguments).ok_or_else(|| Failure::Reply(wrong.to_owned()))
@@ -229,7 +235,7 @@ fn words(arguments: Arguments<'_>) -> Result<Vec<Bytes>, Failure> {
 
 /// Carries a command out.
 fn call(run: &mut Run<'_>, arguments: Arguments<'_>) -> Result<Reply, Failure> {
-    let words = words(arguments)?;
+    let words = words(arguments, &mut run.room)?;
     if run.meter.is_over() {
         return Err(Failure::Over);
     }
@@ -260,8 +266,11 @@ fn log(run: &mut Run<'_>, arguments: Arguments<'_>) -> Answer {
     }
     run.log_lines += 1;
     let texts = (2..=arguments.count()).filter_map(|number| arguments.text(number).ok());
-    let line = texts.collect::<Vec<_>>().join(&b' ');
-    let said = String::from_utf8_lossy(&line[..line.len().min(LOG_LINE_MAX_BYTES)]).into_owned();
+    let mut line = Vec::new();
+    for text in texts {
+        line.extend(b" ".iter().chain(text.iter()).take(LOG_LINE_MAX_BYTES + 1 - line.len()));
+    }
+    let said = String::from_utf8_lossy(line.get(1..).unwrap_or_default()).into_owned();
     match level as u8 {
         0 | 1 => tracing::debug!(?said, "a script says"),
         2 => tracing::info!(?said, "a script says"),

@@ -21,6 +21,8 @@ pub enum Stop {
     Killed,
     /// What it has asked for cannot be answered.
     NoAnswer,
+    /// A library function panicked, which is a bug in NodeNomad.
+    Panicked,
 }
 
 /// The time of one script.

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | a script and its digest | [`source`] |
 //! | the pool of interpreters | [`engine`] |
-//! | one interpreter | [`interpreter`], its [`sandbox`] and [`meter`]; Lua's own functions: `natives`, `replaced` |
+//! | one interpreter | [`interpreter`], its [`sandbox`] and [`meter`]; Lua's own functions: `natives`, `replaced`, `matching` |
 //! | libraries | [`library`] registers `cjson` ([`json`]), `cmsgpack` ([`msgpack`]), `struct` ([`packing`]), `bit` ([`bits`]), and Lua's string ([`text`], [`pattern`]) and [`random`] functions |
 //! | values between Rust and Lua | [`value`], [`conversion`], [`numeral`], [`stack`] |
 //!
@@ -29,9 +29,12 @@ pub mod library;
 pub mod stack;
 mod natives;
 mod replaced;
+mod matching;
 pub mod sandbox;
 pub mod interpreter;
 pub mod engine;
+
+pub use natives::catches_panics;
 
 #[cfg(test)]
 mod tests;

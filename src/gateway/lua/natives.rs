@@ -3,6 +3,7 @@
 //! Each has the first rule of [`super::stack`]: nothing that must be dropped is held where Lua can fail.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::{self, NonNull};
@@ -10,11 +11,25 @@ use std::ptr::{self, NonNull};
 use mlua::ffi::{self, lua_CFunction, lua_Debug, lua_State, lua_upvalueindex};
 
 use super::library::{FUNCTIONS, ROOM_BYTES, Run};
-use super::stack::{self, Gathered};
+use super::stack::{self, Fields, Gathered};
 use super::value::{Arguments, Failure, NO_MEMORY, Room};
 
 /// Instructions between two looks at the time. One alone may take a millisecond: it can join long texts.
 pub const INSTRUCTIONS: c_int = 1000;
+
+/// The garbage collector runs when the heap has grown to this percentage of the live data: normally, and once a script
+/// has used half of its memory. Lua 5.1 does not collect when an allocation fails, so garbage must never fill the limit.
+const GC_PAUSE: c_int = 200;
+const GC_PAUSE_NEAR_LIMIT: c_int = 110;
+
+thread_local! {
+    static IN_LIBRARY: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a panic on this thread would only fail the running script. The process's panic hook then lets it unwind.
+pub fn catches_panics() -> bool {
+    IN_LIBRARY.get()
+}
 
 /// Where the interpreter keeps the context for its hook.
 static CONTEXT_KEY: u8 = 0;
@@ -30,6 +45,8 @@ pub struct Context {
     pub panic: Option<Box<dyn Any + Send>>,
     /// Where the script failed: a source, as Lua names it, and the line.
     pub place: Option<(String, i32)>,
+    /// Half of the memory limit, until the script has reached it.
+    gc_threshold_bytes: Option<usize>,
 }
 
 // SAFETY: between two scripts it holds no pointer, and during one it stays with its thread.
@@ -47,6 +64,33 @@ impl Context {
 
     pub fn end(&mut self) {
         self.run = None;
+    }
+
+    /// Resets the garbage collector for a script with this memory limit.
+    ///
+    /// # Safety
+    ///
+    /// `state` is this context's interpreter.
+    pub unsafe fn reset_gc(&mut self, state: *mut lua_State, limit_bytes: usize) {
+        self.gc_threshold_bytes = Some(limit_bytes / 2);
+        // SAFETY: these calls only store settings.
+        unsafe {
+            ffi::lua_gc(state, ffi::LUA_GCSETPAUSE, GC_PAUSE);
+            // Whole cycles: an incremental step does the same small work after any allocation, however large.
+            ffi::lua_gc(state, ffi::LUA_GCSETSTEPMUL, 0);
+        }
+    }
+
+    /// Switches to frequent collections when the script nears its limit. It may be left by `longjmp`.
+    unsafe fn pace_gc(&mut self, state: *mut lua_State) {
+        // SAFETY: no compilation is in progress in a hook or a library function.
+        unsafe {
+            let used_bytes = ffi::lua_gc(state, ffi::LUA_GCCOUNT, 0) as usize * 1024;
+            if self.gc_threshold_bytes.take_if(|threshold| used_bytes > *threshold).is_some() {
+                ffi::lua_gc(state, ffi::LUA_GCSETPAUSE, GC_PAUSE_NEAR_LIMIT);
+                ffi::lua_gc(state, ffi::LUA_GCCOLLECT, 0);
+            }
+        }
     }
 
     fn run(&mut self) -> Option<&mut Run<'static>> {
@@ -73,7 +117,9 @@ impl Context {
         let Some(run) = self.run() else { return };
         // SAFETY: as for the caller, and a library calls nothing of Lua.
         let arguments = unsafe { stack::arguments(state, count, &tables) };
+        IN_LIBRARY.set(true);
         let answered = catch_unwind(AssertUnwindSafe(|| (FUNCTIONS[number].run)(run, Arguments(&arguments))));
+        IN_LIBRARY.set(false);
         match answered {
             Ok(Ok(values)) => self.gathered.values = values,
             Ok(Err(failure)) => self.failure = Some(failure),
@@ -150,6 +196,7 @@ unsafe extern "C-unwind" fn look_at_time(state: *mut lua_State, _: *mut lua_Debu
         if (*context).is_over() {
             end(state);
         }
+        (*context).pace_gc(state);
     }
 }
 
@@ -189,7 +236,7 @@ pub unsafe extern "C-unwind" fn library(state: *mut lua_State) -> c_int {
         if FUNCTIONS[number].reads_tables {
             for index in 1..=count {
                 if ffi::lua_type(state, index) == ffi::LUA_TTABLE {
-                    stack::read(state, index, &mut context.gathered, &mut room);
+                    stack::read(state, index, Fields::All, &mut context.gathered, &mut room);
                 }
             }
         }
@@ -208,6 +255,7 @@ pub unsafe extern "C-unwind" fn library(state: *mut lua_State) -> c_int {
         for value in &context.gathered.values {
             stack::push(state, value);
         }
+        context.pace_gc(state);
         context.gathered.values.len() as c_int
     }
 }

@@ -2,150 +2,40 @@
 //!
 //! | of Lua | why not as it is |
 //! |---|---|
-//! | `string.gmatch gsub` (and `find match rep`, which are in [`super::text`]) | some patterns take for ever |
+//! | `string.gmatch gsub` (in [`super::matching`]), `find match rep` (in [`super::text`]) | some patterns take for ever |
 //! | `table.sort insert remove` | so do long texts that begin alike, and large tables whose values are all moved |
-//! | `load`, `loadstring` | compiled code can do anything, and what `load` reads with may free what it uses |
+//! | `load`, `loadstring` | compiled code can do anything, and what `load` reads with may free what it uses; compiling can take quadratic time |
+//! | `coroutine.create wrap` | each coroutine counts its instructions from zero, so short ones never reach the hook |
 //! | `unpack` | with a range of 2³¹ values it writes beyond its stack |
 //! | `collectgarbage` | what it sets would last |
 //!
 //! `pcall` and what else catches errors is in [`super::natives`]. The first rule of [`super::stack`] is kept here, too.
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr;
 
 use mlua::ffi::{self, lua_State, lua_upvalueindex};
 
-use super::natives::{call_upvalue, context, end};
+use super::natives::{Context, call_upvalue, context, end};
 
 /// Values that `unpack` returns, at most: what a function of Lua has room for.
 const UNPACKED_MAX: i64 = 8000;
 /// How far below the first place something may be inserted: all in between is moved.
 const INSERTED_BELOW_MAX: i64 = 100_000;
+/// No table within the memory limit has more values. Only a table with gaps can report a greater length.
+const MOVED_MAX: i64 = 1 << 22;
+/// Bytes of source that the compiler reads between two checks of the time.
+const COMPILED_BYTES: usize = 1024;
 
-/// `string.gmatch`. Upvalue: `matches`.
-pub unsafe extern "C-unwind" fn gmatch(state: *mut lua_State) -> c_int {
-    // SAFETY: the stack has what is asked for.
+/// `coroutine.create` and `coroutine.wrap`. Upvalue: Lua's own.
+pub unsafe extern "C-unwind" fn new_coroutine(state: *mut lua_State) -> c_int {
+    // SAFETY: the upvalue is a function.
     unsafe {
-        ffi::luaL_checklstring(state, 1, ptr::null_mut());
-        ffi::luaL_checklstring(state, 2, ptr::null_mut());
-        ffi::lua_settop(state, 2);
-        call_upvalue(state, 2, 1);
-        ffi::lua_pushinteger(state, 0);
-        ffi::lua_pushcclosure(state, next_match, 2);
-        1
-    }
-}
-
-/// What `gmatch` returns. Its upvalues are all matches, and how many were taken.
-unsafe extern "C-unwind" fn next_match(state: *mut lua_State) -> c_int {
-    // SAFETY: the upvalues are as said.
-    unsafe {
-        ffi::lua_settop(state, 0);
-        let next = ffi::lua_tointeger(state, lua_upvalueindex(2)) + 1;
-        ffi::lua_pushinteger(state, next);
-        ffi::lua_replace(state, lua_upvalueindex(2));
-        ffi::lua_rawgeti(state, lua_upvalueindex(1), next);
-        match ffi::lua_type(state, 1) {
-            ffi::LUA_TTABLE => push_captures(state, 1),
-            _ => 0,
+        if ffi::lua_type(state, 1) != ffi::LUA_TFUNCTION || ffi::lua_iscfunction(state, 1) != 0 {
+            ffi::luaL_argerror(state, 1, c"Lua function expected".as_ptr());
         }
+        call_in_time(state, 1)
     }
-}
-
-/// Puts the captures of the match at `index` on the stack; how many. They follow its two places.
-unsafe fn push_captures(state: *mut lua_State, index: c_int) -> c_int {
-    // SAFETY: there is a match, and room for what it has.
-    unsafe {
-        let length = ffi::lua_rawlen(state, index) as c_int;
-        ffi::luaL_checkstack(state, length, ptr::null());
-        for number in 3..=length {
-            ffi::lua_rawgeti(state, index, number.into());
-        }
-        length - 2
-    }
-}
-
-/// `string.gsub`. Upvalues: `matches`, `replace` and `table.concat`.
-pub unsafe extern "C-unwind" fn gsub(state: *mut lua_State) -> c_int {
-    // SAFETY: the stack has what is asked for.
-    unsafe {
-        let mut length = 0;
-        ffi::luaL_checklstring(state, 1, &raw mut length);
-        ffi::luaL_checklstring(state, 2, ptr::null_mut());
-        match ffi::lua_type(state, 3) {
-            ffi::LUA_TSTRING | ffi::LUA_TNUMBER => {
-                call_upvalue(state, 3, 2);
-                return 2;
-            }
-            ffi::LUA_TFUNCTION | ffi::LUA_TTABLE => {}
-            _ => _ = ffi::luaL_argerror(state, 3, c"string/function/table expected".as_ptr()),
-        }
-        let most = ffi::luaL_optinteger(state, 4, length as i64 + 1);
-        ffi::lua_settop(state, 3);
-        // On the stack from here on: text, pattern, replacement, matches, pieces.
-        ffi::lua_pushvalue(state, lua_upvalueindex(2));
-        ffi::lua_pushvalue(state, 1);
-        ffi::lua_pushvalue(state, 2);
-        ffi::lua_pushinteger(state, most);
-        ffi::lua_call(state, 3, 1);
-        ffi::lua_newtable(state);
-        let count = ffi::lua_rawlen(state, 4) as i64;
-        let mut copied = 0;
-        for number in 1..=count {
-            copied = replace_one(state, number, copied);
-        }
-        keep(state, copied, length);
-        ffi::lua_pushvalue(state, lua_upvalueindex(4));
-        ffi::lua_insert(state, 5);
-        ffi::lua_call(state, 1, 1);
-        ffi::lua_pushinteger(state, count);
-        2
-    }
-}
-
-/// Gathers what is in front of a match, from `copied` on, and what the script wants instead of it. Where it ends.
-unsafe fn replace_one(state: *mut lua_State, number: i64, copied: usize) -> usize {
-    // SAFETY: the stack is as `gsub` says.
-    unsafe {
-        ffi::lua_rawgeti(state, 4, number);
-        ffi::lua_rawgeti(state, 6, 1);
-        ffi::lua_rawgeti(state, 6, 2);
-        let (start, end) = (ffi::lua_tointeger(state, 7) as usize, ffi::lua_tointeger(state, 8) as usize);
-        keep(state, copied, start);
-        if ffi::lua_type(state, 3) == ffi::LUA_TFUNCTION {
-            ffi::lua_pushvalue(state, 3);
-            let captures = push_captures(state, 6);
-            ffi::lua_call(state, captures, 1);
-        } else {
-            ffi::lua_rawgeti(state, 6, 3);
-            ffi::lua_gettable(state, 3);
-        }
-        if ffi::lua_toboolean(state, -1) == 0 {
-            keep(state, start, end);
-        } else if ffi::lua_isstring(state, -1) == 0 {
-            let name = ffi::lua_typename(state, ffi::lua_type(state, -1));
-            ffi::luaL_error(state, c"invalid replacement value (a %s)".as_ptr(), name);
-        } else {
-            gather(state);
-        }
-        ffi::lua_settop(state, 5);
-        end
-    }
-}
-
-/// Gathers a part of the text as it is.
-unsafe fn keep(state: *mut lua_State, start: usize, end: usize) {
-    // SAFETY: both lie within the text.
-    unsafe {
-        ffi::lua_pushlstring(state, ffi::lua_tostring(state, 1).add(start), end - start);
-        gather(state);
-    }
-}
-
-/// Appends the text on top of the stack to the pieces.
-unsafe fn gather(state: *mut lua_State) {
-    // SAFETY: the stack is as `gsub` says.
-    unsafe { ffi::lua_rawseti(state, 5, ffi::lua_rawlen(state, 5) as i64 + 1) };
 }
 
 /// `table.sort`, never without a function that compares. Upvalues: Lua's own, and [`is_less`].
@@ -182,22 +72,43 @@ pub unsafe extern "C-unwind" fn insert(state: *mut lua_State) -> c_int {
         ffi::luaL_checktype(state, 1, ffi::LUA_TTABLE);
         match ffi::lua_gettop(state) {
             2 => {}
-            3 if ffi::luaL_checkinteger(state, 2) >= -INSERTED_BELOW_MAX => {}
-            3 => _ = ffi::luaL_argerror(state, 2, c"position out of bounds".as_ptr()),
+            3 => check_position(state),
             _ => _ = ffi::luaL_error(state, c"wrong number of arguments to 'insert'".as_ptr()),
         }
-        move_all(state, 0)
+        call_in_time(state, 0)
     }
 }
 
 /// `table.remove`. Upvalue: Lua's own.
 pub unsafe extern "C-unwind" fn remove(state: *mut lua_State) -> c_int {
     // SAFETY: Lua's own looks at what is there.
-    unsafe { move_all(state, ffi::LUA_MULTRET) }
+    unsafe {
+        // Lua ignores a position outside the table.
+        if ffi::lua_type(state, 1) == ffi::LUA_TTABLE
+            && ffi::lua_isnoneornil(state, 2) == 0
+            && ffi::lua_rawlen(state, 1) as i64 > MOVED_MAX
+        {
+            check_position(state);
+        }
+        call_in_time(state, ffi::LUA_MULTRET)
+    }
 }
 
-/// Calls Lua's own function after a look at the time: it may move every value of a table.
-unsafe fn move_all(state: *mut lua_State, results: c_int) -> c_int {
+/// Refuses a position at which Lua would move an unbounded number of values. Lua truncates the position to an `int`.
+unsafe fn check_position(state: *mut lua_State) {
+    // SAFETY: the first argument is a table.
+    unsafe {
+        let position = ffi::luaL_checkinteger(state, 2);
+        if !(-INSERTED_BELOW_MAX..=i32::MAX.into()).contains(&position)
+            || ffi::lua_rawlen(state, 1) as i64 - position > MOVED_MAX
+        {
+            ffi::luaL_argerror(state, 2, c"position out of bounds".as_ptr());
+        }
+    }
+}
+
+/// Checks the time, then calls Lua's own function.
+unsafe fn call_in_time(state: *mut lua_State, results: c_int) -> c_int {
     // SAFETY: the upvalue is a function.
     unsafe {
         if context(state).is_over() {
@@ -233,7 +144,7 @@ pub unsafe extern "C-unwind" fn loadstring(state: *mut lua_State) -> c_int {
     unsafe {
         let text = ffi::luaL_checklstring(state, 1, ptr::null_mut());
         let name = ffi::luaL_optlstring(state, 2, text, ptr::null_mut());
-        compile(state, 1, name)
+        compile(state, context(state), 1, name)
     }
 }
 
@@ -260,7 +171,7 @@ pub unsafe extern "C-unwind" fn load(state: *mut lua_State) -> c_int {
         }
         ffi::lua_settop(state, 4);
         ffi::lua_call(state, 1, 1);
-        compile(state, 3, name)
+        compile(state, context(state), 3, name)
     }
 }
 
@@ -269,7 +180,12 @@ pub unsafe extern "C-unwind" fn load(state: *mut lua_State) -> c_int {
 /// # Safety
 ///
 /// `name` ends with a zero. It may be left by `longjmp`.
-pub unsafe fn compile(state: *mut lua_State, index: c_int, name: *const c_char) -> c_int {
+pub unsafe fn compile(
+    state: *mut lua_State,
+    context: *mut Context,
+    index: c_int,
+    name: *const c_char,
+) -> c_int {
     // SAFETY: the text stays on the stack while it is read.
     unsafe {
         let mut length = 0;
@@ -281,7 +197,13 @@ pub unsafe fn compile(state: *mut lua_State, index: c_int, name: *const c_char) 
             ffi::lua_concat(state, 2);
             text = ffi::lua_tolstring(state, -1, &raw mut length);
         }
-        match ffi::luaL_loadbuffer(state, text, length, name) {
+        let mut source = Source { rest: std::slice::from_raw_parts(text.cast(), length), context };
+        let status = ffi::lua_load(state, read_source, (&raw mut source).cast(), name);
+        // The source may have been cut short, and still be valid.
+        if (*context).is_over() {
+            end(state);
+        }
+        match status {
             ffi::LUA_OK => 1,
             _ => {
                 ffi::lua_pushnil(state);
@@ -292,7 +214,30 @@ pub unsafe fn compile(state: *mut lua_State, index: c_int, name: *const c_char) 
     }
 }
 
-/// `collectgarbage`: how much memory is in use, in KiB. It is given back without being asked.
+/// The text that the compiler has not read yet.
+struct Source<'t> {
+    rest: &'t [u8],
+    context: *mut Context,
+}
+
+/// The compiler has no hook, so its reader checks the time, and reports the end of the text once the time is over. It
+/// must not call into Lua: a garbage collection during compilation is unsafe in this version (CVE-2025-49844).
+unsafe extern "C-unwind" fn read_source(
+    _: *mut lua_State,
+    source: *mut c_void,
+    length: *mut usize,
+) -> *const c_char {
+    // SAFETY: `compile` passes a `Source` that outlives the compilation.
+    unsafe {
+        let source = &mut *source.cast::<Source<'_>>();
+        let bytes = if (*source.context).is_over() { 0 } else { source.rest.len().min(COMPILED_BYTES) };
+        let (chunk, rest) = source.rest.split_at(bytes);
+        (source.rest, *length) = (rest, bytes);
+        chunk.as_ptr().cast()
+    }
+}
+
+/// `collectgarbage`. Options that change the collector's settings have no effect.
 pub unsafe extern "C-unwind" fn collectgarbage(state: *mut lua_State) -> c_int {
     // SAFETY: the stack has what is asked for.
     unsafe {
@@ -304,6 +249,8 @@ pub unsafe extern "C-unwind" fn collectgarbage(state: *mut lua_State) -> c_int {
                 ffi::lua_pushnumber(state, kib + bytes / 1024.0);
             }
             b"step" => ffi::lua_pushboolean(state, 1),
+            b"collect" if context(state).is_over() => end(state),
+            b"collect" => ffi::lua_pushinteger(state, ffi::lua_gc(state, ffi::LUA_GCCOLLECT, 0).into()),
             _ => ffi::lua_pushinteger(state, 0),
         }
         1

@@ -14,7 +14,7 @@ use mlua::ffi::{self, lua_CFunction, lua_State};
 use super::library::{FUNCTIONS, HIDDEN};
 use super::natives::{self, Context, push_native};
 use super::value::Value;
-use super::{replaced, stack};
+use super::{matching, replaced, stack};
 
 /// Functions of Lua that are as they are there.
 const KEPT: &[&CStr] = &[
@@ -72,7 +72,7 @@ const fn instead(
     Replacement { library, name, function, uses }
 }
 
-const MATCHES: Used = Used::Hidden(c"matches");
+const NEXT_MATCH: Used = Used::Hidden(c"next_match");
 const REPLACED: &[Replacement] = &[
     instead(c"", c"pcall", natives::pcall, &[]),
     instead(c"", c"xpcall", natives::xpcall, &[]),
@@ -81,10 +81,12 @@ const REPLACED: &[Replacement] = &[
     instead(c"", c"unpack", replaced::unpack, &[Used::Own]),
     instead(c"", c"collectgarbage", replaced::collectgarbage, &[]),
     instead(c"", c"gcinfo", replaced::gcinfo, &[]),
+    instead(c"coroutine", c"create", replaced::new_coroutine, &[Used::Own]),
+    instead(c"coroutine", c"wrap", replaced::new_coroutine, &[Used::Own]),
     instead(c"coroutine", c"resume", natives::resume, &[Used::Own]),
-    instead(c"string", c"gmatch", replaced::gmatch, &[MATCHES]),
-    instead(c"string", c"gfind", replaced::gmatch, &[MATCHES]),
-    instead(c"string", c"gsub", replaced::gsub, &[MATCHES, Used::Hidden(c"replace"), Used::Concat]),
+    instead(c"string", c"gmatch", matching::gmatch, &[NEXT_MATCH]),
+    instead(c"string", c"gfind", matching::gmatch, &[NEXT_MATCH]),
+    instead(c"string", c"gsub", matching::gsub, &[NEXT_MATCH, Used::Hidden(c"replace"), Used::Concat]),
     instead(c"table", c"insert", replaced::insert, &[Used::Own]),
     instead(c"table", c"remove", replaced::remove, &[Used::Own]),
     instead(c"table", c"sort", replaced::sort, &[Used::Own, Used::Less]),

@@ -29,6 +29,29 @@ pub struct Gathered {
 struct Open {
     table: Table,
     key: Option<Value>,
+    /// The table is the content of a map reply, in which every key counts.
+    is_map: bool,
+}
+
+/// Which nested tables are copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fields {
+    All,
+    /// Only those that can be part of a reply. Other fields may refer back to their own table.
+    OfReply,
+}
+
+impl Open {
+    fn is_at(&self, name: &str) -> bool {
+        matches!(&self.key, Some(Value::Text(key)) if key == name)
+    }
+
+    /// Whether the value under the current key can be part of a reply.
+    fn is_at_reply_field(&self) -> bool {
+        self.is_map
+            || matches!(self.key, Some(Value::Number(_)))
+            || ["map", "set", "verbatim_string"].iter().any(|name| self.is_at(name))
+    }
 }
 
 impl Gathered {
@@ -68,15 +91,25 @@ impl Gathered {
 /// # Safety
 ///
 /// `state` is a running interpreter whose stack has such an index. It may be left by `longjmp`.
-pub unsafe fn read(state: *mut lua_State, index: c_int, into: &mut Gathered, room: &mut Room) {
+pub unsafe fn read(
+    state: *mut lua_State,
+    index: c_int,
+    fields: Fields,
+    into: &mut Gathered,
+    room: &mut Room,
+) {
     // SAFETY: there is room on the stack for what is pushed, and each index names what the lines above it put there.
     unsafe {
         ffi::luaL_checkstack(state, 4, FULL.as_ptr());
         ffi::lua_pushvalue(state, index);
         while !into.is_cut {
             // The value on top comes next.
-            if ffi::lua_type(state, -1) == ffi::LUA_TTABLE && into.open.len() < DEPTH_MAX {
-                into.open.push(Open::default());
+            if ffi::lua_type(state, -1) == ffi::LUA_TTABLE
+                && into.open.len() < DEPTH_MAX
+                && (fields == Fields::All || into.open.last().is_none_or(Open::is_at_reply_field))
+            {
+                let is_map = into.open.last().is_some_and(|around| around.is_at("map"));
+                into.open.push(Open { is_map, ..Open::default() });
                 ffi::luaL_checkstack(state, 4, FULL.as_ptr());
                 ffi::lua_pushnil(state);
             } else {

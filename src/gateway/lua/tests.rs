@@ -23,6 +23,7 @@ impl Outside for Echo {
         match &words[..] {
             [name, word] if name == "echo" => Some(Reply::Bulk(word.clone())),
             [name] if name == "silence" => None,
+            [name] if name == "panic" => panic!("caught: {}", super::catches_panics()),
             _ => Some(Reply::error("ERR unknown")),
         }
     }
@@ -103,6 +104,11 @@ fn a_script_ends_soon_after_its_time_whatever_it_does() {
         "while true do pcall(redis.call, 'nothing') end",
         "while true do loadstring('return ' .. ('1+'):rep(1000) .. '1') end",
         "load(function() return ' ' end)",
+        "local function f(n) if n > 0 then for i = 1, 20 do coroutine.wrap(f)(n - 1) end end end f(30)",
+        "local function f(n) for i = 1, n > 0 and 9 or 0 do coroutine.resume(coroutine.create(f), n - 1) end end f(30)",
+        "loadstring('local a return ' .. ('a or '):rep(1e6) .. 'a')",
+        "loadstring('while true do ' .. ('do break end '):rep(1e6) .. 'end')",
+        "return ('a'):rep(1e7):gsub('.', {})",
         "local s = 'x' while true do s = #s < 1e6 and s .. s or 'x' end",
     ] {
         let begin = Instant::now();
@@ -124,6 +130,10 @@ fn memory_is_bounded_and_given_back() {
         "local t = {} for i = 1, 60 do t = {t, t} end return t".to_owned(),
         format!("return #{{cmsgpack.unpack(string.rep('\\192', {}))}}", most / 2),
         "return cjson.decode('[' .. ('1,'):rep(5000000) .. '1]')".to_owned(),
+        "local s, t = ('x'):rep(1e6), {} for i = 1, 100 do t[i] = s end redis.call('echo', unpack(t))"
+            .to_owned(),
+        "local s, t = ('x'):rep(1e6), {} for i = 1, 100 do t[i] = s end redis.acl_check_cmd(unpack(t))"
+            .to_owned(),
     ] {
         match run(&mut interpreter, &text) {
             Reply::Error(told) => assert!(told.contains("not enough memory"), "{text}: {told}"),
@@ -175,6 +185,8 @@ fn what_could_break_the_interpreter_is_refused() {
         "return unpack({}, 0, 2^31 - 1)",
         "return unpack({}, -2^31, 2^31 - 1)",
         "return unpack({}, 1, 1e8)",
+        "cjson.decode_max_depth(1e6) return type(cjson.decode(('['):rep(50000) .. (']'):rep(50000)))",
+        "table.insert({}, 2^31, 1)",
         "return newproxy(true)",
         "return debug.getinfo(1)",
         "return os.getenv('HOME')",
@@ -199,4 +211,87 @@ fn a_script_writes_few_lines_into_the_log() {
     let mut interpreter = Interpreter::new().unwrap();
     let text = format!("for i = 1, {} do redis.log(redis.LOG_DEBUG, 'x') end return 1", 2 * LOG_LINES_MAX);
     assert_eq!(run(&mut interpreter, &text), Reply::Integer(1));
+}
+
+#[test]
+fn a_table_with_gaps_cannot_make_lua_move_millions_of_values() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let keys: Vec<String> = (0..=29).rev().map(|power| format!("[{}] = 1", 1_u32 << power)).collect();
+    for call in ["insert(t, 1, 1)", "remove(t, 1)"] {
+        let script = format!("local t = {{{}}} assert(#t == 2^29) table.{call}", keys.join(", "));
+        let reply = run(&mut interpreter, &script);
+        assert!(matches!(&reply, Reply::Error(error) if error.contains("out of bounds")), "{reply:?}");
+    }
+}
+
+#[test]
+fn compiling_has_a_time_limit() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let (text, limit) = (format!("local a return {}a", "a or ".repeat(200_000)), Duration::from_millis(30));
+    let begin = Instant::now();
+    assert_eq!(run_for(&mut interpreter, &text, limit), Err(Stop::Time));
+    let script = Script::new(text.into()).unwrap();
+    assert!(interpreter.check(&script, limit).unwrap_err().contains("time limit"));
+    assert!(begin.elapsed() < END_LIMIT);
+    assert_eq!(run(&mut interpreter, &format!("return {}1", "1 + ".repeat(999))), Reply::Integer(1000));
+}
+
+#[test]
+fn a_panic_in_a_library_stops_only_the_script() {
+    let mut interpreter = Interpreter::new().unwrap();
+    assert_eq!(
+        run_for(&mut interpreter, "pcall(redis.call, 'panic') return 1", END_LIMIT),
+        Err(Stop::Panicked)
+    );
+    assert!(!super::catches_panics());
+    assert_eq!(run(&mut interpreter, "return redis.call('echo', 'x')"), Reply::bulk("x"));
+}
+
+#[test]
+fn garbage_does_not_count_against_the_memory_limit() {
+    let mut interpreter = Interpreter::new().unwrap();
+    for temporary in ["s .. i", "('y'):rep(1e5 + i)"] {
+        let script = format!(
+            "local s, live = ('x'):rep(1e5), {{}}
+             for i = 1, 18 do live[i] = ('x'):rep(2^20) .. i end
+             for i = 1, 2000 do local temporary = {temporary} end
+             return #live"
+        );
+        assert_eq!(run(&mut interpreter, &script), Reply::Integer(18), "{temporary}");
+    }
+    let script = "local s = ('x'):rep(1e6) local used = collectgarbage('count')
+                  s = nil collectgarbage() return used - collectgarbage('count') > 900";
+    assert_eq!(run(&mut interpreter, script), Reply::Integer(1));
+}
+
+#[test]
+fn matches_are_found_one_at_a_time() {
+    let mut interpreter = Interpreter::new().unwrap();
+    for (script, expected) in [
+        ("for w in ('a '):rep(300000):gmatch('%S+') do return w end", "a"),
+        (
+            "local s, n = ('a '):rep(300000):gsub('%S+', string.upper) return n .. tostring(s == ('A '):rep(n))",
+            "300000true",
+        ),
+        ("local s = '' for k, v in ('a=1, b=2'):gmatch('(%w)=(%w)') do s = s .. v .. k end return s", "1a2b"),
+        ("local s = '' for at in ('ab'):gmatch('()') do s = s .. at end return s", "123"),
+        ("for w in ('a^b'):gmatch('^b') do return w end", "^b"),
+        ("return (('abc'):gsub('', function() return '-' end))", "-a-b-c-"),
+        ("return (('aaa'):gsub('^a', {a = 'b'}))", "baa"),
+        ("return (('a b c'):gsub('%w', {a = 1, b = false, c = 'x'}, 2))", "1 b c"),
+        ("return (('k=v'):gsub('(%w)=(%w)', function(k, v) return v .. k end))", "vk"),
+    ] {
+        assert_eq!(run(&mut interpreter, script), Reply::bulk(expected), "{script}");
+    }
+}
+
+#[test]
+fn fields_that_are_not_part_of_the_reply_may_be_cyclic() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let numbers = Reply::Array(vec![Reply::Integer(1), Reply::Integer(2)]);
+    assert_eq!(run(&mut interpreter, "local t = {1, 2} t.a = t t.b = t return t"), numbers);
+    assert_eq!(
+        run(&mut interpreter, "return {map = {a = {1, 2}}}"),
+        Reply::Map(vec![(Reply::bulk("a"), numbers)])
+    );
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::pattern::{IsOver, Matcher};
-use super::value::{Answer, Arguments, Failure, Room, Table, Value};
+use super::value::{Answer, Arguments, Failure, Room, Value};
 
 /// What makes a pattern more than a text.
 const SPECIAL: &[u8] = b"^$*+?.([%-";
@@ -69,7 +69,7 @@ fn weigh(values: &[Value], room: &mut Room) -> Result<(), Failure> {
     values.iter().try_for_each(|value| room.take(value.weight()))
 }
 
-/// Goes through all matches, as `gsub` and `gmatch` do; `each` gets where one is, and its captures.
+/// Goes through all matches, as `gsub` does; `each` gets where one is, and its captures.
 fn each_match(
     matcher: &mut Matcher<'_>,
     length: usize,
@@ -91,25 +91,27 @@ fn each_match(
     Ok(count)
 }
 
-/// What `string.gmatch` and a `gsub` that asks the script go through: a list for each match, of its first byte and the
-/// one behind it, counted from 0, and its captures. The third argument: at most so many; without it `^` is a letter.
-pub fn matches(arguments: Arguments<'_>, room: &mut Room, is_over: IsOver<'_>) -> Answer {
+/// `next_match(text, pattern, offset, has_anchor)`: one step of `string.gmatch`, or of a `gsub` that calls the script.
+///
+/// Returns nothing if there is no match at or after `offset`. Otherwise returns the offsets of the start and the end of
+/// the match, and its captures. Unless `has_anchor` is true, a leading `^` is an ordinary character, as in `gmatch`.
+pub fn next_match(arguments: Arguments<'_>, room: &mut Room, is_over: IsOver<'_>) -> Answer {
+    // The callers loop without running Lua instructions, so the interpreter's hook does not check the time.
+    if is_over() {
+        return Err(Failure::Over);
+    }
     let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);
-    let (most, (is_anchored, pattern)) = match arguments.given(3) {
-        Some(_) => (most(arguments, 3, text.len())?, anchor(&pattern)),
-        None => (usize::MAX, (false, &pattern[..])),
-    };
+    let (is_anchored, pattern) = if arguments.is_true(4) { anchor(&pattern) } else { (false, &pattern[..]) };
     let mut matcher = Matcher::new(&text, pattern, is_over);
-    let mut found = Vec::new();
-    let length = if is_anchored { 0 } else { text.len() };
-    each_match(&mut matcher, length, most, |matcher, start, end| {
-        let mut list = vec![Value::Number(start as f64), Value::Number(end as f64)];
-        list.extend(matcher.captured(start, end)?);
-        weigh(&list, room)?;
-        found.push(Value::Table(Table { list, rest: Vec::new() }));
-        Ok(())
-    })?;
-    Ok(vec![Value::Table(Table { list: found, rest: Vec::new() })])
+    let first = usize::try_from(arguments.integer(3)?).unwrap_or(0);
+    for start in first..=if is_anchored { 0 } else { text.len() } {
+        let Some(end) = matcher.match_at(start)? else { continue };
+        let mut values = vec![Value::Number(start as f64), Value::Number(end as f64)];
+        values.extend(matcher.captured(start, end)?);
+        weigh(&values, room)?;
+        return Ok(values);
+    }
+    Ok(Vec::new())
 }
 
 /// How many matches are replaced.

@@ -3,8 +3,8 @@
 //! It is not quite what the standard says: an empty table is an object, numbers have 14 digits, `/` is written `\/`,
 //! and `nan`, `0x1f` or `007` are read. Scripts depend on it, and on the words of its errors.
 //!
-//! Promises: its settings last as long as one script. Does not: nest deeper than
-//! [`DEPTH_MAX`].
+//! Promises: its settings last as long as one script. Does not: nest deeper than [`DEPTH_MAX`], or
+//! [`DECODE_DEPTH_MAX`] when decoding with a raised `decode_max_depth`.
 
 mod reading;
 mod writing;
@@ -13,6 +13,9 @@ use super::value::{Answer, Argument, Arguments, DEPTH_MAX, Failure, Value};
 
 pub use reading::decode;
 pub use writing::encode;
+
+/// The nesting that `decode` accepts whatever a script sets. Decoded values are pushed and dropped recursively.
+pub const DECODE_DEPTH_MAX: usize = 1000;
 
 /// What a script can set.
 #[derive(Clone, Debug)]

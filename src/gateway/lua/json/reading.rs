@@ -1,6 +1,6 @@
 //! Reading JSON, without a function that calls itself: however deep it is nested, it takes no more of the stack.
 
-use super::{Settings, only_one};
+use super::{DECODE_DEPTH_MAX, Settings, only_one};
 use crate::numeral;
 use crate::value::{Answer, Arguments, Failure, Room, Table, Value};
 
@@ -77,7 +77,7 @@ impl Reader<'_> {
         loop {
             let mut value = match self.token()? {
                 token @ (Token::ObjectBegins | Token::ListBegins) => {
-                    if open.len() >= self.settings.decode_depth {
+                    if open.len() >= self.settings.decode_depth.min(DECODE_DEPTH_MAX) {
                         let depth = open.len() + 1;
                         let found = format!("Found too many nested data structures ({depth})");
                         return Err(Failure::text(format!("{found} at character {}", self.at)));

@@ -169,6 +169,9 @@ fn nothing_done() -> Error {
 fn stopped(why: Stop) -> Reply {
     Reply::error(match why {
         Stop::Killed => "ERR Script killed by user with SCRIPT KILL; nothing changed".to_owned(),
+        Stop::Panicked => {
+            "ERR internal error in a Lua library; nothing changed; see the node's log".to_owned()
+        }
         Stop::Time | Stop::NoAnswer => {
             let seconds = COMPUTING_MAX.as_secs();
             format!("ERR the script has computed for {seconds} s, or run for too long; nothing changed")

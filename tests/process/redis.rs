@@ -5,6 +5,8 @@
 //! is told: `NODENOMAD_REDIS_SEED=N` repeats it.
 
 mod edges;
+mod permissions;
+mod pipelines;
 mod secure;
 mod programs;
 mod scripts;
@@ -95,7 +97,7 @@ fn reply_end(input: &[u8], at: usize) -> Option<usize> {
             let end = line + 2 + count() as usize + 2;
             return (end <= input.len()).then_some(end);
         }
-        b'*' | b'~' => count().max(0),
+        b'*' | b'~' | b'>' => count().max(0),
         b'%' => count() * 2,
         _ => 0,
     };

@@ -9,7 +9,7 @@ use nodenomad::backup::{place, undo};
 use nodenomad::client::{TRIES_MAX, TRIES_WITHIN};
 use nodenomad::cmd::{context_file, lines, private_file};
 use nodenomad::gateway::redis::script::{cache, calls, engine, interpreter, library, meter, pattern, value};
-use nodenomad::gateway::redis::{self, arguments, keyspace, multi, request, scan};
+use nodenomad::gateway::redis::{self, arguments, keyspace, multi, read_ahead, request, scan};
 use nodenomad::gateway::tls;
 use nodenomad::model::evaluate::OPERATIONS_MAX;
 use nodenomad::model::job::{migration, plan};
@@ -496,6 +496,12 @@ fn redis() -> Vec<Row> {
             ),
             "the connection is closed with Redis' words",
             REQUEST,
+        ),
+        (
+            "commands buffered while a client does not read its replies; for all connections",
+            format!("{}; {}", bytes(read_ahead::CONNECTION_MAX_BYTES), bytes(read_ahead::NODE_MAX_BYTES)),
+            "the gateway stops reading, and closes the connection after 60 s",
+            "gateway::redis::read_ahead::connections_share_the_budget",
         ),
         ("a command that is typed in a line", bytes(request::LINE_MAX_BYTES), "likewise", REQUEST),
         (

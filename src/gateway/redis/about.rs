@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use super::arguments::is;
 use super::commands::{self, help};
 use super::info::REDIS_VERSION;
 use super::reply::{Protocol, Reply};
@@ -79,7 +80,19 @@ fn config(words: &[Bytes]) -> Reply {
         }
         b"RESETSTAT" => Reply::OK,
         b"HELP" => help("config"),
-        b"SET" => Reply::error("ERR settings are those of the cluster: nomad config set"),
+        b"SET" if words.len() < 4 || !words.len().is_multiple_of(2) => {
+            Reply::error("ERR wrong number of arguments for 'config|set' command")
+        }
+        // Setup scripts often set what already holds.
+        b"SET" => {
+            let holds = |pair: &[Bytes]| {
+                settings.iter().any(|(name, value)| is(&pair[0], name) && is(&pair[1], value))
+            };
+            match words[2..].chunks(2).all(holds) {
+                true => Reply::OK,
+                false => Reply::error("ERR CONFIG SET accepts only the values that CONFIG GET returns"),
+            }
+        }
         _ => Reply::unknown_part("CONFIG", &words[1]),
     }
 }

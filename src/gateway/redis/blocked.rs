@@ -5,16 +5,26 @@ use tokio::time::{Instant, timeout_at};
 
 use super::arguments::is;
 use super::blocking::{Blocking, Patience};
+use super::catalog::find;
+use super::refusals::WRONG_TYPE;
 use super::reply::Reply;
 use super::session::{Session, failed};
-use super::table::Command;
+use super::table::{Command, Entry};
 use super::together::{Answers, Job};
 use super::waiting::Wish;
 use nodenomad_client::Error;
 
 impl Session {
+    /// Whether the command is valid and may wait for data.
+    pub(super) fn may_block(&self, words: &[Bytes]) -> bool {
+        let entry = find(&words[0]).filter(|entry| entry.takes(words.len()));
+        self.queue.is_none()
+            && entry.is_some_and(|entry| self.may_say(entry.command) && Blocking::of(entry, words).is_some())
+    }
+
     /// Carries out a command that waits until something comes. Whoever goes meanwhile drops it.
-    pub(super) async fn wait_for(&self, command: Command, words: Vec<Bytes>, blocking: Blocking) -> Reply {
+    pub(super) async fn wait_for(&self, entry: &Entry, words: Vec<Bytes>, blocking: Blocking) -> Reply {
+        let (command, mut metadata) = (entry.command, self.door.parts.view.watch());
         let until = match blocking.patience {
             Patience::Forever => None,
             Patience::For(limit) => Instant::now().checked_add(limit),
@@ -39,30 +49,44 @@ impl Session {
             }
             let wish = if command == Command::Xread { Wish::Read } else { Wish::Take };
             let place = self.door.waiters.enter(database, keys, wish).await;
+            let mut has_waited = false;
             loop {
+                if let Some(refused) = self.refuse_keys(entry, &words) {
+                    return Ok(refused);
+                }
                 // Others wait for longer: what there is is theirs.
                 if (wish == Wish::Read || place.is_first())
                     && let Some(reply) = attempt().await?
+                    && !(has_waited && is_replaced(&reply, command, keys))
                 {
                     return Ok(reply);
                 }
+                let woken = async {
+                    loop {
+                        tokio::select! {
+                            biased;
+                            Ok(()) = metadata.changed() => if !self.is_allowed(entry, &words) {
+                                break;
+                            },
+                            () = place.wait() => break,
+                        }
+                    }
+                };
                 // Only this has an end: an attempt that is given up may yet take something out, which nobody would get.
                 let is_over = match until {
-                    Some(until) => timeout_at(until, place.wait()).await.is_err(),
+                    Some(until) => timeout_at(until, woken).await.is_err(),
                     None => {
-                        place.wait().await;
+                        woken.await;
                         false
                     }
                 };
                 if is_over {
                     return Ok(blocking.nothing());
                 }
+                has_waited = true;
             }
         };
-        self.waits.send_replace(true);
-        let answered = waits.await;
-        self.waits.send_replace(false);
-        answered.unwrap_or_else(|error: Error| failed(&error))
+        waits.await.unwrap_or_else(|error: Error| failed(&error))
     }
 
     /// In `XREAD` a `$` means all that comes from now on.
@@ -85,6 +109,14 @@ impl Session {
         }
         Ok(words)
     }
+}
+
+/// Whether the only key that a command waits for now holds another type. As in Redis, the command keeps waiting. With
+/// several keys, or a destination, the error may be about another key, and is reported.
+fn is_replaced(reply: &Reply, command: Command, keys: &[Bytes]) -> bool {
+    matches!(reply, Reply::Error(error) if error == WRONG_TYPE)
+        && keys.len() == 1
+        && !matches!(command, Command::Blmove | Command::Brpoplpush)
 }
 
 /// The id of the first entry that a reply tells.

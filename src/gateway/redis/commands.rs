@@ -12,7 +12,7 @@ use super::collections;
 use super::number::integer;
 use super::reply::Reply;
 use super::syntax::{Argument, parse};
-use super::table::{Does, Entry, Keys};
+use super::table::{Command, Does, Entry, Keys};
 use nodenomad_node::redis_counts::CommandKind;
 
 /// A line of `commands.txt`.
@@ -94,7 +94,7 @@ fn keys_of(words: &[Bytes]) -> Reply {
         _ => collections::keys(entry, words),
     };
     let keys: Vec<Reply> = keys.into_iter().cloned().map(Reply::Bulk).collect();
-    match keys.is_empty() {
+    match keys.is_empty() && entry.kind() != CommandKind::Script {
         true => Reply::error("ERR The command has no key arguments"),
         false => Reply::Array(keys),
     }
@@ -109,8 +109,39 @@ fn described(entry: &Entry) -> Reply {
     let Keys(first, last, step) = entry.keys;
     let numbers = [first, last, step].map(|number| Reply::Integer(number.into()));
     let head = [Reply::bulk(entry.name), Reply::Integer(entry.arity.into())];
-    let flags = Reply::Array(vec![Reply::Status(flag)]);
-    Reply::Array(head.into_iter().chain([flags]).chain(numbers).collect())
+    let mut flags = vec![Reply::Status(flag)];
+    if has_movable_keys(entry.command) {
+        flags.push(Reply::Status("movablekeys"));
+    }
+    // ACL categories, tips, key specifications and subcommands. Clients fall back on the key positions.
+    let details =
+        [Reply::Set(Vec::new()), Reply::Set(Vec::new()), Reply::Set(Vec::new()), Reply::Array(Vec::new())];
+    Reply::Array(head.into_iter().chain([Reply::Array(flags)]).chain(numbers).chain(details).collect())
+}
+
+/// Whether the positions of the keys depend on the arguments, so that clients must ask `COMMAND GETKEYS`.
+fn has_movable_keys(command: Command) -> bool {
+    use Command::*;
+    matches!(
+        command,
+        Blmpop
+            | Bzmpop
+            | Eval
+            | EvalRo
+            | Evalsha
+            | EvalshaRo
+            | Lmpop
+            | Sintercard
+            | Xread
+            | Zdiff
+            | Zdiffstore
+            | Zinter
+            | Zintercard
+            | Zinterstore
+            | Zmpop
+            | Zunion
+            | Zunionstore
+    )
 }
 
 /// What `COMMAND DOCS` tells of a command.

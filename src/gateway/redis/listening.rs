@@ -27,10 +27,40 @@ impl Session {
         self.listener.as_ref().is_some_and(|listener| listener.count() > 0)
     }
 
-    /// The next message. `None`: some are missing, and the connection must end.
+    /// Exchanges the subscriptions of two sessions of one user, so that one can receive while the other is busy.
+    pub(super) fn swap_subscriptions(&mut self, other: &mut Session) {
+        std::mem::swap(&mut self.listener, &mut other.listener);
+        std::mem::swap(&mut self.metadata, &mut other.metadata);
+    }
+
+    fn may_listen(&self, name: &[u8], is_pattern: bool) -> bool {
+        match is_pattern {
+            true => self.may(Verb::Read, &range_of(Database::default(), name)),
+            false => self.may_use(Verb::Read, name),
+        }
+    }
+
+    fn may_keep_listening(&self) -> bool {
+        let names = |is_pattern| self.listener.iter().flat_map(move |listener| listener.names(is_pattern));
+        [false, true]
+            .into_iter()
+            .all(|is_pattern| names(is_pattern).all(|name| self.may_listen(&name, is_pattern)))
+    }
+
+    /// The next message. `None` means that the connection must end: messages were lost, or the user is no longer
+    /// allowed to receive them.
     pub async fn hear(&mut self) -> Option<Reply> {
-        let Some(listener) = &mut self.listener else { return std::future::pending().await };
-        let Heard { pattern, channel, message } = listener.next().await?;
+        let Heard { pattern, channel, message } = loop {
+            let Some(listener) = &mut self.listener else { return std::future::pending().await };
+            tokio::select! {
+                biased;
+                Ok(()) = self.metadata.changed() => {}
+                heard = listener.next() => break heard?,
+            }
+            if !self.may_keep_listening() {
+                return None;
+            }
+        };
         let (channel, message) = (Reply::Bulk(channel), Reply::Bulk(message));
         Some(Reply::Push(match pattern {
             Some(pattern) => vec![Reply::bulk("pmessage"), Reply::Bulk(pattern), channel, message],
@@ -40,11 +70,7 @@ impl Session {
 
     /// `SUBSCRIBE`, `PSUBSCRIBE`: answered once a name.
     pub(super) fn listen(&mut self, names: &[Bytes], is_pattern: bool) -> Reply {
-        let may = |name: &Bytes| match is_pattern {
-            true => self.may(Verb::Read, &range_of(Database::default(), name)),
-            false => self.may_use(Verb::Read, name),
-        };
-        if !names.iter().all(may) {
+        if !names.iter().all(|name| self.may_listen(name, is_pattern)) {
             return self.no_right(if is_pattern { "psubscribe" } else { "subscribe" });
         }
         let messages = &self.door.parts.requests.messages;
@@ -98,7 +124,11 @@ impl Session {
             (b"CHANNELS", [] | [_]) => {
                 let pattern = words.get(2).cloned().unwrap_or_else(|| Bytes::from_static(b"*"));
                 let found = messages.listeners(&[], Some(pattern)).await.channels;
-                Reply::Array(found.into_iter().map(Reply::Bulk).collect())
+                let permitted = found.into_iter().filter(|channel| self.may_see(channel));
+                Reply::Array(permitted.map(Reply::Bulk).collect())
+            }
+            (b"NUMSUB", channels) if !channels.iter().all(|channel| self.may_see(channel)) => {
+                self.no_right("pubsub numsub")
             }
             (b"NUMSUB", channels) => {
                 let counts = messages.listeners(channels, None).await.counts;
@@ -113,6 +143,11 @@ impl Session {
             (b"HELP", []) => help("pubsub"),
             _ => Reply::unknown_part("PUBSUB", &words[1]),
         }
+    }
+
+    /// Subscribers and publishers of a channel are allowed to know that it is in use.
+    fn may_see(&self, channel: &[u8]) -> bool {
+        self.may_use(Verb::Read, channel) || self.may_use(Verb::Write, channel)
     }
 
     pub(super) fn may_use(&self, verb: Verb, channel: &[u8]) -> bool {

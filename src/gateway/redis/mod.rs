@@ -72,7 +72,9 @@ mod listening;
 mod blocked;
 mod for_scripts;
 pub mod pipeline;
+pub mod read_ahead;
 mod stream;
+mod exchange;
 mod welcome;
 pub mod elsewhere;
 pub mod import;
@@ -82,10 +84,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use tokio::io::{BufStream, DuplexStream};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use nodenomad_client::Client;
 use nodenomad_gateway::tls::Tls;
@@ -95,12 +97,13 @@ use nodenomad_net::listener::{Arrival, ConnectionLimits, Listener, Place};
 use nodenomad_node::server::DoorParts;
 
 use connections::Connections;
+use exchange::Ended;
+pub use exchange::SIGN_IN_LIMIT;
 use info::LastCounts;
 use reply::{Protocol, Reply};
-use request::{ProtocolError, Requests, Sender};
 use scan::Cursors;
 use script::Interpreters;
-use session::{Next, Session};
+use session::Session;
 use stream::Stream;
 use turns::Turns;
 use visitor::Visitor;
@@ -110,12 +113,6 @@ use waiting::Waiters;
 pub const CONNECTIONS_MAX: usize = 12_000;
 /// Of these, from one address.
 pub const CONNECTIONS_PER_ADDRESS_MAX: usize = CONNECTIONS_MAX / 6 * 5;
-/// Within this time whoever is on another machine says who he is.
-pub const SIGN_IN_LIMIT: Duration = Duration::from_secs(30);
-/// Replies are written once so many bytes have gathered, or nothing more has come.
-const REPLIES_BYTES: usize = 64 << 10;
-/// What is read of somebody who waits for something to come.
-const READ_AHEAD_MAX_BYTES: usize = 64 << 10;
 /// How often the port is tried again.
 const BIND_EVERY: Duration = Duration::from_secs(1);
 
@@ -131,6 +128,7 @@ pub struct Door {
     guest: Option<String>,
     cursors: Cursors,
     connections: Connections,
+    read_ahead: read_ahead::Budget,
     key_counts: LastCounts,
     opened: Instant,
     address: SocketAddr,
@@ -190,6 +188,7 @@ impl Door {
             guest,
             cursors: Cursors::new(parts.node),
             connections: Connections::new(Arc::clone(&parts.requests.counts)),
+            read_ahead: read_ahead::Budget::default(),
             key_counts: LastCounts::default(),
             opened: Instant::now(),
             address,
@@ -295,7 +294,7 @@ async fn answer(door: Arc<Door>, mut stream: Stream, visitor: Visitor) {
     let mut session = Session::new(Arc::clone(&door), Arc::clone(&open.1));
     let ended = tokio::select! {
         biased;
-        ended = answer_all(&mut session, &mut stream) => ended,
+        ended = exchange::run(&mut session, &mut stream, &door.read_ahead) => ended,
         // By somebody else, in the middle of whatever it does.
         () = open.1.ended() => return,
     };
@@ -307,87 +306,5 @@ async fn answer(door: Arc<Door>, mut stream: Stream, visitor: Visitor) {
             stream.end_with(&last).await;
         }
         Err(error) => tracing::debug!(%error, "a connection at the Redis door broke"),
-    }
-}
-
-/// How a connection ended that did not break.
-enum Ended {
-    Closed,
-    /// What came is not the protocol, so that nothing that follows could be understood.
-    Misunderstood(ProtocolError),
-}
-
-async fn answer_all(session: &mut Session, stream: &mut Stream) -> io::Result<Ended> {
-    let (mut input, mut output, mut requests) = (BytesMut::new(), BytesMut::new(), Requests::default());
-    let sign_in_by = Instant::now() + SIGN_IN_LIMIT;
-    loop {
-        let sender = if session.is_of_stranger() { Sender::Stranger } else { Sender::Known };
-        match requests.next(&mut input, sender) {
-            Ok(Some(words)) => {
-                let next = match take(session, words, &mut output, stream, &mut input).await? {
-                    Some(next) => next,
-                    None => return Ok(Ended::Closed),
-                };
-                if output.len() >= REPLIES_BYTES || next == Next::Close {
-                    stream.write(&mut output).await?;
-                }
-                if next == Next::Close {
-                    return Ok(Ended::Closed);
-                }
-            }
-            Ok(None) => {
-                session.settle(&mut output).await;
-                if !output.is_empty() {
-                    stream.write(&mut output).await?;
-                }
-                if input.is_empty() {
-                    // Whoever is silent for long holds no memory.
-                    (input, output) = (BytesMut::new(), BytesMut::new());
-                }
-                let must_sign_in = sender == Sender::Stranger && !session.connection.visitor.is_here();
-                tokio::select! {
-                    biased;
-                    () = sleep_until(sign_in_by), if must_sign_in => return Ok(Ended::Closed),
-                    heard = session.hear() => match heard {
-                        Some(message) => message.write(session.protocol, &mut output),
-                        None => return Ok(Ended::Closed),
-                    },
-                    read = stream.read(&mut input) => {
-                        if read? == 0 {
-                            return Ok(Ended::Closed);
-                        }
-                    }
-                }
-            }
-            Err(error) => {
-                session.settle(&mut output).await;
-                stream.write(&mut output).await?;
-                return Ok(Ended::Misunderstood(error));
-            }
-        }
-    }
-}
-
-/// Has a command taken, in a box: whoever is silent needs no room in memory for that. While the command waits for
-/// something to come, what follows is read, to see whether he is there still: `None` if he is not.
-async fn take(
-    session: &mut Session,
-    words: Vec<Bytes>,
-    output: &mut BytesMut,
-    stream: &mut Stream,
-    input: &mut BytesMut,
-) -> io::Result<Option<Next>> {
-    let mut waits = session.waits.subscribe();
-    let mut taken = Box::pin(session.take(words, output));
-    loop {
-        let may_read = *waits.borrow_and_update() && input.len() < READ_AHEAD_MAX_BYTES;
-        tokio::select! {
-            biased;
-            next = &mut taken => return Ok(Some(next)),
-            changed = waits.changed() => changed.map_err(io::Error::other)?,
-            read = stream.read(input), if may_read => if read? == 0 {
-                return Ok(None);
-            },
-        }
     }
 }

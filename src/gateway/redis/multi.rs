@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use super::catalog::find;
 use super::collections;
 use super::reply::Reply;
 use super::session::Session;
@@ -94,6 +95,11 @@ impl Session {
             (std::mem::take(&mut self.watched), std::mem::take(&mut self.has_touched));
         if queue.is_spoilt {
             return Reply::error(ABORTED);
+        }
+        // The user may have lost a permission since the commands were queued.
+        let refusal = |(_, words): &(Command, Vec<Bytes>)| self.refuse_keys(find(&words[0])?, words);
+        if let Some(refused) = queue.commands.iter().find_map(refusal) {
+            return refused;
         }
         if has_touched {
             return Reply::NilArray;

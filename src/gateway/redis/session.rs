@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::arguments::is_flush_mode;
+use super::arguments::{is, is_flush_mode};
 use super::blocking::Blocking;
 use super::catalog::find;
 use super::connections::{Connection, State};
@@ -30,6 +30,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Refusal;
 use nodenomad_node::audit::{Asker, Outcome};
 use nodenomad_node::messages::Listener;
+use nodenomad_node::meta::view::Cluster;
 use nodenomad_node::redis_counts::CommandKind;
 
 /// Words of an unknown command that are repeated to whoever typed it.
@@ -59,13 +60,13 @@ pub struct Session {
     pub(super) database: Database,
     /// Since he listened first.
     pub(super) listener: Option<Listener>,
+    /// Signals changes of the cluster metadata, which may revoke a subscription.
+    pub(super) metadata: watch::Receiver<Arc<Cluster>>,
     pub(super) queue: Option<Queue>,
     pub(super) watched: Vec<(Bytes, Option<Timestamp>)>,
     /// This connection itself has written one of them since.
     pub(super) has_touched: bool,
     pub(super) pipeline: Pipeline,
-    /// It waits for something to come.
-    pub(super) waits: watch::Sender<bool>,
 }
 
 /// What follows a `MULTI`.
@@ -94,6 +95,7 @@ impl Session {
     fn begin(door: Arc<Door>, connection: Arc<Connection>) -> Session {
         let who = connection.visitor.who(door.guest.as_ref());
         Session {
+            metadata: door.parts.view.watch(),
             door,
             connection,
             protocol: Protocol::default(),
@@ -106,7 +108,6 @@ impl Session {
             watched: Vec::new(),
             has_touched: false,
             pipeline: Pipeline::default(),
-            waits: watch::Sender::new(false),
         }
     }
 
@@ -197,23 +198,30 @@ impl Session {
 
     /// What is answered if the command may not be given for these keys.
     pub(super) fn refuse_keys(&self, entry: &Entry, words: &[Bytes]) -> Option<Reply> {
+        if self.is_allowed(entry, words) {
+            return None;
+        }
         for key in collections::keys(entry, words) {
             if key.is_empty() || key.starts_with(SYSTEM_PREFIX) {
                 return Some(Reply::error("ERR a key has at least one byte, and none begins with `_/`"));
             }
-            let key = match self.database.key(key) {
-                Ok(key) => key,
-                Err(error) => return Some(Reply::error(format!("ERR {error}"))),
-            };
-            let reads = matches!(entry.does, Does::Reads | Does::Both);
-            let writes = matches!(entry.does, Does::Writes | Does::Both);
-            if reads && !self.may(Verb::Read, &KeyRange::of(&key))
-                || writes && !self.may(Verb::Write, &KeyRange::of(&key))
-            {
-                return Some(self.no_right(entry.name));
+            if let Err(error) = self.database.key(key) {
+                return Some(Reply::error(format!("ERR {error}")));
             }
         }
-        None
+        Some(self.no_right(entry.name))
+    }
+
+    /// Whether the command's keys are valid, and the user has the permissions that it needs on them.
+    pub(super) fn is_allowed(&self, entry: &Entry, words: &[Bytes]) -> bool {
+        let (reads, writes) = (returns_data(entry, words), matches!(entry.does, Does::Writes | Does::Both));
+        collections::keys(entry, words).into_iter().all(|key| {
+            !key.is_empty()
+                && !key.starts_with(SYSTEM_PREFIX)
+                && self.database.key(key).map(|key| KeyRange::of(&key)).is_ok_and(|key| {
+                    (!reads || self.may(Verb::Read, &key)) && (!writes || self.may(Verb::Write, &key))
+                })
+        })
     }
 
     /// Whether the user may do this to all keys of a range.
@@ -278,8 +286,8 @@ impl Session {
             Select => self.select(&words[1]),
             Hello => Box::pin(self.greet(&words[1..])).await,
             Auth => Box::pin(self.sign_in(&words[1..])).await,
-            command => match Blocking::of(entry, &words) {
-                Some(Ok(blocking)) => self.wait_for(command, words, blocking).await,
+            _ => match Blocking::of(entry, &words) {
+                Some(Ok(blocking)) => Box::pin(self.wait_for(entry, words, blocking)).await,
                 Some(Err(refused)) => refused,
                 None => Box::pin(self.answer_at_once(entry, words)).await,
             },
@@ -361,6 +369,19 @@ impl Session {
             }
             _ => scan::remove_all(client, range).await,
         }
+    }
+}
+
+/// Whether the reply contains stored data. Two write commands return data only with an option.
+fn returns_data(entry: &Entry, words: &[Bytes]) -> bool {
+    match entry.command {
+        Command::Set => words[3..].iter().any(|option| is(option, "GET")),
+        // The options end at the first score.
+        Command::Zadd => words[2..]
+            .iter()
+            .take_while(|word| ["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|option| is(word, option)))
+            .any(|option| is(option, "INCR")),
+        _ => matches!(entry.does, Does::Reads | Does::Both),
     }
 }
 

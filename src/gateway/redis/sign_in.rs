@@ -69,7 +69,10 @@ impl Session {
         let asker = Asker::stranger(&self.connection.visitor.from.to_string());
         match self.door.parts.requests.who_is(&asker, proof).await {
             Ok(known) if user.is_none_or(|user| user == known.user) => {
-                self.who = Some(Who { user: known.user, by: By::Secret(known.id) });
+                self.who = Some(Who {
+                    user: known.user,
+                    by: By::Secret { id: known.id, created_at_ms: known.created_at_ms },
+                });
                 Reply::OK
             }
             Err(NotKnown::Busy) => Reply::error(format!("TRYAGAIN {}", NotKnown::Busy)),

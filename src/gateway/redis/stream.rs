@@ -3,13 +3,18 @@
 //! Promises: while nothing comes, no memory is held for it; nothing is lost if a read is given up. Does not: know
 //! what the bytes mean.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use super::read_ahead::Reservation;
 
 /// Bytes read at once.
 const READ_BYTES: usize = 16 << 10;
@@ -32,42 +37,74 @@ impl<S: AsyncBufRead + AsyncWrite + Unpin + Send> Layered for S {}
 impl Stream {
     /// Appends what has come; 0: nothing more will.
     pub async fn read(&mut self, input: &mut BytesMut) -> io::Result<usize> {
+        poll_fn(|context| self.poll_read(context, input)).await
+    }
+
+    fn poll_read(&mut self, context: &mut Context<'_>, input: &mut BytesMut) -> Poll<io::Result<usize>> {
         match self {
             Stream::Plain(stream) => loop {
-                stream.readable().await?;
+                ready!(stream.poll_read_ready(context))?;
                 input.reserve(READ_BYTES);
                 match stream.try_read_buf(input) {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                    read => return read,
+                    read => return Poll::Ready(read),
                 }
             },
             Stream::Layered(stream) => {
-                let came = stream.fill_buf().await?;
+                let came = ready!(Pin::new(&mut *stream).poll_fill_buf(context))?;
                 let length = came.len();
                 input.extend_from_slice(came);
                 stream.consume(length);
-                Ok(length)
+                Poll::Ready(Ok(length))
             }
         }
     }
 
-    /// Writes all of it, and empties it.
-    pub async fn write(&mut self, output: &mut BytesMut) -> io::Result<()> {
-        let writer = self.writer();
-        let write = async {
-            writer.write_all(output).await?;
-            writer.flush().await
-        };
-        timeout(WRITE_LIMIT, write).await??;
-        output.clear();
-        Ok(())
+    /// Writes and empties `output`. While the client accepts nothing, appends its commands to `input`, as far as the
+    /// reservation can grow.
+    pub async fn write(
+        &mut self,
+        output: &mut BytesMut,
+        input: &mut BytesMut,
+        reservation: &mut Reservation<'_>,
+    ) -> io::Result<()> {
+        let mut is_over_budget = false;
+        let write = poll_fn(|context| {
+            while self.poll_write(context, output)?.is_pending() {
+                is_over_budget = !reservation.resize(input.len());
+                // A client that has finished sending may still read.
+                if is_over_budget || ready!(self.poll_read(context, input))? == 0 {
+                    return Poll::Pending;
+                }
+            }
+            Poll::Ready(Ok(()))
+        });
+        let written = timeout(WRITE_LIMIT, write).await;
+        if written.is_err() && is_over_budget {
+            let buffered_bytes = input.len();
+            tracing::warn!(
+                buffered_bytes,
+                "closed a Redis connection that sends a pipeline and reads no replies"
+            );
+        }
+        written?
+    }
+
+    fn poll_write(&mut self, context: &mut Context<'_>, output: &mut BytesMut) -> Poll<io::Result<()>> {
+        while !output.is_empty() {
+            match ready!(Pin::new(self.writer()).poll_write(context, output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => output.advance(written),
+            }
+        }
+        Pin::new(self.writer()).poll_flush(context)
     }
 
     /// Says a last word and closes. What the other side still sends is read: if the connection were closed before, it
     /// would never see the word.
     pub async fn end_with(mut self, last: &[u8]) {
         let end = async {
-            self.write(&mut BytesMut::from(last)).await?;
+            self.writer().write_all(last).await?;
             self.writer().shutdown().await?;
             tokio::io::copy(self.reader(), &mut tokio::io::sink()).await
         };

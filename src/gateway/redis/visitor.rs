@@ -28,8 +28,8 @@ pub struct Who {
 pub enum By {
     /// By nothing: he is whom the door takes guests for.
     Being,
-    /// The id of a token or password.
-    Secret(String),
+    /// A token or password. A new password keeps the ID of the old one, so only its creation time differs.
+    Secret { id: String, created_at_ms: u64 },
     /// The id of a certificate's key.
     Certificate(String),
 }
@@ -56,7 +56,7 @@ impl Who {
     pub fn credential(&self) -> Option<&str> {
         match &self.by {
             By::Being => None,
-            By::Secret(id) | By::Certificate(id) => Some(id),
+            By::Secret { id, .. } | By::Certificate(id) => Some(id),
         }
     }
 
@@ -66,9 +66,10 @@ impl Who {
             By::Being => true,
             // Whoever has a certificate may come, until rights are enforced.
             By::Certificate(_) if !access.is_enforced() => true,
-            By::Secret(id) | By::Certificate(id) => {
-                access.credential(id).is_some_and(|known| !known.has_ended(now_ms))
-            }
+            By::Certificate(id) => access.credential(id).is_some_and(|known| !known.has_ended(now_ms)),
+            By::Secret { id, created_at_ms } => access
+                .credential(id)
+                .is_some_and(|known| !known.has_ended(now_ms) && known.created_at_ms == *created_at_ms),
         }
     }
 }

@@ -173,3 +173,31 @@ fn a_crowd_has_room_and_who_comes_then_is_told() {
         assert!(begin.elapsed() < LIMIT, "who has gone makes room");
     }
 }
+
+#[test]
+fn command_metadata_and_settings_have_the_shape_that_clients_expect() {
+    let (_cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    assert!(line.ask("COMMAND INFO get").starts_with(r"*1\r\n*10\r\n"));
+    assert!(line.ask("COMMAND INFO eval").contains("movablekeys"));
+    assert!(!line.ask("COMMAND INFO mget").contains("movablekeys"));
+    assert_eq!(line.ask("COMMAND GETKEYS EVAL return 0"), r"*0\r\n");
+    assert_eq!(line.ask("CONFIG SET maxmemory-policy noeviction APPENDONLY yes"), r"+OK\r\n");
+    for refused in ["CONFIG SET maxmemory-policy allkeys-lru", "CONFIG SET unknown 1", "CONFIG SET maxmemory"]
+    {
+        assert!(line.ask(refused).starts_with("-ERR"), "{refused}");
+    }
+}
+
+#[test]
+fn a_deeply_nested_document_fails_only_the_script() {
+    let (_cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    for (depth, expected) in [(1_000, "table"), (50_000, "too many nested")] {
+        let script = format!(
+            "cjson.decode_max_depth(1e6) return type(cjson.decode(('['):rep({depth})..(']'):rep({depth})))"
+        );
+        line.send(&[b"EVAL", script.as_bytes(), b"0"]);
+        assert!(line.reply().contains(expected), "{depth}");
+    }
+}

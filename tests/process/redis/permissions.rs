@@ -1,0 +1,83 @@
+//! Users with partial permissions, and permissions that are revoked during a command.
+
+use super::*;
+
+const OK: &str = r"+OK\r\n";
+
+/// A gateway whose default user is the administrator, and the user `ann` with these rules.
+fn with_user(rules: &[&str]) -> (Cluster, u16) {
+    let (cluster, port) = open_to("admin");
+    cluster.nomad(&[&["role", "add", "app"], rules].concat());
+    cluster.nomad(&["user", "add", "ann", "--role", "app"]);
+    assert_eq!(cluster.nomad_with(&["user", "password", "ann"], b"first-password\n").0, Some(0));
+    (cluster, port)
+}
+
+fn as_ann(port: u16) -> Line {
+    let (mut line, begin) = (Line::open(port), Instant::now());
+    while line.ask("AUTH ann first-password") != OK {
+        assert!(begin.elapsed() < LIMIT);
+    }
+    line
+}
+
+/// The input that remains before the gateway closes the connection.
+fn rest(mut line: Line) -> String {
+    line.stream.read_to_end(&mut line.input).expect("the gateway closes the connection");
+    line.input.escape_ascii().to_string()
+}
+
+#[test]
+fn a_write_only_user_reads_no_values() {
+    let (_cluster, port) = with_user(&["write:s/"]);
+    let mut ann = as_ann(port);
+    assert_eq!((ann.ask("SET s/k GET"), ann.ask("ZADD s/z 5 INCR")), (OK.into(), r":1\r\n".into()));
+    for command in ["SET s/k x NX GET", "SET s/k x get", "ZADD s/z INCR 0 INCR", "ZADD s/z XX ch incr 0 INCR"]
+    {
+        assert!(ann.ask(command).starts_with("-NOPERM"), "{command}");
+        assert!(
+            ann.ask(&format!("EVAL return(redis.call(unpack(ARGV))) 0 {command}")).contains("ACL failure")
+        );
+    }
+}
+
+#[test]
+fn a_user_sees_only_permitted_channels() {
+    let (_cluster, port) = with_user(&["read:s/"]);
+    let (mut admin, mut ann) = (Line::open(port), as_ann(port));
+    admin.ask("SUBSCRIBE s/open");
+    admin.ask("SUBSCRIBE secret");
+    assert_eq!(ann.ask("PUBSUB CHANNELS"), r"*1\r\n$6\r\ns/open\r\n");
+    assert!(ann.ask("PUBSUB NUMSUB secret").starts_with("-NOPERM"));
+    assert_eq!(ann.ask("PUBSUB NUMSUB s/open"), r"*2\r\n$6\r\ns/open\r\n:1\r\n");
+}
+
+#[test]
+fn revoking_a_role_ends_subscriptions_blocked_commands_and_transactions() {
+    let (cluster, port) = with_user(&["read:s/", "write:s/"]);
+    let mut admin = Line::open(port);
+    let [mut channel, mut pattern, mut list, mut stream, mut multi] = [(); 5].map(|()| as_ann(port));
+    channel.ask("SUBSCRIBE s/c");
+    pattern.ask("PSUBSCRIBE s/*");
+    list.send(&[b"BLPOP", b"s/q", b"0"]);
+    stream.send(&[b"XREAD", b"BLOCK", b"0", b"STREAMS", b"s/x", b"$"]);
+    multi.ask("MULTI");
+    assert_eq!(multi.ask("SET s/k 1"), r"+QUEUED\r\n");
+    while !admin.ask("INFO clients").contains("blocked_clients:2") {}
+
+    cluster.nomad(&["user", "revoke", "ann", "app"]);
+    assert!(list.reply().starts_with("-NOPERM") && stream.reply().starts_with("-NOPERM"));
+    admin.ask("PUBLISH s/c secret");
+    assert_eq!((rest(channel), rest(pattern)), (String::new(), String::new()));
+    assert!(multi.ask("EXEC").starts_with("-NOPERM"));
+    assert_eq!(admin.ask("EXISTS s/k"), r":0\r\n");
+}
+
+#[test]
+fn changing_a_password_closes_its_connections() {
+    let (cluster, port) = with_user(&["read"]);
+    let mut ann = as_ann(port);
+    assert_eq!(ann.ask("EXISTS k"), r":0\r\n");
+    assert_eq!(cluster.nomad_with(&["user", "password", "ann"], b"second-password\n").0, Some(0));
+    assert_eq!(rest(ann), "");
+}

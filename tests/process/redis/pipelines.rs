@@ -1,0 +1,53 @@
+//! Commands that a client sends without waiting for earlier replies, and what arrives while a command blocks.
+
+use super::*;
+
+#[test]
+fn a_pipeline_larger_than_the_socket_buffers_is_answered() {
+    const ROUNDS: usize = 1_000;
+    let (_cluster, port) = open_to("admin");
+    let (mut line, value) = (Line::open(port), vec![b'v'; 20_000]);
+    line.stream.set_write_timeout(Some(LIMIT)).unwrap();
+    line.send(&[b"INCR", b"once"]);
+    for _ in 0..ROUNDS {
+        line.send(&[b"ECHO", &value]);
+        line.send(&[b"ECHO", &value]);
+    }
+    line.send(&[b"GET", b"once"]);
+    line.stream.shutdown(std::net::Shutdown::Write).unwrap();
+    let echo = [b"$20000\r\n", &value[..], b"\r\n"].concat();
+    let mut replies = Vec::new();
+    line.stream.read_to_end(&mut replies).unwrap();
+    assert!(
+        replies == [b":1\r\n", &echo.repeat(2 * ROUNDS)[..], b"$1\r\n1\r\n"].concat(),
+        "{} bytes",
+        replies.len()
+    );
+}
+
+#[test]
+fn a_blocked_command_withholds_no_replies_or_messages() {
+    let (_cluster, port) = open_to("admin");
+    let (mut line, mut other) = (Line::open(port), Line::open(port));
+    line.ask("HELLO 3");
+    line.ask("SUBSCRIBE c");
+    line.stream.write_all(b"SET p 1\r\nBLPOP q 0\r\n").unwrap();
+    assert_eq!(line.reply(), r"+OK\r\n");
+    for (command, expected) in
+        [("PUBLISH c during", "during"), ("RPUSH q job", "job"), ("PUBLISH c after", "after")]
+    {
+        other.ask(command);
+        assert!(line.reply().contains(expected), "{command}");
+    }
+}
+
+#[test]
+fn a_blocked_command_outlasts_a_key_of_another_type() {
+    let (_cluster, port) = open_to("admin");
+    let (mut line, mut other) = (Line::open(port), Line::open(port));
+    line.send(&[b"XREAD", b"BLOCK", b"1500", b"STREAMS", b"log", b"$"]);
+    while !other.ask("INFO clients").contains("blocked_clients:1") {}
+    other.ask("RPUSH log a");
+    assert_eq!(line.reply(), r"*-1\r\n");
+    assert!(line.ask("XREAD BLOCK 1500 STREAMS log 0").starts_with("-WRONGTYPE"));
+}

@@ -66,6 +66,30 @@ pub async fn read(
     Ok(wrong)
 }
 
+/// Stores the result of [`read`] in the location, so that the next backup does not build on a damaged tile. A tile
+/// that was replaced by a good copy loses its mark.
+pub async fn record_damage(
+    repository: &Repository,
+    cluster: &str,
+    read: &[Part],
+    wrong: &[Wrong],
+) -> Result<(), BackupError> {
+    let marked = repository.damaged_tiles(cluster).await?;
+    for part in read {
+        let damaged_file = wrong.iter().find(|wrong| wrong.part == *part).map(|wrong| &wrong.file);
+        for tile in &part.tiles {
+            match (damaged_file, marked.contains(&tile.id)) {
+                (Some(file), false) if file.ends_with(&tile.id) => {
+                    repository.set_damaged(cluster, &tile.id, true).await?
+                }
+                (None, true) => repository.set_damaged(cluster, &tile.id, false).await?,
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
 async fn read_part(
     repository: &Repository,
     cluster: &str,

@@ -6,6 +6,9 @@ use super::tile::TileError;
 use nodenomad_client as client;
 use nodenomad_model::time::Timestamp;
 
+/// The file that marks a backup location.
+pub const HEAD_FILE: &str = "nomad-backup.json";
+
 /// Why a backup was not made, checked or restored.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -13,9 +16,26 @@ pub enum BackupError {
     Cluster(#[from] client::Error),
     #[error(transparent)]
     Place(#[from] PlaceError),
-    /// There are no backups, or it is another folder.
-    #[error("there are no backups in {place} yet: nomad backup now {place} makes the first one")]
+    /// The location has no head file: it is new, mistyped or not mounted.
+    #[error(
+        "{place} has no {HEAD_FILE}: check the path and the mount; for a new location, run nomad backup now first"
+    )]
     NoRepository { place: String },
+    /// The head file was lost. [`super::repository::Repository::repair`] writes it again.
+    #[error("{place} contains backups, but its {HEAD_FILE} is missing")]
+    HeadMissing { place: String },
+    /// The head file was changed, so a backup would store plaintext among encrypted files.
+    #[error("{place} contains an encryption key, but its {HEAD_FILE} says that it is not encrypted")]
+    HeadAltered { place: String },
+    /// The wrapped key was lost. The user's key file alone cannot decrypt the backups.
+    #[error("{place} is encrypted, but its folder keys/ has no key")]
+    KeyMissing { place: String },
+    /// The caller supplied a key and expects encryption.
+    #[error("a key file was given, but {place} is not encrypted")]
+    NotEncrypted { place: String },
+    /// Open the location again after a moment.
+    #[error("another command is creating {place}")]
+    Busy { place: String },
     /// It was made by a newer program.
     #[error("{place} is of form {form}, which only a newer nomad reads")]
     Newer { place: String, form: u32 },

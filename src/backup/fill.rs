@@ -71,6 +71,17 @@ struct Written {
     end: Key,
 }
 
+impl Filled {
+    /// Counts a row of the backup. Returns false if the row has expired and is not restored.
+    pub(super) fn count(&mut self, row: &StoredRow, now_ms: u64) -> bool {
+        self.bytes += row.bytes() as u64;
+        let has_expired = row.expires_at_ms.is_some_and(|end_ms| end_ms <= now_ms);
+        self.ended += u64::from(has_expired);
+        self.rows += u64::from(!has_expired && row.kind != RowKind::Page);
+        !has_expired
+    }
+}
+
 impl Names {
     /// The keys of a backup that are wanted.
     pub fn range(&self) -> Result<KeyRange, Error> {
@@ -177,12 +188,9 @@ impl Fill {
             let now_ms = self.client.seen().ms();
             let (mut collections, mut filled) = (Vec::new(), Filled::default());
             for row in found.into_iter().filter(|row| wanted.contains(&row.key)) {
-                filled.bytes += row.bytes() as u64;
-                if row.expires_at_ms.is_some_and(|end_ms| end_ms <= now_ms) {
-                    filled.ended += 1;
+                if !filled.count(&row, now_ms) {
                     continue;
                 }
-                filled.rows += u64::from(row.kind != RowKind::Page);
                 match row.kind {
                     RowKind::Value => values.put(self.names.renamed(row.key.clone())?, row, now_ms).await?,
                     RowKind::Collection if row.value.as_ref().is_some_and(may_have_pages) => {

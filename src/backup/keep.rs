@@ -4,21 +4,25 @@
 //! may go on from it. Then its record goes, and tiles that no other record names and that are older than a day.
 //! The beginning of the log goes at once, as far as no kept backup leads into it.
 //!
-//! Promises: the newest backup stays, whatever the rule. If a record cannot be read, nothing is removed: nobody knows what
+//! Promises: whatever the rule, the newest backup stays, and so does each backup without which a time in the log could
+//! not be restored. If a record cannot be read, nothing is removed: nobody knows what
 //! it needs. Does not: touch what other clusters have there.
 
 use std::collections::BTreeSet;
 
 use super::error::BackupError;
-use super::log::segment::Log;
+use super::log::segment::{Log, Segment, chain};
 use super::record::Record;
 use super::repository::{Kind, Repository};
+use nodenomad_model::backup::LOG_KEEP_MAX_MS;
 use nodenomad_model::time::Timestamp;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// How long what seems to be of no use stays.
 const STAYS_MS: u64 = DAY_MS;
+/// A schedule removes no backup that is younger.
+pub const RECENT_MS: u64 = 6 * HOUR_MS;
 
 /// How many: the last one of each of the last hours, days, weeks and months that have any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,6 +31,17 @@ pub struct Rule {
     pub days: usize,
     pub weeks: usize,
     pub months: usize,
+}
+
+/// Which backups a pass may remove.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// None. The pass only removes files that no backup needs.
+    KeepAll,
+    /// All that the rule does not keep, because a user asked for it.
+    Requested(Rule),
+    /// The same, except manual and recent backups.
+    Scheduled(Rule),
 }
 
 /// What was removed, or would be.
@@ -83,26 +98,64 @@ impl Rule {
     }
 }
 
+impl Retention {
+    /// The times, in milliseconds, of the backups that stay for their own sake.
+    fn kept(self, records: &[Record], now_ms: u64) -> BTreeSet<u64> {
+        let times = |filter: &dyn Fn(&Record) -> bool| -> Vec<u64> {
+            records.iter().filter(|record| filter(record)).map(|record| record.at.ms()).collect()
+        };
+        match self {
+            Retention::KeepAll => times(&|_| true).into_iter().collect(),
+            Retention::Requested(rule) => rule.kept(&times(&|_| true)),
+            Retention::Scheduled(rule) => {
+                let mut kept = rule.kept(&times(&|_| true));
+                kept.extend(times(&|record| record.manual || record.at.ms() + RECENT_MS > now_ms));
+                kept
+            }
+        }
+    }
+}
+
+/// The first backup of each uninterrupted stretch of the log. Both arguments are in ascending order.
+fn log_bases(backups: impl Iterator<Item = Timestamp>, segments: &[Segment]) -> Vec<Timestamp> {
+    let (mut bases, mut covered) = (Vec::new(), Timestamp::ZERO);
+    for at in backups {
+        if at >= covered
+            && let (_, end) = chain(segments, at, Timestamp::MAX)
+            && end > at
+        {
+            bases.push(at);
+            covered = end;
+        }
+    }
+    bases
+}
+
 /// Forgets the backups of a cluster that a rule does not keep, and removes what was of no use for a day.
 pub async fn clear(
     repository: &Repository,
     cluster: &str,
-    rule: Option<Rule>,
+    retention: Retention,
     now_ms: u64,
     dry_run: bool,
 ) -> Result<Removed, BackupError> {
     let mut removed = Removed::default();
     let whole = repository.record_files(cluster, Kind::Whole).await?;
     let mut needed = Vec::new();
-    let mut times = Vec::new();
     for (named, _) in &whole {
-        let record = repository.record(named).await?;
-        times.push(record.at.ms());
-        needed.push(record);
+        needed.push(repository.record(named).await?);
     }
-    let kept = rule.map(|rule| rule.kept(&times));
-    for ((named, _), at_ms) in whole.iter().zip(&times) {
-        if kept.as_ref().is_some_and(|kept| !kept.contains(at_ms)) {
+    let log = Log::new(repository, cluster);
+    let mut kept = retention.kept(&needed, now_ms);
+    // A running log removes its own old segments. One that was turned off keeps its base as long as any log could.
+    let horizon = Timestamp::from_ms(now_ms.saturating_sub(LOG_KEEP_MAX_MS));
+    if log.end().await?.is_some_and(|end| end > horizon) {
+        let segments = log.segments(Timestamp::ZERO, Timestamp::MAX).await?;
+        let backups = needed.iter().filter(|record| !record.recovered).map(|record| record.at);
+        kept.extend(log_bases(backups, &segments).into_iter().map(Timestamp::ms));
+    }
+    for ((named, _), record) in whole.iter().zip(&needed) {
+        if !kept.contains(&record.at.ms()) {
             removed.forgotten += 1;
             if !dry_run {
                 repository.forget(named).await?;
@@ -110,12 +163,8 @@ pub async fn clear(
         }
     }
     removed.kept = whole.len() - removed.forgotten;
-    let stay = needed
-        .iter()
-        .map(|record| record.at)
-        .filter(|at| kept.as_ref().is_none_or(|kept| kept.contains(&at.ms())));
-    (removed.tiles, removed.bytes) =
-        clear_log(&Log::new(repository, cluster), stay.collect(), dry_run).await?;
+    let stay = needed.iter().map(|record| record.at).filter(|at| kept.contains(&at.ms()));
+    (removed.tiles, removed.bytes) = clear_log(&log, stay.collect(), dry_run).await?;
     for (named, _) in repository.record_files(cluster, Kind::Unfinished).await? {
         needed.push(repository.record(&named).await?);
     }
@@ -152,8 +201,7 @@ async fn clear_log(
 }
 
 fn tiles_of(records: &[Record]) -> BTreeSet<&str> {
-    let parts = records.iter().flat_map(|record| &record.parts);
-    parts.flat_map(|part| &part.tiles).map(|tile| tile.id.as_str()).collect()
+    records.iter().flat_map(Record::tiles).map(|tile| tile.id.as_str()).collect()
 }
 
 #[cfg(test)]
@@ -178,5 +226,42 @@ mod tests {
         for wrong in ["", "7", "d", "0d", "7x", "7d,", "-1d", "7\u{e4}"] {
             assert_eq!(Rule::parse(wrong), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_schedule_keeps_manual_and_recent_backups() {
+        let now_ms = 10 * DAY_MS + 20 * HOUR_MS;
+        let record = |(hours_ago, manual): (u64, bool)| Record {
+            form: 1,
+            id: String::new(),
+            cluster: String::new(),
+            at: Timestamp::from_ms(now_ms - hours_ago * HOUR_MS),
+            complete: true,
+            recovered: false,
+            reliable_scan: true,
+            manual,
+            began_at_ms: 0,
+            ended_at_ms: 0,
+            program: String::new(),
+            written_bytes: 0,
+            parts: Vec::new(),
+        };
+        let records = [(9, true), (8, false), (6, false), (5, false), (0, false)].map(record);
+        let hours_ago = |retention: Retention| -> Vec<u64> {
+            retention.kept(&records, now_ms).iter().map(|at_ms| (now_ms - at_ms) / HOUR_MS).collect()
+        };
+        let rule = Rule::parse("7d").unwrap();
+        assert_eq!(hours_ago(Retention::Scheduled(rule)), [9, 5, 0]);
+        assert_eq!(hours_ago(Retention::Requested(rule)), [0]);
+        assert_eq!(hours_ago(Retention::KeepAll), [9, 8, 6, 5, 0]);
+    }
+
+    #[test]
+    fn each_stretch_of_the_log_keeps_its_first_backup() {
+        let segment =
+            |(after, upto)| Segment { after: Timestamp(after), upto: Timestamp(upto), files: Vec::new() };
+        let segments = [(10, 20), (20, 30), (50, 60)].map(segment);
+        let backups = [5, 12, 25, 40, 50, 55, 70].map(Timestamp);
+        assert_eq!(log_bases(backups.into_iter(), &segments), [12, 50].map(Timestamp));
     }
 }

@@ -7,11 +7,11 @@
 //! |---|---|
 //! | where files lie: a folder, a bucket | [`place`] |
 //! | what they are: encryption, rows of a range of keys, what makes a backup | [`seal`], [`tile`], [`record`] |
-//! | a folder of backups | [`repository`]; for who reads it without this program `format.md` |
+//! | a folder of backups | [`head`], [`repository`]; for who reads it without this program `format.md` |
 //! | taking one, checking it, clearing away old ones | [`plan`], [`hold`], [`take`]; [`rows`], [`check`]; [`keep`] |
 //! | every change between two of them | [`log`] |
 //! | having the cluster do that by itself | [`scheduled`] |
-//! | writing one into a cluster | [`presplit`], [`fill`], [`collections`] |
+//! | writing one into a cluster | [`presplit`], [`fill`], [`collections`]; the dry run is [`preview`] |
 //! | what is left of a cluster that has lost its majority, as a backup | [`recovery`] |
 //! | bringing keys back from the history that the cluster keeps anyway | [`undo`] |
 //!
@@ -26,6 +26,7 @@ pub mod seal;
 pub mod tile;
 pub mod record;
 pub mod error;
+pub mod head;
 pub mod repository;
 pub mod rows;
 pub mod plan;
@@ -38,5 +39,6 @@ pub mod scheduled;
 pub mod recovery;
 pub mod collections;
 pub mod fill;
+pub mod preview;
 pub mod presplit;
 pub mod undo;

@@ -16,6 +16,8 @@
 //!
 //! Promises: what is accepted covers all keys. Does not: look at tiles.
 
+use std::collections::BTreeSet;
+
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -49,6 +51,9 @@ pub struct Record {
     /// backup builds on it. Releases before 0.3.0 ignore the field and never write it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reliable_scan: bool,
+    /// A user requested this backup, so the retention of a schedule never removes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub manual: bool,
     pub began_at_ms: u64,
     pub ended_at_ms: u64,
     /// Of the program that made it.
@@ -148,9 +153,18 @@ impl Record {
         self.parts.iter().map(|part| part.bytes).sum()
     }
 
+    pub fn tiles(&self) -> impl Iterator<Item = &TileRef> {
+        self.parts.iter().flat_map(|part| &part.tiles)
+    }
+
+    /// Whether the backup needs a tile with one of these IDs.
+    pub fn needs_any(&self, tiles: &BTreeSet<String>) -> bool {
+        self.tiles().any(|tile| tiles.contains(&tile.id))
+    }
+
     /// Bytes of all tiles that it needs.
     pub fn stored_bytes(&self) -> u64 {
-        self.parts.iter().flat_map(|part| &part.tiles).map(|tile| tile.bytes).sum()
+        self.tiles().map(|tile| tile.bytes).sum()
     }
 }
 
@@ -216,6 +230,7 @@ mod tests {
             complete: true,
             recovered: false,
             reliable_scan: true,
+            manual: false,
             began_at_ms: 1,
             ended_at_ms: 2,
             program: "0".into(),

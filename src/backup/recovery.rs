@@ -134,6 +134,7 @@ impl Remains {
             recovered: true,
             // This program scans the replicas itself, whichever release wrote them.
             reliable_scan: true,
+            manual: true,
             began_at_ms: now_ms,
             ended_at_ms: now_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),

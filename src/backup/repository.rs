@@ -1,13 +1,14 @@
 //! A folder or bucket of backups.
 //!
 //! ```text
-//! nomad-backup.json             what this is: its form, and whether it is encrypted
+//! nomad-backup.json             what this is: its form, and whether it is encrypted (head.rs)
 //! FORMAT.md                     how to read it, in ten years, without this program
 //! keys/NAME.json                the key, wrapped by something that somebody keeps; several are good
 //! CLUSTER/backups/ID.json       a backup (record.rs)
 //! CLUSTER/unfinished/ID.json    what an interrupted one has come to
 //! CLUSTER/forgotten/ID.json     a backup that is not to be kept; its tiles go a day later
 //! CLUSTER/tiles/xx/ID           what was there (tile.rs)
+//! CLUSTER/damaged/ID            an empty file: a check found this tile damaged
 //! CLUSTER/log/HOUR/NAME         every change of a few seconds (log/segment.rs)
 //! CLUSTER/log/last-change       how far the log must reach
 //! ```
@@ -17,24 +18,24 @@
 //!
 //! Promises: what is read is what was written. Does not: decide what is kept; see [`super::keep`].
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::error::{BackupError, Damage};
+use super::head::{self, hex};
 use super::place::{Listed, Place, PlaceError};
 use super::record::{Record, TileRef};
-use super::seal::{FileKey, RepositoryKey, Wrapped};
+use super::seal::{FileKey, RepositoryKey};
 use super::tile::TileReader;
 use nodenomad_model::wire::BackupDone;
 use nodenomad_net::identity::Secrets;
 
-/// The form of a repository that this program writes.
-const FORM: u32 = 1;
-const HEAD: &str = "nomad-backup.json";
 const FORMAT: &str = include_str!("format.md");
-/// The first key of a repository is called so.
-const FIRST_KEY: &str = "keys/first.json";
+/// The names for [`FORMAT`]. The second is used if the user has a file with the first name.
+const FORMAT_FILES: [&str; 2] = ["FORMAT.md", "nomad-backup-format.md"];
+/// How every release's [`FORMAT`] begins.
+const FORMAT_START: &str = "# How to read this folder\n\nIt holds backups of NodeNomad clusters";
 
 /// Backups of any clusters. Cheap to clone.
 #[derive(Clone)]
@@ -42,6 +43,8 @@ pub struct Repository {
     pub place: Place,
     key: Option<RepositoryKey>,
     secrets: Secrets,
+    /// False only for temporary files ([`Repository::scratch`]).
+    has_head: bool,
 }
 
 /// A backup's file.
@@ -59,18 +62,6 @@ pub enum Kind {
     Whole,
     Unfinished,
     Forgotten,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Head {
-    form: u32,
-    encrypted: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredKey {
-    salt: String,
-    sealed: String,
 }
 
 impl Kind {
@@ -105,48 +96,100 @@ impl Named {
 }
 
 impl Repository {
-    /// Opens what is there; `None`: nothing is. `kept`: what opens it if it is encrypted.
+    /// Opens a location for reading. Returns `None` if it is not a backup location. `secret` is the content of the
+    /// user's key file.
     pub async fn open(
         place: Place,
-        kept: Option<&[u8]>,
+        secret: Option<&[u8]>,
         secrets: Secrets,
     ) -> Result<Option<Repository>, BackupError> {
-        let head = match place.get(HEAD).await {
-            Ok(head) => head,
-            Err(PlaceError::Absent { .. }) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        let name = place.name().to_owned();
-        let head: Head = serde_json::from_slice(&head)
-            .map_err(|_| BackupError::damaged(format!("{HEAD} in {name}"), Damage::Content))?;
-        if head.form > FORM {
-            return Err(BackupError::Newer { place: name, form: head.form });
+        let mut repository = Repository { place, key: None, secrets, has_head: true };
+        match head::read(&repository.place).await? {
+            Some(head) if head.encrypted => {
+                repository.key = Some(head::unwrap_key(&repository.place, secret).await?);
+            }
+            Some(_) => {}
+            None if repository.list(None).await?.is_empty() => return Ok(None),
+            None => return Err(BackupError::HeadMissing { place: repository.name() }),
         }
-        let key = match (head.encrypted, kept) {
-            (false, _) => None,
-            (true, None) => return Err(BackupError::NeedsKey { place: name }),
-            (true, Some(kept)) => Some(find_key(&place, kept).await?),
-        };
-        Ok(Some(Repository { place, key, secrets }))
+        Ok(Some(repository))
     }
 
-    /// Begins one. Encrypted if something is given that opens it.
+    /// Like [`Repository::open`], but refuses to store plaintext if a secret is given or the location has a key. Anyone
+    /// with access to the storage can edit the head file, so its claim that nothing is encrypted is not trusted.
+    pub async fn open_for_writing(
+        place: Place,
+        secret: Option<&[u8]>,
+        secrets: Secrets,
+    ) -> Result<Option<Repository>, BackupError> {
+        match Repository::open(place, secret, secrets).await? {
+            Some(plain) if !plain.is_encrypted() => {
+                match (head::wrapped_keys(&plain.place).await?.is_empty(), secret) {
+                    (false, _) => Err(BackupError::HeadAltered { place: plain.name() }),
+                    (true, Some(_)) => Err(BackupError::NotEncrypted { place: plain.name() }),
+                    (true, None) => Ok(Some(plain)),
+                }
+            }
+            other => Ok(other),
+        }
+    }
+
+    /// Creates a location where [`Repository::open`] found none. It is encrypted if a secret is given.
     pub async fn create(
         place: Place,
-        kept: Option<&[u8]>,
+        secret: Option<&[u8]>,
         secrets: Secrets,
     ) -> Result<Repository, BackupError> {
-        let key = kept.map(|_| RepositoryKey::draw(&secrets));
-        if let (Some(key), Some(kept)) = (&key, kept) {
-            let Wrapped { salt, sealed } = key.wrap(kept, &secrets);
-            let stored = StoredKey { salt: hex(&salt), sealed: hex(&sealed) };
-            place.put(FIRST_KEY, text(&stored)).await?;
-        }
-        let head = text(&Head { form: FORM, encrypted: key.is_some() });
-        let repository = Repository { place, key, secrets };
+        let key = head::create(&place, secret, &secrets).await?;
+        let repository = Repository { place, key, secrets, has_head: true };
         repository.explain().await?;
-        repository.place.put(HEAD, head).await?;
         Ok(repository)
+    }
+
+    /// Rewrites a lost or altered head file, if a backup can be read with the result.
+    pub async fn repair(
+        place: Place,
+        secret: Option<&[u8]>,
+        secrets: Secrets,
+    ) -> Result<Repository, BackupError> {
+        if let Err(newer @ BackupError::Newer { .. }) = head::read(&place).await {
+            return Err(newer);
+        }
+        let key = match head::unwrap_key(&place, secret).await {
+            Err(BackupError::KeyMissing { .. }) if secret.is_none() => None,
+            key => Some(key?),
+        };
+        let repository = Repository { place, key, secrets, has_head: true };
+        let mut error = BackupError::NoRepository { place: repository.name() };
+        for named in repository.list(None).await?.iter().rev() {
+            match repository.record(named).await {
+                Ok(_) => {
+                    head::write(&repository.place, repository.is_encrypted()).await?;
+                    return Ok(repository);
+                }
+                Err(unreadable) => error = unreadable,
+            }
+        }
+        Err(error)
+    }
+
+    fn name(&self) -> String {
+        self.place.name().to_owned()
+    }
+
+    /// Writes a file, if the location is available. The first check keeps files out of an empty mount point. The
+    /// second detects a mount that was lost during the write.
+    pub(crate) async fn put(&self, name: &str, content: Bytes) -> Result<(), BackupError> {
+        self.check_available().await?;
+        self.place.put(name, content).await?;
+        self.check_available().await
+    }
+
+    async fn check_available(&self) -> Result<(), BackupError> {
+        match self.has_head && head::read(&self.place).await?.is_none() {
+            true => Err(BackupError::NoRepository { place: self.name() }),
+            false => Ok(()),
+        }
     }
 
     pub fn is_encrypted(&self) -> bool {
@@ -179,7 +222,7 @@ impl Repository {
     pub async fn done(&self, record: &Record) -> BackupDone {
         let all = self.whole(&record.cluster).await.unwrap_or_default();
         BackupDone {
-            place: self.place.name().to_owned(),
+            place: self.name(),
             id: record.id.clone(),
             at: record.at.0,
             ended_at_ms: record.ended_at_ms,
@@ -191,12 +234,21 @@ impl Repository {
 
     /// Writes anew how the folder is read: a program that knew no log may have begun it.
     pub async fn explain(&self) -> Result<(), BackupError> {
-        Ok(self.place.put("FORMAT.md", Bytes::from_static(FORMAT.as_bytes())).await?)
+        for name in FORMAT_FILES {
+            match self.place.get(name).await {
+                Ok(foreign) if !foreign.starts_with(FORMAT_START.as_bytes()) => {}
+                Ok(_) | Err(PlaceError::Absent { .. }) => {
+                    return self.put(name, Bytes::from_static(FORMAT.as_bytes())).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
     }
 
     /// For tiles that are needed for a while only. They are sealed by a key that goes with the process.
     pub fn scratch(place: Place, secrets: Secrets) -> Repository {
-        Repository { place, key: Some(RepositoryKey::draw(&secrets)), secrets }
+        Repository { place, key: Some(RepositoryKey::draw(&secrets)), secrets, has_head: false }
     }
 
     pub async fn record(&self, named: &Named) -> Result<Record, BackupError> {
@@ -218,7 +270,7 @@ impl Repository {
             None => record.to_json(),
             Some(key) => key.seal(0, record.to_json()),
         };
-        self.place.put(&named.file(), content.into()).await?;
+        self.put(&named.file(), content.into()).await?;
         Ok(named)
     }
 
@@ -226,7 +278,7 @@ impl Repository {
     pub async fn forget(&self, named: &Named) -> Result<(), BackupError> {
         let content = self.place.get(&named.file()).await?;
         let forgotten = Named { kind: Kind::Forgotten, ..named.clone() };
-        self.place.put(&forgotten.file(), content).await?;
+        self.put(&forgotten.file(), content).await?;
         self.remove_record(named).await
     }
 
@@ -249,7 +301,7 @@ impl Repository {
 
     pub async fn put_tile(&self, cluster: &str, id: String, content: Bytes) -> Result<TileRef, BackupError> {
         let (bytes, blake3) = (content.len() as u64, blake3::hash(&content).to_string());
-        self.place.put(&tile_file(cluster, &id), content).await?;
+        self.put(&tile_file(cluster, &id), content).await?;
         Ok(TileRef { id, bytes, blake3 })
     }
 
@@ -281,7 +333,19 @@ impl Repository {
     }
 
     pub async fn remove_tile(&self, cluster: &str, id: &str) -> Result<(), BackupError> {
-        Ok(self.place.remove(&tile_file(cluster, id)).await?)
+        self.place.remove(&tile_file(cluster, id)).await?;
+        self.set_damaged(cluster, id, false).await
+    }
+
+    /// The IDs of the tiles that a check found damaged.
+    pub async fn damaged_tiles(&self, cluster: &str) -> Result<BTreeSet<String>, BackupError> {
+        let files = self.place.list(&format!("{cluster}/damaged")).await?;
+        Ok(files.iter().filter_map(|file| Some(file.name.rsplit_once('/')?.1.to_owned())).collect())
+    }
+
+    pub async fn set_damaged(&self, cluster: &str, id: &str, is_damaged: bool) -> Result<(), BackupError> {
+        let name = format!("{cluster}/damaged/{id}");
+        if is_damaged { self.put(&name, Bytes::new()).await } else { Ok(self.place.remove(&name).await?) }
     }
 
     /// A name for a backup that begins now: sorts by time.
@@ -310,30 +374,12 @@ fn tile_file(cluster: &str, id: &str) -> String {
     format!("{cluster}/tiles/{}/{id}", id.get(..2).unwrap_or("00"))
 }
 
-async fn find_key(place: &Place, kept: &[u8]) -> Result<RepositoryKey, BackupError> {
-    for file in place.list("keys").await? {
-        let Ok(StoredKey { salt, sealed }) = serde_json::from_slice(&place.get(&file.name).await?) else {
-            continue;
-        };
-        let (Some(salt), Some(sealed)) = (unhex(&salt), unhex(&sealed)) else { continue };
-        if let Ok(key) = RepositoryKey::unwrap(&Wrapped { salt, sealed }, kept) {
-            return Ok(key);
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_releases_recognize_the_format_description() {
+        assert!(FORMAT.starts_with(FORMAT_START));
     }
-    Err(BackupError::WrongKey { place: place.name().to_owned() })
-}
-
-fn text(value: &impl Serialize) -> Bytes {
-    let mut text = serde_json::to_vec_pretty(&json!(value)).expect("it has no keys but text");
-    text.push(b'\n');
-    text.into()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).ok());
-    digits.map(|pair| u8::from_str_radix(pair.filter(|pair| pair.len() == 2)?, 16).ok()).collect()
 }

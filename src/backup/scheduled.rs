@@ -15,9 +15,10 @@ use tokio::time::sleep;
 
 use super::error::BackupError;
 use super::hold::tell;
-use super::keep::{Rule, clear};
+use super::keep::{Retention, Rule, clear};
 use super::log::segment::Log;
 use super::log::write::Writer;
+use super::record::Record;
 use super::repository::Repository;
 use super::take::Take;
 use nodenomad_client::Client;
@@ -91,9 +92,12 @@ impl<S: Surroundings> Duties<S> {
 
     async fn make(&self, schedule: &BackupSchedule) -> Result<BackupDone, BackupError> {
         let repository = self.surroundings.open(&schedule.place).await?;
+        if let Some(current) = self.current_backup(&repository, schedule).await? {
+            return Ok(repository.done(&current).await);
+        }
         let bytes_per_s = Some(schedule.bytes_per_s).filter(|bytes| *bytes > 0);
         let (client, exec) = (self.client().await.clone(), self.parts.exec);
-        let take = Take { client, repository, exec, full: false, bytes_per_s };
+        let take = Take { client, repository, exec, full: false, manual: false, bytes_per_s };
         let record = take.run(|_| ()).await?;
         tracing::info!(place = schedule.place, id = record.id, written = record.written_bytes, "backup made");
         if !record.reliable_scan {
@@ -104,12 +108,28 @@ impl<S: Surroundings> Duties<S> {
         }
         let mut failed = String::new();
         if let Some(rule) = Rule::parse(&schedule.keep) {
-            let cleared =
-                clear(&take.repository, &record.cluster, Some(rule), self.parts.clock.wall_ms(), false).await;
+            let (retention, now_ms) = (Retention::Scheduled(rule), self.parts.clock.wall_ms());
+            let cleared = clear(&take.repository, &record.cluster, retention, now_ms, false).await;
             failed =
                 cleared.err().map_or(failed, |error| format!("old ones are not removed: {}", error.reason()));
         }
         Ok(BackupDone { failed, ..take.repository.done(&record).await })
+    }
+
+    /// The newest backup in the location, unless it is due for a successor. The cluster's record of the last backup
+    /// cannot decide this: it may spell the same location differently, or name another one.
+    async fn current_backup(
+        &self,
+        repository: &Repository,
+        schedule: &BackupSchedule,
+    ) -> Result<Option<Record>, BackupError> {
+        let newest = repository.whole(&self.client().await.map().cluster_id).await?.pop();
+        let now_ms = self.parts.clock.glance().ms();
+        let Some(newest) = newest.filter(|named| named.at_ms().saturating_add(schedule.every_ms) > now_ms)
+        else {
+            return Ok(None);
+        };
+        Ok(repository.record(&newest).await.ok())
     }
 
     /// Where this node is to log and for how long that is kept, if it is to.

@@ -68,6 +68,8 @@ pub struct Take {
     pub exec: Exec,
     /// Everything anew, whatever is there.
     pub full: bool,
+    /// See [`Record::manual`].
+    pub manual: bool,
     /// Read no faster than this.
     pub bytes_per_s: Option<u64>,
 }
@@ -164,6 +166,7 @@ impl Take {
         match self.repository.record(newest).await {
             // An incremental backup copies no old values, so it cannot fill in keys that its base lacks.
             Ok(record) if record.recovered || !record.reliable_scan => Ok(None),
+            Ok(record) if record.needs_any(&self.repository.damaged_tiles(cluster).await?) => Ok(None),
             Ok(record) => match self.check_tiles(&record).await {
                 Ok(()) => Ok(Some(record)),
                 Err(BackupError::Damaged { .. }) => Ok(None),
@@ -254,6 +257,7 @@ impl Running {
             complete,
             recovered: false,
             reliable_scan: self.reliable_scan,
+            manual: self.take.manual,
             began_at_ms: ended_at_ms.saturating_sub(self.began.elapsed().as_millis() as u64),
             ended_at_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),

@@ -7,6 +7,8 @@ pub mod schedule;
 pub mod log;
 mod check;
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -16,7 +18,7 @@ use crate::global::Global;
 use crate::progress::{Progress, Unit};
 use crate::{session, spell};
 use nodenomad_backup::hold::tell;
-use nodenomad_backup::keep::{self, Rule};
+use nodenomad_backup::keep::{self, Retention, Rule};
 use nodenomad_backup::log::point::Point;
 use nodenomad_backup::repository::Kind;
 use nodenomad_backup::take::Take;
@@ -71,26 +73,22 @@ pub enum Backup {
         #[command(flatten)]
         which: Which,
     },
-    /// Look whether a backup could be restored
+    Check(check::Check),
+    /// Rewrite a lost or altered nomad-backup.json
     ///
-    /// All its files must be there, and those of the log that leads on from it. With --read they are read, too, and every key is looked for in them.
-    Check {
+    /// That file marks a backup location and records whether it is encrypted. The command writes it only if a backup
+    /// can be read with the result, and changes no other file.
+    Repair {
         #[command(flatten)]
         opening: Opening,
-        #[command(flatten)]
-        which: Which,
-        /// Read all files, or so many of a hundred
-        #[arg(long, value_name = "PERCENT", num_args = 0..=1, default_missing_value = "100",
-              value_parser = clap::value_parser!(u8).range(1..=100))]
-        read: Option<u8>,
     },
     /// Keep some of the backups, and remove what the others alone needed
     ///
     ///   nomad backup keep /mnt/backups 24h,7d,4w,12m
     ///
     /// That keeps the last backup of each of the last 24 hours, 7 days, 4 weeks and 12 months that have
-    /// any, and always the newest one. What is not kept can't be restored any more; its room is free a
-    /// day later, when this is called again.
+    /// any. It always keeps the newest backup and the backups that the log needs. The others cannot be
+    /// restored any more; run the command again a day later to free their space.
     #[command(verbatim_doc_comment)]
     Keep {
         #[command(flatten)]
@@ -126,7 +124,8 @@ impl Backup {
                 global.ui().show(&shown, || shown.page(), || record.id.clone())?;
                 Ok(Exit::Done)
             }
-            Backup::Check { opening, which, read } => check::run(global, &opening, &which, read).await,
+            Backup::Check(check) => check::run(global, &check).await,
+            Backup::Repair { opening } => repair(global, &opening).await,
             Backup::Keep { opening, rule, dry_run } => clear(global, &opening, rule, dry_run).await,
             Backup::Schedule(schedule) => schedule.run(global).await,
             Backup::Log(log) => log.run(global).await,
@@ -139,7 +138,7 @@ async fn now(global: &Global, opening: &Opening, full: bool, limit: Option<u64>,
     let repository = opening.open_or_create(plain).await?;
     let client = session::connect(global).await?;
     let exec = Exec::Threads;
-    let take = Take { client: client.clone(), repository, exec, full, bytes_per_s: limit };
+    let take = Take { client: client.clone(), repository, exec, full, manual: true, bytes_per_s: limit };
     let begin = tokio::time::Instant::now();
     let mut progress: Option<Progress> = None;
     let taken = take
@@ -171,16 +170,40 @@ async fn now(global: &Global, opening: &Opening, full: bool, limit: Option<u64>,
 async fn list(global: &Global, opening: &Opening) -> Answer {
     let repository = opening.open().await?;
     let what = || format!("cannot list the backups in {}", opening.place);
-    let mut lines = Vec::new();
+    let (mut lines, mut damaged_tiles) = (Vec::new(), BTreeMap::new());
     for named in repository.list(None).await.or_failed(what)? {
-        if named.kind != Kind::Forgotten {
-            lines.push(Line::new(&named, repository.record(&named).await));
+        if named.kind == Kind::Forgotten {
+            continue;
         }
+        if !damaged_tiles.contains_key(&named.cluster) {
+            let tiles = repository.damaged_tiles(&named.cluster).await.or_failed(what)?;
+            damaged_tiles.insert(named.cluster.clone(), tiles);
+        }
+        let record = repository.record(&named).await;
+        let is_damaged = record.as_ref().is_ok_and(|record| record.needs_any(&damaged_tiles[&named.cluster]));
+        let line = Line::new(&named, record);
+        lines.push(if is_damaged { line.damaged() } else { line });
     }
-    let header = ["ID", "SHOWS", ">ROWS", ">SIZE", ">WRITTEN", "CLUSTER", "STATE"];
-    global.ui().list(&lines, &header, Line::row, |line| line.id.clone())?;
+    // Without the last column, the table fits into 80 characters.
+    let header = ["ID", "SHOWS", ">ROWS", ">SIZE", "STATE", "CLUSTER"];
+    let columns = header.len() - usize::from(damaged_tiles.len() < 2);
+    let row = |line: &Line| line.row().into_iter().chain([line.cluster.clone()]).take(columns).collect();
+    global.ui().list(&lines, &header[..columns], row, |line| line.id.clone())?;
     let unreliable = lines.iter().filter(|line| line.may_lack_keys);
     warn_may_lack_keys(&global.ui(), &unreliable.map(|line| line.id.as_str()).collect::<Vec<_>>());
+    Ok(Exit::Done)
+}
+
+async fn repair(global: &Global, opening: &Opening) -> Answer {
+    #[derive(Serialize)]
+    struct Repaired<'r> {
+        place: &'r str,
+        encrypted: bool,
+    }
+    let repaired = Repaired { place: &opening.place, encrypted: opening.repair().await?.is_encrypted() };
+    let kind = if repaired.encrypted { "encrypted" } else { "not encrypted" };
+    let page = || format!("repaired {}; the backups are {kind}", opening.place);
+    global.ui().show(&repaired, page, || opening.place.clone())?;
     Ok(Exit::Done)
 }
 
@@ -208,7 +231,7 @@ async fn clear(global: &Global, opening: &Opening, rule: Rule, dry_run: bool) ->
     let mut sum = Cleared { dry_run, kept: 0, forgotten: 0, files_removed: 0, bytes_removed: 0 };
     for cluster in clusters {
         let removed =
-            keep::clear(&repository, &cluster, Some(rule), now_ms, dry_run).await.or_failed(what)?;
+            keep::clear(&repository, &cluster, Retention::Requested(rule), now_ms, dry_run).await.or_failed(what)?;
         sum.kept += removed.kept;
         sum.forgotten += removed.forgotten;
         sum.files_removed += removed.tiles;

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -27,12 +28,14 @@ use nodenomad_backup::log::overlay::{Overlay, SORTED_BYTES};
 use nodenomad_backup::log::point::Point;
 use nodenomad_backup::place::Place;
 use nodenomad_backup::presplit;
+use nodenomad_backup::preview::Preview;
 use nodenomad_backup::record::Record;
 use nodenomad_backup::repository::Repository;
-use nodenomad_client::Client;
+use nodenomad_client::{Client, Snapshot};
 use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
+use nodenomad_net::transport::quic::now_ms;
 use nodenomad_tui::escape;
 
 /// How long a write may take unless somebody says: a cluster that is filled as fast as it goes stalls with its disks, and a
@@ -76,11 +79,11 @@ pub struct Restore {
     #[command(flatten)]
     which: Which,
 
-    /// Also over keys that are there
+    /// Overwrite existing keys; keys that the backup does not contain stay
     #[arg(long, conflicts_with = "from")]
     overwrite: bool,
 
-    /// Say what would be done, and do nothing
+    /// Count the keys that would be restored and overwritten, and change nothing
     #[arg(long)]
     dry_run: bool,
 
@@ -112,6 +115,8 @@ struct Report {
     bytes: u64,
     /// Keys whose time to live was over.
     expired: u64,
+    /// In a dry run with access to the cluster: how many of `keys` exist there.
+    existing: Option<u64>,
     duration_ms: u64,
     /// The base backup lacks the mark [`Record::reliable_scan`].
     may_lack_keys: bool,
@@ -146,10 +151,21 @@ impl Restore {
                 .cure("nomad backup check PLACE; an older backup may be whole: nomad backup ls PLACE"));
         }
         warn_if_unreliable(&global.ui(), record);
-        let (filled, duration_ms) = match self.dry_run {
-            true => (at_most(record, &names).or_failed(what)?, 0),
-            false => self.fill(global, repository, &point, names).await?,
+        let ((filled, existing), duration_ms) = match self.dry_run {
+            true => (preview(global, &repository, &point, &names).await.or_failed(what)?, 0),
+            false => {
+                let (filled, duration_ms) = self.fill(global, repository, &point, names.clone()).await?;
+                ((filled, None), duration_ms)
+            }
         };
+        if let Names::Beginning { from, .. } = &names
+            && filled == Filled::default()
+            && !self.dry_run
+        {
+            return Err(Failure::new(Exit::No, "nothing was restored")
+                .because(format!("no key in the backup starts with {}", escape::short(from, 60)))
+                .cure("--prefix with the literal start of the keys; * is not a wildcard"));
+        }
         let report = Report {
             dry_run: self.dry_run,
             backup: record.id.clone(),
@@ -160,6 +176,7 @@ impl Restore {
             keys: filled.rows,
             bytes: filled.bytes,
             expired: filled.ended,
+            existing,
             duration_ms,
             may_lack_keys: !record.reliable_scan,
         };
@@ -198,13 +215,14 @@ impl Restore {
         // Before the log is read, which may take long.
         fill.check_room().await.or_failed(what)?;
         let scratch = Scratch::new();
-        let changes = read_log(global, &fill, point, &scratch).await.or_failed(what)?;
+        let changes = read_log(global, &fill.repository, point, &fill.names, &scratch).await.or_failed(what)?;
         // What is there already has shards that fit it.
-        if !overwrite {
-            split_ahead(&global.ui(), &fill, record).await.or_failed(what)?;
+        match overwrite {
+            true => global.ui().note("overwriting existing keys; keys that the backup does not contain stay"),
+            false => split_ahead(&global.ui(), &fill, record).await.or_failed(what)?,
         }
         // What the log has added or deleted nobody has counted.
-        let total = at_most(record, &fill.names).or_failed(what)?.bytes;
+        let total = bytes_at_most(record, &fill.names).or_failed(what)?;
         let total = point.segments.is_empty().then_some(total);
         let mut progress = Progress::start(&global.ui(), "restoring", Unit::Bytes, total);
         let mut begun = false;
@@ -223,6 +241,38 @@ impl Restore {
         })?;
         Ok((filled, duration_ms))
     }
+}
+
+/// Counts the keys that a restore would write and, if the cluster can be read, those that exist there.
+async fn preview(
+    global: &Global,
+    repository: &Repository,
+    point: &Point,
+    names: &Names,
+) -> Result<(Filled, Option<u64>), BackupError> {
+    let target = readable_target(global, names).await.inspect_err(|failure| {
+        global.ui().note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
+    });
+    let target = target.ok();
+    let now_ms = target.as_ref().map_or_else(now_ms, |snapshot| snapshot.at().ms());
+    let scratch = Scratch::new();
+    let changes = read_log(global, repository, point, names, &scratch).await?;
+    let total = point.segments.is_empty().then_some(bytes_at_most(&point.record, names)?);
+    let mut progress = Progress::start(&global.ui(), "counting", Unit::Bytes, total);
+    let preview = Preview { repository, names, target, now_ms };
+    let counted = preview.run(&point.record, &changes, |done| progress.at(done.bytes)).await;
+    progress.finish();
+    counted
+}
+
+/// A snapshot of the cluster, if the user is allowed to read the keys that a restore would write.
+async fn readable_target(global: &Global, names: &Names) -> Result<Snapshot, Failure> {
+    let client = session::connect(global).await?;
+    let probe = async {
+        let snapshot = client.fresh_snapshot().await?;
+        snapshot.stored(names.target()?, snapshot.at()).try_next().await.map(|_| snapshot)
+    };
+    OrFail::or_fail(probe.await, || "cannot read the cluster's keys".to_owned())
 }
 
 /// That nobody is there is told as soon as ever.
@@ -249,15 +299,16 @@ impl Drop for Scratch {
 
 async fn read_log(
     global: &Global,
-    fill: &Fill,
+    repository: &Repository,
     point: &Point,
+    names: &Names,
     scratch: &Scratch,
 ) -> Result<Overlay, BackupError> {
     let scratch =
         Repository::scratch(Place::open(&scratch.0.to_string_lossy(), Exec::Threads)?, Secrets::System);
     let mut changes = Overlay::new(scratch, Exec::Threads, SORTED_BYTES);
     let mut progress = Progress::start(&global.ui(), "reading the log", Unit::Keys, Some(point.changes()));
-    let read = changes.read(&fill.repository, point, &fill.names.range()?, |done| progress.at(done)).await;
+    let read = changes.read(repository, point, &names.range()?, |done| progress.at(done)).await;
     progress.finish();
     read.map(|()| changes)
 }
@@ -279,11 +330,8 @@ async fn split_ahead(ui: &Ui, fill: &Fill, record: &Record) -> Result<(), Backup
 }
 
 /// What the parts hold that may have some of the keys wanted.
-fn at_most(record: &Record, names: &Names) -> Result<Filled, BackupError> {
-    let (rows, bytes) = names
-        .parts(&record.parts)?
-        .fold((0, 0), |(rows, bytes), part| (rows + part.rows, bytes + part.bytes));
-    Ok(Filled { rows, bytes, ended: 0 })
+fn bytes_at_most(record: &Record, names: &Names) -> Result<u64, BackupError> {
+    Ok(names.parts(&record.parts)?.map(|part| part.bytes).sum())
 }
 
 impl Report {
@@ -291,11 +339,12 @@ impl Report {
         let (keys, size, shows) =
             (spell::count(self.keys), spell::size(self.bytes), spell::moment(self.time_ms));
         if self.dry_run {
-            let log = match self.logged_changes {
-                0 => String::new(),
-                changes => format!(", and {} logged changes", spell::count(changes)),
+            let existing = match self.existing {
+                None => String::new(),
+                Some(0) => "; none of them exists in the cluster".to_owned(),
+                Some(count) => format!("; --overwrite would replace {} of them", spell::count(count)),
             };
-            return format!("as of {shows}: up to {keys} rows, {size}{log}; all files are there");
+            return format!("would restore {keys} keys, {size}, as of {shows}{existing}");
         }
         let expired = match self.expired {
             0 => String::new(),

@@ -3,7 +3,7 @@
 //! Promises: on a terminal no line is wider than it (80 columns where the width is not known); on a pipe
 //! nothing is cut. Not a contract: programs ask for `-o json`.
 
-use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, presets};
 
 /// Columns of a terminal that does not say.
 const COLUMNS_DEFAULT: u16 = 80;
@@ -29,6 +29,10 @@ pub fn render(columns: Option<u16>, header: &[&str], rows: Vec<Vec<String>>) -> 
     for (at, name) in header.iter().enumerate() {
         let column = table.column_mut(at).expect("there is a column for each name");
         column.set_padding((0, if at + 1 == header.len() { 0 } else { 2 }));
+        // Users copy IDs into other commands.
+        if *name == "ID" {
+            column.set_constraint(ColumnConstraint::ContentWidth);
+        }
         if name.starts_with('>') {
             column.set_cell_alignment(CellAlignment::Right);
         }

@@ -189,6 +189,7 @@ fn restores_equal_what_was() {
             repository: repository.clone(),
             exec: EXEC,
             full: false,
+            manual: false,
             // Some seconds each.
             bytes_per_s: Some(5_000),
         };
@@ -251,7 +252,14 @@ fn a_backup_builds_only_on_a_reliable_scan() {
         let client = world.whole_split_at(3, Vec::new()).await;
         put_all(&client, (0..100).map(|n| format!("k{n}"))).await;
         let (repository, _disk) = repository().await;
-        let take = Take { client: client.clone(), repository, exec: EXEC, full: false, bytes_per_s: None };
+        let take = Take {
+            client: client.clone(),
+            repository,
+            exec: EXEC,
+            full: false,
+            manual: false,
+            bytes_per_s: None,
+        };
         let backup = async || {
             // Records are ordered by the millisecond in their ID.
             sleep(Duration::from_secs(1)).await;
@@ -315,6 +323,7 @@ fn each_missing_file_is_found() {
             repository: repository.clone(),
             exec: EXEC,
             full: false,
+            manual: false,
             bytes_per_s: None,
         };
         for round in 0..3 {
@@ -365,6 +374,7 @@ fn what_is_not_kept_goes_a_day_later_and_nothing_else() {
             repository: repository.clone(),
             exec: EXEC,
             full: true,
+            manual: false,
             bytes_per_s: None,
         };
         let mut last = None;
@@ -373,7 +383,7 @@ fn what_is_not_kept_goes_a_day_later_and_nothing_else() {
             last = Some(take.run(|_| ()).await.unwrap());
         }
         // Only the newest.
-        let (last, rule) = (last.unwrap(), Some(keep::Rule::default()));
+        let (last, rule) = (last.unwrap(), keep::Retention::Requested(keep::Rule::default()));
         let clear =
             async |now_ms| keep::clear(&repository, &last.cluster, rule, now_ms, false).await.unwrap();
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
@@ -422,6 +432,7 @@ fn an_interrupted_one_is_gone_on_with() {
             repository: repository.clone(),
             exec: EXEC,
             full: false,
+            manual: false,
             bytes_per_s,
         };
         let begin = Instant::now();

@@ -150,6 +150,8 @@ fn assert_scan_warning(c: &Cluster, command: &str, expected: bool) {
 fn from_a_folder(c: &Cluster, folder: &Path) {
     let place = folder.join("plain");
     let place = place.display();
+    assert!(fails(c, &format!("backup ls {place}"), 1).err.contains("does not exist"));
+    std::fs::create_dir(folder.join("plain")).unwrap();
     assert!(fails(c, &format!("backup ls {place}"), 1).err.contains("nomad backup now"));
     let mut script = String::new();
     (0..300).for_each(|n| writeln!(script, "put /bulk/{n} {}", n * 7919).unwrap());
@@ -271,7 +273,10 @@ fn a_log_of_the_first_form_opens_for_ever(c: &Cluster) {
 }
 
 fn by_itself(c: &mut Cluster, folder: &Path) {
-    let place = folder.join("plain");
+    // A location without a backup of this cluster, so that the first one is due at once.
+    let place = folder.join("scheduled");
+    std::fs::create_dir(&place).unwrap();
+    std::fs::copy(folder.join("plain/nomad-backup.json"), place.join("nomad-backup.json")).unwrap();
     assert!(done(c, "backup schedule").text().contains("no backups by itself"));
     assert!(fails(c, &format!("backup schedule {}", place.display()), 2).err.contains("--every"));
     let before = done(c, "backup schedule -o json").json()["last"]["id"].clone();

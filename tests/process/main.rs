@@ -5,6 +5,7 @@
 
 mod support;
 
+mod backup_mistakes;
 mod certificates;
 mod chaos;
 mod cli;

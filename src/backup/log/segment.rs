@@ -164,9 +164,9 @@ impl Log {
             rows.iter().for_each(|row| writer.push(row));
             writer.finish()
         });
-        self.repository.place.put(&path, content.await).await?;
+        self.repository.put(&path, content.await).await?;
         if let Some(upto) = file.upto.filter(|_| file.number > 0 || file.rows > 0) {
-            self.repository.place.put(&self.last_change_path(), format!("{}\n", upto.0).into()).await?;
+            self.repository.put(&self.last_change_path(), format!("{}\n", upto.0).into()).await?;
         }
         Ok(())
     }

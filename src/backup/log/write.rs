@@ -114,7 +114,8 @@ impl Writer {
 
     async fn back_up(&self) -> Result<Window, BackupError> {
         let (client, repository) = (self.client.clone(), self.log.repository.clone());
-        let take = Take { client, repository, exec: self.exec, full: false, bytes_per_s: None };
+        let take =
+            Take { client, repository, exec: self.exec, full: false, manual: false, bytes_per_s: None };
         let record = take.run(|_| ()).await?;
         tell(&self.client, Body::Done(take.repository.done(&record).await)).await?;
         Ok(Window { since: record.at, upto: record.at })

@@ -17,7 +17,11 @@ impl Address {
     pub fn parse(text: &str) -> Result<Address, PlaceError> {
         let refused = |why: &str| Err(PlaceError::Invalid(format!("this is no address for backups: {why}")));
         let Some((scheme, rest)) = text.split_once("://") else {
-            return if text.is_empty() { refused("it is empty") } else { Ok(Address::Folder(text.into())) };
+            return match probable_mistake(text) {
+                _ if text.is_empty() => refused("it is empty"),
+                Some(why) => refused(&format!("{why}; start with ./ for a local folder of this name")),
+                None => Ok(Address::Folder(text.into())),
+            };
         };
         match scheme {
             "file" if !rest.starts_with('/') => {
@@ -43,6 +47,22 @@ impl Address {
     }
 }
 
+/// Why a relative path was probably not meant as a local folder. The text is not repeated: it may contain a password.
+fn probable_mistake(path: &str) -> Option<&'static str> {
+    if path == "~" || path.starts_with("~/") {
+        return Some("the shell did not expand ~, so write $HOME/FOLDER");
+    }
+    let (before, after) = path.split_once(':').filter(|(before, _)| !before.contains('/'))?;
+    match before.to_ascii_lowercase().as_str() {
+        "s3" => Some("write a bucket as s3://BUCKET/PREFIX"),
+        "file" => Some("write a folder as /FOLDER or file:///FOLDER"),
+        _ if before.contains('@') || after.starts_with(['/', '~']) => {
+            Some("HOST:PATH is not supported, so mount the remote folder and name the mount point")
+        }
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -54,6 +74,8 @@ mod tests {
         for (text, expected) in [
             ("/a b/c", Address::Folder("/a b/c".into())),
             ("a", Address::Folder("a".into())),
+            ("./s3:/a", Address::Folder("./s3:/a".into())),
+            ("2026-01-31T12:00/a", Address::Folder("2026-01-31T12:00/a".into())),
             ("file:///a b/c", Address::Folder("/a b/c".into())),
             ("s3://a-b.c", bucket("a-b.c", "")),
             ("s3://a/b/c/", bucket("a", "b/c")),
@@ -62,6 +84,12 @@ mod tests {
         }
         for text in [
             "",
+            "~/a",
+            "s3:/a/b",
+            "S3:a",
+            "file:/a",
+            "host:/srv/a",
+            "secret@host:a",
             "file://a/b",
             "file:///a%20b",
             "s3://",

@@ -161,6 +161,12 @@ fn is_plain(endpoint: &str) -> Result<bool, Trouble> {
 
 /// Where no single file was asked for, it is the bucket that is not there.
 fn of_the_bucket(error: object_store::Error) -> Trouble {
+    // `object_store` rejects a whole page of a listing for one such name.
+    if let object_store::Error::InvalidPath { source } = &error {
+        return Trouble::Invalid(format!(
+            "the bucket has an object that must be renamed or removed: {source}"
+        ));
+    }
     match Trouble::from(error) {
         Trouble::Absent => Trouble::Refused(Reason("there is no such bucket".to_owned())),
         trouble => trouble,
@@ -177,6 +183,7 @@ impl From<object_store::Error> for Trouble {
             Failed::TooLong => Trouble::TooLong,
             Failed::Silent(_) | Failed::NobodyThere(_) => Trouble::Unreachable(reason),
             Failed::Certificate(_) => Trouble::Refused(reason),
+            Failed::Truncated => Trouble::Unreachable(reason),
             Failed::Answer { status, code, region } => match (status, code.as_str()) {
                 (_, "NoSuchBucket") => Trouble::Refused(Reason("there is no such bucket".to_owned())),
                 (404, _) => Trouble::Absent,

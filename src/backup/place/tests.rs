@@ -231,6 +231,23 @@ async fn a_bucket_keeps_files() {
 }
 
 #[tokio::test]
+async fn a_listing_that_cannot_be_completed_is_an_error_that_names_the_cause() {
+    let server = Server::start().await;
+    let place = open_at(&server, "s3://bucket/p", PATIENCE);
+    let foreign = "<ListBucketResult><Contents><Key>p//note.txt</Key><Size>1</Size>\
+                   <LastModified>2026-12-24T19:00:00.500Z</LastModified></Contents></ListBucketResult>";
+    server.always(Some(Mood::Returns(foreign)));
+    for error in [place.list("").await.unwrap_err(), place.folders("").await.unwrap_err()] {
+        assert!(matches!(&error, PlaceError::Invalid(why) if why.contains("p//note.txt")), "{error:?}");
+    }
+    server
+        .always(Some(Mood::Returns("<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>")));
+    for error in [place.list("").await.unwrap_err(), place.folders("").await.unwrap_err()] {
+        assert!(format!("{error:?}").contains("truncated a listing"), "{error:?}");
+    }
+}
+
+#[tokio::test]
 async fn what_may_pass_is_tried_again() {
     let server = Server::start().await;
     let patience =

@@ -4,10 +4,10 @@ use futures_util::StreamExt;
 use serde::Serialize;
 
 use crate::backup::failures::OrFailed;
-use crate::backup::opening::{Opening, Which};
+use crate::backup::opening::{Key, Opening, Which};
 use crate::backup::report::{keys_of, warn_if_unreliable};
 use crate::exit::Exit;
-use crate::fail::Answer;
+use crate::fail::{Answer, Failure};
 use crate::global::Global;
 use crate::progress::{Progress, Unit};
 use crate::spell;
@@ -21,6 +21,47 @@ use nodenomad_net::exec::Exec;
 
 /// Damages that are told at once; more say nothing new.
 const WRONG_MAX: usize = 20;
+
+/// Check that a backup can be restored
+///
+/// Checks that all files of the backup and of the following log exist. With --read, also reads them and records
+/// any damage in the location, so that the next backup does not build on a damaged file.
+#[derive(Debug, clap::Args)]
+#[command(override_usage = "nomad backup check [OPTIONS] <PLACE>")]
+pub struct Check {
+    /// Where the backups are: a folder, or s3://BUCKET/PREFIX
+    #[arg(value_name = "PLACE", required_unless_present = "read")]
+    place: Option<String>,
+
+    #[command(flatten)]
+    key: Key,
+
+    #[command(flatten)]
+    which: Which,
+
+    /// Read all files, or this percentage of them
+    #[arg(long, value_name = "PERCENT", num_args = 0..=1, default_missing_value = "100")]
+    read: Option<String>,
+}
+
+impl Check {
+    /// The location and the percentage to read. In `--read PLACE`, clap takes the location for the flag's value.
+    fn arguments(&self) -> Result<(Opening, u8), Failure> {
+        let percent = |text: &str| text.parse::<u8>().ok().filter(|percent| (1..=100).contains(percent));
+        let (place, percent) = match (self.place.as_deref(), self.read.as_deref()) {
+            (Some(place), None) => (place, 0),
+            (Some(place), Some(read)) => {
+                let invalid = || Failure::usage(format!("--read takes a percentage from 1 to 100, not `{read}`"));
+                (place, percent(read).ok_or_else(invalid)?)
+            }
+            (None, Some(place)) if percent(place).is_none() => (place, 100),
+            (None, _) => {
+                return Err(Failure::usage("the backup location is missing").cure("nomad backup check PLACE --read"));
+            }
+        };
+        Ok((Opening { place: place.to_owned(), key: self.key.clone() }, percent))
+    }
+}
 
 /// What a look at a backup found.
 #[derive(Serialize)]
@@ -43,21 +84,25 @@ struct Damaged {
     because: String,
 }
 
-pub async fn run(global: &Global, opening: &Opening, which: &Which, read: Option<u8>) -> Answer {
-    let (ui, percent) = (global.ui(), read.unwrap_or(0));
-    let (repository, record) = which.find(opening).await?;
+pub async fn run(global: &Global, check: &Check) -> Answer {
+    let (ui, (opening, percent)) = (global.ui(), check.arguments()?);
+    let (repository, record) = check.which.find(&opening).await?;
     let what = || format!("cannot check the backup {}", record.id);
     let parts = chosen(record.parts.iter().filter(|part| part.rows > 0).cloned(), percent);
     let files_read = parts.len();
     let mut wrong = check_parts(&ui, &repository, &record, parts).await.or_failed(what)?;
     let log_upto_ms = check_log(&ui, &repository, &record, percent, &mut wrong).await.or_failed(what)?;
     wrong.truncate(WRONG_MAX);
-    let files = record.parts.iter().map(|part| part.tiles.len()).sum();
+    let files = record.tiles().count();
     warn_if_unreliable(&ui, &record);
     let (ok, may_lack_keys) = (wrong.is_empty(), !record.reliable_scan);
     let checked = Checked { id: record.id, ok, files, files_read, log_upto_ms, wrong, may_lack_keys };
     ui.show(&checked, || checked.page(), || checked.ok.to_string())?;
-    Ok(if checked.ok { Exit::Done } else { Exit::Damaged })
+    if checked.ok {
+        return Ok(Exit::Done);
+    }
+    ui.note(&format!("try: nomad backup now {} --full", opening.place));
+    Ok(Exit::Damaged)
 }
 
 /// Looks for all tiles, and reads those of `parts`.
@@ -73,13 +118,24 @@ async fn check_parts(
     if wrong.is_empty() && !parts.is_empty() {
         let total = parts.iter().map(|part| part.bytes).sum();
         let (mut progress, mut done) = (Progress::start(ui, "reading", Unit::Bytes, Some(total)), 0);
-        let read = check::read(repository, record, parts, Exec::Threads, |part| {
+        let read = check::read(repository, record, parts.clone(), Exec::Threads, |part| {
             done += part.bytes;
             progress.at(done);
         })
         .await;
         progress.finish();
         wrong = read?;
+        // A user with read-only access can still check a backup.
+        if let Err(error) = check::record_damage(repository, &record.cluster, &parts, &wrong).await {
+            ui.warn(&format!("cannot record the result of the check: {}", error.reason()));
+        }
+    }
+    if wrong.is_empty() {
+        let marked = repository.damaged_tiles(&record.cluster).await?;
+        for part in record.parts.iter().filter(|part| !parts.contains(part)) {
+            let damaged = part.tiles.iter().filter(|tile| marked.contains(&tile.id));
+            wrong.extend(damaged.map(|tile| Wrong { part: part.clone(), file: tile.id.clone(), damage: Damage::Content }));
+        }
     }
     let told =
         |Wrong { part, file, damage }| Damaged { file, keys: keys_of(&part), because: damage.to_string() };

@@ -29,6 +29,21 @@ impl<T> OrFailed<T> for Result<T, BackupError> {
                     .caused_by(&error)
                     .cure(format!("the same with --at {at}, which is then")));
             }
+            BackupError::HeadMissing { place } | BackupError::HeadAltered { place } => {
+                let exit = if matches!(error, BackupError::HeadAltered { .. }) { Exit::Usage } else { Exit::Damaged };
+                let cure = format!("nomad backup repair {place}, with --key-file if the backups are encrypted");
+                return Err(Failure::new(exit, what()).caused_by(&error).cure(cure));
+            }
+            BackupError::KeyMissing { .. } => {
+                (Exit::Damaged, "recover keys/ from a copy of the location; a lifecycle rule may have deleted it")
+            }
+            BackupError::NotEncrypted { .. } => (
+                Exit::Usage,
+                "a new location for encrypted backups; or omit --key-file and NODENOMAD_BACKUP_KEY_FILE",
+            ),
+            BackupError::Busy { .. } => {
+                (Exit::Conflict, "run the command again; the lock of a crashed command expires after 10 minutes")
+            }
             BackupError::NotFound(_) => (Exit::No, "nomad backup ls PLACE shows what is there"),
             BackupError::Newer { .. } => (Exit::Usage, "the same with the newest nomad"),
             BackupError::NeedsKey { .. } => {
@@ -59,6 +74,11 @@ impl<T> OrFailed<T> for Result<T, PlaceError> {
 
 /// There are no backups there.
 pub fn none(place: &str) -> Failure {
+    let folder = place.strip_prefix("file://").unwrap_or(place);
+    if !folder.contains("://") && !std::path::Path::new(folder).exists() {
+        return Failure::new(Exit::No, format!("the backup location {place} does not exist"))
+            .cure("check the path, and that its file system is mounted");
+    }
     Failure::new(Exit::No, format!("there are no backups in {place}"))
         .cure(format!("nomad backup now {place} makes the first one"))
 }

@@ -90,7 +90,7 @@ async fn begin(client: &Client, place: String, keep: Duration) -> Result<Option<
         |log: &mut BackupLog| log.since == 0 && !log.failed.is_empty() && log.place != before.place;
     let Some(BackupLog { place, failed, .. }) = log.take_if(is_useless) else { return Ok(log) };
     ask(client, Body::Log(before)).await?;
-    Err(Failure::new(Exit::No, format!("the cluster cannot log in {place}"))
+    Err(Failure::new(Exit::No, format!("cannot write the backup log to {place}"))
         .because(plain(&failed))
         .cure("nomad backup ls PLACE, on each node and with the environment of its nomad serve"))
 }

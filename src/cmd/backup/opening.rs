@@ -1,6 +1,8 @@
 //! Which folder or bucket is meant, what opens it, and which backup in it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::backup::failures::{OrFailed, none};
 use crate::exit::Exit;
@@ -12,6 +14,7 @@ use nodenomad_backup::place::Place;
 use nodenomad_backup::record::Record;
 use nodenomad_backup::repository::{Kind, Named, Repository};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::transport::quic::now_ms;
@@ -22,6 +25,9 @@ const KEY_VARIABLE: &str = "NODENOMAD_BACKUP_KEY_FILE";
 const KEY_MAX_BYTES: u64 = 64 << 10;
 /// Fewer bytes could be guessed.
 const KEY_MIN_BYTES: usize = 12;
+/// How often a command tries to create a location that another command is creating, and its longest random pause.
+const CREATE_ATTEMPTS: u32 = 10;
+const CREATE_PAUSE_MAX_MS: u64 = 500;
 
 /// Where backups are.
 #[derive(Clone, Debug, clap::Args)]
@@ -53,7 +59,7 @@ pub struct Which {
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = spell::when, conflicts_with = "id")]
     pub at: Option<When>,
 
-    /// Of this cluster, where there are backups of several
+    /// The cluster whose backups to use, if there are several; a unique prefix is enough
     #[arg(long, value_name = "ID")]
     pub cluster: Option<String>,
 }
@@ -79,37 +85,56 @@ impl Key {
         match key.len() < KEY_MIN_BYTES {
             true => Err(Failure::usage(format!("{shown} is too short for a key"))
                 .because(format!("it has {} bytes, and fewer than {KEY_MIN_BYTES} can be guessed", key.len()))
-                .cure(format!("head -c 32 /dev/urandom | base64 > {shown}"))),
+                .cure("--key-file with the file that encrypted these backups")),
             false => Ok(Some(key)),
         }
     }
 }
 
 impl Opening {
-    /// What must be there.
+    /// Opens an existing location for reading.
     pub async fn open(&self) -> Result<Repository, Failure> {
-        self.find(self.key.read()?).await?.ok_or_else(|| none(&self.place))
-    }
-
-    /// What is there, or else a new one. `plain`: somebody has said that it need not be encrypted.
-    pub async fn open_or_create(&self, plain: bool) -> Result<Repository, Failure> {
         let key = self.key.read()?;
-        if let Some(found) = self.find(key.clone()).await? {
-            return Ok(found);
-        }
-        if key.is_none() && !plain && self.place.contains("://") && !self.place.starts_with("file:") {
-            return Err(Failure::usage(format!("{} would not be encrypted", self.place))
-                .because("a bucket is on other people's disks")
-                .cure("--key-file FILE encrypts; --plain does not"));
-        }
-        let what = || format!("cannot begin backups in {}", self.place);
-        Repository::create(open_place(&self.place)?, key.as_deref(), Secrets::System).await.or_failed(what)
+        let found = Repository::open(open_place(&self.place)?, key.as_deref(), Secrets::System).await;
+        found.or_failed(|| format!("cannot open the backups in {}", self.place))?.ok_or_else(|| none(&self.place))
     }
 
-    async fn find(&self, key: Option<Vec<u8>>) -> Result<Option<Repository>, Failure> {
+    /// Opens a location for writing, and creates it if necessary. `plain` allows an unencrypted bucket.
+    pub async fn open_or_create(&self, plain: bool) -> Result<Repository, Failure> {
         let place = open_place(&self.place)?;
-        let what = || format!("cannot open the backups in {}", self.place);
-        Repository::open(place, key.as_deref(), Secrets::System).await.or_failed(what)
+        let key = match self.key.read() {
+            Err(failure) if matches!(Repository::open(place.clone(), None, Secrets::System).await, Ok(None)) => {
+                return Err(failure.cure("create a key file: head -c 32 /dev/urandom | base64 > backup.key"));
+            }
+            key => key?,
+        };
+        let what = || format!("cannot write backups to {}", self.place);
+        let mut attempts = 1..CREATE_ATTEMPTS;
+        loop {
+            let found = Repository::open_for_writing(place.clone(), key.as_deref(), Secrets::System).await;
+            if let Some(found) = found.or_failed(what)? {
+                return Ok(found);
+            }
+            if key.is_none() && !plain && self.place.contains("://") && !self.place.starts_with("file:") {
+                return Err(Failure::usage(format!("{} would not be encrypted", self.place))
+                    .because("a bucket is on other people's disks")
+                    .cure("--key-file FILE encrypts; --plain does not"));
+            }
+            match Repository::create(place.clone(), key.as_deref(), Secrets::System).await {
+                Err(BackupError::Busy { .. }) if attempts.next().is_some() => {
+                    let pause_ms = Chance::system().between(0, CREATE_PAUSE_MAX_MS);
+                    tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+                }
+                created => return created.or_failed(what),
+            }
+        }
+    }
+
+    /// Rewrites the head file of the location.
+    pub async fn repair(&self) -> Result<Repository, Failure> {
+        let key = self.key.read()?;
+        let repaired = Repository::repair(open_place(&self.place)?, key.as_deref(), Secrets::System).await;
+        repaired.or_failed(|| format!("cannot repair {}", self.place))
     }
 }
 
@@ -152,23 +177,23 @@ impl Which {
     /// The backup that is meant.
     pub async fn find(&self, opening: &Opening) -> Result<(Repository, Record), Failure> {
         let repository = opening.open().await?;
-        let record = self.choose(&repository).await.or_failed(|| format!("cannot use {}", opening.place))?;
+        let what = || format!("cannot use {}", opening.place);
+        let mut all = repository.list(None).await.or_failed(what)?;
+        all.retain(|named| {
+            named.kind == Kind::Whole
+                && self.cluster.as_ref().is_none_or(|prefix| named.cluster.starts_with(prefix))
+                && self.id.as_ref().is_none_or(|id| named.id == *id)
+        });
+        let clusters: BTreeSet<&str> = all.iter().map(|named| named.cluster.as_str()).collect();
+        if clusters.len() > 1 {
+            let flags: Vec<String> = clusters.iter().map(|id| format!("--cluster {id}")).collect();
+            return Err(Failure::new(Exit::No, what())
+                .because(format!("it contains backups of {} clusters", clusters.len()))
+                .cure(format!("add {}", flags.join(" or "))));
+        }
+        let last = all.last().ok_or_else(|| BackupError::NotFound("there is no such backup".to_owned()));
+        let record = self.newest(&repository, &all, last.or_failed(what)?).await.or_failed(what)?;
         Ok((repository, record))
-    }
-
-    async fn choose(&self, repository: &Repository) -> Result<Record, BackupError> {
-        let mut all = repository.list(self.cluster.as_deref()).await?;
-        all.retain(|named| named.kind == Kind::Whole);
-        if let Some(id) = &self.id {
-            all.retain(|named| named.id == *id);
-        }
-        let first = all.first().ok_or_else(|| BackupError::NotFound("there is no such backup".to_owned()))?;
-        if let Some(other) = all.iter().find(|named| named.cluster != first.cluster) {
-            let clusters = format!("{} and {}", first.cluster, other.cluster);
-            return Err(BackupError::NotFound(format!("there are backups of several clusters: {clusters}")));
-        }
-        let now = all.last().map_or(first, |last| last);
-        self.newest(repository, &all, now).await
     }
 
     /// The newest that is not too new.

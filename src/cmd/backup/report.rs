@@ -15,7 +15,7 @@ use nodenomad_tui::escape;
 #[derive(Serialize)]
 pub struct Line {
     pub id: String,
-    cluster: String,
+    pub cluster: String,
     state: &'static str,
     ts: u64,
     ts_text: String,
@@ -67,16 +67,14 @@ impl Line {
         }
     }
 
-    pub fn row(line: &Line) -> Vec<String> {
-        vec![
-            line.id.clone(),
-            spell::moment(line.time_ms),
-            spell::count(line.rows),
-            spell::size(line.bytes),
-            spell::size(line.written_bytes),
-            line.cluster.clone(),
-            line.state.to_owned(),
-        ]
+    /// Shows the backup as damaged although its record is readable.
+    pub fn damaged(self) -> Line {
+        Line { state: "damaged", ..self }
+    }
+
+    pub fn row(&self) -> Vec<String> {
+        let (shows, rows, size) = (spell::moment(self.time_ms), spell::count(self.rows), spell::size(self.bytes));
+        vec![self.id.clone(), shows, rows, size, self.state.to_owned()]
     }
 }
 
@@ -88,7 +86,7 @@ impl Shown {
             place: repository.place.name().to_owned(),
             encrypted: repository.is_encrypted(),
             stored_bytes: record.stored_bytes(),
-            files: record.parts.iter().map(|part| part.tiles.len()).sum(),
+            files: record.tiles().count(),
             parts: record.parts.len(),
             program: record.program.clone(),
             duration_ms: record.ended_at_ms.saturating_sub(record.began_at_ms),

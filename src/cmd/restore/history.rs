@@ -47,7 +47,7 @@ pub async fn run(global: &Global, range: KeyRange, when: When, dry_run: bool) ->
             return Ok(Exit::Done);
         }
         ui.note(&page(&report, &undone));
-        if !ui.confirm("Do that?")? {
+        if !ui.confirm("Restore the old values, and remove the keys created since then?")? {
             return Ok(Exit::No);
         }
     }

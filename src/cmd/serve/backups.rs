@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 
 use crate::backup::opening::Key;
 use nodenomad_backup::error::BackupError;
-use nodenomad_backup::place::Place;
+use nodenomad_backup::place::{Place, PlaceError};
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::scheduled::{self, Surroundings};
 use nodenomad_client::Client;
@@ -22,11 +22,11 @@ impl Surroundings for Here {
 
     fn open<'a>(&'a self, place: &'a str) -> BoxFuture<'a, Result<Repository, BackupError>> {
         let key = Key::from_environment().read();
-        let key = key.inspect_err(|failure| tracing::error!(error = failure.error, "no key for backups"));
-        let key = key.ok().flatten();
         Box::pin(async move {
-            let found =
-                Repository::open(Place::open(place, self.0.exec)?, key.as_deref(), Secrets::System).await?;
+            // Without this error, an unreadable key file would allow plaintext in an unencrypted location.
+            let key = key.map_err(|failure| PlaceError::Invalid(failure.error))?;
+            let location = Place::open(place, self.0.exec)?;
+            let found = Repository::open_for_writing(location, key.as_deref(), Secrets::System).await?;
             found.ok_or_else(|| BackupError::NoRepository { place: place.to_owned() })
         })
     }

@@ -103,6 +103,7 @@ fn take(client: &Client, repository: &Repository) -> Take {
         repository: repository.clone(),
         exec: EXEC,
         full: false,
+        manual: false,
         bytes_per_s: None,
     }
 }
@@ -278,9 +279,17 @@ fn old_segments_go_and_all_that_is_to_be_kept_can_be_restored() {
         for (n, at) in stamps.iter().copied().enumerate().skip(1) {
             assert_eq!(shown(&repository, at, SORTED_BYTES).await.unwrap()[&b"k"[..]], n.to_string());
         }
-        let clear = async |rule| keep::clear(&repository, CLUSTER, rule, 0, false).await.unwrap().tiles;
-        assert_eq!(clear(None).await, 0, "all of it leads on from a backup");
-        assert!(clear(Some(keep::Rule::default())).await > 0, "only the newest is kept");
+        let clear = async |retention, now_ms| {
+            keep::clear(&repository, CLUSTER, retention, now_ms, false).await.unwrap()
+        };
+        let (only_newest, now_ms) = (keep::Retention::Requested(keep::Rule::default()), client.seen().ms());
+        assert_eq!(clear(keep::Retention::KeepAll, 0).await.tiles, 0, "all of it leads on from a backup");
+        assert_eq!(clear(only_newest, now_ms).await.kept, 2, "the newest backup and the base of the log");
+        assert_eq!(shown(&repository, stamps[1], SORTED_BYTES).await.unwrap()[&b"k"[..]], "1");
+        let begin = writer.log.begin().await.unwrap();
+        let removed = clear(only_newest, now_ms + LOG_KEEP_MAX_MS + 1).await;
+        assert!(removed.kept == 1 && removed.tiles > 0, "the log ended long ago: {removed:?}");
+        assert!(writer.log.begin().await.unwrap() > begin);
         assert_eq!(shown(&repository, stamps[3], SORTED_BYTES).await.unwrap()[&b"k"[..]], "3");
     });
 }

@@ -227,6 +227,13 @@ impl Cluster {
         self.spaces.as_deref()
     }
 
+    /// One running node with one shard for user keys.
+    pub fn single() -> Cluster {
+        let mut cluster = Cluster::new(1);
+        cluster.restart_all_with(&["--bootstrap"]);
+        cluster
+    }
+
     /// The executable, where it reaches the nodes, as the administrator.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = match &self.spaces {

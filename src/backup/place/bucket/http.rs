@@ -58,6 +58,8 @@ pub enum Failed {
     Silent(Duration),
     #[error("its answer is longer than any file of a backup")]
     TooLong,
+    #[error("it truncated a listing and returned no continuation token")]
+    Truncated,
 }
 
 impl Http {
@@ -120,6 +122,7 @@ impl HttpService for Http {
         let seconds = request.body().content_length() / RATE_MIN_BYTES;
         let wait_max = self.silence_max + Duration::from_secs(seconds as u64);
         let first_tried = *self.contact.first_tried.get_or_init(Instant::now);
+        let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
         let answer = tokio::time::timeout(wait_max, self.client.call(request)).await;
         let answer = answer.map_err(|_| again(Failed::Silent(wait_max)))?;
         let answer = answer.map_err(|error| self.unanswered(error, first_tried))?;
@@ -127,6 +130,9 @@ impl HttpService for Http {
         let (head, body) = answer.into_parts();
         let content = self.read(body).await?;
         if head.status.is_success() {
+            if is_listing && lacks_continuation(&content) {
+                return Err(HttpError::new(HttpErrorKind::Decode, Failed::Truncated));
+            }
             return Ok(HttpResponse::from_parts(head, content.into()));
         }
         let region = head.headers.get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
@@ -148,6 +154,13 @@ fn again(error: impl Error + Send + Sync + 'static) -> HttpError {
 fn of_tls(error: &io::Error) -> Option<&rustls::Error> {
     let wrapped = error.get_ref()?;
     wrapped.downcast_ref().or_else(|| of_tls(wrapped.downcast_ref()?))
+}
+
+/// `object_store` treats a listing without a continuation token as complete, even if the server says otherwise.
+fn lacks_continuation(listing: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(listing);
+    let token = text.split_once("<NextContinuationToken>").map(|(_, rest)| rest);
+    text.contains("<IsTruncated>true<") && token.is_none_or(|rest| rest.starts_with('<'))
 }
 
 /// What the server calls its refusal, in `<Code>..</Code>`.

@@ -28,6 +28,8 @@ pub enum Mood {
     Cuts,
     /// Half of what is uploaded is kept, and all is said to be well.
     Halves,
+    /// This is the body of a successful answer.
+    Returns(&'static str),
 }
 
 #[derive(Clone)]
@@ -95,6 +97,7 @@ impl Server {
             let (status, body) = match mood {
                 Some(Mood::Hangs) => return Ok(()),
                 Some(Mood::Says(status, code)) => (status, refusal(code)),
+                Some(Mood::Returns(body)) => (200, body.into()),
                 _ => self.answer(request, matches!(mood, Some(Mood::Halves))),
             };
             if let Some(Mood::Slow(wait)) = mood {
@@ -159,6 +162,7 @@ impl State {
             );
         }
         if page.len() > PAGE {
+            text += "<IsTruncated>true</IsTruncated>";
             text += &format!("<NextContinuationToken>{}</NextContinuationToken>", page[PAGE - 1].0);
         }
         (text + "</ListBucketResult>").into_bytes()

@@ -1,0 +1,194 @@
+//! The head file and the wrapped keys of a backup location, and the protocol that creates them.
+//!
+//! The head file marks a folder or bucket prefix as a backup location and records whether it is encrypted. It is
+//! written last, so a location without it is either new or unavailable, for example because a mount was lost.
+//!
+//! Some S3 servers ignore conditional writes, so creation uses lock files for mutual exclusion:
+//!
+//! 1. Write `locks/RANDOM`.
+//! 2. List `locks/`. If another recent lock is there, remove the own lock and fail with [`BackupError::Busy`]. Of two
+//!    concurrent commands, at least one sees the other's lock.
+//! 3. Write the key, then the head. Remove the lock.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A key file is never overwritten, and one secret unwraps at most one key: guarded by
+//!   `backup::head::tests::concurrent_and_interrupted_creations_agree_on_the_key`.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::error::{BackupError, Damage, HEAD_FILE};
+use super::place::{Place, PlaceError};
+use super::seal::{RepositoryKey, Wrapped};
+use nodenomad_net::identity::Secrets;
+
+/// The format version that this program writes.
+const FORM: u32 = 1;
+const KEYS: &str = "keys";
+const LOCKS: &str = "locks";
+/// An older lock was left by a command that crashed.
+pub const LOCK_EXPIRY_MS: u64 = 10 * 60_000;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Head {
+    form: u32,
+    pub encrypted: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredKey {
+    salt: String,
+    sealed: String,
+}
+
+/// Reads the head file. Returns `None` if there is none.
+pub(crate) async fn read(place: &Place) -> Result<Option<Head>, BackupError> {
+    let content = match place.get(HEAD_FILE).await {
+        Err(PlaceError::Absent { .. }) => return Ok(None),
+        content => content?,
+    };
+    let head: Head = serde_json::from_slice(&content)
+        .map_err(|_| BackupError::damaged(format!("{HEAD_FILE} in {}", place.name()), Damage::Content))?;
+    match head.form > FORM {
+        true => Err(BackupError::Newer { place: place.name().to_owned(), form: head.form }),
+        false => Ok(Some(head)),
+    }
+}
+
+pub(crate) async fn write(place: &Place, encrypted: bool) -> Result<(), BackupError> {
+    Ok(place.put(HEAD_FILE, json(&Head { form: FORM, encrypted })).await?)
+}
+
+/// The wrapped keys of a location. Other files in their folder are ignored.
+pub(crate) async fn wrapped_keys(place: &Place) -> Result<Vec<Wrapped>, BackupError> {
+    let mut keys = Vec::new();
+    for file in place.list(KEYS).await?.iter().filter(|file| file.name.ends_with(".json")) {
+        if let Ok(StoredKey { salt, sealed }) = serde_json::from_slice(&place.get(&file.name).await?)
+            && let (Some(salt), Some(sealed)) = (unhex(&salt), unhex(&sealed))
+        {
+            keys.push(Wrapped { salt, sealed });
+        }
+    }
+    Ok(keys)
+}
+
+/// The key of an encrypted location, unwrapped with the content of the user's key file.
+pub(crate) async fn unwrap_key(place: &Place, secret: Option<&[u8]>) -> Result<RepositoryKey, BackupError> {
+    let (keys, place) = (wrapped_keys(place).await?, place.name().to_owned());
+    match secret {
+        _ if keys.is_empty() => Err(BackupError::KeyMissing { place }),
+        None => Err(BackupError::NeedsKey { place }),
+        Some(secret) => {
+            let key = keys.iter().find_map(|wrapped| RepositoryKey::unwrap(wrapped, secret).ok());
+            key.ok_or(BackupError::WrongKey { place })
+        }
+    }
+}
+
+/// Writes the key and the head of a new location, and returns the key if the location is encrypted.
+pub(crate) async fn create(
+    place: &Place,
+    secret: Option<&[u8]>,
+    secrets: &Secrets,
+) -> Result<Option<RepositoryKey>, BackupError> {
+    let lock = format!("{LOCKS}/{}", hex(&secrets.draw::<16>()));
+    place.put(&lock, Bytes::from_static(b"nomad is creating this backup location\n")).await?;
+    let created = create_locked(place, &lock, secret, secrets).await;
+    let unlocked = place.remove(&lock).await;
+    created.and_then(|key| Ok(unlocked.map(|()| key)?))
+}
+
+async fn create_locked(
+    place: &Place,
+    lock: &str,
+    secret: Option<&[u8]>,
+    secrets: &Secrets,
+) -> Result<Option<RepositoryKey>, BackupError> {
+    let locks = place.list(LOCKS).await?;
+    // Both times are from the clock of the storage.
+    let now_ms = locks.iter().find(|file| file.name == lock).map_or(0, |own| own.changed_at_ms);
+    let is_contended =
+        locks.iter().any(|file| file.name != lock && file.changed_at_ms + LOCK_EXPIRY_MS > now_ms);
+    if is_contended || read(place).await?.is_some() {
+        return Err(BackupError::Busy { place: place.name().to_owned() });
+    }
+    // An interrupted creation may have left a key. Readers take the first key that their secret unwraps.
+    let key = match (unwrap_key(place, secret).await, secret) {
+        (Err(BackupError::KeyMissing { .. }), None) => None,
+        (Err(BackupError::KeyMissing { .. } | BackupError::WrongKey { .. }), Some(secret)) => {
+            Some(add_key(place, secret, secrets).await?)
+        }
+        (key, _) => Some(key?),
+    };
+    write(place, key.is_some()).await?;
+    Ok(key)
+}
+
+async fn add_key(place: &Place, secret: &[u8], secrets: &Secrets) -> Result<RepositoryKey, BackupError> {
+    let key = RepositoryKey::draw(secrets);
+    let Wrapped { salt, sealed } = key.wrap(secret, secrets);
+    let name = format!("{KEYS}/{}.json", hex(&secrets.draw::<16>()));
+    place.put(&name, json(&StoredKey { salt: hex(&salt), sealed: hex(&sealed) })).await?;
+    Ok(key)
+}
+
+fn json(value: &impl Serialize) -> Bytes {
+    let mut text = serde_json::to_vec_pretty(value).expect("all keys are strings");
+    text.push(b'\n');
+    text.into()
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn unhex(text: &str) -> Option<Vec<u8>> {
+    let digits = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).ok());
+    digits.map(|pair| u8::from_str_radix(pair.filter(|pair| pair.len() == 2)?, 16).ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+    use nodenomad_net::exec::Exec;
+
+    const SECRET: Option<&[u8]> = Some(b"twelve bytes or more");
+
+    fn location() -> (tempfile::TempDir, Place) {
+        let folder = tempfile::tempdir().unwrap();
+        let place = Place::open(folder.path().to_str().unwrap(), Exec::Threads).unwrap();
+        (folder, place)
+    }
+
+    #[tokio::test]
+    async fn concurrent_and_interrupted_creations_agree_on_the_key() {
+        let (_folder, place) = location();
+        let attempt = || create(&place, SECRET, &Secrets::System);
+        let (first, second) = tokio::join!(attempt(), attempt());
+        let key = match (first, second) {
+            (Ok(key), Err(BackupError::Busy { .. })) | (Err(BackupError::Busy { .. }), Ok(key)) => key,
+            (Err(BackupError::Busy { .. }), Err(BackupError::Busy { .. })) => attempt().await.unwrap(),
+            both => panic!("{both:?}"),
+        };
+        assert!(matches!(attempt().await, Err(BackupError::Busy { .. })), "the location exists");
+
+        place.remove(HEAD_FILE).await.unwrap();
+        assert!(matches!(create(&place, None, &Secrets::System).await, Err(BackupError::NeedsKey { .. })));
+        assert_eq!(attempt().await.unwrap(), key);
+        assert_eq!(wrapped_keys(&place).await.unwrap().len(), 1);
+        assert_eq!(place.list(LOCKS).await.unwrap(), []);
+    }
+
+    #[tokio::test]
+    async fn the_lock_of_a_crashed_command_expires() {
+        let (folder, place) = location();
+        place.put("locks/crashed", Bytes::new()).await.unwrap();
+        assert!(matches!(create(&place, None, &Secrets::System).await, Err(BackupError::Busy { .. })));
+        let lock = std::fs::File::open(folder.path().join("locks/crashed")).unwrap();
+        lock.set_modified(SystemTime::now() - Duration::from_millis(LOCK_EXPIRY_MS + 1_000)).unwrap();
+        assert_eq!(create(&place, None, &Secrets::System).await.unwrap(), None);
+    }
+}

@@ -115,6 +115,7 @@ impl Backup {
             Backup::Now { opening, full, limit, plain } => now(global, &opening, full, limit, plain).await,
             Backup::Ls { opening } => list(global, &opening).await,
             Backup::Show { opening, which } => {
+                which.at.inspect(|at| _ = at.warn_about_zone(&global.ui()));
                 let (repository, record) = which.find(&opening).await?;
                 let logged = Point::reach(&repository, &record)
                     .await
@@ -163,7 +164,7 @@ async fn now(global: &Global, opening: &Opening, full: bool, limit: Option<u64>,
         let (keys, written) = (spell::count(record.rows()), spell::size(record.written_bytes));
         format!("{}: {keys} rows, {written} written, in {}", record.id, spell::span(duration_ms))
     };
-    ui.show(&shown, sum, || record.id.clone())?;
+    ui.after_write().show(&shown, sum, || record.id.clone())?;
     Ok(Exit::Done)
 }
 
@@ -230,8 +231,9 @@ async fn clear(global: &Global, opening: &Opening, rule: Rule, dry_run: bool) ->
     let now_ms = now.map_or(0, |since| since.as_millis() as u64);
     let mut sum = Cleared { dry_run, kept: 0, forgotten: 0, files_removed: 0, bytes_removed: 0 };
     for cluster in clusters {
-        let removed =
-            keep::clear(&repository, &cluster, Retention::Requested(rule), now_ms, dry_run).await.or_failed(what)?;
+        let removed = keep::clear(&repository, &cluster, Retention::Requested(rule), now_ms, dry_run)
+            .await
+            .or_failed(what)?;
         sum.kept += removed.kept;
         sum.forgotten += removed.forgotten;
         sum.files_removed += removed.tiles;

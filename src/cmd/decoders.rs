@@ -436,7 +436,7 @@ fn typed(bytes: &[u8]) {
     _ = kv::batch::parse(bytes);
     _ = (spell::user_key_bytes(bytes).is_ok(), spell::user_bound(bytes).is_ok());
     let text = String::from_utf8_lossy(bytes);
-    _ = (spell::duration(&text), spell::timestamp(&text), context_file::is_endpoint(&text));
+    _ = (spell::duration(&text), crate::when::When::parse(&text), context_file::is_endpoint(&text));
     _ = nodenomad_tui::escape::value(bytes);
 }
 

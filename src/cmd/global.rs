@@ -134,7 +134,7 @@ fn named(contexts: &Contexts, name: &str) -> Result<(Context, Option<std::path::
     Ok((contexts.get(name)?, Some(contexts.path(name)?)))
 }
 
-fn is_path(text: &str) -> bool {
+pub(crate) fn is_path(text: &str) -> bool {
     text.contains('/') || text.ends_with(".toml")
 }
 

@@ -17,13 +17,14 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::select_all;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::exit::Exit;
 use crate::fail::{Answer, Failure, OrFail};
-use crate::global::Global;
+use crate::global::{Global, is_path};
 use crate::ui::Ui;
 use crate::{log, session, spell};
 use nodenomad_client::{self as client, BranchOperation, BranchResult, Branches, Client, Expected, Value};
@@ -65,8 +66,8 @@ pub struct Lock {
     /// What the lock is called; it is the key /locks/NAME
     name: OsString,
 
-    /// Give up after this time (exit code 5); otherwise it waits as long as it takes
-    #[arg(long, value_name = "TIME", value_parser = spell::duration)]
+    /// Give up after this time (exit code 5); 0 tries once. By default it waits as long as it takes
+    #[arg(long, value_name = "TIME", value_parser = wait)]
     wait: Option<Duration>,
 
     /// How long the lock stays if this machine dies, 5s or more
@@ -76,6 +77,13 @@ pub struct Lock {
     /// What to run
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
+}
+
+fn wait(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
+        Ok(Duration::ZERO) => Ok(Duration::ZERO),
+        _ => spell::duration(text),
+    }
 }
 
 fn ttl(text: &str) -> Result<Duration, String> {
@@ -101,6 +109,8 @@ struct Running {
     child: Child,
     /// It has a group of its own: all that it starts can be ended with it.
     has_group: bool,
+    process: i32,
+    was_signalled: bool,
 }
 
 /// Why the command does not go on.
@@ -116,13 +126,17 @@ impl Lock {
         log::start_for_command(&ui, global.verbose)?;
         let what = || "cannot listen for signals".to_owned();
         let mut signals = Signals::listen().or_fail(what)?;
+        if self.name.is_empty() {
+            return Err(Failure::usage("the name of the lock is empty").cure("nomad lock NAME -- COMMAND"));
+        }
         let key = spell::user_key_bytes(&[PREFIX, self.name.as_encoded_bytes()].concat())?;
         let mut held = tokio::select! {
             biased;
             _ = signals.next() => return Ok(Exit::Interrupted),
             held = self.acquire(&ui, global, key) => held?,
         };
-        let ended = match self.start(&held) {
+        // Only now: a command that waits for the lock may be suspended.
+        let ended = match signals.add(libc::SIGTSTP).or_fail(what).and_then(|()| self.start(global, &held)) {
             Ok(running) => held.while_running(running, &mut signals).await,
             Err(failure) => Err(failure),
         };
@@ -177,7 +191,7 @@ impl Lock {
         }
     }
 
-    fn start(&self, held: &Held) -> Result<Running, Failure> {
+    fn start(&self, global: &Global, held: &Held) -> Result<Running, Failure> {
         let (program, args) = self.command.split_first().expect("clap requires one");
         let mut command = Command::new(program);
         command
@@ -186,6 +200,17 @@ impl Lock {
             .env(HOLDER_VARIABLE, os(&held.holder))
             .env(FENCE_VARIABLE, held.fence.to_string())
             .kill_on_drop(true);
+        // A `nomad` in the command uses the cluster that holds the lock.
+        match &global.context {
+            Some(file) if is_path(file) => {
+                let file = std::path::absolute(file).or_fail(|| format!("cannot find {file}"))?;
+                command.env("NODENOMAD_CONTEXT", file);
+            }
+            name => _ = command.envs(name.iter().map(|name| ("NODENOMAD_CONTEXT", name))),
+        }
+        if !global.endpoint.is_empty() {
+            command.env("NODENOMAD_ENDPOINT", global.endpoint.join(","));
+        }
         // Only the group that a terminal belongs to may read from it.
         let has_group = !std::io::stdin().is_terminal();
         if has_group {
@@ -194,7 +219,8 @@ impl Lock {
         #[cfg(target_os = "linux")]
         die_with_us(&mut command);
         let child = command.spawn().or_fail(|| format!("cannot run {}", program.to_string_lossy()))?;
-        Ok(Running { child, has_group })
+        let process = child.id().and_then(|id| i32::try_from(id).ok()).expect("it was not waited for");
+        Ok(Running { child, process, has_group, was_signalled: false })
     }
 }
 
@@ -208,9 +234,12 @@ impl Held {
                 biased;
                 status = running.child.wait() => return Ok(Ended::ByItself(status.or_fail(what)?)),
                 number = signals.next() => {
-                    // Somebody wants it to end, and it says how and when. A terminal has told it already.
-                    if running.has_group || number != libc::SIGINT {
-                        running.signal(number);
+                    match number {
+                        // A suspended holder cannot renew the lock, and its command would resume without it.
+                        libc::SIGTSTP => running.resume(),
+                        // The terminal has sent these to the command already.
+                        libc::SIGINT if !running.has_group => {}
+                        _ => running.signal(number),
                     }
                     continue;
                 }
@@ -223,7 +252,14 @@ impl Held {
             };
             let Some(why) = lost else { continue };
             running.signal(libc::SIGTERM);
-            if timeout(self.ttl / 6, running.child.wait()).await.is_err() {
+            // There is no time left for a graceful exit if this process was stopped.
+            if timeout_at(
+                (self.since + self.ttl / 6 * 5).min(Instant::now() + self.ttl / 6),
+                running.child.wait(),
+            )
+            .await
+            .is_err()
+            {
                 running.signal(libc::SIGKILL);
                 running.child.wait().await.or_fail(what)?;
             }
@@ -305,42 +341,60 @@ async fn take(
     })
 }
 
-/// What may end us.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-    hang_up: Signal,
-}
+/// Signals that would end or suspend this process, and with it the renewal of the lock.
+struct Signals(Vec<(i32, Signal)>);
 
 impl Signals {
     fn listen() -> std::io::Result<Signals> {
-        Ok(Signals {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            hang_up: signal(SignalKind::hangup())?,
-        })
+        use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+        let mut signals = Signals(Vec::new());
+        for number in [SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGALRM] {
+            signals.add(number)?;
+        }
+        Ok(signals)
+    }
+
+    fn add(&mut self, number: i32) -> std::io::Result<()> {
+        self.0.push((number, signal(SignalKind::from_raw(number))?));
+        Ok(())
     }
 
     /// The number of the next one.
     async fn next(&mut self) -> i32 {
-        tokio::select! {
-            biased;
-            _ = self.interrupt.recv() => libc::SIGINT,
-            _ = self.terminate.recv() => libc::SIGTERM,
-            _ = self.hang_up.recv() => libc::SIGHUP,
-        }
+        let (_, index, _) = select_all(self.0.iter_mut().map(|(_, signal)| Box::pin(signal.recv()))).await;
+        self.0[index].0
     }
 }
 
 impl Running {
-    fn signal(&self, number: i32) {
-        // It has ended already if it has no number.
-        let Some(process) = self.child.id().and_then(|id| i32::try_from(id).ok()) else { return };
-        let to = if self.has_group { -process } else { process };
-        // SAFETY: the call touches no memory. The number is that of a child that was not waited for, so nobody
-        // else can have it.
-        unsafe { libc::kill(to, number) };
+    fn signal(&mut self, number: i32) {
+        self.was_signalled = true;
+        // Without an ID the command has ended, and another process may have its number.
+        if self.child.id().is_some() {
+            kill(if self.has_group { -self.process } else { self.process }, number);
+        }
     }
+
+    /// Undoes a ctrl-Z, which the terminal sends to our whole process group.
+    fn resume(&self) {
+        if !self.has_group {
+            kill(0, libc::SIGCONT);
+        }
+    }
+}
+
+impl Drop for Running {
+    /// If a signal has ended the command, its children must not outlive the lock either.
+    fn drop(&mut self) {
+        if self.has_group && self.was_signalled {
+            kill(-self.process, libc::SIGKILL);
+        }
+    }
+}
+
+fn kill(target: i32, number: i32) {
+    // SAFETY: the call touches no memory.
+    unsafe { libc::kill(target, number) };
 }
 
 /// Has the kernel kill the command if this process is killed: then nobody renews the lock any more.

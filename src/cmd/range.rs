@@ -52,7 +52,7 @@ impl Range {
         let ui = global.ui();
         let range = self.range()?;
         let client = session::connect(global).await?;
-        let (limit, reverse, options) = (self.limit, self.reverse, self.reading.options());
+        let (limit, reverse, options) = (self.limit, self.reverse, self.reading.options(&ui, &client).await?);
         let mut rows = client.range(RangeQuery { range, limit, reverse, options });
         let mut printer = Printer::new(&ui);
         while let Some(row) = rows.next().await {

@@ -2,9 +2,10 @@
 //!
 //! Promises: without options a read is linearizable. Does not: read.
 
-use crate::spell;
-use nodenomad_client::{Consistency, ReadOptions};
-use nodenomad_model::time::Timestamp;
+use crate::fail::Failure;
+use crate::ui::Ui;
+use crate::when::When;
+use nodenomad_client::{Client, Consistency, ReadOptions};
 
 /// How fresh a read must be, and as of when.
 #[derive(Clone, Debug, clap::Args)]
@@ -13,9 +14,9 @@ pub struct Reading {
     #[arg(long, value_name = "LEVEL", default_value = "linearizable")]
     consistency: Level,
 
-    /// As of a timestamp: a number as shown by `ts_text`, or a moment such as 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TS", value_parser = spell::timestamp)]
-    at: Option<Timestamp>,
+    /// As of a timestamp: a number as shown by `ts_text`, a time such as 2026-01-31T12:00:00Z, or -3m for three minutes ago
+    #[arg(long, value_name = "TS", allow_hyphen_values = true, value_parser = When::parse)]
+    at: Option<When>,
 }
 
 /// How fresh an answer must be.
@@ -31,8 +32,11 @@ pub enum Level {
 
 impl Reading {
     /// The same for the client library.
-    pub fn options(&self) -> ReadOptions {
-        ReadOptions { consistency: self.consistency.into(), at: self.at }
+    pub async fn options(&self, ui: &Ui, client: &Client) -> Result<ReadOptions, Failure> {
+        Ok(ReadOptions {
+            consistency: self.consistency.into(),
+            at: When::resolve(self.at, ui, client).await?,
+        })
     }
 }
 

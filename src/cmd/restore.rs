@@ -125,6 +125,11 @@ struct Report {
 impl Restore {
     pub async fn run(self, global: &Global) -> Answer {
         log::start_for_command(&global.ui(), global.verbose)?;
+        let ui = global.ui();
+        let is_ambiguous = self.which.at.is_some_and(|at| at.warn_about_zone(&ui));
+        if is_ambiguous && !self.dry_run && !ui.confirm_on_terminal("Restore to the UTC time?")? {
+            return Ok(Exit::No);
+        }
         match (&self.place, &self.prefix, self.which.at) {
             (Some(place), ..) => {
                 let opening = Opening { place: place.clone(), key: self.key.clone() };
@@ -180,7 +185,8 @@ impl Restore {
             duration_ms,
             may_lack_keys: !record.reliable_scan,
         };
-        global.ui().show(&report, || report.page(), || report.keys.to_string())?;
+        let ui = if self.dry_run { global.ui() } else { global.ui().after_write() };
+        ui.show(&report, || report.page(), || report.keys.to_string())?;
         Ok(Exit::Done)
     }
 
@@ -215,7 +221,8 @@ impl Restore {
         // Before the log is read, which may take long.
         fill.check_room().await.or_failed(what)?;
         let scratch = Scratch::new();
-        let changes = read_log(global, &fill.repository, point, &fill.names, &scratch).await.or_failed(what)?;
+        let changes =
+            read_log(global, &fill.repository, point, &fill.names, &scratch).await.or_failed(what)?;
         // What is there already has shards that fit it.
         match overwrite {
             true => global.ui().note("overwriting existing keys; keys that the backup does not contain stay"),
@@ -251,7 +258,9 @@ async fn preview(
     names: &Names,
 ) -> Result<(Filled, Option<u64>), BackupError> {
     let target = readable_target(global, names).await.inspect_err(|failure| {
-        global.ui().note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
+        global
+            .ui()
+            .note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
     });
     let target = target.ok();
     let now_ms = target.as_ref().map_or_else(now_ms, |snapshot| snapshot.at().ms());

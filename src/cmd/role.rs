@@ -14,6 +14,7 @@ use nodenomad_model::access::{BUILT_IN, Rule, built_in};
 use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{RolePut, RoleRemove};
+use nodenomad_tui::escape;
 
 /// Make, list and remove roles: what users may do
 #[derive(Debug, Subcommand)]
@@ -59,12 +60,9 @@ impl Role {
         match self {
             Role::Add { name, rules, replace } => {
                 // What makes no sense is told before anybody is asked.
-                let read = |rule: &OsString| Rule::parse(rule.as_bytes());
-                let rules = rules.iter().map(read).collect::<Result<Vec<_>, _>>().map_err(|error| {
-                    Failure::usage(format!("cannot make the role {name}"))
-                        .because(error.to_string())
-                        .cure("nomad role add --help shows how rules are written")
-                })?;
+                let rules = rules.iter().map(|rule| parse_rule(&name, rule.as_bytes()));
+                let rules = rules.collect::<Result<Vec<_>, _>>()?;
+                rules.iter().filter_map(probable_mistake).for_each(|warning| ui.warn(&warning));
                 let client = session::connect(global).await?;
                 let role =
                     RoleRecord { name: name.clone(), rules: rules.iter().map(Rule::to_wire).collect() };
@@ -74,6 +72,8 @@ impl Role {
                     Exit::Conflict => failure.cure("the same with --replace, or another name"),
                     _ => failure,
                 })?;
+                let allowed: Vec<String> = rules.iter().map(describe).collect();
+                ui.note(&format!("the role {name} allows: {}", allowed.join("; ")));
                 ui.note(&format!("nomad user grant USER {name} gives it to somebody"));
             }
             Role::Ls => {
@@ -95,6 +95,42 @@ impl Role {
             }
         }
         Ok(Exit::Done)
+    }
+}
+
+fn parse_rule(role: &str, text: &[u8]) -> Result<Rule, Failure> {
+    let failure = || Failure::usage(format!("cannot make the role {role}"));
+    let rule = Rule::parse(text).map_err(|error| {
+        failure().because(error.to_string()).cure("nomad role add --help shows how rules are written")
+    })?;
+    // Usually the result of an unset shell variable.
+    if rule.prefix.is_empty() && text.ends_with(b":") {
+        let verb = rule.verb;
+        return Err(failure()
+            .because(format!("`{verb}:` has an empty prefix, which would allow all keys"))
+            .cure(format!("{verb}:PREFIX for some keys, or {verb} without a colon for all keys")));
+    }
+    Ok(rule)
+}
+
+/// A warning for a prefix that is valid, but looks like a pattern or a list of rules.
+fn probable_mistake(rule: &Rule) -> Option<String> {
+    let prefix = escape::cell(&rule.prefix);
+    let starts_a_rule = |part: &[u8]| Rule::parse(part.trim_ascii()).is_ok();
+    if rule.prefix.split(|byte| b", ".contains(byte)).skip(1).any(starts_a_rule) {
+        Some(format!("`{prefix}` is one prefix; pass each rule as a separate argument"))
+    } else {
+        rule.prefix
+            .contains(&b'*')
+            .then(|| format!("the * in `{prefix}` is a literal character, not a wildcard"))
+    }
+}
+
+fn describe(rule: &Rule) -> String {
+    match (rule.verb.takes_keys(), &rule.prefix[..]) {
+        (false, _) => rule.verb.to_string(),
+        (true, []) => format!("{} all keys", rule.verb),
+        (true, prefix) => format!("{} keys that start with {}", rule.verb, escape::cell(prefix)),
     }
 }
 

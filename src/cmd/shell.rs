@@ -1,7 +1,7 @@
 //! `nomad shell`: a prompt at which the commands of a script work.
 //!
-//! Each line is a transaction of its own, or a step of one between `begin` and `commit`. A line that fails
-//! leaves no trace in the transaction around it.
+//! Each line is a transaction of its own, or a step of one between `begin` and `commit`. After a line
+//! fails that may have been a write, the transaction cannot be committed: the remaining lines may have been pasted.
 //!
 //! Promises: ctrl-C ends what is under way and not the shell; without a terminal the first line that fails
 //! ends it, with its exit code. Does not: know any command itself, see [`nodenomad_model::script`].
@@ -54,6 +54,8 @@ struct Talk {
     client: Client,
     /// Between `begin` and `commit`.
     open: Option<Txn>,
+    /// A line of the open transaction failed, and it was not a plain read.
+    has_failed: bool,
 }
 
 /// What follows a line.
@@ -67,7 +69,7 @@ impl Shell {
         let ui = global.ui();
         log::start_for_command(&ui, global.verbose)?;
         let client = session::connect(global).await?;
-        let talk = Talk { ui, client, open: None };
+        let talk = Talk { ui, client, open: None, has_failed: false };
         match std::io::stdin().is_terminal() {
             true => talk.with_somebody().await,
             false => talk.with_a_file().await,
@@ -141,10 +143,15 @@ impl Talk {
                 let txn = self.client.begin();
                 // What it reads is as of now, not of its first read.
                 txn.snapshot().await.or_fail(|| "cannot begin a transaction".to_owned())?;
-                self.open = Some(txn);
+                (self.open, self.has_failed) = (Some(txn), false);
             }
             Some("commit") => {
                 let txn = self.open.take().ok_or_else(none_open)?;
+                if self.has_failed {
+                    return Err(Failure::usage("the transaction was rolled back")
+                        .because("one of its commands failed")
+                        .cure("begin, and enter the transaction again"));
+                }
                 let is_read_only = txn.draft().is_ok_and(|draft| draft.is_read_only());
                 let at = steps::commit(&self.ui, &txn).await?;
                 if !is_read_only {
@@ -160,6 +167,9 @@ impl Talk {
     }
 
     async fn carry_out(&mut self, line: &[u8]) -> Answer {
+        // Set first, so that an error or an interruption leaves it set.
+        let had_failed = self.has_failed;
+        self.has_failed |= steps::parse(line, true).is_err();
         let steps = steps::parse(line, false)?;
         let Some(txn) = self.open.take() else {
             if steps.is_empty() {
@@ -173,7 +183,7 @@ impl Talk {
         let before = txn.draft().or_fail(|| "cannot go on with the transaction".to_owned())?;
         self.open = Some(self.client.resume(before));
         let done = steps::carry_out(&txn, &steps).await?;
-        self.open = Some(txn);
+        (self.open, self.has_failed) = (Some(txn), had_failed);
         report::show_found(&self.ui, &done)?;
         Ok(Exit::Done)
     }

@@ -1,4 +1,4 @@
-//! Durations, moments and keys as people write them, and, from [`nodenomad_tui::spell`], how they read them.
+//! Durations, sizes and keys as people write them, and, from [`nodenomad_tui::spell`], how they read them.
 //!
 //! Promises: what is printed can be typed back. Does not: read a clock.
 
@@ -12,7 +12,6 @@ use crate::exit::Exit;
 use crate::fail::Failure;
 use nodenomad_model::config;
 use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::RuleRecord;
 use nodenomad_tui::escape;
 pub use nodenomad_tui::spell::{count, moment, size, span};
@@ -25,51 +24,6 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         0 => Err("it must be at least 1ms".to_owned()),
         ms if u64::try_from(ms).is_err() => Err("that is longer than anything lasts".to_owned()),
         ms => Ok(Duration::from_millis(ms as u64)),
-    }
-}
-
-/// A timestamp: the number that `--meta` and `ts` show, or a moment such as `2026-01-31T12:00:00Z`.
-pub fn timestamp(text: &str) -> Result<Timestamp, String> {
-    if let Ok(number) = text.parse::<u64>() {
-        return match number {
-            0 => Err("timestamps begin at 1".to_owned()),
-            number => Ok(Timestamp(number)),
-        };
-    }
-    let moment = humantime::parse_rfc3339_weak(text).map_err(|_| {
-        format!("`{text}` is neither a number as shown by `ts` nor like 2026-01-31T12:00:00Z")
-    })?;
-    let since = moment.duration_since(std::time::UNIX_EPOCH).map_err(|_| "that is before 1970".to_owned())?;
-    // The format ends with the year 9999, timestamps some centuries later.
-    Ok(Timestamp::from_ms(since.as_millis() as u64))
-}
-
-/// A moment: a timestamp, or how long ago.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum When {
-    At(Timestamp),
-    Ago(Duration),
-}
-
-impl When {
-    /// The timestamp meant, given what time it is in the cluster.
-    pub fn at(self, now: Timestamp) -> Timestamp {
-        match self {
-            When::At(at) => at,
-            When::Ago(ago) => Timestamp::from_ms(now.ms().saturating_sub(ago.as_millis() as u64)),
-        }
-    }
-}
-
-/// Like [`timestamp`], or `-3m` for three minutes ago.
-pub fn when(text: &str) -> Result<When, String> {
-    match text.strip_prefix('-') {
-        Some(ago) => duration(ago).map(When::Ago),
-        None => timestamp(text).map(When::At).map_err(|_| {
-            format!(
-                "`{text}` is neither like -3m nor like 2026-01-31T12:00:00Z, nor a number as shown by `ts`"
-            )
-        }),
     }
 }
 
@@ -140,24 +94,8 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_are_numbers_or_moments() {
-        assert_eq!(timestamp("12345"), Ok(Timestamp(12_345)));
-        let newyear = timestamp("2026-01-01T00:00:00Z").unwrap();
-        assert_eq!(newyear, Timestamp::from_ms(1_767_225_600_000));
-        assert_eq!(timestamp(&moment(newyear.ms())), Ok(newyear));
-        for wrong in ["0", "", "yesterday", "1969-01-01T00:00:00Z"] {
-            assert!(timestamp(wrong).is_err(), "{wrong}");
-        }
+    fn the_last_timestamp_can_be_printed() {
         assert!(moment(u64::MAX).starts_with("9999"));
-    }
-
-    #[test]
-    fn a_moment_may_be_counted_back_from_now() {
-        let now = Timestamp::from_ms(1_000_000);
-        assert_eq!(when("-3m").unwrap().at(now), Timestamp::from_ms(820_000));
-        assert_eq!(when("-9999d").unwrap().at(now), Timestamp::ZERO);
-        assert_eq!(when("77").unwrap().at(now), Timestamp(77));
-        assert!(when("3m").unwrap_err().contains("like -3m") && when("-").is_err());
     }
 
     #[test]

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use crate::exit::Exit;
 use crate::fail::Failure;
-use crate::table;
+use crate::{stdio, table};
 
 /// How answers are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -49,6 +50,8 @@ pub struct Ui {
     stderr_terminal: bool,
     /// Where answers go instead of stdout.
     kept: Option<Kept>,
+    /// The command has changed data, so an output error must not claim that nothing changed.
+    has_written: bool,
 }
 
 /// Answers that somebody wants to show himself.
@@ -64,12 +67,17 @@ impl Ui {
             Colour::Never => false,
             Colour::Auto => stderr_terminal && !dumb && !set("NO_COLOR"),
         };
-        Ui { format, coloured, quiet, yes, stdout_terminal, stderr_terminal, kept: None }
+        Ui { format, coloured, quiet, yes, stdout_terminal, stderr_terminal, kept: None, has_written: false }
     }
 
     /// The same, but for answers: they are kept.
     pub fn keeping(&self) -> Ui {
         Ui { kept: Some(Kept::default()), ..self.clone() }
+    }
+
+    /// For the output of a command whose write has been applied.
+    pub fn after_write(&self) -> Ui {
+        Ui { has_written: true, ..self.clone() }
     }
 
     /// The answers that were kept.
@@ -124,10 +132,11 @@ impl Ui {
 
     /// stdout for an answer of many parts.
     pub fn out(&self) -> Out {
-        Out(io::BufWriter::new(match &self.kept {
+        let sink = match &self.kept {
             Some(kept) => Sink::Kept(kept.clone()),
             None => Sink::Stdout(io::stdout().lock()),
-        }))
+        };
+        Out { writer: io::BufWriter::new(sink), has_written: self.has_written }
     }
 
     /// One answer: JSON if asked for, else the text of `table` or `raw`.
@@ -201,15 +210,26 @@ impl Ui {
         if self.yes {
             return Ok(true);
         }
-        if !(io::stdin().is_terminal() && self.stderr_terminal) {
+        if !self.is_interactive() {
             return Err(Failure::usage(format!("{question} Nobody is here to answer"))
                 .because("this is not a terminal")
                 .cure("the same with --yes"));
         }
         eprint!("{question} [y/N] ");
         let mut reply = String::new();
-        let read = io::Read::take(io::stdin().lock(), REPLY_MAX_BYTES).read_line(&mut reply);
+        let read = stdio::interruptible(|| {
+            io::Read::take(io::stdin().lock(), REPLY_MAX_BYTES).read_line(&mut reply)
+        });
         Ok(read.is_ok() && matches!(reply.trim(), "y" | "Y" | "yes"))
+    }
+
+    /// Like [`Ui::confirm`], but scripts proceed without `--yes`: for commands that did not ask in earlier releases.
+    pub fn confirm_on_terminal(&self, question: &str) -> Result<bool, Failure> {
+        if self.is_interactive() { self.confirm(question) } else { Ok(true) }
+    }
+
+    fn is_interactive(&self) -> bool {
+        io::stdin().is_terminal() && self.stderr_terminal
     }
 
     fn paint(&self, text: &str, code: &str) -> String {
@@ -223,7 +243,10 @@ impl Ui {
 }
 
 /// A buffered stdout. Nothing is promised to be out before [`Out::flush`].
-pub struct Out(io::BufWriter<Sink>);
+pub struct Out {
+    writer: io::BufWriter<Sink>,
+    has_written: bool,
+}
 
 enum Sink {
     Stdout(io::StdoutLock<'static>),
@@ -248,11 +271,11 @@ impl Write for Sink {
 
 impl Out {
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        self.0.write_all(bytes).map_err(|error| write_failed(&error))
+        self.writer.write_all(bytes).map_err(|error| write_failed(&error, self.has_written))
     }
 
     pub fn flush(&mut self) -> Result<(), Failure> {
-        self.0.flush().map_err(|error| write_failed(&error))
+        self.writer.flush().map_err(|error| write_failed(&error, self.has_written))
     }
 }
 
@@ -262,9 +285,14 @@ pub fn json(answer: &impl Serialize, pretty: bool) -> String {
     text.expect("our answers have string keys and no failing parts")
 }
 
-fn write_failed(error: &io::Error) -> Failure {
+fn write_failed(error: &io::Error, has_written: bool) -> Failure {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::reader_gone(),
+        _ if has_written => {
+            Failure::new(Exit::Unknown, "the write was applied, but its result cannot be printed")
+                .caused_by(error)
+                .cure("read the result back; do not repeat the command")
+        }
         _ => Failure::usage("cannot write the answer")
             .caused_by(error)
             .cure("the same with stdout going elsewhere"),

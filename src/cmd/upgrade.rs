@@ -65,6 +65,10 @@ impl Upgrade {
         let ui = global.ui();
         let client = session::connect(global).await?;
         if let Some(order) = self.order {
+            let question = "Raise the cluster version? Nodes cannot go back to an older release afterwards.";
+            if matches!(order, Order::Finish) && !ui.confirm_on_terminal(question)? {
+                return Ok(Exit::No);
+            }
             order.give(&client).await?;
         }
         let view = view(&client).await?;

@@ -131,7 +131,6 @@ fn step_by_step(c: &Cluster) {
     let committed = done(c, &format!("txn commit {t} -o json")).json();
     assert_eq!(done(c, "kv get a -o json").json()["ts"], committed["ts"]);
     assert_eq!((done(c, "kv get n").text(), run(c, "kv get m").code), ("5", 1));
-    fails(c, &format!("txn commit {t}"), 2);
     done(c, &format!("txn rollback {t}"));
 
     // Somebody else is first.
@@ -202,12 +201,12 @@ fn at_a_prompt(c: &Cluster) {
     // The tab key completes commands and keys.
     shell.press("ge\t/pro\t\r");
     shell.wait_for(&["/prompt/one  1"]);
+    shell.press("pit\r");
+    shell.wait_for(&["`pit` is no command"]);
     shell.press("begin\r");
     shell.wait_for(&["nomad*> "]);
     shell.press("incr /prompt/one\r");
     shell.wait_for(&["/prompt/one  2"]);
-    shell.press("pit\r");
-    shell.wait_for(&["`pit` is no command"]);
     shell.press("if /prompt/one == 2 then\rput /prompt/two 2\rend\rcommit\r");
     shell.wait_for_times("committed at", 2);
     assert_eq!(done(c, "kv get /prompt/two").text(), "2");

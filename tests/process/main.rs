@@ -14,6 +14,7 @@ mod cli_backup;
 mod cli_cluster;
 mod cli_demo;
 mod cli_login;
+mod cli_mistakes;
 mod cli_moves;
 mod cli_top;
 mod cli_txn;

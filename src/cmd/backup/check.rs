@@ -51,12 +51,15 @@ impl Check {
         let (place, percent) = match (self.place.as_deref(), self.read.as_deref()) {
             (Some(place), None) => (place, 0),
             (Some(place), Some(read)) => {
-                let invalid = || Failure::usage(format!("--read takes a percentage from 1 to 100, not `{read}`"));
+                let invalid =
+                    || Failure::usage(format!("--read takes a percentage from 1 to 100, not `{read}`"));
                 (place, percent(read).ok_or_else(invalid)?)
             }
             (None, Some(place)) if percent(place).is_none() => (place, 100),
             (None, _) => {
-                return Err(Failure::usage("the backup location is missing").cure("nomad backup check PLACE --read"));
+                return Err(
+                    Failure::usage("the backup location is missing").cure("nomad backup check PLACE --read")
+                );
             }
         };
         Ok((Opening { place: place.to_owned(), key: self.key.clone() }, percent))
@@ -86,6 +89,7 @@ struct Damaged {
 
 pub async fn run(global: &Global, check: &Check) -> Answer {
     let (ui, (opening, percent)) = (global.ui(), check.arguments()?);
+    check.which.at.inspect(|at| _ = at.warn_about_zone(&ui));
     let (repository, record) = check.which.find(&opening).await?;
     let what = || format!("cannot check the backup {}", record.id);
     let parts = chosen(record.parts.iter().filter(|part| part.rows > 0).cloned(), percent);
@@ -134,7 +138,11 @@ async fn check_parts(
         let marked = repository.damaged_tiles(&record.cluster).await?;
         for part in record.parts.iter().filter(|part| !parts.contains(part)) {
             let damaged = part.tiles.iter().filter(|tile| marked.contains(&tile.id));
-            wrong.extend(damaged.map(|tile| Wrong { part: part.clone(), file: tile.id.clone(), damage: Damage::Content }));
+            wrong.extend(damaged.map(|tile| Wrong {
+                part: part.clone(),
+                file: tile.id.clone(),
+                damage: Damage::Content,
+            }));
         }
     }
     let told =

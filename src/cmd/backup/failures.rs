@@ -30,20 +30,27 @@ impl<T> OrFailed<T> for Result<T, BackupError> {
                     .cure(format!("the same with --at {at}, which is then")));
             }
             BackupError::HeadMissing { place } | BackupError::HeadAltered { place } => {
-                let exit = if matches!(error, BackupError::HeadAltered { .. }) { Exit::Usage } else { Exit::Damaged };
-                let cure = format!("nomad backup repair {place}, with --key-file if the backups are encrypted");
+                let exit = if matches!(error, BackupError::HeadAltered { .. }) {
+                    Exit::Usage
+                } else {
+                    Exit::Damaged
+                };
+                let cure =
+                    format!("nomad backup repair {place}, with --key-file if the backups are encrypted");
                 return Err(Failure::new(exit, what()).caused_by(&error).cure(cure));
             }
-            BackupError::KeyMissing { .. } => {
-                (Exit::Damaged, "recover keys/ from a copy of the location; a lifecycle rule may have deleted it")
-            }
+            BackupError::KeyMissing { .. } => (
+                Exit::Damaged,
+                "recover keys/ from a copy of the location; a lifecycle rule may have deleted it",
+            ),
             BackupError::NotEncrypted { .. } => (
                 Exit::Usage,
                 "a new location for encrypted backups; or omit --key-file and NODENOMAD_BACKUP_KEY_FILE",
             ),
-            BackupError::Busy { .. } => {
-                (Exit::Conflict, "run the command again; the lock of a crashed command expires after 10 minutes")
-            }
+            BackupError::Busy { .. } => (
+                Exit::Conflict,
+                "run the command again; the lock of a crashed command expires after 10 minutes",
+            ),
             BackupError::NotFound(_) => (Exit::No, "nomad backup ls PLACE shows what is there"),
             BackupError::Newer { .. } => (Exit::Usage, "the same with the newest nomad"),
             BackupError::NeedsKey { .. } => {

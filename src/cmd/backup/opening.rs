@@ -7,7 +7,8 @@ use std::time::Duration;
 use crate::backup::failures::{OrFailed, none};
 use crate::exit::Exit;
 use crate::fail::{Failure, OrFail};
-use crate::spell::{self, When};
+use crate::spell;
+use crate::when::When;
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::log::point::Point;
 use nodenomad_backup::place::Place;
@@ -56,7 +57,7 @@ pub struct Which {
     pub id: Option<String>,
 
     /// As it was then; without a log, the newest backup that is as old: -3h, 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = spell::when, conflicts_with = "id")]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = When::parse, conflicts_with = "id")]
     pub at: Option<When>,
 
     /// The cluster whose backups to use, if there are several; a unique prefix is enough
@@ -96,14 +97,18 @@ impl Opening {
     pub async fn open(&self) -> Result<Repository, Failure> {
         let key = self.key.read()?;
         let found = Repository::open(open_place(&self.place)?, key.as_deref(), Secrets::System).await;
-        found.or_failed(|| format!("cannot open the backups in {}", self.place))?.ok_or_else(|| none(&self.place))
+        found
+            .or_failed(|| format!("cannot open the backups in {}", self.place))?
+            .ok_or_else(|| none(&self.place))
     }
 
     /// Opens a location for writing, and creates it if necessary. `plain` allows an unencrypted bucket.
     pub async fn open_or_create(&self, plain: bool) -> Result<Repository, Failure> {
         let place = open_place(&self.place)?;
         let key = match self.key.read() {
-            Err(failure) if matches!(Repository::open(place.clone(), None, Secrets::System).await, Ok(None)) => {
+            Err(failure)
+                if matches!(Repository::open(place.clone(), None, Secrets::System).await, Ok(None)) =>
+            {
                 return Err(failure.cure("create a key file: head -c 32 /dev/urandom | base64 > backup.key"));
             }
             key => key?,

@@ -73,7 +73,8 @@ impl Line {
     }
 
     pub fn row(&self) -> Vec<String> {
-        let (shows, rows, size) = (spell::moment(self.time_ms), spell::count(self.rows), spell::size(self.bytes));
+        let (shows, rows, size) =
+            (spell::moment(self.time_ms), spell::count(self.rows), spell::size(self.bytes));
         vec![self.id.clone(), shows, rows, size, self.state.to_owned()]
     }
 }

@@ -84,7 +84,7 @@ impl Batch {
         let duration_ms = progress.finish().as_millis() as u64;
         let summary = Summary { operations: total.operations, expired: total.expired, duration_ms };
         match ui.is_json() {
-            true => ui.show(&summary, String::new, String::new)?,
+            true => ui.after_write().show(&summary, String::new, String::new)?,
             false => {
                 let (operations, took) = (spell::count(total.operations), spell::span(duration_ms));
                 let skipped = match total.expired {

@@ -72,7 +72,7 @@ impl Cas {
                 if ui.is_json() {
                     let (ts, ts_text) = (Some(stamp), Some(AsText(stamp)));
                     let judged = Judged { key: name, done: true, ts, ts_text, found: None };
-                    ui.show(&judged, String::new, String::new)?;
+                    ui.after_write().show(&judged, String::new, String::new)?;
                 }
                 Ok(Exit::Done)
             }

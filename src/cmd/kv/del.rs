@@ -38,7 +38,7 @@ impl Del {
         let existed =
             client.delete(&key).await.or_fail(|| format!("cannot remove {}", escape::short(&key, 60)))?;
         if ui.is_json() {
-            ui.show(&Removed { key: JsonKey::new(&key), existed }, String::new, String::new)?;
+            ui.after_write().show(&Removed { key: JsonKey::new(&key), existed }, String::new, String::new)?;
         } else if !existed {
             ui.note(&format!("{} was absent already", escape::short(&key, 60)));
         }

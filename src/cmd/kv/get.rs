@@ -41,7 +41,7 @@ impl Get {
         let ui = global.ui();
         let key = self.naming.key(&self.key)?;
         let client = session::connect(global).await?;
-        let read = client.get_with(&key, &self.reading.options()).await;
+        let read = client.get_with(&key, &self.reading.options(&ui, &client).await?).await;
         match read.or_fail(|| format!("cannot read {}", escape::short(&key, 60)))? {
             Some(found) => {
                 // The last timestamp that the client saw is that of the last write, which may be long ago.

@@ -44,7 +44,7 @@ impl Incr {
         let number = counted.or_fail(|| format!("cannot add to {}", escape::short(&key, 60)))?;
         let text = || number.to_string();
         let counted = Counted { key: JsonKey::new(&key), number, number_text: AsText(number) };
-        ui.show(&counted, text, text)?;
+        ui.after_write().show(&counted, text, text)?;
         Ok(Exit::Done)
     }
 }

@@ -65,7 +65,11 @@ impl Put {
         let written = written.or_fail(|| format!("cannot write {}", escape::short(&key, 60)))?;
         let Cas::Done { stamp: ts } = written else { unreachable!("there was no condition that could fail") };
         if ui.is_json() {
-            ui.show(&Written { key: JsonKey::new(&key), ts, ts_text: AsText(ts) }, String::new, String::new)?;
+            ui.after_write().show(
+                &Written { key: JsonKey::new(&key), ts, ts_text: AsText(ts) },
+                String::new,
+                String::new,
+            )?;
         }
         Ok(Exit::Done)
     }
@@ -74,7 +78,7 @@ impl Put {
 /// A value as typed; `-` is stdin.
 pub fn typed(value: &OsStr) -> Result<Bytes, Failure> {
     match value.as_bytes() {
-        b"-" => bounded(std::io::stdin().lock(), "stdin"),
+        b"-" => crate::stdio::interruptible(|| bounded(std::io::stdin().lock(), "stdin")),
         bytes => Ok(Bytes::copy_from_slice(bytes)),
     }
 }
@@ -82,7 +86,7 @@ pub fn typed(value: &OsStr) -> Result<Bytes, Failure> {
 fn from_file(path: &Path) -> Result<Bytes, Failure> {
     let shown = path.display().to_string();
     let file = std::fs::File::open(path).or_fail(|| format!("cannot read {shown}"))?;
-    bounded(file, &shown)
+    crate::stdio::interruptible(|| bounded(file, &shown))
 }
 
 /// Reads a value, but never more than the largest there can be.

@@ -12,10 +12,12 @@ use crate::fail::{Answer, Failure, OrFail};
 use crate::global::Global;
 use crate::naming::Naming;
 use crate::ui::{Format, Out, Ui, json};
-use crate::{session, spell};
+use crate::when::{When, cluster_time};
+use crate::{session, spell, stdio};
 use nodenomad_client::{Change, ChangeKind, ChangeSet, Error};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::transport::quic::now_ms;
 use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
 
 /// How often --progress tells how far all is told.
@@ -43,9 +45,9 @@ pub struct Watch {
     #[command(flatten)]
     naming: Naming,
 
-    /// What happened after this timestamp, too: a number as shown by `ts_text`, or a moment such as 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TS", value_parser = spell::timestamp)]
-    from: Option<Timestamp>,
+    /// What happened after this timestamp, too: a number as shown by `ts_text`, a time such as 2026-01-31T12:00:00Z, or -3m for three minutes ago
+    #[arg(long, value_name = "TS", allow_hyphen_values = true, value_parser = When::parse)]
+    from: Option<When>,
 
     /// End after so many changes; what has one timestamp is never parted
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -62,15 +64,26 @@ impl Watch {
         let range = self.range()?;
         let client = session::connect(global).await?;
         let what = || "cannot watch".to_owned();
-        let mut watch = client.watch(range, self.from).await.or_fail(what).map_err(with_cure)?;
+        let from = When::resolve(self.from, &ui, &client).await?;
+        // The local clock only avoids the request in the usual case.
+        if let Some(from) = from.filter(|from| from.ms() > now_ms())
+            && from > cluster_time(&client).await?
+        {
+            return Err(Failure::usage(format!("{} is in the future", spell::moment(from.ms())))
+                .because("the watch would skip all changes until then")
+                .cure("omit --from to start now"));
+        }
+        let mut watch = client.watch(range, from).await.or_fail(what).map_err(with_cure)?;
         let mut printer = Printer::new(&ui);
         let mut ticks = tokio::time::interval(PROGRESS_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut left, mut is_warned) = (self.limit, false);
+        let mut stdout_closed = std::pin::pin!(stdio::stdout_closed());
         while left != Some(0) {
             let set = tokio::select! {
                 biased;
                 set = watch.next() => set,
+                () = &mut stdout_closed => break,
                 _ = ticks.tick(), if self.progress => {
                     printer.progress(watch.told())?;
                     continue;

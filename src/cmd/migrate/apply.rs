@@ -129,7 +129,7 @@ fn read(file: &Path) -> Result<PlanApply, Failure> {
         true => Box::new(std::io::stdin()),
         false => Box::new(std::fs::File::open(file).or_fail(shown)?),
     };
-    source.take(PLAN_MAX_BYTES + 1).read_to_end(&mut text).or_fail(shown)?;
+    crate::stdio::interruptible(|| source.take(PLAN_MAX_BYTES + 1).read_to_end(&mut text)).or_fail(shown)?;
     if text.len() as u64 > PLAN_MAX_BYTES {
         return Err(Failure::usage(shown()).because(format!("it is longer than {PLAN_MAX_BYTES} bytes")));
     }

@@ -7,7 +7,8 @@ use crate::fail::{Answer, Failure, OrFail};
 use crate::global::Global;
 use crate::progress::{Progress, Unit};
 use crate::session;
-use crate::spell::{self, When};
+use crate::spell;
+use crate::when::{When, cluster_time};
 use nodenomad_backup::undo::{Undo, Undone};
 use nodenomad_client::Client;
 use nodenomad_model::key::KeyRange;
@@ -32,11 +33,11 @@ struct Report {
 pub async fn run(global: &Global, range: KeyRange, when: When, dry_run: bool) -> Answer {
     let ui = global.ui();
     let client = session::connect(global).await?;
-    let now = client.fresh_snapshot().await.or_fail(|| "cannot learn what time it is there".to_owned())?;
-    let at = when.at(now.at());
-    if at > now.at() {
+    let now = cluster_time(&client).await?;
+    let at = when.at(now);
+    if at > now {
         return Err(Failure::usage(format!("{} has not come yet", spell::moment(at.ms())))
-            .because(format!("there it is {}", spell::moment(now.at().ms())))
+            .because(format!("there it is {}", spell::moment(now.ms())))
             .cure("the same with --at -3m for three minutes ago"));
     }
     if dry_run || !global.yes {
@@ -52,7 +53,7 @@ pub async fn run(global: &Global, range: KeyRange, when: When, dry_run: bool) ->
         }
     }
     let (report, undone) = undo(global, &client, range, at, false).await?;
-    ui.show(&report, || sum(&report, &undone), || report.put_back.to_string())?;
+    ui.after_write().show(&report, || sum(&report, &undone), || report.put_back.to_string())?;
     Ok(Exit::Done)
 }
 

@@ -3,11 +3,13 @@
 use serde::Serialize;
 
 use crate::exit::Exit;
-use crate::fail::{Answer, OrFail};
+use crate::fail::{Answer, Failure, OrFail};
 use crate::global::Global;
+use crate::session;
 use crate::txn::kept::{Stored, Transactions};
-use crate::{session, spell};
-use nodenomad_client::Draft;
+use crate::ui::Ui;
+use crate::when::When;
+use nodenomad_client::{Client, Draft};
 use nodenomad_model::time::Timestamp;
 use nodenomad_tui::escape::AsText;
 
@@ -18,10 +20,9 @@ pub struct Snapshot {
     #[arg(long)]
     read_only: bool,
 
-    /// Read the past, as of a timestamp (`ts_text`) or a moment such as 2026-01-31T12:00:00Z. Nothing can be
-    /// written then
-    #[arg(long, value_name = "TS", value_parser = spell::timestamp)]
-    at: Option<Timestamp>,
+    /// Read the past, and write nothing: a number as shown by `ts_text`, a time such as 2026-01-31T12:00:00Z, or -3m for three minutes ago
+    #[arg(long, value_name = "TS", allow_hyphen_values = true, value_parser = When::parse)]
+    at: Option<When>,
 }
 
 /// Which transaction is meant.
@@ -38,8 +39,8 @@ impl Snapshot {
     }
 
     /// The past that is asked for.
-    pub fn at(&self) -> Option<Timestamp> {
-        self.at
+    pub async fn at(&self, ui: &Ui, client: &Client) -> Result<Option<Timestamp>, Failure> {
+        When::resolve(self.at, ui, client).await
     }
 }
 
@@ -72,7 +73,7 @@ struct Begun {
 impl Begin {
     pub async fn run(self, global: &Global) -> Answer {
         let client = session::connect(global).await?;
-        let ts = match self.snapshot.at() {
+        let ts = match self.snapshot.at(&global.ui(), &client).await? {
             Some(at) => at,
             None => {
                 let fresh = client.fresh_snapshot().await;

@@ -11,12 +11,13 @@ use crate::txn::steps::{Stopped, not_committed};
 use crate::{session, spell};
 use nodenomad_client::{Client, Sealed};
 use nodenomad_model::time::Timestamp;
-use nodenomad_tui::escape::AsText;
+use nodenomad_tui::escape::{self, AsText};
 
 /// Commit a transaction: all that it has written, or nothing
 ///
 /// Exit code 5: somebody else has changed what it had read. Nothing is written; begin anew. Exit code 6, or no
-/// answer at all: commit it again, as often as it takes. It is committed once.
+/// answer at all: commit it again, as often as it takes. It is committed once, and the outcome is remembered
+/// for a day. If a put, del or incr failed, the commit is refused until that key is written successfully.
 #[derive(Debug, clap::Args)]
 pub struct Commit {
     #[command(flatten)]
@@ -42,29 +43,33 @@ struct Committed {
 impl Commit {
     pub async fn run(self, global: &Global) -> Answer {
         let ui = global.ui();
-        let mut kept = Transactions::of_user()?.take(&self.which.txn, global.target()?.timeout).await?;
-        let transaction = kept.name().to_owned();
-        let ts = match commit(global, &mut kept).await {
-            Err(failure) if failure.exit == Exit::Conflict => {
-                kept.end()?;
-                return Err(failure);
-            }
-            committed => committed?,
+        let (all, transaction) = (Transactions::of_user()?, self.which.txn);
+        let ts = match all.take(&transaction, global.target()?.timeout).await {
+            Err(absent) => all.committed_at(&transaction).ok_or(absent)?,
+            Ok(mut kept) => match commit(global, &mut kept).await {
+                Ok(ts) => kept.committed(ts).map(|()| ts)?,
+                Err(failure) if failure.exit == Exit::Conflict => return kept.end().and(Err(failure)),
+                Err(failure) => return Err(failure),
+            },
         };
         match ui.is_json() {
             true => {
                 let committed = Committed { transaction, ts, ts_text: AsText(ts) };
-                ui.show(&committed, String::new, String::new)?;
+                ui.after_write().show(&committed, String::new, String::new)?;
             }
             false => ui.note(&format!("committed at {}", spell::moment(ts.ms()))),
         }
-        // Last: who was not told can ask again.
-        kept.end()?;
         Ok(Exit::Done)
     }
 }
 
 async fn commit(global: &Global, kept: &mut Kept) -> Result<Timestamp, Failure> {
+    if let Some(key) = kept.stored.failed_writes.first() {
+        let name = kept.name();
+        return Err(Failure::usage(format!("cannot commit {name}"))
+            .because(format!("a write to {} failed", escape::short(key.as_bytes(), 60)))
+            .cure(format!("write that key again, or nomad txn rollback {name}")));
+    }
     let client = session::connect(global).await?;
     kept.stored.check_cluster(&client)?;
     let draft = match kept.stored.stage {
@@ -116,7 +121,7 @@ impl Rollback {
             let client = session::connect(global).await?;
             kept.stored.check_cluster(&client)?;
             if let Some(at) = settle(&client, &kept.stored.sealed()?, name).await? {
-                kept.end()?;
+                kept.committed(at)?;
                 return Err(Failure::new(Exit::No, format!("{name} is committed, and stays so"))
                     .because(format!("that was at {}", spell::moment(at.ms())))
                     .cure("another transaction, which writes what was there before"));

@@ -7,12 +7,14 @@
 //! | committing | the same with the name under which it is sent | the same commit again, until it is heard how it came out |
 //!
 //! The second is on disk before anything is sent, so whoever is interrupted can commit again, and it is
-//! committed once. The folder goes when the outcome has been told.
+//! committed once. After a commit, only a file with its timestamp stays, so that a repeated commit reports the
+//! same outcome.
 //!
 //! Promises: one command at a time works on a transaction, others wait; a reader finds the old file or the
 //! new one; only their owner can read them. Does not: keep them for ever. What nobody has touched for a day
 //! goes when the next one begins.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,8 +27,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::Exit;
 use crate::fail::{Failure, OrFail};
-use crate::private_file;
+use crate::{private_file, spell};
 use nodenomad_client::{Client, Draft, Sealed};
+use nodenomad_model::time::Timestamp;
 use nodenomad_net::chance::Chance;
 
 /// The largest file, bytes: the largest transaction in base64.
@@ -40,6 +43,7 @@ const FORM: u32 = 1;
 
 const FILE: &str = "transaction.json";
 const LOCK: &str = "lock";
+const COMMITTED: &str = "committed";
 
 /// What is stored of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +54,9 @@ pub struct Stored {
     pub stage: Stage,
     /// Base64 of what the client library makes of it.
     transaction: String,
+    /// Keys whose last write failed. The transaction cannot be committed until each is written successfully.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub failed_writes: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +82,14 @@ pub struct Kept {
 impl Stored {
     pub fn open(cluster_id: String, read_only: bool, draft: &Draft) -> Stored {
         let transaction = BASE64_STANDARD.encode(draft.to_bytes());
-        Stored { form: FORM, cluster_id, read_only, stage: Stage::Open, transaction }
+        Stored {
+            form: FORM,
+            cluster_id,
+            read_only,
+            stage: Stage::Open,
+            transaction,
+            failed_writes: BTreeSet::new(),
+        }
     }
 
     /// What was read and is to be written.
@@ -171,15 +185,32 @@ impl Transactions {
 
     /// As [`Transactions::find`]; it must be there.
     pub async fn take(&self, name: &str, limit: Duration) -> Result<Kept, Failure> {
-        self.find(name, limit).await?.ok_or_else(|| absent(name))
+        self.find(name, limit).await?.ok_or_else(|| self.absent(name))
     }
 
     /// What is stored of one, whoever works on it just now.
     pub fn look(&self, name: &str) -> Result<Stored, Failure> {
         let folder = self.folder_of(name)?;
         match private_file::read_up_to(&folder.join(FILE), FILE_MAX_BYTES) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Err(absent(name)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(self.absent(name)),
             text => read(&text.or_fail(|| format!("cannot read {}", folder.display()))?, name),
+        }
+    }
+
+    /// The commit timestamp of a transaction that was committed during the last day.
+    pub fn committed_at(&self, name: &str) -> Option<Timestamp> {
+        let text =
+            private_file::read_up_to(&self.folder_of(name).ok()?.join(COMMITTED), FILE_MAX_BYTES).ok()?;
+        text.parse().ok().map(Timestamp)
+    }
+
+    fn absent(&self, name: &str) -> Failure {
+        match self.committed_at(name) {
+            Some(at) => Failure::usage(format!("{name} was committed at {}", spell::moment(at.ms())))
+                .cure("T=$(nomad txn begin) for further changes"),
+            None => Failure::usage(format!("there is no transaction {name}"))
+                .because("it was rolled back or aborted, or it was last used more than a day ago")
+                .cure("T=$(nomad txn begin) for a new transaction"),
         }
     }
 
@@ -246,6 +277,22 @@ impl Kept {
         self.write(Stage::Committing, sealed.to_bytes())
     }
 
+    /// Records that a write to this key failed.
+    pub fn fail_write(&mut self, key: String) -> Result<(), Failure> {
+        self.stored.failed_writes.insert(key);
+        write(&self.folder, &self.stored)
+    }
+
+    /// Replaces the transaction with its commit timestamp.
+    pub fn committed(self, at: Timestamp) -> Result<(), Failure> {
+        private_file::write(&self.folder.join(COMMITTED), at.to_string().as_bytes())
+            .and_then(|()| std::fs::remove_file(self.folder.join(FILE)))
+            .or_fail(|| {
+                format!("the transaction was committed, but {} cannot be updated", self.folder.display())
+            })
+            .map_err(Failure::after_changes)
+    }
+
     /// Forgets it.
     pub fn end(self) -> Result<(), Failure> {
         let removed = std::fs::remove_dir_all(&self.folder);
@@ -258,12 +305,6 @@ impl Kept {
         self.stored = stored;
         Ok(())
     }
-}
-
-fn absent(name: &str) -> Failure {
-    Failure::usage(format!("there is no transaction {name}"))
-        .because("it was committed or rolled back, or nobody has touched it for a day")
-        .cure(ANEW)
 }
 
 /// Where this program keeps what is worth keeping between two runs, and no more than that.
@@ -301,7 +342,6 @@ fn is_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodenomad_model::time::Timestamp;
     use std::os::unix::fs::PermissionsExt;
 
     const LIMIT: Duration = Duration::from_millis(100);

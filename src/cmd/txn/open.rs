@@ -3,19 +3,19 @@
 //! Each takes what is kept of the transaction, does its part, and keeps what came of it. They answer as the
 //! commands of the same names for single keys do.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
 use serde::Serialize;
 
 use crate::exit::Exit;
 use crate::fail::{Answer, Failure, OrFail};
-use crate::global::Global;
+use crate::global::{Global, TIMEOUT_DEFAULT};
 use crate::kv::{get, put};
 use crate::naming::Naming;
 use crate::range::Printer;
 use crate::txn::begin::Which;
-use crate::txn::kept::{ANEW, Transactions};
+use crate::txn::kept::{ANEW, Stage, Transactions};
 use crate::{session, spell};
 use nodenomad_client::{self as client, RangeQuery, Txn};
 use nodenomad_tui::escape::{self, AsText, JsonKey};
@@ -139,35 +139,43 @@ impl Get {
 
 impl Put {
     pub async fn run(self, global: &Global) -> Answer {
-        let (key, value) = (self.naming.key(&self.key)?, put::typed(&self.value)?);
-        let what = format!("cannot write {}", escape::short(&key, 60));
-        let write = async |txn: &Txn| match self.ttl {
-            None => txn.put(&key, value.clone()),
-            Some(ttl) => txn.put_for(&key, value.clone(), ttl),
+        let write = async {
+            let (key, value) = (self.naming.key(&self.key)?, put::typed(&self.value)?);
+            let what = format!("cannot write {}", escape::short(&key, 60));
+            let put = async |txn: &Txn| match self.ttl {
+                None => txn.put(&key, value.clone()),
+                Some(ttl) => txn.put_for(&key, value.clone(), ttl),
+            };
+            within(global, &self.which, Intent::Writes(&self.key), &what, put).await.map(|()| key)
         };
-        within(global, &self.which, Intent::Writes, &what, write).await?;
-        noted(global, &key)
+        noted(global, &record_failure(global, &self.which, &self.key, write.await).await?)
     }
 }
 
 impl Del {
     pub async fn run(self, global: &Global) -> Answer {
-        let key = self.naming.key(&self.key)?;
-        let what = format!("cannot remove {}", escape::short(&key, 60));
-        within(global, &self.which, Intent::Writes, &what, async |txn| txn.delete(&key)).await?;
-        noted(global, &key)
+        let write = async {
+            let key = self.naming.key(&self.key)?;
+            let what = format!("cannot remove {}", escape::short(&key, 60));
+            let delete = async |txn: &Txn| txn.delete(&key);
+            within(global, &self.which, Intent::Writes(&self.key), &what, delete).await.map(|()| key)
+        };
+        noted(global, &record_failure(global, &self.which, &self.key, write.await).await?)
     }
 }
 
 impl Incr {
     pub async fn run(self, global: &Global) -> Answer {
-        let key = self.naming.key(&self.key)?;
-        let what = format!("cannot add to {}", escape::short(&key, 60));
-        let add = async |txn: &Txn| txn.incr(&key, self.by).await;
-        let number = within(global, &self.which, Intent::Writes, &what, add).await?;
-        let text = || number.to_string();
-        let counted = Counted { key: JsonKey::new(&key), number, number_text: AsText(number) };
-        global.ui().show(&counted, text, text)?;
+        let write = async {
+            let key = self.naming.key(&self.key)?;
+            let what = format!("cannot add to {}", escape::short(&key, 60));
+            let add = async |txn: &Txn| txn.incr(&key, self.by).await;
+            let number = within(global, &self.which, Intent::Writes(&self.key), &what, add).await?;
+            Ok(Counted { key: JsonKey::new(&key), number, number_text: AsText(number) })
+        };
+        let counted = record_failure(global, &self.which, &self.key, write.await).await?;
+        let text = || counted.number.to_string();
+        global.ui().after_write().show(&counted, text, text)?;
         Ok(Exit::Done)
     }
 }
@@ -195,21 +203,40 @@ fn noted(global: &Global, key: &[u8]) -> Answer {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Intent {
+enum Intent<'k> {
     Reads,
-    Writes,
+    /// The key as it was typed.
+    Writes(&'k OsStr),
+}
+
+/// Passes the result of a write on. A failure is stored, so that a script which ignores it cannot commit the rest.
+async fn record_failure<T>(
+    global: &Global,
+    which: &Which,
+    key: &OsStr,
+    written: Result<T, Failure>,
+) -> Result<T, Failure> {
+    if written.is_err()
+        && let Some(mut kept) =
+            Transactions::of_user()?.find(&which.txn, global.timeout.unwrap_or(TIMEOUT_DEFAULT)).await?
+        && kept.stored.stage == Stage::Open
+        && !kept.stored.read_only
+    {
+        kept.fail_write(key.to_string_lossy().into_owned())?;
+    }
+    written
 }
 
 /// Does something in a transaction, and keeps what came of it. `what`: what failed if it does.
 async fn within<T>(
     global: &Global,
     which: &Which,
-    intent: Intent,
+    intent: Intent<'_>,
     what: &str,
     act: impl AsyncFnOnce(&Txn) -> Result<T, client::Error>,
 ) -> Result<T, Failure> {
     let mut kept = Transactions::of_user()?.take(&which.txn, global.target()?.timeout).await?;
-    if kept.stored.read_only && intent == Intent::Writes {
+    if kept.stored.read_only && intent != Intent::Reads {
         return Err(Failure::usage(what)
             .because(format!("{} was begun to read only", which.txn))
             .cure("T=$(nomad txn begin) without --read-only and --at"));
@@ -225,6 +252,9 @@ async fn within<T>(
         if is_late { Failure { exit: Exit::Conflict, ..failure }.cure(ANEW) } else { failure }
     })?;
     let draft = txn.draft().or_fail(|| what.to_owned())?;
+    if let Intent::Writes(key) = intent {
+        kept.stored.failed_writes.remove(&*key.to_string_lossy());
+    }
     kept.keep(&draft)?;
     Ok(done)
 }

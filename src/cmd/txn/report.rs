@@ -54,6 +54,7 @@ enum JsonWhat {
 
 /// Shows a script that was carried out.
 pub fn show(ui: &Ui, ran: &Ran) -> Result<(), Failure> {
+    let ui = &if ran.read_only { ui.clone() } else { ui.after_write() };
     if ui.is_json() {
         let results = ran.done.iter().map(|done| json(done, ran.at)).collect();
         let report = Report { ts: ran.at, ts_text: AsText(ran.at), tries: ran.tries, results };

@@ -62,7 +62,7 @@ impl Run {
         let text = self.text().await.or_fail(|| format!("cannot read {}", self.file.display()))?;
         let steps = steps::parse(&text, self.snapshot.is_read_only())?;
         let client = session::connect(global).await?;
-        let ran = match self.snapshot.at() {
+        let ran = match self.snapshot.at(&ui, &client).await? {
             Some(at) => steps::look(&client, &steps, at).await?,
             None => steps::transact(&ui, &client, &steps).await?,
         };

@@ -56,7 +56,11 @@ impl Show {
         if let Ok(name) = self.txn.parse::<TransactionName>() {
             return told(&ui, global, self.txn, &name).await;
         }
-        let kept = Transactions::of_user()?.take(&self.txn, global.target()?.timeout).await?;
+        let all = Transactions::of_user()?;
+        if let Some(at) = all.committed_at(&self.txn) {
+            return show_committed(&ui, self.txn, at);
+        }
+        let kept = all.take(&self.txn, global.target()?.timeout).await?;
         match kept.stored.stage {
             Stage::Open => {
                 let view = View::open(&kept, &kept.stored.draft()?);
@@ -73,10 +77,7 @@ async fn told(ui: &Ui, global: &Global, shown: String, name: &TransactionName) -
     let client = session::connect(global).await?;
     let outcome = client.transaction_outcome(name).await;
     let (state, exit, text) = match outcome.or_fail(|| "cannot learn what became of it".to_owned())? {
-        TransactionOutcome::Committed(at) => {
-            let text = format!("committed at {}", spell::moment(at.ms()));
-            return show(ui, View::ended(shown, "committed", Some(at)), text, Exit::Done);
-        }
+        TransactionOutcome::Committed(at) => return show_committed(ui, shown, at),
         TransactionOutcome::Aborted => ("aborted", Exit::No, "aborted: nothing changed, and nothing will"),
         TransactionOutcome::Undecided => {
             ("undecided", Exit::Unknown, "nothing is decided yet, or it never arrived; ask again in a moment")
@@ -88,6 +89,11 @@ async fn told(ui: &Ui, global: &Global, shown: String, name: &TransactionName) -
         ),
     };
     show(ui, View::ended(shown, state, None), text.to_owned(), exit)
+}
+
+fn show_committed(ui: &Ui, transaction: String, at: Timestamp) -> Answer {
+    let text = format!("committed at {}", spell::moment(at.ms()));
+    show(ui, View::ended(transaction, "committed", Some(at)), text, Exit::Done)
 }
 
 fn show(ui: &Ui, view: View, text: String, exit: Exit) -> Answer {

@@ -12,6 +12,7 @@ mod brief;
 mod durable;
 mod epochs;
 mod faults;
+mod handovers;
 mod judge;
 mod lists;
 mod memory;

@@ -12,6 +12,7 @@ use nodenomad_simulation::parallel;
 use parking_lot::Mutex;
 
 use crate::faults::Kind;
+use crate::handovers;
 use crate::moments;
 use crate::redis;
 use crate::rules;
@@ -70,7 +71,7 @@ pub struct Plan {
     points: &'static [(Point, u64)],
     /// How long faults go on, and how long each lasts at most.
     pub bounds_ms: (u64, u64),
-    /// A seed that shows it within seconds; 0: it is seen too seldom to be tried whenever tests run.
+    /// A seed that shows it within seconds.
     quick: u64,
     /// Instead of a cluster at work: the very sequence that brings it out. The seed only draws the rest.
     pub tale: Option<Tale>,
@@ -249,26 +250,13 @@ pub static PLANS: [Plan; Bug::ALL.len()] = [
         quick: 1,
         tale: None,
     },
-    Plan {
-        bug: Some(Bug::SnapshotAnsweredEarly),
-        name: "snapshot-answered-early",
-        judges: &["acknowledged on disk", "quorum on disk"],
-        kinds: &[Kind::Isolate, Kind::SlowDisk, Kind::Hang],
-        points: &[(Point::EarlyFlush, 500), (Point::EarlyForget, 500)],
-        bounds_ms: (15_000, 6_000),
-        quick: 0,
-        tale: None,
-    },
-    Plan {
-        bug: Some(Bug::ReadWhileMerged),
-        name: "read-while-merged",
-        judges: &["linearizability", "lists"],
-        kinds: &[Kind::Halve, Kind::Fuse],
-        points: &[],
-        bounds_ms: (20_000, 2_000),
-        quick: 0,
-        tale: None,
-    },
+    Plan::story(
+        Bug::SnapshotAnsweredEarly,
+        "snapshot-answered-early",
+        &["acknowledged on disk"],
+        handovers::redundant_snapshot,
+    ),
+    Plan::story(Bug::ReadWhileMerged, "read-while-merged", &["linearizability"], handovers::read_after_merge),
     Plan::story(Bug::OldAnswerCounts, "old-answer-counts", &["linearizability"], votes::answer_from_before),
     Plan::story(Bug::LostVoteCounts, "lost-vote-counts", &["linearizability"], votes::lost_vote),
     Plan {
@@ -338,7 +326,6 @@ impl Plan {
     /// The seeds from which `cargo test` searches. Each search must detect the bug.
     fn quick_seeds(&self) -> std::ops::Range<u64> {
         let count = match self.bug {
-            _ if self.quick == 0 => 0,
             // These stories depend on timing, which differs with the seed.
             Some(Bug::WritersStarve | Bug::LeadsAheadOfTime) => 2,
             _ => 1,
@@ -457,7 +444,7 @@ fn is_sound(plan: &Plan, options: &Options, from: u64) -> bool {
     seen.is_empty()
 }
 
-/// Those that are seen within seconds must be; false if one is not.
+/// Plants each bug with a seed that is known to show it. Returns false if one is not detected.
 pub fn quick(options: &Options) -> bool {
     let begin = Instant::now();
     for bug in Bug::ALL {

@@ -70,7 +70,8 @@ impl Replica {
     /// A snapshot timestamp for this shard's part of `range`, and the key at which the shard ends.
     ///
     /// The timestamp is at or above every acknowledged write to those keys. It is also no older than the cluster
-    /// time, because reads judge expiry at it and commits are refused once it is too old.
+    /// time, because reads judge expiry at it and commits are refused once it is too old. Reads of this shard at that
+    /// timestamp need no further confirmation of leadership.
     ///
     /// # Errors
     /// `Busy` until this node knows the cluster time, shortly after it starts.
@@ -79,14 +80,18 @@ impl Replica {
         range: &KeyRange,
         request: ReadRequest,
     ) -> Result<(Timestamp, Option<Key>), ReadError> {
-        self.prepare(request).await?;
+        let settled = match request.at {
+            Some(at) => self.prepare_at(at).await.map(|()| at)?,
+            None => self.settle_present().await?,
+        };
+        self.store.wake().await;
         let own = self.store.state(|state| state.range.clone());
         let own = own.filter(|own| own.contains(&range.start)).ok_or(ReadError::WrongShard)?;
         // What is committed and still locked may be stamped above all that this node has heard of.
         if !planted(Bug::SnapshotPastLocks) {
             self.check_held(&range.intersection(&own), &request)?;
         }
-        Ok((self.clock.snapshot_time().ok_or(ReadError::Busy)?, own.end))
+        Ok((settled.max(self.store.state(|state| state.highest_stamp)), own.end))
     }
 
     /// Transactions that have had locks here for more than a second.

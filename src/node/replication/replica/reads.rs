@@ -178,12 +178,30 @@ impl Replica {
             return Ok(());
         }
         self.clock.merge(at)?;
+        self.settle_at(at).await.map(drop)
+    }
+
+    /// Confirms leadership, and returns the present cluster time. The same round prepares reads at that time,
+    /// because the timestamp is taken before the round begins.
+    pub(super) async fn settle_present(&self) -> Result<Timestamp, ReadError> {
+        loop {
+            let entered = self.proposer.terms.entered();
+            let present = self.clock.snapshot_time().ok_or(ReadError::Busy)?;
+            // In a new term the clock may have been behind a time at which an earlier leader saw a key expired.
+            if self.settle_at(present).await?.term <= entered {
+                return Ok(present);
+            }
+        }
+    }
+
+    /// Makes the shard's state at `at` final. The clock must already be past `at`.
+    async fn settle_at(&self, at: Timestamp) -> Result<Confirmed, ReadError> {
         self.proposer.settled(at).await;
         let confirmed = self.confirm().await?;
         self.settle(confirmed).await?;
         self.promise(at).await?;
         self.settled.fetch_max(at.0, Ordering::AcqRel);
-        Ok(())
+        Ok(confirmed)
     }
 
     /// Returns once all is applied that the log held when this replica was confirmed as leader: a write that

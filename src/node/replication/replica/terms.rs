@@ -21,8 +21,13 @@ impl Terms {
         Terms { store, clock, entered: AtomicU64::new(0) }
     }
 
+    /// The latest term that was entered, or 0.
+    pub fn entered(&self) -> u64 {
+        self.entered.load(Ordering::Acquire)
+    }
+
     pub fn has_entered(&self, term: u64) -> bool {
-        self.entered.load(Ordering::Acquire) >= term
+        self.entered() >= term
     }
 
     /// This replica was confirmed as leader of `term`, the very one, and has applied all of earlier terms.

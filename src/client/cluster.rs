@@ -87,7 +87,7 @@ pub(super) struct Cluster {
     pub(super) exec: Exec,
     pub(super) chance: Chance,
     pub(super) timeout: Duration,
-    pub(super) session: Arc<Session>,
+    pub(super) session: Session,
     name: String,
     endpoints: Vec<Address>,
     here: Option<Here>,
@@ -357,6 +357,7 @@ impl Cluster {
             return Ok(version);
         }
         self.pool.keep(|node| map.member(node).is_some());
+        self.session.retain_shards(|shard| map.shard(shard).is_some());
         {
             let mut hints = self.hints.lock();
             hints.leaders.retain(|shard, node| map.shard(*shard).is_some() && map.member(*node).is_some());

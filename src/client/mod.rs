@@ -66,7 +66,7 @@
 //!   `tests::txns::what_is_unknown_is_told_later`, `tests::txns::tries_are_bounded_and_the_key_is_named`.
 //! - Who watches keys hears each change once and in order: guarded by
 //!   `cluster::feed::all_is_told_once_and_in_order_whatever_happens`.
-//! - Memory and load are bounded: writes under way ([`IN_FLIGHT_MAX`]), pieces of a batch, rows of a page,
+//! - Memory and load are bounded: writes per shard ([`IN_FLIGHT_MAX`]), pieces of a batch, rows of a page,
 //!   attempts by growing pauses with jitter: guarded by `tests::writes::writes_under_way_are_bounded`,
 //!   `tests::batches::a_batch_goes_in_bounded_writes_to_its_shards`,
 //!   `tests::writes::two_members_that_point_at_each_other_do_not_make_a_storm`,
@@ -113,9 +113,8 @@
 //! out in the midst of a retry. To keep first attempts clear of it, a timestamp is taken on connecting and
 //! after [`IDLE_MS`] without an answer.
 //!
-//! **Why shards never refuse the window.** A sequence waits to be given until it is less than `WINDOW_MAX`
-//! above the lowest awaited. So one stuck write lets a few thousand others pass and then holds the rest until
-//! its own time is up.
+//! **Why shards never refuse the window.** A sequence is always less than `WINDOW_MAX` above the lowest awaited one.
+//! The client uses a separate client number for each shard, and takes a new one when a stuck write fills the window.
 //!
 //! **A write of many keys whose shard is split meanwhile** goes on as a write of its first keys, those of one
 //! shard, with the same identity. The outcome has a result for each operation applied, so it tells whether it

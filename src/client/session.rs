@@ -1,131 +1,130 @@
-//! Who a client is to the shards: its writes' identities and the highest timestamp it has seen.
+//! Write identities, by which shards recognize a retried write, and the highest timestamp that the client has seen.
 //!
-//! Promises: a sequence is given once; a sequence counts as awaited until its [`Ticket`] goes; no identity
-//! carries a `lowest_awaited` above a sequence that is still awaited; at most [`IN_FLIGHT_MAX`] tickets live
-//! at once and none runs [`WINDOW_MAX`] or more ahead of the lowest awaited one, so that no shard ever
-//! refuses an identity for its window. Does not: send anything.
+//! An identity has a client number, a sequence number and the lowest sequence number that is still awaited. Shards
+//! refuse a sequence number that is [`WINDOW_MAX`] or more ahead of that one. A write that is stuck on a shard without
+//! a quorum must not hold up other writes, so:
+//!
+//! - Each shard has its own [`Lane`], with its own client number and [`IN_FLIGHT_MAX`] slots. A write keeps its
+//!   identity if a split or merge moves its keys, because any shard accepts any client number.
+//! - A lane whose window is full continues under a new client number. This happens when a transaction of a healthy
+//!   shard waits for another shard.
+//!
+//! A sequence number is used once and is awaited until its [`Ticket`] is dropped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use nodenomad_model::id::ShardId;
 use nodenomad_model::repeat::WINDOW_MAX;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Identity;
 
-/// Writes of one client that may be under way at once.
+/// Writes that one client may have in progress for one shard.
 pub const IN_FLIGHT_MAX: usize = WINDOW_MAX as usize / 2;
 
-/// The identity of one client, shared by its clones.
+/// Shared by the clones of a client.
 pub(super) struct Session {
-    client: u64,
+    next_client: AtomicU64,
     seen: AtomicU64,
-    window: Mutex<Window>,
-    /// Told whenever the lowest awaited sequence has risen.
-    risen: Notify,
-    slots: Arc<Semaphore>,
+    lanes: Mutex<BTreeMap<ShardId, Lane>>,
 }
 
+/// The writes that began for one shard.
+struct Lane {
+    slots: Arc<Semaphore>,
+    window: Arc<Mutex<Window>>,
+}
+
+/// The sequence numbers of one client number.
 struct Window {
+    client: u64,
     next: u64,
     awaited: BTreeSet<u64>,
 }
 
-/// One write under way: while it lives, its sequence is awaited.
+/// A write in progress.
 pub(super) struct Ticket {
-    session: Arc<Session>,
+    window: Arc<Mutex<Window>>,
     identity: Identity,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Session {
-    /// A client that has seen nothing and written nothing. `client` must be drawn at random.
-    pub(super) fn new(client: u64) -> Arc<Session> {
-        Arc::new(Session {
-            client,
-            seen: AtomicU64::new(0),
-            window: Mutex::new(Window { next: 1, awaited: BTreeSet::new() }),
-            risen: Notify::new(),
-            slots: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
-        })
+    /// `first_client` must be random. Further client numbers count up from it.
+    pub(super) fn new(first_client: u64) -> Session {
+        Session { next_client: AtomicU64::new(first_client), seen: AtomicU64::new(0), lanes: Mutex::default() }
     }
 
-    /// The highest timestamp any server has told.
+    /// The highest timestamp that any server has reported.
     pub(super) fn seen(&self) -> Timestamp {
         Timestamp(self.seen.load(Ordering::SeqCst))
     }
 
-    /// Notes a timestamp a server has told.
+    /// Records a timestamp that a server has reported.
     pub(super) fn observe(&self, stamp: Timestamp) {
         self.seen.fetch_max(stamp.0, Ordering::SeqCst);
     }
 
-    /// Begins a write: waits for its turn, then gives it an identity.
-    pub(super) async fn begin(self: &Arc<Session>) -> Ticket {
-        let slots = Arc::clone(&self.slots);
+    /// Waits for a slot of the shard, and returns a new identity.
+    pub(super) async fn begin(&self, shard: ShardId) -> Ticket {
+        let slots = self.with_lane(shard, |lane| Arc::clone(&lane.slots));
         let slot = slots.acquire_owned().await.expect("this semaphore is never closed");
-        let identity = self.next_identity().await;
-        Ticket { session: Arc::clone(self), identity, _slot: slot }
-    }
-
-    async fn next_identity(&self) -> Identity {
-        loop {
-            // Listening begins before looking, or a rise in between would be missed.
-            let mut risen = std::pin::pin!(self.risen.notified());
-            risen.as_mut().enable();
-            if let Some(identity) = self.try_next() {
-                return identity;
+        self.with_lane(shard, |lane| {
+            loop {
+                let identity = lane.window.lock().next_identity(self.seen());
+                match identity {
+                    Some(identity) => return Ticket { window: Arc::clone(&lane.window), identity, _slot: slot },
+                    None => lane.window = self.new_window(),
+                }
             }
-            risen.await;
-        }
+        })
     }
 
-    fn try_next(&self) -> Option<Identity> {
-        let mut window = self.window.lock();
-        let sequence = window.next;
-        let lowest_awaited = window.awaited.first().copied().unwrap_or(sequence);
+    /// Drops the lanes of shards that no longer exist. Their tickets stay valid.
+    pub(super) fn retain_shards(&self, exists: impl Fn(ShardId) -> bool) {
+        self.lanes.lock().retain(|shard, _| exists(*shard));
+    }
+
+    fn with_lane<T>(&self, shard: ShardId, action: impl FnOnce(&mut Lane) -> T) -> T {
+        let new = || Lane { slots: Arc::new(Semaphore::new(IN_FLIGHT_MAX)), window: self.new_window() };
+        action(self.lanes.lock().entry(shard).or_insert_with(new))
+    }
+
+    fn new_window(&self) -> Arc<Mutex<Window>> {
+        let client = self.next_client.fetch_add(1, Ordering::Relaxed);
+        Arc::new(Mutex::new(Window { client, next: 1, awaited: BTreeSet::new() }))
+    }
+}
+
+impl Window {
+    /// Returns `None` if the window is full.
+    fn next_identity(&mut self, seen: Timestamp) -> Option<Identity> {
+        let sequence = self.next;
+        let lowest_awaited = self.awaited.first().copied().unwrap_or(sequence);
         if sequence - lowest_awaited >= WINDOW_MAX {
             return None;
         }
-        window.next += 1;
-        window.awaited.insert(sequence);
-        Some(Identity { client: self.client, sequence, first_seen: self.seen().0, lowest_awaited })
-    }
-
-    fn settle(&self, sequence: u64) {
-        let mut window = self.window.lock();
-        let was_lowest = window.awaited.first() == Some(&sequence);
-        let was_awaited = window.awaited.remove(&sequence);
-        assert!(was_awaited, "a sequence is awaited until its ticket goes");
-        drop(window);
-        if was_lowest {
-            self.risen.notify_waiters();
-        }
+        self.next += 1;
+        self.awaited.insert(sequence);
+        Some(Identity { client: self.client, sequence, first_seen: seen.0, lowest_awaited })
     }
 }
 
 impl Ticket {
-    /// What the write carries, the same in every copy of it.
+    /// The identity that every attempt of the write carries.
     pub(super) fn identity(&self) -> Identity {
         self.identity
-    }
-
-    /// Gives the write a new sequence and the newest timestamp. Only right when no copy of it was, or ever
-    /// will be, evaluated. Cancelling it loses the write's place, which is what cancelling a write does
-    /// anyway.
-    pub(super) async fn renew(self) -> Ticket {
-        let session = Arc::clone(&self.session);
-        drop(self);
-        session.begin().await
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.session.settle(self.identity.sequence);
+        let was_awaited = self.window.lock().awaited.remove(&self.identity.sequence);
+        assert!(was_awaited, "a sequence number is awaited until its ticket is dropped");
     }
 }
 
@@ -134,10 +133,14 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
 
+    fn begin(session: &Session, shard: u64) -> Option<Ticket> {
+        session.begin(ShardId(shard)).now_or_never()
+    }
+
     #[test]
     fn lowest_awaited_follows_the_oldest_write_under_way() {
         let session = Session::new(7);
-        let begin = || session.begin().now_or_never().expect("there is room");
+        let begin = || begin(&session, 1).unwrap();
         let (first, second) = (begin(), begin());
         assert_eq!((first.identity().sequence, first.identity().lowest_awaited), (1, 1));
         assert_eq!((second.identity().sequence, second.identity().lowest_awaited), (2, 1));
@@ -153,36 +156,33 @@ mod tests {
         let session = Session::new(7);
         session.observe(Timestamp(10));
         session.observe(Timestamp(5));
-        let ticket = session.begin().now_or_never().unwrap();
+        let ticket = begin(&session, 1).unwrap();
         session.observe(Timestamp(20));
         assert_eq!(ticket.identity().first_seen, 10);
-        assert_eq!(ticket.renew().now_or_never().unwrap().identity().first_seen, 20);
+        assert_eq!(begin(&session, 1).unwrap().identity().first_seen, 20);
     }
 
     #[test]
-    fn one_stuck_write_holds_the_window() {
-        // Without this bound a shard would refuse the write as malformed.
-        let session = Session::new(7);
-        let begin = || session.begin().now_or_never();
-        let stuck = begin().expect("there is room");
-        for _ in 1..WINDOW_MAX {
-            drop(begin().expect("there is room"));
+    fn a_stuck_write_holds_up_no_other_and_no_identity_repeats() {
+        let session = Session::new(u64::MAX);
+        let stuck = begin(&session, 1).unwrap();
+        let mut used = BTreeSet::from([(stuck.identity().client, stuck.identity().sequence)]);
+        for n in 0..4 * WINDOW_MAX {
+            let identity = begin(&session, 1 + n % 2).unwrap().identity();
+            assert!(identity.sequence - identity.lowest_awaited < WINDOW_MAX, "a shard would refuse it");
+            assert!(identity.client != stuck.identity().client || identity.lowest_awaited == 1);
+            assert!(used.insert((identity.client, identity.sequence)));
         }
-        assert!(begin().is_none());
-        let mut next = std::pin::pin!(session.begin());
-        assert!(next.as_mut().now_or_never().is_none());
-        drop(stuck);
-        let identity = next.now_or_never().expect("it was told").identity();
-        assert_eq!((identity.sequence, identity.lowest_awaited), (WINDOW_MAX + 1, WINDOW_MAX + 1));
+        assert_eq!(used.iter().map(|(client, _)| client).collect::<BTreeSet<_>>().len(), 3);
     }
 
     #[test]
-    fn writes_under_way_are_bounded() {
+    fn writes_under_way_are_bounded_for_each_shard() {
         let session = Session::new(7);
-        let begin = || session.begin().now_or_never();
-        let mut held: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| begin().expect("there is room")).collect();
-        assert!(begin().is_none());
+        let mut held: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| begin(&session, 1).unwrap()).collect();
+        assert!(begin(&session, 1).is_none());
+        assert!(begin(&session, 2).is_some());
         held.pop();
-        assert!(begin().is_some());
+        assert!(begin(&session, 1).is_some());
     }
 }

@@ -15,6 +15,8 @@ use super::error::{Cause, Error};
 use super::map::Route;
 use super::retry::{Miss, Nature, Retry};
 use super::routed::{Aim, Answer};
+use super::session::Ticket;
+use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
@@ -36,9 +38,7 @@ impl Cluster {
         let first = Key::from_internal(operations[0].key.clone())?;
         let mut retry = Retry::new(Nature::Write, self.timeout);
         self.take_time(&retry).await;
-        let held_up = |retry: &mut Retry| retry.held_up(Cause::WindowFull);
-        let begun = timeout_at(retry.deadline(), self.session.begin()).await;
-        let mut ticket = begun.map_err(|_| held_up(&mut retry))?;
+        let mut ticket = self.ticket(&mut retry, &first).await?;
         loop {
             let identity = ticket.identity();
             let make = |route: &Route| self.write_request(identity, route, operations);
@@ -51,10 +51,18 @@ impl Cluster {
             let afresh = matches!(miss, Miss::Refused(_, Refusal::Forgotten)) && !retry.in_doubt();
             self.missed(&mut retry, shard, node, miss).await?;
             if afresh {
-                let renewed = timeout_at(retry.deadline(), ticket.renew()).await;
-                ticket = renewed.map_err(|_| held_up(&mut retry))?;
+                // No attempt was evaluated, so the write may continue under a new identity.
+                drop(ticket);
+                ticket = self.ticket(&mut retry, &first).await?;
             }
         }
+    }
+
+    /// A new identity for a write that the shard of `key` decides.
+    pub(super) async fn ticket(&self, retry: &mut Retry, key: &Key) -> Result<Ticket, Error> {
+        let shard = self.map().route(key).map_or(ShardId::META, |route| route.shard);
+        let begun = timeout_at(retry.deadline(), self.session.begin(shard)).await;
+        begun.map_err(|_| retry.held_up(Cause::WindowFull))
     }
 
     /// After a long silence the timestamp held may be older than what shards remember; a fresh one costs a

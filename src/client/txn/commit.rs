@@ -19,7 +19,7 @@
 use std::time::Duration;
 
 use prost::Message;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::sleep;
 
 use super::draft::Draft;
 use crate::cluster::Cluster;
@@ -224,8 +224,7 @@ impl Cluster {
         // It is named after a time that shards remember, and not before what it has read.
         self.session.observe(Timestamp(transaction.snapshot));
         self.take_time(retry).await;
-        let begun = timeout_at(retry.deadline(), self.session.begin()).await;
-        let ticket = begun.map_err(|_| retry.held_up(Cause::WindowFull))?;
+        let ticket = self.ticket(retry, &home).await?;
         Ok(Sealed { identity: ticket.identity(), transaction, home, _ticket: Some(ticket) })
     }
 

@@ -25,7 +25,7 @@ use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule};
 use nodenomad_net::wire::backup_request::Body;
-use nodenomad_node::server::DoorParts;
+use nodenomad_node::server::NodeHandle;
 
 /// How often a node looks whether something is to be done.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -45,14 +45,14 @@ pub trait Surroundings: Send + Sync + 'static {
 }
 
 struct Duties<S> {
-    parts: DoorParts,
+    parts: NodeHandle,
     surroundings: S,
     /// Most nodes never need one.
     client: OnceCell<Client>,
 }
 
 /// Makes backups and writes the log whenever this node leads, as long as it runs.
-pub async fn run(parts: DoorParts, surroundings: impl Surroundings) {
+pub async fn run(parts: NodeHandle, surroundings: impl Surroundings) {
     let duties = Duties { parts, surroundings, client: OnceCell::new() };
     tokio::join!(biased; duties.write_log(), duties.make_backups());
 }

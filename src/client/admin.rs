@@ -120,7 +120,10 @@ impl Client {
     pub async fn admin(&self, body: admin_request::Body) -> Result<AdminReply, Error> {
         let is_question = |asked: &AccessRequest| match &asked.body {
             Some(access_request::Body::Authority(asked)) => {
-                asked.order() == AuthorityOrderKind::AuthorityLook
+                matches!(
+                    asked.order(),
+                    AuthorityOrderKind::AuthorityLook | AuthorityOrderKind::AuthorityGateway
+                )
             }
             body => matches!(body, Some(access_request::Body::List(_) | access_request::Body::Why(_))),
         };
@@ -150,6 +153,10 @@ impl Client {
             | admin_request::Body::UpgradeOrder(_)
             | admin_request::Body::Access(_) => Nature::Once,
         };
+        if nature == Nature::Once {
+            // An order that was sent to a paused former leader cannot be repeated. A read can, and finds the leader.
+            self.newest_map().await?;
+        }
         let ask = request::Body::Admin(AdminRequest { body: Some(body) });
         match self.ask_meta(nature, ask).await? {
             (_, reply::Body::Admin(answer)) => Ok(answer),

@@ -5,6 +5,7 @@
 //! [`super::routed`].
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::{Cause, Error};
-use super::here::Here;
+use super::here::{Delegation, Here};
 use super::map::{ClusterMap, Route};
 use super::pool::Pool;
 use super::renewing::Renewing;
@@ -84,9 +85,23 @@ fn worth_telling(causes: Vec<Cause>) -> Cause {
 
 /// What the clones of a client share.
 pub(super) struct Cluster {
+    shared: Arc<Shared>,
+    pub(super) timeout: Duration,
+    delegation: Option<Delegation>,
+}
+
+impl Deref for Cluster {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.shared
+    }
+}
+
+/// What a client also shares with the clients that it has delegated to.
+pub(super) struct Shared {
     pub(super) exec: Exec,
     pub(super) chance: Chance,
-    pub(super) timeout: Duration,
     pub(super) session: Session,
     name: String,
     endpoints: Vec<Address>,
@@ -131,9 +146,8 @@ impl Cluster {
     /// A cluster that nobody has been asked about yet.
     pub(super) fn new(options: Options, here: Option<Here>) -> Cluster {
         let chance = options.chance.fork();
-        Cluster {
+        let shared = Shared {
             exec: options.exec,
-            timeout: options.timeout,
             session: Session::new(chance.number()),
             chance,
             name: options.name,
@@ -148,7 +162,23 @@ impl Cluster {
             rotation: AtomicUsize::new(0),
             listening: Semaphore::new(LISTENING_MAX),
             renewing: OnceLock::new(),
+        };
+        Cluster { shared: Arc::new(shared), timeout: options.timeout, delegation: None }
+    }
+
+    pub(super) fn delegate(&self, delegation: Delegation) -> Cluster {
+        assert!(self.delegation.is_none(), "a restricted client cannot replace its restriction");
+        Cluster {
+            shared: Arc::clone(&self.shared),
+            timeout: delegation.timeout,
+            delegation: Some(delegation),
         }
+    }
+
+    /// The time limit of a write. `bytes` returns its size.
+    pub(super) fn write_timeout(&self, bytes: impl FnOnce() -> usize) -> Duration {
+        let extension = self.delegation.as_ref().map(|it| it.timeout_per_mib * (bytes() >> 20) as u32);
+        self.timeout + extension.unwrap_or_default()
     }
 
     pub(super) fn map(&self) -> Arc<ClusterMap> {
@@ -209,6 +239,9 @@ impl Cluster {
         body: request::Body,
         within: Duration,
     ) -> Result<reply::Body, Miss> {
+        if let Some(Delegation { authorizer, .. }) = &self.delegation {
+            authorizer.authorize(&body).map_err(|refusal| Miss::Failure(node, refusal))?;
+        }
         let end = Instant::now() + within;
         let Some(address) = self.map.load().member(node).map(|member| member.address.clone()) else {
             return Err(Miss::Unsent(Cause::NoMember { node }));

@@ -245,12 +245,12 @@ impl Error {
 impl Cause {
     /// The error of an operation that nobody could be reached for, because of this.
     pub(super) fn unreached(self) -> Error {
-        match &self {
-            Cause::Connect { source, .. } if matches!(**source, ConnectError::Refused { .. }) => {
-                Error::Forbidden(self)
-            }
-            _ => Error::Unreachable(self),
-        }
+        if self.is_refused_identity() { Error::Forbidden(self) } else { Error::Unreachable(self) }
+    }
+
+    /// Whether a node refused the client's certificate, for example because it was revoked or has expired.
+    pub fn is_refused_identity(&self) -> bool {
+        matches!(self, Cause::Connect { source, .. } if matches!(**source, ConnectError::Refused { .. }))
     }
 
     /// True if whoever answered is not of the cluster that we know.

@@ -4,11 +4,12 @@
 //! go over the network to oneself would cost more than most answers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_net::wire::{Reply, Request};
+use nodenomad_net::wire::{Failure, Reply, Request, request};
 
 /// Answers as a member answers over the network: who stops waiting leaves what was proposed under way.
 pub trait Member: Send + Sync + 'static {
@@ -20,4 +21,19 @@ pub trait Member: Send + Sync + 'static {
 pub struct Here {
     pub node: NodeId,
     pub member: Arc<dyn Member>,
+}
+
+/// Decides whether a gateway's caller is allowed to make a request.
+pub trait Authorizer: Send + Sync + 'static {
+    /// Called before every attempt, so a revocation also stops operations that are in progress.
+    fn authorize(&self, request: &request::Body) -> Result<(), Failure>;
+}
+
+/// How a node's client acts for one caller of a gateway.
+pub struct Delegation {
+    pub authorizer: Box<dyn Authorizer>,
+    /// The time limit of one operation.
+    pub timeout: Duration,
+    /// Added to the time limit for each MiB that an operation writes.
+    pub timeout_per_mib: Duration,
 }

@@ -13,7 +13,7 @@ use futures_util::future::try_join_all;
 
 use super::cluster::{Cluster, Options};
 use super::error::{Cause, Error};
-use super::here::Here;
+use super::here::{Delegation, Here};
 use super::retry::{Nature, Retry};
 use super::routed::Aim;
 use super::write::Written;
@@ -67,6 +67,9 @@ pub struct Found {
     pub kind: RowKind,
 }
 
+/// Accounts for the memory of rows as they arrive.
+pub type Meter<'a> = dyn Fn(&[Option<Found>]) -> Result<(), Error> + Sync + 'a;
+
 /// What must hold for a write to be done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expected {
@@ -119,6 +122,15 @@ impl Client {
         Ok(Client(Arc::new(cluster), Database::default()))
     }
 
+    /// A client that shares this one's connections, and makes only the requests that `delegation` authorizes.
+    ///
+    /// # Panics
+    /// If this client is itself the result of a delegation.
+    #[doc(hidden)]
+    pub fn delegate(&self, delegation: Delegation) -> Client {
+        Client(Arc::new(self.0.delegate(delegation)), self.1)
+    }
+
     /// The same client, for the keys of another database. A range says itself of which it is
     /// ([`Database::range`]).
     pub fn database(&self, database: Database) -> Client {
@@ -145,6 +157,17 @@ impl Client {
         keys: &[Key],
         options: &ReadOptions,
     ) -> Result<BTreeMap<Key, Option<Found>>, Error> {
+        self.get_rows(keys, options, &|_| Ok(())).await
+    }
+
+    /// Like [`Client::look_at`]. Each response is passed to `meter`, whose error ends the read.
+    #[doc(hidden)]
+    pub async fn get_rows(
+        &self,
+        keys: &[Key],
+        options: &ReadOptions,
+        meter: &Meter<'_>,
+    ) -> Result<BTreeMap<Key, Option<Found>>, Error> {
         let mut keys = keys.to_vec();
         keys.sort_unstable();
         keys.dedup();
@@ -155,6 +178,7 @@ impl Client {
             let mut found = Vec::with_capacity(part.len());
             while !part.is_empty() {
                 let some = self.get_some(&part, options, true).await?;
+                meter(&some)?;
                 found.extend(part.drain(..some.len()).zip(some));
             }
             Ok::<_, Error>(found)
@@ -226,8 +250,17 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] if it holds no number or the sum exceeds 64 bits.
     pub async fn incr(&self, key: &[u8], by: i64) -> Result<i64, Error> {
-        let change = operation::Change::Increment(wire::Increment { by });
-        Ok(self.apply_one(operation(self.1, key, change)?).await?.number)
+        self.increment(key, wire::Increment { by, canonical: false }).await
+    }
+
+    /// Like [`Client::incr`], but a stored number with a plus sign or leading zeros is an error, as in Redis.
+    #[doc(hidden)]
+    pub async fn incr_canonical(&self, key: &[u8], by: i64) -> Result<i64, Error> {
+        self.increment(key, wire::Increment { by, canonical: true }).await
+    }
+
+    async fn increment(&self, key: &[u8], increment: wire::Increment) -> Result<i64, Error> {
+        Ok(self.apply_one(operation(self.1, key, operation::Change::Increment(increment))?).await?.number)
     }
 
     /// The highest timestamp any server has told this client.

@@ -161,6 +161,8 @@ pub use batch::{BatchOperation, BatchSummary, Batcher};
 pub use cluster::{IDLE_MS, LISTENING_MAX, Options};
 pub use context::{Context, ContextError};
 pub use error::{Cause, Error, ErrorOutcome, Trouble};
+#[doc(hidden)]
+pub use kv::Meter;
 pub use kv::{Cas, Client, Consistency, Expected, Found, PutOptions, ReadOptions, Value};
 pub use map::ClusterMap;
 pub use nodenomad_model::txn::{NoTransactionName, TransactionName};

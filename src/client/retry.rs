@@ -28,6 +28,10 @@ pub const ATTEMPT_MS: u64 = 2_000;
 /// Times an operation goes where it was sent without a pause; then it pauses.
 pub const REDIRECTS_MAX: u32 = 3;
 
+/// After this many refusals of the client's certificate in a row, an operation fails. One refusal proves nothing,
+/// because that node may not have seen a new certificate yet.
+const REFUSALS_MAX: u32 = 3;
+
 /// How an operation may be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Nature {
@@ -88,6 +92,7 @@ pub(super) struct Retry {
     attempt_ms: u64,
     pause_ms: u64,
     redirects: u32,
+    refusals: u32,
     /// An attempt may have reached a shard, and no answer said what became of it.
     doubt: bool,
     /// Somebody was reached.
@@ -112,6 +117,7 @@ impl Retry {
             attempt_ms: ATTEMPT_MS,
             pause_ms: PAUSE_MIN_MS,
             redirects: 0,
+            refusals: 0,
             doubt: false,
             reached: false,
             last: Cause::NotTried,
@@ -205,7 +211,7 @@ impl Retry {
                 self.doubtful(Next::Elsewhere)
             }
             Miss::Failure(node, failure) => {
-                self.reached = true;
+                (self.reached, self.refusals) = (true, 0);
                 let code = failure.code();
                 self.last = Cause::Failure { node, code, message: failure.message };
                 self.judge_failure(code, NodeId(failure.leader_node), failure.map_version)
@@ -219,6 +225,11 @@ impl Retry {
     }
 
     fn judge_unsent(&mut self, cause: Cause) -> Result<Next, Error> {
+        self.refusals += u32::from(cause.is_refused_identity());
+        if self.refusals >= REFUSALS_MAX {
+            self.last = cause;
+            return Err(self.stop(Error::Forbidden));
+        }
         let next = match &cause {
             Cause::Call { source: CallError::TooLarge { .. }, .. } => None,
             Cause::Call { source: CallError::Busy, .. } => Some(Next::Again),

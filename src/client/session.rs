@@ -56,7 +56,11 @@ pub(super) struct Ticket {
 impl Session {
     /// `first_client` must be random. Further client numbers count up from it.
     pub(super) fn new(first_client: u64) -> Session {
-        Session { next_client: AtomicU64::new(first_client), seen: AtomicU64::new(0), lanes: Mutex::default() }
+        Session {
+            next_client: AtomicU64::new(first_client),
+            seen: AtomicU64::new(0),
+            lanes: Mutex::default(),
+        }
     }
 
     /// The highest timestamp that any server has reported.
@@ -77,7 +81,9 @@ impl Session {
             loop {
                 let identity = lane.window.lock().next_identity(self.seen());
                 match identity {
-                    Some(identity) => return Ticket { window: Arc::clone(&lane.window), identity, _slot: slot },
+                    Some(identity) => {
+                        return Ticket { window: Arc::clone(&lane.window), identity, _slot: slot };
+                    }
                     None => lane.window = self.new_window(),
                 }
             }

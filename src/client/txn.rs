@@ -43,7 +43,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::error::{Cause, Error};
-use super::kv::{self, Client, Found, Value};
+use super::kv::{self, Client, Found, Meter, ReadOptions, Value};
 use super::range::{RangeQuery, Row};
 use super::retry::{Nature, Retry};
 use nodenomad_model::key::{Database, Key, KeyRange};
@@ -163,7 +163,18 @@ impl Txn {
     /// What several keys hold in the snapshot, collections included, whatever this transaction has written. It relies on
     /// all of it.
     pub async fn look_at(&self, keys: &[Key]) -> Result<BTreeMap<Key, Option<Found>>, Error> {
-        let found = self.snapshot().await?.look_at(keys).await.map_err(|error| self.note(error))?;
+        self.get_rows(keys, &|_| Ok(())).await
+    }
+
+    /// Like [`Txn::look_at`]. Each response is passed to `meter`, whose error ends the read.
+    #[doc(hidden)]
+    pub async fn get_rows(
+        &self,
+        keys: &[Key],
+        meter: &Meter<'_>,
+    ) -> Result<BTreeMap<Key, Option<Found>>, Error> {
+        let options = ReadOptions { at: Some(self.snapshot().await?.at()), ..ReadOptions::default() };
+        let found = self.0.client.get_rows(keys, &options, meter).await.map_err(|error| self.note(error))?;
         for (key, found) in &found {
             let ends_at_ms = found.as_ref().and_then(|found| found.value.expires_at_ms);
             self.with(|draft| draft.rely(key.clone(), false, ends_at_ms))?;

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
 use super::cluster::{Cluster, MAP_ATTEMPT_MS};
@@ -36,7 +37,10 @@ impl Cluster {
     /// each key once, and at least one.
     pub(super) async fn write(&self, operations: &[Operation]) -> Result<Written, Error> {
         let first = Key::from_internal(operations[0].key.clone())?;
-        let mut retry = Retry::new(Nature::Write, self.timeout);
+        let mut retry = Retry::new(
+            Nature::Write,
+            self.write_timeout(|| operations.iter().map(Message::encoded_len).sum()),
+        );
         self.take_time(&retry).await;
         let mut ticket = self.ticket(&mut retry, &first).await?;
         loop {

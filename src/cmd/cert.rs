@@ -35,9 +35,10 @@ pub enum Cert {
         #[arg(value_name = "NAME|NODE|ID")]
         whose: String,
     },
-    /// Print the certificate of the cluster's authority, by which programs of others know its nodes
+    /// Print the CA certificates with which TLS clients verify the gateways
     ///
-    /// It is no secret: redis-cli --tls --cacert FILE takes it, and what else speaks TLS.
+    /// The first is the cluster CA. The second is the gateway CA, for clients that lack Ed25519, such as browsers. Neither
+    /// is secret. Save both in one file, for example for redis-cli --tls --cacert FILE.
     Ca,
     /// Have another certificate authority take the place of the one there is
     ///

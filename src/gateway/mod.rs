@@ -1,10 +1,7 @@
 //! # Gateways: other databases' protocols
 //!
-//! A gateway lets programs written for another database use the cluster. It can run on any node and serves the whole
-//! key space: it acts as a client with the node's identity, and checks its caller's permissions itself.
-//!
-//! This crate has what all gateways share: [`tls`] for remote clients, and a client that calls its own node without
-//! the network ([`within`]). Each protocol is a crate in a folder below this one, which holds that protocol's syntax,
+//! A gateway lets programs written for another database use the cluster. It can run on any node, serves the whole key
+//! space and stores no data. Each protocol is a crate in a folder below this one, which holds that protocol's syntax,
 //! number formats and errors.
 //!
 //! | folder | crate |
@@ -13,10 +10,42 @@
 //! | `lua` | the sandbox for scripts |
 //! | `redis` | the Redis gateway |
 //!
-//! Gateways rely on [`nodenomad_client`] for every read and write, and on [`nodenomad_node`] for permissions. They
-//! store no data.
+//! This crate is the only interface between a protocol and its node. A protocol crate does not depend on
+//! `nodenomad-node`, so it cannot act with the node's privileges.
+//!
+//! | item | purpose |
+//! |---|---|
+//! | [`Host`] | listens, terminates TLS ([`tls`]) and authenticates; all gateways of a node share its limits |
+//! | [`Caller`] | one authenticated client; the node authorizes and audits every request that is made through it |
+//! | [`Subscription`] | a caller's channels, which end when its permission does |
+//! | [`memory`] | the budgets for requests and replies |
+//! | [`pages`] | garbage collection of collection pages, which runs on every node |
+//!
+//! ## Invariants and what guards each
+//!
+//! - A protocol that forgets a permission check is denied by the node: guarded by
+//!   `gateway_interface::a_caller_can_do_only_what_its_user_may`.
+//! - A protocol crate has no access to the node: guarded by `rules::workspace::a_protocol_crate_cannot_reach_the_node`.
 
 #![forbid(unsafe_code)]
 
-pub mod tls;
+pub mod memory;
 pub mod within;
+pub mod operator_certificate;
+pub mod tls;
+pub mod pages;
+mod caller;
+mod subscription;
+mod host;
+
+pub use caller::{Caller, Denied, OPERATION_TIMEOUT};
+pub use host::{Host, TlsRefusal};
+pub use subscription::{SubscribeError, Subscription};
+
+// Plain data and limits of the node, which grant no access to it.
+pub use nodenomad_node::messages::{CHANNEL_MAX_BYTES, CONTROL_MAX_BYTES, Heard, MESSAGE_MAX_BYTES};
+pub use nodenomad_node::meta::controller::scripts::SCRIPT_MAX_BYTES;
+pub use nodenomad_node::process::usage;
+pub use nodenomad_node::redis_counts::{CommandKind, RedisCounts};
+pub use nodenomad_node::serve::{Need, Reads};
+pub use nodenomad_node::sign_in::{NotKnown, Proof};

@@ -1,11 +1,16 @@
-//! TLS at the doors: what they show, and who it is that shows a certificate.
+//! TLS for gateways: the server certificate, and the user behind a client certificate.
 //!
-//! A program compares the certificate with what its user typed: a name, or an address. Nobody here can know all
-//! names that lead to a node. So a certificate is made when somebody comes, for the name that he asks for and the
-//! address that he has reached; every member can, since it has the key of the cluster's authority. It proves that a
-//! member of the cluster is there. Which one is nobody's concern: each answers for all.
+//! A client checks the certificate against the name or address that its user typed, and a node cannot know all of its
+//! names. So a node issues a certificate on demand, for the name in the handshake and the address that the client
+//! reached. It proves only that some member of the cluster answers. It is reused until two thirds of its lifetime have
+//! passed or the CA is replaced. An operator's certificate ([`OperatorCertificate`]) takes the place of all of them.
 //!
-//! It is shown to all who ask for the same, until two thirds of its life are over or another authority signs.
+//! The certificate's key is always ECDSA P-256. Its issuer depends on the signature schemes that the client offers:
+//!
+//! | the client | issuer | the client may trust |
+//! |---|---|---|
+//! | lacks Ed25519 | the gateway CA ([`GatewayCa`]) | the gateway CA |
+//! | offers Ed25519 | the cluster CA, cross-signed by the gateway CA | either CA |
 //!
 //! ## Invariants and what guards each
 //!
@@ -13,8 +18,8 @@
 //!   `tests::one_address_leaves_turns_for_others`.
 //! - Whose certificate was revoked is nobody: guarded by
 //!   `redis::secure::who_shows_a_certificate_is_its_user_until_it_is_revoked`.
-//!
-//! Does not: say what somebody may do, or watch over him once he is here.
+//! - Every client can verify the certificate with a CA file of this or an earlier release: guarded by
+//!   `gateway_tls::clients_with_and_without_ed25519_verify_the_gateway`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -23,24 +28,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
+use rustls::{ServerConfig, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use super::operator_certificate::OperatorCertificate;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::identity::gateway_ca::GatewayCa;
 use nodenomad_net::identity::{
-    Identity, IdentityError, KnownKeys, Lives, Peer, Trust, Validity, key_hash, peer_from_certificate,
+    Identity, IdentityError, KnownKeys, Lives, Peer, Validity, key_hash, peer_from_certificate,
 };
 use nodenomad_net::tls;
-use nodenomad_net::transport::source;
+use nodenomad_net::transport::{UNKNOWN_KEY, source};
 use nodenomad_node::meta::authority;
 use nodenomad_node::meta::records::MetaError;
 use nodenomad_node::serve::Requests;
-use nodenomad_node::server::DoorParts;
+use nodenomad_node::server::NodeHandle;
 
 /// What a TLS connection begins with.
 pub const FIRST_BYTE: u8 = 0x16;
@@ -55,8 +63,9 @@ const KEPT_MAX: usize = 256;
 /// How long somebody waits whose key is not known: it may have been registered a moment ago, elsewhere.
 const NEWS_LIMIT: Duration = Duration::from_millis(400);
 
-/// What the doors of a node need for it.
-pub struct Tls {
+/// Shared by the gateways of a node.
+pub(super) struct Tls {
+    operator: Option<Arc<OperatorCertificate>>,
     requests: Arc<Requests>,
     known: watch::Receiver<Arc<KnownKeys>>,
     cluster_id: String,
@@ -68,7 +77,7 @@ pub struct Tls {
 
 /// Who has proved to have the key of a user's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Certified {
+pub(super) struct Certified {
     pub user: String,
     pub key_hash: [u8; 32],
 }
@@ -76,7 +85,7 @@ pub struct Certified {
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("the handshake failed")]
+    #[error("the TLS handshake failed: {0}")]
     Handshake(#[from] io::Error),
     #[error("the handshake took longer than {} s", HANDSHAKE_LIMIT.as_secs())]
     Late,
@@ -95,7 +104,15 @@ pub enum TlsError {
 struct Kept {
     /// The authority that has signed them, by when it was recorded, and how long what it signs lasts.
     signed: Option<(Timestamp, Lives)>,
-    shown: BTreeMap<(IpAddr, Option<String>), Shown>,
+    shown: BTreeMap<Hello, Shown>,
+}
+
+/// What decides which certificate a client gets.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Hello {
+    reached: IpAddr,
+    name: Option<String>,
+    has_ed25519: bool,
 }
 
 #[derive(Clone)]
@@ -105,9 +122,10 @@ struct Shown {
 }
 
 impl Tls {
-    pub fn new(parts: &DoorParts) -> Tls {
+    pub fn new(parts: &NodeHandle, operator: Option<Arc<OperatorCertificate>>) -> Tls {
         let host = parts.quic.rsplit_once(':').map_or(&*parts.quic, |(host, _)| host);
         Tls {
+            operator,
             requests: Arc::clone(&parts.requests),
             known: parts.known.clone(),
             cluster_id: parts.cluster_id.clone(),
@@ -123,8 +141,11 @@ impl Tls {
         let _turn = self.turns.next(from).await;
         let agree = async {
             let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-            let name = begun.client_hello().server_name().map(str::to_ascii_lowercase);
-            let shown = self.show(here, name)?;
+            let shown = self.show(Hello {
+                reached: here,
+                name: begun.client_hello().server_name().map(str::to_ascii_lowercase),
+                has_ed25519: begun.client_hello().signature_schemes().contains(&SignatureScheme::ED25519),
+            })?;
             Ok(begun.into_stream(shown.config).await?)
         };
         timeout(HANDSHAKE_LIMIT, agree).await.unwrap_or(Err(TlsError::Late))
@@ -145,16 +166,15 @@ impl Tls {
         let (mut known, peer) = (self.known.clone(), Peer::Client(user.clone()));
         match timeout(NEWS_LIMIT, known.wait_for(|known| known.admits(&peer, &key_hash))).await {
             Ok(Ok(_)) => Ok(Some(Certified { user, key_hash })),
-            _ => Err("this certificate was revoked, or its key was never registered with the cluster"),
+            _ => Err(UNKNOWN_KEY),
         }
     }
 
-    /// What is shown to somebody who has reached this address, and asks for this name.
-    fn show(&self, here: IpAddr, name: Option<String>) -> Result<Shown, TlsError> {
+    /// The configuration for this client.
+    fn show(&self, key: Hello) -> Result<Shown, TlsError> {
         let (record, recorded) = authority::record(&self.requests.records)?.ok_or(TlsError::NoAuthority)?;
         let (cluster, now_ms) = (self.requests.view.now(), self.requests.clock.wall_ms());
         let signed = Some((recorded, authority::lives(&cluster)));
-        let key = (here, name);
         let mut kept = self.kept.lock();
         if kept.signed != signed || kept.shown.len() >= KEPT_MAX {
             *kept = Kept { signed, shown: BTreeMap::new() };
@@ -163,24 +183,33 @@ impl Tls {
         if let Some(shown) = kept.shown.get(&key).filter(is_good) {
             return Ok(shown.clone());
         }
-        let usual = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into(), here];
+        let usual = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into(), key.reached];
         let mut hosts: Vec<String> = usual.iter().map(IpAddr::to_string).collect();
-        hosts.extend(["localhost".to_owned(), self.host.clone()].into_iter().chain(key.1.clone()));
+        hosts.extend(["localhost".to_owned(), self.host.clone()].into_iter().chain(key.name.clone()));
         hosts.sort();
         hosts.dedup();
-        let identity = authority::for_members(&record, &cluster)?.issue_server(&hosts, now_ms)?;
-        let shown = Shown {
-            config: Arc::new(config(&identity, &authority::trust(&record))?),
-            validity: Validity::of(&identity.cert_der)?,
+        let (cluster_ca, trust) = (authority::for_members(&record, &cluster)?, authority::trust(&record));
+        let gateway_ca = GatewayCa::of(&cluster_ca)?;
+        let (identity, issuers) = match key.has_ed25519 {
+            true => {
+                // The links come first, because OpenSSL follows only the first issuer that it finds.
+                let issuers = [trust.links.clone(), vec![gateway_ca.cross_sign(now_ms)?]].concat();
+                (cluster_ca.issue_server(&hosts, now_ms)?, issuers)
+            }
+            false => (gateway_ca.issue_server(&hosts, now_ms)?, Vec::new()),
         };
+        let chain: Vec<_> =
+            [identity.cert_der.clone()].into_iter().chain(issuers).map(CertificateDer::from).collect();
+        // Client certificates must come from the cluster CA, whoever has signed the server's.
+        let identity = Identity { ca_der: cluster_ca.ca_der().to_vec(), ..identity };
+        let mut config = tls::server(&tls::provider(), tls::roots(&identity, &trust)?, &chain, &identity)?;
+        if let Some(operator) = &self.operator {
+            config.cert_resolver = operator.clone();
+        }
+        let shown = Shown { config: Arc::new(config), validity: Validity::of(&identity.cert_der)? };
         kept.shown.insert(key, shown.clone());
         Ok(shown)
     }
-}
-
-fn config(identity: &Identity, trust: &Trust) -> Result<ServerConfig, rustls::Error> {
-    let roots = tls::roots(identity, trust)?;
-    tls::server(&tls::provider(), roots, &tls::chain(identity, trust), identity)
 }
 
 /// Whose handshake it is.

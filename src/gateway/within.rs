@@ -1,4 +1,4 @@
-//! The cluster as a door sees it: a client that asks its own member without the network.
+//! A client with the node's privileges, which reaches its own node without the network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use nodenomad_net::chance::Chance;
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{Reply, Request};
 use nodenomad_node::serve::Requests;
-use nodenomad_node::server::DoorParts;
+use nodenomad_node::server::NodeHandle;
 
 /// How often the cluster is tried again.
 const CONNECT_EVERY: Duration = Duration::from_secs(1);
@@ -25,15 +25,15 @@ impl Member for Within {
     }
 }
 
-/// Returns once the cluster answers; `door`: who waits, for the log.
-pub async fn connect(parts: &DoorParts, door: &str, chance: &Chance) -> Client {
+/// Returns once the cluster answers. `service` names the waiting service in the log.
+pub async fn connect(parts: &NodeHandle, service: &str, chance: &Chance) -> Client {
     let here = Here { node: parts.node, member: Arc::new(Within(parts.node, Arc::clone(&parts.requests))) };
     loop {
         let own = vec![Address(parts.quic.clone())];
         let options = Options::new(parts.transport.clone(), own, parts.exec, chance.fork());
         match Client::connect_within(here.clone(), options).await {
             Ok(client) => return client,
-            Err(error) => tracing::warn!(%error, "the {door} door waits for the cluster"),
+            Err(error) => tracing::warn!(%error, service, "waiting for the cluster"),
         }
         tokio::time::sleep(CONNECT_EVERY).await;
     }

@@ -2,6 +2,8 @@
 //!
 //! Promises: the time it takes grows with the text times the pattern at most.
 
+use crate::key::{Database, KeyRange};
+
 /// Whether a text is as the pattern says.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut at, mut in_text) = (0, 0);
@@ -86,6 +88,12 @@ fn in_set(set: &[u8], byte: u8) -> (bool, usize) {
         }
     }
     (found != is_negated, at)
+}
+
+/// The keys of a database that can match a pattern. System keys never do.
+pub fn range(database: Database, pattern: &[u8]) -> KeyRange {
+    let range = database.with_prefix(&prefix(pattern)).unwrap_or_else(|_| database.range());
+    range.intersection(&database.range())
 }
 
 #[cfg(test)]

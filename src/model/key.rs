@@ -18,7 +18,7 @@ pub const KEY_MAX_BYTES: usize = 4096;
 /// What follows the name of a key in the keys of its collection's pages: a zero, the generation, the page's number.
 const PAGE_SUFFIX_BYTES: usize = 17;
 /// Largest value accepted unless the cluster is configured otherwise, in bytes.
-pub const VALUE_DEFAULT_MAX_BYTES: usize = 1 << 20;
+pub const VALUE_DEFAULT_MAX_BYTES: usize = VALUE_MAX_BYTES;
 /// Largest value that can be configured, in bytes.
 pub const VALUE_MAX_BYTES: usize = 16 << 20;
 /// What system keys start with, as people type them.

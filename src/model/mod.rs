@@ -14,6 +14,7 @@
 //! | where replicas belong | [`ring`] and [`assign`] |
 //! | what to change next | [`placement`] for replicas, [`leadership`] for who leads, [`sizing`] for splits and merges; [`membership`] says which nodes may go, [`forecast`] what would follow |
 //! | how such a change is carried through, whoever crashes | [`job`] |
+//! | how a node divides its memory | [`memory`] |
 //! | what people are told | [`state`], [`why`], [`latency`] |
 //! | what people write for a transaction, or for many names at once | [`script`], [`glob`] |
 //! | every change, in order | [`feed`] |
@@ -40,6 +41,7 @@ pub mod version;
 pub mod repeat;
 pub mod txn;
 pub mod retention;
+pub mod memory;
 pub mod evaluate;
 pub mod system;
 pub mod config;

@@ -66,6 +66,9 @@ pub const RELIABLE_SCANS_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, a put can carry an absolute expiry time ([`wire::Put::expires_at_ms`]).
 pub const ABSOLUTE_EXPIRY_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, an increment can require the canonical form of a number ([`wire::Increment::canonical`]).
+pub const CANONICAL_INCREMENT_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// A version of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

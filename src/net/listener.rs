@@ -45,7 +45,12 @@ pub enum Arrival {
 
 impl Listener {
     pub async fn bind(address: SocketAddr, limits: ConnectionLimits) -> io::Result<Listener> {
-        Ok(Listener { tcp: TcpListener::bind(address).await?, places: Places::new(limits) })
+        Listener::bind_sharing(address, Places::new(limits)).await
+    }
+
+    /// Binds a listener whose connections count against limits that other listeners share.
+    pub async fn bind_sharing(address: SocketAddr, places: Arc<Places>) -> io::Result<Listener> {
+        Ok(Listener { tcp: TcpListener::bind(address).await?, places })
     }
 
     /// Where it listens.

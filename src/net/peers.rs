@@ -15,7 +15,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,7 +29,9 @@ use crate::chance::Chance;
 use crate::exec::Exec;
 use crate::happy_eyeballs::first_of;
 use crate::rpc::Caller;
-use crate::transport::{Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, Transport};
+use crate::transport::{
+    Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, Transport, UNKNOWN_KEY,
+};
 use nodenomad_model::id::NodeId;
 
 /// Wait after the first failed attempt, milliseconds (drawn from the upper half).
@@ -62,6 +64,8 @@ struct State {
     /// Where each member may be, the latest news first; never empty.
     addresses: BTreeMap<NodeId, Vec<Address>>,
     slots: BTreeMap<(NodeId, Class), Arc<Slot>>,
+    /// Members that refused this node's key at the last attempt to connect.
+    refusing: BTreeSet<NodeId>,
 }
 
 /// Place of one connection, for as long as the member's address stays.
@@ -131,8 +135,9 @@ impl Peers {
         let mut retired = Vec::new();
         {
             let mut state = self.0.state.lock();
-            let State { addresses, slots } = &mut *state;
+            let State { addresses, slots, refusing } = &mut *state;
             change(addresses);
+            refusing.retain(|node| addresses.contains_key(node));
             slots.retain(|(node, _), slot| {
                 let stays = addresses.get(node).is_some_and(|known| slot.is_for(&known[0]));
                 if !stays {
@@ -179,6 +184,11 @@ impl Peers {
         Ok(Arc::clone(self.caller(node, class).await?.connection()))
     }
 
+    /// How many members refused this node's key at the last attempt to connect to them.
+    pub fn refusing(&self) -> usize {
+        self.0.state.lock().refusing.len()
+    }
+
     fn slot(&self, node: NodeId, class: Class) -> Result<Arc<Slot>, ConnectError> {
         let mut state = self.0.state.lock();
         if let Some(slot) = state.slots.get(&(node, class)) {
@@ -203,6 +213,12 @@ impl Pool {
     ) -> Result<Caller, ConnectError> {
         line.caller = None;
         let result = self.attempt(&slot).await;
+        match &result {
+            Err(ConnectError::Refused { reason, .. }) if reason == UNKNOWN_KEY => {
+                self.state.lock().refusing.insert(slot.node)
+            }
+            _ => self.state.lock().refusing.remove(&slot.node),
+        };
         match &result {
             Ok(caller) => *line = Line { caller: Some(caller.clone()), ..Line::default() },
             Err(error) => {

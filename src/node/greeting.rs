@@ -57,7 +57,7 @@ impl Greetings {
 
     /// True once this node may not take part any more.
     pub fn is_expelled(&self) -> bool {
-        matches!(&*self.0.stopped.borrow(), Some(Stopped::Removed | Stopped::Outdated(_)))
+        matches!(&*self.0.stopped.borrow(), Some(Stopped::Removed | Stopped::Outdated(_) | Stopped::Revoked))
     }
 
     /// A pulse for a member that says who this is.
@@ -108,6 +108,11 @@ impl Greetings {
     /// `by` says that this node is no member any more.
     pub fn removed(&self, by: NodeId) {
         self.expel(Stopped::Removed, by);
+    }
+
+    /// This node, `own`, has found that the cluster no longer accepts its certificate.
+    pub fn revoked(&self, own: NodeId) {
+        self.expel(Stopped::Revoked, own);
     }
 
     fn expel(&self, why: Stopped, by: NodeId) {

@@ -33,6 +33,7 @@ use nodenomad_net::http::{self, HttpLimits};
 use nodenomad_net::listener::{ConnectionLimits, Listener};
 
 use super::metrics::Metrics;
+use super::serve::Requests;
 use super::shards::Shards;
 use super::stall;
 use super::wal::Wal;
@@ -65,7 +66,7 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 pub async fn serve(
     listen: SocketAddr,
     exec: Exec,
-    shards: Shards,
+    requests: Arc<Requests>,
     wal: Wal,
     metrics: Arc<Metrics>,
     mut stop: watch::Receiver<bool>,
@@ -73,10 +74,15 @@ pub async fn serve(
     let listener = Listener::bind(listen, CONNECTIONS).await?;
     let address = listener.address()?;
     let refused = metrics.http_refused().clone();
-    let ready = (shards, wal);
+    let ready = move || async move {
+        match requests.outdated.get() {
+            Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+            None => readiness(&requests.shards, &wal),
+        }
+    };
     let router = Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(move || async move { readiness(&ready.0, &ready.1) }))
+        .route("/readyz", get(ready))
         .route("/metrics", get(move || text(metrics.clone(), exec)));
     exec.spawn(async move {
         tokio::select! {

@@ -44,10 +44,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::broadcast;
+use tokio::sync::{Notify, broadcast};
 use tokio::time::Instant;
 
 use nodenomad_model::id::NodeId;
+use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::wire::{
@@ -59,9 +60,12 @@ use names::{Come, Numbers};
 use others::{NoAnswer, Others};
 
 pub use listeners::{CHANNELS_MAX, Heard, Listener, PATTERNS_MAX, TooMany, WAITING_MAX, WAITING_MAX_BYTES};
+pub use others::CONTROL_MAX_BYTES;
 
-/// Longest message with its channel, in bytes: it shares the connection of votes.
-pub const MESSAGE_MAX_BYTES: usize = 128 << 10;
+/// A message may be as large as a value.
+pub const MESSAGE_MAX_BYTES: usize = VALUE_MAX_BYTES;
+/// The longest name of a channel that a message is published to.
+pub const CHANNEL_MAX_BYTES: usize = 128 << 10;
 /// Notices that a door has yet to take; it does without the oldest.
 const NOTICES_MAX: usize = 1024;
 /// Channels whose messages wait for each other although they need not.
@@ -79,12 +83,19 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// `life`: no other life of any node has it.
-    pub fn new(node: NodeId, life: u64, view: View, peers: Peers, exec: Exec) -> Messages {
+    /// `life`: no other life of any node has it. `budget_bytes` bounds the messages that subscribers have not read.
+    pub fn new(
+        node: NodeId,
+        life: u64,
+        view: View,
+        peers: Peers,
+        exec: Exec,
+        budget_bytes: usize,
+    ) -> Messages {
         Messages {
             node,
             others: Others::new(node, view, peers, exec),
-            listeners: Arc::default(),
+            listeners: listeners::Listeners::new(budget_bytes),
             numbers: Numbers::new(life),
             come: Mutex::default(),
             turns: std::array::from_fn(|_| tokio::sync::Mutex::default()),
@@ -92,9 +103,9 @@ impl Messages {
         }
     }
 
-    /// Somebody who is about to listen.
-    pub fn listener(&self) -> Listener {
-        self.listeners.begin()
+    /// A new subscriber. When `evicted` is notified, it has fallen too far behind and its owner must drop it.
+    pub fn listener(&self, evicted: Arc<Notify>) -> Listener {
+        self.listeners.begin(evicted)
     }
 
     /// Tells a message to all who listen to its channel; how many that are.

@@ -28,7 +28,7 @@ pub enum CommandKind {
 
 const KINDS: [&str; 8] = ["read", "write", "transaction", "scan", "script", "waiting", "message", "other"];
 /// What an answer begins with that is an error; scripts make up others.
-const ERRORS: [&str; 11] = [
+const ERRORS: [&str; 12] = [
     "ERR",
     "EXECABORT",
     "LOADING",
@@ -37,6 +37,7 @@ const ERRORS: [&str; 11] = [
     "NOSCRIPT",
     "OOM",
     "TRYAGAIN",
+    "UNAVAILABLE",
     "UNCERTAIN",
     "WRONGPASS",
     "WRONGTYPE",

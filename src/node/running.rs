@@ -6,13 +6,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use nodenomad_model::id::NodeId;
+use nodenomad_model::memory::Budgets;
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{KnownKeys, Secrets};
+use nodenomad_net::peers::Peers;
 use nodenomad_net::transport::{Address, Transport};
 
 use super::clock::Clock;
@@ -30,7 +33,7 @@ use super::process::Used;
 use super::replica::ReplicaError;
 use super::serve::Requests;
 use super::shards::Shards;
-use super::store::StoreOptions;
+use super::store::{Deletions, StoreOptions};
 use super::wal::{Wal, WalError, WalOptions};
 use super::wall_clock::Wall;
 
@@ -53,6 +56,7 @@ pub struct NodeParts {
     pub authority: Option<AuthorityRecord>,
     pub wal: WalOptions,
     pub store: StoreOptions,
+    pub budgets: Budgets,
     /// Gives memory that is free back to the system; on a thread for blocking work.
     pub give_back: fn(),
     /// What the process has used.
@@ -88,30 +92,52 @@ pub struct Node {
     pub wal: Wal,
     pub(super) addresses: Arc<Addresses>,
     pub(super) transport: Arc<dyn Transport>,
+    pub(super) peers: Peers,
+    pub(super) budgets: Budgets,
+    pub(super) deletions: Arc<Deletions>,
     pub(super) exec: Exec,
     pub(super) stop: watch::Sender<bool>,
     pub(super) stopped: watch::Receiver<Option<Stopped>>,
 }
 
-/// What a door for another protocol needs of the member that it is in.
+/// A node, for the services that run in it with its privileges: scheduled backups and the host of the gateways.
+/// Protocol code never gets this handle.
 #[derive(Clone)]
-pub struct DoorParts {
+pub struct NodeHandle {
     pub node: NodeId,
-    /// Where the member is reached.
+    /// The node's advertised address.
     pub quic: String,
     pub transport: Arc<dyn Transport>,
     pub exec: Exec,
-    /// Who may do what.
     pub view: View,
-    /// Whose certificates are good.
+    /// The keys of the certificates that are valid.
     pub known: watch::Receiver<Arc<KnownKeys>>,
-    /// Who somebody is.
     pub requests: Arc<Requests>,
     pub clock: Clock,
     pub cluster_id: String,
     /// The cluster has no identities.
     pub insecure: bool,
-    pub stop: watch::Receiver<bool>,
+    pub budgets: Budgets,
+    pub deletions: Arc<Deletions>,
+    stop: watch::Receiver<bool>,
+}
+
+impl NodeHandle {
+    /// Spawns a task that is dropped when the node stops.
+    pub fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        until_stopped(self.exec, self.stop.clone(), Box::pin(task));
+    }
+}
+
+fn until_stopped(exec: Exec, mut stop: watch::Receiver<bool>, task: BoxFuture<'static, ()>) {
+    exec.spawn(async move {
+        tokio::select! {
+            biased;
+            // An error means that the node is gone.
+            _ = stop.wait_for(|stop| *stop) => {}
+            () = task => {}
+        }
+    });
 }
 
 /// How long requests under way may take to end at shutdown.
@@ -120,13 +146,17 @@ const DRAIN: Duration = Duration::from_millis(500);
 impl Node {
     /// Serves HTTP as well; returns where.
     pub async fn serve_http(&self, listen: SocketAddr) -> std::io::Result<SocketAddr> {
-        let (shards, wal, metrics) = (self.shards.clone(), self.wal.clone(), self.metrics.clone());
-        super::http::serve(listen, self.exec, shards, wal, metrics, self.stop.subscribe()).await
+        let (requests, wal, metrics) = (self.requests.clone(), self.wal.clone(), self.metrics.clone());
+        super::http::serve(listen, self.exec, requests, wal, metrics, self.stop.subscribe()).await
     }
 
-    /// What a door for another protocol needs of this member, which is reached there.
-    pub fn door_parts(&self, quic: String) -> DoorParts {
-        DoorParts {
+    pub(super) fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        until_stopped(self.exec, self.stop.subscribe(), Box::pin(task));
+    }
+
+    /// The handle for services that run in this node. `quic` is its advertised address.
+    pub fn handle(&self, quic: String) -> NodeHandle {
+        NodeHandle {
             node: self.member.node,
             quic,
             transport: self.transport.clone(),
@@ -137,6 +167,8 @@ impl Node {
             clock: self.requests.clock.clone(),
             cluster_id: self.member.cluster_id.clone(),
             insecure: self.member.insecure,
+            budgets: self.budgets,
+            deletions: self.deletions.clone(),
             stop: self.stop.subscribe(),
         }
     }

@@ -1,11 +1,13 @@
 //! A member in the real world: real files, real QUIC, real clocks. The one place that names them.
 //!
 //! [`data_dir`] is what a member keeps between two starts, and how it comes to belong to a cluster;
-//! `addresses` says where it listens, `certificate` keeps its certificate good.
+//! `addresses` says where it listens, `certificate` keeps its certificate good, and `revocation` notices
+//! when that certificate is revoked.
 
 pub mod data_dir;
 mod certificate;
 mod addresses;
+mod revocation;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::memory::Budgets;
 use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::Exec;
@@ -25,9 +28,9 @@ use super::disk::real::RealDisk;
 use super::heap;
 use super::meta::join::{self, JoinError};
 use super::process::{self, memory_bytes};
-pub use super::running::{DoorParts, Stopped};
 use super::running::{Node, NodeError, NodeParts};
-use super::store::{MemoryBudget, StoreOptions};
+pub use super::running::{NodeHandle, Stopped};
+use super::store::{CacheBudget, FeedBudget, MemoryBudget, StoreOptions};
 use super::wal::WalOptions;
 use super::wall_clock::SystemWall;
 use addresses::{bind, reserve, serve_http, with_port};
@@ -35,9 +38,6 @@ use certificate::OwnCertificate;
 pub use data_dir::{IDENTITY_FILE, NodeFile};
 use data_dir::{Initialised, initialise};
 
-/// The part of the machine's memory that writes may take which are not flushed; twice as much where flushes
-/// do not keep up.
-const MEMTABLE_SHARE: u64 = 8;
 /// How long a start waits for the cluster before it says that it is ready all the same.
 const READY_LIMIT: Duration = Duration::from_secs(15);
 /// Life and uses of the token that a bootstrap prints.
@@ -74,6 +74,8 @@ pub struct ServerOptions {
     pub weight: u32,
     /// Without identities; loopback only.
     pub insecure: bool,
+    /// The memory limit of the process. `None` means that of its control group, or the machine's memory.
+    pub memory_bytes: Option<u64>,
 }
 
 /// What there is to tell once a member serves. `node.json` holds the part that scripts read.
@@ -154,6 +156,9 @@ impl Server {
             // others try again.
             let certificate = OwnCertificate::new(identity.clone(), transport, disk.clone(), &node)?;
             certificate.keep().await;
+            let watch =
+                revocation::watch(node.requests.clone(), node.peers.clone(), key_hash(&identity.cert_der)?);
+            node.until_stopped(watch);
         }
         if let (Start::Join { addresses, .. }, false) = (&options.start, ready.fresh) {
             node.seek(addresses.clone());
@@ -190,9 +195,9 @@ impl Server {
         &self.info
     }
 
-    /// What a door for another protocol needs of this member.
-    pub fn door_parts(&self) -> DoorParts {
-        self.node.door_parts(self.info.quic.clone())
+    /// The handle for services that run in this node.
+    pub fn handle(&self) -> NodeHandle {
+        self.node.handle(self.info.quic.clone())
     }
 
     /// Returns when the member has stopped by itself.
@@ -215,6 +220,7 @@ fn node_parts(
     advertise: &str,
 ) -> NodeParts {
     let pinned = ready.identity.as_ref().map(|identity| fingerprint(&identity.ca_der));
+    let budgets = Budgets::of(options.memory_bytes.unwrap_or_else(memory_bytes));
     NodeParts {
         disk: disk.clone(),
         transport,
@@ -228,8 +234,13 @@ fn node_parts(
         ca_fingerprint: pinned.unwrap_or_else(|| NO_FINGERPRINT.to_owned()),
         secrets: Secrets::System,
         authority: ready.authority.clone(),
-        wal: WalOptions::default(),
-        store: StoreOptions::new(MemoryBudget::new(memory_bytes() / MEMTABLE_SHARE)),
+        wal: WalOptions { cache_bytes: budgets.log_cache as usize, ..WalOptions::default() },
+        store: StoreOptions {
+            cache: CacheBudget::new(budgets.page_cache),
+            feeds: FeedBudget::new(budgets.change_feeds as usize),
+            ..StoreOptions::new(MemoryBudget::new(budgets.memtables))
+        },
+        budgets,
         give_back: heap::give_back,
         used: process::used,
     }

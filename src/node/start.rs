@@ -18,7 +18,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{Semaphore, watch};
@@ -61,6 +61,7 @@ use super::raft::pace::Pace;
 use super::replica::{self, ReplicaCounts, ReplicaParts, Turns, VoteChecks};
 use super::request_counts::RequestCounts;
 use super::running::{Node, NodeError, NodeParts, Stopped};
+use super::serve::intake::Intake;
 use super::serve::{EARLY_MAX, Front, LISTENERS_MAX, Requests};
 use super::shards::{self, Shards};
 use super::sign_in::SignIn;
@@ -103,6 +104,8 @@ impl Node {
         let requests = Arc::new(prepare_requests(&parts, &opened, &view, &standing)?);
 
         let (shards, exec, served) = (opened.shards.clone(), parts.exec, Arc::<ServeCounts>::default());
+        let peers = opened.peers.clone();
+        requests.follow_refusals(&*parts.transport);
         exec.spawn(accept(parts.transport.clone(), Front(requests.clone()), exec, served.clone(), stopping));
         exec.spawn(requests.reports.clone().run(requests.addresses.clone()));
         watch_health(&opened, &requests);
@@ -132,6 +135,9 @@ impl Node {
             requests,
             wal,
             transport: parts.transport,
+            peers,
+            budgets: parts.budgets,
+            deletions: parts.store.deletions,
             exec,
             stop,
             stopped,
@@ -284,7 +290,8 @@ fn prepare_requests(
         controller: Arc::new(controller(parts, opened, view, &reports)),
         reports,
         counts,
-        intake: Arc::default(),
+        intake: Arc::new(Intake::new(&parts.budgets)),
+        outdated: OnceLock::new(),
         early: Semaphore::new(EARLY_MAX),
         listeners: Semaphore::new(LISTENERS_MAX),
         disk_space,
@@ -301,7 +308,8 @@ fn prepare_requests(
 
 fn messages(parts: &NodeParts, opened: &Opened, view: &View) -> Messages {
     let life = opened.greetings.incarnation();
-    Messages::new(parts.member.node, life, view.clone(), opened.peers.clone(), parts.exec)
+    let budget_bytes = parts.budgets.messages as usize;
+    Messages::new(parts.member.node, life, view.clone(), opened.peers.clone(), parts.exec, budget_bytes)
 }
 
 fn admission(parts: &NodeParts, opened: &Opened, view: &View) -> Admission {

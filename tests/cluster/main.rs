@@ -13,6 +13,7 @@ mod disk;
 mod expelled;
 mod faults;
 mod feed;
+mod gateway;
 mod handover;
 mod idle;
 mod jobs;

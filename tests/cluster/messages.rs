@@ -41,7 +41,7 @@ async fn listen(world: &World, n: usize, channel: &Rc<Channel>, is_pattern: bool
     let (told, channel) = (ear.clone(), channel.clone());
     world.machine(n).spawn(move |node| async move {
         loop {
-            let mut listener = node.requests.messages.listener();
+            let mut listener = node.requests.messages.listener(Default::default());
             listener.listen(&Bytes::from_static(channel.name.as_bytes()), is_pattern).unwrap();
             told.borrow_mut().push(Part { begun: channel.begun.get(), heard: Vec::new() });
             while let Some(heard) = listener.next().await {

@@ -162,6 +162,7 @@ fn batches(c: &Cluster) {
     assert_eq!(late.code, 6, "{late:?}");
 
     // One that the cluster refuses is found among its neighbours, which are written.
+    done(c, "config set value_max_bytes 1MiB");
     let put = |key: &str, bytes| json!({"put": {"key": key, "value": "v".repeat(bytes)}});
     let refused = format!("{}\n{}\n{}\n", put("i1", 1), put("i2", 1_100_000), put("i3", 1));
     let refused = feed(c, "kv batch -", refused.as_bytes());

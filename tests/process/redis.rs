@@ -5,6 +5,9 @@
 //! is told: `NODENOMAD_REDIS_SEED=N` repeats it.
 
 mod edges;
+mod comparison;
+mod memory;
+mod sizes;
 mod permissions;
 mod pipelines;
 mod secure;
@@ -18,8 +21,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::Cluster;
-use nodenomad::gateway::redis::keyspace::READ_MAX_BYTES;
 use nodenomad::gateway::redis::multi::{QUEUED_MAX, WATCHED_MAX};
+use nodenomad::gateway::redis::usage::READ_MAX_BYTES;
 use nodenomad::net::chance::Chance;
 use nodenomad::node::messages::MESSAGE_MAX_BYTES;
 
@@ -66,7 +69,7 @@ impl Line {
                 let reply: Vec<u8> = self.input.drain(..end).collect();
                 return reply.escape_ascii().to_string();
             }
-            let mut more = [0; 4096];
+            let mut more = [0; 1 << 16];
             let read = self.stream.read(&mut more).expect("a reply comes");
             assert!(read > 0, "it was closed after {}", self.input.escape_ascii());
             self.input.extend_from_slice(&more[..read]);
@@ -110,10 +113,15 @@ pub fn free_port() -> u16 {
 
 /// A node with an open door, where everybody is this user; the door's port.
 fn open_to(user: &str) -> (Cluster, u16) {
+    open_with(user, &[])
+}
+
+/// The same, with more options for the node.
+fn open_with(user: &str, options: &[&str]) -> (Cluster, u16) {
     let (mut cluster, port) = (Cluster::new(1), free_port());
     let redis = format!("127.0.0.1:{port}");
     let door = ["--redis", &redis, "--redis-user", user];
-    cluster.restart_all_with(&[&["--bootstrap", "--split-at", "k,p"], &door[..]].concat());
+    cluster.restart_all_with(&[&["--bootstrap", "--split-at", "k,p"], &door[..], options].concat());
     (cluster, port)
 }
 
@@ -175,7 +183,7 @@ fn strings_times_and_transactions() {
     }
     let last = (0..50).map(|_| a.reply()).last().unwrap();
     assert_eq!(last, r":1225\r\n");
-    assert!(a.ask("GET _/nodes/1").starts_with("-ERR"), "the cluster's own keys are nobody's");
+    assert_eq!(a.ask("GET _/nodes/1"), r"$-1\r\n", "the cluster metadata is invisible");
     // Each database begins anew, and `nomad kv` shows the first.
     assert_eq!((a.ask("SELECT 5"), a.ask("GET k")), (r"+OK\r\n".into(), r"$-1\r\n".into()));
     assert_eq!((a.ask("MSET k five z 5"), a.ask("DBSIZE")), (r"+OK\r\n".into(), r":2\r\n".into()));
@@ -222,7 +230,7 @@ fn whoever_is_nobody_may_do_nothing_and_a_guest_what_his_roles_say() {
     assert_eq!(other.ask("GET app/x"), r"$1\r\n1\r\n");
     let audit = cluster.nomad(&["audit", "-o", "raw"]);
     for what in
-        ["run get at the Redis door", "sign in as ann with a password", "sign in as ann with the token"]
+        ["run get at the Redis gateway", "sign in as ann with a password", "sign in as ann with the token"]
     {
         assert!(audit.contains(what), "{what}: {audit}");
     }
@@ -425,7 +433,7 @@ fn who_is_too_slow_to_listen_is_closed() {
     let (_cluster, port) = open_to("admin");
     let (mut slow, mut line) = (Line::open(port), Line::open(port));
     slow.ask("SUBSCRIBE c");
-    let message = vec![b'x'; MESSAGE_MAX_BYTES - 1];
+    let message = vec![b'x'; MESSAGE_MAX_BYTES];
     let publish = |line: &mut Line, message: &[u8]| {
         line.send(&[b"PUBLISH", b"c", message]);
         line.reply()
@@ -630,8 +638,6 @@ fn random_command(chance: &Chance) -> Vec<String> {
 
 /// What is different, and known to be.
 fn is_known_to_differ(words: &[String], story: &[String], ours: &str, theirs: &str) -> bool {
-    // A number in another spelling (`07`) is one to us.
-    let adds = matches!(words[0].as_str(), "INCR" | "DECR" | "INCRBY");
     // Ours are decimals, theirs binary fractions of 80 bits, whose last places show.
     let decimal = |reply: &str| reply.split(r"\r\n").nth(1).and_then(|text| text.parse::<f64>().ok());
     let is_near = match (decimal(ours), decimal(theirs)) {
@@ -644,7 +650,7 @@ fn is_known_to_differ(words: &[String], story: &[String], ours: &str, theirs: &s
     match words[0].as_str() {
         "INCRBYFLOAT" => is_near,
         "EXEC" => adds_in_multi(),
-        _ => adds && theirs.contains("not an integer") && ours.starts_with(':'),
+        _ => false,
     }
 }
 

@@ -9,11 +9,12 @@ use nodenomad::backup::{place, undo};
 use nodenomad::client::{TRIES_MAX, TRIES_WITHIN};
 use nodenomad::cmd::{context_file, lines, private_file};
 use nodenomad::gateway::redis::script::{cache, calls, engine, interpreter, library, meter, pattern, value};
-use nodenomad::gateway::redis::{self, arguments, keyspace, multi, read_ahead, request, scan};
-use nodenomad::gateway::tls;
+use nodenomad::gateway::redis::{self, arguments, multi, request, scan, usage};
+use nodenomad::gateway::{memory, tls};
 use nodenomad::model::evaluate::OPERATIONS_MAX;
 use nodenomad::model::job::{migration, plan};
-use nodenomad::model::key::{KEY_MAX_BYTES, VALUE_DEFAULT_MAX_BYTES, VALUE_MAX_BYTES};
+use nodenomad::model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+use nodenomad::model::memory::{BYTES_PER_CONNECTION, Budgets, GATEWAY_CONNECTIONS_MAX};
 use nodenomad::model::time::CLOCK_BOUND_MS;
 use nodenomad::model::{access, backup, repeat, retention, script, token, txn};
 use nodenomad::net::rpc::{self, ServeLimits};
@@ -61,11 +62,7 @@ fn data() -> Vec<Row> {
     const PIECES: &str = "cluster::access::what_is_asked_for_beyond_a_bound_comes_in_pieces_or_is_refused";
     const TRANSACTIONS: &str =
         "cluster::transactions::what_no_transaction_may_be_is_refused_and_changes_nothing";
-    let value = format!(
-        "{}; setting `value_max_bytes`, up to {}",
-        bytes(VALUE_DEFAULT_MAX_BYTES),
-        bytes(VALUE_MAX_BYTES)
-    );
+    let value = format!("{}, or less by the setting `value_max_bytes`", bytes(VALUE_MAX_BYTES));
     vec![
         ("a key", bytes(KEY_MAX_BYTES), "refused", RULES),
         ("a value", value, "refused", RULES),
@@ -105,9 +102,9 @@ fn data() -> Vec<Row> {
             "model::repeat::a_forgotten_client_is_answered_unknown_and_a_new_one_is_not",
         ),
         (
-            "writes of one client that await their answer",
+            "writes of one client number that await their answer",
             repeat::WINDOW_MAX.to_string(),
-            "the oldest is refused",
+            "the oldest is refused; our client continues under a new number",
             "model::repeat::the_window_is_bounded",
         ),
     ]
@@ -124,26 +121,8 @@ fn node() -> Vec<Row> {
             BUSY,
             "cluster::access::a_node_with_too_much_to_do_says_so_and_serves_again",
         ),
-        (
-            "bytes of them",
-            bytes(intake::REQUESTS_MAX_BYTES),
-            BUSY,
-            "node::serve::intake::bytes_are_counted_and_the_next_is_refused",
-        ),
-        (
-            "bytes of large answers not taken",
-            bytes(intake::ANSWERS_MAX_BYTES),
-            BUSY,
-            "node::serve::intake::large_answers_are_counted_until_they_are_gone",
-        ),
         ("writes waiting for one shard", replica::QUEUE_MAX.to_string(), BUSY, SHARD),
         ("reads waiting for one shard", replica::READERS_MAX.to_string(), BUSY, SHARD),
-        (
-            "pages of shards' files in memory",
-            format!("an eighth of the machine's memory, and {} for each file", bytes(store::CACHE_MIN_BYTES)),
-            "read again when they are needed",
-            "node::store::cache::many_files_share_one_budget",
-        ),
         (
             "requests waiting until it is known who leads a shard",
             replica::WAITING_MAX.to_string(),
@@ -198,6 +177,58 @@ fn node() -> Vec<Row> {
             "answered out of time, or unknown",
             "cluster::access::a_request_does_not_wait_for_ever",
         ),
+    ]
+}
+
+fn memory_budgets() -> Vec<Row> {
+    const BUSY: &str = "answered busy; the client tries again";
+    const STRESS: &str = "redis::memory::a_hundred_greedy_connections_stay_within_the_limit";
+    let of =
+        |budget: fn(&Budgets) -> u64| [1, 4, 32].map(|gib| bytes(budget(&Budgets::of(gib << 30)))).join("; ");
+    vec![
+        (
+            "writes that are not flushed, or less by the setting `memtable_bytes`",
+            of(|it| it.memtables),
+            "writes slow down, and wait at twice as much",
+            "node::store::budget::the_further_over_the_longer",
+        ),
+        (
+            "pages of the shards' files",
+            format!("{}, and {} for each file", of(|it| it.page_cache), bytes(store::CACHE_MIN_BYTES)),
+            "read again when they are needed",
+            "node::store::cache::many_files_share_one_budget",
+        ),
+        (
+            "native requests in progress",
+            of(|it| it.requests),
+            BUSY,
+            "node::serve::intake::bytes_are_counted_and_the_next_is_refused",
+        ),
+        (
+            "large native responses that are not read",
+            of(|it| it.responses),
+            BUSY,
+            "node::serve::intake::large_answers_are_counted_until_they_are_gone",
+        ),
+        (
+            "published messages that are not read",
+            of(|it| it.messages),
+            "the slowest subscribers are disconnected",
+            "node::messages::listeners::past_the_budget_the_slowest_subscriber_is_evicted",
+        ),
+        (
+            "gateway requests that are incomplete or queued",
+            of(|it| it.gateway_requests),
+            "the request waits, then is refused",
+            STRESS,
+        ),
+        (
+            "what gateway requests read, write and reply",
+            of(|it| it.gateway_execution),
+            "the request waits, then is refused",
+            STRESS,
+        ),
+        ("running scripts", of(|it| it.gateway_scripts), "the next script waits", STRESS),
     ]
 }
 
@@ -475,8 +506,11 @@ fn redis() -> Vec<Row> {
             SECURE,
         ),
         (
-            "connections; from one address",
-            format!("{}; {}", redis::CONNECTIONS_MAX, redis::CONNECTIONS_PER_ADDRESS_MAX),
+            "connections to all gateways of a node; from one address",
+            format!(
+                "one for each {} of the memory limit, up to {GATEWAY_CONNECTIONS_MAX}; five sixths of these",
+                bytes(BYTES_PER_CONNECTION)
+            ),
             "refused as Redis does",
             "redis::tools::a_crowd_has_room_and_who_comes_then_is_told",
         ),
@@ -498,10 +532,16 @@ fn redis() -> Vec<Row> {
             REQUEST,
         ),
         (
-            "commands buffered while a client does not read its replies; for all connections",
-            format!("{}; {}", bytes(read_ahead::CONNECTION_MAX_BYTES), bytes(read_ahead::NODE_MAX_BYTES)),
+            "commands buffered while a client does not read its replies",
+            bytes(redis::READ_AHEAD_MAX_BYTES),
             "the gateway stops reading, and closes the connection after 60 s",
-            "gateway::redis::read_ahead::connections_share_the_budget",
+            "redis::memory::a_client_that_never_reads_is_not_buffered_without_bound",
+        ),
+        (
+            "the time that a command waits for memory",
+            ms(memory::WAIT_MAX.as_millis() as u64),
+            "answered `OOM`; nothing changed",
+            "gateway::memory::requests_that_grow_as_they_read_take_turns",
         ),
         ("a command that is typed in a line", bytes(request::LINE_MAX_BYTES), "likewise", REQUEST),
         (
@@ -510,7 +550,7 @@ fn redis() -> Vec<Row> {
             "refused, and `EXEC` as well",
             TOO_MUCH,
         ),
-        ("what a command reads, or all of one `MULTI`", bytes(keyspace::READ_MAX_BYTES), "refused", TOO_MUCH),
+        ("what a command reads, or all of one `MULTI`", bytes(usage::READ_MAX_BYTES), "refused", TOO_MUCH),
         ("keys that one connection watches", multi::WATCHED_MAX.to_string(), "refused", TOO_MUCH),
         (
             "a published message; what waits for somebody who listens",
@@ -537,7 +577,7 @@ fn redis() -> Vec<Row> {
         ),
         (
             "scans that a node remembers",
-            scan::CURSORS_MAX.to_string(),
+            format!("{}, with keys of {}", scan::CURSORS_MAX, bytes(scan::CURSORS_MAX_BYTES)),
             "the oldest is answered `invalid cursor`",
             "gateway::redis::scan::a_cursor_is_a_number_that_leads_back",
         ),
@@ -565,7 +605,11 @@ fn lua() -> Vec<Row> {
         ),
         (
             "scripts that a node runs at a time",
-            engine::RUNNING_MAX.to_string(),
+            format!(
+                "one for each {} of their memory budget, up to {}",
+                bytes(engine::RUNNING_BYTES),
+                engine::RUNNING_MAX
+            ),
             "the next waits",
             "gateway::lua::engine::only_so_many_run_and_each_can_be_ended_by_its_user",
         ),
@@ -724,6 +768,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
     vec![
         ("Data", data()),
         ("A node", node()),
+        ("Its memory, at limits of 1, 4 and 32 GiB (`nomad serve --memory`)", memory_budgets()),
         ("Its connections (QUIC)", connections()),
         ("One connection", streams()),
         ("HTTP", web()),

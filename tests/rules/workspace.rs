@@ -84,3 +84,24 @@ fn the_release_profiles_cannot_contain_planted_bugs() {
     }
     assert!(!include_str!("../../.cargo/config.toml").contains("debug-assertions"));
 }
+
+/// Otherwise it could act with the node's privileges, and a forgotten permission check would go unnoticed.
+#[test]
+fn a_protocol_crate_cannot_reach_the_node() {
+    let metadata = metadata();
+    let is_protocol = |package: &&Value| {
+        let manifest = package["manifest_path"].as_str().unwrap();
+        manifest.contains("src/gateway/") && !manifest.ends_with("src/gateway/Cargo.toml")
+    };
+    let protocols: Vec<&Value> =
+        metadata["packages"].as_array().unwrap().iter().filter(is_protocol).collect();
+    assert!(protocols.iter().any(|package| package["name"] == "nodenomad-redis"));
+    for package in protocols {
+        let dependencies = package["dependencies"].as_array().unwrap();
+        assert!(
+            dependencies.iter().all(|dependency| dependency["name"] != "nodenomad-node"),
+            "{}",
+            package["name"]
+        );
+    }
+}

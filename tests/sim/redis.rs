@@ -181,7 +181,7 @@ fn is_member(set: &str, member: &str) -> Single {
 /// True if nobody knows what became of a command; false if nothing did.
 fn is_unknown(error: &str) -> bool {
     // The last: a script that the cluster did not answer.
-    let is_told = ["LOADING ", "TRYAGAIN ", "OOM ", "ERR the script has computed "];
+    let is_told = ["LOADING ", "TRYAGAIN ", "UNAVAILABLE ", "OOM ", "ERR the script has computed "];
     let is_told = is_told.iter().any(|begin| error.starts_with(begin));
     assert!(is_told || error.starts_with("UNCERTAIN "), "the door answers {error}");
     !is_told

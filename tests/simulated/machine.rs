@@ -11,6 +11,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use nodenomad_model::id::NodeId;
+use nodenomad_model::memory::Budgets;
 use nodenomad_model::version::{SUPPORTED, VersionRange};
 use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::{Exec, Gate};
@@ -162,6 +163,7 @@ impl Machine {
             authority: None,
             wal: wal_options(),
             store: store_options(self.supports.get()),
+            budgets: Budgets::of(16 << 30),
             give_back: || GIVEN_BACK.set(GIVEN_BACK.get() + 1),
             // What the processor took is not of the seed.
             used: Used::default,

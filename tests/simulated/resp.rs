@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use nodenomad_gateway::Host;
 use nodenomad_redis::Door;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
@@ -60,7 +61,9 @@ impl Doors {
         let begun = machine.spawn(|node| async move {
             let door = match known {
                 Some(door) => door,
-                None => Door::without_port(node.door_parts(address), chance).await,
+                None => {
+                    Door::without_port(Host::start(node.handle(address), None, chance.fork()), chance).await
+                }
             };
             door.admit(other_end);
             Arc::downgrade(&door)

@@ -320,7 +320,7 @@ async fn lowest_awaited_rises_only_past_answered_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_under_way_are_bounded() {
-    let fake = Fake::new(&["k1", "k2"]); // three leaders, so that no connection's own bound is met first
+    let fake = Fake::new(&["k1", "k2"]);
     let client = fake.client().await;
     for key in ["k0", "k1", "k2"] {
         client.put(key.as_bytes(), "0").await.unwrap();
@@ -329,14 +329,17 @@ async fn writes_under_way_are_bounded() {
     fake.rule(|_, _| Some(Fault::Slow(1_000)));
     let writes = join_all((0..IN_FLIGHT_MAX + 500).map(|n| {
         let client = client.clone();
-        async move { client.put(format!("k{}/{n}", n % 3).as_bytes(), "v").await }
+        async move { client.put(format!("k0/{n}").as_bytes(), "v").await }
     }));
     let look = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        fake.asked().len()
+        let (at_once, begin) = (fake.asked().len(), tokio::time::Instant::now());
+        client.put(b"k1", "v").await.unwrap();
+        assert!(begin.elapsed() < Duration::from_millis(1_100), "another shard's write does not queue");
+        at_once
     };
     let (results, at_once) = tokio::join!(writes, look);
-    assert_eq!(at_once, IN_FLIGHT_MAX);
+    assert!((1..=IN_FLIGHT_MAX).contains(&at_once), "{at_once}");
     assert!(results.iter().all(Result::is_ok));
 }
 

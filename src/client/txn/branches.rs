@@ -137,9 +137,11 @@ impl BranchOperation {
                 kv::put(Database::default(), key, value.clone(), *ttl)
             }
             BranchOperation::Delete { key } => kv::delete(Database::default(), key),
-            BranchOperation::Incr { key, by } => {
-                kv::operation(Database::default(), key, Change::Increment(wire::Increment { by: *by }))
-            }
+            BranchOperation::Incr { key, by } => kv::operation(
+                Database::default(),
+                key,
+                Change::Increment(wire::Increment { by: *by, canonical: false }),
+            ),
         }
     }
 

@@ -206,7 +206,7 @@ impl Client {
         transaction: Transaction,
         mut note: impl FnMut(&Sealed) -> Result<(), E>,
     ) -> Result<Committed, E> {
-        let mut retry = Retry::new(Nature::Write, self.0.timeout);
+        let mut retry = Retry::new(Nature::Write, self.0.write_timeout(|| transaction.encoded_len()));
         loop {
             let sealed = self.0.seal(&mut retry, transaction.clone()).await?;
             note(&sealed)?;

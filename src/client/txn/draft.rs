@@ -266,9 +266,9 @@ pub(super) fn add(key: &Key, before: Option<&Change>, by: i64) -> Result<Change,
         }
         Some(Change::Increment(add)) => {
             let by = add.by.checked_add(by).ok_or_else(|| Cause::SumTooLarge { key: key.to_name() })?;
-            Change::Increment(Increment { by })
+            Change::Increment(Increment { by, canonical: false })
         }
-        _ => Change::Increment(Increment { by }),
+        _ => Change::Increment(Increment { by, canonical: false }),
     })
 }
 
@@ -305,7 +305,7 @@ mod tests {
         let mut draft = Draft::at(Timestamp(9));
         put(&mut draft, "b", "own");
         draft.put(key("c"), Change::Delete(wire::Delete {})).unwrap();
-        draft.put(key("d"), Change::Increment(Increment { by: 2 })).unwrap();
+        draft.put(key("d"), Change::Increment(Increment { by: 2, canonical: false })).unwrap();
         let stored = || vec![row("a", "1"), row("c", "3"), row("d", "4")];
         let two = query("a", "z", Some(2));
         assert_eq!(draft.rows_wanted(&two), Some(3));
@@ -322,7 +322,10 @@ mod tests {
     fn additions_add_up() {
         let name = key("n");
         let once = add(&name, None, 3).unwrap();
-        assert_eq!(add(&name, Some(&once), -1).unwrap(), Change::Increment(Increment { by: 2 }));
+        assert_eq!(
+            add(&name, Some(&once), -1).unwrap(),
+            Change::Increment(Increment { by: 2, canonical: false })
+        );
         let deleted = Change::Delete(wire::Delete {});
         assert_eq!(
             add(&name, Some(&deleted), 3).unwrap(),

@@ -35,9 +35,14 @@ struct CaView {
     fingerprint: String,
     /// PEM.
     certificate: String,
+    /// The same of the gateway CA. Absent if the cluster did not return one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gateway_fingerprint: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gateway_certificate: Option<String>,
 }
 
-/// The authority that the context names, which follows the cluster's.
+/// Prints the cluster CA, which the context names, and then the gateway CA.
 pub async fn print(ui: &Ui, global: &Global) -> Answer {
     let target = global.target()?;
     let client = session::connect(global).await?;
@@ -46,8 +51,26 @@ pub async fn print(ui: &Ui, global: &Global) -> Answer {
         return Err(Failure::new(Exit::No, "this cluster has no certificates")
             .because("it was started --insecure, so its nodes speak no TLS"));
     };
-    let view = CaView { fingerprint: fingerprint(&ca_der), certificate: pem::encode("CERTIFICATE", &ca_der) };
-    ui.show(&view, || view.certificate.clone(), || view.certificate.clone())?;
+    let request = Body::Authority(AuthorityOrder { order: AuthorityOrderKind::AuthorityGateway.into() });
+    let gateway = access::ask(&client, request, String::new)
+        .await
+        .ok()
+        .map(|it| it.ca_der)
+        .filter(|der| !der.is_empty());
+    if gateway.is_none() {
+        ui.warn(
+            "the gateway CA is missing, which clients without Ed25519 need: the meta shard has no leader, or its \
+             leader runs an older release",
+        );
+    }
+    let view = CaView {
+        fingerprint: fingerprint(&ca_der),
+        certificate: pem::encode("CERTIFICATE", &ca_der),
+        gateway_fingerprint: gateway.as_deref().map(fingerprint),
+        gateway_certificate: gateway.map(|der| pem::encode("CERTIFICATE", &der)),
+    };
+    let bundle = || view.certificate.clone() + view.gateway_certificate.as_deref().unwrap_or_default();
+    ui.show(&view, bundle, bundle)?;
     Ok(Exit::Done)
 }
 

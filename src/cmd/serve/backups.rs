@@ -11,9 +11,9 @@ use nodenomad_client::Client;
 use nodenomad_gateway::within;
 use nodenomad_net::chance::Chance;
 use nodenomad_net::identity::Secrets;
-use nodenomad_node::server::{DoorParts, Server};
+use nodenomad_node::server::{NodeHandle, Server};
 
-struct Here(DoorParts);
+struct Here(NodeHandle);
 
 impl Surroundings for Here {
     fn client(&self) -> BoxFuture<'_, Client> {
@@ -34,14 +34,6 @@ impl Surroundings for Here {
 
 /// Has them made as long as the node runs.
 pub fn make(server: &Server) {
-    let parts = server.door_parts();
-    let mut stop = parts.stop.clone();
-    tokio::spawn(async move {
-        tokio::select! {
-            biased;
-            // An error means that the node is gone.
-            _ = stop.wait_for(|stop| *stop) => {}
-            () = scheduled::run(parts.clone(), Here(parts)) => {}
-        }
-    });
+    let node = server.handle();
+    node.until_stopped(scheduled::run(node.clone(), Here(node.clone())));
 }

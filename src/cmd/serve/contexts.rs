@@ -155,6 +155,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let data = folder.path();
         let options = ServerOptions {
+            memory_bytes: None,
             data_dir: data.to_owned(),
             start: Start::Bootstrap { split_at: Vec::new() },
             listen: "127.0.0.1:0".parse().unwrap(),

@@ -15,6 +15,7 @@ use crate::log::LogFormat;
 use crate::serve::interfaces::Interface;
 use crate::serve::settings_file;
 use nodenomad_model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
+use nodenomad_model::memory::LIMIT_MIN_BYTES;
 
 /// Where a node listens unless told.
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7300);
@@ -30,7 +31,7 @@ const ZONE_MAX_BYTES: usize = 64;
 ///
 /// A flag wins over the environment, that over the file of --config, that over the default. The file is TOML
 /// with the names of the flags: `listen = "10.0.0.1:7300"`, `split-at = ["g", "t"]`, `bootstrap = true`; its
-/// `data` is relative to the file, and `~` is home. What says how to begin (bootstrap, or join) is taken from the
+/// paths are relative to the file, and `~` is home. What says how to begin (bootstrap, or join) is taken from the
 /// first of them that says anything about it.
 ///
 /// When ready, it writes DIR/node.json and prints one line. SIGTERM hands leadership over, drains and ends
@@ -86,6 +87,18 @@ pub struct Serve {
     #[arg(long, value_name = "NAME", env = "NODENOMAD_REDIS_USER", hide_env_values = true)]
     pub redis_user: Option<String>,
 
+    /// A PEM certificate chain that gateways present instead of one from the cluster's CAs; reloaded when it changes
+    #[arg(long, value_name = "FILE", env = "NODENOMAD_TLS_CERT", hide_env_values = true)]
+    pub tls_cert: Option<PathBuf>,
+
+    /// The PEM private key of --tls-cert
+    #[arg(long, value_name = "FILE", env = "NODENOMAD_TLS_KEY", hide_env_values = true)]
+    pub tls_key: Option<PathBuf>,
+
+    /// The memory that the node may use, such as 2GiB [default: the limit of its container, or the machine's memory]
+    #[arg(long, value_name = "SIZE", env = "NODENOMAD_MEMORY", hide_env_values = true)]
+    pub memory: Option<String>,
+
     /// Name of what may fail together, such as a rack; replicas are spread over zones
     #[arg(long, value_name = "NAME", env = "NODENOMAD_ZONE", hide_env_values = true)]
     pub zone: Option<String>,
@@ -138,6 +151,9 @@ struct SettingsFile {
     advertise: Option<String>,
     redis: Option<SocketAddr>,
     redis_user: Option<String>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    memory: Option<String>,
     zone: Option<String>,
     weight: Option<u32>,
     split_at: Vec<String>,
@@ -170,6 +186,9 @@ pub struct Decided {
     pub advertise: Option<String>,
     pub redis: Option<SocketAddr>,
     pub redis_user: Option<String>,
+    /// The files of the gateways' certificate and of its key.
+    pub tls: Option<(PathBuf, PathBuf)>,
+    pub memory_bytes: Option<u64>,
     pub zone: String,
     pub weight: u32,
     pub split_at: Vec<Vec<u8>>,
@@ -188,7 +207,9 @@ impl Serve {
         if let Some(path) = &self.config {
             file = settings_file::read(path, &names())?;
             let folder = path.parent().unwrap_or(Path::new(""));
-            file.data = file.data.map(|data| settings_file::place(data, folder)).transpose()?;
+            for path in [&mut file.data, &mut file.tls_cert, &mut file.tls_key] {
+                *path = path.take().map(|path| settings_file::place(path, folder)).transpose()?;
+            }
         }
         // Not every shell replaces the ~ of `--data=~/n1`, and nobody that of a variable.
         let data = self.data.map(|data| settings_file::place(data, Path::new(""))).transpose()?;
@@ -217,6 +238,8 @@ impl Serve {
             advertise: self.advertise.or(file.advertise),
             redis: self.redis.or(file.redis),
             redis_user: self.redis_user.or(file.redis_user),
+            tls: tls_files(self.tls_cert.or(file.tls_cert), self.tls_key.or(file.tls_key))?,
+            memory_bytes: self.memory.or(file.memory).as_deref().map(memory_limit).transpose()?,
             zone: self.zone.or(file.zone).unwrap_or_default(),
             weight: self.weight.or(file.weight).unwrap_or(WEIGHT_DEFAULT),
             split_at: split_at.into_iter().map(String::into_bytes).collect(),
@@ -247,6 +270,10 @@ impl Decided {
                 ))
                 .cure(format!("the same without --insecure, or with --redis 127.0.0.1:{}", redis.port())));
         }
+        if self.insecure && self.tls.is_some() {
+            return Err(Failure::usage("--tls-cert cannot be used with --insecure, which disables TLS")
+                .cure("the same without one of them"));
+        }
         if let Some(wrong) = self.advertise.iter().find(|text| !is_endpoint(text)) {
             return Err(Failure::usage(no_endpoint(wrong)).cure("--advertise HOST:PORT"));
         }
@@ -268,6 +295,31 @@ impl Decided {
                 .because("--split-at goes with --bootstrap only"));
         }
         Ok(())
+    }
+}
+
+fn tls_files(
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+) -> Result<Option<(PathBuf, PathBuf)>, Failure> {
+    match certificate.is_some() == key.is_some() {
+        true => Ok(certificate.zip(key)),
+        false => {
+            Err(Failure::usage("a certificate needs its key")
+                .cure("the same with both --tls-cert and --tls-key"))
+        }
+    }
+}
+
+fn memory_limit(text: &str) -> Result<u64, Failure> {
+    let refused = |cause: String| {
+        Failure::usage(format!("`{text}` cannot be the node's memory limit"))
+            .because(cause)
+            .cure("--memory 2GiB")
+    };
+    match crate::spell::bytes(text).map_err(refused)? {
+        ..LIMIT_MIN_BYTES => Err(refused(format!("a node needs at least {} MiB", LIMIT_MIN_BYTES >> 20))),
+        bytes => Ok(bytes),
     }
 }
 

@@ -7,6 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -19,6 +20,9 @@ use crate::serve::options::{Beginning, Decided, Serve, only_address};
 use crate::serve::{backups, contexts, interfaces};
 use crate::ui::Ui;
 use crate::{log, private_file, session};
+use nodenomad_gateway::Host;
+use nodenomad_gateway::operator_certificate::OperatorCertificate;
+use nodenomad_net::chance::Chance;
 use nodenomad_net::transport::Address;
 use nodenomad_node::disk::{is_newer, lacks_files, lacks_room};
 use nodenomad_node::life::LifeError;
@@ -50,6 +54,7 @@ impl Serve {
             contexts::check_address(&decided, &contexts)?;
         }
         check_directory(&decided)?;
+        let certificate = operator_certificate(&decided)?;
         let mut signals = Signals::listen()?;
         let server = tokio::select! {
             biased;
@@ -57,7 +62,7 @@ impl Serve {
             () = signals.next() => return Ok(Exit::Done),
             started = start(&decided) => started?,
         };
-        open_redis(&decided, &server).await?;
+        open_redis(&decided, &server, &Host::start(server.handle(), certificate, Chance::system())).await?;
         backups::make(&server);
         let ready = server.ready_info();
         let contexts = announce(&ui, &decided, ready)?;
@@ -104,10 +109,19 @@ fn allow_many_files() {
     }
 }
 
+fn operator_certificate(decided: &Decided) -> Result<Option<Arc<OperatorCertificate>>, Failure> {
+    let opened = decided.tls.clone().map(|(certificate, key)| OperatorCertificate::open(certificate, key));
+    opened.transpose().map_err(|error| {
+        Failure::usage("cannot use the TLS certificate for the gateways").caused_by(&error).cure(
+            "the same with a PEM certificate chain in --tls-cert, and its unencrypted PEM key in --tls-key",
+        )
+    })
+}
+
 /// Opens the Redis door, if it was asked for.
-async fn open_redis(decided: &Decided, server: &Server) -> Result<(), Failure> {
+async fn open_redis(decided: &Decided, server: &Server, host: &Host) -> Result<(), Failure> {
     let Some(listen) = decided.redis else { return Ok(()) };
-    let opened = nodenomad_redis::open(listen, decided.redis_user.clone(), server.door_parts()).await;
+    let opened = nodenomad_redis::open(listen, decided.redis_user.clone(), host).await;
     if let Err(error) = opened {
         server.shutdown().await;
         return Err(Failure::usage(format!("cannot open the Redis door at {listen}"))
@@ -180,6 +194,9 @@ fn stopped_by_itself(stopped: &Stopped) -> Failure {
                 "if a copy runs elsewhere, leave it at that; else keep this directory, nomad node remove NODE, and \
                  nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T",
             ),
+        Stopped::Revoked => Failure::new(Exit::Forbidden, "this node's certificate was revoked")
+            .because("the other members no longer accept its key")
+            .cure("nomad node remove NODE --force, then nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T"),
         Stopped::Removed => Failure::new(Exit::Forbidden, "this node was removed from the cluster")
             .because("what it held is on other nodes, and nobody needs its directory any more")
             .cure("nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T, to have this machine back"),
@@ -245,6 +262,7 @@ fn server_options(decided: &Decided) -> ServerOptions {
         zone: decided.zone.clone(),
         weight: decided.weight,
         insecure: decided.insecure,
+        memory_bytes: decided.memory_bytes,
     }
 }
 

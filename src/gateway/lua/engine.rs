@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::interpreter::Interpreter;
+use super::interpreter::{Interpreter, MEMORY_MAX_BYTES};
+use super::library::ROOM_BYTES;
 use super::meter::COMPUTING_MAX;
 use super::source::Script;
 use nodenomad_net::chance::Chance;
@@ -16,6 +17,8 @@ use nodenomad_net::exec::Exec;
 
 /// Scripts that run at a time. Most of them wait for what they read.
 pub const RUNNING_MAX: usize = 16;
+/// The most memory that a running script takes.
+pub const RUNNING_BYTES: usize = MEMORY_MAX_BYTES + ROOM_BYTES;
 
 /// Runs scripts.
 pub struct Engine {
@@ -40,9 +43,11 @@ pub struct Place<'a> {
 }
 
 impl Engine {
-    pub fn new(exec: Exec, chance: Chance) -> Engine {
+    /// An engine that runs as many scripts at a time as fit into `budget_bytes`, and at least one.
+    pub fn new(exec: Exec, chance: Chance, budget_bytes: usize) -> Engine {
+        let places = Semaphore::new((budget_bytes / RUNNING_BYTES).clamp(1, RUNNING_MAX));
         let (idle, running) = (Mutex::default(), Mutex::default());
-        Engine { exec, chance, places: Semaphore::new(RUNNING_MAX), idle, running }
+        Engine { exec, chance, places, idle, running }
     }
 
     /// Waits for a place to run a script in, for this user.
@@ -106,7 +111,10 @@ mod tests {
 
     #[test]
     fn only_so_many_run_and_each_can_be_ended_by_its_user() {
-        let engine = Engine::new(Exec::Threads, Chance::from_seed(1));
+        let engine = Engine::new(Exec::Threads, Chance::from_seed(1), 2 * RUNNING_BYTES - 1);
+        let only = engine.enter("ann").now_or_never();
+        assert!(only.is_some() && engine.enter("ann").now_or_never().is_none());
+        let engine = Engine::new(Exec::Threads, Chance::from_seed(1), usize::MAX);
         let enter = |user| engine.enter(user).now_or_never();
         let mut places: Vec<Place<'_>> = (0..RUNNING_MAX).map(|_| enter("ann").unwrap()).collect();
         assert!(enter("bob").is_none());

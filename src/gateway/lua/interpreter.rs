@@ -201,7 +201,7 @@ unsafe fn start(state: *mut lua_State, context: *mut Context, job: &Job<'_>, end
     // SAFETY: each index names what the lines above it put there, and nothing here is to be dropped.
     unsafe {
         ffi::lua_settop(state, 0);
-        sandbox::open(state, job.keys, job.arguments);
+        sandbox::open(state, context, job.keys, job.arguments);
         natives::push_native(state, context, natives::note_place, 0);
         *ended = push_compiled(state, context, job.script);
         if *ended == Ended::Well {

@@ -229,7 +229,7 @@ unsafe fn push_refusals(state: *mut lua_State, context: *mut Context, reading: O
 /// # Safety
 ///
 /// `state` is an interpreter that was prepared. It may be left by `longjmp`.
-pub unsafe fn open(state: *mut lua_State, keys: &[Bytes], arguments: &[Bytes]) {
+pub unsafe fn open(state: *mut lua_State, context: *mut Context, keys: &[Bytes], arguments: &[Bytes]) {
     // SAFETY: each index names what the lines above it put there.
     unsafe {
         ffi::luaL_checkstack(state, 12, ptr::null());
@@ -250,6 +250,10 @@ pub unsafe fn open(state: *mut lua_State, keys: &[Bytes], arguments: &[Bytes]) {
             let mut number = 0;
             for text in texts {
                 number += 1;
+                // Lua 5.1 hashes only a sample of a long string, so many similar ones take quadratic time.
+                if number % 64 == 0 && (*context).is_over() {
+                    natives::end(state);
+                }
                 stack::push_text(state, text);
                 ffi::lua_rawseti(state, -2, number);
             }

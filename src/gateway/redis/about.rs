@@ -29,12 +29,16 @@ impl Session {
             Ping => words.get(1).map_or(Reply::Status("PONG"), |word| Reply::Bulk(word.clone())),
             Echo => Reply::Bulk(words[1].clone()),
             Time => {
-                let now_ms = self.door.parts.clock.wall_ms();
+                let now_ms = self.door.host.now_ms();
                 let (seconds, micros) = (now_ms / 1000, now_ms % 1000 * 1000);
                 Reply::Array(vec![Reply::bulk(seconds.to_string()), Reply::bulk(micros.to_string())])
             }
             Info => Reply::Text(self.info(&words[1..]).await),
             Client => self.client(words),
+            Config if words.len() == 2 && is(&words[1], "RESETSTAT") => {
+                self.door.statistics.reset(self.door.host.redis_counts());
+                Reply::OK
+            }
             Config => config(words),
             CommandInfo => commands::describe(words),
             Cluster | Readonly => Reply::error(NO_CLUSTER),
@@ -78,7 +82,7 @@ fn config(words: &[Bytes]) -> Reply {
             let found = settings.into_iter().filter(|(name, _)| is_asked(name));
             Reply::Map(found.map(|(name, value)| (Reply::bulk(name), Reply::bulk(value))).collect())
         }
-        b"RESETSTAT" => Reply::OK,
+        b"RESETSTAT" => Reply::error("ERR wrong number of arguments for 'config|resetstat' command"),
         b"HELP" => help("config"),
         b"SET" if words.len() < 4 || !words.len().is_multiple_of(2) => {
             Reply::error("ERR wrong number of arguments for 'config|set' command")

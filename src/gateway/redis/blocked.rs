@@ -6,9 +6,10 @@ use tokio::time::{Instant, timeout_at};
 use super::arguments::is;
 use super::blocking::{Blocking, Patience};
 use super::catalog::find;
-use super::refusals::WRONG_TYPE;
+use super::failures::failed;
+use super::permissions;
 use super::reply::Reply;
-use super::session::{Session, failed};
+use super::session::Session;
 use super::table::{Command, Entry};
 use super::together::{Answers, Job};
 use super::waiting::Wish;
@@ -24,7 +25,8 @@ impl Session {
 
     /// Carries out a command that waits until something comes. Whoever goes meanwhile drops it.
     pub(super) async fn wait_for(&self, entry: &Entry, words: Vec<Bytes>, blocking: Blocking) -> Reply {
-        let (command, mut metadata) = (entry.command, self.door.parts.view.watch());
+        let (command, mut metadata) = (entry.command, self.door.host.access_changes());
+        metadata.mark_unchanged();
         let until = match blocking.patience {
             Patience::Forever => None,
             Patience::For(limit) => Instant::now().checked_add(limit),
@@ -32,21 +34,23 @@ impl Session {
         let waits = async {
             let words = if command == Command::Xread { self.fix_ids(words).await? } else { words };
             let (database, keys) = (self.database, &blocking.keys);
-            let attempt = || async {
-                let job = Job::of(database, command, words.clone());
-                Ok::<_, Error>(match self.door.turns.take(job).await? {
-                    Answers::Done(mut replies) => {
-                        replies.pop().flatten().filter(|told| *told != blocking.nothing())
-                    }
-                    Answers::Changed => None,
-                })
+            let job = self.job(vec![(command, words.clone())]);
+            let attempt = |has_waited: bool| {
+                let (answers, blocking) =
+                    (self.door.turns.take(Job { has_waited, ..job.clone() }), &blocking);
+                async move {
+                    let Answers::Done(mut replies) = answers.await? else { return Ok(None) };
+                    Ok::<_, Error>(replies.pop().flatten().filter(|told| *told != blocking.nothing()))
+                }
             };
             // Mostly there is something, and nobody waits for it.
             if !self.door.waiters.has_line(database, keys)
-                && let Some(reply) = attempt().await?
+                && let Some(reply) = attempt(false).await?
             {
                 return Ok(reply);
             }
+            // The queues of its keys take memory for as long as it waits.
+            self.memory.try_grow(job.overhead_bytes())?;
             let wish = if command == Command::Xread { Wish::Read } else { Wish::Take };
             let place = self.door.waiters.enter(database, keys, wish).await;
             let mut has_waited = false;
@@ -56,16 +60,16 @@ impl Session {
                 }
                 // Others wait for longer: what there is is theirs.
                 if (wish == Wish::Read || place.is_first())
-                    && let Some(reply) = attempt().await?
-                    && !(has_waited && is_replaced(&reply, command, keys))
+                    && let Some(reply) = attempt(has_waited).await?
                 {
                     return Ok(reply);
                 }
+                self.memory.shrink(job.overhead_bytes());
                 let woken = async {
                     loop {
                         tokio::select! {
                             biased;
-                            Ok(()) = metadata.changed() => if !self.is_allowed(entry, &words) {
+                            Ok(()) = metadata.changed() => if !permissions::is_allowed(&self.caller, database, entry, &words) {
                                 break;
                             },
                             () = place.wait() => break,
@@ -101,7 +105,7 @@ impl Session {
             let mut last = last.map(|word| Bytes::from_static(word.as_bytes())).to_vec();
             last[1] = words[at - count].clone();
             let Answers::Done(replies) =
-                self.door.turns.take(Job::of(self.database, Command::Xrevrange, last)).await?
+                self.door.turns.take(self.job(vec![(Command::Xrevrange, last)])).await?
             else {
                 continue;
             };
@@ -109,14 +113,6 @@ impl Session {
         }
         Ok(words)
     }
-}
-
-/// Whether the only key that a command waits for now holds another type. As in Redis, the command keeps waiting. With
-/// several keys, or a destination, the error may be about another key, and is reported.
-fn is_replaced(reply: &Reply, command: Command, keys: &[Bytes]) -> bool {
-    matches!(reply, Reply::Error(error) if error == WRONG_TYPE)
-        && keys.len() == 1
-        && !matches!(command, Command::Blmove | Command::Brpoplpush)
 }
 
 /// The id of the first entry that a reply tells.

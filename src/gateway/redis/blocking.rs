@@ -15,6 +15,7 @@ use super::reply::Reply;
 use super::table::{Command, Does, Entry, Keys};
 use Command::*;
 use nodenomad_client::Error;
+use nodenomad_model::collection::Kind;
 
 const fn entry(name: &'static str, command: Command, arity: i32, keys: Keys) -> Entry {
     Entry { name, command, arity, keys, does: Does::Both }
@@ -91,6 +92,36 @@ impl Blocking {
         let entry = collections::find(&self.words[0]).expect("each of them stands for one of those");
         let reply = keys.carry_out(entry, &self.words).await?;
         Ok(Some(self.shaped(reply)).filter(|reply| !matches!(reply, Reply::Nil | Reply::NilArray)))
+    }
+
+    /// The command without the keys that now hold another type, or `None` if no key is left. A client that is already
+    /// waiting gets no error for such a key.
+    pub async fn without_replaced(&self, keyspace: &mut Keyspace) -> Result<Option<Blocking>, Error> {
+        let name = &self.words[0][..];
+        let wanted = match name {
+            b"xread" => Kind::Stream,
+            b"zmpop" => Kind::SortedSet,
+            _ => Kind::List,
+        };
+        let mut stays = Vec::with_capacity(self.keys.len());
+        for key in &self.keys {
+            stays.push(keyspace.kind(key).await?.is_none_or(|kind| kind == Some(wanted)));
+        }
+        let filtered = |words: &[Bytes]| -> Vec<Bytes> {
+            words.iter().zip(&stays).filter(|(_, stays)| **stays).map(|(word, _)| word.clone()).collect()
+        };
+        let (keys, count) = (filtered(&self.keys), self.keys.len());
+        let words = match name {
+            b"xread" => {
+                let (head, ids) = self.words.split_at(self.words.len() - count);
+                [&head[..head.len() - count], &keys, &filtered(ids)].concat()
+            }
+            b"lmpop" | b"zmpop" => {
+                [&self.words[..1], &[keys.len().to_string().into()], &keys, &self.words[2 + count..]].concat()
+            }
+            _ => self.words.clone(),
+        };
+        Ok((!keys.is_empty()).then_some(Blocking { words, keys, ..*self }))
     }
 
     /// What is answered if nothing comes.

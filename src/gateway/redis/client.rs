@@ -13,6 +13,7 @@ use super::number::integer;
 use super::reply::{Protocol, Reply};
 use super::session::Session;
 use super::strings::SYNTAX;
+use nodenomad_gateway::Need;
 use nodenomad_model::access::Verb;
 
 /// Longest name of a connection or library, in bytes.
@@ -62,7 +63,7 @@ impl Session {
                         "ERR {what} cannot contain spaces, newlines or special characters."
                     ));
                 }
-                self.library[place] = value.clone();
+                self.library[place] = Bytes::copy_from_slice(value);
                 Reply::OK
             }
             (b"NO-EVICT" | b"NO-TOUCH", [is_on]) if is_word(is_on, &["on", "off"]) => Reply::OK,
@@ -100,20 +101,17 @@ impl Session {
             let why = "ERR Client names cannot contain spaces, newlines or special characters.";
             return Reply::error(why);
         }
-        self.name = name.clone();
+        self.name = Bytes::copy_from_slice(name);
         Reply::OK
     }
 
     /// The connections that are meant, of those that concern him: all, if he has this right.
     fn among(&self, filter: &Filter, right: Verb) -> Vec<Arc<Connection>> {
-        let cluster = self.door.parts.view.now();
-        let own = self.who.as_ref().map(|who| &who.user);
-        let user = own.and_then(|name| cluster.access.user(name));
-        let sees_all = !cluster.access.is_enforced() || user.is_some_and(|user| user.rights.allows(right));
+        let sees_all = self.caller.may(Need::Cluster(right));
         let mut all = self.door.connections.all();
         all.retain(|connection| {
             let state = connection.state();
-            let is_own = state.who.as_ref().map(|who| &who.user) == own;
+            let is_own = state.user() == self.caller.name();
             let is_me = connection.number == self.connection.number;
             (sees_all || is_own) && !(is_me && filter.skips_me) && filter.means(connection, &state)
         });
@@ -184,18 +182,25 @@ fn kind_of(state: &State) -> ConnectionKind {
 
 /// What programs expect where nobody has signed in.
 fn user_of(state: &State) -> &str {
-    state.who.as_ref().map_or("default", |who| &who.user)
+    state.user().unwrap_or("default")
 }
 
 /// A connection as programs read it: names and values in one line.
 fn line(connection: &Connection) -> String {
     let state = connection.state();
     let (age, idle) = connection.ages();
-    let flags = if kind_of(&state) == ConnectionKind::Pubsub { "P" } else { "N" };
+    let flags = match (kind_of(&state), state.queued) {
+        (ConnectionKind::Pubsub, _) => "P",
+        (_, Some(_)) => "x",
+        _ => "N",
+    };
+    let (queued, queued_bytes) = state.queued.map_or((-1, 0), |(count, bytes)| (count as i64, bytes));
     let [library, version] = &state.library;
+    // Clients parse every field of Redis. Those about its buffers and event loop have no equivalent, and are constant.
     format!(
-        "id={} addr={} laddr={} name={} age={} idle={} flags={flags} db={} sub={} psub={} cmd={} user={} resp={} \
-         lib-name={} lib-ver={}\n",
+        "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub=0 multi={queued} \
+         qbuf=0 qbuf-free=0 argv-mem=0 multi-mem={queued_bytes} rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={queued_bytes} \
+         events=r cmd={} user={} redir=-1 resp={} lib-name={} lib-ver={}\n",
         connection.number,
         connection.visitor.from,
         connection.visitor.to,
@@ -205,7 +210,7 @@ fn line(connection: &Connection) -> String {
         state.database.number(),
         state.channels,
         state.patterns,
-        connection.last_command().unwrap_or("NULL"),
+        connection.last_command().unwrap_or("NULL").replace(' ', "|"),
         user_of(&state),
         if state.protocol == Protocol::Resp3 { 3 } else { 2 },
         shown(library),

@@ -7,13 +7,14 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
+use super::arguments::is;
 use super::catalog::{all, find};
 use super::collections;
 use super::number::integer;
 use super::reply::Reply;
 use super::syntax::{Argument, parse};
 use super::table::{Command, Does, Entry, Keys};
-use nodenomad_node::redis_counts::CommandKind;
+use nodenomad_gateway::CommandKind;
 
 /// A line of `commands.txt`.
 struct Manual {
@@ -42,12 +43,26 @@ static MANUAL: LazyLock<Vec<Manual>> = LazyLock::new(|| {
     all
 });
 
+/// Names in one `COMMAND INFO` or `COMMAND DOCS`. Each can have a reply of several KiB.
+const NAMED_MAX: usize = 1000;
+
+/// The name of a command, with its subcommand if it has a known one: `client list`.
+pub fn full_name(entry: &'static Entry, words: &[Bytes]) -> &'static str {
+    use Command::*;
+    let has_parts = matches!(entry.command, Client | CommandInfo | Config | Object | Pubsub | Script | Xinfo);
+    let named = |word: &Bytes| parts(entry.name).find(|part| is(word, &part.name[entry.name.len() + 1..]));
+    words.get(1).filter(|_| has_parts).and_then(named).map_or(entry.name, |part| part.name)
+}
+
 /// Answers `COMMAND`.
 pub fn describe(words: &[Bytes]) -> Reply {
     let subject = words.get(1).map(|word| word.to_ascii_uppercase());
     let named = words.get(2..).unwrap_or_default();
     match (subject.as_deref(), named) {
         (None, _) => Reply::Array(all().map(described).collect()),
+        (Some(b"INFO" | b"DOCS"), _) if named.len() > NAMED_MAX => {
+            Reply::error(format!("ERR at most {NAMED_MAX} commands can be described at once"))
+        }
         (Some(b"COUNT"), []) => Reply::Integer(all().count() as i64),
         (Some(b"LIST"), []) => Reply::Array(all().map(|entry| Reply::bulk(entry.name)).collect()),
         (Some(b"INFO"), []) => Reply::Array(all().map(described).collect()),

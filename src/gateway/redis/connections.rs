@@ -13,17 +13,14 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::catalog::all;
 use super::reply::Protocol;
-use super::table::Command;
-use super::visitor::{Visitor, Who};
-use nodenomad_model::access::Directory;
+use super::visitor::Visitor;
+use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::key::Database;
-use nodenomad_node::request_counts::RequestCounts;
 
 /// All that are open.
 pub struct Connections {
-    counts: Arc<RequestCounts>,
+    host: Host,
     last: AtomicU64,
     open: Mutex<BTreeMap<u64, Arc<Connection>>>,
 }
@@ -36,15 +33,17 @@ pub struct Connection {
     began: Instant,
     /// When it sent its last command, in milliseconds since it began, and which.
     last_ms: AtomicU64,
-    last_command: AtomicU64,
+    last_command: Mutex<Option<&'static str>>,
     state: Mutex<State>,
-    end: Notify,
+    /// Notified to end the connection.
+    pub end: Arc<Notify>,
 }
 
 /// What it has become by its own commands.
 #[derive(Clone, Default)]
 pub struct State {
-    pub who: Option<Who>,
+    /// `None` until the session has begun.
+    pub caller: Option<Caller>,
     pub name: Bytes,
     /// The client's library and its version.
     pub library: [Bytes; 2],
@@ -52,14 +51,22 @@ pub struct State {
     pub protocol: Protocol,
     pub channels: usize,
     pub patterns: usize,
+    /// The commands since `MULTI`, and their bytes.
+    pub queued: Option<(usize, usize)>,
+}
+
+impl State {
+    pub fn user(&self) -> Option<&str> {
+        self.caller.as_ref()?.name()
+    }
 }
 
 /// Keeps a connection among the others until it is dropped.
 pub struct Open<'a>(&'a Connections, pub Arc<Connection>);
 
 impl Connections {
-    pub fn new(counts: Arc<RequestCounts>) -> Connections {
-        Connections { counts, last: AtomicU64::new(0), open: Mutex::default() }
+    pub fn new(host: Host) -> Connections {
+        Connections { host, last: AtomicU64::new(0), open: Mutex::default() }
     }
 
     pub fn enter(&self, visitor: Visitor) -> Open<'_> {
@@ -68,12 +75,12 @@ impl Connections {
             visitor,
             began: Instant::now(),
             last_ms: AtomicU64::new(0),
-            last_command: AtomicU64::new(u64::MAX),
+            last_command: Mutex::default(),
             state: Mutex::default(),
-            end: Notify::new(),
+            end: Arc::default(),
         });
         self.open.lock().insert(connection.number, Arc::clone(&connection));
-        self.counts.redis.opened();
+        self.host.redis_counts().opened();
         Open(self, connection)
     }
 
@@ -83,24 +90,22 @@ impl Connections {
     }
 
     /// Ends those of whoever is known no longer.
-    pub fn end_unknown(&self, access: &Directory, now_ms: u64) {
-        for connection in self.all() {
-            connection.end_if_unknown(access, now_ms);
-        }
+    pub fn end_unknown(&self) {
+        self.all().iter().for_each(|connection| connection.end_if_unknown());
     }
 }
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
         self.0.open.lock().remove(&self.1.number);
-        self.0.counts.redis.closed();
+        self.0.host.redis_counts().closed();
     }
 }
 
 impl Connection {
     /// It sends a command.
-    pub fn hear(&self, command: Command) {
-        self.last_command.store(command as u64, Ordering::Relaxed);
+    pub fn hear(&self, command: &'static str) {
+        *self.last_command.lock() = Some(command);
         self.last_ms.store(self.began.elapsed().as_millis() as u64, Ordering::Relaxed);
     }
 
@@ -112,8 +117,7 @@ impl Connection {
 
     /// The name of its last command.
     pub fn last_command(&self) -> Option<&'static str> {
-        let last = self.last_command.load(Ordering::Relaxed);
-        all().find(|entry| entry.command as u64 == last).map(|entry| entry.name)
+        *self.last_command.lock()
     }
 
     pub fn state(&self) -> State {
@@ -124,10 +128,14 @@ impl Connection {
         *self.state.lock() = state;
     }
 
+    pub fn set_queued(&self, queued: Option<(usize, usize)>) {
+        self.state.lock().queued = queued;
+    }
+
     /// Ends it if it is that of somebody who is known no longer.
-    pub fn end_if_unknown(&self, access: &Directory, now_ms: u64) {
-        let is_unknown = self.state.lock().who.as_ref().is_some_and(|who| !who.is_known(access, now_ms));
-        if is_unknown {
+    pub fn end_if_unknown(&self) {
+        let caller = self.state.lock().caller.clone();
+        if caller.is_some_and(|caller| caller.name().is_some() && !caller.is_authenticated()) {
             self.end();
         }
     }

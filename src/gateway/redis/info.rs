@@ -1,35 +1,73 @@
 //! `INFO`: how this node is, in the fields that programs of Redis look for.
 //!
 //! Promises: it says what is so here; what Redis has and we do not is left out, or 0 where programs insist on it.
-//! How many keys a database has is estimated: `DBSIZE` counts them.
+//! The keys of a small database are counted, and those of a large one estimated. `DBSIZE` always counts.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::CONNECTIONS_MAX;
 use super::session::Session;
-use nodenomad_client::{Client, RangeQuery};
+use nodenomad_client::{Error, Snapshot};
+use nodenomad_gateway::{Reads, RedisCounts, usage};
 use nodenomad_model::access::Verb;
-use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_node::process::usage;
+use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
 
 /// The release whose promises are kept, as far as its commands are here.
 pub use nodenomad_resp::REDIS_VERSION;
 /// How long it is told how many keys there are before that is looked at again.
 const KEYS_FRESH: Duration = Duration::from_secs(2);
 
-/// How many keys each database has, as far as it has any.
-pub type KeyCounts = Vec<(Database, u64)>;
+/// Pages of rows that are read of one database. If there are more, the rest is estimated.
+const COUNTED_PAGES: usize = 4;
 
-/// What was found last, and when.
+/// What `INFO` keeps between calls.
 #[derive(Default)]
-pub struct LastCounts(tokio::sync::Mutex<Option<(Instant, KeyCounts)>>);
+pub struct Statistics {
+    /// The last lines of the keyspace section, and when they were computed.
+    keyspace: tokio::sync::Mutex<Option<(Instant, Fields)>>,
+    /// The counters at the last `CONFIG RESETSTAT`. The node's metrics are never reset.
+    baseline: Mutex<[u64; COUNTERS.len()]>,
+}
+
+type Fields = Vec<(String, String)>;
+
+const COUNTERS: [&str; 4] =
+    ["total_connections_received", "total_commands_processed", "rejected_connections", "total_error_replies"];
+
+/// The keys of one database.
+#[derive(Default)]
+struct KeyCounts {
+    keys: u64,
+    expiring: u64,
+    ttl_sum_ms: u128,
+    is_complete: bool,
+}
+
+impl Statistics {
+    pub fn reset(&self, counts: &RedisCounts) {
+        *self.baseline.lock() = counters(counts);
+    }
+
+    fn since_reset(&self, counts: &RedisCounts) -> Fields {
+        let baseline = *self.baseline.lock();
+        let values = counters(counts)
+            .into_iter()
+            .zip(baseline)
+            .map(|(now, then)| now.saturating_sub(then).to_string());
+        COUNTERS.into_iter().map(str::to_owned).zip(values).collect()
+    }
+}
+
+fn counters(counts: &RedisCounts) -> [u64; COUNTERS.len()] {
+    [counts.connections.get(), counts.commands(), counts.turned_away.get(), counts.failed()]
+}
 
 impl Session {
     /// `INFO [section ...]`
@@ -54,7 +92,7 @@ impl Session {
     }
 
     fn sections(&self) -> Vec<(&'static str, Vec<(String, String)>)> {
-        let (door, counts) = (&self.door, &self.door.parts.requests.counts.redis);
+        let (door, counts) = (&self.door, self.door.host.redis_counts());
         let (uptime, used) = (door.opened.elapsed().as_secs(), usage());
         let (resident, peak) = (used.resident_bytes.unwrap_or(0), used.peak_bytes.unwrap_or(0));
         let fields = |fields: &[(&str, String)]| {
@@ -75,14 +113,14 @@ impl Session {
                     ("uptime_in_seconds", number(uptime)),
                     ("uptime_in_days", number(uptime / (24 * 3600))),
                     ("nomad_version", text(env!("CARGO_PKG_VERSION"))),
-                    ("nomad_node", door.parts.node.to_string()),
+                    ("nomad_node", door.host.node().to_string()),
                 ]),
             ),
             (
                 "Clients",
                 fields(&[
                     ("connected_clients", number(counts.open())),
-                    ("maxclients", number(CONNECTIONS_MAX as u64)),
+                    ("maxclients", number(door.host.budgets().gateway_connections as u64)),
                     ("blocked_clients", number(door.waiters.count() as u64)),
                 ]),
             ),
@@ -108,64 +146,71 @@ impl Session {
                     ("aof_rewrite_in_progress", number(0)),
                 ]),
             ),
-            (
-                "Stats",
-                fields(&[
-                    ("total_connections_received", number(counts.connections.get())),
-                    ("total_commands_processed", number(counts.commands())),
-                    ("rejected_connections", number(counts.turned_away.get())),
-                    ("total_error_replies", number(counts.failed())),
-                ]),
-            ),
+            ("Stats", door.statistics.since_reset(counts)),
             ("Replication", fields(&[("role", text("master")), ("connected_slaves", number(0))])),
             ("Cluster", fields(&[("cluster_enabled", number(0))])),
         ]
     }
 
-    /// The databases that he may read, and how many keys they have.
-    async fn keyspace(&self) -> Vec<(String, String)> {
-        let mut last = self.door.key_counts.0.lock().await;
-        if last.as_ref().is_none_or(|(at, _)| at.elapsed() > KEYS_FRESH) {
-            *last = Some((Instant::now(), count(&self.door.client).await));
+    /// A line for each database with keys. Only a user who may read all keys gets them.
+    async fn keyspace(&self) -> Fields {
+        if !self.caller.may_range(Verb::Read, &KeyRange::user()) {
+            return Fields::new();
         }
-        let counts = last.as_ref().map(|(_, counts)| counts.clone()).unwrap_or_default();
-        drop(last);
-        let readable = counts.into_iter().filter(|(database, _)| self.may(Verb::Read, &database.range()));
-        readable
-            .map(|(database, keys)| (format!("db{}", database.number()), format!("keys={keys}")))
-            .collect()
+        let mut last = self.door.statistics.keyspace.lock().await;
+        if last.as_ref().is_none_or(|(at, _)| at.elapsed() > KEYS_FRESH) {
+            // While a shard is unavailable, the section is empty and the others are still shown.
+            let lines = self.count_databases().await.unwrap_or_default();
+            *last = Some((Instant::now(), lines));
+        }
+        last.as_ref().map(|(_, lines)| lines.clone()).unwrap_or_default()
+    }
+
+    async fn count_databases(&self) -> Result<Fields, Error> {
+        let snapshot = self.caller.client(Reads::ForCaller).fresh_snapshot().await?;
+        let databases: Vec<Database> = (0..Database::COUNT).filter_map(Database::new).collect();
+        let counted = join_all(databases.iter().map(|database| count(&snapshot, *database))).await;
+        let counted = databases.into_iter().zip(counted.into_iter().collect::<Result<Vec<_>, _>>()?);
+        let used: Vec<_> = counted.filter(|(_, counts)| counts.keys > 0).collect();
+        let large: Vec<KeyRange> =
+            used.iter().filter(|(_, it)| !it.is_complete).map(|(database, _)| database.range()).collect();
+        let shards = if large.is_empty() { Vec::new() } else { self.door.host.estimated_keys().await? };
+        let line = |(database, counts): (Database, KeyCounts)| {
+            let estimate = if counts.is_complete { 0 } else { estimate(&database.range(), &large, &shards) };
+            let keys = counts.keys.max(estimate);
+            let average_ms = counts.ttl_sum_ms.checked_div(counts.expiring.into()).unwrap_or(0);
+            let expires = counts.expiring * keys / counts.keys;
+            (
+                format!("db{}", database.number()),
+                format!("keys={keys},expires={expires},avg_ttl={average_ms}"),
+            )
+        };
+        Ok(used.into_iter().map(line).collect())
     }
 }
 
-/// How many keys each database has. What the nodes say of a shard is shared out to the databases that have keys in it.
-async fn count(client: &Client) -> KeyCounts {
-    let databases = (0..Database::COUNT).filter_map(Database::new);
-    let looked = databases.map(|database| async move {
-        let any = RangeQuery { limit: Some(1), ..RangeQuery::new(database.range()) };
-        // Where that is not known now, nothing is told of it.
-        let found = client.database(database).range(any).try_next().await;
-        found.ok().flatten().map(|_| database)
-    });
-    let used: Vec<Database> = join_all(looked).await.into_iter().flatten().collect();
-    let mut counts: KeyCounts = used.iter().map(|database| (*database, 0)).collect();
-    let Ok(status) = client.status().await else { return counts };
-    let mut seen = BTreeSet::new();
-    for replica in status.nodes.iter().flat_map(|node| &node.replicas) {
-        if replica.shard == ShardId::META.0 || !seen.insert(replica.shard) {
-            continue;
+/// Counts the first keys of a database.
+async fn count(snapshot: &Snapshot, database: Database) -> Result<KeyCounts, Error> {
+    let (mut pages, mut counts) = (snapshot.stored(database.range(), Timestamp::MAX), KeyCounts::default());
+    for _ in 0..=COUNTED_PAGES {
+        let Some(rows) = pages.try_next().await? else {
+            return Ok(KeyCounts { is_complete: true, ..counts });
+        };
+        for row in rows.iter().filter(|row| row.kind != RowKind::Page) {
+            counts.keys += 1;
+            counts.expiring += u64::from(row.expires_at_ms.is_some());
+            counts.ttl_sum_ms +=
+                u128::from(row.expires_at_ms.unwrap_or(0).saturating_sub(snapshot.at().ms()));
         }
-        let end = Key::from_internal(replica.end.clone()).ok();
-        let Ok(start) = Key::from_internal(replica.start.clone()) else { continue };
-        let range = KeyRange::new(start, end);
-        let is_here =
-            |(database, _): &&mut (Database, u64)| !database.range().intersection(&range).is_empty();
-        let mut here: Vec<_> = counts.iter_mut().filter(is_here).collect();
-        let count = here.len() as u64;
-        here.iter_mut().for_each(|(_, keys)| *keys += replica.keys / count);
     }
-    // There is at least the one that was found.
-    counts.iter_mut().for_each(|(_, keys)| *keys = (*keys).max(1));
-    counts
+    Ok(counts)
+}
+
+/// The rows of one large database, if the rows of each shard are spread evenly over the large databases in it.
+fn estimate(database: &KeyRange, large: &[KeyRange], shards: &[(KeyRange, u64)]) -> u64 {
+    let overlaps = |shard: &KeyRange, range: &KeyRange| !shard.intersection(range).is_empty();
+    let own = shards.iter().filter(|(shard, _)| overlaps(shard, database));
+    own.map(|(shard, rows)| rows / large.iter().filter(|range| overlaps(shard, range)).count() as u64).sum()
 }
 
 /// As Redis writes sizes.

@@ -3,7 +3,7 @@
 //! A key holds a string or a collection. Of a collection its row has the head ([`nodenomad_model::collection`]) and then the
 //! *generation*, eight bytes that name this life of it; its pages are rows beside, whose keys have the generation too
 //! ([`Key::page`]). So whatever overwrites, deletes or outlives the row has ended the collection, and pages that are left
-//! belong to nothing: `leavings` removes them.
+//! belong to nothing: [`nodenomad_gateway::pages`] removes them.
 //!
 //! Time stands still in it: it is that of the snapshot. Does not: commit.
 
@@ -14,18 +14,19 @@ use bytes::Bytes;
 
 use super::collections::{self, Moment};
 use super::page_cache::{PageCache, PageName};
+use super::permissions::storable;
 use super::reply::Reply;
 use super::table::{Does, Entry};
+use super::usage::{Allowance, KEY_OVERHEAD_BYTES, Usage};
 use super::view::{Content, Missing, Row, Stop, Unread, View, Written};
-use nodenomad_client::{Cause, Error, Found, Txn};
+use nodenomad_client::{Cause, Error, Found, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn};
+use nodenomad_gateway::pages::Garbage;
 use nodenomad_model::collection::{Kind, PageNumber, may_have_pages};
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::chance::Chance;
 
-/// Bytes that a command reads, or all of one `MULTI`: they wait in memory until the whole answer is there.
-pub const READ_MAX_BYTES: usize = 64 << 20;
 /// Keys that are read at once.
 const READ_AT_ONCE: usize = 64;
 const GENERATION_BYTES: usize = 8;
@@ -40,22 +41,19 @@ pub struct Held {
     pub expires_at_ms: Option<u64>,
 }
 
-/// What a command may read still.
-pub struct Allowance {
-    left_bytes: usize,
-}
-
-/// Something written, and what was there before.
-enum Before {
-    Row(Bytes, Option<Option<Held>>),
-    Page(Key, Option<Option<Bytes>>),
+/// The writes as they were at the mark, for each key that has been written since.
+#[derive(Default)]
+struct Mark {
+    rows: BTreeMap<Bytes, Option<Option<Held>>>,
+    pages: BTreeMap<Key, Option<Option<Bytes>>>,
+    written_bytes: usize,
 }
 
 /// What others are to do once a transaction is committed.
 #[derive(Debug, Default)]
 pub struct Traces {
-    /// Pages of collections that it has replaced, as far as it knows of them.
-    pub left: Vec<KeyRange>,
+    /// Collections with pages that it has overwritten, as far as it knows of them.
+    pub left: Vec<Garbage>,
     /// Collections to which something may have come.
     pub came: Vec<Bytes>,
 }
@@ -73,8 +71,8 @@ pub struct Keyspace {
     unread: Allowance,
     written: BTreeMap<Bytes, Option<Held>>,
     pages: BTreeMap<Key, Option<Bytes>>,
-    /// Since the mark.
-    before: Vec<Before>,
+    mark: Mark,
+    pub usage: Usage,
     /// For generations, and for commands that draw.
     chance: Chance,
     cache: Option<Arc<PageCache>>,
@@ -109,25 +107,6 @@ impl From<Found> for Held {
     }
 }
 
-impl Default for Allowance {
-    fn default() -> Allowance {
-        Allowance { left_bytes: READ_MAX_BYTES }
-    }
-}
-
-impl Allowance {
-    /// Counts what was read.
-    ///
-    /// # Errors
-    ///
-    /// If that is too much.
-    pub fn take(&mut self, bytes: usize) -> Result<(), Error> {
-        let too_much = || Error::Invalid(Cause::TransactionBytes { max: READ_MAX_BYTES });
-        self.left_bytes = self.left_bytes.checked_sub(bytes).ok_or_else(too_much)?;
-        Ok(())
-    }
-}
-
 impl Keyspace {
     /// `ranges`: nothing but these is read.
     pub fn new(txn: Txn, database: Database, ranges: Vec<KeyRange>, chance: Chance) -> Keyspace {
@@ -140,7 +119,8 @@ impl Keyspace {
             unread: Allowance::default(),
             written: BTreeMap::new(),
             pages: BTreeMap::new(),
-            before: Vec::new(),
+            mark: Mark::default(),
+            usage: Usage::default(),
             chance,
             cache: None,
         }
@@ -148,6 +128,10 @@ impl Keyspace {
 
     pub fn with_cache(self, cache: &Arc<PageCache>) -> Keyspace {
         Keyspace { cache: Some(Arc::clone(cache)), ..self }
+    }
+
+    pub fn database(&self) -> Database {
+        self.database
     }
 
     /// What time it is for all commands of this transaction, milliseconds since 1970.
@@ -158,8 +142,7 @@ impl Keyspace {
     /// Reads several keys at once, so that who gets them need not wait for each.
     pub async fn look_up(&mut self, names: &[Bytes]) -> Result<(), Error> {
         let unknown = names.iter().filter(|name| !self.written.contains_key(*name));
-        let keys = unknown.map(|name| self.database.key(name)).collect::<Result<Vec<_>, _>>()?;
-        self.read(keys).await
+        self.read(unknown.filter_map(|name| storable(self.database, name)).collect()).await
     }
 
     async fn read(&mut self, mut keys: Vec<Key>) -> Result<(), Error> {
@@ -168,12 +151,28 @@ impl Keyspace {
         keys.dedup();
         for some in keys.chunks(READ_AT_ONCE) {
             self.now_ms().await?;
-            for (key, found) in self.txn.look_at(some).await? {
-                self.unread.take(found.as_ref().map_or(0, |found| found.value.value.len()))?;
-                self.found.insert(key, found);
-            }
+            let found = self.txn.get_rows(some, &|rows| self.count_read(rows)).await?;
+            self.found.extend(found);
         }
         Ok(())
+    }
+
+    fn count_read(&self, rows: &[Option<Found>]) -> Result<(), Error> {
+        self.unread.take(rows.iter().flatten().map(|row| row.value.value.len()).sum())?;
+        self.usage.retain_rows(rows)
+    }
+
+    /// Fails as soon as the writes exceed a limit of transactions, or the memory that can be reserved. `reply` is that
+    /// of the command that has just run.
+    pub fn check_limits(&self, reply: &Reply) -> Result<(), Error> {
+        let rows = self.written.len() + self.pages.len();
+        if rows > TRANSACTION_KEYS_MAX {
+            return Err(Error::Invalid(Cause::TransactionKeys { max: TRANSACTION_KEYS_MAX }));
+        }
+        if self.usage.written_bytes > TRANSACTION_MAX_BYTES {
+            return Err(Error::Invalid(Cause::TransactionBytes { max: TRANSACTION_MAX_BYTES }));
+        }
+        self.usage.reserve(rows * KEY_OVERHEAD_BYTES + reply.memory_bytes())
     }
 
     pub async fn get(&mut self, name: &Bytes) -> Result<Option<Held>, Error> {
@@ -181,6 +180,12 @@ impl Keyspace {
         let held = self.known(name).unwrap_or_else(|Unread| unreachable!("it was looked up"));
         self.allowance.take(held.as_ref().map_or(0, |held| held.value.len()))?;
         Ok(held)
+    }
+
+    /// `None` if the key is absent, and `Some(None)` if it holds a string.
+    pub async fn kind(&mut self, name: &Bytes) -> Result<Option<Option<Kind>>, Error> {
+        self.look_up(std::slice::from_ref(name)).await?;
+        Ok(self.known(name).ok().flatten().map(|held| held.collection().map(|(kind, _)| kind)))
     }
 
     pub async fn exists(&mut self, name: &Bytes) -> Result<bool, Error> {
@@ -198,7 +203,7 @@ impl Keyspace {
         if let Some(own) = self.written.get(name) {
             return Ok(own.clone());
         }
-        let key = self.database.key(name).map_err(|_| Unread)?;
+        let Some(key) = storable(self.database, name) else { return Ok(None) };
         self.found.get(&key).map(|found| found.clone().map(Held::from)).ok_or(Unread)
     }
 
@@ -215,7 +220,7 @@ impl Keyspace {
     /// When a key was written last that this transaction has not changed yet.
     pub async fn stamp(&mut self, name: &Bytes) -> Result<Option<Timestamp>, Error> {
         self.look_up(std::slice::from_ref(name)).await?;
-        let found = self.found.get(&self.database.key(name)?).and_then(Option::as_ref);
+        let found = storable(self.database, name).and_then(|key| self.found.get(&key)?.as_ref());
         Ok(found.map(|found| found.value.stamp))
     }
 
@@ -228,13 +233,19 @@ impl Keyspace {
     }
 
     fn write_row(&mut self, name: &Bytes, held: Option<Held>) {
+        let bytes = |held: &Option<Held>| name.len() + held.as_ref().map_or(0, |held| held.value.len());
+        self.usage.written_bytes += bytes(&held);
         let before = self.written.insert(name.clone(), held);
-        self.before.push(Before::Row(name.clone(), before));
+        self.usage.written_bytes -= before.as_ref().map_or(0, bytes);
+        self.mark.rows.entry(name.clone()).or_insert(before);
     }
 
     fn write_page(&mut self, key: Key, page: Option<Bytes>) {
+        let bytes = |page: &Option<Bytes>| key.name().len() + page.as_ref().map_or(0, Bytes::len);
+        self.usage.written_bytes += bytes(&page);
         let before = self.pages.insert(key.clone(), page);
-        self.before.push(Before::Page(key, before));
+        self.usage.written_bytes -= before.as_ref().map_or(0, bytes);
+        self.mark.pages.entry(key).or_insert(before);
     }
 
     /// Has another key hold the same. Takes as long as the collection is large, if it is one.
@@ -304,8 +315,9 @@ impl Keyspace {
             let name = (key.clone(), head.value.stamp);
             match cache.get(&name) {
                 Some(page) => {
-                    self.unread.take(page.value.value.len())?;
-                    self.found.insert(name.0, Some(page));
+                    let row = Some(page);
+                    self.count_read(std::slice::from_ref(&row))?;
+                    self.found.insert(name.0, row);
                 }
                 None => unknown.push(name),
             }
@@ -329,19 +341,22 @@ impl Keyspace {
 
     /// What is written from here on can be undone.
     pub fn mark(&mut self) {
-        self.before.clear();
+        self.mark = Mark { written_bytes: self.usage.written_bytes, ..Mark::default() };
     }
 
     /// Forgets what was written since the mark.
     pub fn undo(&mut self) {
-        for before in self.before.drain(..).rev() {
-            match before {
-                Before::Row(name, Some(held)) => _ = self.written.insert(name, held),
-                Before::Row(name, None) => _ = self.written.remove(&name),
-                Before::Page(key, Some(page)) => _ = self.pages.insert(key, page),
-                Before::Page(key, None) => _ = self.pages.remove(&key),
+        fn restore<K: Ord, V>(map: &mut BTreeMap<K, V>, marked: &mut BTreeMap<K, Option<V>>) {
+            for (key, value) in std::mem::take(marked) {
+                match value {
+                    Some(value) => map.insert(key, value),
+                    None => map.remove(&key),
+                };
             }
         }
+        restore(&mut self.written, &mut self.mark.rows);
+        restore(&mut self.pages, &mut self.mark.pages);
+        self.usage.written_bytes = self.mark.written_bytes;
     }
 
     /// Hands everything written to the transaction.
@@ -349,12 +364,13 @@ impl Keyspace {
         let (mut left, mut came) = (Vec::new(), Vec::new());
         for (name, held) in &self.written {
             let key = self.database.key(name)?;
+            // The shard's leader collects the pages of a collection that is deleted.
             if let Some(old) = self.found.get(&key).cloned().flatten().map(Held::from)
                 && let (Some(generation), Some((_, head))) = (old.generation(), old.collection())
-                && held.as_ref().and_then(Held::generation) != Some(generation)
+                && held.as_ref().is_some_and(|held| held.generation() != Some(generation))
                 && may_have_pages(&head)
             {
-                left.push(key.pages(generation));
+                left.push(Garbage { owner: key.clone(), generation });
             }
             let Some(Held { value, kind, expires_at_ms }) = held else {
                 self.txn.remove(key)?;

@@ -2,7 +2,7 @@
 //!
 //! | about | files |
 //! |---|---|
-//! | words for mistakes | [`refusals`] |
+//! | error replies | [`refusals`] for mistakes; `failures` for what the cluster could not do |
 //! | bytes on the wire | [`request`], [`reply`]; [`number`] is as Redis reads and writes it |
 //! | which commands there are | [`table`] |
 //! | what they do to keys | [`keyspace`] is what they see; [`strings`], [`keys`]; [`short`] for single keys without a transaction |
@@ -10,11 +10,11 @@
 //! | one command in a transaction | [`single`] |
 //! | several commands at one moment | [`together`]; [`turns`] for keys that many want; [`pipeline`] |
 //! | waiting for something to come | [`blocking`] says for what, [`waiting`] who is next; `blocked` |
-//! | what collections have left | `leavings` |
+//! | permissions and memory | [`permissions`]; [`usage`] estimates what a transaction takes |
 //! | scripts in Lua | [`script`], and `for_scripts` what a connection has to do with them |
 //! | going through all keys | [`scan`] |
 //! | who has come, and who else is there | [`visitor`], [`connections`] |
-//! | one connection | [`session`]; how it begins, with TLS or without: `welcome`, `stream`; who is there: `sign_in` |
+//! | one connection | [`session`]; how it begins, with TLS or without: `welcome`, `stream`; its loop and buffers: `exchange`, `output`; who is there: `sign_in` |
 //! | what it may do beside single commands | `MULTI` and `WATCH`: [`multi`]; messages: `listening` |
 //! | what it asks about itself, others and the server | `client`, `info`, `about`; `commands` with [`syntax`] |
 //! | a real Redis, to take over what it holds | [`elsewhere`]; [`import`] for its collections |
@@ -22,7 +22,7 @@
 //! A command on one key is one read or write of the cluster; any other is a transaction over whatever keys it
 //! names. `MULTI` is one, too: all its commands happen at one moment.
 //!
-//! What is different from Redis: nothing is evicted; keys that begin with `_/`, and the empty one, cannot be used. A
+//! What is different from Redis: nothing is evicted; the empty key, and in database 0 keys that begin with `_/`, cannot be written. A
 //! write of which nobody knows how it came out is answered `UNCERTAIN`, and the connection stays, since most clients
 //! would send it again if it broke.
 //!
@@ -34,6 +34,8 @@
 pub use nodenomad_resp::{number, reply, request};
 
 pub mod refusals;
+mod failures;
+pub mod usage;
 pub mod table;
 pub mod view;
 pub mod arguments;
@@ -44,10 +46,13 @@ pub mod sorted_sets;
 pub mod streams;
 pub mod encoding;
 pub mod collections;
+pub mod permissions;
 pub mod page_cache;
 pub mod keyspace;
 pub mod blocking;
 pub mod catalog;
+pub mod syntax;
+mod commands;
 pub mod strings;
 pub mod keys;
 pub mod short;
@@ -56,15 +61,12 @@ pub mod single;
 pub mod script;
 pub mod together;
 pub mod waiting;
-mod leavings;
 pub mod turns;
 pub mod visitor;
 pub mod connections;
 pub mod session;
 mod sign_in;
 pub mod multi;
-pub mod syntax;
-mod commands;
 mod client;
 mod info;
 mod about;
@@ -72,7 +74,7 @@ mod listening;
 mod blocked;
 mod for_scripts;
 pub mod pipeline;
-pub mod read_ahead;
+mod output;
 mod stream;
 mod exchange;
 mod welcome;
@@ -89,17 +91,14 @@ use tokio::io::{BufStream, DuplexStream};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use nodenomad_client::Client;
-use nodenomad_gateway::tls::Tls;
-use nodenomad_gateway::within;
+use nodenomad_gateway::Host;
 use nodenomad_net::chance::Chance;
-use nodenomad_net::listener::{Arrival, ConnectionLimits, Listener, Place};
-use nodenomad_node::server::DoorParts;
+use nodenomad_net::listener::{Arrival, Listener, Place};
 
 use connections::Connections;
 use exchange::Ended;
-pub use exchange::SIGN_IN_LIMIT;
-use info::LastCounts;
+pub use exchange::{READ_AHEAD_MAX_BYTES, SIGN_IN_LIMIT, STALLED_INPUT_LIMIT};
+use info::Statistics;
 use reply::{Protocol, Reply};
 use scan::Cursors;
 use script::Interpreters;
@@ -109,27 +108,20 @@ use turns::Turns;
 use visitor::Visitor;
 use waiting::Waiters;
 
-/// Connections at once.
-pub const CONNECTIONS_MAX: usize = 12_000;
-/// Of these, from one address.
-pub const CONNECTIONS_PER_ADDRESS_MAX: usize = CONNECTIONS_MAX / 6 * 5;
 /// How often the port is tried again.
 const BIND_EVERY: Duration = Duration::from_secs(1);
 
 /// One open door.
 pub struct Door {
-    client: Client,
+    host: Host,
     turns: Arc<Turns>,
     waiters: Arc<Waiters>,
     interpreters: Arc<Interpreters>,
-    parts: DoorParts,
-    tls: Tls,
     /// Whom somebody on this machine is taken for who has not said who he is; `None`: nobody.
     guest: Option<String>,
     cursors: Cursors,
     connections: Connections,
-    read_ahead: read_ahead::Budget,
-    key_counts: LastCounts,
+    statistics: Statistics,
     opened: Instant,
     address: SocketAddr,
 }
@@ -140,92 +132,72 @@ pub struct Door {
 /// # Errors
 ///
 /// If there can be none at this address.
-pub async fn open(listen: SocketAddr, guest: Option<String>, parts: DoorParts) -> io::Result<()> {
-    if parts.insecure && !listen.ip().is_loopback() {
+pub async fn open(listen: SocketAddr, guest: Option<String>, host: &Host) -> io::Result<()> {
+    if host.is_insecure() && !listen.ip().is_loopback() {
         let what = "a cluster without identities has no TLS either: only a loopback address will do";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
     }
-    let bound = match bind(listen).await {
+    let bound = match host.listen(listen).await {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             tracing::warn!(%listen, "the Redis door opens once nobody else has its port");
             None
         }
         bound => Some(bound?),
     };
-    let (exec, mut stop) = (parts.exec, parts.stop.clone());
-    exec.spawn(async move {
-        let serve = async {
-            let listener = match bound {
-                Some(listener) => listener,
-                None => wait_for_port(listen).await,
-            };
-            let address = listener.address().unwrap_or(listen);
-            let door = Door::new(parts, guest, address, Chance::system()).await;
-            door.parts.requests.counts.redis.begin(found_at(address, &door.parts.quic));
-            tracing::info!(%address, "the Redis door is open");
-            tokio::join!(accept(&door, listener), door.look_after());
+    let own = host.clone();
+    host.until_stopped(async move {
+        let listener = match bound {
+            Some(listener) => listener,
+            None => wait_for_port(&own, listen).await,
         };
-        tokio::select! {
-            biased;
-            // An error means that the node is gone.
-            _ = stop.wait_for(|stop| *stop) => {}
-            () = serve => {}
-        }
+        let address = listener.address().unwrap_or(listen);
+        let door = Door::new(own, guest, address, Chance::system()).await;
+        door.host.redis_counts().begin(found_at(address, door.host.address()));
+        tracing::info!(%address, "the Redis door is open");
+        tokio::join!(accept(&door, listener), door.look_after());
     });
     Ok(())
 }
 
 impl Door {
-    async fn new(parts: DoorParts, guest: Option<String>, address: SocketAddr, chance: Chance) -> Arc<Door> {
-        let (exec, client) = (parts.exec, within::connect(&parts, "Redis", &chance).await);
-        let waiters = Waiters::new(Arc::clone(&parts.requests.messages), exec);
+    async fn new(host: Host, guest: Option<String>, address: SocketAddr, chance: Chance) -> Arc<Door> {
+        host.ready().await;
+        let (exec, waiters) = (host.exec(), Waiters::new(host.clone()));
         Arc::new(Door {
-            turns: Turns::new(client.clone(), Arc::clone(&waiters), exec, chance.fork()),
+            turns: Turns::new(Arc::clone(&waiters), exec, chance.fork()),
             waiters,
-            interpreters: Interpreters::new(client.clone(), exec, chance.fork()),
-            client,
-            tls: Tls::new(&parts),
+            interpreters: Interpreters::new(exec, chance.fork(), host.budgets().gateway_scripts as usize),
             guest,
-            cursors: Cursors::new(parts.node),
-            connections: Connections::new(Arc::clone(&parts.requests.counts)),
-            read_ahead: read_ahead::Budget::default(),
-            key_counts: LastCounts::default(),
+            cursors: Cursors::new(host.node()),
+            connections: Connections::new(host.clone()),
+            statistics: Statistics::default(),
             opened: Instant::now(),
             address,
-            parts,
+            host,
         })
     }
 
     /// One that only [`Door::admit`] leads to, as long as the node runs.
-    pub async fn without_port(parts: DoorParts, chance: Chance) -> Arc<Door> {
-        let (exec, mut stop) = (parts.exec, parts.stop.clone());
-        let door = Door::new(parts, None, (Ipv4Addr::LOCALHOST, 0).into(), chance).await;
+    pub async fn without_port(host: Host, chance: Chance) -> Arc<Door> {
+        let door = Door::new(host, None, (Ipv4Addr::LOCALHOST, 0).into(), chance).await;
         let kept = Arc::clone(&door);
-        exec.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = stop.wait_for(|stop| *stop) => {}
-                () = kept.look_after() => {}
-            }
-        });
+        door.host.until_stopped(async move { kept.look_after().await });
         door
     }
 
     /// Answers somebody on this machine who comes through memory.
     pub fn admit(self: &Arc<Door>, pipe: DuplexStream) {
-        let stream = Stream::Layered(Box::new(BufStream::new(pipe)));
-        let visitor = Visitor { from: self.address, to: self.address, certificate: None };
-        self.parts.exec.spawn(answer(Arc::clone(self), stream, visitor));
+        let (door, address) = (Arc::clone(self), self.address);
+        self.host.exec().spawn(async move {
+            let caller = door.host.anonymous(address, address, None).await;
+            let stream = Stream::Layered(Box::new(BufStream::new(pipe)));
+            answer(door, stream, Visitor { from: address, to: address, caller }).await;
+        });
     }
 
     /// What there is to do besides answering.
     async fn look_after(self: &Arc<Door>) {
-        tokio::join!(
-            end_unknown(self),
-            self.waiters.hear(),
-            self.waiters.look_now_and_then(&self.client),
-            leavings::look_now_and_then(self)
-        );
+        tokio::join!(end_unknown(self), self.waiters.hear(), self.waiters.look_now_and_then());
     }
 }
 
@@ -237,15 +209,10 @@ fn found_at(address: SocketAddr, quic: &str) -> String {
     }
 }
 
-async fn bind(listen: SocketAddr) -> io::Result<Listener> {
-    let limits = ConnectionLimits { all: CONNECTIONS_MAX, per_address: CONNECTIONS_PER_ADDRESS_MAX };
-    Listener::bind(listen, limits).await
-}
-
-async fn wait_for_port(listen: SocketAddr) -> Listener {
+async fn wait_for_port(host: &Host, listen: SocketAddr) -> Listener {
     loop {
         tokio::time::sleep(BIND_EVERY).await;
-        if let Ok(listener) = bind(listen).await {
+        if let Ok(listener) = host.listen(listen).await {
             return listener;
         }
     }
@@ -255,10 +222,10 @@ async fn accept(door: &Arc<Door>, listener: Listener) {
     loop {
         match listener.accept().await {
             Arrival::Admitted(stream, place) => {
-                drop(door.parts.exec.spawn(converse(Arc::clone(door), stream, place)));
+                drop(door.host.exec().spawn(converse(Arc::clone(door), stream, place)));
             }
             Arrival::TurnedAway(stream) => {
-                door.parts.requests.counts.redis.turned_away.inc();
+                door.host.redis_counts().turned_away.inc();
                 let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
             }
         }
@@ -268,9 +235,9 @@ async fn accept(door: &Arc<Door>, listener: Listener) {
 /// Ends the connections of those who are known no longer, as soon as that is so.
 async fn end_unknown(door: &Door) {
     // It tells of each change, and of credentials whose time is over.
-    let mut known = door.parts.known.clone();
+    let mut known = door.host.access_changes();
     while known.changed().await.is_ok() {
-        door.connections.end_unknown(&door.parts.view.now().access, door.parts.clock.wall_ms());
+        door.connections.end_unknown();
     }
 }
 
@@ -282,7 +249,7 @@ async fn converse(door: Arc<Door>, stream: TcpStream, _place: Place) {
     match Box::pin(welcome::welcome(&door, stream)).await {
         Ok((stream, visitor)) => answer(door, stream, visitor).await,
         Err(error) => {
-            door.parts.requests.counts.redis.turned_away.inc();
+            door.host.redis_counts().turned_away.inc();
             tracing::debug!(%error, "a connection at the Redis door did not begin");
         }
     }
@@ -294,7 +261,7 @@ async fn answer(door: Arc<Door>, mut stream: Stream, visitor: Visitor) {
     let mut session = Session::new(Arc::clone(&door), Arc::clone(&open.1));
     let ended = tokio::select! {
         biased;
-        ended = exchange::run(&mut session, &mut stream, &door.read_ahead) => ended,
+        ended = exchange::run(&mut session, &mut stream) => ended,
         // By somebody else, in the middle of whatever it does.
         () = open.1.ended() => return,
     };

@@ -1,78 +1,72 @@
-//! Commands that came without waiting for the replies of those before.
+//! Batches of pipelined commands.
 //!
-//! One after the other each would wait for a disk on a majority of nodes. So those about keys that have come together
-//! are carried out together, as a `MULTI` is, and each is answered by itself.
+//! Executed one after the other, each write would wait for the disks of a majority. So commands on keys that arrive
+//! together run in one transaction, as in `MULTI`, and each gets its own reply.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::blocking::Blocking;
 use super::catalog::find;
-use super::session::{Next, Pipeline, Session, failed};
+use super::failures::failed;
+use super::session::{Answer, Session};
 use super::table::{Command, Does, Entry};
-use super::together::{Answers, Job};
-use nodenomad_client::Error;
-use nodenomad_node::redis_counts::CommandKind;
+use super::together::Answers;
+use super::turns::may_concern_one_job;
+use nodenomad_gateway::CommandKind;
 
-/// Commands that wait for others to come, and the bytes of their words.
+/// The commands in one batch, and the bytes of their words.
 pub const WAITING_MAX: usize = 256;
 pub const WAITING_MAX_BYTES: usize = 1 << 20;
 
+/// Commands that have arrived and are not executed yet.
+#[derive(Default)]
+pub struct Batch {
+    pub commands: Vec<(Command, Vec<Bytes>)>,
+    bytes: usize,
+}
+
+impl Batch {
+    pub fn push(&mut self, command: Command, words: Vec<Bytes>) {
+        self.bytes += words.iter().map(Bytes::len).sum::<usize>();
+        self.commands.push((command, words));
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.commands.len() >= WAITING_MAX || self.bytes >= WAITING_MAX_BYTES
+    }
+}
+
 impl Session {
-    /// Takes a command. Its reply may wait for those that have come with it, until [`Session::settle`].
-    pub async fn take(&mut self, words: Vec<Bytes>, out: &mut BytesMut) -> Next {
-        let Some(command) = self.may_wait(&words) else {
-            self.settle(out).await;
-            return self.answer(words, out).await;
-        };
-        let waiting = &mut self.pipeline;
-        waiting.bytes += words.iter().map(Bytes::len).sum::<usize>();
-        waiting.commands.push((command, words));
-        if waiting.commands.len() >= WAITING_MAX || waiting.bytes >= WAITING_MAX_BYTES {
-            self.settle(out).await;
-        }
-        Next::GoOn
-    }
-
-    /// Carries out what has come.
-    pub async fn settle(&mut self, out: &mut BytesMut) {
-        if !self.pipeline.commands.is_empty() {
-            // Of those who are silent each would have the room that this takes.
-            Box::pin(self.carry_out_all(out)).await;
-        }
-    }
-
-    async fn carry_out_all(&mut self, out: &mut BytesMut) {
-        let Pipeline { commands, .. } = std::mem::take(&mut self.pipeline);
-        let begin = Instant::now();
-        if commands.len() > 1 {
-            let job = Job { database: self.database, commands: commands.clone(), ..Job::default() };
-            let replies = match self.door.turns.take(job).await {
-                Ok(Answers::Done(replies)) => replies,
-                // Together they are too much.
-                Ok(Answers::Changed) | Err(Error::Invalid(_)) => Vec::new(),
-                Err(error) => vec![Some(failed(&error)); commands.len()],
-            };
-            if !replies.is_empty() {
-                for (reply, (_, words)) in replies.iter().flatten().zip(&commands) {
-                    let kind = find(&words[0]).map_or(CommandKind::Other, Entry::kind);
-                    self.send(reply, kind, begin, out);
-                }
-                return;
-            }
-        }
-        for (_, words) in commands {
-            self.answer(words, out).await;
-        }
-    }
-
-    /// The command, if it is about keys and nothing but them.
-    fn may_wait(&self, words: &[Bytes]) -> Option<Command> {
+    /// The command, if it can join a batch: it is allowed, and concerns only keys.
+    pub fn batchable(&self, words: &[Bytes]) -> Option<Command> {
         let is_plain = self.queue.is_none() && self.watched.is_empty();
-        let entry = is_plain.then(|| self.judge(words).ok()).flatten()?;
+        let entry = find(&words[0]).filter(|entry| is_plain && entry.takes(words.len()))?;
         let is_about_keys = entry.does != Does::Nothing
             && entry.command != Command::Watch
             && Blocking::of(entry, words).is_none();
-        is_about_keys.then_some(entry.command)
+        (is_about_keys && self.is_allowed(entry, words)).then_some(entry.command)
+    }
+
+    /// Executes a batch in one transaction. Returns `None` if its commands must be executed one by one.
+    pub async fn answer_batch(&self, batch: &Batch) -> Option<Vec<Answer>> {
+        let (began, [_, .., (_, last)]) = (Instant::now(), &batch.commands[..]) else { return None };
+        self.connection.hear(find(&last[0])?.name);
+        // The batch does not wait for memory, because single commands may need none.
+        let replies = match self.door.turns.try_once(self.job(batch.commands.clone())).await {
+            Ok(Answers::Done(replies)) => replies,
+            Err(error) if !may_concern_one_job(&error) => vec![Some(failed(&error)); batch.commands.len()],
+            Ok(Answers::Changed) | Err(_) => return None,
+        };
+        let kinds =
+            batch.commands.iter().map(|(_, words)| find(&words[0]).map_or(CommandKind::Other, Entry::kind));
+        Some(
+            replies
+                .into_iter()
+                .flatten()
+                .zip(kinds)
+                .map(|(reply, kind)| Answer { reply, kind, began })
+                .collect(),
+        )
     }
 }

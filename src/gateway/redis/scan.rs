@@ -8,14 +8,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::future::ready;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
-use super::keyspace::Allowance;
 use super::number::integer;
 use super::reply::Reply;
 use super::strings::{NO_INTEGER, SYNTAX};
+use super::usage::{Allowance, KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use nodenomad_client::{Client, Error, Listed, RangeQuery, Txn};
+use nodenomad_gateway::memory::Reservation;
 use nodenomad_model::collection::Kind;
 use nodenomad_model::glob;
 use nodenomad_model::id::NodeId;
@@ -23,6 +26,8 @@ use nodenomad_model::key::{Database, Key, KeyRange};
 
 /// Scans under way that are remembered; the oldest goes first.
 pub const CURSORS_MAX: usize = 16_384;
+/// The keys at which they continue.
+pub const CURSORS_MAX_BYTES: usize = 8 << 20;
 /// Keys that one call looks at, at most.
 pub const COUNT_MAX: u64 = 10_000;
 const COUNT_USUAL: u64 = 10;
@@ -34,7 +39,14 @@ const NODE_SHIFT: u32 = 40;
 /// Where scans go on.
 pub struct Cursors {
     node: NodeId,
-    kept: Mutex<(u64, BTreeMap<u64, Key>)>,
+    kept: Mutex<Kept>,
+}
+
+#[derive(Default)]
+struct Kept {
+    last: u64,
+    positions: BTreeMap<u64, Key>,
+    bytes: usize,
 }
 
 impl Cursors {
@@ -44,18 +56,18 @@ impl Cursors {
 
     fn keep(&self, next: Key) -> u64 {
         let mut kept = self.kept.lock();
-        let (last, positions) = &mut *kept;
-        *last += 1;
-        let cursor = (self.node.0 << NODE_SHIFT) + *last;
-        positions.insert(cursor, next);
-        if positions.len() > CURSORS_MAX {
-            positions.pop_first();
+        kept.last += 1;
+        kept.bytes += next.name().len();
+        let cursor = (self.node.0 << NODE_SHIFT) + kept.last;
+        kept.positions.insert(cursor, next);
+        while kept.positions.len() > CURSORS_MAX || kept.bytes > CURSORS_MAX_BYTES {
+            kept.bytes -= kept.positions.pop_first().map_or(0, |(_, oldest)| oldest.name().len());
         }
         cursor
     }
 
     fn find(&self, cursor: u64) -> Option<Key> {
-        self.kept.lock().1.get(&cursor).cloned()
+        self.kept.lock().positions.get(&cursor).cloned()
     }
 }
 
@@ -91,10 +103,16 @@ impl Scan {
 
     /// The keys that can match.
     pub fn range(&self, database: Database) -> KeyRange {
-        range_of(database, self.pattern.as_deref().unwrap_or(b"*"))
+        glob::range(database, self.pattern.as_deref().unwrap_or(b"*"))
     }
 
-    pub async fn run(&self, client: &Client, range: KeyRange, cursors: &Cursors) -> Result<Reply, Error> {
+    pub async fn run(
+        &self,
+        client: &Client,
+        range: KeyRange,
+        cursors: &Cursors,
+        memory: &Reservation,
+    ) -> Result<Reply, Error> {
         let mut range = range;
         if self.cursor != 0 {
             match cursors.find(self.cursor).filter(|next| range.contains(next)) {
@@ -103,7 +121,7 @@ impl Scan {
             }
         }
         let query = RangeQuery { limit: Some(self.count), ..RangeQuery::new(range.clone()) };
-        let listed: Vec<Listed> = client.keys(query).try_collect().await?;
+        let listed = collect(client.keys(query), memory).await?;
         let next = match listed.last() {
             Some(last) if listed.len() as u64 == self.count => {
                 cursors.keep(range.start.beside(&last.key)?.successor())
@@ -121,23 +139,31 @@ impl Scan {
     }
 }
 
-/// The keys that can match a pattern. None that is the cluster's own.
-pub fn range_of(database: Database, pattern: &[u8]) -> KeyRange {
-    let range = database.with_prefix(&glob::prefix(pattern)).unwrap_or_else(|_| database.range());
-    range.intersection(&database.range())
+/// Lists keys, and reserves memory for the list and for what is made of it.
+async fn collect(
+    mut keys: BoxStream<'_, Result<Listed, Error>>,
+    memory: &Reservation,
+) -> Result<Vec<Listed>, Error> {
+    let (mut listed, allowance) = (Vec::new(), Allowance::default());
+    while let Some(one) = keys.try_next().await? {
+        memory.try_grow(WRITE_COPIES * allowance.take(one.key.len())? + listed.len() * KEY_OVERHEAD_BYTES)?;
+        listed.push(one);
+    }
+    Ok(listed)
 }
 
 /// All keys of a range that match.
-pub async fn keys(client: &Client, range: KeyRange, pattern: &Bytes) -> Result<Reply, Error> {
-    let mut names = client.keys(RangeQuery::new(range));
-    let (mut found, mut allowance) = (Vec::new(), Allowance::default());
-    while let Some(Listed { key: name, .. }) = names.try_next().await? {
-        if glob::matches(pattern, &name) {
-            allowance.take(name.len())?;
-            found.push(Reply::Bulk(name));
-        }
-    }
-    Ok(Reply::Array(found))
+pub async fn keys(
+    client: &Client,
+    range: KeyRange,
+    pattern: &Bytes,
+    memory: &Reservation,
+) -> Result<Reply, Error> {
+    let matching =
+        client.keys(RangeQuery::new(range)).try_filter(|one| ready(glob::matches(pattern, &one.key)));
+    Ok(Reply::Array(
+        collect(matching.boxed(), memory).await?.into_iter().map(|one| Reply::Bulk(one.key)).collect(),
+    ))
 }
 
 /// How many keys there are.
@@ -147,11 +173,11 @@ pub async fn count(client: &Client, range: KeyRange) -> Result<Reply, Error> {
 }
 
 /// Removes all keys, a page at a time: others see it become empty, and what they write meanwhile may stay.
-pub async fn remove_all(client: &Client, range: KeyRange) -> Result<Reply, Error> {
+pub async fn remove_all(client: &Client, range: KeyRange, memory: &Reservation) -> Result<Reply, Error> {
     let mut left = range;
     loop {
         let query = RangeQuery { limit: Some(REMOVED_MAX), ..RangeQuery::new(left.clone()) };
-        let listed: Vec<Listed> = client.keys_and_pages(query).try_collect().await?;
+        let listed = memory.retry(|| collect(client.keys_and_pages(query.clone()), memory)).await?;
         let keys: Vec<Key> = listed.iter().map(|one| left.start.sibling(&one.key)).collect();
         let Some(last) = keys.last() else { return Ok(Reply::OK) };
         left.start = last.successor();
@@ -174,13 +200,16 @@ mod tests {
         assert_eq!(Cursors::new(NodeId(4)).find(first), None);
         let last = (1..=CURSORS_MAX).map(|n| cursors.keep(key(n))).last().unwrap();
         assert_eq!((cursors.find(first), cursors.find(last)), (None, Some(key(CURSORS_MAX))));
+        let long = Key::from_name(&[b'k'; 4096]).unwrap();
+        (0..CURSORS_MAX_BYTES / 4096).for_each(|_| _ = cursors.keep(long.clone()));
+        assert_eq!(cursors.find(last), None);
     }
 
     #[test]
     fn a_pattern_is_looked_for_where_it_can_match() {
         let (usual, other) = (Database::default(), Database::new(3).unwrap());
-        assert_eq!(range_of(usual, b"sess:*"), KeyRange::with_prefix(b"sess:").unwrap());
-        assert_eq!((range_of(usual, b"*"), range_of(other, b"*")), (usual.range(), other.range()));
-        assert!(range_of(usual, b"_/*").is_empty(), "the cluster's own keys are nobody's");
+        assert_eq!(glob::range(usual, b"sess:*"), KeyRange::with_prefix(b"sess:").unwrap());
+        assert_eq!((glob::range(usual, b"*"), glob::range(other, b"*")), (usual.range(), other.range()));
+        assert!(glob::range(usual, b"_/*").is_empty(), "the cluster's own keys are nobody's");
     }
 }

@@ -7,31 +7,30 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use tokio::sync::watch;
+use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::arguments::{is, is_flush_mode};
+use super::arguments::is_flush_mode;
 use super::blocking::Blocking;
 use super::catalog::find;
+use super::commands::full_name;
 use super::connections::{Connection, State};
+use super::failures::failed;
 use super::number::integer;
 use super::reply::{Protocol, Reply};
+use super::request::WORD_OVERHEAD_BYTES;
 use super::scan::Scan;
-use super::strings::{NO_INTEGER, OVERFLOW, SYNTAX, TOO_LONG};
-use super::table::{Command, Does, Entry};
+use super::strings::{NO_INTEGER, SYNTAX};
+use super::table::{Command, Entry};
 use super::together::{Answers, Job};
-use super::visitor::Who;
-use super::{Door, collections, scan, short};
-use nodenomad_client::{Cause, Client, Error};
+use super::{Door, permissions, scan, short};
+use nodenomad_client::{Client, Error};
+use nodenomad_gateway::memory::{Exhausted, Reservation};
+use nodenomad_gateway::{Caller, CommandKind, Reads, Subscription};
 use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Database, Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::glob;
+use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::Refusal;
-use nodenomad_node::audit::{Asker, Outcome};
-use nodenomad_node::messages::Listener;
-use nodenomad_node::meta::view::Cluster;
-use nodenomad_node::redis_counts::CommandKind;
 
 /// Words of an unknown command that are repeated to whoever typed it.
 const WORDS_TOLD: usize = 8;
@@ -46,6 +45,14 @@ pub enum Next {
     Close,
 }
 
+/// A reply, with what is counted of its command.
+pub struct Answer {
+    pub reply: Reply,
+    pub kind: CommandKind,
+    /// When the command was taken up.
+    pub began: Instant,
+}
+
 /// Everything there is about one connection.
 pub struct Session {
     pub(super) door: Arc<Door>,
@@ -55,123 +62,150 @@ pub struct Session {
     pub(super) name: Bytes,
     /// What calls itself the client, and its version.
     pub(super) library: [Bytes; 2],
-    /// `None`: nobody has said who is there.
-    pub(super) who: Option<Who>,
+    pub(super) caller: Caller,
+    /// For the command that is being executed, until its reply is sent.
+    pub(super) memory: Reservation,
+    /// For the queued commands, watched keys and subscriptions.
+    retained: Reservation,
     pub(super) database: Database,
-    /// Since he listened first.
-    pub(super) listener: Option<Listener>,
-    /// Signals changes of the cluster metadata, which may revoke a subscription.
-    pub(super) metadata: watch::Receiver<Arc<Cluster>>,
+    /// Created by the first `SUBSCRIBE`.
+    pub(super) subscription: Option<Subscription>,
+    /// The memory that its names take.
+    pub(super) subscribed_bytes: usize,
     pub(super) queue: Option<Queue>,
     pub(super) watched: Vec<(Bytes, Option<Timestamp>)>,
+    pub(super) watched_bytes: usize,
     /// This connection itself has written one of them since.
     pub(super) has_touched: bool,
-    pub(super) pipeline: Pipeline,
 }
 
 /// What follows a `MULTI`.
 #[derive(Default)]
 pub(super) struct Queue {
     pub commands: Vec<(Command, Vec<Bytes>)>,
+    /// The bytes of their words, and the memory that is reserved for them.
     pub bytes: usize,
+    pub memory_bytes: usize,
     /// One could not be queued.
     pub is_spoilt: bool,
 }
 
-/// Commands that have come, and are not carried out yet.
-#[derive(Default)]
-pub(super) struct Pipeline {
-    pub commands: Vec<(Command, Vec<Bytes>)>,
-    pub bytes: usize,
-}
-
 impl Session {
     pub fn new(door: Arc<Door>, connection: Arc<Connection>) -> Session {
-        let session = Session::begin(door, connection);
-        session.show();
-        session
-    }
-
-    fn begin(door: Arc<Door>, connection: Arc<Connection>) -> Session {
-        let who = connection.visitor.who(door.guest.as_ref());
-        Session {
-            metadata: door.parts.view.watch(),
+        let session = Session {
+            caller: connection.visitor.caller.clone(),
+            memory: door.host.execution_memory().reservation(),
+            retained: door.host.request_memory().reservation(),
             door,
             connection,
             protocol: Protocol::default(),
             name: Bytes::new(),
             library: Default::default(),
-            who,
             database: Database::default(),
-            listener: None,
+            subscription: None,
+            subscribed_bytes: 0,
             queue: None,
             watched: Vec::new(),
+            watched_bytes: 0,
             has_touched: false,
-            pipeline: Pipeline::default(),
-        }
+        };
+        session.show();
+        session
     }
 
-    /// Another one of the same user, for what is done on his behalf.
-    pub(super) fn of_same_user(&self) -> Session {
-        let mut other = Session::begin(Arc::clone(&self.door), Arc::clone(&self.connection));
-        (other.who, other.database) = (self.who.clone(), self.database);
-        other
-    }
-
-    /// Answers one command; the reply is appended to what is sent.
-    pub async fn answer(&mut self, words: Vec<Bytes>, out: &mut BytesMut) -> Next {
+    /// Executes one command.
+    pub async fn answer(&mut self, words: Vec<Bytes>) -> (Answer, Next) {
+        let began = Instant::now();
         // Somebody's browser was sent here: what it says is not meant for us.
         if words[0].eq_ignore_ascii_case(b"POST") || words[0].eq_ignore_ascii_case(b"Host:") {
             let from = self.connection.visitor.from;
             tracing::warn!(%from, "closed a connection to the Redis door that speaks HTTP");
-            return Next::Close;
+            return (
+                Answer { reply: Reply::Several(Vec::new()), kind: CommandKind::Other, began },
+                Next::Close,
+            );
         }
-        let begin = Instant::now();
-        let (next, kind, reply) = match self.judge(&words) {
-            Ok(entry) => {
-                self.connection.hear(entry.command);
-                let reply = self.obey(entry, words).await;
-                if entry.command.is_about_connection() {
-                    self.show();
-                }
-                let next = if entry.command == Command::Quit { Next::Close } else { Next::GoOn };
-                (next, entry.kind(), reply)
-            }
-            Err(refused) => {
-                // What could not be queued spoils the rest.
-                if let Some(queue) = &mut self.queue {
-                    queue.is_spoilt = true;
-                }
-                (Next::GoOn, CommandKind::Other, refused)
-            }
+        let entry = match self.judge(&words) {
+            Ok(entry) => entry,
+            Err(refused) => return (self.refuse(refused), Next::GoOn),
         };
-        self.send(&reply, kind, begin, out);
-        next
+        self.connection.hear(full_name(entry, &words));
+        let reply = self.obey(entry, words).await;
+        if entry.command.is_about_connection() {
+            self.show();
+        }
+        if self.queue.is_some() || entry.command.releases_memory() {
+            self.connection.set_queued(self.queued());
+        }
+        if entry.command.releases_memory() {
+            self.retained.shrink(self.retained_bytes());
+        }
+        let next = if entry.command == Command::Quit { Next::Close } else { Next::GoOn };
+        (Answer { reply, kind: entry.kind(), began }, next)
     }
 
-    /// Appends a reply to what is sent, and counts it. `begin`: when its command was taken up.
-    pub(super) fn send(&self, reply: &Reply, kind: CommandKind, begin: Instant, out: &mut BytesMut) {
-        let error = if let Reply::Error(text) = reply { Some(text.as_str()) } else { None };
-        self.door.parts.requests.counts.redis.answered(kind, begin.elapsed(), error);
-        reply.write(self.protocol, out);
+    /// Answers a command that was not accepted. Inside `MULTI`, that aborts the transaction.
+    pub fn refuse(&mut self, reply: Reply) -> Answer {
+        if let Some(queue) = &mut self.queue {
+            *queue = Queue { is_spoilt: true, ..Queue::default() };
+            self.retained.shrink(self.retained_bytes());
+        }
+        Answer { reply, kind: CommandKind::Other, began: Instant::now() }
+    }
+
+    /// Copies words that the connection keeps, and reserves memory for them. Returns that amount too. A word that was
+    /// not copied would keep its whole read buffer in memory.
+    pub(super) fn retain(&self, words: &[Bytes]) -> Result<(Vec<Bytes>, usize), Exhausted> {
+        let bytes = words.iter().map(|word| word.len() + WORD_OVERHEAD_BYTES).sum();
+        self.retained.try_grow(self.retained_bytes() + bytes)?;
+        Ok((words.iter().map(|word| Bytes::copy_from_slice(word)).collect(), bytes))
+    }
+
+    fn retained_bytes(&self) -> usize {
+        self.queue.as_ref().map_or(0, |queue| queue.memory_bytes) + self.watched_bytes + self.subscribed_bytes
+    }
+
+    fn queued(&self) -> Option<(usize, usize)> {
+        self.queue.as_ref().map(|queue| (queue.commands.len(), queue.bytes))
+    }
+
+    /// A job of this connection.
+    pub(super) fn job(&self, commands: Vec<(Command, Vec<Bytes>)>) -> Job {
+        Job {
+            caller: self.caller.clone(),
+            memory: self.memory.clone(),
+            database: self.database,
+            watched: Vec::new(),
+            commands: Arc::new(commands),
+            scripts: None,
+            has_waited: false,
+        }
+    }
+
+    /// A reply that no transaction has reserved memory for, or an error in its place. `held_bytes` are already in use.
+    pub(super) fn reserved(&self, reply: Reply, held_bytes: usize) -> Reply {
+        match self.memory.try_grow(held_bytes + reply.memory_bytes()) {
+            Ok(()) => reply,
+            Err(exhausted) => failed(&exhausted.into()),
+        }
     }
 
     /// Shows others what has become of this connection.
     fn show(&self) {
-        let patterns = self.listener.as_ref().map_or(0, Listener::patterns);
-        let channels = self.listener.as_ref().map_or(0, Listener::count) - patterns;
+        let patterns = self.subscription.as_ref().map_or(0, Subscription::patterns);
+        let channels = self.subscription.as_ref().map_or(0, Subscription::count) - patterns;
         self.connection.set_state(State {
-            who: self.who.clone(),
+            caller: Some(self.caller.clone()),
             name: self.name.clone(),
             library: self.library.clone(),
             database: self.database,
             protocol: self.protocol,
             channels,
             patterns,
+            queued: self.queued(),
         });
         // What he has signed in with may have ended before anybody could see it here.
-        let parts = &self.door.parts;
-        self.connection.end_if_unknown(&parts.view.now().access, parts.clock.wall_ms());
+        self.connection.end_if_unknown();
     }
 
     /// The command, if it is one and may be given.
@@ -183,7 +217,7 @@ impl Session {
         }
         let is_open =
             matches!(entry.command, Command::Auth | Command::Hello | Command::Quit | Command::Reset);
-        if !is_open && !self.may_speak() {
+        if !is_open && !self.caller.is_authenticated() {
             return Err(Reply::error(NO_AUTH));
         }
         if !self.may_say(entry.command) {
@@ -196,56 +230,16 @@ impl Session {
         self.refuse_keys(entry, words).map_or(Ok(entry), Err)
     }
 
-    /// What is answered if the command may not be given for these keys.
-    pub(super) fn refuse_keys(&self, entry: &Entry, words: &[Bytes]) -> Option<Reply> {
-        if self.is_allowed(entry, words) {
-            return None;
-        }
-        for key in collections::keys(entry, words) {
-            if key.is_empty() || key.starts_with(SYSTEM_PREFIX) {
-                return Some(Reply::error("ERR a key has at least one byte, and none begins with `_/`"));
-            }
-            if let Err(error) = self.database.key(key) {
-                return Some(Reply::error(format!("ERR {error}")));
-            }
-        }
-        Some(self.no_right(entry.name))
-    }
-
-    /// Whether the command's keys are valid, and the user has the permissions that it needs on them.
+    /// Whether [`Session::judge`] would accept a command with the right number of words. A refusal is not audited.
     pub(super) fn is_allowed(&self, entry: &Entry, words: &[Bytes]) -> bool {
-        let (reads, writes) = (returns_data(entry, words), matches!(entry.does, Does::Writes | Does::Both));
-        collections::keys(entry, words).into_iter().all(|key| {
-            !key.is_empty()
-                && !key.starts_with(SYSTEM_PREFIX)
-                && self.database.key(key).map(|key| KeyRange::of(&key)).is_ok_and(|key| {
-                    (!reads || self.may(Verb::Read, &key)) && (!writes || self.may(Verb::Write, &key))
-                })
-        })
+        self.caller.is_authenticated()
+            && self.may_say(entry.command)
+            && permissions::is_allowed(&self.caller, self.database, entry, words)
     }
 
-    /// Whether the user may do this to all keys of a range.
-    pub(super) fn may(&self, verb: Verb, range: &KeyRange) -> bool {
-        let cluster = self.door.parts.view.now();
-        if !cluster.access.is_enforced() {
-            return true;
-        }
-        let user = self.who.as_ref().and_then(|who| cluster.access.user(&who.user));
-        let end = range.end.as_ref().map(Key::as_bytes).unwrap_or_default();
-        user.is_some_and(|user| user.rights.allows_range(verb, range.start.as_bytes(), end))
-    }
-
-    pub(super) fn no_right(&self, command: &str) -> Reply {
-        let (user, credential) = match &self.who {
-            Some(who) => (&*who.user, who.credential()),
-            None => ("nobody", None),
-        };
-        let asker = Asker::user(user, credential, &self.connection.visitor.from.to_string());
-        let what = format!("run {command} at the Redis door");
-        self.door.parts.requests.audit.note(&asker, &what, &Outcome::Refused("forbidden".to_owned()), None);
-        Reply::error(format!(
-            "NOPERM User {user} has no permissions to run the '{command}' command on these keys"
-        ))
+    /// The error for a command whose keys are invalid or not permitted.
+    pub(super) fn refuse_keys(&self, entry: &Entry, words: &[Bytes]) -> Option<Reply> {
+        permissions::refusal(&self.caller, self.database, entry, words)
     }
 
     /// What takes much room is in boxes: those who wait for something to come are many, and would all have it.
@@ -282,7 +276,7 @@ impl Session {
             Unsubscribe => self.stop_listening(&words[1..], false),
             Punsubscribe => self.stop_listening(&words[1..], true),
             Publish => Box::pin(self.publish(&words[1], &words[2])).await,
-            Pubsub => Box::pin(self.pubsub(&words)).await,
+            Pubsub => self.reserved(Box::pin(self.pubsub(&words)).await, 0),
             Select => self.select(&words[1]),
             Hello => Box::pin(self.greet(&words[1..])).await,
             Auth => Box::pin(self.sign_in(&words[1..])).await,
@@ -296,7 +290,7 @@ impl Session {
 
     async fn answer_at_once(&mut self, entry: &Entry, words: Vec<Bytes>) -> Reply {
         if let Some(reply) = self.about(entry.command, &words).await {
-            return reply;
+            return self.reserved(reply, 0);
         }
         let watched = self.watched_among(entry, &words);
         let reply = self.carry_out(entry, words).await.unwrap_or_else(|error| failed(&error));
@@ -304,9 +298,9 @@ impl Session {
         reply
     }
 
-    /// The cluster, as the keys of the database chosen.
-    pub(super) fn cluster(&self) -> Client {
-        self.door.client.database(self.database)
+    /// The caller's client for the selected database.
+    pub(super) fn cluster(&self, reads: Reads) -> Client {
+        self.caller.client(reads).database(self.database)
     }
 
     /// Chooses another database. What is watched or queued is of one.
@@ -324,7 +318,7 @@ impl Session {
 
     /// Carries out one command about keys.
     async fn carry_out(&self, entry: &Entry, words: Vec<Bytes>) -> Result<Reply, Error> {
-        let (client, all) = (&self.cluster(), self.database.range());
+        let (memory, all) = (&self.memory, self.database.range());
         let scan = match entry.command {
             Command::Scan => match Scan::parse(&words[1..]) {
                 Ok(scan) => Some(scan),
@@ -334,7 +328,7 @@ impl Session {
         };
         let (verb, range) = match (entry.command, &scan) {
             (_, Some(scan)) => (Verb::Read, scan.range(self.database)),
-            (Command::Keys, _) => (Verb::Read, scan::range_of(self.database, &words[1])),
+            (Command::Keys, _) => (Verb::Read, glob::range(self.database, &words[1])),
             (Command::Dbsize, _) => (Verb::Read, all),
             (Command::Flushdb | Command::Flushall, _) if !is_flush_mode(&words[1..]) => {
                 return Ok(Reply::error(SYNTAX));
@@ -342,70 +336,39 @@ impl Session {
             (Command::Flushdb, _) => (Verb::Write, all),
             (Command::Flushall, _) => (Verb::Write, KeyRange::user()),
             _ => {
-                if let Some(reply) = short::run(entry.command, &words, client).await? {
+                let client = self.cluster(permissions::reads(entry, &words));
+                if permissions::storable(self.database, &words[1]).is_some()
+                    && let Some(reply) = short::run(entry.command, &words, &client, memory).await?
+                {
                     return Ok(reply);
                 }
-                let job = Job::of(self.database, entry.command, words);
-                return Ok(match self.together(job).await {
+                return Ok(match self.together(self.job(vec![(entry.command, words)])).await {
                     Ok(Answers::Done(mut replies)) => replies.pop().flatten().unwrap_or(Reply::Nil),
                     Ok(Answers::Changed) => unreachable!("nothing is watched"),
                     Err(undone) => undone,
                 });
             }
         };
-        if !self.may(verb, &range) {
-            return Ok(self.no_right(entry.name));
+        if !self.caller.may_range(verb, &range) {
+            return Ok(permissions::deny(&self.caller, entry.name));
         }
+        let client = &self.cluster(if verb == Verb::Write { Reads::ForUpdate } else { Reads::ForCaller });
         match (entry.command, scan) {
-            (_, Some(scan)) => scan.run(client, range, &self.door.cursors).await,
-            (Command::Keys, _) => scan::keys(client, range, &words[1]).await,
+            (_, Some(scan)) => {
+                memory.retry(|| scan.run(client, range.clone(), &self.door.cursors, memory)).await
+            }
+            (Command::Keys, _) => memory.retry(|| scan::keys(client, range.clone(), &words[1], memory)).await,
             (Command::Dbsize, _) => scan::count(client, range).await,
             (Command::Flushall, _) => {
                 for database in (0..Database::COUNT).filter_map(Database::new) {
                     let client = client.database(database);
-                    scan::remove_all(&client, database.range()).await?;
+                    scan::remove_all(&client, database.range(), memory).await?;
                 }
                 Ok(Reply::OK)
             }
-            _ => scan::remove_all(client, range).await,
+            _ => scan::remove_all(client, range, memory).await,
         }
     }
-}
-
-/// Whether the reply contains stored data. Two write commands return data only with an option.
-fn returns_data(entry: &Entry, words: &[Bytes]) -> bool {
-    match entry.command {
-        Command::Set => words[3..].iter().any(|option| is(option, "GET")),
-        // The options end at the first score.
-        Command::Zadd => words[2..]
-            .iter()
-            .take_while(|word| ["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|option| is(word, option)))
-            .any(|option| is(option, "INCR")),
-        _ => matches!(entry.does, Does::Reads | Does::Both),
-    }
-}
-
-/// What somebody is told whose command the cluster did not do. By the first word clients choose what to do next.
-pub(super) fn failed(error: &Error) -> Reply {
-    let because = error.cause();
-    let reason = match because {
-        Cause::Refused { reason, .. } => *reason,
-        _ => Refusal::Unspecified,
-    };
-    Reply::error(match error {
-        Error::Invalid(_) if reason == Refusal::NotANumber => NO_INTEGER.to_owned(),
-        Error::Invalid(_) if reason == Refusal::Overflow => OVERFLOW.to_owned(),
-        Error::Invalid(Cause::ValueTooLong { .. }) => TOO_LONG.to_owned(),
-        // Most clients try again by themselves.
-        Error::Unreachable(_) | Error::TimedOut(_) => {
-            "LOADING Redis is loading the dataset in memory".to_owned()
-        }
-        Error::Conflict(_) => format!("TRYAGAIN others were first every time: {because}"),
-        Error::Full(_) => "OOM command not allowed when used memory > 'maxmemory'.".to_owned(),
-        Error::Forbidden(_) => format!("NOPERM {because}"),
-        Error::Unknown(_) => format!("UNCERTAIN the write may have been done: {because}"),
-        _ => format!("ERR {error}: {because}"),
-    })
 }
 
 fn unknown(words: &[Bytes]) -> Reply {

@@ -10,12 +10,28 @@ use super::number::integer;
 use super::reply::Reply;
 use super::strings::{Expiry, Only, SetOptions};
 use super::table::Command;
+use super::usage::WRITE_COPIES;
 use nodenomad_client::{Cas, Client, Error, Expected, PutOptions};
+use nodenomad_gateway::memory::Reservation;
 
-/// Carries a command out; `None` if it takes more.
-pub async fn run(command: Command, words: &[Bytes], client: &Client) -> Result<Option<Reply>, Error> {
-    match attempt(command, words, client).await {
-        // It may hold a collection: the long way finds the words for it.
+/// Executes a command, or returns `None` if it needs a transaction. Its key must be storable.
+pub async fn run(
+    command: Command,
+    words: &[Bytes],
+    client: &Client,
+    memory: &Reservation,
+) -> Result<Option<Reply>, Error> {
+    let reserved = || async {
+        if matches!(command, Command::Set | Command::Setnx) {
+            memory.try_grow(WRITE_COPIES * words[2].len())?;
+        }
+        let reply = attempt(command, words, client).await?;
+        // Only the reply to a read can be too large to be free.
+        memory.try_grow(reply.as_ref().map_or(0, Reply::memory_bytes))?;
+        Ok(reply)
+    };
+    match memory.retry(reserved).await {
+        // The key may hold a collection, for which the transaction has the right error.
         Err(Error::Invalid(_)) => Ok(None),
         answered => answered,
     }
@@ -34,10 +50,10 @@ async fn attempt(command: Command, words: &[Bytes], client: &Client) -> Result<O
             Some(Reply::flag(matches!(done, Cas::Done { .. })))
         }
         (Del | Unlink, [_, key]) => Some(Reply::flag(client.delete(key).await?)),
-        (Incr, [_, key]) => Some(Reply::Integer(client.incr(key, 1).await?)),
-        (Decr, [_, key]) => Some(Reply::Integer(client.incr(key, -1).await?)),
+        (Incr, [_, key]) => Some(Reply::Integer(client.incr_canonical(key, 1).await?)),
+        (Decr, [_, key]) => Some(Reply::Integer(client.incr_canonical(key, -1).await?)),
         (Incrby, [_, key, by]) => match integer(by) {
-            Some(by) => Some(Reply::Integer(client.incr(key, by).await?)),
+            Some(by) => Some(Reply::Integer(client.incr_canonical(key, by).await?)),
             None => None,
         },
         _ => None,

@@ -1,17 +1,15 @@
 //! Who is at the other end: `AUTH` and `HELLO`.
 //!
 //! Promises: whoever has signed in is known for as long as what he did it with is good. Does not: check secrets
-//! ([`nodenomad_node::sign_in`] does), say what somebody may do.
+//! (the node does), say what somebody may do.
 
 use bytes::Bytes;
 
 use super::reply::{Protocol, Reply};
 use super::session::{NO_AUTH, Session};
 use super::strings::SYNTAX;
-use super::visitor::{By, Who};
+use nodenomad_gateway::{NotKnown, Proof};
 use nodenomad_net::identity::user_token::UserToken;
-use nodenomad_node::audit::Asker;
-use nodenomad_node::sign_in::{NotKnown, Proof};
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
@@ -44,7 +42,7 @@ impl Session {
                 return reply;
             }
         }
-        if !self.may_speak() {
+        if !self.caller.is_authenticated() {
             return Reply::error(NO_AUTH);
         }
         self.protocol = protocol;
@@ -66,13 +64,10 @@ impl Session {
             (None, Some(user)) => Proof::Password { user: user.clone(), password: secret.clone() },
             (None, None) => return Reply::error(WRONG_PASSWORD),
         };
-        let asker = Asker::stranger(&self.connection.visitor.from.to_string());
-        match self.door.parts.requests.who_is(&asker, proof).await {
-            Ok(known) if user.is_none_or(|user| user == known.user) => {
-                self.who = Some(Who {
-                    user: known.user,
-                    by: By::Secret { id: known.id, created_at_ms: known.created_at_ms },
-                });
+        match self.door.host.authenticate(self.connection.visitor.from, proof).await {
+            Ok(caller) if user.is_none_or(|user| Some(user.as_str()) == caller.name()) => {
+                self.subscription.iter_mut().for_each(|subscription| subscription.set_caller(&caller));
+                self.caller = caller;
                 Reply::OK
             }
             Err(NotKnown::Busy) => Reply::error(format!("TRYAGAIN {}", NotKnown::Busy)),
@@ -80,15 +75,8 @@ impl Session {
         }
     }
 
-    /// Whether somebody is there who is known still, or the cluster knows nobody.
-    pub(super) fn may_speak(&self) -> bool {
-        let parts = &self.door.parts;
-        let is_known = |who: &Who| who.is_known(&parts.view.now().access, parts.clock.wall_ms());
-        parts.insecure || self.who.as_ref().is_some_and(is_known)
-    }
-
     /// Whether nobody has said yet who is there.
     pub fn is_of_stranger(&self) -> bool {
-        self.who.is_none() && !self.door.parts.insecure
+        self.caller.name().is_none() && !self.door.host.is_insecure()
     }
 }

@@ -4,7 +4,7 @@
 //! what the bytes mean.
 
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWrite
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::read_ahead::Reservation;
+use super::output::Output;
 
 /// Bytes read at once.
-const READ_BYTES: usize = 16 << 10;
+pub const READ_BYTES: usize = 16 << 10;
 /// What is written must be taken within this time.
 const WRITE_LIMIT: Duration = Duration::from_secs(60);
 /// How long the other side has to read a last word.
@@ -60,18 +60,18 @@ impl Stream {
         }
     }
 
-    /// Writes and empties `output`. While the client accepts nothing, appends its commands to `input`, as far as the
-    /// reservation can grow.
+    /// Writes and empties `output`. While the client accepts nothing, appends its commands to `input`, as long as
+    /// `may_buffer` accepts the input's length.
     pub async fn write(
         &mut self,
-        output: &mut BytesMut,
+        output: &mut Output,
         input: &mut BytesMut,
-        reservation: &mut Reservation<'_>,
+        may_buffer: impl Fn(usize) -> bool,
     ) -> io::Result<()> {
         let mut is_over_budget = false;
         let write = poll_fn(|context| {
             while self.poll_write(context, output)?.is_pending() {
-                is_over_budget = !reservation.resize(input.len());
+                is_over_budget = !may_buffer(input.len());
                 // A client that has finished sending may still read.
                 if is_over_budget || ready!(self.poll_read(context, input))? == 0 {
                     return Poll::Pending;
@@ -90,9 +90,14 @@ impl Stream {
         written?
     }
 
-    fn poll_write(&mut self, context: &mut Context<'_>, output: &mut BytesMut) -> Poll<io::Result<()>> {
-        while !output.is_empty() {
-            match ready!(Pin::new(self.writer()).poll_write(context, output))? {
+    fn poll_write(&mut self, context: &mut Context<'_>, output: &mut Output) -> Poll<io::Result<()>> {
+        while output.has_remaining() {
+            let mut slices = [IoSlice::new(&[]); 16];
+            let written = match output.chunks_vectored(&mut slices) {
+                1 => Pin::new(self.writer()).poll_write(context, &slices[0]),
+                count => Pin::new(self.writer()).poll_write_vectored(context, &slices[..count]),
+            };
+            match ready!(written)? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => output.advance(written),
             }

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::keyspace::{Held, Keyspace};
-use super::number::{add_decimals, integer};
+use super::number::{add_decimals, integer, score};
 use super::reply::Reply;
 use super::table::Command;
 use super::view::WRONG_TYPE;
@@ -176,6 +176,9 @@ pub async fn run(command: Command, words: &[Bytes], keys: &mut Keyspace) -> Resu
                     let expires_at_ms = held.and_then(|held| held.expires_at_ms);
                     keys.put(&key, Held { expires_at_ms, ..Held::forever(sum.clone()) });
                     Reply::bulk(sum)
+                }
+                None if score(old).is_some() && score(&words[2]).is_some_and(f64::is_infinite) => {
+                    Reply::error("ERR increment would produce NaN or Infinity")
                 }
                 None => Reply::error("ERR value is not a valid float"),
             }

@@ -2,7 +2,7 @@
 
 use Command::*;
 
-use nodenomad_node::redis_counts::CommandKind;
+use nodenomad_gateway::CommandKind;
 
 /// A command that this door knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,6 +198,11 @@ impl Command {
     /// Whether it runs a script, or has to do with those there are.
     pub fn is_about_scripts(self) -> bool {
         matches!(self, Eval | EvalRo | Evalsha | EvalshaRo | Script)
+    }
+
+    /// Whether it can end a `MULTI`, a watch or a subscription.
+    pub fn releases_memory(self) -> bool {
+        matches!(self, Discard | Exec | Punsubscribe | Unsubscribe | Unwatch)
     }
 
     /// Whether others see something else of a connection that has sent it.

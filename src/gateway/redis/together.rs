@@ -4,29 +4,44 @@
 //! Promises: each sees what those before it have done; one that fails leaves the others done. Does not: wait for
 //! others, or try again ([`super::turns`]).
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
+use super::blocking::Blocking;
 use super::catalog::find;
 use super::keyspace::Keyspace;
+use super::permissions::{reads, storable};
 use super::reply::Reply;
 use super::script::Scripts;
 use super::table::{Command, Does};
+use super::usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use super::{collections, single};
 use nodenomad_client::Error;
+use nodenomad_gateway::memory::Reservation;
+use nodenomad_gateway::{Caller, Reads};
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, planted};
 
 /// What is to be done.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone)]
 pub struct Job {
+    pub caller: Caller,
+    /// The connection's reservation, which the job grows.
+    pub memory: Reservation,
     pub database: Database,
     /// Keys that must not have been written since, with the time of the last write before.
     pub watched: Vec<(Bytes, Option<Timestamp>)>,
-    pub commands: Vec<(Command, Vec<Bytes>)>,
+    pub commands: Commands,
     /// Those among them.
     pub scripts: Option<Scripts>,
+    /// The only command is a blocking one that has already waited.
+    pub has_waited: bool,
 }
+
+/// Commands, each with all its words.
+pub type Commands = Arc<Vec<(Command, Vec<Bytes>)>>;
 
 /// What came of it.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,9 +53,19 @@ pub enum Answers {
 }
 
 impl Job {
-    /// One command.
-    pub fn of(database: Database, command: Command, words: Vec<Bytes>) -> Job {
-        Job { database, commands: vec![(command, words)], ..Job::default() }
+    /// Whether it must read keys in order to write them. Scripts check each of their commands as it runs.
+    pub fn reads_for_update(&self) -> bool {
+        let is_update =
+            |words: &[Bytes]| find(&words[0]).is_some_and(|entry| reads(entry, words) == Reads::ForUpdate);
+        self.scripts.is_some() || self.commands.iter().any(|(_, words)| is_update(words))
+    }
+
+    /// The memory that it needs whatever its keys hold: for lists of keys, and for messages.
+    pub fn overhead_bytes(&self) -> usize {
+        let messages = self.commands.iter().filter(|(command, _)| *command == Command::Publish);
+        let largest_message = messages.map(|(_, words)| words[2].len()).max().unwrap_or(0);
+        self.keys().map(|key| KEY_OVERHEAD_BYTES + 4 * key.len()).sum::<usize>()
+            + (1 + WRITE_COPIES) * largest_message
     }
 
     /// The keys that its commands name.
@@ -58,7 +83,7 @@ impl Job {
         if self.scripts.as_ref().is_some_and(Scripts::goes_beyond) {
             return vec![self.database.range()];
         }
-        let keys = self.keys().filter_map(|key| self.database.key(key).ok());
+        let keys = self.keys().filter_map(|key| storable(self.database, key));
         keys.map(|key| KeyRange::of(&key)).collect()
     }
 
@@ -69,6 +94,8 @@ impl Job {
 
     /// Does it in a transaction, which it does not commit.
     pub async fn run(&self, keyspace: &mut Keyspace) -> Result<Answers, Error> {
+        keyspace.usage.charge_to(&self.memory);
+        keyspace.usage.retain(self.overhead_bytes())?;
         let watched: Vec<Bytes> = self.watched.iter().map(|(key, _)| key.clone()).collect();
         keyspace.look_up(&watched).await?;
         for (key, stamp) in self.watched.iter().filter(|_| !planted(Bug::WatchIgnored)) {
@@ -85,10 +112,13 @@ impl Job {
                 Some(scripts) => scripts.run(number, keyspace).await?,
                 None => None,
             };
-            answers.push(match of_script {
+            let answer = match of_script {
                 Some(answer) => Some(answer),
+                None if self.has_waited => resume(words, keyspace).await?,
                 None => single::run(words, keyspace).await?,
-            });
+            };
+            keyspace.usage.retain(answer.as_ref().map_or(0, Reply::memory_bytes))?;
+            answers.push(answer);
         }
         self.scripts.iter().for_each(|scripts| scripts.end(keyspace.is_unchanged()));
         Ok(Answers::Done(answers))
@@ -103,5 +133,16 @@ impl Job {
             reads.then(|| collections::keys(entry, words))
         });
         reading.flatten().cloned().collect()
+    }
+}
+
+/// Tries a blocking command again. Returns `None` if it must go on waiting.
+async fn resume(words: &[Bytes], keyspace: &mut Keyspace) -> Result<Option<Reply>, Error> {
+    let Some(Ok(blocking)) = find(&words[0]).and_then(|entry| Blocking::of(entry, words)) else {
+        return Ok(None);
+    };
+    match blocking.without_replaced(keyspace).await? {
+        Some(blocking) => blocking.attempt(keyspace).await,
+        None => Ok(None),
     }
 }

@@ -3,8 +3,8 @@
 //! A transaction that meets somebody else's change is in vain. Where a few keys are all that hundreds of connections
 //! write, as with a queue or a lock, most would be. So whoever was in vain goes into the *line* of the key that was in
 //! the way, and so does, for a while, everybody who names that key. What waits in a line is carried out together: one
-//! after the other in one transaction, each seeing what those before it did, committed at once. The longer a commit
-//! takes, the more the next one holds.
+//! after the other in one transaction for each user, each seeing what those before it did. The longer a commit takes,
+//! the more the next one holds.
 //!
 //! Promises: each job is done once or not at all, and answered. One that cannot be done with others is done alone. Does
 //! not: keep order between connections, or between nodes: their lines meet as transactions do.
@@ -20,11 +20,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::keyspace::{Keyspace, Traces};
-use super::leavings;
 use super::page_cache::PageCache;
 use super::together::{Answers, Job};
 use super::waiting::Waiters;
 use nodenomad_client::{Cause, Client, Error, Txn};
+use nodenomad_gateway::memory::Exhausted;
+use nodenomad_gateway::{Reads, pages};
 use nodenomad_model::key::Database;
 use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::Exec;
@@ -47,7 +48,6 @@ struct Waiting {
 
 /// The lines of a door.
 pub struct Turns {
-    client: Client,
     exec: Exec,
     chance: Chance,
     waiters: Arc<Waiters>,
@@ -56,22 +56,29 @@ pub struct Turns {
 }
 
 impl Turns {
-    pub fn new(client: Client, waiters: Arc<Waiters>, exec: Exec, chance: Chance) -> Arc<Turns> {
-        Arc::new(Turns { client, exec, chance, waiters, pages: Arc::default(), lines: Mutex::default() })
+    pub fn new(waiters: Arc<Waiters>, exec: Exec, chance: Chance) -> Arc<Turns> {
+        Arc::new(Turns { exec, chance, waiters, pages: Arc::default(), lines: Mutex::default() })
     }
 
     /// Does a job, whoever else wants its keys.
     pub fn take(self: &Arc<Turns>, job: Job) -> BoxFuture<'static, Result<Answers, Error>> {
         // In a box: the compiler cannot see otherwise that it may be sent to another thread.
-        Box::pin(Arc::clone(self).find_turn(job))
+        let turns = Arc::clone(self);
+        Box::pin(async move { job.memory.retry(|| turns.find_turn(job.clone())).await })
     }
 
-    async fn find_turn(self: Arc<Turns>, job: Job) -> Result<Answers, Error> {
+    /// Like [`Turns::take`], but fails at once if there is too little memory.
+    pub fn try_once(self: &Arc<Turns>, job: Job) -> BoxFuture<'_, Result<Answers, Error>> {
+        Box::pin(self.find_turn(job))
+    }
+
+    async fn find_turn(self: &Arc<Turns>, job: Job) -> Result<Answers, Error> {
+        job.memory.try_grow(job.overhead_bytes())?;
         let line = match self.line_of(&job) {
             Some(line) => line,
             None => match self.alone(&job).await {
                 Err(Error::Conflict(Cause::Changed { key } | Cause::Held { key })) => {
-                    match self.begin_line((job.database, key)) {
+                    match self.begin_line((job.database, Bytes::copy_from_slice(&key))) {
                         Some(line) => line,
                         None => return self.together(vec![job]).await.map(only),
                     }
@@ -143,7 +150,10 @@ impl Turns {
                 }
                 group.push(one);
             }
-            self.answer(group).await;
+            // The node authorizes a transaction for one user.
+            while let Some(user) = group.first().map(|one| one.job.caller.clone()) {
+                self.answer(group.extract_if(.., |one| one.job.caller.is_same_user(&user)).collect()).await;
+            }
         }
     }
 
@@ -151,8 +161,7 @@ impl Turns {
         let (jobs, askers): (Vec<Job>, Vec<_>) = group.into_iter().map(|one| (one.job, one.answer)).unzip();
         let answers = match self.together(jobs.clone()).await {
             Ok(answers) => answers.into_iter().map(|answer| answer.map(Ok)).collect(),
-            // Together they were too much.
-            Err(Error::Invalid(_)) if jobs.len() > 1 => vec![None; jobs.len()],
+            Err(error) if jobs.len() > 1 && may_concern_one_job(&error) => vec![None; jobs.len()],
             Err(error) => vec![Some(Err(error)); jobs.len()],
         };
         for ((job, asker), answer) in jobs.iter().zip(askers).zip(answers) {
@@ -166,13 +175,14 @@ impl Turns {
 
     /// Tries a job once.
     async fn alone(&self, job: &Job) -> Result<Answers, Error> {
-        let txn = self.client.database(job.database).begin();
+        let client = client_for(std::slice::from_ref(job));
+        let txn = client.begin();
         let mut keyspace = Keyspace::new(txn.clone(), job.database, job.ranges(), self.chance.fork())
             .with_cache(&self.pages);
         let answers = job.run(&mut keyspace).await?;
         let traces = keyspace.finish().await?;
         txn.commit().await?;
-        self.follow(job.database, traces);
+        self.follow(client, job.database, traces);
         Ok(answers)
     }
 
@@ -191,7 +201,7 @@ impl Turns {
                     keyspace.mark();
                     answers.push(match job.run(&mut keyspace).await {
                         Ok(answer) => Some(answer),
-                        Err(Error::Invalid(_)) if jobs.len() > 1 => {
+                        Err(error) if jobs.len() > 1 && may_concern_one_job(&error) => {
                             keyspace.undo();
                             None
                         }
@@ -201,23 +211,37 @@ impl Turns {
                 Ok((answers, keyspace.finish().await?))
             }
         };
-        let (answers, traces) = self.client.database(database).txn(work).await?;
-        self.follow(database, traces);
+        let client = client_for(jobs);
+        let (answers, traces) = client.txn(work).await?;
+        self.follow(client, database, traces);
         Ok(answers)
     }
 
     /// Has removed what collections have left that are gone, and those look who wait for something to come.
-    fn follow(&self, database: Database, Traces { left, came }: Traces) {
+    fn follow(&self, client: Client, database: Database, Traces { left, came }: Traces) {
         self.waiters.came(database, &came);
         if !left.is_empty() {
-            let client = self.client.clone();
+            let committed_by = client.seen();
             self.exec.spawn(async move {
-                if let Err(error) = leavings::remove(&client, left).await {
-                    tracing::debug!(%error, "what a collection has left stays for the next look");
+                for garbage in left {
+                    if let Err(error) = pages::remove(&client, &garbage, committed_by).await {
+                        tracing::debug!(%error, "pages of a former collection stay until the next scan");
+                    }
                 }
             });
         }
     }
+}
+
+/// The client for jobs of one user in one database.
+fn client_for(jobs: &[Job]) -> Client {
+    let reads = if jobs.iter().any(Job::reads_for_update) { Reads::ForUpdate } else { Reads::ForCaller };
+    jobs[0].caller.client(reads).database(jobs[0].database)
+}
+
+/// Whether the other jobs of a failed transaction might succeed by themselves. Nothing was written.
+pub fn may_concern_one_job(error: &Error) -> bool {
+    matches!(error, Error::Invalid(_) | Error::Forbidden(_)) || Exhausted::of(error).is_some()
 }
 
 /// The answer to a job that was alone.

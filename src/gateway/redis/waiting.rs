@@ -20,15 +20,15 @@ use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep};
 
-use nodenomad_client::{Client, Consistency, ReadOptions};
+use nodenomad_gateway::{CONTROL_MAX_BYTES, Host};
 use nodenomad_model::key::{Database, KEY_MAX_BYTES};
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::exec::Exec;
 use nodenomad_net::wire::Notice;
-use nodenomad_node::messages::{MESSAGE_MAX_BYTES, Messages};
 
 /// Keys of which a door remembers that others wait for them; of further ones they hear later.
 pub const ELSEWHERE_MAX: usize = 65_536;
+/// The bytes of their names.
+pub const ELSEWHERE_MAX_BYTES: usize = 8 << 20;
 /// How often keys are read though nothing was heard, and others are told again that somebody waits.
 pub const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How long others count on that.
@@ -40,8 +40,7 @@ type Name = (Database, Bytes);
 
 /// The lines of a door.
 pub struct Waiters {
-    messages: Arc<Messages>,
-    exec: Exec,
+    host: Host,
     lines: Mutex<Lines>,
 }
 
@@ -52,6 +51,7 @@ struct Lines {
     here: BTreeMap<Name, Line>,
     /// For what others wait at other doors, and until when that counts.
     elsewhere: BTreeMap<Name, Instant>,
+    elsewhere_bytes: usize,
 }
 
 /// Those who wait for one key.
@@ -79,6 +79,13 @@ pub struct Place {
     look: Arc<Notify>,
 }
 
+impl Lines {
+    fn expire(&mut self, now: Instant) {
+        self.elsewhere.retain(|_, until| now < *until);
+        self.elsewhere_bytes = self.elsewhere.keys().map(|(_, key)| key.len()).sum();
+    }
+}
+
 impl Line {
     fn begins_with(&self, id: u64) -> bool {
         self.places.keys().next() == Some(&id)
@@ -90,8 +97,8 @@ impl Line {
 }
 
 impl Waiters {
-    pub fn new(messages: Arc<Messages>, exec: Exec) -> Arc<Waiters> {
-        Arc::new(Waiters { messages, exec, lines: Mutex::default() })
+    pub fn new(host: Host) -> Arc<Waiters> {
+        Arc::new(Waiters { host, lines: Mutex::default() })
     }
 
     /// Takes the last place in the lines of these keys. Returns once other doors know of those that are new, so that
@@ -100,7 +107,7 @@ impl Waiters {
         let (place, new) = self.take_place(database, keys, wish);
         for some in batches(&new) {
             // In a box: whoever waits for long needs no room for it.
-            Box::pin(self.messages.notify(notice(some, false))).await;
+            Box::pin(self.host.notify(notice(some, false))).await;
         }
         place
     }
@@ -108,7 +115,8 @@ impl Waiters {
     /// With the lines that begin by it.
     fn take_place(self: &Arc<Waiters>, database: Database, keys: &[Bytes], wish: Wish) -> (Place, Vec<Name>) {
         let look = Arc::new(Notify::new());
-        let mut names: Vec<Name> = keys.iter().map(|key| (database, key.clone())).collect();
+        // A line can outlive the command that began it, and must not keep that command's buffer in memory.
+        let mut names: Vec<Name> = keys.iter().map(|key| (database, Bytes::copy_from_slice(key))).collect();
         names.sort_unstable();
         names.dedup();
         let mut lines = self.lines.lock();
@@ -142,15 +150,15 @@ impl Waiters {
             let name = (database, key.clone());
             lines.here.get(&name).into_iter().for_each(Line::wake);
             if lines.elsewhere.get(&name).is_some_and(|until| Instant::now() < *until) {
-                let (messages, notice) = (Arc::clone(&self.messages), notice(&[name], true));
-                self.exec.spawn(async move { messages.notify(notice).await });
+                let (host, notice) = (self.host.clone(), notice(&[name], true));
+                self.host.exec().spawn(async move { host.notify(notice).await });
             }
         }
     }
 
     /// Follows what other doors tell.
     pub async fn hear(&self) {
-        let mut notices = self.messages.notices();
+        let mut notices = self.host.notices();
         loop {
             match notices.recv().await {
                 Ok(notice) => self.take_in(notice),
@@ -168,7 +176,8 @@ impl Waiters {
                 lines.here.get(&name).into_iter().for_each(Line::wake);
             } else if let Some(known) = lines.elsewhere.get_mut(&name) {
                 *known = until;
-            } else if lines.elsewhere.len() < ELSEWHERE_MAX {
+            } else if lines.elsewhere.len() < ELSEWHERE_MAX && lines.elsewhere_bytes < ELSEWHERE_MAX_BYTES {
+                lines.elsewhere_bytes += name.1.len();
                 // A copy: it shares the memory of all that came with it.
                 lines.elsewhere.insert((database, Bytes::copy_from_slice(&name.1)), until);
             }
@@ -176,27 +185,26 @@ impl Waiters {
     }
 
     /// Makes up for notices that got lost, for ever.
-    pub async fn look_now_and_then(&self, client: &Client) {
+    pub async fn look_now_and_then(&self) {
         loop {
             sleep(LOOK_EVERY).await;
-            let now = Instant::now();
-            self.lines.lock().elsewhere.retain(|_, until| now < *until);
+            self.lines.lock().expire(Instant::now());
             let names: Vec<Name> = self.lines.lock().here.keys().cloned().collect();
             for some in batches(&names) {
-                self.messages.notify(notice(some, false)).await;
-                self.look_at(client, some).await;
+                self.host.notify(notice(some, false)).await;
+                self.look_at(some).await;
             }
         }
     }
 
-    async fn look_at(&self, client: &Client, names: &[Name]) {
+    async fn look_at(&self, names: &[Name]) {
         let keys: Vec<_> = names.iter().filter_map(|(database, key)| database.key(key).ok()).collect();
         // What this replica does not have yet it has the next time.
-        let found = client.look_at(&keys, &ReadOptions { consistency: Consistency::Stale, at: None }).await;
+        let found = self.host.versions(&keys).await;
         let mut lines = self.lines.lock();
         for key in keys {
             let Some(line) = lines.here.get_mut(&(names[0].0, key.to_name())) else { continue };
-            let stamp = found.as_ref().ok().and_then(|found| Some(found.get(&key)?.as_ref()?.value.stamp));
+            let stamp = found.as_ref().ok().and_then(|found| found.get(&key).copied());
             // If nobody can say, each finds out for himself.
             if std::mem::replace(&mut line.seen, stamp) != stamp || found.is_err() {
                 line.wake();
@@ -208,7 +216,7 @@ impl Waiters {
 /// Cuts names that are in order into lists that fit a notice, each of one database.
 fn batches(names: &[Name]) -> Vec<&[Name]> {
     let longest = names.iter().map(|(_, key)| key.len()).max().unwrap_or(0).clamp(1, KEY_MAX_BYTES);
-    let at_once = KEYS_AT_ONCE.min(MESSAGE_MAX_BYTES / longest);
+    let at_once = KEYS_AT_ONCE.min(CONTROL_MAX_BYTES / longest);
     names.chunk_by(|one, next| one.0 == next.0).flat_map(|names| names.chunks(at_once)).collect()
 }
 

@@ -12,9 +12,9 @@ use tokio::time::timeout;
 
 use super::Door;
 use super::stream::Stream;
-use super::visitor::Visitor;
+use super::visitor::{Visitor, is_local};
+use nodenomad_gateway::TlsRefusal;
 use nodenomad_gateway::tls::{FIRST_BYTE, HANDSHAKE_LIMIT, TlsError};
-use nodenomad_node::audit::{Asker, Outcome};
 
 const NEEDS_TLS: &[u8] =
     b"-ERR from other machines only TLS is spoken here: redis-cli --tls --cacert FILE, which \
@@ -36,39 +36,31 @@ pub enum Unwelcome {
 }
 
 pub async fn welcome(door: &Door, stream: TcpStream) -> Result<(Stream, Visitor), Unwelcome> {
-    let mut visitor = Visitor { from: stream.peer_addr()?, to: stream.local_addr()?, certificate: None };
+    let (from, to) = (stream.peer_addr()?, stream.local_addr()?);
     let mut first = [0];
-    let read = match visitor.is_here() {
+    let read = match is_local(to) {
         true => stream.peek(&mut first).await?,
         false => timeout(HANDSHAKE_LIMIT, stream.peek(&mut first)).await.map_err(|_| Unwelcome::Silent)??,
     };
-    match (read, first[0]) {
-        (0, _) => Err(Unwelcome::Silent),
-        (_, FIRST_BYTE) => {
-            let stream = door.tls.accept(stream).await?;
-            let known = door.tls.who_is(&stream).await;
-            let stream = Stream::Layered(Box::new(stream));
-            match known {
-                Ok(certificate) => {
-                    visitor.certificate = certificate;
-                    Ok((stream, visitor))
-                }
-                Err(why) => {
-                    let (asker, refused) = (
-                        Asker::stranger(&visitor.from.to_string()),
-                        Outcome::Refused("forbidden".to_owned()),
-                    );
-                    let audit = &door.parts.requests.audit;
-                    audit.note(&asker, "come to the Redis door with a certificate", &refused, None);
-                    stream.end_with(format!("-NOAUTH {why}\r\n").as_bytes()).await;
-                    Err(Unwelcome::Certificate(why))
-                }
+    let (stream, certified) = match (read, first[0]) {
+        (0, _) => return Err(Unwelcome::Silent),
+        (_, FIRST_BYTE) => match door.host.accept_tls(stream, from).await {
+            Ok((stream, certified)) => (Stream::Layered(Box::new(stream)), certified),
+            Err(TlsRefusal::Handshake(error)) => return Err(error.into()),
+            Err(TlsRefusal::Certificate(stream, why)) => {
+                Stream::Layered(stream).end_with(format!("-NOAUTH {why}\r\n").as_bytes()).await;
+                return Err(Unwelcome::Certificate(why));
             }
-        }
-        _ if visitor.is_here() => Ok((Stream::Plain(stream), visitor)),
+        },
+        _ if is_local(to) => (Stream::Plain(stream), None),
         _ => {
             Stream::Plain(stream).end_with(NEEDS_TLS).await;
-            Err(Unwelcome::Plain)
+            return Err(Unwelcome::Plain);
         }
-    }
+    };
+    let caller = match certified {
+        Some(caller) => caller,
+        None => door.host.anonymous(from, to, door.guest.as_deref()).await,
+    };
+    Ok((stream, Visitor { from, to, caller }))
 }

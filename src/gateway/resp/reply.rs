@@ -46,6 +46,26 @@ pub enum Reply {
     Several(Vec<Reply>),
 }
 
+/// A larger string is sent from where it is, without a copy.
+pub const SHARED_MIN_BYTES: usize = 64 << 10;
+
+/// Where replies are written.
+pub trait Sink {
+    /// The buffer for the next few bytes.
+    fn buffer(&mut self) -> &mut BytesMut;
+
+    /// Appends a string of at least [`SHARED_MIN_BYTES`].
+    fn share(&mut self, bytes: &Bytes) {
+        self.buffer().put_slice(bytes);
+    }
+}
+
+impl Sink for BytesMut {
+    fn buffer(&mut self) -> &mut BytesMut {
+        self
+    }
+}
+
 impl Reply {
     pub const OK: Reply = Reply::Status("OK");
 
@@ -73,8 +93,29 @@ impl Reply {
         value.map_or(Reply::Nil, Reply::Bulk)
     }
 
+    /// An estimate of the memory that the reply and its encoding take together.
+    pub fn memory_bytes(&self) -> usize {
+        const ENCODED_HEADER_BYTES: usize = 16;
+        let content_bytes = match self {
+            Reply::Bulk(bytes) if bytes.len() >= SHARED_MIN_BYTES => bytes.len(),
+            Reply::Bulk(bytes) => 2 * bytes.len(),
+            Reply::Line(text) | Reply::Error(text) | Reply::BigNumber(text) | Reply::Text(text) => {
+                2 * text.len()
+            }
+            Reply::Array(all) | Reply::Set(all) | Reply::Push(all) | Reply::Several(all) => {
+                all.iter().map(Reply::memory_bytes).sum()
+            }
+            Reply::Map(all) | Reply::Pairs(all) | Reply::Named(all) => {
+                all.iter().map(|(name, value)| name.memory_bytes() + value.memory_bytes()).sum()
+            }
+            _ => 0,
+        };
+        size_of::<Reply>() + ENCODED_HEADER_BYTES + content_bytes
+    }
+
     /// Appends it to what is sent.
-    pub fn write(&self, protocol: Protocol, out: &mut BytesMut) {
+    pub fn write(&self, protocol: Protocol, sink: &mut dyn Sink) {
+        let out = sink.buffer();
         let is_new = protocol == Protocol::Resp3;
         match self {
             Reply::Status(text) => line(out, b'+', text),
@@ -87,6 +128,11 @@ impl Reply {
             Reply::Boolean(is_true) => line(out, b':', if *is_true { "1" } else { "0" }),
             Reply::BigNumber(digits) if is_new => line(out, b'(', digits),
             Reply::BigNumber(digits) => bulk(out, digits.as_bytes()),
+            Reply::Bulk(bytes) if bytes.len() >= SHARED_MIN_BYTES => {
+                line(out, b'$', &bytes.len().to_string());
+                sink.share(bytes);
+                sink.buffer().put_slice(b"\r\n");
+            }
             Reply::Bulk(bytes) => bulk(out, bytes),
             Reply::Text(text) if is_new => {
                 line(out, b'=', &(text.len() + 4).to_string());
@@ -105,9 +151,9 @@ impl Reply {
                     _ => b'*',
                 };
                 line(out, kind, &all.len().to_string());
-                all.iter().for_each(|one| one.write(protocol, out));
+                all.iter().for_each(|one| one.write(protocol, sink));
             }
-            Reply::Several(all) => all.iter().for_each(|one| one.write(protocol, out)),
+            Reply::Several(all) => all.iter().for_each(|one| one.write(protocol, sink)),
             Reply::Map(all) | Reply::Pairs(all) | Reply::Named(all) => {
                 let (kind, count, is_each_an_array) = match self {
                     Reply::Pairs(_) if is_new => (b'*', all.len(), true),
@@ -118,10 +164,10 @@ impl Reply {
                 line(out, kind, &count.to_string());
                 for (name, value) in all {
                     if is_each_an_array {
-                        line(out, b'*', "2");
+                        line(sink.buffer(), b'*', "2");
                     }
-                    name.write(protocol, out);
-                    value.write(protocol, out);
+                    name.write(protocol, sink);
+                    value.write(protocol, sink);
                 }
             }
         }

@@ -20,6 +20,11 @@ pub const STRANGER_WORDS_MAX: usize = 10;
 /// One of these words.
 pub const STRANGER_WORD_MAX_BYTES: usize = 16 << 10;
 
+/// The memory that each word takes besides its bytes.
+pub const WORD_OVERHEAD_BYTES: usize = 96;
+/// Smaller words of an incomplete command are copied, because each could keep a whole read buffer in memory.
+const SHARED_WORD_MIN_BYTES: usize = 16 << 10;
+
 /// Who sends commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
@@ -56,9 +61,36 @@ pub struct Requests {
     /// Words that are still to come.
     left: usize,
     bytes: usize,
+    /// The input that the next word needs, including its header, once that header has arrived.
+    announced_bytes: usize,
+    /// How many of the words no longer share a read buffer.
+    detached: usize,
+    is_discarding: bool,
+    /// The rest of a word that is being discarded.
+    skip_bytes: usize,
 }
 
 impl Requests {
+    /// The memory of the incomplete command, including the whole word that is arriving.
+    pub fn pending_bytes(&self) -> usize {
+        match self.left {
+            0 => 0,
+            _ if self.is_discarding => 0,
+            _ => self.bytes + self.announced_bytes + self.words.len() * WORD_OVERHEAD_BYTES,
+        }
+    }
+
+    /// How large the input must become for the word that is arriving.
+    pub fn announced_bytes(&self) -> usize {
+        self.announced_bytes
+    }
+
+    /// Drops the incomplete command, and the rest of it as it arrives.
+    pub fn discard(&mut self) {
+        (self.words, self.detached, self.announced_bytes) = (Vec::new(), 0, 0);
+        self.is_discarding = self.left > 0;
+    }
+
     /// The next command, if all of it is here. Never an empty one.
     ///
     /// # Errors
@@ -69,7 +101,20 @@ impl Requests {
         input: &mut BytesMut,
         sender: Sender,
     ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+        let command = self.parse(input, sender)?;
+        let attached = self.words.iter_mut().skip(self.detached);
+        for word in attached.filter(|word| word.len() < SHARED_WORD_MIN_BYTES) {
+            *word = Bytes::copy_from_slice(word);
+        }
+        self.detached = self.words.len();
+        Ok(command)
+    }
+
+    fn parse(&mut self, input: &mut BytesMut, sender: Sender) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         loop {
+            let skipped = self.skip_bytes.min(input.len());
+            input.advance(skipped);
+            self.skip_bytes -= skipped;
             let Some(end) = line_end(input)? else { return Ok(None) };
             if self.left == 0 {
                 if input.first() != Some(&b'*') {
@@ -94,7 +139,8 @@ impl Requests {
             if !self.take_word(input, end, sender)? {
                 return Ok(None);
             }
-            if self.left == 0 {
+            if self.left == 0 && !std::mem::take(&mut self.is_discarding) {
+                self.detached = 0;
                 return Ok(Some(std::mem::take(&mut self.words)));
             }
         }
@@ -120,13 +166,17 @@ impl Requests {
         if self.bytes + length > COMMAND_MAX_BYTES {
             return Err(ProtocolError::Command);
         }
-        if input.len() < end.next + length + 2 {
-            input.reserve(end.next + length + 2 - input.len());
+        if self.is_discarding {
+            self.skip_bytes = end.next + length + 2;
+        } else if input.len() < end.next + length + 2 {
+            self.announced_bytes = end.next + length + 2;
             return Ok(false);
+        } else {
+            input.advance(end.next);
+            self.words.push(input.split_to(length).freeze());
+            input.advance(2);
         }
-        input.advance(end.next);
-        self.words.push(input.split_to(length).freeze());
-        input.advance(2);
+        self.announced_bytes = 0;
         self.bytes += length;
         self.left -= 1;
         Ok(true)
@@ -164,15 +214,16 @@ fn split(line: &[u8]) -> Result<Vec<Bytes>, ProtocolError> {
         while line.get(at).is_some_and(u8::is_ascii_whitespace) {
             at += 1;
         }
-        let Some(first) = line.get(at) else { return Ok(words) };
-        let word = match first {
-            b'"' | b'\'' => quoted(line, &mut at, *first)?,
-            _ => {
-                let length = line[at..].iter().take_while(|byte| !byte.is_ascii_whitespace()).count();
-                at += length;
-                line[at - length..at].to_vec()
-            }
-        };
+        if at == line.len() {
+            return Ok(words);
+        }
+        // As in Redis, a quote can open inside a word, and then ends it.
+        let is_plain = |byte: &&u8| !byte.is_ascii_whitespace() && !matches!(byte, b'"' | b'\'');
+        let mut word: Vec<u8> = line[at..].iter().take_while(is_plain).copied().collect();
+        at += word.len();
+        if let Some(quote @ (b'"' | b'\'')) = line.get(at) {
+            word.extend(quoted(line, &mut at, *quote)?);
+        }
         words.push(Bytes::from(word));
     }
 }
@@ -264,6 +315,28 @@ mod tests {
         }
 
         #[test]
+        fn a_discarded_command_takes_no_memory_and_the_next_is_whole(
+            first in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..5),
+            cut in any::<prop::sample::Index>(),
+            piece in 1_usize..20,
+        ) {
+            let bytes = [wire(&first), wire(&[b"next".to_vec()])].concat();
+            let (head, tail) = bytes.split_at(4 + cut.index(wire(&first).len() - 4));
+            let (mut input, mut requests, mut found) = (BytesMut::from(head), Requests::default(), Vec::new());
+            prop_assert_eq!(requests.next(&mut input, Sender::Known), Ok(None));
+            requests.discard();
+            prop_assert_eq!(requests.pending_bytes(), 0);
+            for part in tail.chunks(piece) {
+                input.extend_from_slice(part);
+                while let Some(words) = requests.next(&mut input, Sender::Known).unwrap() {
+                    found.push(words);
+                }
+                prop_assert!(input.len() < 12, "{input:?}");
+            }
+            prop_assert_eq!(found, [["next"]]);
+        }
+
+        #[test]
         fn anything_is_refused_or_waited_for_and_nothing_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             _ = all(&bytes);
         }
@@ -274,6 +347,8 @@ mod tests {
         let typed = all(b"set a \"b c\\x41\\n\"\r\n\r\n  get 'a\\'b'\n*0\r\n*-1\r\nping\r\n").unwrap();
         let typed: Vec<String> = typed.iter().map(|words| format!("{words:?}")).collect();
         assert_eq!(typed, [r#"[b"set", b"a", b"b cA\n"]"#, r#"[b"get", b"a'b"]"#, r#"[b"ping"]"#]);
+        assert_eq!(all(b"SET k a\"b c\"\r\n").unwrap(), [["SET", "k", "ab c"]]);
+        assert_eq!(all(b"SET k it's\r\n"), Err(ProtocolError::Quotes));
         assert_eq!(all(b"get \"a\r\n"), Err(ProtocolError::Quotes));
         assert_eq!(all(b"get \"a\"b\r\n"), Err(ProtocolError::Quotes));
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::key::Key;
 use crate::row::{Draft, Life, RowKind, Version};
 use crate::time::Timestamp;
-use crate::version::{ABSOLUTE_EXPIRY_SINCE, ClusterVersion};
+use crate::version::{ABSOLUTE_EXPIRY_SINCE, CANONICAL_INCREMENT_SINCE, ClusterVersion};
 use crate::wire::{self, Operation, Outcome, Refusal, condition, operation, outcome};
 
 use super::{Rows, WriteError, to_row};
@@ -161,7 +161,11 @@ fn change(
             }
             let old = match found.as_ref().and_then(|version| version.value.as_ref()) {
                 None => 0,
-                Some(value) => parse_number(value).ok_or(Refusal::NotANumber)?,
+                Some(value) => {
+                    let canonical = increment.canonical && version >= CANONICAL_INCREMENT_SINCE;
+                    let is_accepted = |number: &i64| !canonical || number.to_string().as_bytes() == value;
+                    parse_number(value).filter(is_accepted).ok_or(Refusal::NotANumber)?
+                }
             };
             result.number = old.checked_add(increment.by).ok_or(Refusal::Overflow)?;
             let value = Some(Bytes::from(result.number.to_string()));

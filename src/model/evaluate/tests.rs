@@ -52,7 +52,7 @@ fn put(name: &str, value: &str) -> Operation {
 }
 
 fn increment(name: &str, by: i64) -> Operation {
-    operation(name, operation::Change::Increment(wire::Increment { by }))
+    operation(name, operation::Change::Increment(wire::Increment { by, canonical: false }))
 }
 
 fn when(mut operation: Operation, kind: condition::Kind) -> Operation {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SanType,
-    SerialNumber, date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ED25519,
+    PublicKeyData, SanType, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivatePkcs8KeyDer};
 
@@ -141,17 +141,29 @@ impl Authority {
         self.issue(&Peer::Client(name.to_owned()), now_ms)
     }
 
-    /// What a server shows to programs that know nothing of us: a certificate for these host names and addresses,
-    /// with a new key. It names no member, so nobody becomes one by it.
+    /// A gateway's server certificate for these host names and addresses, with a new ECDSA P-256 key. It names no
+    /// member, so it cannot be used as a member's certificate.
     pub fn issue_server(&self, hosts: &[String], now_ms: u64) -> Result<Identity, IdentityError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let cert_der = self.server_params(hosts, now_ms)?.signed_by(&key, &self.issuer)?.der().to_vec();
+        Ok(Identity { ca_der: self.ca_der.clone(), cert_der, key_der: key.serialize_der() })
+    }
+
+    pub(super) fn server_params(
+        &self,
+        hosts: &[String],
+        now_ms: u64,
+    ) -> Result<CertificateParams, IdentityError> {
         let mut params = params("NodeNomad", now_ms, self.lives.member);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.subject_alt_names = hosts.iter().map(|host| host_name(host)).collect::<Result<_, _>>()?;
         params.use_authority_key_identifier_extension = true;
-        let cert_der = params.signed_by(&key, &self.issuer)?.der().to_vec();
-        Ok(Identity { ca_der: self.ca_der.clone(), cert_der, key_der: key.serialize_der() })
+        Ok(params)
+    }
+
+    pub(super) fn key(&self) -> &KeyPair {
+        self.issuer.key()
     }
 
     /// The same identity with a newer certificate.
@@ -245,7 +257,7 @@ fn requested_key(csr_der: &[u8]) -> Result<rcgen::PublicKey, IdentityError> {
     Ok(key)
 }
 
-fn authority_params(
+pub(super) fn authority_params(
     cluster_id: &str,
     now_ms: u64,
     constraints: BasicConstraints,

@@ -14,15 +14,15 @@
 //!
 //! A member also carries the DNS name [`SERVER_NAME`], the same for all, so that a TLS library can check a
 //! name while the identity stays in the URI and addresses may change. A client certificate cannot serve
-//! (usage) and cannot pass as a member (URI). All keys are Ed25519. Certificates are valid from a day before
+//! (usage) and cannot pass as a member (URI). Their keys are Ed25519. Certificates are valid from a day before
 //! they are made: clocks differ. In a cluster of version 1 members and clients get 5 years: its programs do
 //! not renew them.
 //!
 //! From two thirds of its life on a certificate is renewed, for the same key, by which its owner is known.
 //! Members sign their own; clients ask any member ([`crate::renewal`]), also when theirs has ended.
 //!
-//! What a door shows to programs of others ([`Authority::issue_server`]) carries no URI but the names and addresses by
-//! which it is reached: it can serve, and is nobody.
+//! A gateway's server certificate ([`Authority::issue_server`], [`gateway_ca`]) has an ECDSA P-256 key and no URI. It
+//! carries only the names and addresses by which the gateway is reached.
 //!
 //! The authority itself can be replaced ([`Trust`]).
 //!
@@ -45,6 +45,7 @@ pub mod user_token;
 pub mod password;
 pub mod certificate;
 pub mod authority;
+pub mod gateway_ca;
 pub mod trust;
 pub mod known_keys;
 #[cfg(test)]

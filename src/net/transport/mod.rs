@@ -17,7 +17,7 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, join_all};
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use nodenomad_model::id::NodeId;
 
@@ -100,6 +100,19 @@ pub struct TransportCounts {
     pub identity: Counter,
 }
 
+/// An incoming connection that was not accepted.
+#[derive(Clone, Debug)]
+pub struct Refusal {
+    pub from: SocketAddr,
+    /// The identity in a valid certificate whose key is not registered.
+    pub unregistered: Option<Peer>,
+    pub reason: String,
+}
+
+/// The reason that a node gives for refusing a valid certificate.
+pub const UNKNOWN_KEY: &str =
+    "this certificate was revoked, or its key was never registered with the cluster";
+
 /// Makes and accepts connections.
 pub trait Transport: Send + Sync + 'static {
     /// Connects to a member. With `expect`, the other side must prove to be that member.
@@ -122,6 +135,10 @@ pub trait Transport: Send + Sync + 'static {
     /// From now on only who has one of these keys is believed; connections of others are closed. Where nobody
     /// has a key this means nothing.
     fn believe_only(&self, _: watch::Receiver<Arc<KnownKeys>>) {}
+
+    /// From now on, reports connections that failed the handshake or were refused for their identity. Reports are
+    /// dropped while the channel is full.
+    fn report_refusals(&self, _: mpsc::Sender<Refusal>) {}
 
     /// What it has counted.
     fn counts(&self) -> Arc<TransportCounts>;

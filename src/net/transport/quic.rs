@@ -212,6 +212,10 @@ impl Transport for QuicTransport {
         self.exec.spawn(Arc::clone(&self.guard).follow(known));
     }
 
+    fn report_refusals(&self, refusals: mpsc::Sender<super::Refusal>) {
+        assert!(self.guard.refusals.set(refusals).is_ok(), "a transport reports to one receiver");
+    }
+
     fn counts(&self) -> Arc<TransportCounts> {
         Arc::clone(&self.counts)
     }

@@ -72,6 +72,8 @@ pub enum Outcome {
     Refused(String),
     /// Nobody can say.
     Unknown,
+    /// A gateway's node has authorized the order and sent it to the leader, which records the result.
+    Forwarded,
 }
 
 /// A line as it is written. Names of fields are a promise.
@@ -199,6 +201,7 @@ impl Audit {
             Outcome::Done => "done",
             Outcome::Refused(why) => why,
             Outcome::Unknown => UNKNOWN,
+            Outcome::Forwarded => "forwarded",
         };
         // Names in it may be anything that somebody has made up.
         let plain = |c: char| if c.is_ascii_graphic() || c == ' ' { c } else { '?' };

@@ -102,6 +102,8 @@ pub enum Stopped {
     Removed,
     /// Others have seen more of it than its disk knows; this says who, and what of.
     Outdated(String),
+    /// Its certificate was revoked.
+    Revoked,
 }
 
 /// The membership of a running node, which changes as it learns where the others are.

@@ -1,6 +1,7 @@
 //! Who listens on this node, and what waits for him.
 //!
-//! Promises: what somebody hears has no gap: where a message is missing, his queue ends. Does not: know other nodes.
+//! A subscriber never sees a gap: its queue ends where a message is missing. Unread messages share one budget, in
+//! which a message counts once however many queues hold it. Past the budget, the slowest subscribers are evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
 use nodenomad_model::glob;
@@ -16,7 +17,9 @@ use nodenomad_model::glob;
 /// Messages that one listener has yet to take; then he hears no more.
 pub const WAITING_MAX: usize = 4096;
 /// Their bytes.
-pub const WAITING_MAX_BYTES: usize = 8 << 20;
+pub const WAITING_MAX_BYTES: usize = 32 << 20;
+/// A subscriber with a smaller backlog is not evicted for the node's budget.
+const SLOW_BYTES: usize = 64 << 10;
 /// Channels and patterns that one listener names.
 pub const CHANNELS_MAX: usize = 10_000;
 /// Different patterns on one node: each message is compared with all of them.
@@ -41,8 +44,17 @@ pub enum TooMany {
 }
 
 /// All who listen here.
-#[derive(Default)]
-pub struct Listeners(Mutex<All>);
+pub struct Listeners {
+    all: Mutex<All>,
+    budget_bytes: usize,
+    held_bytes: Arc<AtomicUsize>,
+}
+
+/// A channel name and a message, which count against the budget until the last reference to them is dropped.
+struct Counted {
+    bytes: Vec<u8>,
+    held_bytes: Arc<AtomicUsize>,
+}
 
 #[derive(Default)]
 struct All {
@@ -56,6 +68,7 @@ struct All {
 struct Sender {
     queue: mpsc::Sender<Heard>,
     waiting_bytes: Arc<AtomicUsize>,
+    evicted: Arc<Notify>,
     since: Instant,
 }
 
@@ -65,37 +78,50 @@ pub struct Listener {
     id: u64,
     queue: mpsc::Receiver<Heard>,
     waiting_bytes: Arc<AtomicUsize>,
+    /// The last message stays in the backlog until the next one is requested, because it may still be being written.
+    last_bytes: usize,
     channels: BTreeSet<Bytes>,
     patterns: BTreeSet<Bytes>,
 }
 
 impl Listeners {
-    /// Somebody who is about to listen.
-    pub fn begin(self: &Arc<Listeners>) -> Listener {
+    pub fn new(budget_bytes: usize) -> Arc<Listeners> {
+        Arc::new(Listeners { all: Mutex::default(), budget_bytes, held_bytes: Arc::default() })
+    }
+
+    /// A new subscriber. When `evicted` is notified, its owner must drop it and the message that it holds.
+    pub fn begin(self: &Arc<Listeners>, evicted: Arc<Notify>) -> Listener {
         let (sender, queue) = mpsc::channel(WAITING_MAX);
         let waiting_bytes = Arc::<AtomicUsize>::default();
-        let sender = Sender { queue: sender, waiting_bytes: waiting_bytes.clone(), since: Instant::now() };
-        let mut all = self.0.lock();
+        let sender =
+            Sender { queue: sender, waiting_bytes: waiting_bytes.clone(), evicted, since: Instant::now() };
+        let mut all = self.all.lock();
         all.last += 1;
         let id = all.last;
         all.senders.insert(id, sender);
         drop(all);
         let (channels, patterns) = (BTreeSet::new(), BTreeSet::new());
-        Listener { listeners: Arc::clone(self), id, queue, waiting_bytes, channels, patterns }
+        Listener { listeners: Arc::clone(self), id, queue, waiting_bytes, last_bytes: 0, channels, patterns }
     }
 
     /// Tells those who listen to a channel; how many they are.
     pub fn tell(&self, channel: &Bytes, message: &Bytes) -> u64 {
-        let mut all = self.0.lock();
-        let mut told = 0;
-        for (id, pattern) in all.who_hears(channel) {
+        let mut all = self.all.lock();
+        let subscribers = all.who_hears(channel);
+        if subscribers.is_empty() {
+            return 0;
+        }
+        // A copy, because the original can share the memory of a much larger buffer.
+        let bytes = [&channel[..], message].concat();
+        let held_bytes = self.held_bytes.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
+        all.evict_slowest(held_bytes.saturating_sub(self.budget_bytes));
+        let mut message = Bytes::from_owner(Counted { bytes, held_bytes: Arc::clone(&self.held_bytes) });
+        let (channel, mut told) = (message.split_to(channel.len()), 0);
+        for (id, pattern) in subscribers {
             let heard = Heard { pattern, channel: channel.clone(), message: message.clone() };
-            let is_taken = all.senders.get(&id).is_some_and(|sender| sender.send(heard));
-            if is_taken {
-                told += 1;
-            } else {
-                // His queue ends where the first message is missing.
-                all.senders.remove(&id);
+            match all.senders.get(&id).is_some_and(|sender| sender.send(heard)) {
+                true => told += 1,
+                false => all.evict(id),
             }
         }
         told
@@ -103,12 +129,12 @@ impl Listeners {
 
     /// How many would hear a message.
     pub fn count(&self, channel: &Bytes) -> u64 {
-        self.0.lock().who_hears(channel).len() as u64
+        self.all.lock().who_hears(channel).len() as u64
     }
 
     /// Something has not come that was published at this time: whoever listened by then hears no more.
     pub fn end_all_since(&self, missed_at: Instant) {
-        let mut all = self.0.lock();
+        let mut all = self.all.lock();
         let All { senders, channels, patterns, .. } = &mut *all;
         for id in channels.values().chain(patterns.values()).flatten() {
             if senders.get(id).is_some_and(|sender| sender.since <= missed_at) {
@@ -119,19 +145,19 @@ impl Listeners {
 
     /// To how many channels each of these is listened to.
     pub fn counts(&self, channels: &[Bytes]) -> Vec<u64> {
-        let all = self.0.lock();
+        let all = self.all.lock();
         channels.iter().map(|channel| all.channels.get(channel).map_or(0, |ids| ids.len() as u64)).collect()
     }
 
     /// The channels that match a pattern.
     pub fn channels(&self, pattern: &[u8]) -> Vec<Bytes> {
-        let all = self.0.lock();
+        let all = self.all.lock();
         let matching = all.channels.keys().filter(|channel| glob::matches(pattern, channel));
         matching.take(CHANNELS_MAX).cloned().collect()
     }
 
     pub fn patterns(&self) -> u64 {
-        self.0.lock().patterns.len() as u64
+        self.all.lock().patterns.len() as u64
     }
 }
 
@@ -143,6 +169,21 @@ impl All {
         let by_pattern =
             matching.flat_map(|(pattern, ids)| ids.iter().map(|id| (*id, Some(pattern.clone()))));
         direct.chain(by_pattern).collect()
+    }
+
+    fn evict(&mut self, id: u64) {
+        self.senders.remove(&id).iter().for_each(|sender| sender.evicted.notify_one());
+    }
+
+    /// Evicts the subscribers with the largest backlogs, until these add up to `excess_bytes`.
+    fn evict_slowest(&mut self, mut excess_bytes: usize) {
+        while excess_bytes > 0 {
+            let backlogs =
+                self.senders.iter().map(|(id, sender)| (sender.waiting_bytes.load(Ordering::Relaxed), *id));
+            let Some((bytes @ SLOW_BYTES.., id)) = backlogs.max() else { return };
+            self.evict(id);
+            excess_bytes = excess_bytes.saturating_sub(bytes);
+        }
     }
 
     fn forget(&mut self, id: u64, name: &Bytes, is_pattern: bool) {
@@ -165,6 +206,18 @@ impl Sender {
     }
 }
 
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.held_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+    }
+}
+
 impl Heard {
     fn bytes(&self) -> usize {
         self.channel.len() + self.message.len()
@@ -181,7 +234,7 @@ impl Listener {
         if self.count() >= CHANNELS_MAX {
             return Err(TooMany::Names);
         }
-        let mut listeners = self.listeners.0.lock();
+        let mut listeners = self.listeners.all.lock();
         let (own, all) = match is_pattern {
             true if listeners.patterns.len() >= PATTERNS_MAX && !listeners.patterns.contains_key(name) => {
                 return Err(TooMany::Patterns);
@@ -189,15 +242,16 @@ impl Listener {
             true => (&mut self.patterns, &mut listeners.patterns),
             false => (&mut self.channels, &mut listeners.channels),
         };
+        let name = Bytes::copy_from_slice(name);
         own.insert(name.clone());
-        all.entry(name.clone()).or_default().insert(self.id);
+        all.entry(name).or_default().insert(self.id);
         Ok(())
     }
 
     pub fn stop(&mut self, name: &Bytes, is_pattern: bool) {
         let own = if is_pattern { &mut self.patterns } else { &mut self.channels };
         if own.remove(name) {
-            self.listeners.0.lock().forget(self.id, name, is_pattern);
+            self.listeners.all.lock().forget(self.id, name, is_pattern);
         }
     }
 
@@ -218,15 +272,16 @@ impl Listener {
 
     /// The next message; `None` once some are missing, since he took them too slowly or this node was not reached.
     pub async fn next(&mut self) -> Option<Heard> {
+        self.waiting_bytes.fetch_sub(std::mem::take(&mut self.last_bytes), Ordering::Relaxed);
         let heard = self.queue.recv().await?;
-        self.waiting_bytes.fetch_sub(heard.bytes(), Ordering::Relaxed);
+        self.last_bytes = heard.bytes();
         Some(heard)
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let mut all = self.listeners.0.lock();
+        let mut all = self.listeners.all.lock();
         for (names, is_pattern) in [(&self.channels, false), (&self.patterns, true)] {
             names.iter().for_each(|name| all.forget(self.id, name, is_pattern));
         }
@@ -244,8 +299,8 @@ mod tests {
 
     #[test]
     fn patterns_on_one_node_are_bounded() {
-        let all = Arc::<Listeners>::default();
-        let (mut one, mut other) = (all.begin(), all.begin());
+        let all = Listeners::new(usize::MAX);
+        let (mut one, mut other) = (all.begin(Arc::default()), all.begin(Arc::default()));
         (0..PATTERNS_MAX).for_each(|n| one.listen(&name(n), true).unwrap());
         assert_eq!(one.listen(&name(0), false), Err(TooMany::Names));
         assert_eq!(other.listen(&name(PATTERNS_MAX), true), Err(TooMany::Patterns));
@@ -253,17 +308,39 @@ mod tests {
         assert_eq!(other.listen(&name(0), false), Ok(()));
     }
 
+    #[test]
+    fn past_the_budget_the_slowest_subscriber_is_evicted() {
+        use futures_util::FutureExt;
+        const MIB: usize = 1 << 20;
+        let (all, message) = (Listeners::new(4 * MIB + 100), Bytes::from(vec![0; MIB]));
+        let subscribe = |channel: usize| {
+            let evicted = Arc::<Notify>::default();
+            let mut listener = all.begin(evicted.clone());
+            listener.listen(&name(channel), false).unwrap();
+            (listener, evicted)
+        };
+        let is_evicted = |(_, evicted): &(Listener, Arc<Notify>)| evicted.notified().now_or_never().is_some();
+        let (slow, crowd): (_, Vec<_>) = (subscribe(0), (0..50).map(|_| subscribe(1)).collect());
+        (0..3).for_each(|_| assert_eq!(all.tell(&name(0), &message), 1));
+        assert_eq!(all.tell(&name(1), &message), 50, "a message counts once");
+        assert!(!is_evicted(&slow));
+        assert_eq!(all.tell(&name(1), &message), 50);
+        assert!(is_evicted(&slow) && !crowd.iter().any(is_evicted));
+        drop((slow, crowd));
+        assert_eq!(all.held_bytes.load(Ordering::Relaxed), 0);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn only_who_listened_by_then_is_told_that_something_is_missing() {
-        let all = Arc::<Listeners>::default();
+        let all = Listeners::new(usize::MAX);
         let channel = Bytes::from_static(b"news");
-        let (mut before, mut idle) = (all.begin(), all.begin());
+        let (mut before, mut idle) = (all.begin(Arc::default()), all.begin(Arc::default()));
         before.listen(&channel, false).unwrap();
         assert_eq!(all.tell(&channel, &channel), 1);
         tokio::time::advance(std::time::Duration::from_millis(5)).await;
         let missed_at = Instant::now();
         tokio::time::advance(std::time::Duration::from_millis(5)).await;
-        let mut after = all.begin();
+        let mut after = all.begin(Arc::default());
         after.listen(&channel, false).unwrap();
         all.end_all_since(missed_at);
         assert!(before.next().await.is_some(), "what came before is heard");

@@ -32,6 +32,8 @@ const SIGN_LIMIT: Duration = Duration::from_millis(400);
 const AGAIN_EVERY: Duration = Duration::from_millis(250);
 /// How often something is said whose answer is lost with the connection.
 const ATTEMPTS: usize = 3;
+/// Larger requests use the connection for log entries, so that they do not delay votes and heartbeats.
+pub const CONTROL_MAX_BYTES: usize = 128 << 10;
 
 /// Why there is none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,8 +135,9 @@ impl Others {
 
     async fn call(&self, node: NodeId, body: Option<Body>) -> Result<MessageReply, NoAnswer> {
         let body: Bytes = MessageRequest { body }.encode_to_vec().into();
+        let class = if body.len() > CONTROL_MAX_BYTES { Class::Append } else { Class::Control };
         for _ in 0..ATTEMPTS {
-            let Ok(caller) = self.peers.caller(node, Class::Control).await else { break };
+            let Ok(caller) = self.peers.caller(node, class).await else { break };
             if !caller.knows(kind::MESSAGE) {
                 return Err(NoAnswer::HasNone);
             }

@@ -35,9 +35,9 @@ impl Requests {
     }
 
     /// A request was refused before anything was done for it.
-    pub(super) fn note_refusal(&self, from: &dyn Connection, id: u64, asked: &request::Body, why: &Failure) {
+    pub(super) fn note_refusal(&self, from: &Asker, id: Option<u64>, asked: &request::Body, why: &Failure) {
         if why.code() == FailureCode::FailureForbidden {
-            self.audit.note(&Asker::of(from), &words(asked), &refused(why), Some(id));
+            self.audit.note(from, &words(asked), &refused(why), id);
         }
     }
 
@@ -78,7 +78,7 @@ fn words(asked: &request::Body) -> String {
 }
 
 /// What is to be changed; `None` if nothing is.
-fn order(asked: &AdminRequest) -> Option<String> {
+pub(super) fn order(asked: &AdminRequest) -> Option<String> {
     use admin_request::Body;
     Some(match asked.body.as_ref()? {
         Body::TokenNew(_) => "make a token to join with".to_owned(),
@@ -182,7 +182,7 @@ fn access(asked: &AccessRequest) -> Option<String> {
         Body::PasswordSet(set) => format!("set the password of {}", set.user),
         Body::Rescue(_) => "get a certificate that may do everything, by the key of this node".to_owned(),
         Body::Authority(order) => match order.order() {
-            AuthorityOrderKind::AuthorityLook => return None,
+            AuthorityOrderKind::AuthorityLook | AuthorityOrderKind::AuthorityGateway => return None,
             AuthorityOrderKind::AuthorityReplace => "replace the certificate authority".to_owned(),
             AuthorityOrderKind::AuthorityForget => "forget the certificate authority before".to_owned(),
         },

@@ -8,13 +8,14 @@ use prost::Message;
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use crate::audit::Asker;
 use crate::meta::controller::admin::Caller;
 use crate::replica::Replica;
 use crate::request_counts::operation;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::map::Shard;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
-use nodenomad_net::transport::Connection;
+use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, reply, request};
 
 use super::Requests;
@@ -57,9 +58,7 @@ impl Requests {
             self.counts.undecodable.inc();
             return self.reply(Err(failure(FailureCode::FailureInvalid, "an empty request")));
         };
-        if let Err(refusal) = self.may_ask(caller, &body) {
-            self.counts.forbidden.inc();
-            self.note_refusal(from, id, &body, &refusal);
+        if let Err(refusal) = self.admit(from, id, &body) {
             return self.reply(Err(refusal));
         }
         let (shard, proposes) = (shard_of(&body), is_change(&body));
@@ -89,6 +88,28 @@ impl Requests {
         }
         self.counts.answered(operation, begin.elapsed(), &answered);
         self.reply(answered)
+    }
+
+    /// Authorizes a request, and audits a refusal.
+    fn admit(&self, from: &dyn Connection, id: u64, body: &request::Body) -> Result<(), Failure> {
+        self.may_ask(from.peer(), body).inspect_err(|refusal| {
+            self.counts.forbidden.inc();
+            self.note_refusal(&Asker::of(from), Some(id), body, refusal);
+        })
+    }
+
+    /// A watch request waits for a long time, so it is authorized again whenever permissions may have changed, and
+    /// before its changes are returned.
+    async fn watch(&self, from: &dyn Connection, id: u64, asked: wire::ChangesRequest) -> Answered {
+        let (body, mut views) = (request::Body::Changes(asked.clone()), self.view.watch());
+        let mut changes = std::pin::pin!(self.changes(asked));
+        loop {
+            tokio::select! {
+                biased;
+                answered = &mut changes => return self.admit(from, id, &body).and(answered),
+                Ok(()) = views.changed(), if matches!(from.peer(), Peer::Client(_)) => self.admit(from, id, &body)?,
+            }
+        }
     }
 
     /// The bytes of a reply; if too many large ones wait already, a refusal instead of what was only read.
@@ -135,7 +156,7 @@ impl Requests {
             request::Body::Fresh(asked) => Box::pin(self.snapshot_time(asked)).await,
             request::Body::Commit(commit) => Box::pin(self.commit(commit)).await,
             request::Body::Outcome(asked) => Box::pin(self.outcome(asked)).await,
-            request::Body::Changes(asked) => Box::pin(self.changes(asked)).await,
+            request::Body::Changes(asked) => Box::pin(self.watch(from, id, asked)).await,
             request::Body::Versions(asked) => Box::pin(self.versions(asked)).await,
             request::Body::Audit(asked) => {
                 let lines = Box::pin(self.audit.last(asked.limit as usize)).await;
@@ -230,7 +251,7 @@ impl Requests {
 
     /// Makes sure that this node leads the meta shard now: what is answered from the records is then no older
     /// than the question.
-    async fn confirm_meta(&self) -> Result<(), Failure> {
+    pub(super) async fn confirm_meta(&self) -> Result<(), Failure> {
         if self.records.leading().is_none() {
             return Err(self.not_meta_leader());
         }

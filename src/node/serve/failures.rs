@@ -25,6 +25,10 @@ pub(super) fn invalid(error: impl ToString) -> Failure {
     failure(FailureCode::FailureInvalid, error)
 }
 
+pub(super) fn value_too_large(bytes: usize, limit: u64) -> Failure {
+    invalid(format!("the value has {bytes} bytes, and the setting value_max_bytes allows {limit}"))
+}
+
 pub(super) fn not_leader(node: Option<NodeId>) -> Failure {
     let leader_node = node.map_or(0, |node| node.0);
     Failure { leader_node, ..failure(FailureCode::FailureNotLeader, "another node leads this shard") }

@@ -14,19 +14,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
+use nodenomad_model::memory::Budgets;
+
 /// Requests of clients under way at once.
 pub const REQUESTS_MAX: usize = 16 * 1024;
-/// Their bodies together, bytes.
-pub const REQUESTS_MAX_BYTES: usize = 256 << 20;
-
-/// Large answers that were made and not taken yet, together, bytes.
-pub const ANSWERS_MAX_BYTES: usize = 256 << 20;
 /// Answers up to this size are not counted: they are copied together and gone.
 pub const ANSWER_SMALL_BYTES: usize = 64 << 10;
 
 /// The count.
-#[derive(Default)]
 pub struct Intake {
+    requests_max_bytes: usize,
+    answers_max_bytes: usize,
     requests: AtomicUsize,
     bytes: AtomicUsize,
     answers: AtomicUsize,
@@ -45,6 +43,16 @@ pub struct Entered<'a> {
 }
 
 impl Intake {
+    pub fn new(budgets: &Budgets) -> Intake {
+        Intake {
+            requests_max_bytes: budgets.requests as usize,
+            answers_max_bytes: budgets.responses as usize,
+            requests: AtomicUsize::new(0),
+            bytes: AtomicUsize::new(0),
+            answers: AtomicUsize::new(0),
+        }
+    }
+
     /// Counts a request with a body of `bytes`.
     ///
     /// # Errors
@@ -58,8 +66,8 @@ impl Intake {
         if requests >= REQUESTS_MAX {
             return Err(format!("{REQUESTS_MAX} requests are under way here; no more are taken at once"));
         }
-        if before.saturating_add(bytes) > REQUESTS_MAX_BYTES {
-            let limit = REQUESTS_MAX_BYTES >> 20;
+        if before.saturating_add(bytes) > self.requests_max_bytes {
+            let limit = self.requests_max_bytes >> 20;
             return Err(format!("requests of {limit} MiB are under way here; no more are taken at once"));
         }
         Ok(entered)
@@ -89,8 +97,8 @@ impl Intake {
         let before = self.answers.fetch_add(answer.len(), Ordering::Relaxed);
         // From here on dropping it takes that back.
         let kept = Kept { answer, intake: Arc::clone(self) };
-        if before.saturating_add(kept.answer.len()) > ANSWERS_MAX_BYTES {
-            let limit = ANSWERS_MAX_BYTES >> 20;
+        if before.saturating_add(kept.answer.len()) > self.answers_max_bytes {
+            let limit = self.answers_max_bytes >> 20;
             return Err(format!("answers of {limit} MiB wait here to be taken; no more are made at once"));
         }
         Ok(Bytes::from_owner(kept))
@@ -120,9 +128,16 @@ impl Drop for Entered<'_> {
 mod tests {
     use super::*;
 
+    const REQUESTS_MAX_BYTES: usize = 256 << 20;
+    const ANSWERS_MAX_BYTES: usize = 256 << 20;
+
+    fn intake() -> Intake {
+        Intake::new(&Budgets::of(64 << 30))
+    }
+
     #[test]
     fn requests_are_counted_and_the_next_is_refused() {
-        let intake = Intake::default();
+        let intake = intake();
         let mut all: Vec<_> = (0..REQUESTS_MAX).map(|_| intake.enter(1).unwrap()).collect();
         let refused = intake.enter(1).err().unwrap();
         assert!(refused.contains("16384 requests"), "{refused}");
@@ -134,7 +149,7 @@ mod tests {
 
     #[test]
     fn large_answers_are_counted_until_they_are_gone() {
-        let intake = Arc::new(Intake::default());
+        let intake = Arc::new(intake());
         let half = || vec![0; ANSWERS_MAX_BYTES / 2];
         let (first, second) = (intake.keep(half()).unwrap(), intake.keep(half()).unwrap());
         let refused = intake.keep(vec![0; ANSWER_SMALL_BYTES + 1]).err().unwrap();
@@ -150,7 +165,7 @@ mod tests {
 
     #[test]
     fn bytes_are_counted_and_the_next_is_refused() {
-        let intake = Intake::default();
+        let intake = intake();
         let most = intake.enter(REQUESTS_MAX_BYTES).unwrap();
         let refused = intake.enter(1).err().unwrap();
         assert!(refused.contains("256 MiB"), "{refused}");

@@ -25,6 +25,8 @@ mod writes;
 mod clients;
 mod acts;
 mod rights;
+mod callers;
+mod refusals;
 mod certificates;
 mod login;
 mod monitor;
@@ -32,13 +34,15 @@ mod transactions;
 mod feed;
 mod within;
 
+pub use callers::{Credential, GatewayCaller, Reads};
 pub use clients::TIMEOUT_MAX;
 pub use early::EARLY_MAX;
 pub use feed::LISTENERS_MAX;
 pub use reads::{PAGE_MAX_BYTES, PAGE_MAX_ROWS};
+pub use rights::Need;
 pub use writes::WRITE_MAX_BYTES;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, ready};
@@ -89,6 +93,8 @@ pub struct Requests {
     pub controller: Arc<Controller>,
     pub counts: Arc<RequestCounts>,
     pub intake: Arc<Intake>,
+    /// Why this node refuses all clients, once it has found that its data directory is an outdated copy.
+    pub outdated: OnceLock<String>,
     /// Places for those who come while their keys change hands.
     pub early: Semaphore,
     /// Places for those who wait for changes.

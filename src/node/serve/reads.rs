@@ -3,8 +3,7 @@
 //! Promises: an answer holds a page and one row at most, and nothing that is sealed. Does not: judge who may ask.
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::future::try_join_all;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use crate::replica::{PageRequest, ReadError, ReadRequest};
 use nodenomad_model::key::{Key, KeyRange};
@@ -39,10 +38,11 @@ impl Requests {
         while !left.is_empty() && bytes < PAGE_MAX_BYTES {
             // What is read beyond the page is read again for the next one.
             let at_once = (PAGE_MAX_BYTES - bytes).div_ceil(largest.max(1)).min(READ_AT_ONCE).min(left.len());
-            for row in Box::pin(try_join_all(left[..at_once].iter().map(get_one))).await? {
-                if bytes >= PAGE_MAX_BYTES {
-                    break;
-                }
+            // Rows are taken one by one, because small values can be followed by very large ones.
+            let reads: Vec<_> = left[..at_once].iter().map(get_one).collect();
+            let mut rows = stream::iter(reads).buffered(at_once);
+            while bytes < PAGE_MAX_BYTES {
+                let Some(row) = rows.try_next().await? else { break };
                 (bytes, largest) = (bytes + value_bytes(&row), largest.max(value_bytes(&row)));
                 more.push(wire::GetReply { row, more: Vec::new() });
             }

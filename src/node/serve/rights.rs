@@ -6,14 +6,15 @@
 //! may ask for everything: it holds everything. Of a user's request, [`needs`] says which rights it takes, and
 //! [`nodenomad_model::access`] whether he has them.
 
-use nodenomad_model::access::{Rights, Verb};
+use nodenomad_model::access::{Directory, Rights, Verb};
 use nodenomad_model::key::Key;
 use nodenomad_model::map::NodeState;
 use nodenomad_model::membership;
 use nodenomad_model::wire::{Operation, Transaction, operation, reliance};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    AdminRequest, Failure, FailureCode, access_request, admin_request, backup_request, request,
+    AdminRequest, AuthorityOrderKind, Failure, FailureCode, access_request, admin_request, backup_request,
+    request,
 };
 
 use super::Requests;
@@ -35,6 +36,9 @@ impl Requests {
             // Whoever asks goes elsewhere.
             return Err(failure(FailureCode::FailureNotLeader, "this node may not take part any more"));
         }
+        if let Some(reason) = self.outdated.get() {
+            return Err(failure(FailureCode::FailureNotLeader, reason));
+        }
         match caller {
             Peer::Node(_) if self.has_left(caller) => {
                 Err(failure(FailureCode::FailureForbidden, format!("{caller} was removed from the cluster")))
@@ -45,13 +49,8 @@ impl Requests {
     }
 
     fn may_user_ask(&self, name: &str, body: &request::Body) -> Result<(), Failure> {
-        let cluster = self.view.now();
-        if !cluster.access.is_enforced() {
-            return Ok(());
-        }
-        let none = Rights::default();
-        let rights = cluster.access.user(name).map_or(&none, |user| &user.rights);
-        needs(body, &mut |need| match need.is_in(rights) {
+        let access = &self.view.now().access;
+        needs(body, &mut |need| match is_permitted(access, Some(name), need) {
             true => Ok(()),
             false => Err(failure(FailureCode::FailureForbidden, need.refused(name))),
         })
@@ -69,7 +68,22 @@ impl Requests {
     }
 }
 
-impl Need<'_> {
+/// Whether a user has a permission, or permissions are not enforced.
+pub(super) fn is_permitted(access: &Directory, user: Option<&str>, need: Need<'_>) -> bool {
+    !access.is_enforced()
+        || user.and_then(|name| access.user(name)).is_some_and(|user| need.is_in(&user.rights))
+}
+
+impl<'a> Need<'a> {
+    /// For a permission to read keys, the permission to write them.
+    pub(super) fn as_write(self) -> Option<Need<'a>> {
+        match self {
+            Need::Key(Verb::Read, key) => Some(Need::Key(Verb::Write, key)),
+            Need::Range(Verb::Read, start, end) => Some(Need::Range(Verb::Write, start, end)),
+            _ => None,
+        }
+    }
+
     pub fn is_in(self, rights: &Rights) -> bool {
         match self {
             Need::Cluster(verb) => rights.allows(verb),
@@ -79,7 +93,7 @@ impl Need<'_> {
     }
 
     /// What somebody is told who lacks it.
-    fn refused(self, name: &str) -> String {
+    pub(super) fn refused(self, name: &str) -> String {
         // Without the byte of the keyspace.
         let named = |key: &[u8]| key.get(1..).unwrap_or_default().escape_ascii().to_string();
         let (verb, what) = match self {
@@ -98,7 +112,7 @@ impl Need<'_> {
 }
 
 /// Asked for each right that a request takes; an error ends it.
-type Each<'a> = dyn FnMut(Need<'_>) -> Result<(), Failure> + 'a;
+pub(super) type Each<'a> = dyn FnMut(Need<'_>) -> Result<(), Failure> + 'a;
 
 /// Tells which rights a request takes. What has no keys and says nothing of the cluster but where to ask takes
 /// none.
@@ -166,6 +180,12 @@ fn orders(order: &AdminRequest, each: &mut Each<'_>) -> Result<(), Failure> {
             None => return Ok(()),
             // About whoever asks: he finds that out anyway.
             Some(access_request::Body::Why(why)) if why.user.is_empty() => return Ok(()),
+            // Every TLS handshake with a gateway shows this certificate's name and key.
+            Some(access_request::Body::Authority(order))
+                if order.order() == AuthorityOrderKind::AuthorityGateway =>
+            {
+                return Ok(());
+            }
             Some(
                 access_request::Body::Why(_)
                 | access_request::Body::List(_)

@@ -23,7 +23,7 @@ use nodenomad_net::wire::{
 };
 
 use super::Requests;
-use super::failures::{Answered, failure, invalid, when_ahead};
+use super::failures::{Answered, failure, invalid, value_too_large, when_ahead};
 
 /// How long a write waits for one transaction, and how often it is tried that finds keys locked.
 const LOCKED_LIMIT: Duration = Duration::from_secs(2);
@@ -110,8 +110,7 @@ impl Requests {
             self.check_written(&operation.key)?;
             let Some(operation::Change::Put(put)) = &operation.change else { continue };
             if put.value.len() as u64 > limit {
-                let message = format!("a value of {} bytes; at most {limit} are allowed", put.value.len());
-                return Err(failure(FailureCode::FailureInvalid, message));
+                return Err(value_too_large(put.value.len(), limit));
             }
         }
         for relied in &whole.relies_on {

@@ -1,5 +1,5 @@
-//! Requests from within: a door for another protocol asks its own member as one member asks another, without a
-//! connection. What its callers may do the door has judged.
+//! Requests that a client inside this node makes without a connection. They have the node's privileges; requests for
+//! a gateway's caller were authorized before ([`super::callers`]).
 
 use std::io;
 use std::net::SocketAddr;

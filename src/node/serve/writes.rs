@@ -16,7 +16,7 @@ use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 
 use super::Requests;
-use super::failures::{Answered, failure, invalid};
+use super::failures::{Answered, failure, invalid, value_too_large};
 
 /// Bytes of one write, keys and all. It must fit the log's records and the frames that carry it to the other
 /// replicas.
@@ -46,8 +46,7 @@ impl Requests {
                 return Err(failure(FailureCode::FailureInvalid, message));
             }
             if put.value.len() as u64 > limit {
-                let message = format!("a value of {} bytes; at most {limit} are allowed", put.value.len());
-                return Err(failure(FailureCode::FailureInvalid, message));
+                return Err(value_too_large(put.value.len(), limit));
             }
         }
         let replica = self.shard(request.shard)?;

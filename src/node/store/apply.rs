@@ -14,12 +14,13 @@ use prost::Message;
 use nodenomad_model::evaluate::{ApplyError, Holder, Rows, ShardState};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
+use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Bug, planted};
 
+use super::deletions::Deletion;
 use super::engine::EngineError;
 use super::error::{FailedEarlier, StoreError};
 use super::handle::{Applier, ReadView, Shared, Store, holders, summary};
@@ -210,6 +211,7 @@ impl Overlay<'_> {
         if self.shared.feed.is_live() {
             self.tell_listeners(&seen, &applier.state);
         }
+        self.tell_garbage_collector();
         seen.memory.active.write(&mut self.written, applier.state.watermark);
         if std::mem::take(&mut self.has_new_bounds) {
             self.holders.clear();
@@ -237,6 +239,23 @@ impl Overlay<'_> {
 }
 
 impl Overlay<'_> {
+    /// Must be called while readers are locked out, so that the collector finds the rows that it hears of.
+    fn tell_garbage_collector(&self) {
+        let Shared { shard, options, has_new_pages, .. } = self.shared;
+        for (key, version) in &self.written {
+            match (version.kind, &version.value) {
+                (RowKind::Page, Some(_)) => has_new_pages.store(true, Ordering::Relaxed),
+                // The key is copied, because it would keep its whole log entry in memory.
+                (RowKind::Collection, None) => options.deletions.add(|| Deletion {
+                    shard: *shard,
+                    key: key.sibling(key.name()),
+                    at: version.stamp,
+                }),
+                _ => {}
+            }
+        }
+    }
+
     /// Notes what was written for those who listen. To be called while nobody reads: who is woken sees it.
     fn tell_listeners(&self, seen: &ReadView, now: &ShardState) {
         let (feed, before) = (&self.shared.feed, &seen.state);

@@ -26,8 +26,6 @@ use nodenomad_model::time::Timestamp;
 pub const KEPT_MAX_BYTES: usize = 8 << 20;
 /// The same where the shards of a node keep too much together.
 const KEPT_LITTLE_BYTES: usize = 256 << 10;
-/// Bytes that all shards of a node keep, about.
-const NODE_MAX_BYTES: usize = 128 << 20;
 /// Ends of times to live that are known ahead.
 pub(super) const ENDS_MAX: usize = 65_536;
 /// Most who listen have heard of what ended so long before the newest write, milliseconds.
@@ -36,8 +34,24 @@ const HEARD_WITHIN_MS: u64 = 5_000;
 const ASKED_WITHIN: Duration = Duration::from_secs(90);
 
 /// What all shards of a node keep together.
-#[derive(Clone, Debug, Default)]
-pub struct FeedBudget(Arc<AtomicUsize>);
+#[derive(Clone, Debug)]
+pub struct FeedBudget {
+    held_bytes: Arc<AtomicUsize>,
+    /// Past this total, each shard keeps only [`KEPT_LITTLE_BYTES`].
+    limit_bytes: usize,
+}
+
+impl FeedBudget {
+    pub fn new(limit_bytes: usize) -> FeedBudget {
+        FeedBudget { held_bytes: Arc::default(), limit_bytes }
+    }
+}
+
+impl Default for FeedBudget {
+    fn default() -> FeedBudget {
+        FeedBudget::new(usize::MAX)
+    }
+}
 
 /// Of one store.
 pub(super) struct Feed {
@@ -150,7 +164,7 @@ impl Feed {
         let mut state = self.state.lock();
         let State { kept: Some(kept), waiting } = &mut *state else { return };
         if kept.asked_at.elapsed() > ASKED_WITHIN {
-            self.budget.0.fetch_sub(kept.bytes, Ordering::Relaxed);
+            self.budget.held_bytes.fetch_sub(kept.bytes, Ordering::Relaxed);
             state.kept = None;
             self.is_live.store(false, Ordering::Release);
             return;
@@ -162,18 +176,19 @@ impl Feed {
                 waiting.wake(key, at);
             }
         }
-        let others = self.budget.0.load(Ordering::Relaxed).saturating_sub(before);
-        let most = if others + kept.bytes > NODE_MAX_BYTES { KEPT_LITTLE_BYTES } else { KEPT_MAX_BYTES };
+        let others = self.budget.held_bytes.load(Ordering::Relaxed).saturating_sub(before);
+        let most =
+            if others + kept.bytes > self.budget.limit_bytes { KEPT_LITTLE_BYTES } else { KEPT_MAX_BYTES };
         kept.trim(most);
-        self.budget.0.fetch_add(kept.bytes, Ordering::Relaxed);
-        self.budget.0.fetch_sub(before, Ordering::Relaxed);
+        self.budget.held_bytes.fetch_add(kept.bytes, Ordering::Relaxed);
+        self.budget.held_bytes.fetch_sub(before, Ordering::Relaxed);
     }
 
     /// Forgets all that is kept, since the shard has rows now that were not written here, and wakes everybody.
     pub fn end(&self) {
         let mut state = self.state.lock();
         if let Some(kept) = state.kept.take() {
-            self.budget.0.fetch_sub(kept.bytes, Ordering::Relaxed);
+            self.budget.held_bytes.fetch_sub(kept.bytes, Ordering::Relaxed);
         }
         self.is_live.store(false, Ordering::Release);
         state.waiting.wake_all();

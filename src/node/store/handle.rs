@@ -29,6 +29,7 @@ use super::approach::Approach;
 use super::backend::Rot;
 use super::budget::{Held, MemoryBudget};
 use super::cache::{CacheBudget, CacheShare};
+use super::deletions::Deletions;
 use super::engine::{BoxError, Engine, EngineError, Picture};
 use super::error::{FailedEarlier, StoreError};
 use super::feed::{Feed, FeedBudget};
@@ -58,6 +59,8 @@ pub struct StoreOptions {
     pub versions: Versions,
     /// For what is kept for those who listen, the same.
     pub feeds: FeedBudget,
+    /// Receives the collections that any of the stores deletes.
+    pub deletions: Arc<Deletions>,
 }
 
 impl StoreOptions {
@@ -65,7 +68,7 @@ impl StoreOptions {
     pub fn new(memory: Arc<MemoryBudget>) -> StoreOptions {
         let cache = CacheBudget::new(memory.limit_bytes());
         let (births, versions, feeds) = (Arc::default(), Versions::default(), FeedBudget::default());
-        StoreOptions { memory, cache, births, versions, feeds }
+        StoreOptions { memory, cache, births, versions, feeds, deletions: Arc::default() }
     }
 }
 
@@ -126,6 +129,8 @@ pub(super) struct Shared {
     pub has_locks: AtomicBool,
     /// That, or one whose home is here may have some elsewhere.
     pub knows_transactions: AtomicBool,
+    /// See [`Store::take_new_pages`].
+    pub has_new_pages: AtomicBool,
     /// The file lacks some of what is in memory, and has no name yet: should it be lost, it is made anew.
     pub is_unfinished: AtomicBool,
     /// Held by whoever makes a copy for a split; before the others.
@@ -221,6 +226,7 @@ impl Store {
             has_locks,
             // Whoever looks after them finds out.
             knows_transactions: AtomicBool::new(true),
+            has_new_pages: AtomicBool::new(false),
             is_unfinished: AtomicBool::new(false),
             preparing: tokio::sync::Mutex::default(),
             approach: Approach::new(),
@@ -334,6 +340,11 @@ impl Store {
             memtable_rows: seen.memory.rows() as u64,
             memtable_bytes: seen.memory.bytes() as u64,
         }
+    }
+
+    /// Whether a page of a collection was written since the last call.
+    pub fn take_new_pages(&self) -> bool {
+        self.shared.has_new_pages.swap(false, Ordering::Relaxed)
     }
 
     /// How much the shard's repeat table holds.

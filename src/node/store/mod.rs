@@ -133,6 +133,7 @@ mod file;
 mod approach;
 mod missed;
 mod feed;
+mod deletions;
 mod place;
 mod handle;
 
@@ -155,6 +156,7 @@ pub use cache::{CacheBudget, FILE_MIN_BYTES as CACHE_MIN_BYTES};
 pub use changes::{ChangeQuery, Pending};
 pub use child::{Unwritten, is_half_made, remove_half_made};
 pub use copy::{FileCopy, inspect};
+pub use deletions::{Deletion, Deletions};
 pub use digest::Digest;
 pub use error::StoreError;
 pub use feed::{FeedBudget, KEPT_MAX_BYTES, Listener};

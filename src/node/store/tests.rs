@@ -42,6 +42,7 @@ fn options() -> StoreOptions {
         births: Arc::default(),
         versions: Versions::default(),
         feeds: FeedBudget::default(),
+        deletions: Arc::default(),
     }
 }
 
@@ -164,7 +165,7 @@ fn delete(name: impl AsRef<[u8]>) -> Operation {
 }
 
 fn increment(name: impl AsRef<[u8]>) -> Operation {
-    operation(name, operation::Change::Increment(wire::Increment { by: 1 }))
+    operation(name, operation::Change::Increment(wire::Increment { by: 1, canonical: false }))
 }
 
 /// The newest live value of a key.

@@ -11,14 +11,14 @@ use nodenomad_model::backup::{LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS, LOG_LATE_MS};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_node::disk::sim::Act;
-use nodenomad_node::server::DoorParts;
+use nodenomad_node::server::NodeHandle;
 use tokio::time::timeout;
 
 use super::*;
 
 const CLUSTER: &str = "simulated";
 
-struct Around(DoorParts, Chance, Repository);
+struct Around(NodeHandle, Chance, Repository);
 
 impl Surroundings for Around {
     fn client(&self) -> BoxFuture<'_, Client> {
@@ -33,7 +33,7 @@ impl Surroundings for Around {
 /// Has a node do what `nomad serve` does, until it dies.
 fn serve(world: &World, n: usize, repository: &Repository) {
     let machine = world.machine(n);
-    let parts = machine.node().door_parts(machine.address.clone());
+    let parts = machine.node().handle(machine.address.clone());
     machine.spawn(|_| scheduled::run(parts.clone(), Around(parts, world.chance.fork(), repository.clone())));
 }
 

@@ -3,13 +3,13 @@
 
 use super::{Chance, Line, open_to};
 
-const HELP: &str = include_str!("../../../src/gateway/redis/commands.txt");
+pub(super) const HELP: &str = include_str!("../../../src/gateway/redis/commands.txt");
 const TRIES: usize = 40;
 const EDGES: &str = "0 1 1 2 -1 -2 2147483648 4294967296 4611686018427387904 9223372036854775807 9223372036854775806 \
     -9223372036854775807 -9223372036854775808 18446744073709551615 18446744073709551615-18446744073709551615 \
     1e308 -1e308 1e-400 inf -inf nan (1 ( [ [a - + * 0-0 (0-0 1-* a \u{e4}\r\n ";
 /// A group of commands, and what makes a key of theirs.
-const GROUPS: [(&str, &str); 7] = [
+pub(super) const GROUPS: [(&str, &str); 7] = [
     ("string", "SET # 1"),
     ("generic", "SET # 1 EX 1000"),
     ("hash", "HSET # 1 1 a 9223372036854775807"),
@@ -29,7 +29,7 @@ fn cut(form: &str, at: char) -> Vec<&str> {
     form.split(is_cut).collect()
 }
 
-fn draw<'f>(form: &'f str, chance: &Chance, words: &mut Vec<&'f str>) {
+pub(super) fn draw<'f>(form: &'f str, chance: &Chance, words: &mut Vec<&'f str>) {
     let pick = |all: &[&'f str]| all[chance.between(0, all.len() as u64) as usize];
     for part in cut(pick(&cut(form, '|')), ' ') {
         match part.trim_end_matches('.') {

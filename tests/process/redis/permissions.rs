@@ -81,3 +81,23 @@ fn changing_a_password_closes_its_connections() {
     assert_eq!(cluster.nomad_with(&["user", "password", "ann"], b"second-password\n").0, Some(0));
     assert_eq!(rest(ann), "");
 }
+
+#[test]
+fn a_write_only_user_can_still_change_collections_beside_another_user() {
+    let (_cluster, port) = with_user(&["write:s/"]);
+    std::thread::scope(|scope| {
+        for n in 0..8 {
+            scope.spawn(move || {
+                let mut line = if n % 2 == 0 { as_ann(port) } else { Line::open(port) };
+                for _ in 0..25 {
+                    assert!(line.ask("RPUSH s/q job").starts_with(':'));
+                    assert_eq!(line.ask("LINDEX s/q 0").starts_with("-NOPERM"), n % 2 == 0);
+                }
+            });
+        }
+    });
+    let mut ann = as_ann(port);
+    let replies = ["SET s/k v NX", "EXPIRE s/q 100", "DEL s/k s/none"].map(|command| ann.ask(command));
+    assert_eq!(replies, [OK, r":1\r\n", r":1\r\n"]);
+    assert_eq!(Line::open(port).ask("LLEN s/q"), r":200\r\n");
+}

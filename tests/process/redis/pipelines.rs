@@ -51,3 +51,23 @@ fn a_blocked_command_outlasts_a_key_of_another_type() {
     assert_eq!(line.reply(), r"*-1\r\n");
     assert!(line.ask("XREAD BLOCK 1500 STREAMS log 0").starts_with("-WRONGTYPE"));
 }
+
+#[test]
+fn a_blocked_command_is_served_by_its_other_keys_when_one_changes_its_type() {
+    let (_cluster, port) = open_to("admin");
+    let (mut line, mut other) = (Line::open(port), Line::open(port));
+    for (waiting, replacement, arrival) in [
+        ("BLPOP a b 0", "SADD a m", "RPUSH b served"),
+        ("BZPOPMIN a b 0", "RPUSH a m", "ZADD b 1 served"),
+        ("XREAD BLOCK 0 STREAMS a b 0 0", "RPUSH a m", "XADD b 1-1 f served"),
+    ] {
+        line.send(&waiting.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        // It has waited once the first look at its keys is over, which takes less than these round trips.
+        while !other.ask("INFO clients").contains("blocked_clients:1") {}
+        (0..5).for_each(|_| _ = other.ask("HSET elsewhere f v"));
+        other.ask(replacement);
+        other.ask(arrival);
+        assert!(line.reply().contains("served"), "{waiting}");
+        other.ask("DEL a b");
+    }
+}

@@ -76,7 +76,7 @@ fn what_a_script_may_not_do_is_refused() {
         ("return redis.call('get', 'other')", "ACL failure in script: User ann has no permissions"),
         ("return redis.call('set', 'other', 1)", "ACL failure in script: User ann has no permissions"),
         ("return redis.call('publish', 'other', 1)", "ACL failure in script: User ann has no permissions"),
-        ("return redis.call('get', '_/nodes/1')", "a key has at least one byte, and none begins with `_/`"),
+        ("return redis.call('set', '_/nodes/1', 1)", "keys that start with `_/` are reserved"),
         ("return redis.call('multi')", "This Redis command is not allowed from script"),
         ("return redis.call('subscribe', 'c')", "This Redis command is not allowed from script"),
         ("return redis.call('eval', 'return 1', 0)", "This Redis command is not allowed from script"),

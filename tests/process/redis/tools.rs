@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use nodenomad::gateway::redis::CONNECTIONS_PER_ADDRESS_MAX;
+use nodenomad::model::memory::Budgets;
 use nodenomad::node::process::allow_many_files;
+use nodenomad::node::process::memory_bytes;
 
 use super::{LIMIT, Line, Redis, open_to};
 use crate::support::terminal::Terminal;
@@ -28,7 +29,7 @@ fn connections_are_listed_and_ended() {
     // A user sees and ends his own; who may see how the cluster is sees all.
     let list = line.ask("CLIENT LIST");
     assert!(list.contains(&format!("id={others} ")) && list.contains(" name=worker:1 "), "{list}");
-    assert!(list.contains("cmd=client user=ann resp=2 lib-name=tester"), "{list}");
+    assert!(list.contains("cmd=client|id user=ann redir=-1 resp=2 lib-name=tester"), "{list}");
     assert!(!list.contains("user=admin") && admin.ask("CLIENT LIST").contains("user=ann"));
     let theirs = id(admin.ask("CLIENT ID"));
     assert_eq!(line.ask(&format!("CLIENT KILL ID {theirs}")), r":0\r\n");
@@ -156,14 +157,15 @@ fn a_bench_measures_whatever_speaks_the_protocol() {
 /// As many connections as there may be, all of one address; most of them idle, as those of programs are.
 #[test]
 fn a_crowd_has_room_and_who_comes_then_is_told() {
+    let per_address = Budgets::of(memory_bytes()).gateway_connections / 6 * 5;
     // As many here as at the node.
-    let wanted = CONNECTIONS_PER_ADDRESS_MAX as u64 + 1000;
+    let wanted = per_address as u64 + 1000;
     if allow_many_files().is_none_or(|most| most < wanted) {
         return eprintln!("not tried: {wanted} files cannot be open here");
     }
     let (_cluster, port) = open_to("admin");
-    let mut crowd: Vec<Line> = (0..CONNECTIONS_PER_ADDRESS_MAX).map(|_| Line::open(port)).collect();
-    for n in [0, CONNECTIONS_PER_ADDRESS_MAX / 2, CONNECTIONS_PER_ADDRESS_MAX - 1] {
+    let mut crowd: Vec<Line> = (0..per_address).map(|_| Line::open(port)).collect();
+    for n in [0, per_address / 2, per_address - 1] {
         assert_eq!(crowd[n].ask("PING"), r"+PONG\r\n");
     }
     assert_eq!(Line::open(port).reply(), r"-ERR max number of clients reached\r\n");

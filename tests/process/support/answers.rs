@@ -62,3 +62,13 @@ pub fn assert_has(value: &Value, names: &str) {
     let missing: Vec<&str> = names.split(' ').filter(|name| !fields.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?} missing in {value}");
 }
+
+/// Waits until a condition outside this process holds.
+#[track_caller]
+pub fn eventually(mut holds: impl FnMut() -> bool) {
+    let begin = std::time::Instant::now();
+    while !holds() {
+        assert!(begin.elapsed() < super::END_LIMIT, "the condition does not hold in time");
+        std::thread::sleep(super::LOOK_EVERY);
+    }
+}

@@ -14,32 +14,21 @@ use super::source::{Script, Writes};
 use crate::blocking::Blocking;
 use crate::catalog::find;
 use crate::keyspace::Keyspace;
+use crate::number::integer;
+use crate::refusals::oversized_message;
 use crate::reply::Reply;
 use crate::table::{Command, Does, Entry};
-use crate::{collections, single};
+use crate::usage::WRITE_COPIES;
+use crate::{collections, permissions, single};
 use nodenomad_client::Error;
+use nodenomad_gateway::Caller;
+use nodenomad_model::access::Verb;
 use nodenomad_net::exec::Asked;
-use nodenomad_node::messages::MESSAGE_MAX_BYTES;
 
 /// Messages that a script publishes, at most.
 pub const PUBLISHED_MAX: usize = 10_000;
 /// Their bytes.
-pub const PUBLISHED_MAX_BYTES: usize = 16 << 20;
-
-/// For whom a script runs.
-pub trait Caller: Send + Sync {
-    /// What he is called.
-    fn name(&self) -> &str;
-
-    /// Why he may not give this command in a script, if he may not.
-    fn refusal(&self, entry: &Entry, words: &[Bytes]) -> Option<String>;
-
-    /// What he is told if he may not make the cluster forget all scripts.
-    fn refuse_flush(&self) -> Option<Reply>;
-
-    /// How many listen to a channel now.
-    fn listeners<'a>(&'a self, channel: &'a Bytes) -> BoxFuture<'a, u64>;
-}
+pub const PUBLISHED_MAX_BYTES: usize = 17 << 20;
 
 /// A script, and what it is given.
 #[derive(Clone, Debug)]
@@ -90,13 +79,13 @@ pub async fn run(
     engine: &Engine,
     job: Job,
     keys: &mut Keyspace,
-    caller: &dyn Caller,
+    caller: &Caller,
     effects: &mut Effects,
 ) -> Result<Reply, Undone> {
     if job.is_read_only && job.script.writes == Writes::Yes {
         return Ok(Reply::error("ERR Can not execute a script with write flag using *_ro command."));
     }
-    let place = engine.enter(caller.name()).await;
+    let place = engine.enter(caller.name().unwrap_or_default()).await;
     let Ok(interpreter) = engine.take() else {
         return Ok(Reply::error("ERR there is no memory to run a script"));
     };
@@ -150,7 +139,7 @@ impl Outside for Asking<'_> {
 /// Carries out the commands of one script.
 struct Commands<'a> {
     keys: &'a mut Keyspace,
-    caller: &'a dyn Caller,
+    caller: &'a Caller,
     effects: &'a mut Effects,
     /// The keys that it has named.
     given: Vec<Bytes>,
@@ -172,7 +161,7 @@ impl Asked<Question, Option<Reply>> for Commands<'_> {
                 },
                 Question::May(words) => {
                     let entry = find(&words[0]).filter(|entry| entry.takes(words.len()))?;
-                    Some(Reply::Boolean(self.caller.refusal(entry, &words).is_none()))
+                    Some(Reply::Boolean(self.refusal(entry, &words).is_none()))
                 }
             }
         })
@@ -195,7 +184,7 @@ impl Commands<'_> {
                 let parts = [now_ms / 1000, now_ms % 1000 * 1000];
                 Ok(Reply::Array(parts.map(|part| Reply::bulk(part.to_string())).to_vec()))
             }
-            Command::Publish => Ok(self.publish(&words[1], &words[2]).await),
+            Command::Publish => self.publish(&words[1], &words[2]).await,
             // Another one than that of its connection was refused.
             Command::Select => Ok(Reply::OK),
             _ => Ok(single::run(words, self.keys).await?.unwrap_or(Reply::Nil)),
@@ -214,7 +203,7 @@ impl Commands<'_> {
         if entry.command == Command::Xread && Blocking::of(entry, words).is_some() {
             return Err("xread command is not allowed with BLOCK option from scripts".to_owned());
         }
-        if let Some(refusal) = self.caller.refusal(entry, words) {
+        if let Some(refusal) = self.refusal(entry, words) {
             return Err(refusal);
         }
         let writes = matches!(entry.does, Does::Writes | Does::Both) || entry.command == Command::Publish;
@@ -224,18 +213,39 @@ impl Commands<'_> {
         Ok(entry)
     }
 
-    /// Keeps a message until the commit. The answer is how many would hear it now.
-    async fn publish(&mut self, channel: &Bytes, message: &Bytes) -> Reply {
-        let bytes = channel.len() + message.len();
-        if bytes > MESSAGE_MAX_BYTES {
-            return Reply::error(format!("ERR a message has at most {MESSAGE_MAX_BYTES} bytes"));
+    /// Why the caller may not run this command in a script, without the error code.
+    fn refusal(&self, entry: &Entry, words: &[Bytes]) -> Option<String> {
+        let database = self.keys.database();
+        let refused = match entry.command {
+            Command::Select if integer(&words[1]) == Some(database.number().into()) => return None,
+            Command::Select => Reply::error("ERR a script stays in the database of its connection"),
+            Command::Publish if !self.caller.may_use_channel(Verb::Write, &words[1]) => {
+                permissions::deny(self.caller, entry.name)
+            }
+            _ => permissions::refusal(self.caller, database, entry, words)?,
+        };
+        let Reply::Error(text) = refused else { return None };
+        Some(match text.split_once(' ') {
+            Some(("NOPERM", why)) => format!("ACL failure in script: {why}"),
+            Some((_, why)) => why.to_owned(),
+            None => text,
+        })
+    }
+
+    /// Keeps a message until the commit. The reply is the number of subscribers now.
+    async fn publish(&mut self, channel: &Bytes, message: &Bytes) -> Result<Reply, Error> {
+        if let Some(refused) = oversized_message(channel, message) {
+            return Ok(refused);
         }
+        let bytes = channel.len() + message.len();
         self.effects.bytes += bytes;
         if self.effects.published.len() == PUBLISHED_MAX || self.effects.bytes > PUBLISHED_MAX_BYTES {
-            return Reply::error("ERR a script publishes too much");
+            return Ok(Reply::error("ERR a script publishes too much"));
         }
+        self.keys.usage.retain((1 + WRITE_COPIES) * bytes)?;
         self.effects.published.push((channel.clone(), message.clone()));
-        Reply::Integer(self.caller.listeners(channel).await as i64)
+        let found = self.caller.subscribers(std::slice::from_ref(channel), None).await;
+        Ok(Reply::Integer(found.map_or(0, |found| found.counts.iter().sum::<u64>() as i64)))
     }
 }
 

@@ -9,21 +9,25 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::cache::Cache;
-use super::calls::{Caller, Effects, Job, Undone, run};
+use super::calls::{Effects, Job, Undone, run};
 use super::engine::Engine;
 use super::meter::{COMPUTING_MAX, Stop};
 use super::source::{Script, Sha};
 use crate::arguments::is_flush_mode;
+use crate::commands::help;
 use crate::keyspace::Keyspace;
 use crate::number::integer;
+use crate::permissions::deny;
 use crate::reply::Reply;
 use crate::strings::NO_INTEGER;
 use crate::table::Command;
-use nodenomad_client::{Cause, Client, Error};
+use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::{Caller, Reads, SCRIPT_MAX_BYTES};
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::KeyRange;
 use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::wire::{ScriptFlush, ScriptLoad, admin_request::Body};
-use nodenomad_node::meta::controller::scripts::SCRIPT_MAX_BYTES;
 
 const UNKNOWN: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
@@ -31,7 +35,6 @@ const UNKNOWN: &str = "NOSCRIPT No matching script. Please use EVAL.";
 pub struct Interpreters {
     pub engine: Engine,
     pub known: Cache,
-    pub client: Client,
 }
 
 /// The scripts among commands that happen at one moment. Its clones are the same.
@@ -40,7 +43,7 @@ pub struct Scripts(Arc<Planned>);
 
 struct Planned {
     interpreters: Arc<Interpreters>,
-    caller: Box<dyn Caller>,
+    caller: Caller,
     /// By the number of the command.
     steps: BTreeMap<usize, Step>,
     effects: Mutex<Effects>,
@@ -66,21 +69,21 @@ impl Scripts {
     /// If the cluster cannot say whether a script was loaded, or cannot keep one.
     pub async fn plan(
         interpreters: &Arc<Interpreters>,
-        caller: impl FnOnce() -> Box<dyn Caller>,
+        caller: &Caller,
         commands: &[(Command, Vec<Bytes>)],
     ) -> Result<Option<Scripts>, Error> {
         if !commands.iter().any(|(command, _)| command.is_about_scripts()) {
             return Ok(None);
         }
-        let (caller, mut steps) = (caller(), BTreeMap::new());
+        let mut steps = BTreeMap::new();
         for (number, (command, words)) in commands.iter().enumerate() {
             if command.is_about_scripts() {
-                steps.insert(number, interpreters.step(&*caller, *command, words).await?);
+                steps.insert(number, interpreters.step(caller, *command, words).await?);
             }
         }
         Ok(Some(Scripts(Arc::new(Planned {
             interpreters: Arc::clone(interpreters),
-            caller,
+            caller: caller.clone(),
             steps,
             effects: Mutex::default(),
             goes_beyond: AtomicBool::new(false),
@@ -124,7 +127,7 @@ impl Scripts {
             return Err(nothing_done());
         }
         let mut effects = std::mem::take(&mut *planned.effects.lock());
-        let ended = run(&planned.interpreters.engine, job, keys, &*planned.caller, &mut effects).await;
+        let ended = run(&planned.interpreters.engine, job, keys, &planned.caller, &mut effects).await;
         *planned.effects.lock() = effects;
         match ended {
             Ok(reply) => Ok(Some(reply)),
@@ -155,12 +158,6 @@ impl Scripts {
     }
 }
 
-impl std::fmt::Debug for Scripts {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Scripts").field("commands", &self.0.steps.keys()).finish()
-    }
-}
-
 /// The transaction of a script that was stopped ends with this. Whoever has asked is told otherwise.
 fn nothing_done() -> Error {
     Error::Invalid(Cause::NothingToCommit)
@@ -180,20 +177,21 @@ fn stopped(why: Stop) -> Reply {
 }
 
 impl Interpreters {
-    pub fn new(client: Client, exec: Exec, chance: Chance) -> Arc<Interpreters> {
-        let engine = Engine::new(exec, chance);
-        Arc::new(Interpreters { engine, known: Cache::default(), client })
+    /// `budget_bytes` bounds the scripts that run at a time.
+    pub fn new(exec: Exec, chance: Chance, budget_bytes: usize) -> Arc<Interpreters> {
+        Arc::new(Interpreters { engine: Engine::new(exec, chance, budget_bytes), known: Cache::default() })
     }
 
-    async fn step(&self, caller: &dyn Caller, command: Command, words: &[Bytes]) -> Result<Step, Error> {
+    async fn step(&self, caller: &Caller, command: Command, words: &[Bytes]) -> Result<Step, Error> {
         let is_read_only = matches!(command, Command::EvalRo | Command::EvalshaRo);
         let script = match command {
             Command::Script => return self.manage(caller, words).await.map(Step::Answered),
-            Command::Eval | Command::EvalRo => match Script::new(words[1].clone()) {
+            // The cache keeps the text, which must not keep a read buffer in memory.
+            Command::Eval | Command::EvalRo => match Script::new(Bytes::copy_from_slice(&words[1])) {
                 Ok(script) => Some(Arc::new(script)),
                 Err(wrong) => return Ok(Step::Answered(Reply::error(wrong))),
             },
-            _ => self.find(&words[1]).await?,
+            _ => self.find(caller, &words[1]).await?,
         };
         let Some(script) = script else { return Ok(Step::Answered(Reply::error(UNKNOWN))) };
         self.known.keep(&script);
@@ -203,21 +201,21 @@ impl Interpreters {
         })
     }
 
-    async fn find(&self, digest: &[u8]) -> Result<Option<Arc<Script>>, Error> {
+    async fn find(&self, caller: &Caller, digest: &[u8]) -> Result<Option<Arc<Script>>, Error> {
         match Sha::parse(digest) {
-            Some(sha) => self.known.find(&sha, &self.client).await,
+            Some(sha) => self.known.find(&sha, caller.client(Reads::ForCaller)).await,
             None => Ok(None),
         }
     }
 
     /// `SCRIPT LOAD`, `EXISTS`, `FLUSH`, `KILL`.
-    async fn manage(&self, caller: &dyn Caller, words: &[Bytes]) -> Result<Reply, Error> {
+    async fn manage(&self, caller: &Caller, words: &[Bytes]) -> Result<Reply, Error> {
         match (words[1].to_ascii_uppercase().as_slice(), &words[2..]) {
-            (b"LOAD", [text]) => self.load(text).await,
+            (b"LOAD", [text]) => self.load(caller, text).await,
             (b"EXISTS", digests @ [_, ..]) => {
                 let mut known = Vec::with_capacity(digests.len());
                 for digest in digests {
-                    known.push(Reply::flag(self.find(digest).await?.is_some()));
+                    known.push(Reply::flag(self.find(caller, digest).await?.is_some()));
                 }
                 Ok(Reply::Array(known))
             }
@@ -225,38 +223,36 @@ impl Interpreters {
                 Ok(Reply::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"))
             }
             (b"FLUSH", _) => {
-                if let Some(refusal) = caller.refuse_flush() {
-                    return Ok(refusal);
+                if !caller.may_range(Verb::Write, &KeyRange::user()) {
+                    return Ok(deny(caller, "script flush"));
                 }
-                self.client.admin(Body::ScriptFlush(ScriptFlush {})).await?;
+                caller.client(Reads::ForCaller).admin(Body::ScriptFlush(ScriptFlush {})).await?;
                 self.known.clear();
                 Ok(Reply::OK)
             }
-            (b"KILL", []) => Ok(match self.engine.end_all(caller.name()) {
+            (b"KILL", []) => Ok(match self.engine.end_all(caller.name().unwrap_or_default()) {
                 0 => Reply::error("NOTBUSY No scripts in execution right now."),
                 _ => Reply::OK,
             }),
-            _ => {
-                let part = String::from_utf8_lossy(&words[1]);
-                Ok(Reply::error(format!("ERR unknown subcommand '{part}'. Try SCRIPT HELP.")))
-            }
+            (b"HELP", []) => Ok(help("script")),
+            _ => Ok(Reply::unknown_part("SCRIPT", &words[1])),
         }
     }
 
-    async fn load(&self, text: &Bytes) -> Result<Reply, Error> {
+    async fn load(&self, caller: &Caller, text: &Bytes) -> Result<Reply, Error> {
         if text.len() > SCRIPT_MAX_BYTES {
             let told =
                 format!("ERR a script that is loaded has at most {SCRIPT_MAX_BYTES} bytes; EVAL takes more");
             return Ok(Reply::error(told));
         }
-        let script = match Script::new(text.clone()) {
+        let script = match Script::new(Bytes::copy_from_slice(text)) {
             Ok(script) => Arc::new(script),
             Err(wrong) => return Ok(Reply::error(wrong)),
         };
         if let Err(wrong) = self.engine.check(&script).await {
             return Ok(Reply::error(wrong));
         }
-        self.client.admin(Body::ScriptLoad(ScriptLoad { text: text.clone() })).await?;
+        caller.client(Reads::ForCaller).admin(Body::ScriptLoad(ScriptLoad { text: text.clone() })).await?;
         self.known.keep(&script);
         Ok(Reply::bulk(script.sha.as_str()))
     }

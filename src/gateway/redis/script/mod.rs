@@ -21,5 +21,5 @@ pub mod commands;
 
 pub use nodenomad_lua::*;
 
-pub use calls::{Caller, Effects, Job, Undone, run};
+pub use calls::{Effects, Job, Undone, run};
 pub use commands::{Interpreters, Scripts};

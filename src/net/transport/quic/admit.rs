@@ -113,23 +113,29 @@ async fn admit(
     mut place: Place,
     counts: &TransportCounts,
 ) -> Result<QuicConnection, String> {
+    let from = incoming.remote_address();
     let handshake = async { incoming.accept()?.await };
     let limit = Duration::from_millis(HANDSHAKE_TIMEOUT_MS);
     let connection = match timeout(limit, handshake).await {
         Ok(shaken) => shaken.map_err(|error| error.to_string()),
         Err(_) => Err("the handshake took too long".to_owned()),
     };
-    let connection = connection.inspect_err(|_| _ = counts.handshake.inc())?;
+    let connection = connection.inspect_err(|reason| {
+        counts.handshake.inc();
+        guard.report(from, None, reason);
+    })?;
     let refuse = |count: &Counter, code: u32, reason: String| {
         count.inc();
         connection.close(code.into(), reason.as_bytes());
         reason
     };
-    let judged = match judge(&connection, dialer) {
-        Ok((peer, class, key_hash)) => guard.check(&peer, key_hash).await.map(|()| (peer, class, key_hash)),
-        refused => refused,
+    let refuse_identity = |unregistered: Option<&Peer>, reason: String| {
+        guard.report(from, unregistered, &reason);
+        refuse(&counts.identity, CODE_REFUSED, reason)
     };
-    let (peer, class, key_hash) = judged.map_err(|reason| refuse(&counts.identity, CODE_REFUSED, reason))?;
+    let (peer, class, key_hash) =
+        judge(&connection, dialer).map_err(|reason| refuse_identity(None, reason))?;
+    guard.check(&peer, key_hash).await.map_err(|reason| refuse_identity(Some(&peer), reason))?;
     let settled = place.settle(&peer);
     settled.map_err(|reason| refuse(&counts.crowd, CODE_FULL, reason.to_owned()))?;
     endpoint::widen(&connection, class);

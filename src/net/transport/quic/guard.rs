@@ -4,31 +4,42 @@
 //! Promises: a connection that was judged by old news is judged again by the next. Does not: know the keys
 //! ([`KnownKeys`] does).
 
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::connection::QuicConnection;
 use super::{CODE_REFUSED, Peer};
 use crate::identity::KnownKeys;
+use crate::transport::{Refusal, UNKNOWN_KEY};
 
 /// How long somebody waits whose key is not known: it may have been registered a moment ago, elsewhere. Shorter
 /// than anybody waits for an answer, or he would not hear why.
 const NEWS_LIMIT: Duration = Duration::from_millis(400);
-/// What somebody is told whose key is not known, or no longer.
-const UNKNOWN_KEY: &str = "this certificate was revoked, or its key was never registered with the cluster";
 
 /// Of one transport. Until it is told which keys are known, all certificates are good.
 #[derive(Default)]
 pub(super) struct Guard {
     known: OnceLock<watch::Receiver<Arc<KnownKeys>>>,
     open: Mutex<Vec<Weak<QuicConnection>>>,
+    pub(super) refusals: OnceLock<mpsc::Sender<Refusal>>,
 }
 
 impl Guard {
+    pub(super) fn report(&self, from: SocketAddr, unregistered: Option<&Peer>, reason: &str) {
+        if let Some(refusals) = self.refusals.get() {
+            let _ = refusals.try_send(Refusal {
+                from,
+                unregistered: unregistered.cloned(),
+                reason: reason.to_owned(),
+            });
+        }
+    }
+
     /// Follows the known keys until nobody tells them any more.
     pub(super) async fn follow(self: Arc<Self>, mut known: watch::Receiver<Arc<KnownKeys>>) {
         assert!(self.known.set(known.clone()).is_ok(), "a transport is told once whom to believe");

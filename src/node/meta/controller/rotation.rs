@@ -29,6 +29,7 @@ use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ACCESS_SINCE;
 use nodenomad_model::wire::AuthorityRecord;
+use nodenomad_net::identity::gateway_ca::GatewayCa;
 use nodenomad_net::identity::{Authority, Validity, fingerprint};
 use nodenomad_net::wire::{AccessReply, AuthorityOrderKind, AuthorityState, NodeStatus};
 
@@ -73,6 +74,11 @@ impl Controller {
         let (record, seen) = authority::record(&self.records)?.ok_or_else(none)?;
         let cluster = self.view.now();
         let record = match (order, Stage::of(&record)) {
+            (AuthorityOrderKind::AuthorityGateway, _) => {
+                let ca_der =
+                    GatewayCa::of(&authority::for_members(&record, &cluster)?)?.ca_der().to_vec().into();
+                return Ok(AccessReply { ca_der, ..AccessReply::default() });
+            }
             (AuthorityOrderKind::AuthorityLook, _) => record,
             (AuthorityOrderKind::AuthorityReplace, Stage::Settled) => {
                 if cluster.map.cluster_version() < ACCESS_SINCE {

@@ -73,7 +73,7 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("put", write(put())),
         ("delete", write(operation(operation::Change::Delete(Delete {})))),
         ("put if", write(Operation { condition: absent, ..put() })),
-        ("increment", write(operation(operation::Change::Increment(Increment { by: 1 })))),
+        ("increment", write(operation(operation::Change::Increment(Increment { by: 1, canonical: false })))),
         ("commit of a put", commit(Transaction { then: vec![put()], ..Default::default() })),
         (
             "commit of a get",

@@ -19,7 +19,7 @@ fn operation(n: u64, change: operation::Change) -> Operation {
 }
 
 fn increment(n: u64) -> Operation {
-    operation(n, operation::Change::Increment(wire::Increment { by: 1 }))
+    operation(n, operation::Change::Increment(wire::Increment { by: 1, canonical: false }))
 }
 
 /// Writes a number that is there for a short while.

@@ -1,0 +1,156 @@
+//! A gateway's client, and everything that a protocol can do in its name.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use nodenomad_client::Client;
+use nodenomad_client::here::{Authorizer, Delegation};
+use nodenomad_model::access::Verb;
+use nodenomad_model::glob;
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_net::wire::{Failure, ListenersReply, request};
+use nodenomad_node::audit::Outcome;
+use nodenomad_node::serve::{GatewayCaller, Need, Reads, Requests};
+
+/// The time limit of one read or write. Clients such as redis-py give up after 5 s and send the request again, which
+/// could apply a write twice, so the gateway must answer first.
+pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(4);
+/// Added to the time limit for each MiB of a large write.
+const TIMEOUT_PER_MIB: Duration = Duration::from_millis(500);
+
+/// One client of a gateway, as [`crate::Host`] has authenticated it. Cheap to clone.
+#[derive(Clone)]
+pub struct Caller(Arc<Parts>);
+
+struct Parts {
+    requests: Arc<Requests>,
+    identity: GatewayCaller,
+    for_caller: Client,
+    for_update: Client,
+}
+
+/// The caller lacks a permission. The refusal is in the audit log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Denied;
+
+struct NodeAuthorizer(Arc<Requests>, GatewayCaller, Reads);
+
+impl Authorizer for NodeAuthorizer {
+    fn authorize(&self, request: &request::Body) -> Result<(), Failure> {
+        self.0.authorize(&self.1, self.2, request)
+    }
+}
+
+impl Caller {
+    pub(super) fn new(requests: &Arc<Requests>, node_client: &Client, identity: GatewayCaller) -> Caller {
+        let [for_caller, for_update] = [Reads::ForCaller, Reads::ForUpdate].map(|reads| {
+            let authorizer = Box::new(NodeAuthorizer(Arc::clone(requests), identity.clone(), reads));
+            node_client.delegate(Delegation {
+                authorizer,
+                timeout: OPERATION_TIMEOUT,
+                timeout_per_mib: TIMEOUT_PER_MIB,
+            })
+        });
+        Caller(Arc::new(Parts { requests: Arc::clone(requests), identity, for_caller, for_update }))
+    }
+
+    /// The user's name, or `None` before authentication.
+    pub fn name(&self) -> Option<&str> {
+        self.0.identity.name()
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.0.identity.address
+    }
+
+    /// Whether both are the same user with the same credential, so that either can stand in for the other.
+    pub fn is_same_user(&self, other: &Caller) -> bool {
+        self.0.identity.user == other.0.identity.user
+    }
+
+    /// Whether the caller's credential is still valid, or the cluster requires none.
+    pub fn is_authenticated(&self) -> bool {
+        self.0.requests.is_authenticated(&self.0.identity)
+    }
+
+    /// A client of the cluster that the node restricts to this caller's permissions.
+    pub fn client(&self, reads: Reads) -> &Client {
+        match reads {
+            Reads::ForCaller => &self.0.for_caller,
+            Reads::ForUpdate => &self.0.for_update,
+        }
+    }
+
+    /// Whether the caller has a permission. A protocol uses it to refuse early and in its own words.
+    pub fn may(&self, need: Need<'_>) -> bool {
+        self.0.requests.permits(&self.0.identity, need)
+    }
+
+    /// Whether the caller has a permission on every key in a range.
+    pub fn may_range(&self, verb: Verb, range: &KeyRange) -> bool {
+        self.may(Need::Range(
+            verb,
+            range.start.as_bytes(),
+            range.end.as_ref().map(Key::as_bytes).unwrap_or_default(),
+        ))
+    }
+
+    /// A channel needs the permission for the key of the same name, or for all keys if no key can have that name.
+    pub fn may_use_channel(&self, verb: Verb, channel: &[u8]) -> bool {
+        self.may_range(
+            verb,
+            &Key::from_name(channel).map_or_else(|_| KeyRange::user(), |key| KeyRange::of(&key)),
+        )
+    }
+
+    /// Writes a refusal to the audit log. `action` must not contain keys or values.
+    pub fn deny(&self, action: &str) -> Denied {
+        self.0.requests.audit.note(
+            &self.0.identity.asker(),
+            action,
+            &Outcome::Refused("forbidden".to_owned()),
+            None,
+        );
+        Denied
+    }
+
+    /// Publishes a message to the whole cluster, and returns how many subscribers received it.
+    pub async fn publish(&self, channel: Bytes, message: Bytes) -> Result<u64, Denied> {
+        match self.may_use_channel(Verb::Write, &channel) {
+            true => Ok(self.0.requests.messages.publish(channel, message).await),
+            false => Err(self.deny("publish a message")),
+        }
+    }
+
+    /// Counts the subscribers of `channels`, and lists the channels that match `pattern`. The caller must be allowed to
+    /// subscribe or publish to the former, and sees only such channels among the latter.
+    pub async fn subscribers(
+        &self,
+        channels: &[Bytes],
+        pattern: Option<Bytes>,
+    ) -> Result<ListenersReply, Denied> {
+        let may_see = |channel: &Bytes| {
+            [Verb::Read, Verb::Write].iter().any(|verb| self.may_use_channel(*verb, channel))
+        };
+        if !self.is_authenticated() || !channels.iter().all(may_see) {
+            return Err(self.deny("count subscribers"));
+        }
+        let mut found = self.0.requests.messages.listeners(channels, pattern).await;
+        found.channels.retain(may_see);
+        Ok(found)
+    }
+
+    pub(super) fn may_subscribe(&self, name: &[u8], is_pattern: bool) -> bool {
+        match is_pattern {
+            true => self.may_range(Verb::Read, &glob::range(Database::default(), name)),
+            false => self.may_use_channel(Verb::Read, name),
+        }
+    }
+
+    pub(super) fn requests(&self) -> &Requests {
+        &self.0.requests
+    }
+}

@@ -1,0 +1,225 @@
+//! The node as its gateways see it. Only this module can create a [`Caller`].
+//!
+//! A few services use the node's own privileges, because they work for many callers at once. None of them changes data
+//! or returns a value: [`Host::versions`], [`Host::estimated_keys`] and the notices between gateways.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use tokio::net::TcpStream;
+use tokio::sync::{OnceCell, broadcast, watch};
+use tokio_rustls::server::TlsStream;
+
+use super::caller::Caller;
+use super::memory::Budget;
+use super::operator_certificate::OperatorCertificate;
+use super::pages::Collector;
+use super::tls::{Certified, Tls, TlsError};
+use super::within;
+use nodenomad_client::{Client, Consistency, Error, Found, ReadOptions};
+use nodenomad_model::access::directory::key_id;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::memory::Budgets;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::chance::Chance;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::KnownKeys;
+use nodenomad_net::listener::{ConnectionLimits, Listener, Places};
+use nodenomad_net::transport::Refusal;
+use nodenomad_net::wire::Notice;
+use nodenomad_node::audit::Asker;
+use nodenomad_node::redis_counts::RedisCounts;
+use nodenomad_node::serve::{Credential, GatewayCaller};
+use nodenomad_node::server::NodeHandle;
+use nodenomad_node::sign_in::{NotKnown, Proof};
+
+/// Shared by all gateways of one node. Cheap to clone.
+#[derive(Clone)]
+pub struct Host(Arc<Parts>);
+
+struct Parts {
+    node: NodeHandle,
+    chance: Chance,
+    client: OnceCell<Client>,
+    tls: Tls,
+    connections: Arc<Places>,
+    request_memory: Budget,
+    execution_memory: Budget,
+}
+
+/// Why a TLS connection was not accepted. The refusal is in the audit log.
+pub enum TlsRefusal {
+    Handshake(TlsError),
+    /// The client certificate is not valid. The stream is open, so that the protocol can send the reason.
+    Certificate(Box<TlsStream<TcpStream>>, &'static str),
+}
+
+impl Host {
+    /// Creates the host, and starts the garbage collector of collection pages. Every node does so, with or without a
+    /// gateway.
+    pub fn start(node: NodeHandle, certificate: Option<Arc<OperatorCertificate>>, chance: Chance) -> Host {
+        let Budgets { gateway_connections: all, gateway_requests, gateway_execution, .. } = node.budgets;
+        let host = Host(Arc::new(Parts {
+            chance,
+            client: OnceCell::new(),
+            tls: Tls::new(&node, certificate),
+            connections: Places::new(ConnectionLimits { all, per_address: all / 6 * 5 }),
+            request_memory: Budget::new(gateway_requests as usize),
+            execution_memory: Budget::new(gateway_execution as usize),
+            node,
+        }));
+        let own = host.clone();
+        host.until_stopped(async move {
+            Collector { node: &own.0.node, client: &|| own.client().boxed() }.run().await
+        });
+        host
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.0.node.node
+    }
+
+    /// The node's advertised address, `HOST:PORT`.
+    pub fn address(&self) -> &str {
+        &self.0.node.quic
+    }
+
+    /// Whether the cluster has neither identities nor TLS.
+    pub fn is_insecure(&self) -> bool {
+        self.0.node.insecure
+    }
+
+    pub fn exec(&self) -> Exec {
+        self.0.node.exec
+    }
+
+    /// The machine's clock, in milliseconds since 1970.
+    pub fn now_ms(&self) -> u64 {
+        self.0.node.clock.wall_ms()
+    }
+
+    /// Spawns a task that is dropped when the node stops.
+    pub fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.node.until_stopped(task);
+    }
+
+    pub fn budgets(&self) -> &Budgets {
+        &self.0.node.budgets
+    }
+
+    /// For requests that are being received or are queued, and for what a connection keeps of them.
+    pub fn request_memory(&self) -> &Budget {
+        &self.0.request_memory
+    }
+
+    /// For the rows that a request reads and writes, and for its reply.
+    pub fn execution_memory(&self) -> &Budget {
+        &self.0.execution_memory
+    }
+
+    pub fn redis_counts(&self) -> &RedisCounts {
+        &self.0.node.requests.counts.redis
+    }
+
+    /// Binds a listener. Its connections count against the limits of all gateways.
+    pub async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
+        Listener::bind_sharing(address, Arc::clone(&self.0.connections)).await
+    }
+
+    /// Returns once the cluster answers.
+    pub async fn ready(&self) {
+        self.client().await;
+    }
+
+    /// Completes a TLS handshake. Also returns the caller, if the client has shown a certificate.
+    pub async fn accept_tls(
+        &self,
+        stream: TcpStream,
+        from: SocketAddr,
+    ) -> Result<(TlsStream<TcpStream>, Option<Caller>), TlsRefusal> {
+        let audit = |reason: String| {
+            self.0.node.requests.audit_refusal(&Refusal { from, unregistered: None, reason })
+        };
+        let stream = self.0.tls.accept(stream).await.map_err(|error| {
+            audit(error.to_string());
+            TlsRefusal::Handshake(error)
+        })?;
+        match self.0.tls.who_is(&stream).await {
+            Ok(None) => Ok((stream, None)),
+            Ok(Some(Certified { user, key_hash })) => Ok((
+                stream,
+                Some(self.caller(Some((user, Credential::Certificate(key_id(&key_hash)))), from).await),
+            )),
+            Err(reason) => {
+                audit(reason.to_owned());
+                Err(TlsRefusal::Certificate(Box::new(stream), reason))
+            }
+        }
+    }
+
+    /// A client that has not authenticated. It acts as the user `guest` if it has reached a loopback address.
+    pub async fn anonymous(&self, from: SocketAddr, reached: SocketAddr, guest: Option<&str>) -> Caller {
+        let guest = guest.filter(|_| reached.ip().to_canonical().is_loopback());
+        self.caller(guest.map(|user| (user.to_owned(), Credential::Guest)), from).await
+    }
+
+    /// Verifies a password or token.
+    pub async fn authenticate(&self, from: SocketAddr, proof: Proof) -> Result<Caller, NotKnown> {
+        let known = self.0.node.requests.who_is(&Asker::stranger(&from.to_string()), proof).await?;
+        let credential = Credential::Secret { id: known.id, created_at_ms: known.created_at_ms };
+        Ok(self.caller(Some((known.user, credential)), from).await)
+    }
+
+    /// Signals every change of users, roles or credentials, and every expiry of a credential.
+    pub fn access_changes(&self) -> watch::Receiver<Arc<KnownKeys>> {
+        self.0.node.known.clone()
+    }
+
+    /// Sends a notice to the gateways of all other nodes. It can get lost.
+    pub async fn notify(&self, notice: Notice) {
+        self.0.node.requests.messages.notify(notice).await;
+    }
+
+    /// The notices that other nodes send from now on.
+    pub fn notices(&self) -> broadcast::Receiver<Notice> {
+        self.0.node.requests.messages.notices()
+    }
+
+    /// When each of these keys was last written, by a stale read. Absent keys are left out.
+    pub async fn versions(&self, keys: &[Key]) -> Result<BTreeMap<Key, Timestamp>, Error> {
+        let (memory, total_bytes) = (self.0.execution_memory.reservation(), parking_lot::Mutex::new(0));
+        let meter = |rows: &[Option<Found>]| {
+            let mut total_bytes = total_bytes.lock();
+            *total_bytes += rows.iter().flatten().map(|row| row.value.value.len()).sum::<usize>();
+            Ok(memory.try_grow(*total_bytes)?)
+        };
+        let stale = ReadOptions { consistency: Consistency::Stale, at: None };
+        let rows = self.client().await.get_rows(keys, &stale, &meter).await?;
+        Ok(rows.into_iter().filter_map(|(key, row)| Some((key, row?.value.stamp))).collect())
+    }
+
+    /// The range of each shard, and an estimate of its number of rows.
+    pub async fn estimated_keys(&self) -> Result<Vec<(KeyRange, u64)>, Error> {
+        let (status, mut seen) = (self.client().await.status().await?, BTreeSet::from([ShardId::META.0]));
+        let shards =
+            status.nodes.iter().flat_map(|node| &node.replicas).filter(|replica| seen.insert(replica.shard));
+        let estimates = shards.filter_map(|replica| {
+            let (start, end) =
+                (Key::from_internal(replica.start.clone()), Key::from_internal(replica.end.clone()));
+            Some((KeyRange::new(start.ok()?, end.ok()), replica.keys))
+        });
+        Ok(estimates.collect())
+    }
+
+    async fn caller(&self, user: Option<(String, Credential)>, address: SocketAddr) -> Caller {
+        Caller::new(&self.0.node.requests, self.client().await, GatewayCaller { user, address })
+    }
+
+    async fn client(&self) -> &Client {
+        self.0.client.get_or_init(|| within::connect(&self.0.node, "gateways", &self.0.chance).boxed()).await
+    }
+}

@@ -1,0 +1,99 @@
+//! Encoded replies that wait to be written. Large strings are not copied.
+
+use std::collections::VecDeque;
+use std::io::IoSlice;
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use super::reply::Sink;
+
+/// A buffer of this size is not grown further, because growing would copy it.
+const CHUNK_BYTES: usize = 256 << 10;
+
+#[derive(Default)]
+pub struct Output {
+    /// None is empty.
+    chunks: VecDeque<Bytes>,
+    chunk_bytes: usize,
+    tail: BytesMut,
+}
+
+impl Output {
+    fn push(&mut self, chunk: Bytes) {
+        self.chunk_bytes += chunk.len();
+        self.chunks.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+    }
+
+    fn close_tail(&mut self) {
+        let tail = std::mem::take(&mut self.tail);
+        self.push(tail.freeze());
+    }
+}
+
+impl Sink for Output {
+    fn buffer(&mut self) -> &mut BytesMut {
+        if self.tail.len() >= CHUNK_BYTES {
+            self.close_tail();
+        }
+        &mut self.tail
+    }
+
+    fn share(&mut self, bytes: &Bytes) {
+        self.close_tail();
+        self.push(bytes.clone());
+    }
+}
+
+impl Buf for Output {
+    fn remaining(&self) -> usize {
+        self.chunk_bytes + self.tail.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.chunks.front().map_or(&self.tail, |chunk| chunk)
+    }
+
+    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+        let chunks = self.chunks.iter().map(|chunk| &chunk[..]).chain([&self.tail[..]]);
+        slices.iter_mut().zip(chunks).map(|(slice, chunk)| *slice = IoSlice::new(chunk)).count()
+    }
+
+    fn advance(&mut self, mut count: usize) {
+        while let Some(chunk) = self.chunks.front_mut().filter(|_| count > 0) {
+            let taken = count.min(chunk.len());
+            chunk.advance(taken);
+            (count, self.chunk_bytes) = (count - taken, self.chunk_bytes - taken);
+            if chunk.is_empty() {
+                self.chunks.pop_front();
+            }
+        }
+        self.tail.advance(count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reply::{Protocol, Reply, SHARED_MIN_BYTES};
+
+    #[test]
+    fn chunks_are_the_same_bytes_as_one_buffer_and_share_large_strings() {
+        let large = Bytes::from(vec![b'x'; SHARED_MIN_BYTES]);
+        let mut all: Vec<Reply> = (0..CHUNK_BYTES / 4).map(|n| Reply::bulk(n.to_string())).collect();
+        all.extend([Reply::Bulk(large.clone()), Reply::Bulk(large.clone()), Reply::Nil]);
+        let (reply, mut whole, mut output) = (Reply::Array(all), BytesMut::new(), Output::default());
+        reply.write(Protocol::Resp2, &mut whole);
+        reply.write(Protocol::Resp2, &mut output);
+        assert_eq!(output.chunks.iter().filter(|chunk| chunk.as_ptr() == large.as_ptr()).count(), 2);
+        while output.has_remaining() {
+            assert_eq!(output.remaining(), whole.len());
+            let mut slices = [IoSlice::new(&[]); 3];
+            let count = output.chunks_vectored(&mut slices);
+            let bytes: Vec<u8> =
+                slices[..count].iter().flat_map(|slice| slice.iter().copied()).take(100_003).collect();
+            assert_eq!(bytes, whole.split_to(bytes.len()));
+            output.advance(bytes.len());
+        }
+        assert!(whole.is_empty());
+    }
+}

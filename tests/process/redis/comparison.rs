@@ -1,0 +1,183 @@
+//! More comparisons with a real Redis: wrong arguments, partial permissions, pauses and large pipelines.
+
+use std::collections::BTreeMap;
+
+use super::edges::{GROUPS, HELP, draw};
+use super::*;
+use crate::support::answers::eventually;
+
+/// Runs `compare` with a connection to a node and one to Redis, unless Redis is not installed.
+fn with_both(compare: impl FnOnce(&Cluster, [u16; 2])) {
+    let Some(redis) = Redis::start() else { return eprintln!("not compared: there is no redis-server here") };
+    let (cluster, port) = open_to("admin");
+    compare(&cluster, [port, redis.1]);
+}
+
+/// Every command on keys: its name, its syntax, and the command that creates a key of its type.
+fn commands() -> Vec<(&'static str, &'static str, &'static str)> {
+    let (mut create, mut all) = (None, Vec::new());
+    for line in HELP.lines() {
+        if let Some(group) = line.strip_prefix('@') {
+            create = GROUPS.iter().find(|(name, _)| *name == group).map(|(_, create)| *create);
+        } else if let ([name, _, syntax, _], Some(create)) =
+            (&line.split(" |").map(str::trim).collect::<Vec<_>>()[..], create)
+        {
+            all.push((*name, *syntax, create));
+        }
+    }
+    // Blocking commands would wait, and the others are not about named keys.
+    all.retain(|(name, syntax, _)| {
+        (syntax.contains("key") || syntax.contains("source")) && !name.starts_with('b')
+    });
+    all
+}
+
+fn call(line: &mut Line, words: &[&str]) -> String {
+    line.send(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>());
+    line.reply()
+}
+
+fn assert_none(differences: &BTreeMap<&str, String>) {
+    assert!(differences.is_empty(), "{}", differences.values().cloned().collect::<Vec<_>>().join("\n"));
+}
+
+#[test]
+fn wrong_arguments_are_refused_as_by_redis() {
+    with_both(|_, ports| {
+        let (mut both, chance, mut differences) =
+            (ports.map(Line::open), Chance::from_seed(1), BTreeMap::new());
+        for (name, syntax, create) in commands() {
+            for round in 0..8 {
+                let mut words: Vec<&str> = name.split(' ').collect();
+                draw(syntax, &chance, &mut words);
+                // Extreme numbers are the subject of `edges`. Redis would allocate or loop for some of them.
+                words
+                    .iter_mut()
+                    .filter(|word| word.len() > 8 && word.contains(|c: char| c.is_ascii_digit()))
+                    .for_each(|word| *word = "3");
+                let position = chance.between(1, words.len() as u64) as usize;
+                match round % 4 {
+                    0 => _ = words.remove(position),
+                    1 => words.push("extra"),
+                    2 => words[position] = "wrong",
+                    _ => words.truncate(position),
+                }
+                if words.contains(&"BLOCK") || words.contains(&"") {
+                    continue;
+                }
+                let [ours, theirs] = both.each_mut().map(|line| {
+                    for setup in
+                        ["DEL a z wrong extra".to_owned(), create.replace('#', "a"), create.replace('#', "z")]
+                    {
+                        line.ask(&setup);
+                    }
+                    Some(call(line, &words)).filter(|reply| reply.starts_with('-'))
+                });
+                // If several arguments are wrong, either may be named.
+                let code = |error: &Option<String>| {
+                    error.as_ref().map(|error| (error[..4].to_owned(), error.contains("wrong number")))
+                };
+                if code(&ours) != code(&theirs) {
+                    differences.entry(name).or_insert(format!("{words:?}: ours {ours:?}, theirs {theirs:?}"));
+                }
+            }
+        }
+        assert_none(&differences);
+    });
+}
+
+#[test]
+fn a_user_with_partial_permissions_is_allowed_no_more_than_by_redis() {
+    with_both(|cluster, ports| {
+        cluster.nomad(&["role", "add", "app", "read:r/", "write:w/", "read:rw/", "write:rw/"]);
+        cluster.nomad(&["user", "add", "ann", "--role", "app"]);
+        cluster.nomad_with(&["user", "password", "ann"], b"a-password\n");
+        assert_eq!(
+            Line::open(ports[1]).ask("ACL SETUSER ann on >a-password +@all %R~r/* %W~w/* ~rw/*"),
+            r"+OK\r\n"
+        );
+        let (mut both, chance, mut differences) =
+            (ports.map(Line::open), Chance::from_seed(1), BTreeMap::new());
+        both.iter_mut().for_each(|line| eventually(|| line.ask("AUTH ann a-password") == r"+OK\r\n"));
+        let prefixes = ["r/", "w/", "rw/", "none/"];
+        for (name, syntax, _) in commands() {
+            for (first, second) in prefixes.iter().flat_map(|first| prefixes.map(|second| (first, second))) {
+                let mut words: Vec<&str> = name.split(' ').collect();
+                draw(syntax, &chance, &mut words);
+                let keys = [format!("{first}a"), format!("{second}z")];
+                for word in &mut words {
+                    match *word {
+                        "a" | "z" => *word = &keys[usize::from(*word == "z")],
+                        "BLOCK" => *word = "COUNT",
+                        _ if word.len() > 8 && word.contains(|c: char| c.is_ascii_digit()) => *word = "3",
+                        _ => {}
+                    }
+                }
+                let [ours, theirs] = both.each_mut().map(|line| call(line, &words));
+                let has_everything = [*first, second] == ["rw/"; 2];
+                let is_more = !ours.starts_with('-') && theirs.starts_with("-NOPERM");
+                // A malformed command can get either error.
+                let is_less = ours.starts_with("-NOPERM") && !theirs.starts_with('-');
+                if is_more || has_everything && is_less {
+                    differences.entry(name).or_insert(format!("{words:?}: ours {ours}, theirs {theirs}"));
+                }
+            }
+        }
+        assert_none(&differences);
+    });
+}
+
+#[test]
+fn keys_expire_during_pauses_as_in_redis() {
+    const TTL: Duration = Duration::from_millis(1500);
+    with_both(|_, ports| {
+        let mut both = ports.map(Line::open);
+        let mut on_both = |command: &str| both.each_mut().map(|line| line.ask(command));
+        let now = || std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap();
+        let (soon_ms, late_ms) = ((now() + TTL).as_millis(), (now() + 1000 * TTL).as_millis());
+        for (group, create) in GROUPS {
+            for (key, at_ms) in [(format!("soon/{group}"), soon_ms), (format!("late/{group}"), late_ms)] {
+                on_both(&create.replace('#', &key));
+                on_both(&format!("PEXPIREAT {key} {at_ms}"));
+            }
+        }
+        // The idle period is what is tested.
+        std::thread::sleep(2 * TTL);
+        let changes = [
+            "APPEND #string x",
+            "SET #generic y KEEPTTL",
+            "HINCRBY #hash n 1",
+            "RPUSH #list x",
+            "SADD #set x",
+        ];
+        let reads = GROUPS.map(|(group, _)| format!("TYPE #{group},PEXPIRETIME #{group}")).join(",");
+        for command in reads.split(',').chain(changes).chain(reads.split(',')).chain(["DBSIZE"]) {
+            for prefix in ["soon/", "late/"] {
+                let [ours, theirs] = on_both(&command.replace('#', prefix));
+                assert_eq!(ours, theirs, "{command} with {prefix}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_large_pipeline_is_answered_as_by_redis() {
+    with_both(|_, ports| {
+        let chance = Chance::from_seed(1);
+        // These depend on the time, or differ in their last digits.
+        let is_exact = |words: &Vec<String>| {
+            !["TTL", "INCRBYFLOAT", "EXPIRE", "SETEX", "PSETEX", "GETEX"].contains(&&*words[0])
+                && words.len() != 6
+        };
+        let commands: Vec<_> =
+            std::iter::repeat_with(|| random_command(&chance)).filter(is_exact).take(3000).collect();
+        let [ours, theirs] = ports.map(|port| {
+            let mut line = Line::open(port);
+            commands
+                .iter()
+                .for_each(|words| line.send(&words.iter().map(String::as_bytes).collect::<Vec<_>>()));
+            commands.iter().map(|_| line.reply()).collect::<Vec<_>>()
+        });
+        (0..commands.len()).for_each(|n| assert_eq!(ours[n], theirs[n], "command {n}: {:?}", commands[n]));
+    });
+}

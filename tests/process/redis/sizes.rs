@@ -1,0 +1,149 @@
+//! Large values and messages, names that no key can have, and the replies that tools parse.
+
+use super::*;
+use crate::support::answers::eventually;
+use nodenomad::model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+
+const OK: &str = r"+OK\r\n";
+
+fn call(line: &mut Line, words: &[&[u8]]) -> String {
+    line.send(words);
+    line.reply()
+}
+
+/// Reads exactly these bytes. `Line::reply` would be slow for them.
+fn expect(line: &mut Line, expected: &[u8]) {
+    let mut received = vec![0; expected.len()];
+    line.stream.read_exact(&mut received).unwrap();
+    assert!(received == expected, "{}", received[..100].escape_ascii());
+}
+
+fn bulk(value: &[u8]) -> Vec<u8> {
+    [format!("${}\r\n", value.len()).as_bytes(), value, b"\r\n"].concat()
+}
+
+#[test]
+fn a_value_and_a_message_of_the_largest_size_work_by_default() {
+    let (cluster, port) = open_with("admin", &["--memory", "1GiB"]);
+    let (mut line, mut subscriber, value) = (Line::open(port), Line::open(port), vec![b'v'; VALUE_MAX_BYTES]);
+    assert_eq!(call(&mut line, &[b"SET", b"page", &value]), OK);
+    line.send(&[b"GET", b"page"]);
+    expect(&mut line, &bulk(&value));
+    subscriber.ask("SUBSCRIBE result");
+    for bytes in [128 << 10, 200_000, VALUE_MAX_BYTES] {
+        line.ask("MULTI");
+        call(&mut line, &[b"SET", b"result", &value[..bytes.min(200_000)]]);
+        call(&mut line, &[b"PUBLISH", b"result", &value[..bytes]]);
+        assert_eq!(line.ask("EXEC"), r"*2\r\n+OK\r\n:1\r\n", "{bytes}");
+        expect(
+            &mut subscriber,
+            &[b"*3\r\n".to_vec(), bulk(b"message"), bulk(b"result"), bulk(&value[..bytes])].concat(),
+        );
+    }
+    cluster.nomad(&["config", "set", "value_max_bytes", "1KiB"]);
+    eventually(|| {
+        call(&mut line, &[b"SET", b"page", &value[..1025]]).contains("value_max_bytes allows 1024")
+    });
+}
+
+#[test]
+fn many_large_values_are_read_after_a_small_one() {
+    let (cluster, port) = open_to("admin");
+    cluster.nomad(&["config", "set", "value_max_bytes", "16MiB"]);
+    let (mut line, value) = (Line::open(port), vec![b'v'; 900 << 10]);
+    let keys: Vec<String> = (0..65).map(|n| format!("a{n:02}")).collect();
+    let values = |n: usize| if n == 0 { &value[..1] } else { &value[..] };
+    keys.iter()
+        .enumerate()
+        .for_each(|(n, key)| assert_eq!(call(&mut line, &[b"SET", key.as_bytes(), values(n)]), OK));
+    line.send(&[&b"MGET"[..]].into_iter().chain(keys.iter().map(String::as_bytes)).collect::<Vec<_>>());
+    expect(&mut line, b"*65\r\n");
+    (0..65).for_each(|n| expect(&mut line, &bulk(values(n))));
+}
+
+#[test]
+fn a_key_that_cannot_exist_is_absent_for_reads_and_deletes() {
+    let (_cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    for name in [String::new(), "_/nodes/1".to_owned(), "k".repeat(KEY_MAX_BYTES + 1)] {
+        line.ask("SET a 1");
+        for (command, expected) in [
+            ("MGET a #", r"*2\r\n$1\r\n1\r\n$-1\r\n"),
+            ("GET #", r"$-1\r\n"),
+            ("EXISTS # a", r":1\r\n"),
+            ("HGETALL #", r"*0\r\n"),
+            ("TTL #", r":-2\r\n"),
+            ("EVAL return(redis.call('get',ARGV[1])) 0 #", r"$-1\r\n"),
+            ("WATCH #", OK),
+            ("UNWATCH", OK),
+            ("DEL #", r":0\r\n"),
+            ("DEL a #", r":1\r\n"),
+        ] {
+            assert_eq!(
+                line.ask(&command.replace('#', &name)),
+                expected,
+                "{command} with {} bytes",
+                name.len()
+            );
+        }
+        for command in ["SET # v", "MSET a 1 # 2", "RPUSH # v"] {
+            assert!(line.ask(&command.replace('#', &name)).starts_with("-ERR"), "{command}");
+        }
+        assert_eq!(line.ask("DBSIZE"), r":0\r\n");
+    }
+    let replies = ["SELECT 1", "SET _/x v", "KEYS _/*", "DEL _/x"].map(|command| line.ask(command));
+    assert_eq!(replies, [OK, OK, r"*1\r\n$3\r\n_/x\r\n", r":1\r\n"]);
+}
+
+#[test]
+fn numbers_and_inline_commands_are_read_as_redis_reads_them() {
+    let (_cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    for spelling in ["+7", "07", "-0"] {
+        line.ask(&format!("SET n {spelling}"));
+        for command in ["INCR n", "DECR n", "INCRBY n 2"] {
+            assert_eq!(line.ask(command), r"-ERR value is not an integer or out of range\r\n", "{spelling}");
+        }
+    }
+    assert_eq!(line.ask("INCRBYFLOAT f inf"), r"-ERR increment would produce NaN or Infinity\r\n");
+    line.stream.write_all(b"SET k a\"b c\"\r\nGET k\r\n").unwrap();
+    assert_eq!((line.reply(), line.reply()), (OK.into(), r"$4\r\nab c\r\n".into()));
+}
+
+#[test]
+fn info_counts_keys_as_exporters_expect() {
+    let (_cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    for command in
+        ["SET a 1", "MSET gone 1 also 2", "DEL gone also", "SELECT 2", "HSET h f v", "SET t 1 EX 1000"]
+    {
+        line.ask(command);
+    }
+    let keyspace = line.ask("INFO keyspace");
+    assert!(
+        keyspace.contains(r"db0:keys=1,expires=0,avg_ttl=0\r\ndb2:keys=2,expires=1,avg_ttl=9"),
+        "{keyspace}"
+    );
+}
+
+#[test]
+fn introspection_has_the_fields_and_effects_of_redis() {
+    let (_cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    let info = line.ask("CLIENT INFO");
+    let fields = info.split(r"\r\n").nth(1).unwrap().split(' ').map(|field| field.split('=').next().unwrap());
+    let expected = "id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem rbs \
+                    rbp obl oll omem tot-mem events cmd user redir resp lib-name lib-ver";
+    assert_eq!(fields.collect::<Vec<_>>().join(" "), expected);
+    assert!(info.contains(" multi=-1 ") && info.contains(" cmd=client|info "), "{info}");
+    for (command, subcommand) in [("OBJECT", "ENCODING"), ("XINFO", "STREAM"), ("SCRIPT", "LOAD")] {
+        assert!(line.ask(&format!("{command} HELP")).contains(subcommand), "{command}");
+    }
+    line.ask("NOPE");
+    assert_eq!(line.ask("CONFIG RESETSTAT"), OK);
+    let stats = line.ask("INFO stats");
+    assert!(
+        stats.contains(r"total_commands_processed:1\r") && stats.contains(r"total_error_replies:0\r"),
+        "{stats}"
+    );
+}

@@ -1,0 +1,91 @@
+//! Permissions, credentials and nodes that stop being valid while they are in use.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::support::answers::eventually;
+use crate::support::{Cluster, NOMAD};
+
+/// A watch of `/k` as a new user, once it has delivered a first change.
+fn watch_as(cluster: &Cluster, user: &str) -> Child {
+    let context = cluster.dir().join(format!("{user}.toml")).display().to_string();
+    cluster.nomad(&["user", "add", user, "--role", "reader"]);
+    cluster.nomad(&["user", "cert", user, "--file", &context]);
+    cluster.nomad(&["kv", "put", "/k", "before"]);
+    let mut command = Command::new(NOMAD);
+    command
+        .args(["-c", &context, "kv", "watch", "/k", "--from", "-10s"])
+        .env("XDG_CONFIG_HOME", cluster.dir());
+    let mut watch = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    BufReader::new(watch.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    watch
+}
+
+/// The exit code, the further output and the errors of a watch that must end within a few seconds.
+fn end_of(mut watch: Child) -> (Option<i32>, String, String) {
+    let begin = Instant::now();
+    eventually(|| watch.try_wait().unwrap().is_some() || begin.elapsed() > Duration::from_secs(8));
+    watch.kill().unwrap();
+    let (mut output, mut errors) = (String::new(), String::new());
+    watch.stdout.take().unwrap().read_to_string(&mut output).unwrap();
+    watch.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
+    (watch.wait().unwrap().code(), output, errors)
+}
+
+#[test]
+fn a_watch_ends_with_the_reason_when_its_role_or_credential_is_revoked() {
+    let cluster = Cluster::single();
+    for (user, revocation, reason) in [
+        ("ann", &["user", "revoke", "ann", "reader"][..], "ann may not read"),
+        ("bob", &["cert", "revoke", "bob", "-y"], "this certificate was revoked"),
+    ] {
+        let watch = watch_as(&cluster, user);
+        cluster.nomad(revocation);
+        cluster.nomad(&["kv", "put", "/k", &format!("hidden from {user}")]);
+        let (code, output, errors) = end_of(watch);
+        assert!(!output.contains(&format!("hidden from {user}")), "{output}");
+        assert!(code == Some(4) && errors.contains(reason), "{code:?} {errors}");
+    }
+    let audit = cluster.nomad(&["audit", "-o", "json"]);
+    assert!(audit.contains("connect as client bob: this certificate was revoked"), "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_certificate_is_revoked_exits() {
+    let (mut cluster, _client) = Cluster::whole(3, "").await;
+    // While it is paused, it cannot learn of the revocation from the log.
+    cluster.nodes[2].pause(true);
+    cluster.nomad(&["cert", "revoke", &format!("n{}", cluster.nodes[2].id()), "-y"]);
+    cluster.nodes[2].pause(false);
+    assert_eq!(cluster.nodes[2].end(), Some(4));
+    assert!(cluster.nodes[2].log().contains("error: this node's certificate was revoked"));
+    cluster.nomad(&["kv", "put", "/k", "the others go on"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_early_copy_of_the_first_node_refuses_to_serve() {
+    let mut cluster = Cluster::new(3);
+    let (first, copy) = (cluster.nodes[0].dir.clone(), cluster.dir().join("copy"));
+    let others = cluster.nodes.split_off(1);
+    cluster.restart_all_with(&["--bootstrap"]);
+    cluster.nodes[0].terminate();
+    assert!(Command::new("cp").arg("-a").args([&first, &copy]).status().unwrap().success());
+    cluster.restart_all();
+    cluster.nodes.extend(others);
+    let token = cluster.nomad(&["token", "new", "--uses", "2", "-o", "raw"]);
+    cluster.restart_all_with(&["--join", &cluster.quic(0), "--token", token.trim()]);
+    cluster.wait_until_whole(&cluster.client().await, 3).await;
+    cluster.nomad(&["kv", "put", "/k", "real"]);
+
+    cluster.nodes[0].kill();
+    std::fs::remove_dir_all(&first).unwrap();
+    std::fs::rename(&copy, &first).unwrap();
+    cluster.nodes[0].restart();
+    eventually(|| cluster.nodes[0].log().contains("outdated copy"));
+    let (code, _, errors) =
+        cluster.nomad_with(&["kv", "put", "/k", "lost", "--timeout", "2s", "-e", &cluster.quic(0)], b"");
+    assert!(code == Some(3) && errors.contains("outdated copy of its data directory"), "{code:?} {errors}");
+    let endpoints = format!("{},{}", cluster.quic(0), cluster.quic(1));
+    assert_eq!(cluster.nomad(&["kv", "get", "/k", "-e", &endpoints]), "real");
+}

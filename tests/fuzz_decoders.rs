@@ -48,13 +48,18 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
+/// Scripts and compressed blocks may expand a short input, up to a limit of their own.
+fn fixed_bytes(decoder: &Decoder) -> usize {
+    if ["lua", "backup"].contains(&decoder.name) { 128 << 20 } else { FREE_BYTES }
+}
+
 /// Runs a decoder on one input; tells the input if it fails.
 fn feed(decoder: &Decoder, input: &[u8]) {
     let before = HELD.get();
     MOST.set(before);
     let ended = catch_unwind(AssertUnwindSafe(|| (decoder.run)(input)));
     let taken = MOST.get() - before;
-    let bound = FREE_BYTES + BYTES_A_BYTE * input.len();
+    let bound = fixed_bytes(decoder) + BYTES_A_BYTE * input.len();
     if ended.is_err() || taken > bound {
         let hex: String = input.iter().map(|byte| format!("{byte:02x}")).collect();
         panic!("{}: {} bytes took {taken} bytes of memory; the input: {hex}", decoder.name, input.len());

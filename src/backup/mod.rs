@@ -42,3 +42,4 @@ pub mod fill;
 pub mod preview;
 pub mod presplit;
 pub mod undo;
+pub mod fuzzing;

@@ -75,6 +75,11 @@ impl TileWriter {
         TileWriter { key, out, blocks: 0, block: Vec::new(), last: Vec::new(), rows: 0 }
     }
 
+    /// A tile with one block of arbitrary content, which lets a fuzzer pass the checksum.
+    pub(crate) fn of_block(block: &[u8]) -> Bytes {
+        TileWriter { block: block.to_vec(), ..TileWriter::new(None) }.finish()
+    }
+
     pub fn push(&mut self, row: &StoredRow) {
         let key = row.key.as_bytes();
         let shared = key.iter().zip(&self.last).take_while(|(a, b)| a == b).count();

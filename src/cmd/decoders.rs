@@ -15,6 +15,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use crate::{context_file, kv, node_file, spell};
+use nodenomad_backup::fuzzing as backup;
 use nodenomad_model::config;
 use nodenomad_model::evaluate::{Rows, ShardState, check};
 use nodenomad_model::id::{NodeId, ShardId};
@@ -34,6 +35,7 @@ use nodenomad_node::store::record;
 use nodenomad_node::wal::frame::{
     BatchBuilder, Concerned, Found, Header, Kind, SECTOR, parse_point, point_payload, read_batch,
 };
+use nodenomad_redis::fuzzing::{lua, resp};
 
 mod collection;
 mod stream;
@@ -67,6 +69,9 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "identity_text", run: identity_text, samples: identity_samples },
     Decoder { name: "file", run: file, samples: file_samples },
     Decoder { name: "typed", run: typed, samples: typed_samples },
+    Decoder { name: "resp", run: resp::requests, samples: resp::samples },
+    Decoder { name: "lua", run: lua::libraries, samples: lua::samples },
+    Decoder { name: "backup", run: backup::files, samples: backup::samples },
 ];
 
 /// What a node looks at of a client's request before it touches a shard.

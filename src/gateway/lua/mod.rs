@@ -33,6 +33,7 @@ mod matching;
 pub mod sandbox;
 pub mod interpreter;
 pub mod engine;
+pub mod fuzzing;
 
 pub use natives::catches_panics;
 

@@ -33,6 +33,12 @@
 
 pub use nodenomad_resp::{number, reply, request};
 
+/// The fuzz targets of the crates that this gateway is built on.
+pub mod fuzzing {
+    pub use nodenomad_lua::fuzzing as lua;
+    pub use nodenomad_resp::fuzzing as resp;
+}
+
 pub mod refusals;
 mod failures;
 pub mod usage;

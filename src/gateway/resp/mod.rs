@@ -8,6 +8,7 @@
 pub mod number;
 pub mod reply;
 pub mod request;
+pub mod fuzzing;
 
 /// The Redis release whose behavior the supported commands follow.
 pub const REDIS_VERSION: &str = "7.2.4";

@@ -10,9 +10,10 @@ use crate::global::Global;
 use crate::migrate::plan;
 use crate::ui::Ui;
 use crate::watching::Watch;
-use crate::{log, session, spell, table};
+use crate::{config, log, session, spell, table};
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::version::TWO_VOTERS_SINCE;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{NodeOrder, NodeOrderKind, plan_get};
 use nodenomad_tui::view::{Cluster, NodeView};
@@ -144,6 +145,9 @@ async fn drain(
 async fn remove(client: &Client, global: &Global, node: NodeId, (force, dry_run): (bool, bool)) -> Answer {
     let ui = global.ui();
     order(client, node, NodeOrderKind::NodeRemove, (force, true), "remove").await?;
+    if let Some(warning) = lost_redundancy(client, node).await {
+        ui.warn(&warning);
+    }
     if dry_run {
         ui.note(&format!("{node} could be removed"));
         return Ok(Exit::Done);
@@ -154,6 +158,29 @@ async fn remove(client: &Client, global: &Global, node: NodeId, (force, dry_run)
     order(client, node, NodeOrderKind::NodeRemove, (force, false), "remove").await?;
     ui.note(&format!("{node} is no member any more; its data directory can be deleted once it has stopped"));
     Ok(Exit::Done)
+}
+
+/// A warning, if removing a member leaves fewer nodes than each shard should have replicas.
+async fn lost_redundancy(client: &Client, node: NodeId) -> Option<String> {
+    let members = client.members();
+    members.iter().find(|(member, _)| *member == node)?;
+    let remaining = members.len() as u64 - 1;
+    let replicas = config::stored(client).await.unwrap_or_default().replicas;
+    if remaining >= replicas {
+        return None;
+    }
+    let version = client.cluster_version().await.ok().flatten();
+    let consequence = match remaining {
+        2 if version.is_some_and(|version| version >= TWO_VOTERS_SINCE) => {
+            "the cluster stops if one more node fails"
+        }
+        ..=2 => "each shard has a single voter, and losing that disk loses acknowledged writes",
+        _ => "each shard tolerates only one failure",
+    };
+    Some(format!(
+        "without {node}, the cluster has too few nodes for {replicas} replicas, so {consequence}; \
+         add a node first: nomad token new"
+    ))
 }
 
 /// Gives an order about a node, or only asks whether it could be given: (`force`, `dry_run`).

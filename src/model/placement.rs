@@ -5,12 +5,15 @@
 //! to where everything is as it should be, and then proposes nothing.
 //!
 //! *User shards* have `replicas` replicas, or one on every node if there are fewer nodes. Voters are 1, 3 or
-//! 5, so with two nodes there is one voter and one learner. Where to: `assign`. *The meta shard* has a
+//! 5, so a cluster that has grown to two nodes has one voter and one learner. Where to: `assign`. *The meta shard* has a
 //! replica on every member node, of which one, three or five vote, in different zones if possible; the others
 //! learn. It is never dropped from a member. *A silent node* is replaced after the limit if there is a node
 //! to take its place; if not, its replicas stay, since it may come back and fewer voters would make nothing
 //! safer. A node that left is not waited for. *A damaged replica* is replaced by a fresh one on its own node,
 //! which is there and has the room.
+//!
+//! *Two voters* are the exception. A shard that shrinks to two replicas keeps both as voters, because with one
+//! voter an acknowledged write would be on a single disk. Such a shard stops while either node is down.
 //!
 //! *Evening out* ([`rebalance()`]) comes last, when nothing else is to be done: a node that has joined fills
 //! itself.
@@ -19,13 +22,13 @@
 //! verified and can be watched and stopped, and there are at most `max_concurrent_migrations` of them at a
 //! time.
 //!
-//! Promises: the same map, settings and silences give the same plan. No proposal leads to an even number of
-//! voters. Does not carry anything out (`job`).
+//! Promises: the same map, settings and silences give the same plan. Does not carry anything out (`job`).
 //!
 //! ## Invariants and what guards each
 //!
-//! - No proposal leads to an even number of voters: guarded by the assertion in `job`,
+//! - No proposal leads to an even number of voters other than two: guarded by the assertion in `job`,
 //!   `tests::plans_come_to_an_end_and_a_sound_state`.
+//! - Removing one of three nodes leaves two voters: guarded by `tests::two_remaining_nodes_both_vote`.
 //! - Plans come to an end, and then all is as it should be: guarded by
 //!   `tests::plans_come_to_an_end_and_a_sound_state`.
 //! - The meta shard is never dropped from a member: guarded by
@@ -48,6 +51,7 @@ use super::assign::{Balance, Site};
 use super::config::Settings;
 use super::id::{NodeId, ReplicaId, ShardId};
 use super::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
+use super::version::TWO_VOTERS_SINCE;
 use super::wire::{Direction, JobPhase, JobRecord, ReplicaRecord, ReplicaRole};
 
 /// Jobs on user shards at one time.
@@ -102,7 +106,7 @@ pub struct Proposal {
     pub add: Option<NodeId>,
     /// The replica to go.
     pub remove: Option<ReplicaId>,
-    /// Of the replicas there are, those to vote in the end; with the new one, if it votes, an odd number.
+    /// Of the replicas there are, those to vote in the end; with the new one, if it votes, two or an odd number.
     pub voters: BTreeSet<ReplicaId>,
     /// True if the new one is to vote.
     pub add_votes: bool,
@@ -185,7 +189,7 @@ impl Proposal {
         let add = self.add.map(|node| ReplicaRecord { replica: replica.0, node: node.0, role: role.into() });
         let mut voters: Vec<u64> = self.voters.iter().map(|voter| voter.0).collect();
         voters.extend(add.iter().filter(|_| self.add_votes).map(|add| add.replica));
-        assert!(voters.len() % 2 == 1, "a plan never aims at {} voters", voters.len());
+        assert!(is_voter_count(voters.len()), "a plan never aims at {} voters", voters.len());
         JobRecord {
             id,
             shard: self.shard.0,
@@ -218,6 +222,11 @@ impl fmt::Display for Reason {
             Reason::Move => "move",
         })
     }
+}
+
+/// Whether a shard may have this many voters outside a membership change.
+pub fn is_voter_count(count: usize) -> bool {
+    count % 2 == 1 || count == 2
 }
 
 /// True of a job whose voters are those aimed at: what is left is to remove what is not needed any more.
@@ -431,7 +440,8 @@ impl<'a> Planner<'a> {
         match sound.len().cmp(&self.balance.replicas()) {
             std::cmp::Ordering::Less => {
                 let add = self.target(shard, &nodes)?;
-                let (voters, add_votes) = self.elect(&sound, Some(add), odd(sound.len() + 1));
+                let (voters, add_votes) =
+                    self.elect(&sound, Some(add), self.voter_count(shard, sound.len() + 1));
                 let (shard, add) = (shard.id, Some(add));
                 Some(Proposal { shard, add, remove: None, voters, add_votes, reason: Reason::Grow })
             }
@@ -466,7 +476,7 @@ impl<'a> Planner<'a> {
         let mut voters: BTreeSet<ReplicaId> = shard.voters().map(|replica| replica.id).collect();
         let mut add_votes = voters.remove(&out.id);
         if (voters.len() + usize::from(add_votes)).is_multiple_of(2) {
-            (voters, add_votes) = self.elect(sound, Some(add), odd(sound.len() + 1));
+            (voters, add_votes) = self.elect(sound, Some(add), self.voter_count(shard, sound.len() + 1));
         }
         let (shard, add, remove) = (shard.id, Some(add), Some(out.id));
         Some(Proposal { shard, add, remove, voters, add_votes, reason })
@@ -477,17 +487,17 @@ impl<'a> Planner<'a> {
         let mut voters: BTreeSet<ReplicaId> = shard.voters().map(|replica| replica.id).collect();
         voters.remove(&out.id);
         if voters.len().is_multiple_of(2) {
-            voters = self.elect(rest, None, odd(rest.len())).0;
+            voters = self.elect(rest, None, self.voter_count(shard, rest.len())).0;
         }
         let proposal =
             Proposal { shard: shard.id, add: None, remove: Some(out.id), voters, add_votes: false, reason };
-        (proposal.voters.len() % 2 == 1).then_some(proposal)
+        is_voter_count(proposal.voters.len()).then_some(proposal)
     }
 
     /// Makes voters of learners (or the reverse) where nothing is to be copied.
     fn promotion(&self, shard: &Shard) -> Option<Proposal> {
         let all: Vec<&Replica> = shard.replicas.iter().collect();
-        let (voters, _) = self.elect(&all, None, odd(all.len()));
+        let (voters, _) = self.elect(&all, None, self.voter_count(shard, all.len()));
         let now: BTreeSet<ReplicaId> = shard.voters().map(|replica| replica.id).collect();
         let (shard, reason) = (shard.id, Reason::Promote);
         let differs = voters != now && !voters.is_empty();
@@ -526,6 +536,16 @@ impl<'a> Planner<'a> {
         self.liveness.silent_ms(node) <= TARGET_SILENT_MAX_MS
             && shard.replica_on(node).is_none()
             && self.liveness.lacks_room(node, shard.id).is_none()
+    }
+
+    /// How many of `available` replicas should vote: the largest odd number, except that a shard with several
+    /// voters does not drop to one while two replicas remain.
+    fn voter_count(&self, shard: &Shard, available: usize) -> usize {
+        let keeps_two = available == 2
+            && self.replicas > 1
+            && shard.voters().count() > 1
+            && self.map.cluster_version() >= TWO_VOTERS_SINCE;
+        if keeps_two { 2 } else { odd(available) }
     }
 
     /// Chooses `count` voters among replicas and a newcomer: in as many zones as possible, then those that

@@ -69,6 +69,12 @@ pub const ABSOLUTE_EXPIRY_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, an increment can require the canonical form of a number ([`wire::Increment::canonical`]).
 pub const CANONICAL_INCREMENT_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, a shard that shrinks to two replicas keeps both as voters ([`super::placement`]).
+pub const TWO_VOTERS_SINCE: ClusterVersion = ClusterVersion(3);
+
+/// From this version on, nodes answer a query for the disk space that a snapshot needs.
+pub const SNAPSHOT_SPACE_QUERY_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// A version of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -81,7 +81,7 @@ impl Facts<'_> {
         let voters: Vec<NodeId> = shard.voters().map(|replica| replica.node).collect();
         let silent = |node: &NodeId| self.liveness.silent_ms(*node) > HEARD_WITHIN_MS;
         let silent: Vec<NodeId> = voters.iter().copied().filter(silent).collect();
-        match 2 * silent.len() > voters.len() {
+        match 2 * silent.len() >= voters.len() {
             true => format!(
                 "{} cannot be heard from the meta shard's leader; if they hear each other, they serve it",
                 listed(&silent)

@@ -358,7 +358,11 @@ fn remarks(health: &Health, nodes: &[Node], shards: &[Shard]) -> Vec<Remark> {
             _ if says.contains(" of ") => format!("{who} {have} {says} copies"),
             _ => format!("{who}: {says}"),
         };
-        all.push(Remark { state, text, cure: format!("nomad why shard {}", names[0]) });
+        let cure = match (health.nodes, health.nodes_up) {
+            (2, 2) if says == "2 of 3" => "add a node: nomad token new".to_owned(),
+            _ => format!("nomad why shard {}", names[0]),
+        };
+        all.push(Remark { state, text, cure });
     }
     all.sort_by_key(|remark| std::cmp::Reverse(remark.state));
     all

@@ -353,7 +353,11 @@ impl ShardView {
     /// How many voters it should have, in a cluster of so many members whose user shards have `replicas`.
     pub fn voters_wanted(&self, replicas: u64, members: u64) -> u64 {
         let wanted = if self.id == 0 { META_VOTERS_MAX } else { replicas };
-        voters_wanted(wanted, members)
+        match self.replicas.iter().filter(|replica| replica.role == "voter").count() {
+            // It has lost its third voter and stops if another one fails, however few members there are.
+            2 => voters_wanted(wanted, members.max(3)),
+            _ => voters_wanted(wanted, members),
+        }
     }
 
     /// First key, for people.

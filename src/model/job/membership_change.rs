@@ -16,7 +16,7 @@
 //!   refused: guarded by `tests::a_successor_completes_what_any_crash_left`.
 //! - A joint membership is finished forward before anything else, whatever the job says: guarded by
 //!   `tests::a_joint_membership_goes_forward_whatever_the_job_says`.
-//! - Voters are odd in number whenever they rest. A learner that would make them even stays a learner; the
+//! - Outside a change there are two voters or an odd number. A learner that would make them even stays a learner; the
 //!   next job promotes it together with its own: guarded by `tests::every_job_comes_to_its_end`,
 //!   `tests::nonsense_and_strangers_end_a_job`.
 //! - No step is taken towards voters of whom no majority is alive, nor towards one that lags: guarded by
@@ -65,7 +65,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::{NodeId, ReplicaId};
-use crate::placement::is_past_voters;
+use crate::placement::{is_past_voters, is_voter_count};
 use crate::wire::{
     Direction, JobPhase, JobRecord, Member, Membership, Migration, ReplicaRecord, ReplicaRole,
 };
@@ -182,7 +182,7 @@ impl Task<'_> {
         let votes = |add: &ReplicaRecord| self.target.contains(&ReplicaId(add.replica));
         let role_fits = added.is_none_or(|add| (add.role() == ReplicaRole::RoleVoter) == votes(add));
         let leaves = !self.target.contains(&self.leaver());
-        self.target.len() % 2 == 1 && leaves && added_is_named && role_fits
+        is_voter_count(self.target.len()) && leaves && added_is_named && role_fits
     }
 
     /// The migration, if it is a swap.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::super::config::Settings;
 use super::super::id::{NodeId, ReplicaId, ShardId};
 use super::super::map::{Node, Replica, Role, Shard, ShardMap};
-use super::{Limits, Liveness, META_VOTERS_MAX, Planner, Proposal, Reason, odd};
+use super::{Limits, Liveness, META_VOTERS_MAX, Planner, Proposal, Reason, is_voter_count};
 
 /// True if the meta shard, voted on by these of its replicas, would be left as it is.
 pub fn stays_elected(
@@ -40,19 +40,29 @@ impl Planner<'_> {
         if add.is_none() && out.is_some_and(|out| self.fault(out) == Some(Reason::Damaged)) {
             return None; // fewer voters would make nothing safer
         }
-        let (voters, add_votes) = self.meta_voters(&stay, add);
+        let (voters, add_votes) = self.meta_voters(shard, &stay, add);
         let now: BTreeSet<ReplicaId> = shard.voters().map(|replica| replica.id).collect();
         let changes = out.is_some() || add.is_some() || voters != now;
-        let odd = (voters.len() + usize::from(add_votes)) % 2 == 1;
+        let is_valid = is_voter_count(voters.len() + usize::from(add_votes));
         let (shard, remove) = (shard.id, out.map(|replica| replica.id));
-        (changes && odd).then_some(Proposal { shard, add, remove, voters, add_votes, reason })
+        (changes && is_valid).then_some(Proposal { shard, add, remove, voters, add_votes, reason })
     }
 
     /// As many voters as the nodes call for, of those that are sound, else also of those that drain; if these
     /// are too few, who votes goes on voting.
-    fn meta_voters(&self, stay: &[&Replica], add: Option<NodeId>) -> (BTreeSet<ReplicaId>, bool) {
+    fn meta_voters(
+        &self,
+        shard: &Shard,
+        stay: &[&Replica],
+        add: Option<NodeId>,
+    ) -> (BTreeSet<ReplicaId>, bool) {
         let newcomer = usize::from(add.is_some());
-        let wanted = odd(stay.len() + newcomer).clamp(1, META_VOTERS_MAX);
+        let is_draining = |replica: &&Replica| self.fault(replica) == Some(Reason::Drain);
+        let wanted = match self.voter_count(shard, stay.len() + newcomer) {
+            // One of two voters cannot be removed, so a draining node gives up its vote first.
+            2 if stay.iter().any(is_draining) => 1,
+            count => count.clamp(1, META_VOTERS_MAX),
+        };
         let fit = |drain: bool| -> Vec<&Replica> {
             let fits = |fault: Option<Reason>| fault.is_none() || (drain && fault == Some(Reason::Drain));
             stay.iter().copied().filter(|replica| fits(self.fault(replica))).collect()
@@ -64,7 +74,7 @@ impl Planner<'_> {
         let voting: Vec<&Replica> = stay.iter().copied().filter(|r| r.role == Role::Voter).collect();
         match voting.is_empty() {
             true => self.elect(stay, None, 1),
-            false => self.elect(&voting, None, odd(voting.len())),
+            false => self.elect(&voting, None, self.voter_count(shard, voting.len())),
         }
     }
 }

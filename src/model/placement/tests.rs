@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::super::system::SystemKey;
 use super::super::time::Timestamp;
+use super::super::version::ClusterVersion;
 use super::*;
 use cluster::Cluster;
 use prost::Message;
@@ -107,13 +108,55 @@ fn a_node_that_left_is_not_waited_for() {
     cluster.settle();
     assert_eq!(
         (cluster.on(2), cluster.roles(0), cluster.roles(1), cluster.roles(2)),
-        (0, (1, 1), (1, 1), (1, 1))
+        (0, (2, 0), (2, 0), (2, 0))
     );
     // The last copy is never dropped.
     cluster.state(1, NodeState::Left);
     cluster.state(3, NodeState::Left);
     cluster.settle();
+    assert!((0..=2).all(|shard| cluster.roles(shard).0 >= 1));
+}
+
+/// Three nodes, of which the third has died and was removed.
+fn shrunk_to_two(version: ClusterVersion) -> Cluster {
+    let mut cluster = Cluster::young(2);
+    cluster.version = version;
+    (2..=3).for_each(|id| cluster.join(id, ""));
+    cluster.settle();
+    cluster.silence(3);
+    cluster.state(3, NodeState::Left);
+    cluster.settle();
+    cluster
+}
+
+#[test]
+fn two_remaining_nodes_both_vote() {
+    let mut cluster = shrunk_to_two(TWO_VOTERS_SINCE);
+    let all_have = |cluster: &Cluster, voters: &[u64]| (0..=2).all(|shard| cluster.voters(shard) == voters);
+    assert!(all_have(&cluster, &[1, 2]));
+    cluster.silence(2);
+    assert_eq!(cluster.plan(), vec![], "a silent voter is not demoted");
+    cluster.silent.silence_ms.remove(&NodeId(2));
+
+    let mut grown = cluster.clone();
+    grown.join(4, "");
+    grown.settle();
+    assert!(all_have(&grown, &[1, 2, 4]));
+
+    let mut drained = cluster.clone();
+    drained.state(1, NodeState::Draining);
+    drained.settle();
+    assert!(all_have(&drained, &[2]), "a forced drain still leads to a single node");
+
+    cluster.settings.replicas = 1;
+    cluster.settle();
     assert!((0..=2).all(|shard| cluster.roles(shard).0 == 1));
+}
+
+#[test]
+fn older_cluster_versions_never_get_two_voters() {
+    let cluster = shrunk_to_two(ClusterVersion(2));
+    assert!((0..=2).all(|shard| cluster.roles(shard) == (1, 1)));
 }
 
 #[test]
@@ -224,7 +267,7 @@ proptest! {
             }
             cluster.settle();
             let voters: Vec<usize> = (0..=users).map(|shard| cluster.roles(shard).0).collect();
-            prop_assert!(voters.iter().all(|voters| voters % 2 == 1), "{:?}", voters);
+            prop_assert!(voters.iter().all(|voters| is_voter_count(*voters)), "{:?}", voters);
             for node in cluster.nodes.values().filter(|node| node.state != NodeState::Left) {
                 let meta = cluster.shards[&ShardId::META].replica_on(node.id);
                 prop_assert!(meta.is_some() || cluster.silent.silence_ms.contains_key(&node.id), "{} lost meta", node.id);
@@ -237,9 +280,10 @@ proptest! {
         for shard in 1..=users {
             let (voters, learners) = cluster.roles(shard);
             prop_assert_eq!(voters + learners, fit.min(replicas as usize));
-            prop_assert_eq!(voters, odd(voters + learners));
+            prop_assert!(voters == odd(voters + learners) || (voters, learners) == (2, 0));
         }
         let members = cluster.nodes.values().filter(|node| node.state != NodeState::Left).count();
-        prop_assert_eq!(cluster.roles(0), (odd(members).min(5), members - odd(members).min(5)));
+        let usual = (odd(members).min(5), members - odd(members).min(5));
+        prop_assert!(cluster.roles(0) == usual || (members, cluster.roles(0)) == (2, (2, 0)));
     }
 }

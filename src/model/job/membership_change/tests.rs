@@ -31,6 +31,8 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "repair of a learner", voters: &[1], learners: &[2], dead: &[2], add: 3, remove: 2, target: &[1] },
     Scenario { name: "move", voters: &[1], learners: &[], dead: &[], add: 2, remove: 1, target: &[2] },
     Scenario { name: "leave without successor", voters: &[1, 2, 3], learners: &[], dead: &[3], add: 0, remove: 3, target: &[1] },
+    Scenario { name: "three to two", voters: &[1, 2, 3], learners: &[], dead: &[3], add: 0, remove: 3, target: &[1, 2] },
+    Scenario { name: "two voters to three", voters: &[1, 2], learners: &[], dead: &[], add: 3, remove: 0, target: &[1, 2, 3] },
     Scenario { name: "promotion", voters: &[1], learners: &[2, 3], dead: &[], add: 0, remove: 0, target: &[1, 2, 3] },
     Scenario { name: "swap", voters: &[1, 2, 3], learners: &[4], dead: &[3], add: 0, remove: 0, target: &[1, 2, 4] },
 ];
@@ -182,7 +184,7 @@ impl World {
             assert!(config.replicas.iter().all(|id| !self.retired.contains(&ReplicaId(*id))));
         }
         let resting = membership.configs.len() == 1;
-        assert!(!resting || membership.configs[0].replicas.len() % 2 == 1, "an even number of voters");
+        assert!(!resting || is_voter_count(membership.configs[0].replicas.len()), "four voters, or none");
     }
 
     /// What the shard's leader does when asked.
@@ -510,7 +512,7 @@ fn a_new_replica_that_is_retired_on_the_way_is_not_added_again() {
 #[test]
 fn nonsense_and_strangers_end_a_job() {
     let seen = observation(&[1, 2, 3], &[4]);
-    for voters in [&[][..], &[1, 2], &[1, 2, 3, 4]] {
+    for voters in [&[][..], &[1, 2, 3, 4]] {
         let step = next(&promotion(voters), Some(&seen));
         assert_eq!(step, Step::Abandon { reason: Reason::Malformed, retired: vec![] });
     }

@@ -8,11 +8,11 @@ use crate::config::Settings;
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::key::{Key, KeyRange};
 use crate::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
-use crate::placement::{JOBS_MAX, Liveness, Proposal, Reason, plan};
+use crate::placement::{JOBS_MAX, Liveness, Proposal, Reason, is_voter_count, plan};
 use crate::system::SystemKey;
 use crate::time::Timestamp;
-use crate::version::VersionRange;
-use crate::wire::{NodeRecord, ShardRecord};
+use crate::version::{ClusterVersion, SUPPORTED, VersionRange};
+use crate::wire::{NodeRecord, ShardRecord, VersionRecord};
 
 /// A cluster whose jobs are carried out at once, as its records.
 #[derive(Clone)]
@@ -21,6 +21,7 @@ pub struct Cluster {
     pub shards: BTreeMap<ShardId, Shard>,
     pub silent: Liveness,
     pub settings: Settings,
+    pub version: ClusterVersion,
     next_replica: u64,
 }
 
@@ -28,7 +29,8 @@ impl Cluster {
     /// One node with the meta shard and `users` user shards on it.
     pub fn young(users: u64) -> Cluster {
         let (nodes, shards, settings) = (BTreeMap::new(), BTreeMap::new(), Settings::default());
-        let mut cluster = Cluster { nodes, shards, silent: Liveness::default(), settings, next_replica: 1 };
+        let (silent, version) = (Liveness::default(), SUPPORTED.highest);
+        let mut cluster = Cluster { nodes, shards, silent, settings, version, next_replica: 1 };
         cluster.join(1, "");
         for id in 0..=users {
             let range = match id {
@@ -87,7 +89,9 @@ impl Cluster {
         let shards = self.shards.values().map(|shard| {
             (SystemKey::Shard(shard.id).key(), ShardRecord::from(shard).encode_to_vec(), Timestamp(1))
         });
-        ShardMap::from_rows(nodes.chain(shards)).unwrap()
+        let version = VersionRecord { version: self.version.0, held: false };
+        let version = (SystemKey::ClusterVersion.key(), version.encode_to_vec(), Timestamp(1));
+        ShardMap::from_rows(nodes.chain(shards).chain([version])).unwrap()
     }
 
     pub fn plan(&self) -> Vec<Proposal> {
@@ -97,7 +101,7 @@ impl Cluster {
     pub fn carry_out(&mut self, proposal: &Proposal) {
         let fresh = self.fresh();
         let job = proposal.job(1, fresh, 0);
-        assert_eq!(job.voters.len() % 2, 1);
+        assert!(is_voter_count(job.voters.len()));
         let shard = self.shards.get_mut(&proposal.shard).unwrap();
         if let Some(node) = proposal.add {
             let there = shard.replica_on(node);

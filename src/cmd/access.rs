@@ -203,6 +203,16 @@ pub async fn ask(client: &Client, body: Body, what: impl FnOnce() -> String) -> 
     Ok(session::admin(client, body, what).await?.access.unwrap_or_default())
 }
 
+/// Whether a request to create a user or role failed because the name is taken. The exit code alone could also mean
+/// a conflict with a concurrent change.
+pub async fn is_taken(
+    client: &Client,
+    failure: &Failure,
+    has_name: impl FnOnce(AccessReply) -> bool,
+) -> bool {
+    failure.exit == Exit::Conflict && list(client).await.is_ok_and(has_name)
+}
+
 /// Roles mean nothing where nobody asks for them.
 pub fn warn_if_open(ui: &Ui, known: &AccessReply) {
     if !known.enforced {

@@ -68,10 +68,15 @@ impl Role {
                     RoleRecord { name: name.clone(), rules: rules.iter().map(Rule::to_wire).collect() };
                 let body = Body::RolePut(RolePut { role: Some(role), replace });
                 let made = access::ask(&client, body, || format!("cannot make the role {name}")).await;
-                made.map_err(|failure| match failure.exit {
-                    Exit::Conflict => failure.cure("the same with --replace, or another name"),
-                    _ => failure,
-                })?;
+                if let Err(failure) = &made
+                    && !replace
+                    && access::is_taken(&client, failure, |all| all.roles.iter().any(|it| it.name == name))
+                        .await
+                {
+                    return Err(Failure::new(Exit::Conflict, format!("the role {name} already exists"))
+                        .cure("the same with --replace, or another name"));
+                }
+                made?;
                 let allowed: Vec<String> = rules.iter().map(describe).collect();
                 ui.note(&format!("the role {name} allows: {}", allowed.join("; ")));
                 ui.note(&format!("nomad user grant USER {name} gives it to somebody"));

@@ -1,5 +1,6 @@
 //! `nomad user`: who may use the cluster, and by what they are known.
 
+mod own_password;
 mod secrets;
 
 use std::path::PathBuf;
@@ -89,7 +90,9 @@ pub enum User {
     },
     /// Set the password with which a user signs in
     ///
-    /// It is asked for twice, or is one line on standard input. Whoever signed in with the old one is shut out.
+    /// It is asked for twice, or is one line on standard input. Sessions that used the old one end.
+    ///
+    /// Users without the `access` permission can change their own password. They enter the current one first.
     Password {
         /// His name
         name: String,
@@ -129,6 +132,13 @@ impl User {
             User::Add { name, role } => {
                 let body = Body::UserAdd(UserAdd { name: name.clone(), roles: role });
                 let added = access::ask(&client, body, || format!("cannot add {name}")).await;
+                if let Err(failure) = &added
+                    && access::is_taken(&client, failure, |all| all.users.iter().any(|it| it.name == name))
+                        .await
+                {
+                    return Err(Failure::new(Exit::Conflict, format!("the user {name} already exists"))
+                        .cure(format!("nomad user grant {name} ROLE to add a role, or another name")));
+                }
                 let added = added.map_err(|failure| failure.cure_or("nomad role ls", "nomad user ls"))?;
                 ui.note(&format!("{}; nomad user cert {name} lets him in", roles_of(&added, &name)));
             }

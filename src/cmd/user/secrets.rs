@@ -12,7 +12,7 @@ use crate::{access, session, spell, table};
 use nodenomad_net::identity::password::{KeptPassword, PASSWORD_MAX_BYTES};
 use nodenomad_net::identity::{Secrets, fingerprint};
 use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AccessReply, PasswordSet, UserTokenNew};
+use nodenomad_net::wire::{AccessReply, PasswordSet, Secret, UserTokenNew};
 
 /// Shortest password, in characters.
 const PASSWORD_MIN_CHARS: usize = 8;
@@ -60,7 +60,12 @@ pub async fn token(global: &Global, name: String, ttl: Duration) -> Answer {
 
 pub async fn password(global: &Global, name: String) -> Answer {
     let (ui, client) = (global.ui(), session::connect(global).await?);
+    let needs_current = super::own_password::needs_current(global, &client, &name).await?;
     let mut said = Said::listen();
+    let current = match needs_current {
+        true => Some(Secret { text: said.line(&format!("current password of {name}")).await? }),
+        false => None,
+    };
     let password = said.line(&format!("new password of {name}")).await?;
     if password.chars().count() < PASSWORD_MIN_CHARS || password.len() > PASSWORD_MAX_BYTES {
         return Err(Failure::usage(format!(
@@ -74,9 +79,11 @@ pub async fn password(global: &Global, name: String) -> Answer {
     drop(said);
     // Nobody else ever sees it.
     let kept = KeptPassword::of(password.as_bytes(), &Secrets::System).to_text();
-    let body = Body::PasswordSet(PasswordSet { user: name.clone(), password: kept });
+    let body = Body::PasswordSet(PasswordSet { user: name.clone(), password: kept, current });
     let set = access::ask(&client, body, || format!("cannot set the password of {name}")).await;
-    let set = set.map_err(|failure| failure.cure_or("nomad user ls", "nomad user ls"))?;
+    let hint =
+        if needs_current { "the same again, or ask an administrator to set it" } else { "nomad user ls" };
+    let set = set.map_err(|failure| failure.cure(hint))?;
     let view = PasswordView {
         login: format!("nomad login {} --user {name}", whom(&session::members(&client), &set)),
         id: set.credentials.first().map(|known| known.id.clone()).unwrap_or_default(),

@@ -18,12 +18,16 @@ use nodenomad_net::wire::{
 
 use super::Requests;
 use super::failures::Answered;
+use super::rights::password_change;
 
 impl Requests {
     /// Carries out an order, or answers a question about the cluster.
     pub(super) async fn order(&self, from: &dyn Connection, id: u64, asked: AdminRequest) -> Answered {
         let order = order(&asked).map(|what| self.audit.ordered(Asker::of(from), what, id));
-        let answered = self.admin(&Caller::of(from), asked).await;
+        let answered = match password_change(&asked) {
+            Some((set, current)) => self.change_password(from, set, current).await,
+            None => self.admin(&Caller::of(from), asked).await,
+        };
         match (order, &answered) {
             (None, _) => {}
             (Some(order), Ok(_)) => order.end(&Outcome::Done),

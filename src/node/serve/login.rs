@@ -13,11 +13,36 @@ use crate::sign_in::{NotKnown, Proof};
 use nodenomad_model::access::Directory;
 use nodenomad_model::wire::CredentialRecord;
 use nodenomad_net::transport::Connection;
-use nodenomad_net::wire::{FailureCode, LoginReply, LoginRequest, login_request};
+use nodenomad_net::wire::{
+    AdminReply, FailureCode, LoginReply, LoginRequest, PasswordSet, Secret, login_request, reply,
+};
 
 use super::Requests;
+use super::failures::{Answered, failure};
 
 impl Requests {
+    /// Sets a user's password after verifying the current one. The caller audits the request.
+    pub(super) async fn change_password(
+        &self,
+        from: &dyn Connection,
+        set: &PasswordSet,
+        current: &Secret,
+    ) -> Answered {
+        self.confirm_meta().await?;
+        self.controller.see_all().await.map_err(|error| self.refused(error))?;
+        let proof = Proof::Password { user: set.user.clone(), password: current.text.clone().into() };
+        let verified = self.sign_in.who_is(proof).await.map_err(|error| match error {
+            NotKnown::Busy => failure(FailureCode::FailureBusy, error),
+            NotKnown::Wrong => {
+                self.counts.forbidden.inc();
+                failure(FailureCode::FailureForbidden, "the current password is wrong, or none is set")
+            }
+        })?;
+        let changed = self.controller.password_change(set, &verified, from.key_hash()).await;
+        let access = changed.map_err(|error| self.refused(error))?;
+        Ok(reply::Body::Admin(AdminReply { access: Some(access), ..AdminReply::default() }))
+    }
+
     /// Answers somebody who wants to sign in.
     pub(super) async fn login(&self, from: &dyn Connection, body: Bytes) -> LoginReply {
         let Ok(LoginRequest { proof: Some(proof), csr_der }) = LoginRequest::decode(body) else {

@@ -13,8 +13,8 @@ use nodenomad_model::membership;
 use nodenomad_model::wire::{Operation, Transaction, operation, reliance};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    AdminRequest, AuthorityOrderKind, Failure, FailureCode, access_request, admin_request, backup_request,
-    request,
+    AdminRequest, AuthorityOrderKind, Failure, FailureCode, PasswordSet, Secret, access_request,
+    admin_request, backup_request, request,
 };
 
 use super::Requests;
@@ -49,6 +49,12 @@ impl Requests {
     }
 
     fn may_user_ask(&self, name: &str, body: &request::Body) -> Result<(), Failure> {
+        // The current password takes the place of the permission. `Requests::order` verifies it.
+        if let request::Body::Admin(order) = body
+            && password_change(order).is_some_and(|(set, _)| set.user == name)
+        {
+            return Ok(());
+        }
         let access = &self.view.now().access;
         needs(body, &mut |need| match is_permitted(access, Some(name), need) {
             true => Ok(()),
@@ -66,6 +72,13 @@ impl Requests {
         let Peer::Node(node) = caller else { return false };
         self.view.now().map.node(*node).is_some_and(|node| node.state == NodeState::Left)
     }
+}
+
+/// A request to set a password that carries the current one, and that password.
+pub(super) fn password_change(order: &AdminRequest) -> Option<(&PasswordSet, &Secret)> {
+    let Some(admin_request::Body::Access(access)) = &order.body else { return None };
+    let Some(access_request::Body::PasswordSet(set)) = &access.body else { return None };
+    Some((set, set.current.as_ref()?))
 }
 
 /// Whether a user has a permission, or permissions are not enforced.

@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message;
 
 use crate::meta::records::MetaError;
-use nodenomad_model::access::directory::{Owner, first_user, key_record, password_id, public};
+use nodenomad_model::access::directory::{Owner, first_user, key_id, key_record, password_id, public};
 use nodenomad_model::access::{ADMIN, Directory};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord, UserRecord};
@@ -18,7 +19,7 @@ use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{AccessReply, AccessRescue, PasswordSet, Secret, UserTokenNew};
 
 use super::Controller;
-use super::access::known_user;
+use super::access::{Edit, known_user};
 use super::admin::{AdminError, Caller, TRIES};
 use super::credentials::with_obtained;
 
@@ -64,6 +65,54 @@ impl Controller {
     }
 
     pub(super) async fn password_set(&self, asked: &PasswordSet) -> Result<AccessReply, AdminError> {
+        let (edit, record) = self.with_password(asked, None)?;
+        edit.give().await?;
+        tracing::info!(user = asked.user, "a password was set");
+        self.told(&record)
+    }
+
+    /// Replaces the password that the caller has proved to know, `verified`. The certificate with the key
+    /// `caller_key` stays valid, so that the caller receives the response.
+    pub async fn password_change(
+        &self,
+        asked: &PasswordSet,
+        verified: &CredentialRecord,
+        caller_key: Option<[u8; 32]>,
+    ) -> Result<AccessReply, AdminError> {
+        for _ in 0..TRIES {
+            self.see_all().await?;
+            match self.try_password_change(asked, verified, caller_key).await {
+                Err(AdminError::Meta(MetaError::Conflict)) => {}
+                answer => return answer,
+            }
+        }
+        Err(MetaError::Conflict.into())
+    }
+
+    async fn try_password_change(
+        &self,
+        asked: &PasswordSet,
+        verified: &CredentialRecord,
+        caller_key: Option<[u8; 32]>,
+    ) -> Result<AccessReply, AdminError> {
+        let (edit, record) = self.with_password(asked, caller_key.map(|hash| key_id(&hash)))?;
+        // Read after the edit is conditioned on this record, so that a concurrent reset is never overwritten.
+        let stored = self.records.read(&SystemKey::Credential(record.id.clone()))?;
+        let stored = stored.and_then(|(value, _)| CredentialRecord::decode(value).ok());
+        if stored.as_ref().map(public).as_ref() != Some(verified) {
+            return Err(AdminError::Forbidden("the password was changed or revoked meanwhile".to_owned()));
+        }
+        edit.give().await?;
+        tracing::info!(user = asked.user, "a password was changed");
+        self.told(&record)
+    }
+
+    /// An edit that sets a password and revokes the certificates issued for the old one, except `spared_id`.
+    fn with_password(
+        &self,
+        asked: &PasswordSet,
+        spared_id: Option<String>,
+    ) -> Result<(Edit<'_>, CredentialRecord), AdminError> {
         let kept = KeptPassword::parse(&asked.password);
         let kept = kept.ok_or_else(|| AdminError::Invalid("no password is kept in this form".to_owned()))?;
         let edit = self.edit()?;
@@ -78,14 +127,11 @@ impl Controller {
         };
         let mut edit = self.with_credential(edit, &record)?;
         // Whoever knew the old one is shut out.
-        for id in
-            with_obtained(&edit.before, vec![record.id.clone()]).into_iter().filter(|id| *id != record.id)
-        {
+        let obtained = with_obtained(&edit.before, vec![record.id.clone()]);
+        for id in obtained.into_iter().filter(|id| *id != record.id && Some(id) != spared_id.as_ref()) {
             edit = edit.delete(&SystemKey::Credential(id))?;
         }
-        edit.give().await?;
-        tracing::info!(user = asked.user, "a password was set");
-        self.told(&record)
+        Ok((edit, record))
     }
 
     /// A certificate for the key in a signing request, for somebody who is known by this token or password. Can be
@@ -181,8 +227,6 @@ fn too_many(access: &Directory, by: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message;
-
     use super::*;
 
     #[test]

@@ -83,7 +83,7 @@ pub enum Cause {
     Call { node: NodeId, source: CallError },
     #[error("{who} did not answer within {waited_ms} ms")]
     NoAnswer { who: String, waited_ms: u64 },
-    #[error("{node} answers: {}", said(*code, message))]
+    #[error("{}", answered(*node, *code, message))]
     Failure { node: NodeId, code: FailureCode, message: String },
     #[error("{node} answers: {}", reasoned(*reason))]
     Refused { node: NodeId, reason: Refusal },
@@ -139,6 +139,20 @@ pub enum Cause {
     NotANumber { key: Bytes },
     #[error("the sum for {} does not fit in 64 bits", key.escape_ascii())]
     SumTooLarge { key: Bytes },
+}
+
+/// How every release refuses a request of a kind that it does not know: protobuf drops the unknown field.
+const UNKNOWN_REQUEST: &str = "an empty request";
+
+fn is_unknown_request(code: FailureCode, message: &str) -> bool {
+    code == FailureCode::FailureInvalid && message == UNKNOWN_REQUEST
+}
+
+fn answered(node: NodeId, code: FailureCode, message: &str) -> String {
+    match is_unknown_request(code, message) {
+        true => format!("{node} runs an older release, which does not support this request"),
+        false => format!("{node} answers: {}", said(code, message)),
+    }
 }
 
 /// What a member said, or what its code means if it said nothing.
@@ -251,6 +265,11 @@ impl Cause {
     /// Whether a node refused the client's certificate, for example because it was revoked or has expired.
     pub fn is_refused_identity(&self) -> bool {
         matches!(self, Cause::Connect { source, .. } if matches!(**source, ConnectError::Refused { .. }))
+    }
+
+    /// Whether a node refused the request because it runs a release that does not know this kind of request.
+    pub fn is_older_release(&self) -> bool {
+        matches!(self, Cause::Failure { code, message, .. } if is_unknown_request(*code, message))
     }
 
     /// True if whoever answered is not of the cluster that we know.

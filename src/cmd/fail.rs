@@ -13,6 +13,10 @@ use nodenomad_tui::escape;
 /// Most causes told; a longer chain tells nobody anything.
 const CAUSES_MAX: usize = 8;
 
+const LOGIN_HINT: &str =
+    "nomad login, if your certificate has expired or was revoked; or ask an administrator for a new one";
+const UPGRADE_HINT: &str = "nomad upgrade shows what each node supports; install this release on all of them";
+
 /// How a command ended.
 pub type Answer = Result<Exit, Failure>;
 
@@ -86,9 +90,12 @@ impl Failure {
         }
     }
 
-    /// Says what to type now.
+    /// Says what to type now. The hints for a refused certificate and an older release stay, because a command's
+    /// own hint cannot help with either.
     pub fn cure(mut self, cure: impl Into<String>) -> Failure {
-        self.cure = cure.into();
+        if ![LOGIN_HINT, UPGRADE_HINT].contains(&self.cure.as_str()) {
+            self.cure = cure.into();
+        }
         self
     }
 
@@ -130,7 +137,13 @@ impl<T> OrFail<T> for Result<T, client::Error> {
     fn or_fail(self, what: impl FnOnce() -> String) -> Result<T, Failure> {
         self.map_err(|error| {
             let exit = Exit::from_code(i64::from(error.exit_code()));
-            let failure = Failure::new(exit, what()).caused_by(&error);
+            let failure = match &error {
+                // The request is not wrong, as this kind of error would say.
+                client::Error::Invalid(cause) if cause.is_older_release() => {
+                    Failure::new(exit, what()).caused_by(cause)
+                }
+                _ => Failure::new(exit, what()).caused_by(&error),
+            };
             match cure_of(&error) {
                 Some(cure) => failure.cure(cure),
                 None => failure,
@@ -151,6 +164,9 @@ fn cure_of(error: &client::Error) -> Option<&'static str> {
         client::Error::TooOld(_) => {
             Some("a later time; nomad config get retention_ms tells how far back the past can be read")
         }
+        // After a write with an unknown outcome, checking that write comes first.
+        client::Error::Forbidden(cause) if cause.is_refused_identity() => Some(LOGIN_HINT),
+        client::Error::Invalid(cause) if cause.is_older_release() => Some(UPGRADE_HINT),
         error if error.cause().is_foreign() => {
             Some("-c with a context of that cluster (DIR/admin.toml of its first node), or -e of another one")
         }
@@ -199,6 +215,15 @@ mod tests {
         assert_eq!(text, "error: cannot read /a\nbecause: cannot connect\nbecause: refused\ntry: nomad up\n");
         let hostile = Failure::new(Exit::Bug, "x").because("\x1b]0;owned\x07");
         assert!(!hostile.render(str::to_owned).contains(['\x1b', '\x07']));
+    }
+
+    #[test]
+    fn a_request_that_a_node_does_not_know_names_the_older_release() {
+        let (code, message) = (FailureCode::FailureInvalid, "an empty request".to_owned());
+        let error = client::Error::Invalid(client::Cause::Failure { node: NodeId(3), code, message });
+        let failure = Err::<(), _>(error).or_fail(|| "cannot add ann".to_owned()).unwrap_err();
+        assert_eq!(failure.because, ["n3 runs an older release, which does not support this request"]);
+        assert_eq!(failure.cure("nomad user ls").cure, UPGRADE_HINT);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod machine;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use crate::exit::Exit;
 use crate::fail::{Answer, Failure};
 use crate::global::Global;
 use crate::typed_path::typed_path;
-use crate::{access, session};
-use nodenomad_client::Client;
+use crate::{access, probe, session};
+use nodenomad_client::{Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::txn::{TransactionName, TxnId};
@@ -86,9 +87,10 @@ impl Doctor {
                         session::keep(file, &target.context, &client).await;
                     }
                     found.extend(client.certificate().map(certificate));
-                    found.extend(cluster(&client).await);
-                    found.extend(rights(&client).await);
-                    found.extend(backups(&client).await);
+                    // In parallel, because each of them times out if the cluster has no quorum.
+                    let (cluster, rights, backups) =
+                        tokio::join!(cluster(&client), rights(&client), backups(&client));
+                    found.extend(cluster.into_iter().chain(rights).chain(backups));
                 }
             },
         }
@@ -106,7 +108,7 @@ fn of_failure(rank: State, failure: &Failure) -> Finding {
 
 /// The ways to all members, and what the cluster says of itself.
 async fn cluster(client: &Client) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let (mut found, mut missing) = (Vec::new(), BTreeSet::new());
     let members = client.members();
     let asked = members.iter().map(|(node, address)| async move {
         let begin = Instant::now();
@@ -116,6 +118,9 @@ async fn cluster(client: &Client) -> Vec<Finding> {
         let ms = spell::short_ms(took.as_micros() as u64);
         let finding = match answer {
             Err(error) => {
+                if matches!(error, Error::Unreachable(_) | Error::TimedOut(_)) {
+                    missing.insert(node);
+                }
                 let cure = format!("is it running there? nomad why node {node}");
                 Finding::new(State::Bad, format!("{node} cannot be reached at {address}: {error}"), cure)
             }
@@ -140,7 +145,12 @@ async fn cluster(client: &Client) -> Vec<Finding> {
         };
         found.push(finding);
     }
+    let lost_quorum = probe::lost_quorum(client, &missing);
+    if let Some(cause) = &lost_quorum {
+        found.insert(0, Finding::new(State::Bad, cause, probe::RECOVER_HINT));
+    }
     match client.monitor(MonitorRequest::default()).await {
+        Err(_) if lost_quorum.is_some() => {}
         Err(error) => {
             let text = format!("the cluster does not say how it is: {error}");
             found.push(Finding::new(State::Bad, text, "nomad status"));

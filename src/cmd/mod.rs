@@ -33,6 +33,7 @@ pub mod node_file;
 pub mod global;
 pub mod log;
 pub mod session;
+pub mod probe;
 pub mod fleet;
 pub mod single_keys;
 pub mod naming;

@@ -6,7 +6,7 @@ use crate::fail::{Answer, Failure};
 use crate::global::Global;
 use crate::ui::Ui;
 use crate::watching::Watch;
-use crate::{config, session, spell, table};
+use crate::{config, probe, session, spell, table};
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::Timestamp;
@@ -28,9 +28,15 @@ impl Status {
         let ui = global.ui();
         let client = session::connect(global).await?;
         let once = async |ui: &Ui| {
-            let health = health(&client).await?;
+            let health = match health(&client).await {
+                Err(failure) if failure.exit == Exit::Unreachable => {
+                    return Err(probe::explain(&client, failure).await);
+                }
+                health => health?,
+            };
+            let advice = advice(&client, &health).await;
             let word = if health.healthy { "healthy" } else { "not healthy" };
-            ui.show(&health, || in_words(&health, word), || word.to_owned())?;
+            ui.show(&health, || in_words(&health, word, advice), || word.to_owned())?;
             Ok(if health.healthy { Exit::Done } else { Exit::No })
         };
         self.watch.show(&ui, once).await
@@ -40,8 +46,10 @@ impl Status {
 /// The health of the cluster now.
 pub async fn health(client: &Client) -> Result<Health, Failure> {
     // Whoever cannot even read the settings still learns how the cluster is.
-    let replicas = config::stored(client).await.unwrap_or_default().replicas;
-    let (status, map) = (session::status(client).await?, session::map(client).await?);
+    let replicas = async { Ok(config::stored(client).await.unwrap_or_default().replicas) };
+    // In parallel, so that a cluster without a quorum costs one timeout.
+    let reports = async { Ok::<_, Failure>((session::status(client).await?, session::map(client).await?)) };
+    let (replicas, (status, map)) = tokio::try_join!(replicas, reports)?;
     let health = Cluster::new(&map, &status).health(replicas);
     // Nor does it matter for that whether there are backups.
     let known = schedule::ask(client, Body::Get(BackupsGet {})).await.unwrap_or_default();
@@ -51,7 +59,19 @@ pub async fn health(client: &Client) -> Result<Health, Failure> {
     Ok(Health { backup_time_ms, backup_oldest_ms, backup_log_ms, ..health })
 }
 
-fn in_words(health: &Health, word: &str) -> String {
+/// A problem that the cluster cannot repair by itself, and what to do about it.
+async fn advice(client: &Client, health: &Health) -> Option<(String, &'static str)> {
+    if health.leaderless > 0 {
+        let cause = probe::lost_quorum(client, &probe::members(client).await.missing)?;
+        return Some((cause, probe::RECOVER_HINT));
+    }
+    let map = client.map();
+    let has_two_voters = map.shards().any(|route| route.replicas.iter().filter(|one| one.voter).count() == 2);
+    let cause = "only two nodes are left: the cluster stops if either one fails";
+    (health.nodes == 2 && has_two_voters).then(|| (cause.to_owned(), "add a node: nomad token new"))
+}
+
+fn in_words(health: &Health, word: &str, advice: Option<(String, &str)>) -> String {
     let nodes = match health.nodes - health.nodes_up {
         0 => format!("{}, all up", health.nodes),
         down => format!("{}, {down} not up", health.nodes),
@@ -86,6 +106,9 @@ fn in_words(health: &Health, word: &str) -> String {
             format!("{}: writes that grow are refused (nomad doctor)", full.join(", ")),
         ));
     }
+    if let Some((problem, hint)) = advice {
+        rows.extend([("problem", problem), ("try", hint.to_owned())]);
+    }
     table::pairs(&rows)
 }
 
@@ -111,10 +134,11 @@ mod tests {
             backup_oldest_ms: None,
             backup_log_ms: None,
         };
-        assert!(!in_words(&sound, "healthy").contains("disk"));
+        assert!(!in_words(&sound, "healthy", None).contains("disk"));
         let full = Health { full_disks: vec![1, 3], ..sound };
         assert!(
-            in_words(&full, "healthy").contains("full disks        n1, n3: writes that grow are refused")
+            in_words(&full, "healthy", None)
+                .contains("full disks        n1, n3: writes that grow are refused")
         );
     }
 }

@@ -1,17 +1,19 @@
 //! `nomad upgrade`: by which version the cluster goes, and whether it may rise.
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 use serde::Serialize;
 
 use crate::exit::Exit;
 use crate::fail::{Answer, Failure};
 use crate::global::Global;
-use crate::{config, meta, session, table};
+use crate::{config, meta, probe, session, table};
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, listed};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::Stage;
+use nodenomad_model::version::{self, Stage, VersionRange};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{UpgradeOrder, UpgradeOrderKind};
 use nodenomad_tui::{escape, spell};
@@ -84,7 +86,9 @@ impl Order {
             Order::Finish => (UpgradeOrderKind::UpgradeFinish, "cannot finish the upgrade"),
         };
         // Known here as well: who leads may have a program that knows of no upgrades.
-        if let (Order::Finish, Stage::Lacking { next, members }) = (self, records(client).await?.upgrade()) {
+        if matches!(self, Order::Finish)
+            && let (_, Stage::Lacking { next, members }) = supported(client, &records(client).await?).await
+        {
             return Err(Failure::new(Exit::Conflict, what)
                 .because(format!("the nomad on {} does not support version {next}", listed(&members)))
                 .cure("a newer nomad there, then the same again"));
@@ -108,6 +112,23 @@ async fn records(client: &Client) -> Result<ShardMap, Failure> {
     Ok(map)
 }
 
+/// The versions that each member supports, and how far the upgrade is.
+///
+/// The members are asked directly, because a meta leader of release 0.1.0 does not record their versions. The
+/// metadata stands in for a member that does not respond.
+async fn supported(client: &Client, map: &ShardMap) -> (BTreeMap<NodeId, VersionRange>, Stage) {
+    let statuses = probe::members(client).await.statuses;
+    let reported = |node| statuses.get(&node).map(|status| VersionRange::from_wire(status.versions));
+    let ranges: BTreeMap<_, _> =
+        map.members().map(|node| (node.id, reported(node.id).unwrap_or(node.versions))).collect();
+    let stage = match version::stage(map.cluster_version(), map.is_version_held(), ranges.clone()) {
+        // The version cannot rise before the meta leader has recorded the same.
+        Stage::Ready { .. } | Stage::Held { .. } => map.upgrade(),
+        stage => stage,
+    };
+    (ranges, stage)
+}
+
 async fn view(client: &Client) -> Result<UpgradeView, Failure> {
     let (map, settings) = (records(client).await?, config::stored(client).await?);
     let status = session::status(client).await?;
@@ -115,13 +136,14 @@ async fn view(client: &Client) -> Result<UpgradeView, Failure> {
         let told = status.nodes.iter().find(|status| status.node == node.0);
         told.map(|status| escape::cell(status.version.as_bytes())).unwrap_or_default()
     };
-    let nodes = map.members().map(|node| NodeView {
-        node: node.id,
-        program: program(node.id),
-        lowest: node.versions.lowest.0,
-        highest: node.versions.highest.0,
+    let (ranges, stage) = supported(client, &map).await;
+    let nodes = ranges.into_iter().map(|(node, range)| NodeView {
+        node,
+        program: program(node),
+        lowest: range.lowest.0,
+        highest: range.highest.0,
     });
-    let (state, next, lacking) = match map.upgrade() {
+    let (state, next, lacking) = match stage {
         Stage::Newest => ("newest", None, Vec::new()),
         Stage::Lacking { next, members } => ("lacking", Some(next.0), members),
         Stage::Held { next } => ("held", Some(next.0), Vec::new()),

@@ -275,6 +275,39 @@ fn an_old_cluster_is_open_until_rights_are_enforced() {
     assert_eq!(told.stdout, b"3");
 }
 
+#[test]
+#[ignore = "needs what was released"]
+fn a_node_of_release_1_is_named_and_hides_no_upgraded_node() {
+    // With two nodes, the first one is the only voter and leads every shard.
+    let mut cluster = Cluster::new(2);
+    let old = released_program(&cluster, 1);
+    cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
+    cluster.start_all("");
+    assert_eq!(cluster.nodes[1].terminate(), Some(0));
+    cluster.nodes[1].program = None;
+    cluster.nodes[1].restart();
+    let c = &cluster;
+    let upgrade = done(c, "upgrade -o json").json();
+    let highest = [0, 1].map(|n| upgrade["nodes"][n]["highest"].clone());
+    assert_eq!(highest, [1, SUPPORTED.highest.0], "{upgrade}");
+    assert_eq!((&upgrade["state"], &upgrade["lacking"]), (&json!("lacking"), &json!([1])), "{upgrade}");
+    assert!(fails(c, "upgrade finish", 5).err.contains("on n1 does not support"));
+
+    let backup = format!("backup now {}", c.dir().join("backup").display());
+    let lines =
+        ["upgrade hold", "txn begin", "kv watch /a", "lock job -- true", &backup, "user ls", "user add ann"];
+    for line in lines {
+        // The context's option must precede the locked command.
+        let mut command = Command::new(NOMAD);
+        command.arg("-c").arg(c.context()).args(line.split(' '));
+        let output = command.env("XDG_CONFIG_HOME", c.dir()).env("XDG_STATE_HOME", c.dir()).output().unwrap();
+        let err = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{line}: {err}");
+        assert!(err.contains("n1 runs an older release") && !err.contains("is wrong"), "{line}: {err}");
+        assert!(err.contains("try: nomad upgrade"), "{line}: {err}");
+    }
+}
+
 /// Unpacks the released program whose highest cluster version is `release`.
 fn released_program(cluster: &Cluster, release: u32) -> PathBuf {
     let program = cluster.dir().join(format!("nomad-{release}"));

@@ -6,6 +6,9 @@
 //! replays little). For the latter two each node has a turn of its own: clients wait for a majority of a
 //! shard's replicas.
 //!
+//! A shard is also flushed soon after a burst of writes has ended. Only a flush finds out which keys in memory
+//! replace or delete keys in the file, so until then the shard's reported size is an estimate.
+//!
 //! ## Invariants and what guards each
 //!
 //! - A flush that fails stops the node: guarded by `cluster::node::a_flush_that_fails_stops_its_node`.
@@ -48,6 +51,9 @@ const FLUSH_AFTER: Duration = Duration::from_secs(300);
 const FLUSH_EARLIER: Duration = Duration::from_secs(120);
 /// The same of one that was split or merged: what it gave away cannot be cleared away before.
 const FLUSH_MOVED_AFTER: Duration = Duration::from_secs(10);
+/// The same once writes have stopped, if the memtable could distort the key count by [`MISCOUNT_PERCENT`] or more.
+const FLUSH_IDLE_AFTER: Duration = Duration::from_secs(30);
+const MISCOUNT_PERCENT: u64 = 1;
 /// Entries applied since the last flush beyond which a shard is flushed: what a restart replays.
 const UNFLUSHED_MAX_ENTRIES: u64 = 200_000;
 /// The same in versions written, since an entry may hold one or hundreds, and so much less on the node whose turn
@@ -308,7 +314,23 @@ impl Freed {
 
 /// Since when shards have had something in memory, as far as it was looked at.
 #[derive(Default)]
-struct Dirty(BTreeMap<ShardId, Instant>);
+struct Dirty(BTreeMap<ShardId, Unflushed>);
+
+#[derive(Clone, Copy)]
+struct Unflushed {
+    since: Instant,
+    /// The number of unflushed writes, and when it last changed.
+    writes: u64,
+    written_at: Instant,
+}
+
+/// Whether a flush could correct the shard's key count noticeably. With an empty file the count is exact.
+fn may_miscount(replica: &Replica) -> bool {
+    let stats = replica.store.stats();
+    replica.shard != ShardId::META
+        && stats.file_rows > 0
+        && stats.memtable_rows * 100 >= stats.file_rows * MISCOUNT_PERCENT
+}
 
 impl Dirty {
     /// A shard that should be flushed though there is memory left, and may be.
@@ -321,15 +343,22 @@ impl Dirty {
         let before = std::mem::take(&mut self.0);
         let is_dirty = |store: &Store| store.memtable_bytes() > 0 || store.holds_sweeps_up();
         for replica in replicas.iter().filter(|replica| is_dirty(&replica.store)) {
-            let since = before.get(&replica.shard).copied().unwrap_or_else(Instant::now);
-            self.0.insert(replica.shard, since);
+            let (now, writes) = (Instant::now(), replica.store.unflushed_writes());
+            let known = before.get(&replica.shard);
+            let since = known.map_or(now, |known| known.since);
+            let written_at =
+                known.filter(|known| known.writes == writes).map_or(now, |known| known.written_at);
+            self.0.insert(replica.shard, Unflushed { since, writes, written_at });
         }
         let overdue = |replica: &&Arc<Replica>| {
             let after = match replica.store.holds_sweeps_up() {
                 true => FLUSH_MOVED_AFTER,
                 false => FLUSH_AFTER - FLUSH_EARLIER.mul_f64(turn),
             };
-            let old = self.0.get(&replica.shard).is_some_and(|since| since.elapsed() > after);
+            let old = self.0.get(&replica.shard).is_some_and(|unflushed| {
+                let is_idle = unflushed.written_at.elapsed() > FLUSH_IDLE_AFTER;
+                unflushed.since.elapsed() > after || (is_idle && may_miscount(replica))
+            });
             let flushed_index = || replica.store.flushed().map_or(0, |id| id.index);
             old || replica.store.unflushed_writes() > writes_max(turn)
                 || is_log_long(turn, replica.applied().borrow().index, flushed_index)

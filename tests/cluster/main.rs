@@ -17,6 +17,7 @@ mod gateway;
 mod handover;
 mod idle;
 mod jobs;
+mod key_counts;
 mod logs;
 mod many_shards;
 mod merge;

@@ -53,7 +53,7 @@ impl Layers {
         self.tables().map(Memtable::writes).sum()
     }
 
-    /// Estimate: keys, and bytes of these and their newest values, each once however many tables have it.
+    /// Estimate: keys that are not deleted, and bytes of keys and their newest values, each once however many tables have it.
     pub fn live(&self) -> (u64, u64) {
         let tables: Vec<&Memtable> = self.tables().collect();
         let (mut keys, mut bytes) = (0, 0);
@@ -61,7 +61,7 @@ impl Layers {
             let is_newest = |key: &&Key| !tables[..n].iter().any(|newer| newer.get(key).is_some());
             let looked = table.sample(SAMPLE_ROWS).count().max(1) as u64;
             let newest = table.sample(SAMPLE_ROWS).filter(is_newest).count() as u64;
-            keys += table.rows() as u64 * newest / looked;
+            keys += table.live_rows() * newest / looked;
             bytes += table.live_bytes() * newest / looked;
         }
         (keys, bytes)

@@ -50,6 +50,8 @@ pub struct Memtable {
     late: BTreeMap<(Key, Timestamp), Timestamp>,
     bytes: usize,
     live_bytes: u64,
+    /// Rows whose newest version is not a tombstone.
+    live_rows: u64,
     /// Versions that were written, those included that were forgotten since.
     writes: u64,
     /// A version had a time to live.
@@ -104,11 +106,13 @@ impl Memtable {
         self.bytes += version_bytes(&version);
         self.writes += 1;
         self.live_bytes += value_len(&version);
+        self.live_rows += u64::from(version.value.is_some());
         self.has_ends |= version.expires_at.is_some();
         if let Some(row) = self.find(key, hash) {
             let versions = &mut self.rows.get_mut(row).1;
             assert!(versions.newest().stamp < version.stamp, "versions of a key are written in order");
             self.live_bytes -= value_len(versions.newest());
+            self.live_rows -= u64::from(versions.newest().value.is_some());
             versions.push(version);
             self.bytes -= versions.forget(watermark);
             return row;
@@ -188,6 +192,7 @@ impl Memtable {
         }
         self.bytes += key_bytes(&key);
         self.live_bytes += key.as_bytes().len() as u64 + value_len(versions.newest());
+        self.live_rows += u64::from(versions.newest().value.is_some());
         self.insert(key, hash, versions);
     }
 
@@ -293,6 +298,11 @@ impl Memtable {
     /// Versions that it was given: what a restart writes again.
     pub fn writes(&self) -> u64 {
         self.writes
+    }
+
+    /// Keys that are not deleted.
+    pub fn live_rows(&self) -> u64 {
+        self.live_rows
     }
 
     /// Bytes of keys and their newest values.

@@ -19,6 +19,7 @@ use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{LeadSet, MetaGet, Row as MetaRow};
 use nodenomad_tui::view::{Cluster, ShardView};
 
+mod missing;
 mod merge;
 mod split;
 
@@ -33,6 +34,8 @@ const LISTED_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Debug, Subcommand)]
 pub enum Shard {
     /// List all shards, the meta shard first
+    ///
+    /// The numbers of keys and the sizes are estimates. They converge within about a minute of the last write.
     Ls(Watch),
     /// Show one shard and how far each replica is
     Show {
@@ -106,7 +109,7 @@ async fn shards(client: &Client) -> Result<Vec<ShardView>, Failure> {
 }
 
 async fn list(ui: &Ui, client: &Client) -> Answer {
-    let header = [">ID", "START", "END", ">EPOCH", "LEADER", "REPLICAS", ">KEYS", ">SIZE"];
+    let header = [">ID", "START", "END", ">EPOCH", "LEADER", "REPLICAS", ">~KEYS", ">~SIZE"];
     ui.list(&shards(client).await?, &header, row, |shard| shard.id.to_string())?;
     Ok(Exit::Done)
 }
@@ -189,8 +192,8 @@ fn page(shard: &ShardView, columns: Option<u16>) -> String {
         ("end", shard.end_shown()),
         ("epoch", shard.epoch.to_string()),
         ("leader", leader(shard)),
-        ("keys", spell::count(shard.keys)),
-        ("size", spell::size(shard.bytes)),
+        ("keys", format!("{} (estimated)", spell::count(shard.keys))),
+        ("size", format!("{} (estimated)", spell::size(shard.bytes))),
     ]);
     let header = ["NODE", ">REPLICA", "ROLE", "STATE", ">TERM", ">APPLIED", ">LAST", ">FLUSHED"];
     let rows = shard.replicas.iter().map(|replica| {

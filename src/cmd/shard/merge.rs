@@ -14,6 +14,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::JobRecord;
 use nodenomad_net::wire::{ShardMerge, admin_request::Body};
 
+use super::missing::MissingReplicas;
 use super::{LONG, LOOK_EVERY, job};
 
 /// What came of it.
@@ -35,6 +36,7 @@ pub async fn merge(ui: &Ui, client: &Client, shard: ShardId) -> Answer {
     })?;
     let gone = ShardId(answer.gone);
     let (mut told, mut because) = (false, String::new());
+    let mut missing = MissingReplicas::of(&[shard, gone]);
     loop {
         let under_way = job(client, shard).await?.and_then(|row| JobRecord::decode(row.value).ok());
         let merge = under_way.and_then(|job| job.merge).filter(|merge| merge.right == gone.0);
@@ -52,6 +54,7 @@ pub async fn merge(ui: &Ui, client: &Client, shard: ShardId) -> Answer {
                 .cure(format!("nomad why shard {shard}; then again: nomad shard merge {shard}")));
         }
         because = merge.map(|merge| merge.because).filter(|why| !why.is_empty()).unwrap_or(because);
+        missing.warn(ui, client).await;
         if !told && begin.elapsed() > LONG {
             told = true;
             ui.note(&format!(

@@ -15,6 +15,7 @@ use nodenomad_model::key::Key;
 use nodenomad_net::wire::{ShardSplit, SplitReply, admin_request::Body};
 use nodenomad_tui::escape;
 
+use super::missing::MissingReplicas;
 use super::{LONG, LOOK_EVERY, job};
 
 /// What came of it.
@@ -84,7 +85,7 @@ async fn until_split(
     at: &[u8],
 ) -> Result<(), Failure> {
     let begin = Instant::now();
-    let mut told = false;
+    let (mut told, mut missing) = (false, MissingReplicas::of(&[shard]));
     loop {
         let map = session::map(client).await.map_err(Failure::after_changes)?;
         if map.shards.iter().any(|known| known.shard == child.0) {
@@ -95,10 +96,11 @@ async fn until_split(
             let map = session::map(client).await.map_err(Failure::after_changes)?;
             if map.shards.iter().all(|known| known.shard != child.0) {
                 return Err(Failure::new(Exit::No, format!("{shard} was not split"))
-                    .because("where its replicas are has changed meanwhile, or one was lost")
+                    .because("one of its replicas did not respond, was lost or was moved meanwhile")
                     .cure(format!("nomad shard split {shard}")));
             }
         }
+        missing.warn(ui, client).await;
         if !told && begin.elapsed() > LONG {
             told = true;
             ui.note(&format!(

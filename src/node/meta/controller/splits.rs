@@ -169,8 +169,10 @@ pub(super) fn check_replicas(shard: &Shard, liveness: &Liveness) -> Result<(), A
     let id = shard.id;
     for replica in &shard.replicas {
         let silent_ms = liveness.silent_ms(replica.node);
-        if silent_ms > TARGET_SILENT_MAX_MS || liveness.damaged.contains(&replica.id) {
-            let what = format!("the replica of {id} on {} is not there", replica.node);
+        let is_silent = silent_ms > TARGET_SILENT_MAX_MS;
+        if is_silent || liveness.damaged.contains(&replica.id) {
+            let cause = if is_silent { "does not respond" } else { "has a damaged replica" };
+            let what = format!("{} {cause}, and a split or merge needs every replica of {id}", replica.node);
             return Err(AdminError::Forbidden(what));
         }
         if let Some((needs, has)) = liveness.lacks_room(replica.node, id) {

@@ -238,6 +238,8 @@ async fn a_full_follower(world: Rc<World>, log_keep_bytes: &str, gets_snapshots:
     assert_eq!(world.terms(&ALL), terms, "nobody stood for election");
     let follows = |shard: &ShardId| status_of(&world, full, *shard).leadership.node.is_some();
     assert!(ALL.iter().all(follows) && leads_nothing(&world, full));
+    let failed: u64 = (0..3).map(|n| world.machine(n).node().shards.raft_counts().sent.failures.get()).sum();
+    assert_eq!(failed, 0, "no snapshot is sent to a disk that has no space for it");
     world.machine(full).disk.borrow().set_capacity(u64::MAX);
     world.wait_until_caught_up(full).await;
     let received = world.machine(full).node().shards.raft_counts().received.bytes.get();

@@ -188,25 +188,42 @@ impl Requests {
 
     /// Receives a shard's file for a replica here.
     pub(super) async fn snapshot(&self, head: Bytes, mut stream: FrameStream) {
-        let reply = match self.try_snapshot(head, &mut stream).await {
-            Ok(vote) => wire::SnapshotReply { vote: Some(vote), failure: None },
-            Err(failure) => {
-                tracing::warn!(reason = failure.message, "a snapshot was not installed");
-                wire::SnapshotReply { vote: None, failure: Some(failure) }
-            }
+        let reply = match wire::SnapshotOffer::decode(head) {
+            Ok(offer) if snapshot::is_space_query(&offer) => self.snapshot_space(&offer),
+            offer => self.receive_snapshot(offer.ok(), &mut stream).await,
         };
         // The sender finds out by itself if it is gone.
         let _ = stream.send(reply.encode_to_vec().into()).await;
         let _ = stream.finish().await;
     }
 
+    fn snapshot_space(&self, offer: &wire::SnapshotOffer) -> wire::SnapshotReply {
+        let is_full = snapshot::has_space(&*self.disk, offer).is_ok_and(|has_space| !has_space);
+        let failure = is_full.then(|| refused(PeerFailureCode::PeerFull, "no disk space for the snapshot"));
+        wire::SnapshotReply { vote: None, failure }
+    }
+
+    async fn receive_snapshot(
+        &self,
+        offer: Option<wire::SnapshotOffer>,
+        stream: &mut FrameStream,
+    ) -> wire::SnapshotReply {
+        match self.try_snapshot(offer, stream).await {
+            Ok(vote) => wire::SnapshotReply { vote: Some(vote), failure: None },
+            Err(failure) => {
+                tracing::warn!(reason = failure.message, "a snapshot was not installed");
+                wire::SnapshotReply { vote: None, failure: Some(failure) }
+            }
+        }
+    }
+
     async fn try_snapshot(
         &self,
-        head: Bytes,
+        offer: Option<wire::SnapshotOffer>,
         stream: &mut FrameStream,
     ) -> Result<nodenomad_model::wire::Vote, Refused> {
         let failed = |error: &dyn std::error::Error| refused(PeerFailureCode::PeerFailed, error);
-        let offer = wire::SnapshotOffer::decode(head).map_err(|_| self.malformed("that cannot be read"))?;
+        let offer = offer.ok_or_else(|| self.malformed("that cannot be read"))?;
         let replica = self.replica(offer.shard, offer.replica)?;
         let vote = offer.vote.as_ref().map(vote_from_wire).ok_or_else(|| self.malformed("without a vote"))?;
         let last = offer.last.ok_or_else(|| self.malformed("without a log id"))?;

@@ -316,6 +316,13 @@ impl RaftNetworkV2<Types> for Line {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let target = snapshot::Target { shard: self.network.shard, replica: self.replica, node: self.node };
         let Network { peers, store, counts, silence, sending, pace, .. } = &self.network;
+        let mut cancel = std::pin::pin!(cancel);
+        // Before the transfer begins, because a transfer keeps the log from being truncated.
+        tokio::select! {
+            biased;
+            closed = &mut cancel => return Err(StreamingError::Closed(closed)),
+            () = snapshot::wait_for_space(peers, store, target) => {}
+        }
         if silence.lasts() {
             return Err(StreamingError::Unreachable(Unreachable::from_string("this replica is silent")));
         }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! sender                                   receiver
+//! SnapshotOffer {bytes}, without a digest  -->  is there disk space? (repeated until there is)
 //! copy the file (writer's place held)
 //! SnapshotOffer {last, membership, digest} -->  is the replica here? room on the disk?
 //! SnapshotChunk {offset, crc, lz4} ...     -->  each checked, written to `incoming.received`
@@ -23,6 +24,8 @@
 //!   `tests::a_file_arrives_whole_and_durable`, `tests::anything_but_the_file_offered_is_refused`.
 //! - Nothing is received that is larger than allowed or that there is no room for: guarded by
 //!   `tests::anything_but_the_file_offered_is_refused`.
+//! - No file is copied or sent while the receiver has no space for it: guarded by
+//!   `cluster::disk::a_full_follower_that_was_left_behind_gets_a_snapshot`.
 //! - What is answered is on disk, also where openraft does not need the file any more and says so at once:
 //!   guarded by `cluster::disk::a_snapshot_that_is_not_needed_is_answered_when_the_log_is_on_disk`.
 //! - What was installed is the whole shard: guarded by
@@ -40,13 +43,14 @@ use tokio::time::Instant;
 
 use nodenomad_machine::disk::{Disk, DiskFile};
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::version::SNAPSHOT_SPACE_QUERY_SINCE;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::{FrameStream, open_stream};
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire;
-use nodenomad_store::{COPY_SUFFIX, FileCopy, RECEIVED_SUFFIX, Store};
+use nodenomad_store::{COPY_SUFFIX, FILE_NAME, FileCopy, RECEIVED_SUFFIX, Store};
 
 use super::counts::TransferCounts;
 use super::pace::{Bucket, Pace};
@@ -64,6 +68,8 @@ const RESERVE_BYTES: u64 = 256 << 20;
 const SYNC_EVERY_BYTES: u64 = 4 << 20;
 /// How often a transfer that is held looks whether it still is.
 const HELD_LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
+/// How often a receiver without disk space is asked again.
+const SPACE_QUERY_EVERY: std::time::Duration = std::time::Duration::from_secs(2);
 /// How long either side waits for the other to do anything.
 const STALL: std::time::Duration = std::time::Duration::from_secs(30);
 
@@ -90,6 +96,42 @@ pub enum TransferError {
     Refused(String),
     #[error("the other side sent something else than a snapshot: {0}")]
     Malformed(&'static str),
+}
+
+/// Waits while the receiver reports that it has no disk space for the shard's file. Each attempt to send the file
+/// copies it first, which holds up flushes. Any other failure is left for the transfer to report.
+pub async fn wait_for_space(peers: &Peers, store: &Store, to: Target) {
+    if store.versions().cluster() < SNAPSHOT_SPACE_QUERY_SINCE {
+        return;
+    }
+    let mut has_warned = false;
+    while lacks_space(peers, store, to).await.unwrap_or(false) {
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(shard = %to.shard, node = %to.node, "a snapshot waits for disk space on its receiver");
+        }
+        tokio::time::sleep(SPACE_QUERY_EVERY).await;
+    }
+}
+
+async fn lacks_space(peers: &Peers, store: &Store, to: Target) -> Result<bool, TransferError> {
+    let (disk, path) = (store.disk().clone(), store.dir().join(FILE_NAME));
+    let bytes = store.exec().blocking(move || disk.open(&path, false)?.len()).await?;
+    let query = wire::SnapshotOffer { shard: to.shard.0, replica: to.replica, bytes, ..Default::default() };
+    let connection = peers.connection(to.node, Class::Bulk).await?;
+    let mut stream = within(open_stream(&connection, kind::SNAPSHOT, query.encode_to_vec().into())).await??;
+    let answer = within(stream.recv()).await??.and_then(|answer| wire::SnapshotReply::decode(answer).ok());
+    let failure = answer.and_then(|reply| reply.failure);
+    Ok(failure.is_some_and(|failure| failure.code() == wire::PeerFailureCode::PeerFull))
+}
+
+/// Whether an offer only asks for disk space. No file follows it.
+pub fn is_space_query(offer: &wire::SnapshotOffer) -> bool {
+    offer.bytes > 0 && offer.vote.is_none() && offer.digest.is_empty()
+}
+
+/// Whether a disk has space for the offered file.
+pub fn has_space(disk: &dyn Disk, offer: &wire::SnapshotOffer) -> io::Result<bool> {
+    Ok(disk.free_bytes()? >= offer.bytes.saturating_add(RESERVE_BYTES))
 }
 
 /// Sends the shard's file; returns the receiver's vote.
@@ -189,7 +231,7 @@ pub async fn receive(
     if offer.bytes > FILE_MAX_BYTES {
         return Err(TransferError::Malformed("a file too large"));
     }
-    if disk.free_bytes()? < offer.bytes + RESERVE_BYTES {
+    if !has_space(&**disk, offer)? {
         return Err(TransferError::Stream(io::Error::from(io::ErrorKind::StorageFull)));
     }
     let path = dir.join(format!("incoming{RECEIVED_SUFFIX}"));

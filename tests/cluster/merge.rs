@@ -11,7 +11,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::why_get::What;
-use nodenomad_net::wire::{MigrationBegin, MigrationList, WhyGet};
+use nodenomad_net::wire::{MigrationBegin, MigrationList, ShardMerge, WhyGet};
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::shaper::{LIMIT, Scans, Shaper};
@@ -271,4 +271,46 @@ fn busy_shards_are_split_by_load_and_one_hot_key_is_not() {
         assert!(after <= before + 5, "{after} shards: it comes to rest");
         stop.set(true);
     });
+}
+
+/// Pauses the leader of one of the three shards that take part, just after the right one has stopped taking writes.
+/// Returns how long a write to the right shard waits.
+async fn write_pause(world: &World, paused: ShardId) -> Duration {
+    let client = world.whole(3).await;
+    world.configure(&client, "balance_leaders", "0").await;
+    let map = client.refresh().await.unwrap();
+    let [left, right] = [b"a", b"k"].map(|key| map.route(&Key::from_name(key).unwrap()).unwrap().shard);
+    for (n, shard) in [ShardId::META, left, right].into_iter().enumerate() {
+        world.lead(shard, n).await;
+    }
+    client.put(b"k", "1").await.unwrap();
+    let merge = || async { client.admin(Body::ShardMerge(ShardMerge { shard: left.0 })).await.is_ok() };
+    world.until("the merge begins", LIMIT, merge).await;
+    let (replica, begin) = (world.replica(2, right).unwrap(), Instant::now());
+    while replica.store.state(|state| state.frozen_by) == 0 {
+        assert!(begin.elapsed() < LIMIT, "{}", world.describe());
+        sleep(Duration::from_millis(1)).await;
+    }
+    let machine = world.machine(world.leader_of(paused).unwrap());
+    machine.pause();
+    let begin = Instant::now();
+    world.until("the write succeeds", LIMIT, || async { client.put(b"k", "2").await.is_ok() }).await;
+    machine.resume();
+    begin.elapsed()
+}
+
+#[test]
+fn a_paused_node_does_not_prolong_the_write_pause_of_a_merge() {
+    // The meta shard, the left shard and the right shard.
+    for paused in [0, 1, 2].map(ShardId) {
+        for_seeds(
+            "a_paused_node_does_not_prolong_the_write_pause_of_a_merge",
+            [1],
+            move |world| async move {
+                let pause = write_pause(&world, paused).await;
+                // Five seconds until the merge is abandoned, and one for resuming writes.
+                assert!(pause < Duration::from_secs(6), "{pause:?} with the leader of {paused} paused");
+            },
+        );
+    }
 }

@@ -1,15 +1,17 @@
 //! Merging shards: what operators ask, and how the jobs are carried out ([`nodenomad_model::job::merge`]).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::meta::records::{Change, MetaError};
 use crate::meta::reports::leaders::leaders;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::Reason;
-use nodenomad_model::job::merge::{self, MergeStatus, Side, Step, Which};
+use nodenomad_model::job::merge::{self, FROZEN_MAX_MS, MergeStatus, Side, Step, Which};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::sizing::MERGED_MAX_BYTES;
 use nodenomad_model::system::{Counter, SystemKey};
@@ -136,11 +138,16 @@ impl Controller {
         let leaders = (leader(left), leader(right));
         let mut same = None;
         for _ in 0..STEPS_MAX {
-            let (keeps, goes) = futures_util::future::join(
-                self.merge_ask(left, leaders.0, None),
-                self.merge_ask(right, leaders.1, None),
-            )
-            .await;
+            let deadline = self.freeze_deadline(&job, &merge);
+            let ask = |shard, leader, step| within(deadline, self.merge_ask(shard, leader, step));
+            let (keeps, goes) = match job.phase() {
+                // The right shard takes writes again first, however long the left one needs to respond.
+                JobPhase::JobRemove if right_job => match ask(right, leaders.1, None).await {
+                    None => (ask(left, leaders.0, None).await, None),
+                    goes => (None, goes),
+                },
+                _ => join(ask(left, leaders.0, None), ask(right, leaders.1, None)).await,
+            };
             let seen = MergeStatus {
                 left: keeps.as_ref().map(side),
                 right: goes.as_ref().map(side),
@@ -167,7 +174,7 @@ impl Controller {
                     let after = keeps.filter(|reply| reply.taking == merge.attempt);
                     let after = after.map(|reply| reply.taking_after).unwrap_or_default();
                     let asked = Told::Leftover(Leftover { attempt: merge.attempt, after });
-                    let reply = self.merge_ask(right, leaders.1, Some(asked)).await;
+                    let reply = ask(right, leaders.1, Some(asked)).await;
                     let Some(reply) = reply else { return Ok(()) };
                     let Some(leftover) = reply.leftover else { return Ok(()) };
                     if reply.leftover_too_large {
@@ -177,7 +184,7 @@ impl Controller {
                     (left, leaders.0, Told::Ingest(ingest))
                 }
                 Step::Compare => {
-                    same = self.same(round, &merge, leaders).await;
+                    same = within(deadline, self.same(round, &merge, leaders)).await;
                     if same.is_none() {
                         return Ok(());
                     }
@@ -191,11 +198,18 @@ impl Controller {
                     None => return Ok(()),
                 },
             };
-            if self.merge_ask(told.0, told.1, Some(told.2)).await.is_none() {
+            if ask(told.0, told.1, Some(told.2)).await.is_none() {
                 return Ok(()); // whether it was done is seen in the next round
             }
         }
         Ok(())
+    }
+
+    /// When the merge must be abandoned, if the right shard is frozen and the merge is not decided yet.
+    fn freeze_deadline(&self, job: &JobRecord, merge: &MergeJob) -> Option<Instant> {
+        let frozen_ms = self.clock.wall_ms().saturating_sub(merge.frozen_at_ms);
+        let left = Duration::from_millis((FROZEN_MAX_MS + 1).saturating_sub(frozen_ms));
+        (job.phase() == JobPhase::JobVerify).then(|| Instant::now() + left)
     }
 
     /// True if a shard has its job of this merge still.
@@ -329,6 +343,14 @@ impl Controller {
             change = change.delete(&key, stamp);
         }
         Ok(Some(change))
+    }
+}
+
+/// A response, or `None` once the deadline has passed.
+async fn within<T>(deadline: Option<Instant>, request: impl Future<Output = Option<T>>) -> Option<T> {
+    match deadline {
+        Some(deadline) => tokio::time::timeout_at(deadline, request).await.ok()?,
+        None => request.await,
     }
 }
 

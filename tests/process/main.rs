@@ -25,6 +25,7 @@ mod gateway_interface;
 mod gateway_tls;
 mod hostile;
 mod idle_cost;
+mod membership_mistakes;
 mod move_crashes;
 mod read_backup;
 mod redis;

@@ -1,0 +1,200 @@
+//! What operators and users are told when nodes are lost or removed, and when they manage their own accounts.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::support::answers::{Answer, done, fails, feed, run};
+use crate::support::{Cluster, NOMAD};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Repeats a command until its answer is the expected one.
+fn until(command: impl Fn() -> Answer, is_expected: impl Fn(&Answer) -> bool) -> Answer {
+    let begin = Instant::now();
+    loop {
+        let answer = command();
+        if is_expected(&answer) {
+            return answer;
+        }
+        assert!(begin.elapsed() < LIMIT, "{answer:?}");
+    }
+}
+
+/// Runs a command without the administrator's context.
+fn as_user(cluster: &Cluster, line: &str, input: &str) -> Answer {
+    let mut command = Command::new(NOMAD);
+    command.args(line.split(' ')).current_dir(cluster.dir()).env("XDG_CONFIG_HOME", cluster.dir());
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // A command that fails early closes its input.
+    let _ = std::io::Write::write_all(&mut child.stdin.take().unwrap(), input.as_bytes());
+    let output = child.wait_with_output().unwrap();
+    let err = String::from_utf8(output.stderr).unwrap();
+    Answer { code: output.status.code().unwrap(), out: output.stdout, err }
+}
+
+fn hint(answer: &Answer) -> &str {
+    answer.err.lines().find_map(|line| line.strip_prefix("try: ")).unwrap_or_default()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removing_one_of_three_nodes_warns_and_leaves_two_voters() {
+    let (mut cluster, client) = Cluster::whole(3, "").await;
+    cluster.nodes[2].kill();
+    let c = &cluster;
+    let dry_run = until(|| run(c, "node remove n3 --dry-run"), |answer| answer.code == 0);
+    for answer in [dry_run, done(c, "node remove n3 --yes")] {
+        assert!(answer.err.contains("warning") && answer.err.contains("nomad token new"), "{answer:?}");
+    }
+    cluster.wait_until_whole(&client, 2).await;
+    done(c, "kv put /a 1");
+    let status = until(|| run(c, "status -o json"), |status| status.json()["leaderless"] == 0);
+    assert_eq!((status.code, &status.json()["under_replicated"]), (1, &2.into()), "{status:?}");
+    assert!(run(c, "status").text().contains("nomad token new"));
+
+    let (token, address) = (done(c, "token new -o raw"), c.quic(0));
+    cluster.nodes[2].dir = cluster.dir().join("n4");
+    cluster.restart_all_with(&["--join", &address, "--token", token.text().trim()]);
+    cluster.wait_until_whole(&client, 3).await;
+    until(|| run(&cluster, "status"), |status| status.code == 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_and_doctor_name_the_nodes_of_a_lost_majority() {
+    let (mut cluster, _) = Cluster::whole(3, "").await;
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    let status = fails(&cluster, "status --timeout 2s", 3);
+    assert!(hint(&status).contains("nomad recover"), "{status:?}");
+    let doctor = run(&cluster, "doctor --timeout 2s");
+    assert!(doctor.text().contains("nomad recover") && !doctor.text().contains("nomad status"), "{doctor:?}");
+    for n in 1..3 {
+        let name = format!("n{} ({})", n + 1, cluster.quic(n));
+        assert!(status.err.contains(&name) && doctor.text().contains(&name), "{status:?} {doctor:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_and_doctor_report_a_user_shard_without_a_majority() {
+    let mut cluster = Cluster::new(3);
+    cluster.start_all_set("", &[("replicas", "1"), ("rebalance", "0")]);
+    let client = cluster.client().await;
+    until(|| run(&cluster, "status"), |status| status.code == 0);
+    let holder = cluster.leader_of(&client, 1).await;
+    cluster.nodes[holder].kill();
+    let status = until(|| run(&cluster, "status"), |status| status.text().contains("nomad recover"));
+    let doctor = run(&cluster, "doctor --timeout 2s");
+    let cause = format!("s1 has no quorum: no response from n{}", holder + 1);
+    assert!(status.text().contains(&cause) && doctor.text().contains(&cause), "{status:?} {doctor:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_or_merge_says_which_node_it_waits_for() {
+    let (mut cluster, client) = Cluster::whole(3, "m").await;
+    // The controller keeps running, so the commands are accepted before the node counts as lost.
+    let dead = if cluster.leader_of(&client, 0).await == 2 { 1 } else { 2 };
+    cluster.nodes[dead].kill();
+    let commands = [&["shard", "split", "1", "--at", "c"][..], &["shard", "merge", "1"]];
+    let cause = format!("n{} does not respond", dead + 1);
+    for arguments in commands {
+        let mut child = cluster.command(arguments).stderr(Stdio::piped()).spawn().unwrap();
+        let lines = std::io::BufRead::lines(std::io::BufReader::new(child.stderr.take().unwrap()));
+        // A warning is the first line. A refusal has its cause in the following ones.
+        let is_heading = |line: &String| line.starts_with("error:") || line.contains("nothing changed");
+        let first = lines.map_while(Result::ok).find(|line| !is_heading(line)).unwrap_or_default();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(first.contains(&cause) && first.contains("every replica"), "{arguments:?}: {first}");
+    }
+}
+
+#[test]
+fn the_first_join_token_is_as_documented() {
+    let cluster = Cluster::single();
+    let token = &done(&cluster, "token ls -o json").json()[0];
+    let number = |field: &str| token[field].as_u64().unwrap();
+    let hours = (number("expires_at_ms") - number("created_at_ms")) / 3_600_000;
+    let sentence = format!("valid for {hours} hours and {} nodes", number("uses_left"));
+    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/running.md"));
+    assert!(page.unwrap().contains(&sentence), "docs/running.md does not say: {sentence}");
+}
+
+#[test]
+fn users_change_their_own_password_with_the_current_one() {
+    let c = &Cluster::single();
+    let [login, _] = ["ann", "bob"].map(|name| {
+        done(c, &format!("user add {name} --role reader"));
+        let set = feed(c, &format!("user password {name} -o raw"), b"first-password\n");
+        set.text().trim().strip_prefix("nomad ").unwrap().to_owned()
+    });
+    // Two sessions: `other.toml` and the context `ann`.
+    assert_eq!(as_user(c, &login, "first-password\n").code, 0);
+    std::fs::rename(c.dir().join("nodenomad/contexts/ann.toml"), c.dir().join("other.toml")).unwrap();
+    assert_eq!(as_user(c, &login, "first-password\n").code, 0);
+    let change = |name: &str, input: &str| as_user(c, &format!("-c ann user password {name}"), input);
+    let wrong = change("ann", "guessed-password\nsecond-password\n");
+    assert!(wrong.code == 4 && wrong.err.contains("current password is wrong"), "{wrong:?}");
+    assert_eq!(change("bob", "first-password\nsecond-password\n").code, 4);
+    let changed = change("ann", "first-password\nsecond-password\n");
+    assert_eq!(changed.code, 0, "{changed:?}");
+
+    let read = |context: &str| as_user(c, &format!("-c {context} kv get /absent"), "");
+    let other = until(|| read("other.toml"), |answer| answer.code == 4);
+    assert!(hint(&other).contains("nomad login"), "{other:?}");
+    assert_eq!(read("ann").code, 1, "the session that changed the password stays valid");
+    assert_eq!(as_user(c, &login, "first-password\n").code, 4);
+    assert_eq!(as_user(c, &login, "second-password\n").code, 0);
+}
+
+/// The command line never sends these requests, so they go through the library.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_node_refuses_other_password_changes_without_the_permission() {
+    use nodenomad::client::Error;
+    use nodenomad::cmd::{context_file::Context, session};
+    use nodenomad::net::identity::{Secrets, password::KeptPassword};
+    use nodenomad::net::wire::{AccessRequest, PasswordSet, Secret, access_request, admin_request};
+
+    let c = &Cluster::single();
+    for name in ["ann", "bob"] {
+        done(c, &format!("user add {name} --role reader"));
+        assert_eq!(feed(c, &format!("user password {name}"), b"first-password\n").code, 0);
+    }
+    let file = c.dir().join("ann.toml");
+    done(c, &format!("user cert ann --file {}", file.display()));
+    let ann = session::connect_to(&Context::read(&file).unwrap(), LIMIT).await.unwrap();
+    let password = KeptPassword::of(b"second-password", &Secrets::System).to_text();
+    for (user, current) in [("ann", None), ("ann", Some("")), ("bob", Some("first-password"))] {
+        let current = current.map(|text| Secret { text: text.to_owned() });
+        let set = PasswordSet { user: user.to_owned(), password: password.clone(), current };
+        let request = AccessRequest { body: Some(access_request::Body::PasswordSet(set)) };
+        let refused = ann.admin(admin_request::Body::Access(request)).await;
+        assert!(matches!(refused, Err(Error::Forbidden(_))), "{user}: {refused:?}");
+    }
+}
+
+#[test]
+fn an_expired_certificate_leads_to_login() {
+    let c = &Cluster::single();
+    done(c, "user add ann --role reader");
+    done(c, &format!("user cert ann --ttl 1s --file {}", c.dir().join("ann.toml").display()));
+    let expired = until(|| as_user(c, "-c ann.toml kv get /absent", ""), |answer| answer.code == 4);
+    assert!(hint(&expired).contains("nomad login"), "{expired:?}");
+}
+
+#[test]
+fn adding_an_existing_user_or_role_says_that_it_exists() {
+    let c = &Cluster::single();
+    for (line, error) in [("user add ann", "the user ann"), ("role add shop read:shop/", "the role shop")] {
+        done(c, line);
+        let again = fails(c, line, 5);
+        assert!(again.err.starts_with(&format!("error: {error} already exists\n")), "{again:?}");
+        assert!(!again.err.contains("somebody else"), "{again:?}");
+    }
+}
+
+#[test]
+fn shard_sizes_are_marked_as_estimates() {
+    let c = &Cluster::single();
+    assert!(done(c, "shard ls").text().contains("~KEYS"));
+    assert!(done(c, "shard show 1").text().contains("(estimated)"));
+}

@@ -20,6 +20,7 @@ use super::error::Error;
 use super::kv::Client;
 use super::private_file;
 use super::renewing::Renewing;
+use nodenomad_model::text;
 use nodenomad_net::chance::Chance;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{Identity, IdentityError, Peer, Validity, pem};
@@ -165,11 +166,28 @@ impl Context {
     ///
     /// If it is none, or says too little to connect.
     pub fn parse(text: &str) -> Result<Context, ContextError> {
-        // The parser's own text would quote the line, which may be of a key.
-        let context: Context =
-            toml::from_str(text).map_err(|error| ContextError::Malformed(error.message().to_owned()))?;
+        let text =
+            text::to_string(text.as_bytes()).map_err(|error| ContextError::Malformed(error.to_string()))?;
+        let context =
+            from_toml(&text).map_err(|error| ContextError::Malformed(syntax_error(&text, &error)))?;
+        if let Some(reason) = context.lookalike_in_value(&text) {
+            return Err(ContextError::Malformed(reason));
+        }
         context.check().map_err(ContextError::Malformed)?;
         Ok(context)
+    }
+
+    /// Locates a lookalike character in an endpoint or PEM block of `text`, from which the context was parsed.
+    fn lookalike_in_value(&self, text: &str) -> Option<String> {
+        let values = [&self.ca, &self.cert, &self.key].into_iter().flatten().chain(&self.endpoints);
+        // The PEM reader ignores white space and the text around a block.
+        let is_usable =
+            self.identity().is_ok() && self.endpoints.iter().all(|endpoint| is_endpoint(endpoint));
+        let damaged =
+            values.flat_map(|value| value.lines()).find(|line| text::find_lookalike(line).is_some());
+        let damaged = damaged.filter(|_| !is_usable)?;
+        let (index, line) = text.lines().enumerate().find(|(_, line)| line.contains(damaged))?;
+        Some(format!("line {}, {}", index + 1, text::find_lookalike(line)?))
     }
 
     /// Connects to its cluster. `timeout`: of each operation, if not as the context says.
@@ -287,6 +305,27 @@ impl Context {
     }
 }
 
+/// Unknown fields are ignored, so `Timeout` or `cluster_id` would be lost silently without folding their names.
+fn from_toml(text: &str) -> Result<Context, toml::de::Error> {
+    let fold = |name: &str| name.to_ascii_lowercase().replace('_', "-");
+    let table: toml::Table = toml::from_str(text)?;
+    if table.keys().all(|name| fold(name) == *name) {
+        // Only errors from the text have a position.
+        return toml::from_str(text);
+    }
+    table.into_iter().map(|(name, value)| (fold(&name), value)).collect::<toml::Table>().try_into()
+}
+
+/// The error's `Display` would quote the line, which may be part of a private key.
+fn syntax_error(text: &str, error: &toml::de::Error) -> String {
+    let Some(span) = error.span() else { return error.message().to_owned() };
+    let number = text::lines(&text.as_bytes()[..span.start.min(text.len())]).count();
+    match text.lines().nth(number - 1).and_then(text::find_lookalike) {
+        Some(lookalike) => format!("line {number}, {lookalike}: {}", error.message()),
+        None => format!("line {number}: {}", error.message()),
+    }
+}
+
 /// The endpoints a context should have, given those it has and where the members are now. If none of its own
 /// is a member's address, the members are known by other names where it is used, and its own stay in front.
 pub fn refreshed(own: &[String], members: &[String]) -> Vec<String> {
@@ -337,6 +376,26 @@ mod tests {
         assert_eq!(context.cluster_id_of(&admin).unwrap(), "c1", "as its certificate says");
         let swapped = Context { cert: context.ca.clone(), ca: context.cert.clone(), ..context };
         assert!(swapped.identity().unwrap().is_some_and(|identity| identity != admin));
+    }
+
+    #[test]
+    fn line_ends_and_the_case_of_names_do_not_matter() {
+        let clean = Context::parse("endpoints = [\"a:1\"]\ninsecure = true\ncluster-id = \"C\"\n").unwrap();
+        let saved = "\u{feff}Endpoints = [\"a:1\"]\rINSECURE = true\r\ncluster_id = \"C\"";
+        assert!(Context::parse(saved).unwrap() == clean);
+    }
+
+    #[test]
+    fn a_lookalike_character_is_located() {
+        for (text, expected) in [
+            ("insecure = true\nname =\u{a0}\"a\"", "line 2, column 7 has a no-break space (U+00A0)"),
+            ("name = \u{201c}a\u{201d}", "line 1, column 8 has a typographic quote (U+201C)"),
+            ("\nendpoints = [\"a:1\u{200b}\"]", "line 2, column 18 has a zero-width character (U+200B)"),
+            ("\n\nname = a", "line 3: "),
+        ] {
+            let Err(error) = Context::parse(text) else { panic!("{text} is not a context") };
+            assert!(error.to_string().contains(expected), "{error}");
+        }
     }
 
     #[test]

@@ -8,6 +8,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
+use nodenomad_model::text;
+
 /// The largest file read, in bytes: a context with three PEM texts is a tenth of it.
 pub const FILE_MAX_BYTES: u64 = 64 * 1024;
 
@@ -38,19 +40,27 @@ pub fn reserve(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Reads a file of at most [`FILE_MAX_BYTES`] of text.
+/// Reads a text file of at most [`FILE_MAX_BYTES`] that a user may have edited; see [`text::to_string`].
 pub fn read(path: &Path) -> io::Result<String> {
-    read_up_to(path, FILE_MAX_BYTES)
+    text::to_string(&read_bytes(path, FILE_MAX_BYTES)?).map_err(invalid)
 }
 
-/// Reads a file of at most so many bytes of text.
+/// Reads a UTF-8 file of at most so many bytes, unchanged.
 pub fn read_up_to(path: &Path, max_bytes: u64) -> io::Result<String> {
-    let mut text = String::new();
-    let read = File::open(path)?.take(max_bytes + 1).read_to_string(&mut text)?;
+    String::from_utf8(read_bytes(path, max_bytes)?).map_err(invalid)
+}
+
+fn read_bytes(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read = File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
     match read as u64 > max_bytes {
         true => Err(io::Error::other(format!("more than {max_bytes} bytes; such files are smaller"))),
-        false => Ok(text),
+        false => Ok(bytes),
     }
+}
+
+fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 /// Makes a folder that only its owner may enter, and those above it.

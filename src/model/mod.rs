@@ -17,6 +17,7 @@
 //! | how a node divides its memory | [`memory`] |
 //! | what people are told | [`state`], [`why`], [`latency`] |
 //! | what people write for a transaction, or for many names at once | [`script`], [`glob`] |
+//! | how text files are encoded | [`text`] |
 //! | every change, in order | [`feed`] |
 //! | whether what clients were told can be true | [`history`] |
 //!
@@ -60,6 +61,7 @@ pub mod job;
 pub mod state;
 pub mod why;
 pub mod latency;
+pub mod text;
 pub mod script;
 pub mod glob;
 pub mod history;

@@ -2,17 +2,16 @@
 //!
 //! Promises: a value is known by the line it begins on; never holds more of one than
 //! [`LINE_MAX_BYTES`]; a list that was cut off is an error. Does not: judge a value, whoever parses it does. So
-//! it is enough to know where one ends, and commas too many do no harm.
+//! it is enough to know where one ends, and commas too many do no harm. Comment lines between values are skipped.
 
 use std::fmt;
 
 use tokio::io::AsyncBufRead;
 
 use crate::fail::Failure;
-use crate::lines::{LINE_MAX_BYTES, Lines};
+use crate::lines::{LINE_MAX_BYTES, Lines, is_annotation};
 
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
-const UTF16_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 
 /// Where a value begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,14 +52,18 @@ enum List {
 }
 
 impl<R: AsyncBufRead + Unpin> Values<R> {
-    pub fn new(source: R) -> Values<R> {
-        let lines = Lines::new(source);
+    pub fn new(lines: Lines<R>) -> Values<R> {
         Values { lines, line: Vec::new(), at: 0, place: Place::default(), list: List::Unknown }
     }
 
     /// Where the value read last begins.
     pub fn place(&self) -> Place {
         self.place
+    }
+
+    /// Gives the number of the value read last to the next one, so that the numbers of the used values have no gaps.
+    pub fn discount(&mut self) {
+        self.place.number -= 1;
     }
 
     /// How much was read so far, in bytes.
@@ -81,6 +84,9 @@ impl<R: AsyncBufRead + Unpin> Values<R> {
                 }
                 (Some(b'['), List::Unknown) => (self.list, self.at) = (List::Open, self.at + 1),
                 (Some(b']'), List::Open) => (self.list, self.at) = (List::Closed, self.at + 1),
+                (Some(b'#' | b'/' | b'`'), _) if is_annotation(&self.line[self.at..]) => {
+                    self.at = self.line.len()
+                }
                 (Some(_), _) => break,
             }
         }
@@ -123,12 +129,9 @@ impl<R: AsyncBufRead + Unpin> Values<R> {
             return Ok(false);
         };
         (self.line, self.at) = (line, 0);
-        if self.lines.number() == 1 {
-            if UTF16_MARKS.iter().any(|mark| self.line.starts_with(mark)) {
-                return Err(Failure::usage("the text is UTF-16, not UTF-8")
-                    .cure("iconv -f UTF-16 -t UTF-8 FILE, and the same with what that prints"));
-            }
-            self.at = if self.line.starts_with(UTF8_MARK) { UTF8_MARK.len() } else { 0 };
+        // Concatenated files have a BOM before each part.
+        if self.line.starts_with(UTF8_MARK) {
+            self.at = UTF8_MARK.len();
         }
         Ok(true)
     }
@@ -201,7 +204,7 @@ mod tests {
 
     /// Each value with its place; at the end what went wrong.
     async fn read(text: &str) -> Vec<String> {
-        let mut values = Values::new(text.as_bytes());
+        let mut values = Values::new(Lines::new(text.as_bytes()));
         let mut all = Vec::new();
         loop {
             match values.next().await {
@@ -248,13 +251,11 @@ mod tests {
         let read = |text| async move { read(text).await.swap_remove(0) };
         assert_eq!(read("{\"a\":1\n{\"b\":2}\n").await, "line 1: {\"a\":1");
         assert_eq!(read("{\"a\":\"1}\n{\"b\":2}\n").await, "line 1: {\"a\":\"1}");
-        assert_eq!(read("```json\n{}\n").await, "line 1: ```json");
+        assert_eq!(read("json\n{}\n").await, "line 1: json");
     }
 
     #[tokio::test]
-    async fn what_was_cut_off_or_is_utf16_is_refused() {
+    async fn what_was_cut_off_is_refused() {
         assert_eq!(read("[{},\n{}").await.pop().unwrap(), "the list ends in the middle, after line 2");
-        let failure = Values::new(&b"\xff\xfe{\0}\0"[..]).next().await.unwrap_err();
-        assert!(failure.cure.starts_with("iconv"), "{failure:?}");
     }
 }

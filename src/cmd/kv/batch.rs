@@ -1,4 +1,4 @@
-//! `nomad kv batch`: many writes from JSON.
+//! `nomad kv batch`: many writes from JSON, CSV or TSV.
 //!
 //! Changes gather into groups, of which some are under way at once (`writer`). A group is not a transaction.
 //!
@@ -7,11 +7,16 @@
 
 mod change;
 mod writer;
+mod json;
+mod cells;
+mod table;
+mod input;
 
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -24,26 +29,38 @@ use crate::fail::{Answer, Failure, OrFail};
 use crate::global::Global;
 use crate::progress::{Progress, Unit};
 use crate::typed_path::typed_path;
-use crate::values::Values;
 use crate::{session, spell};
 use nodenomad_client::{BatchOperation, Cause, Client, Error};
 use nodenomad_model::time::Timestamp;
 
+pub use cells::CELLS_MAX;
 use change::Change;
-pub(crate) use change::parse;
-use writer::{Writer, Written, at_place};
+pub use input::TITLE_LINES_MAX;
+use input::{Input, TableOptions};
+pub(crate) use json::parse;
+use writer::{Writer, Written};
 
 /// How much of a file is read at once, in bytes.
 const READ_BYTES: usize = 64 * 1024;
+/// How long changes wait for more input to fill their group, as in `kv watch | kv batch`.
+const LINGER: Duration = Duration::from_secs(1);
 
-/// Write many keys from JSON: a value a line, or an array
+/// Write many keys from JSON, CSV or TSV
 ///
-///   {"put": {"key": "/a", "value": "1", "ttl": "30m"}}
-///   {"del": {"key": "/b"}}
+/// JSON has one object per line, or an array of them:
 ///
-/// Also what `nomad range -o jsonl` prints: such rows keep their end of life, and
-/// those that have ended are skipped. `key_b64` and `value_b64` stand for bytes that
-/// are not text.
+///   {"key": "/a", "value": "1", "ttl": "30m"}
+///   {"put": {"key": "/b", "value": {"stored": "as JSON text"}}}
+///   {"del": {"key": "/c"}}
+///
+/// A table has a header with the same names:
+///
+///   key,value,ttl
+///   /a,"one, two",30m
+///
+/// The output of `nomad range` and `nomad kv watch` is accepted too. Its rows keep
+/// their expiry time, and expired rows are skipped. `key_b64` and `value_b64` hold
+/// bytes that are not text. The format, delimiter and encoding are detected.
 ///
 /// Each key sees its changes in the order of the lines; lines are not a transaction.
 /// If one fails, its number is told and which lines are written. If any are, the
@@ -54,6 +71,9 @@ pub struct Batch {
     /// Where the lines are; `-` is stdin
     #[arg(default_value = "-", value_parser = typed_path())]
     file: PathBuf,
+
+    #[command(flatten)]
+    table: TableOptions,
 }
 
 #[derive(Serialize)]
@@ -76,10 +96,12 @@ impl Batch {
                 (Box::new(BufReader::with_capacity(READ_BYTES, PlainFile(file))), length(&self.file))
             }
         };
+        let warn = |text: &str| ui.warn(text);
+        let mut input = Input::open(source, &self.table, &warn).await?;
         let mut progress = Progress::start(&ui, "writing", Unit::Bytes, total);
         let time = Arc::new(ClusterTime::default());
         let mut writer = Writer::new(|changes| write(client.clone(), time.clone(), changes));
-        let read = feed(&mut Values::new(source), &mut writer, |bytes| progress.at(bytes)).await;
+        let read = feed(&mut input, &mut writer, &warn, |bytes| progress.at(bytes)).await;
         let total = writer.finish(read).await?;
         let duration_ms = progress.finish().as_millis() as u64;
         let summary = Summary { operations: total.operations, expired: total.expired, duration_ms };
@@ -100,20 +122,39 @@ impl Batch {
 
 /// Gives all changes to the writer.
 async fn feed<R, W>(
-    values: &mut Values<R>,
+    input: &mut Input<R>,
     writer: &mut Writer<W>,
+    warn: &dyn Fn(&str),
     mut report: impl FnMut(u64),
 ) -> Result<(), Failure>
 where
     R: AsyncBufRead + Unpin,
     W: Fn(Vec<Change>) -> BoxFuture<'static, Result<Written, Failure>>,
 {
-    while !writer.has_failed()
-        && let Some(value) = values.next().await?
-    {
-        let change = parse(&value).map_err(|failure| at_place(values.place(), failure))?;
-        writer.add(change, values.place()).await;
-        report(values.bytes());
+    let mut flush_at = None;
+    while !writer.has_failed() {
+        let next = {
+            let mut next = std::pin::pin!(input.next(warn));
+            match tokio::time::timeout_at(*flush_at.get_or_insert_with(|| Instant::now() + LINGER), &mut next)
+                .await
+            {
+                Ok(next) => next,
+                Err(_) => {
+                    writer.flush().await;
+                    if writer.has_failed() {
+                        break;
+                    }
+                    flush_at = None;
+                    next.await
+                }
+            }
+        };
+        let Some((change, place)) = next? else { break };
+        // A fast source fills its groups, and must not wait for those in flight.
+        if writer.add(change, place).await {
+            flush_at = None;
+        }
+        report(input.bytes());
     }
     Ok(())
 }

@@ -1,14 +1,12 @@
-//! What one value of the input asks for.
+//! The change that one record of the input asks for, whether the record is a JSON object or a table row.
 //!
-//! Promises: what `nomad range` prints as JSON is read back. Does not: know the cluster, or the time.
+//! The output of `nomad range` and `nomad kv watch` is read back. This module knows neither the cluster nor the time.
 
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use crate::fail::Failure;
 use crate::spell;
@@ -35,105 +33,144 @@ impl Change {
     }
 }
 
-/// `{"put": ...}`, `{"del": ...}`, or a row as `range` prints it.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Entry {
-    put: Option<Fields>,
-    del: Option<Fields>,
-    key: Option<String>,
-    key_b64: Option<String>,
-    value: Option<String>,
-    value_b64: Option<String>,
-    expires_at_ms: Option<u64>,
-    /// Writing a row again gives it a new timestamp.
-    ts: Option<IgnoredAny>,
-    ts_text: Option<IgnoredAny>,
+/// A JSON member or a table column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Field {
+    Key,
+    KeyB64,
+    Value,
+    ValueB64,
+    Ttl,
+    ExpiresAtMs,
+    Change,
+    /// Printed by `range` or `kv watch`, but not stored: a write gets a new timestamp.
+    Ignored,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct Fields {
-    key: Option<String>,
-    key_b64: Option<String>,
-    value: Option<String>,
-    value_b64: Option<String>,
-    ttl: Option<String>,
-    expires_at_ms: Option<u64>,
+const NAMES: [(&str, Field); 10] = [
+    ("key", Field::Key),
+    ("key_b64", Field::KeyB64),
+    ("value", Field::Value),
+    ("value_b64", Field::ValueB64),
+    ("ttl", Field::Ttl),
+    ("expires_at_ms", Field::ExpiresAtMs),
+    ("change", Field::Change),
+    ("ts", Field::Ignored),
+    ("ts_text", Field::Ignored),
+    ("more", Field::Ignored),
+];
+/// The fields that users write, for error messages.
+pub const FIELD_LIST: &str = "key, value, ttl, change, key_b64, value_b64 and expires_at_ms";
+
+impl Field {
+    /// Looks up a name, ignoring letter case and surrounding white space.
+    pub fn named(name: &str) -> Option<Field> {
+        NAMES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name.trim())).map(|(_, field)| *field)
+    }
+
+    pub fn name(self) -> &'static str {
+        NAMES.iter().find(|(_, field)| *field == self).expect("every field has a name").0
+    }
+
+    pub fn is_key(self) -> bool {
+        matches!(self, Field::Key | Field::KeyB64)
+    }
+
+    pub fn is_value(self) -> bool {
+        matches!(self, Field::Value | Field::ValueB64)
+    }
 }
 
-/// What a value asks for.
-pub(crate) fn parse(json: &[u8]) -> Result<Change, Failure> {
-    let entry: Entry = serde_json::from_slice(json).map_err(|error| wrong(reason(json, &error)))?;
-    let Entry { put, del, key, key_b64, value, value_b64, expires_at_ms, ts, ts_text } = entry;
-    let row = Fields { key, key_b64, value, value_b64, expires_at_ms, ttl: None };
-    match (put, del) {
-        (None, None) => row.into_put(),
-        _ if !row.is_empty() || ts.is_some() || ts_text.is_some() => {
-            Err(wrong("beside `put` or `del` there is nothing else"))
+/// The fields of one record, as text.
+#[derive(Default)]
+pub struct Record([Option<String>; Field::Ignored as usize]);
+
+/// Why a record is not a change.
+pub enum Invalid {
+    /// The caller adds a hint that fits the format of the input.
+    Record(String),
+    Key(Failure),
+}
+
+impl<T: Into<String>> From<T> for Invalid {
+    fn from(reason: T) -> Invalid {
+        Invalid::Record(reason.into())
+    }
+}
+
+impl Invalid {
+    pub fn into_failure(self, hint: &str) -> Failure {
+        match self {
+            Invalid::Record(reason) => Failure::usage("it is not an operation").because(reason).cure(hint),
+            Invalid::Key(failure) => failure,
         }
-        (Some(put), None) => put.into_put(),
-        (None, Some(del)) => del.into_delete(),
-        (Some(_), Some(_)) => Err(wrong("both `put` and `del`")),
     }
 }
 
-impl Fields {
-    fn is_empty(&self) -> bool {
-        let texts = [&self.key, &self.key_b64, &self.value, &self.value_b64, &self.ttl];
-        texts.into_iter().all(Option::is_none) && self.expires_at_ms.is_none()
-    }
-
-    fn into_put(self) -> Result<Change, Failure> {
-        let key = bytes("key", self.key, self.key_b64)?.ok_or_else(|| wrong("no `key`"))?;
-        let value = bytes("value", self.value, self.value_b64)?.ok_or_else(|| wrong("no `value`"))?;
-        let ttl = self.ttl.map(|ttl| spell::duration(&ttl)).transpose();
-        let ttl = ttl.map_err(|reason| wrong(format!("`ttl`: {reason}")))?;
-        if ttl.is_some() && self.expires_at_ms.is_some() {
-            return Err(wrong("both `ttl` and `expires_at_ms`"));
+impl Record {
+    pub fn set(&mut self, field: Field, text: String) -> Result<(), Invalid> {
+        match self.0.get_mut(field as usize).and_then(|slot| slot.replace(text)) {
+            Some(_) => Err(format!("`{}` is given twice", field.name()).into()),
+            None => Ok(()),
         }
-        let operation = BatchOperation::Put { key: spell::user_key_bytes(&key)?, value, ttl };
-        Ok(Change { operation, expires_at_ms: self.expires_at_ms })
     }
 
-    fn into_delete(self) -> Result<Change, Failure> {
-        let key = bytes("key", self.key, self.key_b64)?.ok_or_else(|| wrong("no `key`"))?;
-        let rest =
-            Fields { value: self.value, value_b64: self.value_b64, ttl: self.ttl, ..Fields::default() };
-        if !rest.is_empty() || self.expires_at_ms.is_some() {
-            return Err(wrong("a `del` has a key and nothing else"));
+    pub fn get(&self, field: Field) -> Option<&str> {
+        self.0.get(field as usize)?.as_deref()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().all(Option::is_none)
+    }
+
+    /// Whether the `change` field asks for a deletion.
+    pub fn is_delete(&self) -> Result<bool, Invalid> {
+        match self.get(Field::Change).map(|change| change.trim().to_ascii_lowercase()).as_deref() {
+            None | Some("put") => Ok(false),
+            Some("del" | "delete" | "deleted" | "expired") => Ok(true),
+            Some("changed") => {
+                Err("the key holds a Redis collection, whose content a watch does not print".into())
+            }
+            Some(_) => Err("`change` must be put, del, deleted or expired".into()),
         }
-        Ok(Change {
-            operation: BatchOperation::Delete { key: spell::user_key_bytes(&key)? },
-            expires_at_ms: None,
-        })
     }
-}
 
-fn bytes(name: &str, text: Option<String>, b64: Option<String>) -> Result<Option<Bytes>, Failure> {
-    match (text, b64) {
-        (Some(text), None) => Ok(Some(Bytes::from(text))),
-        (None, Some(b64)) => {
-            let decoded =
-                BASE64_STANDARD.decode(b64).map_err(|error| wrong(format!("`{name}_b64`: {error}")))?;
-            Ok(Some(Bytes::from(decoded)))
+    pub fn into_change(mut self) -> Result<Change, Invalid> {
+        let is_delete = self.is_delete()?;
+        self.take(Field::Change);
+        let key = self.bytes(Field::Key, Field::KeyB64)?.ok_or("no `key`")?;
+        let key = || spell::user_key_bytes(&key).map_err(Invalid::Key);
+        if is_delete {
+            return match self.is_empty() {
+                true => Ok(Change { operation: BatchOperation::Delete { key: key()? }, expires_at_ms: None }),
+                false => Err("a `del` has a key and nothing else".into()),
+            };
         }
-        (None, None) => Ok(None),
-        (Some(_), Some(_)) => Err(wrong(format!("both `{name}` and `{name}_b64`"))),
+        let value = self.bytes(Field::Value, Field::ValueB64)?.ok_or("no `value`")?;
+        let ttl = self.take(Field::Ttl).map(|ttl| spell::duration(ttl.trim())).transpose();
+        let ttl = ttl.map_err(|reason| format!("`ttl`: {reason}"))?;
+        let expires_at_ms = self.take(Field::ExpiresAtMs).map(|ms| ms.trim().parse()).transpose();
+        let expires_at_ms =
+            expires_at_ms.map_err(|_| "`expires_at_ms` must be a whole number of milliseconds since 1970")?;
+        if ttl.is_some() && expires_at_ms.is_some() {
+            return Err("both `ttl` and `expires_at_ms`".into());
+        }
+        Ok(Change { operation: BatchOperation::Put { key: key()?, value, ttl }, expires_at_ms })
     }
-}
 
-fn wrong(reason: impl Into<String>) -> Failure {
-    Failure::usage("it is not an operation")
-        .because(reason)
-        .cure(r#"a line like {"put":{"key":"/a","value":"1"}} or {"del":{"key":"/a"}}"#)
-}
-
-/// What the parser says, with its place within the value.
-fn reason(json: &[u8], error: &serde_json::Error) -> String {
-    if std::str::from_utf8(json).is_err() {
-        return "its text is not UTF-8".to_owned();
+    fn take(&mut self, field: Field) -> Option<String> {
+        self.0[field as usize].take()
     }
-    // Nearly always the value is one line, which has been named.
-    error.to_string().replace("at line 1 column", "at column").replace("at line", "at its line")
+
+    fn bytes(&mut self, text: Field, b64: Field) -> Result<Option<Bytes>, Invalid> {
+        match (self.take(text), self.take(b64)) {
+            (Some(text), None) => Ok(Some(Bytes::from(text))),
+            (None, Some(encoded)) => match BASE64_STANDARD.decode(encoded.trim()) {
+                Ok(decoded) => Ok(Some(decoded.into())),
+                Err(error) => Err(format!("`{}`: {error}", b64.name()).into()),
+            },
+            (None, None) => Ok(None),
+            (Some(_), Some(_)) => Err(format!("both `{}` and `{}`", text.name(), b64.name()).into()),
+        }
+    }
 }

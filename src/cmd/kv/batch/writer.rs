@@ -91,8 +91,8 @@ impl<W: Fn(Vec<Change>) -> BoxFuture<'static, Result<Written, Failure>>> Writer<
         self.failed.is_some()
     }
 
-    /// Takes a change; waits while too much is under way.
-    pub async fn add(&mut self, change: Change, place: Place) {
+    /// Takes a change; waits while too much is under way. Returns whether a full group was sent first.
+    pub async fn add(&mut self, change: Change, place: Place) -> bool {
         let (key, bytes) = match &change.operation {
             BatchOperation::Put { key, value, .. } => (key.clone(), key.len() + value.len()),
             BatchOperation::Delete { key } => (key.clone(), key.len()),
@@ -105,6 +105,15 @@ impl<W: Fn(Vec<Change>) -> BoxFuture<'static, Result<Written, Failure>>> Writer<
         self.group.keys.insert(key);
         self.group.changes.push(change);
         self.group.places.push(place);
+        full
+    }
+
+    /// Sends the incomplete group and waits for all groups.
+    pub async fn flush(&mut self) {
+        self.send().await;
+        while !self.in_flight.is_empty() {
+            self.land().await;
+        }
     }
 
     /// Sends the group, once no group under way has a key of it and there is room; nothing after a failure.
@@ -167,10 +176,7 @@ impl<W: Fn(Vec<Change>) -> BoxFuture<'static, Result<Written, Failure>>> Writer<
     pub async fn finish(mut self, read: Result<(), Failure>) -> Result<Total, Failure> {
         // A mistake found before anything was sent leaves everything as it was.
         if read.is_ok() || self.has_begun {
-            self.send().await;
-        }
-        while !self.in_flight.is_empty() {
-            self.land().await;
+            self.flush().await;
         }
         let failure = match (self.failed, read) {
             (None, Ok(())) => return Ok(self.total),

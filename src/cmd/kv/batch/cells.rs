@@ -1,0 +1,115 @@
+//! Splitting of CSV and TSV lines into cells, as in RFC 4180.
+//!
+//! `csv_core` accepts any input: after a stray quote it joins the following rows into one cell. This module checks each
+//! quoted cell against its source text, so that such input is an error.
+
+use csv_core::{ReadFieldResult, Reader, ReaderBuilder, Terminator};
+
+/// The most cells in a row, which is also the limit of spreadsheets.
+pub const CELLS_MAX: usize = 16_384;
+
+/// How the cells of a table are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Dialect {
+    pub delimiter: u8,
+    /// Double quotes enclose cells.
+    pub has_quotes: bool,
+    /// Spaces around the cells are layout, as in `key, value`.
+    pub is_padded: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cell {
+    pub text: Vec<u8>,
+    pub is_quoted: bool,
+}
+
+impl Cell {
+    pub fn is_blank(&self) -> bool {
+        self.text.trim_ascii().is_empty()
+    }
+}
+
+/// Assembles rows from lines.
+pub struct Splitter {
+    dialect: Dialect,
+    reader: Reader,
+    cells: Vec<Cell>,
+    /// The current cell, as decoded and as written.
+    text: Vec<u8>,
+    source: Vec<u8>,
+}
+
+impl Splitter {
+    pub fn new(dialect: Dialect) -> Splitter {
+        let mut builder = ReaderBuilder::new();
+        builder.delimiter(dialect.delimiter).quoting(dialect.has_quotes).terminator(Terminator::Any(b'\n'));
+        Splitter { dialect, reader: builder.build(), cells: Vec::new(), text: Vec::new(), source: Vec::new() }
+    }
+
+    /// Adds a line. Returns the row, or `None` if a quoted cell continues; the cell then keeps `ending`.
+    pub fn push(&mut self, line: &[u8], ending: &[u8]) -> Result<Option<Vec<Cell>>, String> {
+        if self.source.is_empty() && line.trim_ascii().is_empty() {
+            return Ok(Some(Vec::new()));
+        }
+        self.read(line)?;
+        if self.read(b"\n")? {
+            return Ok(Some(std::mem::take(&mut self.cells)));
+        }
+        for bytes in [&mut self.text, &mut self.source] {
+            bytes.pop();
+            bytes.extend_from_slice(ending);
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the row ended.
+    fn read(&mut self, mut input: &[u8]) -> Result<bool, String> {
+        let mut output = [0; 512];
+        loop {
+            if self.dialect.is_padded && self.source.is_empty() {
+                input = &input[input.iter().take_while(|byte| **byte == b' ').count()..];
+            }
+            // The reader would take empty input for the end of the file.
+            if input.is_empty() {
+                return Ok(false);
+            }
+            let (result, read, written) = self.reader.read_field(input, &mut output);
+            self.text.extend_from_slice(&output[..written]);
+            self.source.extend_from_slice(&input[..read]);
+            input = &input[read..];
+            if let ReadFieldResult::Field { record_end } = result {
+                self.end_cell()?;
+                if record_end {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+
+    fn end_cell(&mut self) -> Result<(), String> {
+        let number = self.cells.len() + 1;
+        if number > CELLS_MAX {
+            return Err(format!("the row has more than {CELLS_MAX} cells"));
+        }
+        // Without the delimiter or line end.
+        let source = &self.source[..self.source.len() - 1];
+        let is_quoted = self.dialect.has_quotes && source.starts_with(b"\"");
+        let mut text = std::mem::take(&mut self.text);
+        let padding = source.iter().rev().take_while(|byte| **byte == b' ').count();
+        let padding = if is_quoted || self.dialect.is_padded { padding } else { 0 };
+        text.truncate(text.len() - padding);
+        if is_quoted {
+            let source = &source[..source.len() - padding];
+            let quotes = text.iter().filter(|byte| **byte == b'"').count();
+            if !source.ends_with(b"\"") || source.len() != text.len() + quotes + 2 {
+                return Err(format!(
+                    "cell {number} has text after its closing quote; a quote inside quotes is written \"\""
+                ));
+            }
+        }
+        self.cells.push(Cell { text, is_quoted });
+        self.source.clear();
+        Ok(())
+    }
+}

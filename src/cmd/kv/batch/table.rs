@@ -1,0 +1,166 @@
+//! CSV and TSV input of a batch: the layout of a table, and the changes in its rows.
+//!
+//! The header names the columns and reveals the delimiter. A row that does not fit the header is an error, because an
+//! unquoted delimiter would otherwise truncate a value silently.
+
+use tokio::io::AsyncBufRead;
+
+use super::cells::{Cell, Dialect, Splitter};
+use super::change::{Change, Field, Invalid, Record};
+use super::writer::at_place;
+use crate::fail::Failure;
+use crate::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
+use crate::values::Place;
+use nodenomad_model::text;
+use nodenomad_tui::escape;
+
+const HINT: &str =
+    "correct the row; put a cell in double quotes if it contains the delimiter, a quote or a line break";
+
+/// The columns of a table and how its cells are written.
+pub struct Layout {
+    pub dialect: Dialect,
+    /// `None` for a column that is not imported.
+    pub columns: Vec<Option<Field>>,
+    /// The cells of the header, if there is one.
+    pub header: Vec<Cell>,
+    /// The input may be the output of `range -o raw`, where quotes are data, or of a spreadsheet, where they are not.
+    pub has_ambiguous_quotes: bool,
+}
+
+/// Whether the columns are enough to make changes from.
+pub fn are_complete(columns: &[Option<Field>]) -> bool {
+    let has = |test: fn(Field) -> bool| columns.iter().flatten().any(|field| test(*field));
+    has(Field::is_key) && has(|field| field.is_value() || field == Field::Change)
+}
+
+/// A reader of rows.
+pub struct Table<R> {
+    lines: Lines<R>,
+    layout: Layout,
+    splitter: Splitter,
+    place: Place,
+    has_warned_of_cr: bool,
+}
+
+impl<R: AsyncBufRead + Unpin> Table<R> {
+    /// `lines` continues with the first row of data.
+    pub fn new(lines: Lines<R>, layout: Layout) -> Table<R> {
+        let splitter = Splitter::new(layout.dialect);
+        Table { lines, layout, splitter, place: Place::default(), has_warned_of_cr: false }
+    }
+
+    /// Where the row read last begins.
+    pub fn place(&self) -> Place {
+        self.place
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.lines.bytes()
+    }
+
+    /// The change in the next row that has data; `None` after the last.
+    pub async fn next(&mut self, warn: &dyn Fn(&str)) -> Result<Option<Change>, Failure> {
+        while let Some(cells) = self.row().await? {
+            if cells.iter().all(Cell::is_blank) || self.is_decoration(&cells) {
+                continue;
+            }
+            if cells == self.layout.header {
+                warn(&format!("{} repeats the header and is skipped", self.place));
+                continue;
+            }
+            if !self.has_warned_of_cr && cells.iter().any(|cell| cell.text.contains(&b'\r')) {
+                self.has_warned_of_cr = true;
+                warn(&format!(
+                    "{}: a line break inside quotes is stored with its carriage return",
+                    self.place
+                ));
+            }
+            let change = self.layout.change(cells).map_err(|failure| at_place(self.place, failure))?;
+            self.place.number += 1;
+            return Ok(Some(change));
+        }
+        Ok(None)
+    }
+
+    /// A code fence, or the rule below the header of a Markdown table.
+    fn is_decoration(&self, cells: &[Cell]) -> bool {
+        let is_rule = |cell: &Cell| cell.text.iter().all(|byte| b"-:+ ".contains(byte));
+        matches!(cells, [only] if only.text.trim_ascii() == b"```")
+            || (self.layout.dialect.delimiter == b'|' && self.place.number == 0 && cells.iter().all(is_rule))
+    }
+
+    async fn row(&mut self) -> Result<Option<Vec<Cell>>, Failure> {
+        let Some(mut line) = self.lines.next().await? else { return Ok(None) };
+        let place = Place { line: self.lines.number(), on_line: 1, ..self.place };
+        self.place = place;
+        let invalid = |reason: &str| at_place(place, Invalid::from(reason).into_failure(HINT));
+        // Concatenated files have a BOM before each header.
+        if line.starts_with(text::BOM.encode_utf8(&mut [0; 4]).as_bytes()) {
+            line.drain(..text::BOM.len_utf8());
+        }
+        let mut bytes = 0;
+        loop {
+            bytes += line.len() + self.lines.ending().len();
+            if let Some(cells) =
+                self.splitter.push(&line, self.lines.ending()).map_err(|reason| invalid(&reason))?
+            {
+                return Ok(Some(cells));
+            }
+            match self.lines.next().await? {
+                Some(next) if bytes + next.len() <= LINE_MAX_BYTES => line = next,
+                _ => return Err(invalid("a quote opens in this row and is not closed")),
+            }
+        }
+    }
+}
+
+impl Layout {
+    fn change(&self, cells: Vec<Cell>) -> Result<Change, Failure> {
+        if self.has_ambiguous_quotes && cells.iter().any(|cell| cell.text.starts_with(b"\"")) {
+            return Err(Failure::usage("a cell begins with a quote")
+                .because("without a header, it is unknown whether quotes enclose cells or are data")
+                .cure("--literal if quotes are data, as in `range -o raw`; otherwise --columns key,value"));
+        }
+        let mut imported = self.columns.iter().zip(&cells).filter(|(field, _)| field.is_some());
+        if imported.any(|(_, cell)| std::str::from_utf8(&cell.text).is_err()) {
+            return Err(Invalid::from("its text is not UTF-8").into_failure(SAVE_AS_UTF8));
+        }
+        self.record(cells).and_then(Record::into_change).map_err(|invalid| invalid.into_failure(HINT))
+    }
+
+    fn record(&self, cells: Vec<Cell>) -> Result<Record, Invalid> {
+        if cells.iter().skip(self.columns.len()).any(|cell| !cell.is_blank()) {
+            let (cells, columns) = (cells.len(), self.columns.len());
+            return Err(format!("the row has {cells} cells, but the table has {columns} columns").into());
+        }
+        let (mut record, mut has_empty_value) = (Record::default(), false);
+        for (field, cell) in self.columns.iter().zip(cells) {
+            let Some(field) = *field else { continue };
+            let text = String::from_utf8_lossy(&cell.text).into_owned();
+            let is_space = |c: char| c.is_whitespace() || text::is_invisible(c);
+            if field == Field::Key
+                && !cell.is_quoted
+                && self.dialect.has_quotes
+                && text.trim_matches(is_space) != text
+            {
+                let key = escape::short(text.as_bytes(), 60);
+                return Err(format!(
+                    "the key `{key}` begins or ends with a space; remove it, or quote the key"
+                )
+                .into());
+            }
+            match field {
+                Field::Value | Field::ValueB64 if text.is_empty() => has_empty_value = true,
+                Field::Key | Field::Value if !text.is_empty() => record.set(field, text)?,
+                _ if cell.is_blank() => {}
+                _ => record.set(field, text)?,
+            }
+        }
+        let has_value = record.get(Field::Value).or(record.get(Field::ValueB64)).is_some();
+        if has_empty_value && !has_value && !record.is_delete()? {
+            record.set(Field::Value, String::new())?;
+        }
+        Ok(record)
+    }
+}

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::error::{BackupError, Damage, HEAD_FILE};
 use super::place::{Place, PlaceError};
 use super::seal::{RepositoryKey, Wrapped};
-use nodenomad_net::identity::Secrets;
+use nodenomad_net::identity::{Secrets, password};
 
 /// The format version that this program writes.
 const FORM: u32 = 1;
@@ -80,10 +80,20 @@ pub(crate) async fn unwrap_key(place: &Place, secret: Option<&[u8]>) -> Result<R
         _ if keys.is_empty() => Err(BackupError::KeyMissing { place }),
         None => Err(BackupError::NeedsKey { place }),
         Some(secret) => {
-            let key = keys.iter().find_map(|wrapped| RepositoryKey::unwrap(wrapped, secret).ok());
-            key.ok_or(BackupError::WrongKey { place })
+            let unwrap = |form: &Vec<u8>| keys.iter().find_map(|key| RepositoryKey::unwrap(key, form).ok());
+            secret_forms(secret).iter().find_map(unwrap).ok_or(BackupError::WrongKey { place })
         }
     }
+}
+
+/// The secrets that a key file stands for: its normalized text, and its exact bytes without trailing line ends.
+/// Releases before 0.3.0 know only the second form. The forms are equal for a clean file.
+pub fn secret_forms(file: &[u8]) -> Vec<Vec<u8>> {
+    let length = file.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |last| last + 1);
+    let normalized = password::normalize(file).map(String::into_bytes);
+    let mut forms: Vec<_> = normalized.into_iter().chain([file[..length].to_vec()]).collect();
+    forms.dedup();
+    forms
 }
 
 /// Writes the key and the head of a new location, and returns the key if the location is encrypted.
@@ -127,9 +137,11 @@ async fn create_locked(
 
 async fn add_key(place: &Place, secret: &[u8], secrets: &Secrets) -> Result<RepositoryKey, BackupError> {
     let key = RepositoryKey::draw(secrets);
-    let Wrapped { salt, sealed } = key.wrap(secret, secrets);
-    let name = format!("{KEYS}/{}.json", hex(&secrets.draw::<16>()));
-    place.put(&name, json(&StoredKey { salt: hex(&salt), sealed: hex(&sealed) })).await?;
+    for form in secret_forms(secret) {
+        let Wrapped { salt, sealed } = key.wrap(&form, secrets);
+        let name = format!("{KEYS}/{}.json", hex(&secrets.draw::<16>()));
+        place.put(&name, json(&StoredKey { salt: hex(&salt), sealed: hex(&sealed) })).await?;
+    }
     Ok(key)
 }
 
@@ -180,6 +192,22 @@ mod tests {
         assert_eq!(attempt().await.unwrap(), key);
         assert_eq!(wrapped_keys(&place).await.unwrap().len(), 1);
         assert_eq!(place.list(LOCKS).await.unwrap(), []);
+    }
+
+    #[tokio::test]
+    async fn a_key_file_with_a_bom_works_across_releases() {
+        let (exact, file) = ("\u{feff}twelve bytes or more ", "\u{feff}twelve bytes or more \r\n");
+        let (_folder, new) = location();
+        let key = create(&new, Some(file.as_bytes()), &Secrets::System).await.unwrap().unwrap();
+        assert_eq!(unwrap_key(&new, SECRET).await.unwrap(), key);
+        let wrapped = wrapped_keys(&new).await.unwrap();
+        let for_old = wrapped.iter().find(|wrapped| RepositoryKey::unwrap(wrapped, exact.as_bytes()).is_ok());
+        let Wrapped { salt, sealed } = for_old.expect("an earlier release opens the location");
+
+        // An earlier release wrote only this form.
+        let (_folder, old) = location();
+        old.put("keys/first.json", json(&StoredKey { salt: hex(salt), sealed: hex(sealed) })).await.unwrap();
+        assert_eq!(unwrap_key(&old, Some(file.as_bytes())).await.unwrap(), key);
     }
 
     #[tokio::test]

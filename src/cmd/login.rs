@@ -9,6 +9,7 @@ use crate::global::{Global, TIMEOUT_DEFAULT};
 use crate::secret::Said;
 use crate::{session, spell, table};
 use nodenomad_client::login::{LoginError, login};
+use nodenomad_model::text::BOM;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{Identity, NodeKey, Peer, UserToken, fingerprint, good_until_ms, named, pem};
 use nodenomad_net::transport::quic::{QuicTransport, Security};
@@ -152,7 +153,7 @@ impl Login {
             Ok(text) if !text.is_empty() => text,
             _ => Said::listen().line("token").await?,
         };
-        let token: UserToken = text.parse().map_err(|error| {
+        let token: UserToken = text.trim_start_matches(BOM).trim().parse().map_err(|error| {
             Failure::usage("that is no token of a user")
                 .caused_by(&error)
                 .cure("nomad user token NAME makes one")

@@ -64,7 +64,10 @@ impl Redis {
         let mut redis = Elsewhere::connect(&from, None).await.map_err(failed)?;
         if let Some(user) = user {
             let password = Said::listen().line(&format!("password of {user} at {from}")).await?;
-            redis.sign_in(&user, &password).await.map_err(failed)?;
+            redis
+                .sign_in(&user, password.trim_start_matches(nodenomad_model::text::BOM))
+                .await
+                .map_err(failed)?;
         }
         redis.select(database).await.map_err(failed)?;
         let total = redis.count().await.map_err(failed)?;

@@ -9,6 +9,9 @@ use std::mem::MaybeUninit;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Stdin};
 
 use crate::fail::{Failure, OrFail};
+use crate::lines::SAVE_AS_UTF8;
+use nodenomad_model::text::{self, Encoding};
+use nodenomad_net::identity::password;
 
 /// Longest line that holds one, in bytes.
 const LINE_MAX_BYTES: u64 = 1024;
@@ -31,29 +34,53 @@ impl Said {
         self.hidden.is_some()
     }
 
-    /// The next line without its end. Who types is asked for it.
+    /// The next line without its end, after a prompt on a terminal. It keeps a UTF-8 BOM and its spaces, because they
+    /// may be part of a password that an earlier release set.
     pub async fn line(&mut self, question: &str) -> Result<String, Failure> {
         if self.is_typed() {
             eprint!("{question}: ");
         }
-        let mut line = Vec::new();
-        let read = (&mut self.input).take(LINE_MAX_BYTES).read_until(b'\n', &mut line).await;
+        let read = self.read().await;
         if self.is_typed() {
             // The return was not shown either.
             eprintln!();
         }
-        read.or_fail(|| format!("cannot read: {question}"))?;
-        let ended = line.strip_suffix(b"\n").unwrap_or(&line);
-        let ended = ended.strip_suffix(b"\r").unwrap_or(ended);
-        match std::str::from_utf8(ended) {
-            Ok("") => Err(Failure::usage(format!("nothing was said where this was asked for: {question}"))
-                .cure("the same with a line on standard input, or on a terminal")),
-            Ok(_) if line.len() as u64 == LINE_MAX_BYTES => {
-                Err(Failure::usage(format!("the line is too long: at most {LINE_MAX_BYTES} bytes")))
-            }
-            Ok(said) => Ok(said.to_owned()),
-            Err(_) => Err(Failure::usage("that is not text in UTF-8")),
+        let bytes = read.or_fail(|| format!("cannot read: {question}"))?;
+        if bytes.len() as u64 >= LINE_MAX_BYTES {
+            return Err(Failure::usage(format!("the line is too long: at most {LINE_MAX_BYTES} bytes")));
         }
+        let decoded = match Encoding::detect(&bytes).0 {
+            Encoding::Utf8 => String::from_utf8(bytes).ok(),
+            _ => text::to_string(&bytes).ok(),
+        };
+        let decoded = decoded.ok_or_else(|| {
+            Failure::usage(format!("cannot read: {question}"))
+                .because("the input is not UTF-8 or UTF-16")
+                .cure(SAVE_AS_UTF8)
+        })?;
+        let line = decoded.split('\n').next().unwrap_or_default();
+        match line.strip_suffix('\r').unwrap_or(line) {
+            "" => Err(Failure::usage(format!("cannot read: {question}"))
+                .because("the first line of the input is empty")
+                .cure("the same with a line on standard input, or on a terminal")),
+            line => Ok(line.to_owned()),
+        }
+    }
+
+    async fn read(&mut self) -> std::io::Result<Vec<u8>> {
+        let (mut input, mut bytes) = ((&mut self.input).take(LINE_MAX_BYTES), Vec::new());
+        input.read_until(b'\n', &mut bytes).await?;
+        // In UTF-16, that byte is only half of a character.
+        if Encoding::detect(&bytes).0 != Encoding::Utf8 {
+            input.read_to_end(&mut bytes).await?;
+        }
+        Ok(bytes)
+    }
+
+    /// The next line in the form in which new passwords are hashed.
+    pub async fn normalized_line(&mut self, question: &str) -> Result<String, Failure> {
+        let line = self.line(question).await?;
+        Ok(password::normalize(line.as_bytes()).unwrap_or(line))
     }
 }
 

@@ -29,7 +29,7 @@ use tokio::sync::{Semaphore, watch};
 use nodenomad_model::access::directory::{password_id, public};
 use nodenomad_model::wire::{CredentialKind, CredentialRecord};
 use nodenomad_net::exec::Exec;
-use nodenomad_net::identity::password::{KeptPassword, PASSWORD_MAX_BYTES};
+use nodenomad_net::identity::password::{KeptPassword, PRESENTED_MAX_BYTES};
 use nodenomad_net::identity::secret_matches;
 
 use super::clock::Clock;
@@ -93,7 +93,7 @@ impl SignIn {
                 found.as_ref().map(public).ok_or(NotKnown::Wrong)
             }
             Proof::Password { user, password } => {
-                if password.len() > PASSWORD_MAX_BYTES {
+                if password.len() > PRESENTED_MAX_BYTES {
                     return Err(NotKnown::Wrong);
                 }
                 let found = self.good(&password_id(&user), CredentialKind::CredentialPassword);
@@ -129,7 +129,7 @@ impl SignIn {
             let work = move || {
                 // Whoever asked may have gone: this goes on all the same, and counts until it is over.
                 let _until_over = (place, check);
-                kept.is(&password)
+                kept.accepts(&password)
             };
             Ok(exec.behind(work).await)
         };

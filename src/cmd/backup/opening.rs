@@ -10,6 +10,7 @@ use crate::fail::{Failure, OrFail};
 use crate::spell;
 use crate::when::When;
 use nodenomad_backup::error::BackupError;
+use nodenomad_backup::head::secret_forms;
 use nodenomad_backup::log::point::Point;
 use nodenomad_backup::place::Place;
 use nodenomad_backup::record::Record;
@@ -26,6 +27,7 @@ const KEY_VARIABLE: &str = "NODENOMAD_BACKUP_KEY_FILE";
 const KEY_MAX_BYTES: u64 = 64 << 10;
 /// Fewer bytes could be guessed.
 const KEY_MIN_BYTES: usize = 12;
+const NEW_KEY_HINT: &str = "create a key file: head -c 32 /dev/urandom | base64 > backup.key";
 /// How often a command tries to create a location that another command is creating, and its longest random pause.
 const CREATE_ATTEMPTS: u32 = 10;
 const CREATE_PAUSE_MAX_MS: u64 = 500;
@@ -71,7 +73,7 @@ impl Key {
         Key { key_file: std::env::var_os(KEY_VARIABLE).map(PathBuf::from) }
     }
 
-    /// What the file holds, without the end of its last line.
+    /// The content of the file; see [`secret_forms`] for how it is used.
     pub fn read(&self) -> Result<Option<Vec<u8>>, Failure> {
         let Some(file) = &self.key_file else { return Ok(None) };
         let shown = file.display();
@@ -79,15 +81,19 @@ impl Key {
         if length > KEY_MAX_BYTES {
             return Err(Failure::usage(format!("{shown} is too long for a key: {}", spell::size(length))));
         }
-        let mut key = std::fs::read(file).or_fail(|| format!("cannot read the key in {shown}"))?;
-        while key.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
-            key.pop();
-        }
-        match key.len() < KEY_MIN_BYTES {
-            true => Err(Failure::usage(format!("{shown} is too short for a key"))
-                .because(format!("it has {} bytes, and fewer than {KEY_MIN_BYTES} can be guessed", key.len()))
-                .cure("--key-file with the file that encrypted these backups")),
-            false => Ok(Some(key)),
+        let key = std::fs::read(file).or_fail(|| format!("cannot read the key in {shown}"))?;
+        self.check_length(secret_forms(&key).iter().map(Vec::len).max())?;
+        Ok(Some(key))
+    }
+
+    fn check_length(&self, length: Option<usize>) -> Result<(), Failure> {
+        match (&self.key_file, length) {
+            (Some(file), Some(length)) if length < KEY_MIN_BYTES => {
+                Err(Failure::usage(format!("{} is too short for a key", file.display()))
+                    .because(format!("it has {length} bytes, and fewer than {KEY_MIN_BYTES} can be guessed"))
+                    .cure("--key-file with the file that encrypted these backups"))
+            }
+            _ => Ok(()),
         }
     }
 }
@@ -109,7 +115,7 @@ impl Opening {
             Err(failure)
                 if matches!(Repository::open(place.clone(), None, Secrets::System).await, Ok(None)) =>
             {
-                return Err(failure.cure("create a key file: head -c 32 /dev/urandom | base64 > backup.key"));
+                return Err(failure.cure(NEW_KEY_HINT));
             }
             key => key?,
         };
@@ -125,6 +131,9 @@ impl Opening {
                     .because("a bucket is on other people's disks")
                     .cure("--key-file FILE encrypts; --plain does not"));
             }
+            // Every form opens the new location, so a BOM or spaces must not count toward the length.
+            let shortest = key.as_deref().and_then(|key| secret_forms(key).iter().map(Vec::len).min());
+            self.key.check_length(shortest).map_err(|failure| failure.cure(NEW_KEY_HINT))?;
             match Repository::create(place.clone(), key.as_deref(), Secrets::System).await {
                 Err(BackupError::Busy { .. }) if attempts.next().is_some() => {
                     let pause_ms = Chance::system().between(0, CREATE_PAUSE_MAX_MS);

@@ -66,14 +66,14 @@ pub async fn password(global: &Global, name: String) -> Answer {
         true => Some(Secret { text: said.line(&format!("current password of {name}")).await? }),
         false => None,
     };
-    let password = said.line(&format!("new password of {name}")).await?;
+    let password = said.normalized_line(&format!("new password of {name}")).await?;
     if password.chars().count() < PASSWORD_MIN_CHARS || password.len() > PASSWORD_MAX_BYTES {
         return Err(Failure::usage(format!(
             "a password has {PASSWORD_MIN_CHARS} characters at least, and {PASSWORD_MAX_BYTES} bytes at most"
         ))
         .cure("the same with another one"));
     }
-    if said.is_typed() && said.line("the same again").await? != password {
+    if said.is_typed() && said.normalized_line("the same again").await? != password {
         return Err(Failure::usage("the two are not the same").cure("the same again"));
     }
     drop(said);

@@ -2,15 +2,22 @@
 //!
 //! `$argon2id$v=19$m=19456,t=2,p=1$SALT$HASH`. To check one takes 19 MiB and tens of milliseconds of a processor, on
 //! purpose, and as long whatever is compared. Does not bound how many are checked at a time.
+//!
+//! New passwords are hashed in their [`normalize`]d form. Releases before 0.3.0 hashed the bytes as they came, so
+//! [`KeptPassword::accepts`] tries both forms.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use icu_normalizer::ComposingNormalizerBorrowed;
 
 use super::secrets::Secrets;
+use nodenomad_model::text;
 
 /// Longest password, in bytes.
 pub const PASSWORD_MAX_BYTES: usize = 256;
+/// Longest password before normalization, in bytes.
+pub const PRESENTED_MAX_BYTES: usize = 4 * PASSWORD_MAX_BYTES;
 
 /// Memory that a check takes, in KiB.
 const MEMORY_KIB: u32 = 19 * 1024;
@@ -57,6 +64,25 @@ impl KeptPassword {
         // Comparing two `blake3::Hash` takes constant time.
         blake3::Hash::from(hash(password, &self.salt)) == blake3::Hash::from(self.hash)
     }
+
+    /// Whether the password matches as presented or in its normalized form. The time of a refusal depends only on what
+    /// was presented.
+    pub fn accepts(&self, presented: &[u8]) -> bool {
+        let normalized = normalize(presented).filter(|normalized| normalized.as_bytes() != presented);
+        normalized.is_some_and(|normalized| self.is(normalized.as_bytes())) || self.is(presented)
+    }
+}
+
+/// The form of a password or key file that does not depend on the editor or keyboard: UTF-8 with LF line ends, and
+/// without a BOM or surrounding white space. Non-ASCII spaces become U+0020, and the result is in
+/// Unicode normalization form C. Returns `None` if the secret is not text.
+///
+/// Stored hashes depend on this function, so its results must never change.
+pub fn normalize(secret: &[u8]) -> Option<String> {
+    let decoded = text::to_string(secret).ok()?;
+    let trimmed = decoded.trim_matches(|c: char| c.is_whitespace() || matches!(c, text::BOM | '\u{200b}'));
+    let spaced = trimmed.replace(|c: char| c.is_whitespace() && !c.is_ascii(), " ");
+    Some(ComposingNormalizerBorrowed::new_nfc().normalize(&spaced).into_owned())
 }
 
 fn hash(password: &[u8], salt: &[u8]) -> [u8; HASH_BYTES] {
@@ -81,6 +107,18 @@ mod tests {
         assert!(!KeptPassword::of_nobody().is(b""));
         let again = KeptPassword::of(b"gute Nacht", &Secrets::System);
         assert!(again != kept, "each has a salt of its own");
+    }
+
+    #[test]
+    fn normalized_and_exact_passwords_are_accepted() {
+        let saved = "\u{feff}cafe\u{301}\u{a0}noir \u{a0}".as_bytes();
+        assert_eq!(normalize(saved).unwrap(), "caf\u{e9} noir");
+        assert_eq!((normalize(b" a\r\nb\r\n").unwrap().as_str(), normalize(b"caf\xe9")), ("a\nb", None));
+        let new = KeptPassword::of("caf\u{e9} noir".as_bytes(), &Secrets::System);
+        assert!(
+            new.accepts(saved) && !new.accepts(b"cafe noir") && !new.accepts("Caf\u{e9} noir".as_bytes())
+        );
+        assert!(KeptPassword::of(saved, &Secrets::System).accepts(saved), "set by an earlier release");
     }
 
     /// As the reference program writes it: `echo -n password | argon2 somesaltsomesalt -id -k 19456 -t 2 -p 1 -e`.

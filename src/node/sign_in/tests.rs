@@ -82,11 +82,19 @@ fn a_wrong_secret_tells_nothing() {
             by_password("bob", "gute Nacht"),
             by_password("nobody", ""),
             by_password("../ca", "gute Nacht"),
-            by_password("ann", &"x".repeat(PASSWORD_MAX_BYTES + 1)),
+            by_password("ann", &"x".repeat(PRESENTED_MAX_BYTES + 1)),
         ];
         for (n, proof) in wrong.into_iter().enumerate() {
             assert_eq!(sign_in.who_is(proof).await, Err(NotKnown::Wrong), "{n}");
         }
+    });
+}
+
+#[test]
+fn a_password_is_normalized_before_it_is_checked() {
+    run(async {
+        let (sign_in, ..) = sign_in();
+        assert!(sign_in.who_is(by_password("ann", "\u{feff}gute\u{a0}Nacht \r\n")).await.is_ok());
     });
 }
 

@@ -41,9 +41,9 @@ const TTL_MIN: Duration = Duration::from_secs(5);
 /// How often somebody looks whether a lock is free, milliseconds (drawn from the upper half).
 const LOOK_EVERY_MS: u64 = 1_000;
 /// What the command finds in its environment.
-const NAME_VARIABLE: &str = "NODENOMAD_LOCK_KEY";
-const HOLDER_VARIABLE: &str = "NODENOMAD_LOCK_HOLDER";
-const FENCE_VARIABLE: &str = "NODENOMAD_LOCK_FENCE";
+const NAME_VARIABLE: &str = nodenomad_model::script::VARIABLES[0];
+const HOLDER_VARIABLE: &str = nodenomad_model::script::VARIABLES[1];
+const FENCE_VARIABLE: &str = nodenomad_model::script::VARIABLES[2];
 
 /// Run a command while holding a lock
 ///

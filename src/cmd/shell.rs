@@ -18,6 +18,8 @@ use crate::exit::Exit;
 use crate::fail::{Answer, Failure, OrFail};
 use crate::global::Global;
 use crate::lines::Lines;
+use crate::txn::deletions::{self, Deletions};
+use crate::txn::steps::Source;
 use crate::txn::{report, steps};
 use crate::ui::Ui;
 use crate::{log, session, spell, table};
@@ -56,6 +58,10 @@ struct Talk {
     open: Option<Txn>,
     /// A line of the open transaction failed, and it was not a plain read.
     has_failed: bool,
+    /// Those of the open transaction.
+    deletions: Deletions,
+    /// How many lines of a file precede the current command.
+    lines_before: u32,
 }
 
 /// What follows a line.
@@ -69,7 +75,14 @@ impl Shell {
         let ui = global.ui();
         log::start_for_command(&ui, global.verbose)?;
         let client = session::connect(global).await?;
-        let talk = Talk { ui, client, open: None, has_failed: false };
+        let talk = Talk {
+            ui,
+            client,
+            open: None,
+            has_failed: false,
+            deletions: Deletions::default(),
+            lines_before: 0,
+        };
         match std::io::stdin().is_terminal() {
             true => talk.with_somebody().await,
             false => talk.with_a_file().await,
@@ -114,8 +127,11 @@ impl Talk {
         let mut lines = Lines::new(BufReader::new(tokio::io::stdin()));
         let (mut text, mut exit) = (Vec::new(), Exit::Done);
         while let Some(line) = lines.next().await? {
+            if text.is_empty() {
+                self.lines_before = u32::try_from(lines.number() - 1).unwrap_or(u32::MAX);
+            }
             text.extend(line);
-            text.push(b'\n');
+            text.extend(lines.ending());
             if is_unfinished(&text) && text.len() <= SCRIPT_MAX_BYTES {
                 continue;
             }
@@ -144,6 +160,7 @@ impl Talk {
                 // What it reads is as of now, not of its first read.
                 txn.snapshot().await.or_fail(|| "cannot begin a transaction".to_owned())?;
                 (self.open, self.has_failed) = (Some(txn), false);
+                self.deletions = Deletions::default();
             }
             Some("commit") => {
                 let txn = self.open.take().ok_or_else(none_open)?;
@@ -155,7 +172,8 @@ impl Talk {
                 let is_read_only = txn.draft().is_ok_and(|draft| draft.is_read_only());
                 let at = steps::commit(&self.ui, &txn).await?;
                 if !is_read_only {
-                    self.ui.note(&format!("committed at {}", spell::moment(at.ms())));
+                    let deleted = deletions::summary(self.deletions.count(&self.client, at).await);
+                    self.ui.note(&format!("committed at {}{deleted}", spell::moment(at.ms())));
                 }
             }
             Some("rollback") => drop(self.open.take().ok_or_else(none_open)?),
@@ -169,14 +187,16 @@ impl Talk {
     async fn carry_out(&mut self, line: &[u8]) -> Answer {
         // Set first, so that an error or an interruption leaves it set.
         let had_failed = self.has_failed;
-        self.has_failed |= steps::parse(line, true).is_err();
-        let steps = steps::parse(line, false)?;
+        let source = Source { text: line, lines_before: self.lines_before };
+        self.has_failed |= steps::parse(source, true).is_err();
+        let (steps, warnings) = steps::parse(source, false)?;
+        warnings.iter().for_each(|warning| self.ui.warn(warning));
         let Some(txn) = self.open.take() else {
             if steps.is_empty() {
                 return Ok(Exit::Done);
             }
             let ran = steps::transact(&self.ui, &self.client, &steps).await?;
-            report::show(&self.ui, &ran)?;
+            report::show(&self.ui, &self.client, &ran).await?;
             return Ok(if ran.is_no() { Exit::No } else { Exit::Done });
         };
         // As it was, if this fails or is interrupted.
@@ -184,6 +204,7 @@ impl Talk {
         self.open = Some(self.client.resume(before));
         let done = steps::carry_out(&txn, &steps).await?;
         (self.open, self.has_failed) = (Some(txn), had_failed);
+        self.deletions.record(&done);
         report::show_found(&self.ui, &done)?;
         Ok(Exit::Done)
     }
@@ -195,15 +216,16 @@ fn none_open() -> Failure {
 
 /// A word that only the shell knows; it stands alone.
 fn shell_word(line: &[u8]) -> Option<&'static str> {
-    let line = std::str::from_utf8(line).ok()?;
-    let word = line.trim_matches(|c: char| c.is_whitespace() || c == ';');
-    let word = if word == "quit" { "exit" } else { word };
+    let line = String::from_utf8_lossy(line);
+    let command = line.split_once(" #").map_or(&*line, |(command, _comment)| command);
+    let word = command.trim_matches(|c: char| c.is_whitespace() || c == ';').to_ascii_lowercase();
+    let word = if word == "quit" { "exit" } else { &word };
     WORDS.iter().map(|(known, _)| *known).find(|known| *known == word)
 }
 
 /// More lines could make sense of it.
 fn is_unfinished(text: &[u8]) -> bool {
-    script::parse(text).is_err_and(|error| error.unfinished)
+    script::is_incomplete(text)
 }
 
 fn help(columns: Option<u16>) -> String {
@@ -219,6 +241,8 @@ mod tests {
     #[test]
     fn words_of_the_shell_stand_alone() {
         assert_eq!(shell_word(b" commit ;\n"), Some("commit"));
+        assert_eq!(shell_word(b"BEGIN # note\r\n"), Some("begin"));
+        assert!(is_unfinished(b"incr n \\\r\n") && !is_unfinished(b"put n O'Neil\n"));
         assert_eq!(shell_word(b"quit"), Some("exit"));
         for other in ["", "commit it", "get begin", "begin; get a"] {
             assert_eq!(shell_word(other.as_bytes()), None, "{other}");

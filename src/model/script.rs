@@ -10,26 +10,32 @@
 //! ```
 //!
 //! Conditions are also `absent KEY`, `exists KEY` and `version KEY == TS`. Commands end with the line or with
-//! a `;`. Words are quoted as in a shell (`words`), and a quoted word is never one of the language.
+//! a `;`. Words are quoted as in a shell (`words`), and a quoted word is never a keyword. Keywords may be in any
+//! letter case.
 //!
 //! Promises: an error says its line and column, and whether more text could mend it; what is read is bounded.
 //! Pure. Does not: judge keys, or do anything.
 
+mod doubt;
 mod words;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::iter::Peekable;
 use std::vec::IntoIter;
 
 use bytes::Bytes;
 
+use super::text;
 use super::time::Timestamp;
-use words::{Token, Word};
+use words::{Token, Tokens, Word};
 
 /// The longest script, in bytes: more than a transaction can write.
 pub const SCRIPT_MAX_BYTES: usize = 80 << 20;
 /// How deep an `if` may lie in others.
 pub const DEPTH_MAX: usize = 16;
+/// The environment variables that scripts expand: those that `nomad lock` sets. Any other `$` is an ordinary character.
+pub const VARIABLES: [&str; 3] = ["NODENOMAD_LOCK_KEY", "NODENOMAD_LOCK_HOLDER", "NODENOMAD_LOCK_FENCE"];
 
 /// Every command, how it is written and what it does.
 pub const COMMANDS: [(&str, &str, &str); 6] = [
@@ -40,6 +46,31 @@ pub const COMMANDS: [(&str, &str, &str); 6] = [
     ("range", "range [START [END]]", "show keys and values, from START up to before END"),
     ("if", "if CONDITION then ... else ... end", "KEY == VALUE, absent KEY, exists KEY, version KEY == TS"),
 ];
+
+/// What [`read`] needs to know besides the text.
+#[derive(Clone, Debug, Default)]
+pub struct Environment {
+    /// The values of those [`VARIABLES`] that are set.
+    pub variables: BTreeMap<&'static str, Bytes>,
+    /// How many lines of the same input precede the text.
+    pub lines_before: u32,
+}
+
+/// The result of [`read`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Script {
+    pub steps: Vec<Step>,
+    pub warnings: Vec<Warning>,
+}
+
+/// A word that probably does not mean what its author intended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Warning {
+    pub place: Place,
+    /// The word as it was read.
+    pub word: Bytes,
+    pub reason: &'static str,
+}
 
 /// One command and where it stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,14 +154,42 @@ impl Act {
     }
 }
 
-/// Reads a whole script.
+/// Parses a script. Words may contain any bytes, and variables are not expanded.
 pub fn parse(text: &[u8]) -> Result<Vec<Step>, ScriptError> {
+    parse_tokens(tokenize(text, None)?)
+}
+
+/// Parses a script that a person wrote, after [`text::decode`]. Unlike [`parse`], it expands [`VARIABLES`], warns about
+/// likely quoting mistakes, and refuses words that are not UTF-8 or contain unquoted invisible characters.
+pub fn read(text: &[u8], environment: &Environment) -> Result<Script, ScriptError> {
+    let tokens = tokenize(text, Some(environment))?;
+    let warnings = tokens.tokens.iter().filter_map(|token| match token {
+        Token::Word(word) => {
+            Some(Warning { place: word.place, reason: word.doubt?.explain(), word: word.text.clone() })
+        }
+        Token::End(_) => None,
+    });
+    Ok(Script { warnings: warnings.collect(), steps: parse_tokens(tokens)? })
+}
+
+/// Whether the text needs another line: a quote or an `if` is open, or the last line ends with a `\`.
+pub fn is_incomplete(text: &[u8]) -> bool {
+    match tokenize(text, None) {
+        Ok(tokens) => tokens.is_continued || parse_tokens(tokens).is_err_and(|error| error.unfinished),
+        Err(error) => error.unfinished,
+    }
+}
+
+fn tokenize(text: &[u8], environment: Option<&Environment>) -> Result<Tokens, ScriptError> {
     if text.len() > SCRIPT_MAX_BYTES {
         let what = format!("the script is longer than {SCRIPT_MAX_BYTES} bytes");
         return Err(ScriptError::new(Place { line: 1, column: 1 }, what));
     }
-    let (tokens, end) = words::split(text)?;
-    let mut parser = Parser { tokens: tokens.into_iter().peekable(), end, depth: 0 };
+    words::split(text, environment)
+}
+
+fn parse_tokens(Tokens { tokens, end, .. }: Tokens) -> Result<Vec<Step>, ScriptError> {
+    let mut parser = Parser { tokens: tokens.into_iter().peekable(), end, depth: 0, is_capitalized: false };
     let steps = parser.steps(&[])?;
     match parser.tokens.next() {
         None => Ok(steps),
@@ -146,6 +205,8 @@ struct Parser {
     /// Where the text ends.
     end: Place,
     depth: usize,
+    /// The enclosing `if` is not written in lower case.
+    is_capitalized: bool,
 }
 
 impl Parser {
@@ -184,11 +245,13 @@ impl Parser {
                 let (key, by) = (self.argument(form)?, self.spare());
                 Act::Incr { key, by: by.map_or(Ok(1), |by| by.number("a whole number"))? }
             }
-            "range" => {
-                let start = self.spare().map(|word| word.text);
-                Act::Range { start, end: self.spare().map(|word| word.text) }
+            "range" => Act::Range { start: self.bound(), end: self.bound() },
+            _ => {
+                let outer = std::mem::replace(&mut self.is_capitalized, !word.is_lowercase());
+                let step = self.branches(place);
+                self.is_capitalized = outer;
+                return step;
             }
-            _ => return self.branches(place),
         };
         match self.spare() {
             Some(word) => {
@@ -281,6 +344,13 @@ impl Parser {
         if ends { None } else { self.optional() }
     }
 
+    /// An optional bound of a range. `END` and the like are keys here, unless the enclosing `if` is capitalized too.
+    fn bound(&mut self) -> Option<Bytes> {
+        let is_key = !self.is_capitalized
+            && matches!(self.tokens.peek(), Some(Token::Word(word)) if !word.is_lowercase());
+        if is_key { self.optional() } else { self.spare() }.map(|word| word.text)
+    }
+
     fn word(&mut self, what: &str) -> Result<Word, ScriptError> {
         self.optional().ok_or_else(|| self.missing(what))
     }
@@ -304,15 +374,18 @@ impl Parser {
 /// These bytes as a word of a script.
 pub fn quoted(bytes: &[u8]) -> String {
     let text = std::str::from_utf8(bytes).ok().filter(|text| !text.chars().any(char::is_control));
-    let is_plain = |c: char| !c.is_whitespace() && !matches!(c, ';' | '\'' | '"' | '\\' | '#');
+    let is_plain = |c: char| {
+        !c.is_whitespace()
+            && !matches!(c, ';' | '\'' | '"' | '\\' | '#' | '$')
+            && text::describe_lookalike(c).is_none()
+    };
+    let is_keyword = |text: &str| BLOCK_WORDS.iter().any(|word| word.eq_ignore_ascii_case(text));
     match text {
-        Some(text) if !text.is_empty() && text.chars().all(is_plain) && !BLOCK_WORDS.contains(&text) => {
-            text.to_owned()
-        }
+        Some(text) if !text.is_empty() && text.chars().all(is_plain) && !is_keyword(text) => text.to_owned(),
         Some(text) if !text.contains('\'') => format!("'{text}'"),
         _ => {
             let escaped = bytes.iter().map(|byte| match byte {
-                b'"' | b'\\' => format!("\\{}", char::from(*byte)),
+                b'"' | b'\\' | b'$' => format!("\\{}", char::from(*byte)),
                 b' '..=b'~' => char::from(*byte).to_string(),
                 _ => format!("\\x{byte:02x}"),
             });

@@ -7,7 +7,9 @@
 //! again, or `nomad txn show`, tells how it came out. Does not: judge transactions; the cluster does.
 
 pub mod kept;
+pub mod warnings;
 pub mod steps;
+pub mod deletions;
 pub mod report;
 pub mod begin;
 pub mod run;

@@ -7,9 +7,10 @@ use serde::Serialize;
 
 use crate::fail::Failure;
 use crate::spell;
+use crate::txn::deletions::{self, Deletions};
 use crate::txn::steps::{Done, Ran, What};
 use crate::ui::{Format, Ui};
-use nodenomad_client::Row;
+use nodenomad_client::{Client, Row};
 use nodenomad_model::time::Timestamp;
 use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
 
@@ -18,6 +19,9 @@ struct Report {
     ts: Timestamp,
     ts_text: AsText<Timestamp>,
     tries: u32,
+    /// How many existing keys were deleted. Absent without a `del`, or if the keys cannot be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deleted: Option<u64>,
     results: Vec<JsonDone>,
 }
 
@@ -53,17 +57,21 @@ enum JsonWhat {
 }
 
 /// Shows a script that was carried out.
-pub fn show(ui: &Ui, ran: &Ran) -> Result<(), Failure> {
+pub async fn show(ui: &Ui, client: &Client, ran: &Ran) -> Result<(), Failure> {
+    let mut deletions = Deletions::default();
+    deletions.record(&ran.done);
+    let count = deletions.count(client, ran.at).await;
     let ui = &if ran.read_only { ui.clone() } else { ui.after_write() };
     if ui.is_json() {
         let results = ran.done.iter().map(|done| json(done, ran.at)).collect();
-        let report = Report { ts: ran.at, ts_text: AsText(ran.at), tries: ran.tries, results };
+        let deleted = count.map(|count| count.deleted);
+        let report = Report { ts: ran.at, ts_text: AsText(ran.at), tries: ran.tries, deleted, results };
         return ui.show(&report, String::new, String::new);
     }
     show_found(ui, &ran.done)?;
     if !ran.read_only {
         let tries = if ran.tries > 1 { format!(", after {} tries", ran.tries) } else { String::new() };
-        ui.note(&format!("committed at {}{tries}", spell::moment(ran.at.ms())));
+        ui.note(&format!("committed at {}{tries}{}", spell::moment(ran.at.ms()), deletions::summary(count)));
     }
     Ok(())
 }

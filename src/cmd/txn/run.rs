@@ -6,13 +6,15 @@ use std::path::PathBuf;
 use tokio::io::AsyncReadExt;
 
 use crate::exit::Exit;
-use crate::fail::{Answer, OrFail};
+use crate::fail::{Answer, Failure, OrFail};
 use crate::global::Global;
 use crate::session;
 use crate::txn::begin::Snapshot;
+use crate::txn::steps::Source;
 use crate::txn::{report, steps};
 use crate::typed_path::typed_path;
 use nodenomad_model::script::SCRIPT_MAX_BYTES;
+use nodenomad_model::text;
 
 /// Run a script as one transaction
 ///
@@ -37,7 +39,8 @@ use nodenomad_model::script::SCRIPT_MAX_BYTES;
 ///   if CONDITION [and CONDITION]... then ... [else ...] end
 ///
 /// Conditions: KEY == VALUE, absent KEY, exists KEY, version KEY == TS (as `ts_text` shows it).
-/// Words are quoted as in a shell, and # begins a comment.
+/// Words are quoted as in a shell, and # begins a comment. Keywords may be in any letter case.
+/// Only the variables of `nomad lock` are expanded, such as $NODENOMAD_LOCK_KEY.
 ///
 /// All of it happens at one moment, or nothing does. If somebody else changes meanwhile
 /// what it has read, it is tried again.
@@ -59,14 +62,25 @@ pub struct Run {
 impl Run {
     pub async fn run(self, global: &Global) -> Answer {
         let ui = global.ui();
-        let text = self.text().await.or_fail(|| format!("cannot read {}", self.file.display()))?;
-        let steps = steps::parse(&text, self.snapshot.is_read_only())?;
+        let what = || format!("cannot read {}", self.file.display());
+        let saved = self.text().await.or_fail(what)?;
+        // Decoding could shrink a truncated UTF-16 script below the limit.
+        let text =
+            if saved.len() > SCRIPT_MAX_BYTES { Ok(saved.as_slice().into()) } else { text::decode(&saved) };
+        let text =
+            text.map_err(|error| Failure::usage(what()).caused_by(&error).cure("save the script as UTF-8"))?;
+        let (steps, warnings) =
+            steps::parse(Source { text: &text, lines_before: 0 }, self.snapshot.is_read_only())?;
+        warnings.iter().for_each(|warning| ui.warn(warning));
+        if steps.is_empty() {
+            ui.warn("the script has no commands");
+        }
         let client = session::connect(global).await?;
         let ran = match self.snapshot.at(&ui, &client).await? {
             Some(at) => steps::look(&client, &steps, at).await?,
             None => steps::transact(&ui, &client, &steps).await?,
         };
-        report::show(&ui, &ran)?;
+        report::show(&ui, &client, &ran).await?;
         Ok(if ran.is_no() { Exit::No } else { Exit::Done })
     }
 

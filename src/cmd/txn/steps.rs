@@ -3,16 +3,20 @@
 //! Promises: an error names the line and the column; what is found is bounded (`FOUND_MAX_BYTES`); who is
 //! interrupted while it commits is told how to learn what came of it. Does not: show what was found.
 
+use std::os::unix::ffi::OsStringExt;
+
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::exit::Exit;
 use crate::fail::{Failure, OrFail};
 use crate::spell;
+use crate::txn::warnings;
 use crate::ui::Ui;
 use nodenomad_client::{self as client, Cause, Client, Draft, RangeQuery, Row, Txn, Value};
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::script::{self, Act, Condition, Place, ScriptError, Step};
+use nodenomad_model::script::{self, Act, Condition, Environment, Place, Step};
+use nodenomad_model::text;
 use nodenomad_model::time::Timestamp;
 use nodenomad_tui::escape;
 
@@ -54,15 +58,37 @@ impl Ran {
     }
 }
 
-/// Reads a script; what is wrong with it is pointed at.
-pub fn parse(text: &[u8], read_only: bool) -> Result<Vec<Step>, Failure> {
-    let steps = script::parse(text).map_err(|error| mistake(text, &error))?;
-    check(text, &steps, read_only)?;
-    Ok(steps)
+/// The text of a script, or of some lines of a longer input.
+#[derive(Clone, Copy)]
+pub struct Source<'t> {
+    pub text: &'t [u8],
+    pub lines_before: u32,
+}
+
+/// Reads a script, and returns its steps and warnings. An error points at its cause.
+pub fn parse(source: Source, read_only: bool) -> Result<(Vec<Step>, Vec<String>), Failure> {
+    let value = |name: &&'static str| Some((*name, Bytes::from(std::env::var_os(name)?.into_vec())));
+    let variables = script::VARIABLES.iter().filter_map(value).collect();
+    let script = script::read(source.text, &Environment { variables, lines_before: source.lines_before });
+    let script = script.map_err(|error| {
+        let mut failure = Failure::usage(error.what).cure("nomad help txn run (shows all commands)");
+        failure.because.extend(text::find_lookalike(&source.line(error.place)));
+        pointed(source, error.place, failure)
+    })?;
+    check(source, &script.steps, read_only)?;
+    let warnings = warnings::of(&script);
+    Ok((script.steps, warnings))
+}
+
+impl Source<'_> {
+    fn line(&self, place: Place) -> String {
+        let index = (place.line - 1).saturating_sub(self.lines_before) as usize;
+        String::from_utf8_lossy(text::lines(self.text).nth(index).unwrap_or_default()).into_owned()
+    }
 }
 
 /// What can be said of keys and writes before anything is sent.
-fn check(text: &[u8], steps: &[Step], read_only: bool) -> Result<(), Failure> {
+fn check(source: Source, steps: &[Step], read_only: bool) -> Result<(), Failure> {
     for step in steps {
         let judged = match &step.act {
             Act::Get { key } => spell::user_key_bytes(key).map(drop),
@@ -72,25 +98,19 @@ fn check(text: &[u8], steps: &[Step], read_only: bool) -> Result<(), Failure> {
             },
             Act::Range { start, end } => spell::user_range(start.as_deref(), end.as_deref()).map(drop),
             Act::If { conditions, then, otherwise } => {
-                check(text, then, read_only)?;
-                check(text, otherwise, read_only)?;
+                check(source, then, read_only)?;
+                check(source, otherwise, read_only)?;
                 conditions.iter().try_for_each(|asked| spell::user_key_bytes(key_of(asked)).map(drop))
             }
         };
-        judged.map_err(|failure| pointed(text, step.place, failure))?;
+        judged.map_err(|failure| pointed(source, step.place, failure))?;
     }
     Ok(())
 }
 
-fn mistake(text: &[u8], error: &ScriptError) -> Failure {
-    let failure = Failure::usage(error.what.clone()).cure("nomad help txn run (shows all commands)");
-    pointed(text, error.place, failure)
-}
-
 /// The same failure with its place: the line, and an arrow below.
-fn pointed(text: &[u8], place: Place, failure: Failure) -> Failure {
-    let line = text.split(|byte| *byte == b'\n').nth(place.line as usize - 1).unwrap_or_default();
-    let line: Vec<char> = String::from_utf8_lossy(line).chars().collect();
+fn pointed(source: Source, place: Place, failure: Failure) -> Failure {
+    let line: Vec<char> = source.line(place).chars().collect();
     let at = (place.column as usize - 1).min(line.len());
     let from = at.saturating_sub(SHOWN_BEFORE);
     let plain = |c: &char| if c.is_control() { ' ' } else { *c };
@@ -320,7 +340,7 @@ mod tests {
     use super::*;
 
     fn refused(text: &str) -> String {
-        parse(text.as_bytes(), false).unwrap_err().render(str::to_owned)
+        parse(Source { text: text.as_bytes(), lines_before: 0 }, false).unwrap_err().render(str::to_owned)
     }
 
     #[test]
@@ -340,7 +360,8 @@ mod tests {
         assert!(refused("put _/x 1").contains("line 1, column 1"));
         assert!(refused("if exists _/x then get a end").contains("_/x"));
         assert!(refused("range b a").contains("before it begins"));
-        let written = parse(b"if exists a then del a end", true).err().unwrap();
+        let written =
+            parse(Source { text: b"if exists a then del a end", lines_before: 0 }, true).err().unwrap();
         assert!(written.error.contains("column 18: this writes"), "{written:?}");
     }
 }

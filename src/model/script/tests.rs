@@ -96,6 +96,98 @@ fn depth_and_length_are_bounded() {
     assert!(parse(&vec![b'#'; SCRIPT_MAX_BYTES + 1]).is_err());
 }
 
+#[test]
+fn line_ends_do_not_change_a_script() {
+    for text in ["# note\nput a \\\n  1\nif exists a\nthen put b 'x\ny' end\n", "put b \"x\ny\"\nget b\\\nc"]
+    {
+        for end in ["\r\n", "\r"] {
+            assert_eq!(parse(text.replace('\n', end).as_bytes()), parse(text.as_bytes()), "{end:?}");
+        }
+    }
+    for value in ["x\r\ny", "x\ry"] {
+        let put = Act::Put { key: "k".into(), value: value.into() };
+        assert_eq!(acts(&format!("put k '{value}'\n")), [put], "these are not the script's line ends");
+    }
+}
+
+#[test]
+fn keywords_have_any_case_and_keys_keep_theirs() {
+    assert_eq!(
+        acts("IF Absent A AND EXISTS b THEN PUT A End; RANGE a ELSE Incr N END"),
+        acts("if absent A and exists b then put A End; range a else incr N end")
+    );
+    let range = Act::Range { start: Some("AND".into()), end: Some("END".into()) };
+    let Act::If { then, .. } = &acts("if exists a then range AND END end")[0] else { panic!() };
+    assert_eq!((&then[0].act, &acts("RANGE AND END")[0]), (&range, &range));
+}
+
+#[test]
+fn an_apostrophe_does_not_swallow_the_next_line() {
+    let error = parse(b"put /n1 O'Brien\nput /n2 O'Neil\n").unwrap_err();
+    assert!(error.to_string().starts_with("line 1, column 10: this quote opens inside a word"), "{error}");
+    assert!(!error.unfinished);
+    // As programs quote for a shell.
+    for text in ["put k 'it'\\''s\nok'", "put k 'it'\"'\"'s\nok'"] {
+        assert_eq!(acts(text), [Act::Put { key: "k".into(), value: "it's\nok".into() }]);
+    }
+}
+
+#[test]
+fn likely_quoting_mistakes_are_warnings() {
+    let warned = |word: &str| {
+        let script = read(format!("put k {word}\n").as_bytes(), &Environment::default()).unwrap();
+        script.warnings.first().map(|warning| warning.word.clone())
+    };
+    for (word, stored) in [
+        (r#"{"a":1}"#, "{a:1}"),
+        (r#""{"a":1}""#, "{a:1}"),
+        ("O'Brien; put j O'Neil", "OBrien; put j ONeil"),
+        ("'it''s'", "its"),
+        (r#""C:\temp\new""#, "C:\temp\new"),
+        (r"C:\temp", "C:temp"),
+        ("\\ ", " "),
+        ("“x”", "“x”"),
+        ("$HOME", "$HOME"),
+    ] {
+        assert_eq!(warned(word), Some(stored.into()), "{word}");
+    }
+    for word in
+        [r#"'{"a":1}'"#, r#""a\nb""#, r#""C:\\temp""#, r"'C:\temp'", "/u/'a b'/c", "$5", r"a\ b", "it’s"]
+    {
+        assert_eq!(warned(word), None, "{word}");
+    }
+}
+
+#[test]
+fn bytes_that_the_author_cannot_see_are_refused() {
+    let read = |text: &[u8]| read(text, &Environment::default()).map_err(|error| error.to_string());
+    assert!(read("incr /n\u{a0}5".as_bytes()).unwrap_err().contains("a no-break space (U+00A0)"));
+    assert!(read(b"\nput k Zo\xeb").unwrap_err().starts_with("line 2, column 7: this word is not UTF-8"));
+    assert!(read("\u{feff}\u{a0} put k '1\u{a0}km'".as_bytes()).is_ok() && read(b"# Zo\xeb").is_ok());
+    assert!(parse(b"put k Zo\xeb").is_ok());
+}
+
+#[test]
+fn only_lock_variables_are_expanded() {
+    let variables = BTreeMap::from([(VARIABLES[0], Bytes::from("a b;'"))]);
+    let environment = Environment { variables, lines_before: 6 };
+    let key = |word: &str| match read(format!("get {word}").as_bytes(), &environment) {
+        Ok(Script { steps, .. }) => match &steps[0].act {
+            Act::Get { key } => String::from_utf8_lossy(key).into_owned(),
+            other => panic!("{other:?}"),
+        },
+        Err(error) => error.to_string(),
+    };
+    for word in ["$NODENOMAD_LOCK_KEY", "\"$NODENOMAD_LOCK_KEY\"", "${NODENOMAD_LOCK_KEY}"] {
+        assert_eq!(key(word), "a b;'");
+    }
+    for word in ["'$NODENOMAD_LOCK_KEY'", "\\$NODENOMAD_LOCK_KEY", "\"\\$NODENOMAD_LOCK_KEY\""] {
+        assert_eq!(key(word), "$NODENOMAD_LOCK_KEY");
+    }
+    assert_eq!(key("$NODENOMAD_LOCK_KEYS/$HOME"), "$NODENOMAD_LOCK_KEYS/$HOME");
+    assert!(key("$NODENOMAD_LOCK_HOLDER").starts_with("line 7, column 5: $NODENOMAD_LOCK_HOLDER is not set"));
+}
+
 proptest! {
     #[test]
     fn any_bytes_can_be_quoted(value in prop::collection::vec(any::<u8>(), 0..40)) {
@@ -114,7 +206,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_is_typed_nothing_breaks(text in "[a-z #;'\"\\\\\n=]{0,60}|(if |then |else |end |and |absent |a |== ){0,12}") {
-        let _ = parse(text.as_bytes());
+    fn whatever_is_typed_nothing_breaks(text in "[a-z #;'\"\\\\\n\r=${}\u{a0}]{0,60}|(if |then |else |end |and |absent |a |== ){0,12}") {
+        let _ = (parse(text.as_bytes()), read(text.as_bytes(), &Environment::default()));
     }
 }

@@ -1,0 +1,68 @@
+//! Counts the keys that a committed transaction deleted, by reading the snapshot just before its commit.
+//!
+//! A `del` is a blind write. Reading its key inside the transaction would add conflicts and require the permission to
+//! read, so the count is taken afterwards, and is left out if that read fails.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use crate::spell;
+use crate::txn::steps::{Done, What};
+use nodenomad_client::{Client, Draft};
+use nodenomad_model::time::Timestamp;
+
+const CONCURRENT_READS: usize = 64;
+/// The longest delay of the report of a commit.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The keys that a transaction writes, and whether its last write to each is a deletion.
+#[derive(Default)]
+pub struct Deletions(BTreeMap<Bytes, bool>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Count {
+    /// Keys that existed before the transaction and not after it.
+    pub deleted: u64,
+    pub requested: u64,
+}
+
+impl Deletions {
+    pub fn record(&mut self, done: &[Done]) {
+        for done in done {
+            match &done.what {
+                What::Deleted { key } => _ = self.0.insert(key.clone(), true),
+                What::Put { key } | What::Counted { key, .. } => _ = self.0.insert(key.clone(), false),
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns `None` if the transaction has no deletion, or if the count is unknown.
+    pub async fn count(&self, client: &Client, committed_at: Timestamp) -> Option<Count> {
+        let keys: Vec<&Bytes> =
+            self.0.iter().filter(|(_, is_deleted)| **is_deleted).map(|(key, _)| key).collect();
+        let (first, others) = keys.split_first()?;
+        let (requested, before) = (keys.len() as u64, Timestamp(committed_at.0.checked_sub(1)?));
+        let snapshot = client.resume(Draft::at(before));
+        let sum = async {
+            // Alone, so that a user who is not allowed to read causes only one denial in the audit log.
+            let first = u64::from(snapshot.exists(first).await?);
+            let reads =
+                stream::iter(others).map(|key| snapshot.exists(key)).buffer_unordered(CONCURRENT_READS);
+            reads.try_fold(first, async |sum, existed| Ok(sum + u64::from(existed))).await
+        };
+        let deleted = tokio::time::timeout(COUNT_TIMEOUT, sum).await.ok()?.ok()?;
+        Some(Count { deleted, requested })
+    }
+}
+
+/// The end of the line that reports a commit.
+pub fn summary(count: Option<Count>) -> String {
+    count.map_or_else(String::new, |Count { deleted, requested }| {
+        let keys = if requested == 1 { "key" } else { "keys" };
+        format!("; deleted {} of {} {keys}", spell::count(deleted), spell::count(requested))
+    })
+}

@@ -19,6 +19,7 @@ use nodenomad_net::wire::MapReply;
 pub struct ClusterMap {
     pub version: u64,
     pub cluster_id: String,
+    created_at_ms: Option<u64>,
     members: BTreeMap<NodeId, Member>,
     by_start: BTreeMap<Key, Arc<Route>>,
     by_shard: BTreeMap<ShardId, Arc<Route>>,
@@ -56,6 +57,8 @@ pub struct RouteReplica {
 impl ClusterMap {
     /// The map in a reply; `Err` says what cannot be read.
     pub(super) fn from_wire(reply: MapReply) -> Result<ClusterMap, &'static str> {
+        // The map keeps the records of nodes that have left, including the first node.
+        let created_at_ms = reply.nodes.iter().map(|node| node.joined_at_ms).min();
         let members = reply.nodes.into_iter().filter(|node| node.state != NodeState::Left.name());
         let members = members.map(|node| {
             let (address, draining) = (Address(node.quic), node.state == NodeState::Draining.name());
@@ -65,6 +68,7 @@ impl ClusterMap {
         let mut map = ClusterMap {
             version: reply.version,
             cluster_id: reply.cluster_id,
+            created_at_ms,
             members: members.collect(),
             ..ClusterMap::default()
         };
@@ -82,6 +86,11 @@ impl ClusterMap {
         let mut map = self.clone();
         map.members.insert(node, member);
         map
+    }
+
+    /// When the cluster was created, in milliseconds since 1970. None of its timestamps is older.
+    pub fn created_at_ms(&self) -> Option<u64> {
+        self.created_at_ms
     }
 
     /// The shard that holds `key`, as far as this map knows.

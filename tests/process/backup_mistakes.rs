@@ -275,3 +275,17 @@ fn the_read_flag_works_in_either_position() {
     fails(c, "backup check --read", 2);
     fails(c, &format!("backup check {location} --read 101"), 2);
 }
+
+#[test]
+fn a_watch_does_not_resume_in_a_restored_cluster() {
+    let (lost, location, _) = &setup();
+    let position = done(lost, "kv put /b 2 -o json").json()["ts"].clone();
+    done(lost, "kv del /b");
+    done(lost, &format!("backup now {location}"));
+    let restored = &Cluster::single();
+    done(restored, &format!("restore {location}"));
+    // It would never report the deletion of /b.
+    let refused = fails(restored, &format!("kv watch --prefix / --limit 1 --from {position}"), 1);
+    assert!(refused.err.contains("restored from a backup"), "{refused:?}");
+    assert_eq!(done(restored, "kv watch --prefix / --limit 1 --from -2m").lines()[0]["key"], "/a");
+}

@@ -31,7 +31,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// On a pipe, or with -o jsonl: {"change": "put", "key", "value", "ts_text"}; `change` may also be `deleted` or
 /// `expired`. With "more": true the next line has the same timestamp: one write or transaction did both. To go on
 /// later, give the last `ts_text` without "more" to --from. That reaches back as far as history does, 5 minutes
-/// unless `retention_ms` says otherwise; exit code 1 if it is longer ago.
+/// unless `retention_ms` says otherwise; exit code 1 if it is longer ago, or older than the cluster.
 #[derive(Debug, clap::Args)]
 pub struct Watch {
     /// The key
@@ -72,6 +72,23 @@ impl Watch {
             return Err(Failure::usage(format!("{} is in the future", spell::moment(from.ms())))
                 .because("the watch would skip all changes until then")
                 .cure("omit --from to start now"));
+        }
+        if let Some(created_ms) = client.map().created_at_ms()
+            && from.is_some_and(|from| from.ms() < created_ms)
+        {
+            let reason = format!(
+                "the cluster was created at {}; if it was restored from a backup, earlier changes are missing",
+                spell::moment(created_ms)
+            );
+            match self.from {
+                // Unlike a timestamp, a relative time cannot be a position in the history of another cluster.
+                Some(When::Ago(_)) => ui.warn(&reason),
+                _ => {
+                    return Err(with_cure(
+                        Failure::new(Exit::No, "--from is older than the cluster").because(reason),
+                    ));
+                }
+            }
         }
         let mut watch = client.watch(range, from).await.or_fail(what).map_err(with_cure)?;
         let mut printer = Printer::new(&ui);

@@ -31,5 +31,6 @@ mod read_backup;
 mod redis;
 mod redis_types;
 mod revocation;
+mod saved_files;
 mod travel;
 mod upgrade;

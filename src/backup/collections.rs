@@ -17,6 +17,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::chance::Chance;
+use nodenomad_net::fault::{Knob, knob};
 
 /// Pages that are written at once, and their bytes.
 const PAGES_AT_ONCE: usize = 4_096;
@@ -107,7 +108,9 @@ impl Copy {
 
     /// Adds a page.
     pub async fn page(&mut self, number: u64, value: Bytes) -> Result<(), Error> {
-        if self.pages.len() >= PAGES_AT_ONCE || self.bytes + value.len() > BYTES_AT_ONCE {
+        if self.pages.len() >= knob(Knob::RestoreRows, PAGES_AT_ONCE)
+            || self.bytes + value.len() > BYTES_AT_ONCE
+        {
             self.send().await?;
         }
         self.bytes += value.len();

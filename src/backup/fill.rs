@@ -27,6 +27,7 @@ use nodenomad_client::{BatchOperation, Batcher, Client, Error, RangeQuery, Store
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::row::RowKind;
+use nodenomad_net::fault::{Knob, knob};
 
 /// Parts that are written at once.
 const SIDE_BY_SIDE: usize = 4;
@@ -214,7 +215,9 @@ impl Fill {
         while !left.is_empty() {
             let (mut some, mut bytes) = (Vec::new(), 0);
             while let Some(row) = left.pop_front_if(|row| {
-                some.is_empty() || some.len() < ROWS_AT_ONCE && bytes + row.bytes() <= BYTES_AT_ONCE
+                some.is_empty()
+                    || some.len() < knob(Knob::RestoreRows, ROWS_AT_ONCE)
+                        && bytes + row.bytes() <= BYTES_AT_ONCE
             }) {
                 bytes += row.bytes();
                 some.push(row);

@@ -14,6 +14,7 @@ use super::repository::Repository;
 use super::tile::{TileError, TileReader};
 use nodenomad_client::StoredRow;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::fault::{Knob, knob};
 
 /// Rows that are unpacked at once, and their bytes.
 const ROWS_AT_ONCE: usize = 4_096;
@@ -44,7 +45,7 @@ impl Rows {
     /// The next rows; none at the end.
     pub fn some(&mut self) -> Result<Vec<StoredRow>, Damage> {
         let (mut some, mut bytes) = (Vec::new(), 0);
-        while some.len() < ROWS_AT_ONCE && bytes < BYTES_AT_ONCE {
+        while some.len() < knob(Knob::RestoreRows, ROWS_AT_ONCE) && bytes < BYTES_AT_ONCE {
             let Some(row) = self.next().transpose()? else { break };
             bytes += row.bytes();
             some.push(row);

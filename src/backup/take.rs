@@ -46,6 +46,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::RELIABLE_SCANS_SINCE;
 use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Knob, knob};
 
 /// Pieces that are read at once. Each may have a tile in memory.
 pub const SIDE_BY_SIDE: usize = 4;
@@ -301,7 +302,9 @@ impl Running {
         let mut pages = snapshot.stored(range.clone(), Timestamp::ZERO);
         let mut next = pages.try_next().await?;
         while let Some(rows) = next {
-            if let Some(first) = rows.first().filter(|_| filling.bytes >= TILE_BYTES) {
+            if let Some(first) =
+                rows.first().filter(|_| filling.bytes >= knob(Knob::ChunkBytes, TILE_BYTES as usize) as u64)
+            {
                 let full = std::mem::replace(&mut filling, self.tile());
                 let done = KeyRange::new(start, Some(first.key.clone()));
                 start = first.key.clone();

@@ -26,6 +26,7 @@ use nodenomad_client::StoredRow;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Knob, knob};
 
 const MAGIC: &[u8; 8] = b"NMTILE1\n";
 /// Rows gather until a block has so many bytes; one larger row is a block.
@@ -100,7 +101,7 @@ impl TileWriter {
         self.last.clear();
         self.last.extend_from_slice(key);
         self.rows += 1;
-        if self.block.len() >= BLOCK_BYTES {
+        if self.block.len() >= knob(Knob::BlockBytes, BLOCK_BYTES) {
             self.end_block();
         }
     }

@@ -23,6 +23,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::chance::Chance;
+use nodenomad_net::fault::{Knob, knob};
 
 /// Keys that change at one moment.
 pub const CHANGES_MAX: usize = 10_000;
@@ -150,7 +151,9 @@ async fn part(then: &Snapshot, now: &Snapshot, range: &KeyRange) -> Result<Part,
     let (mut before, mut after) = (rows(then), rows(now));
     let mut part = Part::default();
     while let Some(Pair { key, then, now: found }) = next_pair(&mut before, &mut after).await? {
-        if part.changes.len() + part.collections.len() >= CHANGES_MAX || part.bytes >= CHANGES_MAX_BYTES {
+        if part.changes.len() + part.collections.len() >= knob(Knob::HistoryRestoreKeys, CHANGES_MAX)
+            || part.bytes >= CHANGES_MAX_BYTES
+        {
             part.next = Some(key);
             break;
         }

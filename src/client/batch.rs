@@ -22,6 +22,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Database, Key};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Operation, operation};
+use nodenomad_net::fault::{Knob, knob};
 
 /// Operations in one write.
 pub const WRITE_OPERATIONS_MAX: usize = 256;
@@ -137,7 +138,9 @@ impl Batcher {
             self.gathered_bytes -= weight(&overtaken);
             self.summary.overtaken += 1;
         }
-        if self.gathered.len() >= GATHERED_MAX || self.gathered_bytes >= GATHERED_MAX_BYTES {
+        if self.gathered.len() >= knob(Knob::BatchBuffer, GATHERED_MAX)
+            || self.gathered_bytes >= GATHERED_MAX_BYTES
+        {
             self.send().await;
         }
         self.failed.clone().map_or(Ok(()), Err)
@@ -168,7 +171,7 @@ impl Batcher {
         self.gathered_bytes = 0;
         self.ready.extend(cut(&self.client, std::mem::take(&mut self.gathered)));
         while let Some(part) = self.ready.front() {
-            if self.flying.len() >= WRITES_IN_FLIGHT_MAX || self.overlaps(part) {
+            if self.flying.len() >= knob(Knob::BatchWindow, WRITES_IN_FLIGHT_MAX) || self.overlaps(part) {
                 self.land().await;
                 continue;
             }
@@ -266,7 +269,7 @@ fn cut(client: &Client, gathered: BTreeMap<Key, Operation>) -> Vec<Vec<(Key, Ope
         match (&mut current, parts.last_mut()) {
             (Some((same, total)), Some(part))
                 if *same == shard
-                    && part.len() < WRITE_OPERATIONS_MAX
+                    && part.len() < knob(Knob::BatchOperations, WRITE_OPERATIONS_MAX)
                     && *total + bytes <= WRITE_MAX_BYTES =>
             {
                 *total += bytes;

@@ -21,6 +21,7 @@ use nodenomad_model::key::{Database, Key, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Operation, condition, operation};
+use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{self as net, reply, request};
 
 /// Keys that are asked for at once.
@@ -197,7 +198,10 @@ impl Client {
         let mut retry = Retry::new(Nature::Read, self.0.timeout);
         let options = Some(self.read_options(options));
         let make = |route: &super::map::Route| {
-            let more = others.iter().take(KEYS_MAX).take_while(|key| route.range.contains(key));
+            let more = others
+                .iter()
+                .take(knob(Knob::RequestKeys, KEYS_MAX))
+                .take_while(|key| route.range.contains(key));
             let (shard, key, more) = (route.shard.0, first.to_bytes(), more.map(Key::to_bytes).collect());
             request::Body::Get(net::Get { shard, key, options, more, collections })
         };

@@ -1,4 +1,4 @@
-//! Fault points and planted bugs: what only a simulation asks for, inside the code that it runs.
+//! Fault points, planted bugs and knobs: what only a simulation asks for, inside the code that it runs.
 //!
 //! A *fault point* is a place where the program may rightly do the less usual thing: write a batch of one,
 //! flush early, forget its log, lose an answer. In a simulation [`fault`] says so now and then, so that what
@@ -9,9 +9,13 @@
 //! that a run is to be caught with, if it is to have one: this is how it is known that the simulation would
 //! notice. Where a bug has a line in the code, the code beside it is what must hold.
 //!
-//! Both exist only in builds with debug assertions ([`ENABLED`]). In the `release` and `dist` profiles they are the
-//! constant `false`, and the optimizer removes the code behind them. A Cargo feature could not guarantee this, because
-//! Cargo unifies features across a workspace. With debug assertions they are false on every thread that has not called
+//! A *knob* is an internal bound that must not change any result: the size of a page, batch, window or cache. [`knob`]
+//! returns a much smaller bound in a run that asks for it, so that a few dozen keys cross every such bound. The idea
+//! is FoundationDB's. Limits that users can observe, such as the size of a value, are not knobs.
+//!
+//! All three exist only in builds with debug assertions ([`ENABLED`]). In the `release` and `dist` profiles they are
+//! constants, and the optimizer removes the code behind them. A Cargo feature could not guarantee this, because
+//! Cargo unifies features across a workspace. With debug assertions they are inactive on every thread that has not called
 //! [`arm`], and only tests call it.
 
 /// An enum that knows all its variants, so that none can be left out where each is meant.
@@ -152,6 +156,114 @@ listed! {
         LeadsAheadOfTime,
         /// History that outgrows its budget is forgotten sooner than a commit may take.
         HistoryCutShort,
+        /// A forward scan continues at the file's next key, and skips the memtable keys before it.
+        ScanSkipsMemtable,
+        /// A shard leader takes a snapshot at the last timestamp that it has seen, however old that is.
+        FrozenSnapshotClock,
+    }
+}
+
+listed! {
+    /// An internal bound that a simulation can shrink.
+    #[non_exhaustive]
+    pub enum Knob {
+        /// Store: keys that one page of a scan visits.
+        ScanKeys,
+        /// Store: bytes of dead rows that one page of a scan visits.
+        ScanBytes,
+        /// Store: memtable keys that even a short page gathers.
+        ScanMemtableKeys,
+        /// Store: applied rows that become visible together.
+        VisibleRows,
+        /// Store: bytes in a page of changes or versions.
+        ChangePageBytes,
+        /// Store: bytes of recent changes that are cached for watches.
+        ChangeCacheBytes,
+        /// Store: expiry times that are cached for watches.
+        ExpiryCacheKeys,
+        /// Store: bytes of expiry times that one scan collects.
+        ExpiryPageBytes,
+        /// Store: rows that one sweep visits.
+        SweepRows,
+        /// Store: rows that one sweep removes after a split.
+        TrimRows,
+        /// Store: frozen memtables.
+        FrozenMemtables,
+        /// Store: rows that a split or merge copies at once.
+        CopyRows,
+        /// Store: bytes in one record of the rows that a split's child inherits.
+        InheritedBytes,
+        /// Store: keys that one checksum request visits.
+        ChecksumKeys,
+        /// Replication: entries in one append.
+        AppendEntries,
+        /// Replication: bytes of one read from the log.
+        LogReadBytes,
+        /// Replication: entries that are applied together.
+        ApplyEntries,
+        /// Replication: bytes that are applied together.
+        ApplyBytes,
+        /// Replication: bytes in one chunk of a snapshot.
+        SnapshotChunkBytes,
+        /// Replication: writes in one log entry.
+        ProposalWrites,
+        /// Replication: cached statuses of undecided transactions.
+        UndecidedCache,
+        /// Node: rows in one reply.
+        ReplyRows,
+        /// Node: bytes in one reply to a read.
+        ReplyBytes,
+        /// Node: bytes in one reply to a watch.
+        WatchReplyBytes,
+        /// Node: keys of one request that are read in parallel.
+        ParallelReads,
+        /// Node: rows in a page of cluster metadata.
+        MetadataRows,
+        /// Node: bytes of a transaction in one log entry.
+        TransactionPartBytes,
+        /// Node: shard leaders that are asked for a snapshot before all members are asked instead.
+        SnapshotLeaders,
+        /// Node: old transactions that one sweep resolves.
+        LockSweep,
+        /// Client: keys in one read request.
+        RequestKeys,
+        /// Client: operations in one write of a batch.
+        BatchOperations,
+        /// Client: writes of a batch in flight.
+        BatchWindow,
+        /// Client: operations that a batch buffers.
+        BatchBuffer,
+        /// Backup: bytes in one chunk.
+        ChunkBytes,
+        /// Backup: bytes in one compressed block of a chunk.
+        BlockBytes,
+        /// Backup: rows that a restore decodes or writes at once.
+        RestoreRows,
+        /// Backup: keys that a history restore changes in one transaction.
+        HistoryRestoreKeys,
+    }
+}
+
+impl Knob {
+    /// The exponents of the powers of two between which a shrunk bound lies.
+    fn exponents(self) -> (u64, u64) {
+        match self {
+            // Even an empty shard's file has many kilobytes.
+            Knob::SnapshotChunkBytes => (12, 16),
+            Knob::ScanBytes
+            | Knob::ChangePageBytes
+            | Knob::ChangeCacheBytes
+            | Knob::ExpiryPageBytes
+            | Knob::InheritedBytes
+            | Knob::LogReadBytes
+            | Knob::ApplyBytes
+            | Knob::ReplyBytes
+            | Knob::WatchReplyBytes
+            | Knob::TransactionPartBytes
+            | Knob::ChunkBytes
+            | Knob::BlockBytes => (4, 11),
+            _ => (0, 4),
+        }
     }
 }
 
@@ -173,6 +285,12 @@ pub fn planted(bug: Bug) -> bool {
     ENABLED && armed::planted(bug)
 }
 
+/// Returns `usual`, or a smaller positive bound if this run shrinks the knob. The result is constant during a run.
+#[inline(always)]
+pub fn knob(knob: Knob, usual: usize) -> usize {
+    if ENABLED { armed::knob(knob).map_or(usual, |shrunk| shrunk.min(usual)) } else { usual }
+}
+
 /// Returns `now`. If `bug` is planted, returns the first value that was passed for `of` instead.
 #[inline(always)]
 pub fn first_told(bug: Bug, of: (u64, u64), now: bool) -> bool {
@@ -183,7 +301,7 @@ mod armed {
     use std::cell::RefCell;
     use std::collections::BTreeMap;
 
-    use super::{Bug, ENABLED, Point};
+    use super::{Bug, ENABLED, Knob, Point};
     use crate::chance::Chance;
 
     /// Whether a run has a point at all is drawn, and how often it fires then, in thousandths, up to this.
@@ -196,6 +314,8 @@ mod armed {
         odds: BTreeMap<Point, u64>,
         fired: BTreeMap<Point, u64>,
         bug: Option<Bug>,
+        /// The shrunk bounds.
+        knobs: BTreeMap<Knob, usize>,
         /// By what it is of.
         told: BTreeMap<(u64, u64), bool>,
     }
@@ -213,7 +333,33 @@ mod armed {
             };
             let odds = Point::ALL.iter().copied().map(odds).collect();
             let fired = Point::ALL.iter().map(|point| (*point, 0)).collect();
-            Armed { chance, odds, fired, bug: None, told: BTreeMap::new() }
+            Armed { chance, odds, fired, bug: None, knobs: BTreeMap::new(), told: BTreeMap::new() }
+        }
+
+        /// Shrinks one knob to `bound`, which must be positive.
+        pub fn with_knob(mut self, knob: Knob, bound: usize) -> Armed {
+            self.knobs.insert(knob, bound);
+            self
+        }
+
+        /// Turns all fault points off.
+        pub fn without_points(mut self) -> Armed {
+            self.odds.clear();
+            self
+        }
+
+        /// Shrinks about three of four knobs. The others keep their size, because a small bound can hide a larger one.
+        ///
+        /// The generator is separate from that of the fault points, so these fire as they do without knobs.
+        pub fn with_knobs(mut self, rng: &Chance) -> Armed {
+            for &knob in Knob::ALL {
+                if rng.between(0, 4) > 0 {
+                    let (low, high) = knob.exponents();
+                    let power = 1 << rng.between(low, high);
+                    self.knobs.insert(knob, rng.between(power, 2 * power) as usize);
+                }
+            }
+            self
         }
 
         /// With these points, in thousandths.
@@ -261,6 +407,10 @@ mod armed {
         ARMED.with_borrow(|armed| armed.as_ref().is_some_and(|armed| armed.bug == Some(bug)))
     }
 
+    pub(super) fn knob(knob: Knob) -> Option<usize> {
+        ARMED.with_borrow(|armed| armed.as_ref()?.knobs.get(&knob).copied())
+    }
+
     pub(super) fn first_told(bug: Bug, of: (u64, u64), now: bool) -> bool {
         ARMED.with_borrow_mut(|armed| {
             let armed = armed.as_mut().filter(|armed| armed.bug == Some(bug));
@@ -282,6 +432,27 @@ mod tests {
         std::thread::spawn(|| assert!(!fault(Point::SmallBatch) && !planted(Bug::TornTail))).join().unwrap();
         assert_eq!(disarm()[&Point::SmallBatch], 1);
         assert!(!fault(Point::SmallBatch) && !planted(Bug::TornTail));
+    }
+
+    #[test]
+    fn knobs_shrink_only_on_request_and_leave_fault_points_alone() {
+        const USUAL: usize = 1 << 20;
+        let run = |armed| {
+            arm(armed);
+            let bounds: Vec<_> = Knob::ALL.iter().map(|one| knob(*one, USUAL)).collect();
+            assert!(Knob::ALL.iter().all(|one| knob(*one, 1) == 1), "a knob never raises a bound");
+            let fired: Vec<_> = (0..200).map(|_| fault(Point::EarlyFlush)).collect();
+            disarm();
+            (bounds, fired)
+        };
+        for seed in 0..20 {
+            let armed = || Armed::draw(Chance::from_seed(seed));
+            let (usual, shrunk) = (run(armed()), run(armed().with_knobs(&Chance::from_seed(seed))));
+            assert!(usual.0.iter().all(|bound| *bound == USUAL));
+            assert!(shrunk.0.iter().any(|bound| *bound < USUAL) && !shrunk.0.contains(&0));
+            assert_eq!(usual.1, shrunk.1);
+        }
+        assert_eq!(knob(Knob::ScanKeys, USUAL), USUAL);
     }
 
     #[test]

@@ -87,6 +87,9 @@ struct Options {
     /// Clients of the Redis door are at work as well
     #[arg(long, conflicts_with_all = ["plant", "rounds"])]
     redis: bool,
+    /// Shrinks internal bounds at random: pages, batches, windows and caches
+    #[arg(long, conflicts_with = "plant")]
+    knobs: bool,
     /// After a failure, looks for the fewest faults with which it still fails
     #[arg(long)]
     shrink: bool,
@@ -132,6 +135,9 @@ fn again(story: &Story, options: &Options) -> String {
     }
     if options.redis {
         command += " --redis";
+    }
+    if options.knobs {
+        command += " --knobs";
     }
     command += match options.mode {
         Mode::Safety => "",

@@ -77,8 +77,11 @@ pub struct Plan {
     pub tale: Option<Tale>,
 }
 
-/// All of them.
-pub static PLANS: [Plan; Bug::ALL.len()] = [
+/// These bugs need no faults. The reference model in `tests/cluster/model.rs` plants and detects them.
+const DETECTED_BY_MODEL: [Bug; 2] = [Bug::ScanSkipsMemtable, Bug::FrozenSnapshotClock];
+
+/// All the others.
+pub static PLANS: [Plan; Bug::ALL.len() - DETECTED_BY_MODEL.len()] = [
     Plan {
         bug: Some(Bug::AckBeforeFsync),
         name: "ack-before-fsync",
@@ -447,7 +450,7 @@ fn is_sound(plan: &Plan, options: &Options, from: u64) -> bool {
 /// Plants each bug with a seed that is known to show it. Returns false if one is not detected.
 pub fn quick(options: &Options) -> bool {
     let begin = Instant::now();
-    for bug in Bug::ALL {
+    for bug in Bug::ALL.iter().filter(|bug| !DETECTED_BY_MODEL.contains(bug)) {
         assert!(PLANS.iter().any(|plan| plan.bug == Some(*bug)), "{bug:?} has a plan");
     }
     for plan in &PLANS {

@@ -17,6 +17,8 @@ use nodenomad_simulation::trace::first_difference;
 /// Drawn beside the seed: what happens, and what happens in later rounds.
 const FAULTS: u64 = 0x5EED_0F57_0212;
 const ROUND: u64 = 0x9E37_79B9_7F4A_7C15;
+/// Separates the random numbers of the knobs from all others.
+const KNOBS: u64 = 0x4B4E_4F42;
 /// What the first round may take, and each further one, in simulated time.
 const FIRST_ROUND_LIMIT: Duration = Duration::from_secs(1800);
 const ROUND_LIMIT: Duration = Duration::from_secs(300);
@@ -47,6 +49,8 @@ pub struct Story {
     pub has_transactions: bool,
     /// Clients of the Redis door are there, too.
     pub has_redis: bool,
+    /// Internal bounds are shrunk.
+    pub has_knobs: bool,
     /// All lines of the trace, not only their hash.
     pub keeps_trace: bool,
 }
@@ -71,6 +75,7 @@ impl Story {
             plan,
             has_transactions,
             has_redis,
+            has_knobs: options.knobs,
             keeps_trace: options.twice,
         }
     }
@@ -100,7 +105,10 @@ impl Story {
     }
 
     fn live_once(&self) -> Result<Told, String> {
-        let trouble = Armed::draw(Chance::from_seed(self.seed ^ 0x7201_0B1E));
+        let mut trouble = Armed::draw(Chance::from_seed(self.seed ^ 0x7201_0B1E));
+        if self.has_knobs {
+            trouble = trouble.with_knobs(&Chance::from_seed(self.seed ^ KNOBS));
+        }
         arm(match self.plan {
             Some(plan) => plan.arm(trouble),
             None => trouble,

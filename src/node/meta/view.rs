@@ -24,6 +24,7 @@ use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Knob, knob};
 
 /// How soon to look whether there is a replica again.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -127,7 +128,7 @@ fn read(replica: &Replica) -> Result<(Cluster, Timestamp), StoreError> {
     let highest = replica.store.state(|state| state.highest_stamp);
     let mut cluster = Cluster::default();
     let mut range = KeyRange::system();
-    let bounds = PageBounds::newest(PAGE_ROWS, PAGE_BYTES);
+    let bounds = PageBounds::newest(knob(Knob::MetadataRows, PAGE_ROWS), PAGE_BYTES);
     loop {
         let page = replica.store.range(&range, &bounds)?;
         cluster.take_in(&page.rows);

@@ -12,6 +12,7 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::Span;
+use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{
     self, ChangesReply, ChangesRequest, Failure, FailureCode, VersionsReply, VersionsRequest, reply,
 };
@@ -78,7 +79,7 @@ fn reply_of(ChangePage { mut changes, settled }: ChangePage) -> ChangesReply {
     let mut bytes = 0;
     let beyond = changes.iter().position(|change| {
         bytes += change.bytes();
-        bytes > REPLY_MAX_BYTES
+        bytes > knob(Knob::WatchReplyBytes, REPLY_MAX_BYTES)
     });
     let fitting = beyond.map_or(changes.len(), |beyond| beyond.max(1));
     let (settled, rest) = match changes.get(fitting) {

@@ -10,7 +10,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 
 use super::Requests;
@@ -33,15 +33,20 @@ impl Requests {
         let (shard, options, collections) = (get.shard, get.options, get.collections);
         let get_one = |key: &Bytes| self.get_one(shard, key.clone(), options, collections);
         let first = get_one(&get.key).await?;
-        let (mut more, mut left) = (Vec::new(), &get.more[..get.more.len().min(PAGE_MAX_ROWS)]);
+        let (max_rows, max_bytes) =
+            (knob(Knob::ReplyRows, PAGE_MAX_ROWS), knob(Knob::ReplyBytes, PAGE_MAX_BYTES));
+        let (mut more, mut left) = (Vec::new(), &get.more[..get.more.len().min(max_rows)]);
         let (mut bytes, mut largest) = (value_bytes(&first), value_bytes(&first));
-        while !left.is_empty() && bytes < PAGE_MAX_BYTES {
+        while !left.is_empty() && bytes < max_bytes {
             // What is read beyond the page is read again for the next one.
-            let at_once = (PAGE_MAX_BYTES - bytes).div_ceil(largest.max(1)).min(READ_AT_ONCE).min(left.len());
+            let at_once = (max_bytes - bytes)
+                .div_ceil(largest.max(1))
+                .min(knob(Knob::ParallelReads, READ_AT_ONCE))
+                .min(left.len());
             // Rows are taken one by one, because small values can be followed by very large ones.
             let reads: Vec<_> = left[..at_once].iter().map(get_one).collect();
             let mut rows = stream::iter(reads).buffered(at_once);
-            while bytes < PAGE_MAX_BYTES {
+            while bytes < max_bytes {
                 let Some(row) = rows.try_next().await? else { break };
                 (bytes, largest) = (bytes + value_bytes(&row), largest.max(value_bytes(&row)));
                 more.push(wire::GetReply { row, more: Vec::new() });
@@ -91,14 +96,16 @@ impl Requests {
             // Whoever knows of these databases says where they end.
             return Ok(reply::Body::Range(wire::RangeReply::default()));
         }
+        let max_rows = knob(Knob::ReplyRows, PAGE_MAX_ROWS);
+        let max_bytes = if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES };
         let page = PageRequest {
             range: range.within_keyspace(),
             limit: match asked.limit as usize {
                 _ if fault(Point::SmallPage) => SMALL_PAGE_ROWS,
-                0 => PAGE_MAX_ROWS,
-                limit => limit.min(PAGE_MAX_ROWS),
+                0 => max_rows,
+                limit => limit.min(max_rows),
             },
-            max_bytes: if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES },
+            max_bytes: knob(Knob::ReplyBytes, max_bytes),
             reverse: asked.reverse,
         };
         let replica = self.shard(asked.shard)?;

@@ -18,7 +18,7 @@ use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
 
 use super::deletions::Deletion;
 use super::engine::EngineError;
@@ -102,7 +102,7 @@ impl Store {
                     return Err(StoreError::Apply(error));
                 }
             }
-            if overlay.written.len() >= VISIBLE_ROWS_MAX {
+            if overlay.written.len() >= knob(Knob::VisibleRows, VISIBLE_ROWS_MAX) {
                 overlay.show(&applier);
             }
         }

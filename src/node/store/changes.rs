@@ -13,6 +13,7 @@ use nodenomad_model::feed::{
 };
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Knob, knob};
 
 use super::engine::{EngineError, Picture};
 use super::error::StoreError;
@@ -88,7 +89,7 @@ impl Store {
     /// As of [`Store::changes`].
     pub async fn versions_between(&self, query: VersionQuery) -> Result<VersionPage, StoreError> {
         self.shared.check_usable()?;
-        let mut first = FirstVersions::new(query.clone(), SCANNED_BYTES);
+        let mut first = FirstVersions::new(query.clone(), knob(Knob::ChangePageBytes, SCANNED_BYTES));
         let Some(file) = self.versions_in_memory(&query, &mut first)? else { return Ok(first.page()) };
         let page = self.shared.exec.blocking(move || {
             first.walk(file.scan(&query.range, false)?)?;
@@ -166,7 +167,7 @@ impl Store {
             if kept.ends.known <= *upto && kept.ends.known < Timestamp::MAX {
                 return Answer::EndsUnknown;
             }
-            let mut earliest = Earliest::new(*upto, PAGE_BYTES);
+            let mut earliest = Earliest::new(*upto, knob(Knob::ChangePageBytes, PAGE_BYTES));
             kept.written(range, *after, *from).for_each(|change| earliest.add(change));
             Answer::Told(earliest, kept.ends.between(range, (*after, *upto)))
         })
@@ -204,14 +205,14 @@ impl Store {
 impl Frame {
     /// The changes that a query asks for.
     fn changes(&self, query: &ChangeQuery) -> Result<ChangePage, EngineError> {
-        let mut earliest = Earliest::new(query.upto, SCANNED_BYTES);
+        let mut earliest = Earliest::new(query.upto, knob(Knob::ChangePageBytes, SCANNED_BYTES));
         self.each_change(&query.range, (query.after, query.upto), |change| earliest.add(change))?;
         Ok(earliest.page())
     }
 
     /// When times to live end after some time; the earliest of them.
     fn ends(&self, after: Timestamp) -> Result<ChangePage, EngineError> {
-        let mut earliest = Earliest::new(Timestamp::MAX, ENDS_BYTES);
+        let mut earliest = Earliest::new(Timestamp::MAX, knob(Knob::ExpiryPageBytes, ENDS_BYTES));
         let all = KeyRange::new(Key::FIRST, None);
         self.each_change(&all, (after, Timestamp::MAX), |change| {
             if change.kind == ChangeKind::Expired {

@@ -21,6 +21,7 @@ use nodenomad_model::feed::{Change, version_bytes};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Knob, knob};
 
 /// Bytes of changes that one shard keeps.
 pub const KEPT_MAX_BYTES: usize = 8 << 20;
@@ -177,8 +178,11 @@ impl Feed {
             }
         }
         let others = self.budget.held_bytes.load(Ordering::Relaxed).saturating_sub(before);
-        let most =
-            if others + kept.bytes > self.budget.limit_bytes { KEPT_LITTLE_BYTES } else { KEPT_MAX_BYTES };
+        let most = if others + kept.bytes > self.budget.limit_bytes {
+            KEPT_LITTLE_BYTES
+        } else {
+            knob(Knob::ChangeCacheBytes, KEPT_MAX_BYTES)
+        };
         kept.trim(most);
         self.budget.held_bytes.fetch_add(kept.bytes, Ordering::Relaxed);
         self.budget.held_bytes.fetch_sub(before, Ordering::Relaxed);
@@ -246,7 +250,7 @@ impl Kept {
     fn trim_ends(&mut self, heard: Timestamp) {
         let Ends { by_end, noted, known } = &mut self.ends;
         while let Some(&(first, _)) = by_end.first() {
-            let is_too_many = by_end.len() > ENDS_MAX;
+            let is_too_many = by_end.len() > knob(Knob::ExpiryCacheKeys, ENDS_MAX);
             if first <= self.since || is_too_many && first <= heard {
                 by_end.pop_first();
                 self.since = self.since.max(first);

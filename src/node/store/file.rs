@@ -28,7 +28,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire;
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
 
 use super::backend::{Backend, Ended, Rot};
 use super::cache::CacheShare;
@@ -214,7 +214,7 @@ impl ShardFile {
         let mut head = self.picture.head().clone();
         let transaction = begin(&self.database)?;
         drop_runs(&transaction, &mut head)?;
-        let mut left = TRIM_ROWS_MAX;
+        let mut left = knob(Knob::TrimRows, TRIM_ROWS_MAX);
         {
             let mut latest = transaction.open_table(LATEST)?;
             let mut pieces = Pieces::open(&transaction, head.next_piece)?;
@@ -245,7 +245,7 @@ impl ShardFile {
         let mut void = Vec::new();
         for (n, row) in self.picture.outlines(&KeyRange::new(start, None))?.enumerate() {
             let (key, outline) = row?;
-            if n == SWEEP_ROWS_MAX {
+            if n == knob(Knob::SweepRows, SWEEP_ROWS_MAX) {
                 return Ok((void, Some(key)));
             }
             if outline.is_void(watermark) {
@@ -378,7 +378,7 @@ impl Engine for ShardFile {
 fn one_record(rows: &[wire::Row]) -> usize {
     let mut bytes = 0;
     let fits = |row: &&wire::Row| {
-        let fits = bytes < INHERITED_BYTES;
+        let fits = bytes < knob(Knob::InheritedBytes, INHERITED_BYTES);
         bytes += row.encoded_len();
         fits
     };

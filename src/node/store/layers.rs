@@ -11,6 +11,7 @@ use std::sync::Arc;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Knob, knob};
 
 use super::memtable::Memtable;
 
@@ -92,7 +93,7 @@ impl Layers {
     /// All there is at this moment, the newest first. Takes as long as copying the tree of what was written
     /// where nothing has been flushed for many such pictures.
     pub fn picture(&mut self) -> Vec<Arc<Memtable>> {
-        if self.aside.len() < ASIDE_MAX {
+        if self.aside.len() < knob(Knob::FrozenMemtables, ASIDE_MAX) {
             return self.freeze();
         }
         let active = Arc::new(self.active.clone());

@@ -23,6 +23,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire;
+use nodenomad_net::fault::{Knob, knob};
 
 use super::backend::Rot;
 use super::engine::{Engine, EngineError, Frozen, Picture};
@@ -428,8 +429,8 @@ impl Shared {
 impl Haste {
     fn piece_rows(self) -> usize {
         match self {
-            Haste::Patient => PIECE_ROWS,
-            Haste::Urgent => URGENT_PIECE_ROWS,
+            Haste::Patient => knob(Knob::CopyRows, PIECE_ROWS),
+            Haste::Urgent => knob(Knob::CopyRows, URGENT_PIECE_ROWS),
         }
     }
 }

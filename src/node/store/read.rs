@@ -12,6 +12,7 @@ use std::sync::Arc;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
 
 use super::engine::{Picture, Scan};
 use super::error::StoreError;
@@ -176,7 +177,10 @@ impl Store {
 
 /// Takes from the memtables what a page may need.
 fn gather(seen: &ReadView, range: &KeyRange, bounds: &PageBounds) -> Gathered {
-    let most = bounds.limit.clamp(MEMORY_KEYS_MIN, WALK_ROWS_MAX);
+    let most = bounds
+        .limit
+        .max(knob(Knob::ScanMemtableKeys, MEMORY_KEYS_MIN))
+        .min(knob(Knob::ScanKeys, WALK_ROWS_MAX));
     let tables = seen.memory.tables().map(|table| table.range(range));
     let (rows, beyond) = match bounds.reverse {
         false => gather_from(tables.map(Iterator::peekable).collect(), most, bounds),
@@ -229,11 +233,13 @@ impl Walk<'_> {
         let (mut walked, mut walked_bytes, mut page_bytes) = (0, 0, 0);
         let mut last: Option<Key> = None;
         let limit = self.bounds.limit.max(1);
+        let keys_max = knob(Knob::ScanKeys, WALK_ROWS_MAX);
+        let bytes_max = knob(Knob::ScanBytes, WALK_BYTES_MAX as usize) as u64;
         while let Some((key, version)) = self.step()? {
             let row_bytes = |version| Outline::of(version).row_bytes(key.as_bytes().len());
             let bytes = version.as_ref().map_or(0, row_bytes);
             let live = version.filter(|version| version.live_at(self.bounds.live_at).is_some());
-            let full = page.rows.len() == limit || walked == WALK_ROWS_MAX || walked_bytes > WALK_BYTES_MAX;
+            let full = page.rows.len() == limit || walked == keys_max || walked_bytes > bytes_max;
             let over =
                 live.is_some() && !page.rows.is_empty() && page_bytes + bytes > self.bounds.max_bytes as u64;
             if full || over || self.is_beyond(&key) {
@@ -292,7 +298,7 @@ impl Walk<'_> {
     /// A reverse scan continues below the last key that it visited, so it cannot skip those keys.
     fn resume_key(&self, key: Key) -> Key {
         match &self.beyond {
-            Some(beyond) if *beyond < key => beyond.clone(),
+            Some(beyond) if *beyond < key && !planted(Bug::ScanSkipsMemtable) => beyond.clone(),
             _ => key,
         }
     }

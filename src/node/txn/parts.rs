@@ -12,7 +12,7 @@ use nodenomad_model::key::{Key, KeyError, KeyRange};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::txn::{PART_OPERATIONS_MAX, range_of, span_of};
 use nodenomad_model::wire::{Operation, Reliance, Span, Transaction, reliance};
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
 
 /// Bytes of one part; a larger single operation still goes, alone.
 const PART_MAX_BYTES: usize = 4 << 20;
@@ -50,7 +50,7 @@ pub fn cut(map: &ShardMap, whole: &Transaction, home: &Key) -> Result<Option<Par
         let of_shard = parts.entry(shard).or_default();
         let is_full = |part: &Part| {
             part.places.len() + part.transaction.relies_on.len() >= PART_OPERATIONS_MAX
-                || part.bytes > 0 && part.bytes + bytes > PART_MAX_BYTES
+                || part.bytes > 0 && part.bytes + bytes > knob(Knob::TransactionPartBytes, PART_MAX_BYTES)
         };
         if of_shard.last().is_none_or(|(_, part)| is_full(part) && !planted(Bug::OnePartAShard)) {
             let transaction = Transaction { snapshot: whole.snapshot, ..Transaction::default() };

@@ -15,7 +15,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{LOCK_LIMIT_MS, Open, Touch, TxnId, range_of};
 use nodenomad_model::wire::{self, Outcome, Refusal, Step, outcome, step};
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::{Fate, OutcomeState};
 
 use super::Transactions;
@@ -240,9 +240,17 @@ impl Transactions {
 
     async fn look_after(&self, replica: &Arc<Replica>) {
         let (locks, open) = replica.store.whole_state(|state| {
-            let parts = state.txns.parts().filter(|(_, part)| self.is_old(part.since)).take(SWEEP_MAX);
+            let parts = state
+                .txns
+                .parts()
+                .filter(|(_, part)| self.is_old(part.since))
+                .take(knob(Knob::LockSweep, SWEEP_MAX));
             let locks = parts.map(|(id, part)| Holder { id, home: part.home.clone(), since: part.since });
-            let open = state.txns.open().filter(|(_, at, _)| self.is_old(*at)).take(SWEEP_MAX);
+            let open = state
+                .txns
+                .open()
+                .filter(|(_, at, _)| self.is_old(*at))
+                .take(knob(Knob::LockSweep, SWEEP_MAX));
             (locks.collect::<Vec<_>>(), open.map(|(id, at, open)| (id, at, open.clone())).collect::<Vec<_>>())
         });
         for holder in locks.into_iter().filter(|_| !planted(Bug::LocksLeftAlone)) {

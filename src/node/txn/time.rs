@@ -65,7 +65,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
 use nodenomad_model::txn::span_of;
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::{Known, KnownShard, StepReply, StepRequest, Voters, step_reply, step_request};
 
 use super::Transactions;
@@ -116,7 +116,8 @@ impl Transactions {
         let cluster = self.parts.view.now();
         let parts = by_shard(&cluster.map, over);
         let shards = parts.iter().flat_map(|part| cluster.map.shards_in(part));
-        if parts.is_empty() || shards.take(LEADERS_MAX + 1).count() > LEADERS_MAX {
+        if parts.is_empty() || shards.take(LEADERS_MAX + 1).count() > knob(Knob::SnapshotLeaders, LEADERS_MAX)
+        {
             return self.time_of_all().await;
         }
         let deadline = Instant::now() + LIMIT;

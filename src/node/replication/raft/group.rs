@@ -32,6 +32,7 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::state::ReplicaState;
 use nodenomad_model::wire;
 use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Knob, knob};
 use nodenomad_wal::NoHeadroom;
 
 use super::log::Log;
@@ -171,7 +172,7 @@ fn config(shard: ShardId, leads: bool, heartbeat_ms: u64) -> Config {
         heartbeat_interval: heartbeat_ms,
         election_timeout_min: ELECTION_MS.0,
         election_timeout_max: ELECTION_MS.1,
-        max_payload_entries: APPEND_MAX_ENTRIES,
+        max_payload_entries: knob(Knob::AppendEntries, APPEND_MAX_ENTRIES as usize) as u64,
         api_channel_size: Some(CORE_QUEUE),
         notification_channel_size: Some(CORE_QUEUE),
         // Of statistics that are not built in; by default each group allocates 150 KiB for them.

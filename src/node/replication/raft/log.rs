@@ -13,7 +13,7 @@ use futures_util::stream::{Stream, StreamExt, iter, unfold};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
-use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_wal::{Admitted, GroupLog, GroupState, LogPoint, NoHeadroom, Record, WalError};
 
 use super::counts::RaftCounts;
@@ -90,7 +90,8 @@ impl Unread {
         if self.range.is_empty() {
             return Ok(Vec::new());
         }
-        let records = self.log.read(self.range.clone(), READ_MAX_BYTES).map_err(to_io)?;
+        let records =
+            self.log.read(self.range.clone(), knob(Knob::LogReadBytes, READ_MAX_BYTES)).map_err(to_io)?;
         self.range.start = records.last().map_or(self.range.end, |last| last.point.index + 1);
         records.into_iter().map(|record| decode_entry(record.bytes)).collect()
     }

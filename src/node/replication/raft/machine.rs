@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_store::{Committed, Payload, Store, StoreError};
 
 use super::types::{
@@ -164,7 +164,7 @@ fn piece<T>(rest: &mut Peekable<impl Iterator<Item = T>>, bytes_of: impl Fn(&T) 
     let mut bytes = first.as_ref().map_or(0, &bytes_of);
     let mut fits = |next: &T| {
         bytes += bytes_of(next);
-        bytes <= APPLY_MAX_BYTES
+        bytes <= knob(Knob::ApplyBytes, APPLY_MAX_BYTES)
     };
     let others = std::iter::from_fn(|| rest.next_if(&mut fits));
     first.into_iter().chain(others).collect()
@@ -207,7 +207,7 @@ impl RaftStateMachine<Types> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(APPLY_MAX_ENTRIES);
+        let mut chunks = entries.ready_chunks(knob(Knob::ApplyEntries, APPLY_MAX_ENTRIES));
         while let Some(chunk) = chunks.next().await {
             self.wait().await;
             let entries: Vec<_> = chunk.into_iter().collect::<io::Result<_>>()?;

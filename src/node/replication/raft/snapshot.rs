@@ -45,6 +45,7 @@ use nodenomad_machine::disk::{Disk, DiskFile};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::version::SNAPSHOT_SPACE_QUERY_SINCE;
 use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::{FrameStream, open_stream};
@@ -187,7 +188,9 @@ async fn send_copy(
             tokio::time::sleep(HELD_LOOK_EVERY).await;
         }
         let file = file.clone();
-        let bytes = (copy.bytes - offset).min(sending.piece_bytes(CHUNK_BYTES) as u64) as usize;
+        let bytes = (copy.bytes - offset)
+            .min(sending.piece_bytes(knob(Knob::SnapshotChunkBytes, CHUNK_BYTES)) as u64)
+            as usize;
         pace.admit(bytes as u64).await;
         sending.admit(to.replica, bytes as u64, &bucket).await;
         let chunk = store.exec().blocking(move || read_chunk(&*file, offset, bytes)).await?;

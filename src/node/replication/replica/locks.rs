@@ -10,7 +10,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnId;
 use nodenomad_model::wire::{Outcome, Step};
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_net::wire::Consistency;
 
 use super::{ReadError, ReadRequest, Rejected, Replica};
@@ -109,7 +109,7 @@ impl Replica {
     /// Whatever becomes of this transaction is stamped above that.
     pub fn note_undecided(&self, id: TxnId, upto: Timestamp) {
         let mut past = self.past.lock();
-        if past.len() >= PAST_MAX {
+        if past.len() >= knob(Knob::UndecidedCache, PAST_MAX) {
             past.clear(); // who needs one of them asks again
         }
         let known = past.entry(id).or_default();

@@ -39,7 +39,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ClusterVersion, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
 use nodenomad_net::exec::Exec;
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_store::Store;
 use nodenomad_wal::GroupLog;
 
@@ -222,7 +222,7 @@ impl Worker {
             let _turn = if led.is_ok() { self.turns.next().await } else { None };
             let mut gathered = Gathered::default();
             let mut bytes = gathered.add(first);
-            while bytes < BATCH_MAX_BYTES && gathered.len() < BATCH_MAX_WRITES {
+            while bytes < BATCH_MAX_BYTES && gathered.len() < knob(Knob::ProposalWrites, BATCH_MAX_WRITES) {
                 let Ok(job) = queue.try_recv() else { break };
                 if bytes + job.bytes() > BATCH_MAX_BYTES {
                     held = Some(job);

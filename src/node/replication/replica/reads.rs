@@ -186,7 +186,10 @@ impl Replica {
     pub(super) async fn settle_present(&self) -> Result<Timestamp, ReadError> {
         loop {
             let entered = self.proposer.terms.entered();
-            let present = self.clock.snapshot_time().ok_or(ReadError::Busy)?;
+            let present = match planted(Bug::FrozenSnapshotClock) {
+                true => self.clock.latest(),
+                false => self.clock.snapshot_time().ok_or(ReadError::Busy)?,
+            };
             // In a new term the clock may have been behind a time at which an earlier leader saw a key expired.
             if self.settle_at(present).await?.term <= entered {
                 return Ok(present);

@@ -62,6 +62,11 @@ pub enum BackupError {
     /// History was let go too soon, again and again.
     #[error("the cluster forgot what was to be copied before it was copied")]
     Outrun(#[source] client::Error),
+    /// The scan and the shards' checksum disagree, which is a bug or damage in the cluster. No backup was recorded.
+    #[error(
+        "verification failed for the keys from `{start}` on: the scan's {scanned} rows do not match the checksum of the {expected} rows in the shards"
+    )]
+    Mismatch { start: String, scanned: u64, expected: u64 },
 }
 
 /// What is wrong with a file.

@@ -12,6 +12,9 @@
 //! done is written down as unfinished: whoever comes next goes on from there. If the cluster has forgotten T all the same
 //! ([`super::hold`]), it goes on at a later time in the same way, and what has not changed is not written again.
 //!
+//! Before a part is stored, its rows are compared with a checksum that the shards compute without their range scan
+//! ([`nodenomad_model::checksum`]). An incremental part omits old values; they were verified with the part that has them.
+//!
 //! | it dies | what follows |
 //! |---|---|
 //! | before the record is written | there is no new backup; the next one uses what the unfinished record names |
@@ -21,6 +24,7 @@
 //!
 //! - A backup covers all keys, at one time: guarded by the assertion in `complete`, `backup::record::tests::holes_are_found`.
 //! - What is left out as unchanged is there: guarded by `cluster::backup::restores_equal_what_was`.
+//! - A scan that loses or alters rows fails the backup: guarded by `cluster::backup::a_faulty_scan_fails_the_backup`.
 //! - A backup never builds on a record that may lack keys: guarded by
 //!   `cluster::backup::a_backup_builds_only_on_a_reliable_scan`.
 //!
@@ -42,9 +46,10 @@ use super::record::{FORM, Part, Record, TILES_MAX};
 use super::repository::{Kind, Repository};
 use super::tile::TileWriter;
 use nodenomad_client::{Client, Error, Snapshot, StoredRow};
+use nodenomad_model::checksum::Checksum;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::RELIABLE_SCANS_SINCE;
+use nodenomad_model::version::{CHECKSUMS_SINCE, RELIABLE_SCANS_SINCE};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 
@@ -60,6 +65,8 @@ const SAVE_EVERY: Duration = Duration::from_secs(10);
 const REPORT_EVERY: Duration = Duration::from_millis(200);
 /// How often it begins at a later time without having come any further.
 const VAIN_TRIES_MAX: u32 = 5;
+/// How much of a key an error shows.
+const KEY_SHOWN_BYTES: usize = 100;
 
 /// What is to be copied, and where to.
 #[derive(Clone)]
@@ -91,6 +98,8 @@ struct Running {
     cluster: String,
     /// The cluster version guaranteed complete scans before the first scan began.
     reliable_scan: bool,
+    /// The cluster version guarantees that every node computes checksums.
+    verifies: bool,
     began: Instant,
     progress: Mutex<Progress>,
     /// Parts that were written of pieces that are not done, by where they begin.
@@ -102,6 +111,9 @@ struct Filling {
     id: String,
     writer: TileWriter,
     bytes: u64,
+    /// Values written at or before this timestamp are omitted.
+    known: Timestamp,
+    checksum: Checksum,
 }
 
 impl Take {
@@ -118,6 +130,7 @@ impl Take {
             take: self.clone(),
             cluster: map.cluster_id.clone(),
             reliable_scan,
+            verifies: version.is_some_and(|version| version >= CHECKSUMS_SINCE),
             began: Instant::now(),
             progress: Mutex::new(Progress { total_bytes, ..Progress::default() }),
             written: Mutex::default(),
@@ -269,7 +282,7 @@ impl Running {
 
     /// What has changed in a part; `None`: too much.
     async fn changes(&self, snapshot: &Snapshot, before: &Part) -> Result<Option<Part>, BackupError> {
-        let mut filling = self.tile();
+        let mut filling = self.tile(before.at);
         let (mut changed, mut changed_bytes) = (0_u64, 0);
         let mut pages = snapshot.stored(before.range(), before.at);
         let mut next = pages.try_next().await?;
@@ -286,6 +299,7 @@ impl Running {
         let (at, rows) = (snapshot.at(), filling.writer.rows());
         if changed == 0 && rows == before.rows {
             // None was written and none is gone: they are the same.
+            self.verify(&filling, &before.range(), at).await?;
             return Ok(Some(Part { at, ..before.clone() }));
         }
         let bytes = before.bytes + changed_bytes;
@@ -298,14 +312,15 @@ impl Running {
 
     /// All of a range, in tiles of like size.
     async fn whole(&self, snapshot: &Snapshot, range: KeyRange) -> Result<Vec<Part>, BackupError> {
-        let (mut parts, mut filling, mut start) = (Vec::new(), self.tile(), range.start.clone());
+        let (mut parts, mut filling, mut start) =
+            (Vec::new(), self.tile(Timestamp::ZERO), range.start.clone());
         let mut pages = snapshot.stored(range.clone(), Timestamp::ZERO);
         let mut next = pages.try_next().await?;
         while let Some(rows) = next {
             if let Some(first) =
                 rows.first().filter(|_| filling.bytes >= knob(Knob::ChunkBytes, TILE_BYTES as usize) as u64)
             {
-                let full = std::mem::replace(&mut filling, self.tile());
+                let full = std::mem::replace(&mut filling, self.tile(Timestamp::ZERO));
                 let done = KeyRange::new(start, Some(first.key.clone()));
                 start = first.key.clone();
                 let part = self.put(full, done, snapshot.at()).await?;
@@ -325,9 +340,9 @@ impl Running {
         all.into_values().collect()
     }
 
-    fn tile(&self) -> Filling {
+    fn tile(&self, known: Timestamp) -> Filling {
         let (id, key) = self.take.repository.new_tile(&self.cluster);
-        Filling { id, writer: TileWriter::new(key), bytes: 0 }
+        Filling { id, writer: TileWriter::new(key), bytes: 0, known, checksum: Checksum::default() }
     }
 
     /// Adds rows to a tile, no faster than allowed.
@@ -339,7 +354,11 @@ impl Running {
             progress.bytes
         };
         let work = move || {
-            rows.iter().for_each(|row| filling.writer.push(row));
+            for row in &rows {
+                filling.writer.push(row);
+                filling.checksum +=
+                    Checksum::of_row(&row.key, row.stamp, row.expires_at_ms, row.kind, row.value.as_deref());
+            }
             filling.bytes += bytes;
             filling
         };
@@ -351,9 +370,26 @@ impl Running {
         filling
     }
 
-    /// Writes a tile, if there is something in it.
+    /// Checks that a tile has exactly the rows that the shards hold in `range` at `at`.
+    async fn verify(&self, filling: &Filling, range: &KeyRange, at: Timestamp) -> Result<(), BackupError> {
+        if !self.verifies {
+            return Ok(());
+        }
+        let expected = self.take.client.checksum(range.clone(), at, filling.known).await?;
+        if expected == filling.checksum {
+            return Ok(());
+        }
+        Err(BackupError::Mismatch {
+            start: range.start.name().escape_ascii().take(KEY_SHOWN_BYTES).map(char::from).collect(),
+            scanned: filling.checksum.rows,
+            expected: expected.rows,
+        })
+    }
+
+    /// Verifies a tile, and writes it unless it is empty.
     async fn put(&self, filling: Filling, range: KeyRange, at: Timestamp) -> Result<Part, BackupError> {
-        let Filling { id, writer, bytes } = filling;
+        self.verify(&filling, &range, at).await?;
+        let Filling { id, writer, bytes, .. } = filling;
         let (rows, mut tiles) = (writer.rows(), Vec::new());
         if rows > 0 {
             let content = self.take.exec.behind(move || writer.finish()).await;

@@ -151,6 +151,7 @@ mod range;
 mod txn;
 mod watch;
 mod versions;
+mod checksum;
 mod admin;
 #[doc(hidden)]
 pub mod private_file;

@@ -36,6 +36,7 @@ pub mod time;
 pub mod cluster_time;
 pub mod key;
 pub mod row;
+pub mod checksum;
 pub mod collection;
 pub mod feed;
 pub mod version;

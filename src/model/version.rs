@@ -75,6 +75,9 @@ pub const TWO_VOTERS_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, nodes answer a query for the disk space that a snapshot needs.
 pub const SNAPSHOT_SPACE_QUERY_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, shards compute checksums of key ranges ([`super::checksum`]), and backups are verified.
+pub const CHECKSUMS_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// A version of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -47,7 +47,7 @@ pub struct RequestCounts {
 pub fn operation(body: &request::Body) -> usize {
     match body {
         request::Body::Get(_) => 0,
-        request::Body::Range(_) => 1,
+        request::Body::Range(_) | request::Body::Checksum(_) => 1,
         request::Body::Write(_) => WRITE,
         request::Body::Map(_) => 3,
         request::Body::Status(_) => 4,

@@ -25,6 +25,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ClusterVersion, RELIABLE_SCANS_SINCE, SUPPORTED, VersionRange};
 use nodenomad_net::chance::Chance;
+use nodenomad_net::fault::{Armed, Bug, Knob, arm, disarm};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::wire::{BackupRequest, HistoryHold, admin_request, backup_request};
 use nodenomad_node::disk::sim::SimDisk;
@@ -291,6 +292,48 @@ fn a_backup_builds_only_on_a_reliable_scan() {
             take.repository.put_record(&unfinished, Kind::Unfinished).await.unwrap();
             assert_eq!(marked_and_full(&backup().await), (true, !reliable_scan));
         }
+    });
+}
+
+#[test]
+fn a_faulty_scan_fails_the_backup() {
+    for_seeds("a_faulty_scan_fails_the_backup", [1], |world| async move {
+        const UNFLUSHED: u64 = 30;
+        world.bootstrap_split_at(Vec::new()).await;
+        let client = world.client("backup").await;
+        let (repository, _disk) = repository().await;
+        let take = |full| Take {
+            client: client.clone(),
+            repository: repository.clone(),
+            exec: EXEC,
+            full,
+            manual: false,
+            bytes_per_s: None,
+        };
+        // Large enough for the next backup to be incremental.
+        client.put(b"z", vec![7; 2_000]).await.unwrap();
+        let first = take(true).run(|_| ()).await.unwrap();
+        for replica in world.machine(0).node().shards.all().iter() {
+            replica.flush().await.unwrap();
+        }
+        put_all(&client, (0..UNFLUSHED).map(|n| format!("k{n}"))).await;
+
+        let small_pages = || Armed::draw(Chance::from_seed(1)).without_points().with_knob(Knob::ScanKeys, 8);
+        arm(small_pages().with_bug(Bug::ScanSkipsMemtable));
+        for full in [true, false] {
+            match take(full).run(|_| ()).await {
+                Err(BackupError::Mismatch { scanned, expected, .. }) => {
+                    assert!(scanned < expected && expected == UNFLUSHED + 1, "{scanned} of {expected}");
+                }
+                other => panic!("full: {full}: {other:?}"),
+            }
+        }
+        arm(small_pages());
+        assert_eq!(repository.whole(&first.cluster).await.unwrap().len(), 1, "no backup was recorded");
+        let record = take(false).run(|_| ()).await.unwrap();
+        assert!(record.written_bytes < record.stored_bytes(), "the backup is incremental");
+        assert_eq!(restored(&repository, &record).await.unwrap().len() as u64, UNFLUSHED + 1);
+        disarm();
     });
 }
 

@@ -318,7 +318,10 @@ impl World {
             request::Body::Commit(commit) => return reply::Body::Commit(self.commit(commit.clone())),
             request::Body::Outcome(asked) => return reply::Body::Outcome(self.fate(asked.clone())),
             // It keeps no versions: the simulated cluster has those who watch.
-            request::Body::Changes(_) | request::Body::Versions(_) | request::Body::Audit(_) => {
+            request::Body::Changes(_)
+            | request::Body::Versions(_)
+            | request::Body::Checksum(_)
+            | request::Body::Audit(_) => {
                 return reply::Body::Failure(failure(FailureCode::FailureNotYet));
             }
         };
@@ -367,6 +370,7 @@ impl World {
             | request::Body::Outcome(_)
             | request::Body::Changes(_)
             | request::Body::Versions(_)
+            | request::Body::Checksum(_)
             | request::Body::Audit(_) => unreachable!("answered above"),
         }
     }

@@ -60,6 +60,10 @@ impl<T> OrFailed<T> for Result<T, BackupError> {
             BackupError::NotEmpty { .. } => {
                 (Exit::No, "--overwrite to write over them, or --prefix P --as Q to write beside them")
             }
+            BackupError::Mismatch { .. } => (
+                Exit::Damaged,
+                "nomad doctor, then run the backup again; report this as a bug. Earlier backups are unaffected",
+            ),
             BackupError::Outrun(_) => (
                 Exit::Unreachable,
                 "the same again, which goes on from there; or first a longer retention_ms",

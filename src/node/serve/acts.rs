@@ -69,7 +69,12 @@ fn refused(failure: &Failure) -> Outcome {
 fn words(asked: &request::Body) -> String {
     use request::Body;
     let words = match asked {
-        Body::Get(_) | Body::Range(_) | Body::Changes(_) | Body::Versions(_) | Body::Fresh(_) => "read keys",
+        Body::Get(_)
+        | Body::Range(_)
+        | Body::Changes(_)
+        | Body::Versions(_)
+        | Body::Checksum(_)
+        | Body::Fresh(_) => "read keys",
         Body::Write(_) => "write keys",
         Body::Commit(_) => "read and write keys in a transaction",
         Body::Map(_) | Body::Status(_) | Body::Digest(_) | Body::Monitor(_) | Body::Outcome(_) => {

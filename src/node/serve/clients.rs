@@ -158,6 +158,7 @@ impl Requests {
             request::Body::Outcome(asked) => Box::pin(self.outcome(asked)).await,
             request::Body::Changes(asked) => Box::pin(self.watch(from, id, asked)).await,
             request::Body::Versions(asked) => Box::pin(self.versions(asked)).await,
+            request::Body::Checksum(asked) => Box::pin(self.checksum(asked)).await,
             request::Body::Audit(asked) => {
                 let lines = Box::pin(self.audit.last(asked.limit as usize)).await;
                 Ok(reply::Body::Audit(wire::AuditReply { lines }))
@@ -276,6 +277,7 @@ fn shard_of(body: &request::Body) -> ShardId {
         request::Body::Digest(digest) => ShardId(digest.shard),
         request::Body::Changes(asked) => ShardId(asked.shard),
         request::Body::Versions(asked) => ShardId(asked.shard),
+        request::Body::Checksum(asked) => ShardId(asked.shard),
         request::Body::Map(_)
         | request::Body::Status(_)
         | request::Body::Admin(_)

@@ -140,6 +140,23 @@ impl Requests {
             at: request.at.unwrap_or(judged_at).0,
         }))
     }
+
+    pub(super) async fn checksum(&self, asked: wire::ChecksumRequest) -> Answered {
+        let key = |bytes| Key::from_internal(bytes).map_err(invalid);
+        let range = KeyRange::new(key(asked.start)?, Some(key(asked.end)?));
+        if range.start.is_system() {
+            return Err(failure(FailureCode::FailureForbidden, "cluster metadata has no checksums"));
+        }
+        let (replica, at) = (self.shard(asked.shard)?, Timestamp(asked.at));
+        let request = ReadRequest { at: Some(at), ..request(None) };
+        let read = |_| replica.checksum(&range, at, Timestamp(asked.known)).boxed();
+        let page = self.read_past(&replica, request, read).await?;
+        Ok(reply::Body::Checksum(wire::ChecksumReply {
+            rows: page.checksum.rows,
+            digest: Bytes::copy_from_slice(&page.checksum.digest.to_be_bytes()),
+            next: page.next.map(|key| key.to_bytes()).unwrap_or_default(),
+        }))
+    }
 }
 
 fn value_bytes(row: &Option<wire::Row>) -> usize {

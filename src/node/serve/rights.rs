@@ -139,6 +139,7 @@ pub fn needs(body: &request::Body, each: &mut Each<'_>) -> Result<(), Failure> {
         Body::Range(range) => reads_range(&range.start, &range.end, each),
         Body::Changes(asked) => reads_range(&asked.start, &asked.end, each),
         Body::Versions(asked) => reads_range(&asked.start, &asked.end, each),
+        Body::Checksum(asked) => reads_range(&asked.start, &asked.end, each),
         Body::Write(write) => {
             let operations = write.write.iter().flat_map(|write| &write.operations);
             changes(operations, each)

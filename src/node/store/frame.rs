@@ -69,10 +69,20 @@ impl Frame {
         watermark: Timestamp,
         see: impl FnMut(&Key, &[VersionUntil<'_>]) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
+        self.each_stored(range, watermark, if_visible(see))
+    }
+
+    /// Like [`Frame::each`], but also calls `see` for keys without such versions, so that it can bound its work.
+    pub fn each_stored(
+        &self,
+        range: &KeyRange,
+        watermark: Timestamp,
+        see: impl FnMut(&Key, &[VersionUntil<'_>]) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
         merge(self.sources(range)?, watermark, see)
     }
 
-    /// The same for who wants to know what happened after `watermark`, and nothing of other keys: the file is not
+    /// Like [`Frame::each`], for a caller that needs only the changes after `watermark`: the file is not
     /// read if it can have nothing of that.
     pub fn each_newer(
         &self,
@@ -81,7 +91,7 @@ impl Frame {
         see: impl FnMut(&Key, &[VersionUntil<'_>]) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         match !has_newer(&*self.picture, watermark) && !has_ends(&*self.picture) {
-            true => merge(self.in_memory(range).collect(), watermark, see),
+            true => merge(self.in_memory(range).collect(), watermark, if_visible(see)),
             false => self.each(range, watermark, see),
         }
     }
@@ -125,7 +135,14 @@ pub(super) fn has_ends(picture: &dyn Picture) -> bool {
     tally.mortal > tally.tombstones
 }
 
-/// Calls `see` with each key and its versions of all sources, as [`Frame::each`] says.
+/// Skips the keys that have no visible version.
+fn if_visible(
+    mut see: impl FnMut(&Key, &[VersionUntil<'_>]) -> ControlFlow<()>,
+) -> impl FnMut(&Key, &[VersionUntil<'_>]) -> ControlFlow<()> {
+    move |key, versions| if versions.is_empty() { ControlFlow::Continue(()) } else { see(key, versions) }
+}
+
+/// Calls `see` with each key and its versions of all sources, as [`Frame::each_stored`] says.
 fn merge(
     mut sources: Vec<Source<'_>>,
     watermark: Timestamp,
@@ -143,7 +160,7 @@ fn merge(
             continue;
         }
         needed(&mut versions, watermark);
-        if !versions.is_empty() && see(&key, &versions).is_break() {
+        if see(&key, &versions).is_break() {
             return Ok(());
         }
         versions.clear();

@@ -44,7 +44,7 @@ use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::Consistency;
-use nodenomad_store::{Page, PageBounds, StoreError};
+use nodenomad_store::{ChecksumPage, Page, PageBounds, StoreError};
 
 use super::Replica;
 use super::proposer::Rejected;
@@ -114,6 +114,24 @@ impl Replica {
         found.iter().for_each(|(page, _)| self.counts.add_read(page.rows.len()));
         self.counts.read_seconds.observe_time(begin.elapsed());
         found
+    }
+
+    /// The checksum of the first rows of `range` at `at`, without the values written at or before `known`.
+    pub async fn checksum(
+        &self,
+        range: &KeyRange,
+        at: Timestamp,
+        known: Timestamp,
+    ) -> Result<ChecksumPage, ReadError> {
+        let request =
+            ReadRequest { consistency: Consistency::Linearizable, at: Some(at), seen: Timestamp::ZERO };
+        self.prepare(request).await?;
+        self.check_covers(range)?;
+        self.check_held(range, &request)?;
+        let page = self.store.checksum(range, at, known).await;
+        self.check_history(Some(at))?;
+        self.check_covers(range)?;
+        Ok(page?)
     }
 
     async fn read_key(&self, key: &Key, request: ReadRequest) -> Result<Option<Version>, ReadError> {

@@ -63,6 +63,10 @@ fn requests() -> Vec<(&'static str, request::Body)> {
             Body::Versions(wire::VersionsRequest { start: key("app/"), end: key("b"), ..Default::default() }),
         ),
         (
+            "checksum",
+            Body::Checksum(wire::ChecksumRequest { start: key("app/"), end: key("b"), ..Default::default() }),
+        ),
+        (
             "changes",
             Body::Changes(wire::ChangesRequest {
                 start: key("app/"),
@@ -175,6 +179,7 @@ range all: admin writer reader backup
 range _/: admin operator backup monitor
 range _/ and all: admin backup
 versions: admin writer reader backup
+checksum: admin writer reader backup
 changes: admin writer reader backup app
 put: admin writer app feeder
 delete: admin writer app feeder

@@ -1,0 +1,53 @@
+//! The checksum of a key range at a timestamp, added up over the shards that hold the range.
+
+use super::error::Error;
+use super::kv::{Client, garbled};
+use super::map::{ClusterMap, Route};
+use super::retry::{Nature, Retry};
+use super::routed::Aim;
+use nodenomad_model::checksum::Checksum;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::{ChecksumRequest, reply, request};
+
+impl Client {
+    /// The checksum of the rows that [`Snapshot::stored`](crate::Snapshot::stored) returns for the same arguments.
+    /// The shards compute it without their range scan. Requires
+    /// [`CHECKSUMS_SINCE`](nodenomad_model::version::CHECKSUMS_SINCE).
+    pub async fn checksum(
+        &self,
+        range: KeyRange,
+        at: Timestamp,
+        known: Timestamp,
+    ) -> Result<Checksum, Error> {
+        let (mut left, mut total) = (range.within_keyspace(), Checksum::default());
+        while !left.is_empty() {
+            let end_in = |route: &Route| left.intersection(&route.range).end.expect("a keyspace has an end");
+            let make = |route: &Route| {
+                request::Body::Checksum(ChecksumRequest {
+                    shard: route.shard.0,
+                    start: left.start.to_bytes(),
+                    end: end_in(route).to_bytes(),
+                    at: at.0,
+                    known: known.0,
+                })
+            };
+            let find = |map: &ClusterMap| map.route(&left.start).cloned();
+            let mut retry = Retry::new(Nature::Read, self.0.timeout);
+            let answer = self.0.routed(&mut retry, Aim::Leader, find, make).await?;
+            let malformed = || garbled(answer.node);
+            let reply::Body::Checksum(page) = answer.body else { return Err(malformed()) };
+            let digest = page.digest[..].try_into().map_err(|_| malformed())?;
+            total += Checksum { rows: page.rows, digest: u128::from_be_bytes(digest) };
+            let next = match page.next.is_empty() {
+                true => end_in(&answer.route),
+                false => Key::from_internal(page.next).map_err(|_| malformed())?,
+            };
+            if next <= left.start {
+                return Err(malformed());
+            }
+            left.start = next;
+        }
+        Ok(total)
+    }
+}

@@ -1,0 +1,84 @@
+//! The checksum of a key range at a timestamp, with which backups verify their scans.
+//!
+//! The rows come from a [`Frame`], which merges all versions of all layers in a heap. [`Store::range`] instead gathers
+//! a bounded number of memtable keys and looks old versions up by key. The two share only the iterators over a single
+//! layer, so a fault in merging, paging or choosing a version makes them disagree.
+
+use std::ops::ControlFlow;
+
+use nodenomad_model::checksum::Checksum;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Knob, knob};
+
+use super::engine::EngineError;
+use super::error::StoreError;
+use super::frame::Frame;
+use super::handle::Store;
+
+/// Keys that one call visits, dead ones included.
+const KEYS_MAX: usize = 65_536;
+/// Bytes of keys and visible values after which a call ends.
+const BYTES_MAX: usize = 16 << 20;
+
+/// The checksum of the first rows of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChecksumPage {
+    pub checksum: Checksum,
+    /// The start of the remaining range, if there is one.
+    pub next: Option<Key>,
+}
+
+impl Store {
+    /// The checksum of the first rows that are live at `at` in this shard's part of `range`. It omits the values
+    /// that were written at or before `known`.
+    ///
+    /// # Errors
+    /// Those of [`Store::get`].
+    pub async fn checksum(
+        &self,
+        range: &KeyRange,
+        at: Timestamp,
+        known: Timestamp,
+    ) -> Result<ChecksumPage, StoreError> {
+        let frame = self.frame()?;
+        let watermark = Timestamp(frame.state.watermark);
+        if at < watermark {
+            return Err(StoreError::Forgotten { watermark });
+        }
+        let own = frame.range.as_ref().map(|own| own.intersection(range));
+        let Some(range) = own.filter(|range| !range.is_empty()) else { return Ok(ChecksumPage::default()) };
+        let page = self.shared.exec.blocking(move || frame.checksum(&range, at, known));
+        page.await.map_err(|error| self.shared.sort(error))
+    }
+}
+
+impl Frame {
+    fn checksum(
+        &self,
+        range: &KeyRange,
+        at: Timestamp,
+        known: Timestamp,
+    ) -> Result<ChecksumPage, EngineError> {
+        let (mut page, mut keys_left, mut bytes) =
+            (ChecksumPage::default(), knob(Knob::ChecksumKeys, KEYS_MAX), 0);
+        self.each_stored(range, at, |key, versions| {
+            if keys_left == 0 || bytes >= BYTES_MAX {
+                page.next = Some(key.clone());
+                return ControlFlow::Break(());
+            }
+            keys_left -= 1;
+            bytes += key.as_bytes().len();
+            if let Some((version, _)) = versions.iter().find(|(version, _)| version.stamp <= at)
+                && let Some(value) = version.live_at(at)
+            {
+                bytes += value.len();
+                let value = (version.stamp > known).then_some(&value[..]);
+                let expires_at_ms = version.expires_at.map(Timestamp::ms);
+                page.checksum += Checksum::of_row(key, version.stamp, expires_at_ms, version.kind, value);
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(page)
+    }
+}

@@ -64,15 +64,18 @@ impl Feeds<'_> {
             self.settle(replica, range, upto).await?;
         }
         let until = Instant::now() + *wait;
-        let mut from = Timestamp::ZERO;
+        let (mut after, mut from) = (*after, Timestamp::ZERO);
         loop {
             // Before looking: whatever comes after it wakes.
             let listener = replica.store.listen(range);
-            let page = replica.changes(range, *after, from).await?;
+            let page = replica.changes(range, after, from).await?;
             if !page.changes.is_empty() || settle.is_some() {
                 return Ok(page);
             }
-            let Pending { written, ends } = replica.store.pending(range, page.settled.max(*after))?;
+            // Nothing has changed up to here. Continuing from here catches up with the store's cache of changes; a
+            // request that stayed behind it would be woken again and again for an expiry time that has passed.
+            after = after.max(page.settled);
+            let Pending { written, ends } = replica.store.pending(range, after)?;
             if let Some(stamp) = written {
                 // A transaction is in its way.
                 self.settle(replica, range, stamp).await?;
@@ -95,7 +98,7 @@ impl Feeds<'_> {
                     if replica.settled_upto(range).ms() + SETTLED_WITHIN_MS < self.clock.glance().ms() {
                         self.settle(replica, range, self.clock.now()).await?;
                     }
-                    return replica.changes(range, *after, from).await;
+                    return replica.changes(range, after, from).await;
                 }
             }
         }

@@ -258,3 +258,20 @@ fn who_finds_no_place_to_wait_hears_all_the_same() {
         }
     });
 }
+
+/// The watch starts before the shard's cache of changes, and the shard has a key that expires much later.
+#[test]
+fn a_resumed_watch_of_quiet_keys_advances() {
+    for_seeds("a_resumed_watch_of_quiet_keys_advances", [1], |world| async move {
+        let client = world.alone().await;
+        let options = PutOptions { ttl: Some(Duration::from_secs(3_600)), condition: None };
+        let Cas::Done { stamp: after } = client.put_with(b"a", "x", &options).await.unwrap() else {
+            panic!("the write has no condition")
+        };
+        let later = client.put(b"b", "x").await.unwrap();
+        let mut watch = client.watch(KeyRange::with_prefix(b"c").unwrap(), Some(after)).await.unwrap();
+        // A request waits 30 s for a change, and then reports how far nothing has changed.
+        assert!(timeout(Duration::from_secs(31), watch.next()).await.is_err(), "nothing has changed");
+        assert!(watch.told() >= later, "the watch is stuck at {}", watch.told());
+    });
+}

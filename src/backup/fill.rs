@@ -7,10 +7,10 @@
 //! be written for itself, whatever part it lies in. A head that names pages is written once these are there.
 //!
 //! Promises: writes nothing where there is something already, unless told to. Whoever reads meanwhile sees some keys and not
-//! yet others, and each as it will be. If it breaks off, the same again with leave to write over completes it.
+//! yet others, and each as it will be. If it is interrupted, a second run with `overwrite` writes what is missing.
 //! Does not: remove keys.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
@@ -22,6 +22,7 @@ use super::error::BackupError;
 use super::log::overlay::Overlay;
 use super::record::{Part, Record};
 use super::repository::Repository;
+use super::resume::already_restored;
 use super::rows::Rows;
 use nodenomad_client::{BatchOperation, Batcher, Client, Error, RangeQuery, StoredRow, Txn};
 use nodenomad_model::collection::may_have_pages;
@@ -63,6 +64,8 @@ pub struct Filled {
     pub bytes: u64,
     /// Keys whose time to live was over.
     pub ended: u64,
+    /// Of `rows`, the keys that the cluster already held and that were not written again.
+    pub unchanged: u64,
 }
 
 /// What came of a part.
@@ -140,6 +143,7 @@ impl Fill {
                 rows: all.rows + more.rows,
                 bytes: all.bytes + more.bytes,
                 ended: all.ended + more.ended,
+                unchanged: all.unchanged + more.unchanged,
             };
             report(all);
         };
@@ -185,14 +189,17 @@ impl Fill {
         let wanted = self.names.range()?;
         let mut written = Written { heads: Vec::new(), end: part.end.clone() };
         let mut values = Values { client: &self.client, batcher: None };
-        while let Some(found) = rows.next().await? {
+        while let Some(mut found) = rows.next().await? {
+            found.retain(|row| wanted.contains(&row.key));
+            let unchanged = self.unchanged(&found).await?;
             let now_ms = self.client.seen().ms();
             let (mut collections, mut filled) = (Vec::new(), Filled::default());
-            for row in found.into_iter().filter(|row| wanted.contains(&row.key)) {
+            for row in found {
                 if !filled.count(&row, now_ms) {
                     continue;
                 }
                 match row.kind {
+                    _ if unchanged.contains(&row.key) => filled.unchanged += 1,
                     RowKind::Value => values.put(self.names.renamed(row.key.clone())?, row, now_ms).await?,
                     RowKind::Collection if row.value.as_ref().is_some_and(may_have_pages) => {
                         written.heads.push(row);
@@ -205,6 +212,20 @@ impl Fill {
         }
         values.finish().await?;
         Ok(written)
+    }
+
+    /// The keys of the rows that need not be written.
+    async fn unchanged(&self, rows: &[StoredRow]) -> Result<BTreeSet<Key>, Error> {
+        if !self.overwrite {
+            return Ok(BTreeSet::new());
+        }
+        let keys = rows.iter().filter(|row| row.kind != RowKind::Page);
+        let targets = keys.map(|row| Ok((self.names.renamed(row.key.clone())?, row)));
+        match already_restored(&self.client, &targets.collect::<Result<Vec<_>, Error>>()?).await {
+            // A user who may only write can still restore.
+            Err(Error::Forbidden(_)) => Ok(BTreeSet::new()),
+            outcome => outcome,
+        }
     }
 
     /// Writes heads and pages, in the life that they have here.

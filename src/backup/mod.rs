@@ -11,7 +11,7 @@
 //! | taking one, checking it, clearing away old ones | [`plan`], [`hold`], [`take`]; [`rows`], [`check`]; [`keep`] |
 //! | every change between two of them | [`log`] |
 //! | having the cluster do that by itself | [`scheduled`] |
-//! | writing one into a cluster | [`presplit`], [`fill`], [`collections`]; the dry run is [`preview`] |
+//! | writing one into a cluster | [`presplit`], [`fill`], [`collections`], `resume`; the dry run is [`preview`] |
 //! | what is left of a cluster that has lost its majority, as a backup | [`recovery`] |
 //! | bringing keys back from the history that the cluster keeps anyway | [`undo`] |
 //!
@@ -38,6 +38,7 @@ pub mod keep;
 pub mod scheduled;
 pub mod recovery;
 pub mod collections;
+mod resume;
 pub mod fill;
 pub mod preview;
 pub mod presplit;

@@ -39,7 +39,7 @@ use nodenomad_net::transport::quic::now_ms;
 use nodenomad_tui::escape;
 
 /// How long a write may take unless somebody says: a cluster that is filled as fast as it goes stalls with its disks, and a
-/// restore that breaks off begins again with the first key.
+/// restore that is interrupted must read the backup again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Bring keys back, from a backup or from what the cluster remembers
@@ -115,6 +115,8 @@ struct Report {
     bytes: u64,
     /// Keys whose time to live was over.
     expired: u64,
+    /// How many of `keys` the cluster already held, so that `--overwrite` did not write them.
+    unchanged: u64,
     /// In a dry run with access to the cluster: how many of `keys` exist there.
     existing: Option<u64>,
     duration_ms: u64,
@@ -181,6 +183,7 @@ impl Restore {
             keys: filled.rows,
             bytes: filled.bytes,
             expired: filled.ended,
+            unchanged: filled.unchanged,
             existing,
             duration_ms,
             may_lack_keys: !record.reliable_scan,
@@ -243,7 +246,9 @@ impl Restore {
         let duration_ms = begin.elapsed().as_millis() as u64;
         let filled = filled.or_failed(what);
         let filled = filled.map_err(|failure| match begun {
-            true => failure.after_changes().cure("the same with --overwrite, which writes all of it anew"),
+            true => {
+                failure.after_changes().cure("the same command with --overwrite, which resumes the restore")
+            }
             false => failure,
         })?;
         Ok((filled, duration_ms))
@@ -359,6 +364,13 @@ impl Report {
             0 => String::new(),
             expired => format!("; the time of {} more was over", spell::count(expired)),
         };
-        format!("restored {keys} keys, {size}, as of {shows}, in {}{expired}", spell::span(self.duration_ms))
+        let unchanged = match self.unchanged {
+            0 => String::new(),
+            unchanged => format!("; {} of them were already there", spell::count(unchanged)),
+        };
+        format!(
+            "restored {keys} keys, {size}, as of {shows}, in {}{unchanged}{expired}",
+            spell::span(self.duration_ms)
+        )
     }
 }

@@ -289,3 +289,30 @@ fn a_watch_does_not_resume_in_a_restored_cluster() {
     assert!(refused.err.contains("restored from a backup"), "{refused:?}");
     assert_eq!(done(restored, "kv watch --prefix / --limit 1 --from -2m").lines()[0]["key"], "/a");
 }
+
+#[test]
+fn an_interrupted_restore_resumes() {
+    let (c, location, _) = &setup();
+    for arguments in
+        ["/done/same 1", "/done/expiring 1 --ttl 1h", "/done/changed 1", "/done/ttl 1", "/missing 1"]
+    {
+        done(c, &format!("kv put {arguments}"));
+    }
+    done(c, &format!("backup now {location}"));
+    // The state after an interruption: only some keys are restored. Two of them change before the second run.
+    done(c, &format!("restore {location} --prefix /done/ --as /new/done/"));
+    done(c, "kv put /new/done/changed 2");
+    done(c, "kv put /new/done/ttl 1 --ttl 1h");
+    let rows = || {
+        let names = ["done/same", "done/expiring", "done/changed", "done/ttl"];
+        names.map(|name| done(c, &format!("kv get /new/{name} -o json")).json()["ts"].as_u64().unwrap())
+    };
+    let before = rows();
+    let report = done(c, &format!("restore {location} --prefix / --as /new/ --overwrite -o json")).json();
+    let after = rows();
+    assert_eq!([0, 1, 2, 3].map(|n| after[n] > before[n]), [false, false, true, true]);
+    assert_eq!((report["keys"].as_u64(), report["unchanged"].as_u64()), (Some(6), Some(2)));
+    for name in ["done/changed", "missing"] {
+        assert_eq!(done(c, &format!("kv get /new/{name}")).text().trim(), "1");
+    }
+}

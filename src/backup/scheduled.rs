@@ -9,6 +9,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
@@ -25,6 +26,7 @@ use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule};
 use nodenomad_net::wire::backup_request::Body;
+use nodenomad_node::meta::controller::backups::LocationProbe;
 use nodenomad_node::server::NodeHandle;
 
 /// How often a node looks whether something is to be done.
@@ -34,6 +36,8 @@ const AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// The same for the log, whose every second counts.
 const LOG_LOOK_EVERY: Duration = Duration::from_millis(500);
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// Written and removed to find out whether a location is writable.
+const PROBE_FILE: &str = "write-check";
 
 /// What the node's surroundings give.
 pub trait Surroundings: Send + Sync + 'static {
@@ -54,7 +58,7 @@ struct Duties<S> {
 /// Makes backups and writes the log whenever this node leads, as long as it runs.
 pub async fn run(parts: NodeHandle, surroundings: impl Surroundings) {
     let duties = Duties { parts, surroundings, client: OnceCell::new() };
-    tokio::join!(biased; duties.write_log(), duties.make_backups());
+    tokio::join!(biased; duties.write_log(), duties.make_backups(), duties.answer_probes());
 }
 
 impl<S: Surroundings> Duties<S> {
@@ -70,6 +74,28 @@ impl<S: Surroundings> Duties<S> {
         if let Err(error) = tell(self.client().await, body).await {
             tracing::warn!(%error, "the cluster does not know how its backup went");
         }
+    }
+
+    /// Tries the location of each new schedule or log before the cluster accepts it.
+    async fn answer_probes(&self) {
+        let mut probes = self.parts.requests.controller.location_probes();
+        while let Some(LocationProbe { location, mut reply }) = probes.recv().await {
+            tokio::select! {
+                biased;
+                () = reply.closed() => {}
+                outcome = self.probe(&location) => {
+                    _ = reply.send(outcome.map_err(|error| error.reason()));
+                }
+            }
+        }
+    }
+
+    async fn probe(&self, location: &str) -> Result<(), BackupError> {
+        let repository = self.surroundings.open(location).await?;
+        repository.place.put(PROBE_FILE, Bytes::new()).await?;
+        // Backups can be written without the permission to delete, and the empty file does no harm.
+        _ = repository.place.remove(PROBE_FILE).await;
+        Ok(())
     }
 
     async fn make_backups(&self) {

@@ -316,3 +316,25 @@ fn an_interrupted_restore_resumes() {
         assert_eq!(done(c, &format!("kv get /new/{name}")).text().trim(), "1");
     }
 }
+
+#[test]
+fn a_location_that_the_node_cannot_use_is_refused_at_once() {
+    let (c, location, key) = &setup();
+    let encrypted = format!("{location}-encrypted");
+    done(c, &format!("backup now {location}"));
+    done(c, &format!("backup now {encrypted} --key-file {key}"));
+    done(c, &format!("backup schedule {location} --every 1h"));
+    for (unusable, cause) in [(format!("{location}-typo"), "nomad-backup.json"), (encrypted, "is encrypted")]
+    {
+        for arguments in
+            [&["backup", "schedule", &unusable, "--every", "1h"][..], &["backup", "log", &unusable]]
+        {
+            // Only the command has the key, and that is of no use to the node.
+            let output = c.command(arguments).env("NODENOMAD_BACKUP_KEY_FILE", key).output().unwrap();
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.code() == Some(1) && error.contains(cause), "{arguments:?}: {output:?}");
+        }
+    }
+    assert_eq!(done(c, "backup schedule -o json").json()["place"], **location);
+    assert!(done(c, "backup log -o json").json()["place"].is_null());
+}

@@ -6,7 +6,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::opening::for_nodes;
-use crate::backup::schedule::ask;
+use crate::backup::schedule::{CHECK_LOCATION, ask};
 use crate::exit::Exit;
 use crate::fail::{Answer, Failure};
 use crate::global::Global;
@@ -92,7 +92,7 @@ async fn begin(client: &Client, place: String, keep: Duration) -> Result<Option<
     ask(client, Body::Log(before)).await?;
     Err(Failure::new(Exit::No, format!("cannot write the backup log to {place}"))
         .because(plain(&failed))
-        .cure("nomad backup ls PLACE, on each node and with the environment of its nomad serve"))
+        .cure(CHECK_LOCATION))
 }
 
 fn plain(text: &str) -> String {

@@ -6,12 +6,17 @@ use serde::Serialize;
 
 use crate::backup::opening::for_nodes;
 use crate::exit::Exit;
-use crate::fail::{Answer, Failure};
+use crate::fail::{Answer, Failure, OrFail};
 use crate::global::Global;
 use crate::{session, spell};
 use nodenomad_backup::keep::Rule;
 use nodenomad_model::wire::BackupSchedule;
 use nodenomad_net::wire::{BackupReply, BackupRequest, BackupsGet, admin_request, backup_request::Body};
+
+/// The hint for a location that the nodes cannot use.
+pub const CHECK_LOCATION: &str = "nomad backup ls PLACE, on each node and with the environment of its nomad serve: it \
+                                  needs the folder or the bucket's credentials, and NODENOMAD_BACKUP_KEY_FILE if \
+                                  the backups are encrypted";
 
 /// Have the cluster make backups by itself, or show how it does
 ///
@@ -94,8 +99,13 @@ impl Schedule {
 /// What the cluster knows of its backups.
 pub async fn ask(client: &nodenomad_client::Client, body: Body) -> Result<BackupReply, Failure> {
     let body = admin_request::Body::Backup(BackupRequest { body: Some(body) });
-    let answer = session::admin(client, body, || "cannot arrange backups".to_owned()).await?;
-    Ok(answer.backup.unwrap_or_default())
+    let answer = client.admin(body).await;
+    let is_unusable = matches!(answer, Err(nodenomad_client::Error::NotFound(_)));
+    match answer.or_fail(|| "cannot arrange backups".to_owned()) {
+        Ok(answer) => Ok(answer.backup.unwrap_or_default()),
+        Err(failure) if is_unusable => Err(failure.cure(CHECK_LOCATION)),
+        Err(failure) => Err(failure),
+    }
 }
 
 impl Told {

@@ -18,6 +18,9 @@ use super::*;
 
 const CLUSTER: &str = "simulated";
 
+/// A location that never answers, like a mistyped S3 endpoint.
+const UNRESPONSIVE: &str = "s3://unresponsive";
+
 struct Around(NodeHandle, Chance, Repository);
 
 impl Surroundings for Around {
@@ -25,7 +28,10 @@ impl Surroundings for Around {
         Box::pin(within::connect(&self.0, "backup", &self.1))
     }
 
-    fn open<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Repository, BackupError>> {
+    fn open<'a>(&'a self, location: &'a str) -> BoxFuture<'a, Result<Repository, BackupError>> {
+        if location == UNRESPONSIVE {
+            return Box::pin(std::future::pending());
+        }
         Box::pin(async { Ok(self.2.clone()) })
     }
 }
@@ -291,5 +297,17 @@ fn old_segments_go_and_all_that_is_to_be_kept_can_be_restored() {
         assert!(removed.kept == 1 && removed.tiles > 0, "the log ended long ago: {removed:?}");
         assert!(writer.log.begin().await.unwrap() > begin);
         assert_eq!(shown(&repository, stamps[3], SORTED_BYTES).await.unwrap()[&b"k"[..]], "3");
+    });
+}
+
+#[test]
+fn a_log_to_an_unresponsive_location_is_refused() {
+    for_seeds("a_log_to_an_unresponsive_location_is_refused", [1], |world| async move {
+        let (client, (repository, _disk)) = (world.whole(3).await, repository().await);
+        (0..world.count()).for_each(|n| serve(&world, n, &repository));
+        let log = BackupLog { place: UNRESPONSIVE.to_owned(), keep_ms: 3_600_000, ..BackupLog::default() };
+        let error = tell(&client, backup_request::Body::Log(log)).await.unwrap_err();
+        assert!(error.cause().to_string().contains("no response within"), "{error:?}");
+        assert_eq!(world.machine(0).node().view.now().backups.log, None);
     });
 }

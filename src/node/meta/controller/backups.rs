@@ -1,6 +1,12 @@
 //! What is remembered for whoever makes backups: see [`nodenomad_model::backup`].
 
+use std::time::Duration;
+
+use futures_util::future::{FutureExt, Shared};
+use parking_lot::Mutex;
 use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
 
 use crate::meta::records::Change;
 use nodenomad_model::backup::{
@@ -16,8 +22,76 @@ use super::admin::AdminError;
 
 /// Longest text in one of these records, in bytes.
 const TEXT_MAX_BYTES: usize = 1024;
+/// Probes that may wait for their turn.
+const PROBES_MAX: usize = 8;
+/// Shorter than a client's default timeout, so that the client learns the cause.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long after its deadline a probe still answers the retry of a request.
+const PROBE_GRACE: Duration = Duration::from_secs(2);
+
+/// A request to try a backup location with this node's mounts, credentials and key.
+pub struct LocationProbe {
+    pub location: String,
+    /// Takes the reason if the location is unusable.
+    pub reply: oneshot::Sender<Result<(), String>>,
+}
+
+#[derive(Default)]
+pub(super) struct LocationProbes {
+    /// Leads to the task that makes this node's backups, if there is one.
+    queue: Mutex<Option<mpsc::Sender<LocationProbe>>>,
+    /// A probe can take longer than one attempt of a request. The client's next attempt waits for the same probe.
+    pending: Mutex<Option<PendingProbe>>,
+}
+
+#[derive(Clone)]
+struct PendingProbe {
+    location: String,
+    deadline: Instant,
+    outcome: Shared<oneshot::Receiver<Result<(), String>>>,
+}
+
+impl LocationProbes {
+    /// The metadata leader both serves the request and makes the backups, so the right node tries the location.
+    async fn check(&self, location: &str) -> Result<(), AdminError> {
+        let Some(queue) = self.queue.lock().clone() else { return Ok(()) };
+        let busy = || AdminError::Busy("the node cannot try the backup location now".to_owned());
+        let probe = self.join_or_start(&queue, location).ok_or_else(busy)?;
+        let outcome = timeout_at(probe.deadline, probe.outcome).await;
+        self.pending.lock().take_if(|pending| pending.location == location);
+        let cause = match outcome {
+            Ok(Ok(Ok(()))) => return Ok(()),
+            Ok(Ok(Err(cause))) => cause,
+            Ok(Err(_)) => return Err(busy()),
+            Err(_) => format!("no response within {PROBE_TIMEOUT:?}"),
+        };
+        Err(AdminError::NotFound(format!("the node that makes backups cannot use the location: {cause}")))
+    }
+
+    /// Returns `None` if the queue is full or closed.
+    fn join_or_start(&self, queue: &mpsc::Sender<LocationProbe>, location: &str) -> Option<PendingProbe> {
+        let (mut pending, now) = (self.pending.lock(), Instant::now());
+        if pending
+            .as_ref()
+            .is_none_or(|probe| probe.location != location || probe.deadline + PROBE_GRACE < now)
+        {
+            let (reply, outcome) = oneshot::channel();
+            queue.try_send(LocationProbe { location: location.to_owned(), reply }).ok()?;
+            let (location, deadline) = (location.to_owned(), now + PROBE_TIMEOUT);
+            *pending = Some(PendingProbe { location, deadline, outcome: outcome.shared() });
+        }
+        pending.clone()
+    }
+}
 
 impl Controller {
+    /// From now on, a schedule or log is accepted only after the caller has tried its location.
+    pub fn location_probes(&self) -> mpsc::Receiver<LocationProbe> {
+        let (sender, receiver) = mpsc::channel(PROBES_MAX);
+        *self.memory.location_probes.queue.lock() = Some(sender);
+        receiver
+    }
+
     pub(super) async fn backups(&self, asked: &BackupRequest) -> Result<AdminReply, AdminError> {
         match &asked.body {
             None => return Err(AdminError::Invalid("an empty request".to_owned())),
@@ -92,7 +166,10 @@ impl Controller {
             (false, _) if !(EVERY_MIN_MS..=EVERY_MAX_MS).contains(&schedule.every_ms) => {
                 return Err(AdminError::Invalid("from once a minute to once a year".to_owned()));
             }
-            (false, seen) => Change::default().put(&key, schedule.encode_to_vec(), seen),
+            (false, seen) => {
+                self.memory.location_probes.check(&schedule.place).await?;
+                Change::default().put(&key, schedule.encode_to_vec(), seen)
+            }
         };
         self.keep(change).await
     }
@@ -100,14 +177,16 @@ impl Controller {
     async fn backup_log(&self, asked: &BackupLog) -> Result<(), AdminError> {
         check([&asked.place])?;
         let key = SystemKey::BackupLog;
-        let (before, seen) = self.backup_record::<BackupLog>(&key)?;
         if asked.place.is_empty() {
-            let Some(seen) = seen else { return Ok(()) };
+            let Some((_, seen)) = self.records.read(&key)? else { return Ok(()) };
             return self.keep(Change::default().delete(&key, seen)).await;
         }
         if !(LOG_KEEP_MIN_MS..=LOG_KEEP_MAX_MS).contains(&asked.keep_ms) {
             return Err(AdminError::Invalid("a log is kept for an hour to 35 days".to_owned()));
         }
+        self.memory.location_probes.check(&asked.place).await?;
+        // After the probe, because a running log rewrites this record every few seconds.
+        let (before, seen) = self.backup_record::<BackupLog>(&key)?;
         let new = BackupLog { place: asked.place.clone(), upto: self.clock.now().0, ..BackupLog::default() };
         let log = before.filter(|before| before.place == asked.place).unwrap_or(new);
         let log = BackupLog { keep_ms: asked.keep_ms, ..log };

@@ -75,6 +75,7 @@ use super::records::{MetaError, Records};
 use super::reports::leaders::leaders;
 use super::reports::{REPORT_EVERY, Reports};
 use super::view::{Cluster, View};
+use backups::LocationProbes;
 use leadership::Balancer;
 use placement::Evenness;
 use progress::WatchedMigrations;
@@ -114,6 +115,7 @@ pub struct Memory {
     balancer: Balancer,
     evenness: Evenness,
     upgrades: Upgrades,
+    location_probes: LocationProbes,
 }
 
 /// What is known in a round.

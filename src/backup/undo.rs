@@ -18,6 +18,7 @@ use futures_util::{TryStreamExt, stream};
 use tokio::time::sleep;
 
 use super::collections::{Copy, Head, is_same, pages};
+use super::resume::expire_together;
 use nodenomad_client::{Client, Draft, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -33,8 +34,6 @@ pub const CHANGES_MAX_BYTES: usize = 8 << 20;
 pub const EXAMPLES_MAX: usize = 10;
 /// Between two tries of a part that others have changed, milliseconds.
 const PAUSE_MS: (u64, u64) = (20, 200);
-/// Ends of times to live that are as good as the same: what is left of one is counted from its new write.
-const END_TOLERANCE_MS: u64 = 2_000;
 
 /// Which keys, and to when.
 pub struct Undo {
@@ -189,10 +188,7 @@ fn value_bytes(row: &Option<StoredRow>) -> usize {
 
 fn holds_same(one: &Option<StoredRow>, other: &Option<StoredRow>) -> bool {
     let (Some(one), Some(other)) = (one, other) else { return one.is_none() && other.is_none() };
-    let ends_alike = match (one.expires_at_ms, other.expires_at_ms) {
-        (Some(one), Some(other)) => one.abs_diff(other) <= END_TOLERANCE_MS,
-        (one, other) => one == other,
-    };
+    let ends_alike = expire_together(one.expires_at_ms, other.expires_at_ms);
     one.stamp == other.stamp || (one.kind == other.kind && one.value == other.value && ends_alike)
 }
 
@@ -240,11 +236,16 @@ impl Writing<'_> {
         let (before, found) = (then.look_at(keys).await?, self.now.look_at(keys).await?);
         let (before, found) = (before.get(&owner).cloned().flatten(), found.get(&owner).cloned().flatten());
         let head = |found: &nodenomad_client::Found| Head::of(found.kind, &found.value.value);
+        // It would have expired by now, so it must not come back.
+        let now_ms = self.now.at().ms();
+        let before = before.filter(|before| before.value.expires_at_ms.is_none_or(|end_ms| end_ms > now_ms));
         // Pages of nobody, or the key holds no collection any more: then its own row says so.
         let Some((before, wanted)) = before.and_then(|found| head(&found).map(|head| (found, head))) else {
             return Ok(());
         };
-        if let Some(held) = found.as_ref().and_then(head)
+        if let Some(found) = &found
+            && expire_together(before.value.expires_at_ms, found.value.expires_at_ms)
+            && let Some(held) = head(found)
             && is_same(&owner, (then, &wanted), (self.now, &held)).await?
         {
             return Ok(());

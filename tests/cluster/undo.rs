@@ -151,3 +151,36 @@ fn collections_come_back_whole() {
         assert_eq!((again.put_back, again.removed), (0, 0), "{:?}", again.examples);
     });
 }
+
+#[test]
+fn collections_get_their_expiry_time_back() {
+    for_seeds("collections_get_their_expiry_time_back", [1], |world| async move {
+        const HOUR: Option<Duration> = Some(Duration::from_secs(3_600));
+        let client = world.alone().await;
+        let key = |name: &str| Key::from_name(name.as_bytes()).unwrap();
+        let set_ttl = async |name, ttl| {
+            let (txn, head) = (client.begin(), [b"head", &1_u64.to_be_bytes()[..]].concat());
+            txn.write(key(name), head.into(), RowKind::Collection, ttl).unwrap();
+            txn.commit().await.unwrap();
+        };
+        let ttls = [("p/lasting", None), ("p/expiring", HOUR), ("p/expired", Some(Duration::from_secs(1)))];
+        for (name, ttl) in ttls {
+            collect(&client, name, 1, &["a"]).await;
+            set_ttl(name, ttl).await;
+        }
+        let at = client.fresh_snapshot().await.unwrap().at();
+        set_ttl("p/lasting", HOUR).await;
+        set_ttl("p/expiring", None).await;
+        collect(&client, "p/expired", 1, &["b"]).await;
+        sleep(Duration::from_secs(2)).await;
+
+        let done = undo(&world, &client, at, false).await;
+        assert_eq!((done.put_back, done.removed), (2, 1), "{:?}", done.examples);
+        let found =
+            client.fresh_snapshot().await.unwrap().look_at(&ttls.map(|(name, _)| key(name))).await.unwrap();
+        let expires = |name| found[&key(name)].as_ref().map(|found| found.value.expires_at_ms.is_some());
+        assert_eq!(ttls.map(|(name, _)| expires(name)), [Some(false), Some(true), None]);
+        let again = undo(&world, &client, at, false).await;
+        assert_eq!((again.put_back, again.removed), (0, 0), "{:?}", again.examples);
+    });
+}

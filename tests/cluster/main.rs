@@ -24,6 +24,7 @@ mod merge;
 mod messages;
 mod metrics;
 mod migration;
+mod model;
 mod node;
 mod quorum;
 mod scale;

@@ -9,6 +9,7 @@ mod feeds;
 mod flushing;
 mod large;
 mod merges;
+mod model;
 mod ram;
 mod resting;
 mod versions;

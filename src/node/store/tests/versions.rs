@@ -51,12 +51,20 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
 pub(super) struct Model(BTreeMap<Key, Vec<Version>>);
 
 impl Model {
-    fn at(&self, key: &Key, at: Timestamp) -> Option<&Version> {
+    pub(super) fn at(&self, key: &Key, at: Timestamp) -> Option<&Version> {
         let newest = self.0.get(key)?.iter().rev().find(|version| version.stamp <= at)?;
         newest.live_at(at).map(|_| newest)
     }
 
-    fn live(&self, at: Timestamp) -> Vec<(Key, Version)> {
+    /// Every version, ordered by key and then by time.
+    pub(super) fn versions(&self) -> Vec<(Key, Version)> {
+        self.0
+            .iter()
+            .flat_map(|(key, all)| all.iter().map(|version| (key.clone(), version.clone())))
+            .collect()
+    }
+
+    pub(super) fn live(&self, at: Timestamp) -> Vec<(Key, Version)> {
         self.0.keys().filter_map(|key| Some((key.clone(), self.at(key, at)?.clone()))).collect()
     }
 
@@ -77,7 +85,13 @@ impl Model {
         changes
     }
 
-    fn add(&mut self, name: &[u8], stamp: Timestamp, expires_at: Option<Timestamp>, value: Option<String>) {
+    pub(super) fn add(
+        &mut self,
+        name: &[u8],
+        stamp: Timestamp,
+        expires_at: Option<Timestamp>,
+        value: Option<String>,
+    ) {
         let value = value.map(Bytes::from);
         self.0.entry(key(name)).or_default().push(Version { stamp, expires_at, value, kind: RowKind::Value });
     }

@@ -146,11 +146,11 @@ impl Record {
     }
 
     pub fn rows(&self) -> u64 {
-        self.parts.iter().map(|part| part.rows).sum()
+        self.parts.iter().map(|part| part.rows).fold(0, u64::saturating_add)
     }
 
     pub fn bytes(&self) -> u64 {
-        self.parts.iter().map(|part| part.bytes).sum()
+        self.parts.iter().map(|part| part.bytes).fold(0, u64::saturating_add)
     }
 
     pub fn tiles(&self) -> impl Iterator<Item = &TileRef> {
@@ -164,7 +164,7 @@ impl Record {
 
     /// Bytes of all tiles that it needs.
     pub fn stored_bytes(&self) -> u64 {
-        self.tiles().map(|tile| tile.bytes).sum()
+        self.tiles().map(|tile| tile.bytes).fold(0, u64::saturating_add)
     }
 }
 

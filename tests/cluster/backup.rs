@@ -352,7 +352,7 @@ fn shards_are_made_before_a_restore_fills_them() {
         sleep(Duration::from_secs(20)).await;
         let (begin, more) = (Instant::now(), [Key::from_name(b"h").unwrap()]);
         let told = presplit::split(&client, &more).await.unwrap_err().to_string();
-        assert!(told.contains("is not there") && begin.elapsed() < Duration::from_secs(5), "{told}");
+        assert!(told.contains("does not respond") && begin.elapsed() < Duration::from_secs(5), "{told}");
     });
 }
 

@@ -23,6 +23,7 @@ fn node_file(cluster: &Cluster, n: usize) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_scripts_rely_on() {
     let (mut cluster, client) = Cluster::whole(3, "m").await;
+    done(&cluster, "config set value_max_bytes 1MiB");
     values(&cluster);
     conditions_and_numbers(&cluster);
     times(&cluster);
@@ -162,12 +163,11 @@ fn batches(c: &Cluster) {
     assert_eq!(late.code, 6, "{late:?}");
 
     // One that the cluster refuses is found among its neighbours, which are written.
-    done(c, "config set value_max_bytes 1MiB");
     let put = |key: &str, bytes| json!({"put": {"key": key, "value": "v".repeat(bytes)}});
     let refused = format!("{}\n{}\n{}\n", put("i1", 1), put("i2", 1_100_000), put("i3", 1));
     let refused = feed(c, "kv batch -", refused.as_bytes());
     assert!(refused.code == 6 && refused.err.starts_with("error: line 2: "), "{refused:?}");
-    assert!(refused.err.contains("at most 1048576") && refused.err.contains("line 1, line 3"), "{refused:?}");
+    assert!(refused.err.contains("allows 1048576") && refused.err.contains("line 1, line 3"), "{refused:?}");
     assert_eq!(done(c, "range --prefix i").lines().len(), 2);
 }
 

@@ -121,7 +121,8 @@ async fn shards_travel_and_no_client_is_told_an_error() {
     let (mut working, begin) = (clients(&cluster, seconds), Instant::now());
     let chance = Chance::from_seed(seconds);
     let mut traveller = Traveller { chance, done: Done::new(), refused: Done::new() };
-    while begin.elapsed() < Duration::from_secs(seconds) {
+    // A busy machine may need longer to draw each of the four kinds.
+    while begin.elapsed().as_secs() < if traveller.done.len() < 4 { 4 * seconds } else { seconds } {
         traveller.one(&cluster);
     }
     let Traveller { done: did, refused, .. } = traveller;

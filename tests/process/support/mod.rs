@@ -411,10 +411,15 @@ impl Cluster {
             for replica in &shard.replicas {
                 match client.digest(replica.node, shard.shard).await {
                     Ok(digest) => told.push(digest),
-                    Err(_) => return false,
+                    Err(error) => {
+                        println!("no digest of {} from {}: {error:?}", shard.shard, replica.node);
+                        return false;
+                    }
                 }
             }
             if told.windows(2).any(|pair| pair[0].applied_index != pair[1].applied_index) {
+                let indexes: Vec<u64> = told.iter().map(|digest| digest.applied_index).collect();
+                println!("the replicas of {} are at {indexes:?}", shard.shard);
                 return false;
             }
             for pair in told.windows(2) {

@@ -730,7 +730,18 @@ fn backups() -> Vec<Row> {
 }
 
 fn typed() -> Vec<Row> {
+    const AMBIGUOUS: &str = "cmd::kv::batch::ambiguous_input_is_refused_with_its_line_and_cause";
     vec![
+        (
+            "lines above the header of a CSV file; cells of one row",
+            format!(
+                "{}; {}",
+                nodenomad::cmd::kv::batch::TITLE_LINES_MAX,
+                nodenomad::cmd::kv::batch::CELLS_MAX
+            ),
+            "refused",
+            AMBIGUOUS,
+        ),
         (
             "a line of `nomad kv batch`",
             bytes(lines::LINE_MAX_BYTES),

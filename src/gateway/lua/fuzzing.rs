@@ -1,6 +1,6 @@
 //! The fuzz target of the libraries, which it calls through a real interpreter.
 //!
-//! The first byte of the input selects a call. The rest holds its arguments, separated by [`SEPARATOR`].
+//! The first byte of the input selects a call. The rest holds its arguments, separated by 0x1F.
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -19,7 +19,9 @@ use super::reply::Reply;
 use super::table::{Does, Entry};
 use super::usage::{Allowance, KEY_OVERHEAD_BYTES, Usage};
 use super::view::{Content, Missing, Row, Stop, Unread, View, Written};
-use nodenomad_client::{Cause, Error, Found, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn};
+use nodenomad_client::{
+    Cause, Client, Consistency, Error, Found, ReadOptions, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn,
+};
 use nodenomad_gateway::pages::Garbage;
 use nodenomad_model::collection::{Kind, PageNumber, may_have_pages};
 use nodenomad_model::key::{Database, Key, KeyRange};
@@ -300,6 +302,25 @@ impl Keyspace {
                 None => self.read(keys).await?,
             }
         }
+    }
+
+    /// Executes a read-only command on the present row of `key`, outside the transaction. Returns `None` if the command
+    /// needs another row.
+    pub async fn read_small(
+        mut self,
+        client: &Client,
+        key: Key,
+        entry: &Entry,
+        words: &[Bytes],
+    ) -> Result<Option<Reply>, Error> {
+        let options = ReadOptions { consistency: Consistency::Linearizable, at: None };
+        self.found = client.get_rows(&[key], &options, &|rows| self.count_read(rows)).await?;
+        // Only `XADD` uses the time.
+        let moment = Moment { now_ms: 0, seed: self.chance.number() };
+        let Ok(reply) = collections::run(entry, words, &mut self, moment) else { return Ok(None) };
+        self.check_limits(&reply)?;
+        self.usage.retain(reply.memory_bytes())?;
+        Ok(Some(reply))
     }
 
     /// Reads what the cache does not have. The transaction relies on the heads, which is enough for their pages.

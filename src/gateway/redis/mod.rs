@@ -66,6 +66,7 @@ pub mod scan;
 pub mod single;
 pub mod script;
 pub mod together;
+mod small_reads;
 pub mod waiting;
 pub mod turns;
 pub mod visitor;

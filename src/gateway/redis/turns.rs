@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use super::keyspace::{Keyspace, Traces};
 use super::page_cache::PageCache;
+use super::small_reads::SmallReads;
 use super::together::{Answers, Job};
 use super::waiting::Waiters;
 use nodenomad_client::{Cause, Client, Error, Txn};
@@ -52,12 +53,14 @@ pub struct Turns {
     chance: Chance,
     waiters: Arc<Waiters>,
     pages: Arc<PageCache>,
+    small_reads: SmallReads,
     lines: Mutex<HashMap<Name, mpsc::UnboundedSender<Waiting>>>,
 }
 
 impl Turns {
     pub fn new(waiters: Arc<Waiters>, exec: Exec, chance: Chance) -> Arc<Turns> {
-        Arc::new(Turns { exec, chance, waiters, pages: Arc::default(), lines: Mutex::default() })
+        let (pages, small_reads) = Default::default();
+        Arc::new(Turns { exec, chance, waiters, pages, small_reads, lines: Mutex::default() })
     }
 
     /// Does a job, whoever else wants its keys.
@@ -176,6 +179,9 @@ impl Turns {
     /// Tries a job once.
     async fn alone(&self, job: &Job) -> Result<Answers, Error> {
         let client = client_for(std::slice::from_ref(job));
+        if let Some(reply) = self.small_reads.attempt(job, &client, &self.chance).await? {
+            return Ok(Answers::Done(vec![Some(reply)]));
+        }
         let txn = client.begin();
         let mut keyspace = Keyspace::new(txn.clone(), job.database, job.ranges(), self.chance.fork())
             .with_cache(&self.pages);

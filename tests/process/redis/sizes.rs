@@ -147,3 +147,25 @@ fn introspection_has_the_fields_and_effects_of_redis() {
         "{stats}"
     );
 }
+
+#[test]
+fn a_small_collection_is_read_without_a_snapshot_and_a_large_one_with_it() {
+    let (cluster, port) = open_to("admin");
+    let mut line = Line::open(port);
+    let snapshots = || cluster.nodes[0].metric(r#"nodenomad_request_seconds_count{operation="fresh"}"#);
+    let set = |line: &mut Line, fields: std::ops::Range<u32>| {
+        let pairs: Vec<String> = fields.map(|n| format!("field{n} {n:050}")).collect();
+        assert!(line.ask(&format!("HSET hash {}", pairs.join(" "))).starts_with(':'));
+    };
+    let snapshots_for_reads = |line: &mut Line| {
+        let before = snapshots();
+        for _ in 0..100 {
+            assert_eq!(line.ask("HGET hash field1"), format!(r"$50\r\n{:050}\r\n", 1));
+        }
+        snapshots() - before
+    };
+    set(&mut line, 0..2);
+    assert!(snapshots_for_reads(&mut line) < 10.0);
+    set(&mut line, 2..900);
+    assert!(snapshots_for_reads(&mut line) >= 100.0);
+}

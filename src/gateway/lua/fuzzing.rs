@@ -66,7 +66,8 @@ thread_local! {
 ///
 /// If a library has a fault.
 pub fn libraries(input: &[u8]) {
-    let _ = call(input, TIME_LIMIT);
+    // The interpreter catches the panics of libraries.
+    assert!(!matches!(call(input, TIME_LIMIT), Some(Err(Stop::Panicked))), "a library panicked");
 }
 
 pub fn samples() -> Vec<Vec<u8>> {

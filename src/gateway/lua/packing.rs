@@ -163,7 +163,7 @@ pub fn unpack(arguments: Arguments<'_>, room: &mut Room) -> Answer {
     // Below zero it would be far behind the end.
     let mut at = match start {
         0 => return Err(Failure::Argument(3, "offset must be 1 or greater".to_owned())),
-        _ => usize::try_from(start - 1).unwrap_or(usize::MAX),
+        _ => usize::try_from(start.saturating_sub(1)).unwrap_or(usize::MAX),
     };
     let short = || Failure::Argument(2, "data string too short".to_owned());
     let mut values = Vec::new();
@@ -211,7 +211,8 @@ pub fn unpack(arguments: Arguments<'_>, room: &mut Room) -> Answer {
         room.take(size_of::<Value>())?;
         at += size;
     }
-    values.push(Value::Number((at + 1) as f64));
+    // A negative offset gets this far only with an empty format.
+    values.push(Value::Number(at.checked_add(1).map_or(start as f64, |next| next as f64)));
     Ok(values)
 }
 

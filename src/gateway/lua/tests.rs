@@ -55,6 +55,7 @@ fn what_scripts_return_and_where_they_fail() {
         Reply::Array(vec![Reply::bulk("one"), Reply::Integer(2), Reply::Integer(3)])
     });
     assert_eq!(answer("return redis.call('echo', 0.1)"), Reply::bulk("0.1"));
+    assert_eq!(answer("return struct.unpack('', 'x', -3)"), Reply::Integer(-3));
     let sha = |text: &str| super::source::Sha::of(text.as_bytes()).as_str().to_owned();
     for (text, why, line) in [
         ("return redis.call('nothing')", "ERR unknown", 1),

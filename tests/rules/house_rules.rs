@@ -25,11 +25,12 @@ const LAYERS: &[(&str, u8)] = &[
     ("net", 1),
     ("client", 2),
     ("node", 2),
-    ("gateway", 3),
-    ("backup", 3),
-    ("tui", 3),
-    ("cmd", 4),
-    ("main", 5),
+    ("view", 3),
+    ("gateway", 4),
+    ("backup", 4),
+    ("tui", 4),
+    ("cmd", 5),
+    ("main", 6),
 ];
 /// The crates, named without `nodenomad_`, and their folders under `src`. A folder is listed before its
 /// subfolders.
@@ -46,7 +47,11 @@ const CRATES: &[(&str, &[&str])] = &[
     ("resp", &["gateway", "resp"]),
     ("lua", &["gateway", "lua"]),
     ("redis", &["gateway", "redis"]),
+    ("api", &["gateway", "api"]),
+    ("operator", &["gateway", "operator"]),
+    ("http", &["gateway", "http"]),
     ("backup", &["backup"]),
+    ("view", &["view"]),
     ("tui", &["tui"]),
     ("cmd", &["cmd"]),
 ];

@@ -1,0 +1,1 @@
+//! Tests of the HTTP gateway against real processes.

@@ -66,8 +66,11 @@ impl Role {
                 let rules = rules.collect::<Result<Vec<_>, _>>()?;
                 rules.iter().filter_map(probable_mistake).for_each(|warning| ui.warn(&warning));
                 let client = session::connect(global).await?;
-                let role =
-                    RoleRecord { name: name.clone(), rules: rules.iter().map(Rule::to_wire).collect() };
+                let role = RoleRecord {
+                    name: name.clone(),
+                    rules: rules.iter().map(Rule::to_wire).collect(),
+                    requests_per_s: 0,
+                };
                 let body = Body::RolePut(RolePut { role: Some(role), replace });
                 let created =
                     access::request(&client, body, || format!("cannot create the role {name}")).await;

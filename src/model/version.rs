@@ -87,6 +87,12 @@ pub const CHECKSUMS_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, the cluster records restores from other clusters ([`wire::RestoreRecord`]).
 pub const RESTORE_RECORD_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, the hidden keyspace exists ([`super::key::Key::is_hidden`]).
+pub const HIDDEN_KEYSPACE_SINCE: ClusterVersion = ClusterVersion(3);
+
+/// From this version on, a role can have a rate limit ([`wire::RoleRecord::requests_per_s`]).
+pub const RATE_LIMITS_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

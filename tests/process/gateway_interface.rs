@@ -49,7 +49,7 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
     let mut changes = host.access_changes();
     changes.wait_for(|known| known.access.user("admin").is_some()).await.unwrap();
     let rules = ["read:r/", "write:w/"].map(|rule| Rule::parse(rule.as_bytes()).unwrap().to_wire()).to_vec();
-    let role = Some(RoleRecord { name: "app".to_owned(), rules });
+    let role = Some(RoleRecord { name: "app".to_owned(), rules, requests_per_s: 0 });
     admin_call(&admin, Body::RolePut(RolePut { role, replace: false })).await.unwrap();
     admin_call(&admin, Body::UserAdd(UserAdd { name: "ann".to_owned(), roles: vec!["app".to_owned()] }))
         .await

@@ -147,6 +147,12 @@ impl Directory {
         built_in(role).or_else(custom)
     }
 
+    /// Returns the rate limit of `user` in requests per second: the highest among the user's roles that set one.
+    pub fn rate_limit(&self, user: &str) -> Option<u32> {
+        let roles = self.user(user)?.record.roles.iter().filter_map(|role| self.roles.get(role));
+        roles.map(|role| role.requests_per_s).filter(|limit| *limit > 0).max()
+    }
+
     /// Fails if another user would exceed [`USERS_MAX`].
     pub fn check_user_limit(&self) -> Result<(), AccessError> {
         check_limit(self.users.len(), USERS_MAX, "users")
@@ -340,7 +346,28 @@ mod tests {
 
     fn role(name: &str, rules: &[&str]) -> (SystemKey, Vec<u8>) {
         let rules = rules.iter().map(|rule| Rule::parse(rule.as_bytes()).unwrap().to_wire()).collect();
-        (SystemKey::Role(name.to_owned()), RoleRecord { name: name.to_owned(), rules }.encode_to_vec())
+        (
+            SystemKey::Role(name.to_owned()),
+            RoleRecord { name: name.to_owned(), rules, requests_per_s: 0 }.encode_to_vec(),
+        )
+    }
+
+    #[test]
+    fn rate_limit_is_the_highest_among_the_roles_that_set_one() {
+        let limited = |name: &str, requests_per_s| {
+            let record = RoleRecord { name: name.to_owned(), rules: Vec::new(), requests_per_s };
+            (SystemKey::Role(name.to_owned()), record.encode_to_vec())
+        };
+        let directory = directory(&[
+            limited("slow", 5),
+            limited("fast", 50),
+            role("app", &["read"]),
+            user("ann", &["admin", "app", "slow"]),
+            user("bob", &["fast", "slow"]),
+            user("eve", &["admin", "app"]),
+        ]);
+        let limits = ["ann", "bob", "eve", "unknown"].map(|name| directory.rate_limit(name));
+        assert_eq!(limits, [Some(5), Some(50), None, None]);
     }
 
     fn key(user: &str, hash: &[u8]) -> (SystemKey, Vec<u8>) {

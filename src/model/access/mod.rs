@@ -104,7 +104,7 @@ pub enum AccessError {
     /// The prefix covers system keys.
     #[error("keys that start with `_/` are cluster metadata: grant `monitor` to allow reading them")]
     System,
-    /// The role has no rules, or more than [`RULES_MAX`].
+    /// The role has neither rules nor a rate limit, or has more than [`RULES_MAX`] rules.
     #[error("a role must have 1 to {RULES_MAX} rules")]
     Rules,
     /// The limit on users, roles or credentials has been reached.
@@ -238,7 +238,8 @@ pub fn check_role(role: &RoleRecord) -> Result<(), AccessError> {
     if built_in(&role.name).is_some() {
         return Err(AccessError::BuiltIn(role.name.clone()));
     }
-    if !(1..=RULES_MAX).contains(&role.rules.len()) {
+    let has_no_effect = role.rules.is_empty() && role.requests_per_s == 0;
+    if has_no_effect || role.rules.len() > RULES_MAX {
         return Err(AccessError::Rules);
     }
     for rule in &role.rules {
@@ -289,7 +290,9 @@ mod tests {
         let role = |name: &str, rules: &[&str]| RoleRecord {
             name: name.to_owned(),
             rules: rules.iter().map(|rule| Rule::parse(rule.as_bytes()).unwrap().to_wire()).collect(),
+            requests_per_s: 0,
         };
+        assert_eq!(check_role(&RoleRecord { requests_per_s: 5, ..role("slow", &[]) }), Ok(()));
         assert_eq!(check_role(&role("app", &["read:app/", "write:app/"])), Ok(()));
         assert!(matches!(check_role(&role("reader", &["write"])), Err(AccessError::BuiltIn(_))));
         assert!(matches!(check_role(&role("App", &["read"])), Err(AccessError::Name(_))));

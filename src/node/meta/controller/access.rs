@@ -16,7 +16,7 @@ use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ACCESS_SINCE;
+use nodenomad_model::version::{ACCESS_SINCE, RATE_LIMITS_SINCE};
 use nodenomad_model::wire::{AccessRecord, UserRecord};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
@@ -258,6 +258,13 @@ impl Controller {
         let role = put.role.clone().unwrap_or_default();
         check_role(&role)?;
         let edit = self.edit()?;
+        let version = self.view.current().map.cluster_version();
+        if role.requests_per_s > 0 && version < RATE_LIMITS_SINCE {
+            return Err(AdminError::Invalid(format!(
+                "rate limits require cluster version {RATE_LIMITS_SINCE}, but the cluster is at version \
+                 {version}; run nomad upgrade to see how to raise it"
+            )));
+        }
         let is_new = edit.before.roles().all(|known| known.name != role.name);
         if !is_new && !put.replace {
             return Err(AdminError::Conflict(format!("role {} already exists", role.name)));

@@ -38,7 +38,7 @@ impl Client {
 
     /// Fetches the current shard map from the meta leader. The map is at least as new as this call.
     pub async fn newest_map(&self) -> Result<Arc<ClusterMap>, Error> {
-        let request = request::Body::Map(MapRequest { newest: true, databases: true });
+        let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
         match self.call_meta_leader(RetryKind::Read, request).await? {
             (node, reply::Body::Map(map)) => {
                 self.0.install_map(node, map).map_err(Error::Unreachable)?;
@@ -51,7 +51,7 @@ impl Client {
     /// The current cluster version. Needs no permission. Returns `None` if the leader of the meta shard runs a
     /// release before 0.3.0, which does not report it; the version is then 1 or 2.
     pub async fn cluster_version(&self) -> Result<Option<ClusterVersion>, Error> {
-        let request = request::Body::Map(MapRequest { newest: true, databases: true });
+        let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
         match self.call_meta_leader(RetryKind::Read, request).await? {
             (_, reply::Body::Map(map)) => {
                 Ok((map.cluster_version > 0).then_some(ClusterVersion(map.cluster_version)))

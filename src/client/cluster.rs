@@ -380,7 +380,13 @@ impl Cluster {
     async fn fetch_from(&self, node: NodeId, deadline: Instant) -> Result<u64, Cause> {
         let left = deadline.saturating_duration_since(Instant::now());
         let within = left.min(Duration::from_millis(MAP_ATTEMPT_MS));
-        match self.call(node, request::Body::Map(MapRequest { newest: false, databases: true }), within).await
+        match self
+            .call(
+                node,
+                request::Body::Map(MapRequest { newest: false, databases: true, hidden_keys: true }),
+                within,
+            )
+            .await
         {
             Ok(reply::Body::Map(map)) => self.install_map(node, map),
             Ok(_) => Err(Cause::Garbled { node, what: "it is not a shard map" }),

@@ -172,7 +172,7 @@ fn decode_record(name: &[u8], value: &[u8]) -> Option<Value> {
     if under("_/roles/") {
         let role = RoleRecord::decode(value).ok()?;
         let rules: Vec<String> = role.rules.iter().map(format::rule).collect();
-        return Some(json!({"name": role.name, "rules": rules}));
+        return Some(json!({"name": role.name, "rules": rules, "requests_per_s": role.requests_per_s}));
     }
     if under("_/tokens/") {
         let token = TokenRecord::decode(value).ok()?;
@@ -194,7 +194,7 @@ fn replica(replica: &ReplicaRecord) -> Value {
 /// Formats a range bound without its keyspace byte, as `shard ls` does. `None` for the end of the keyspace.
 fn bound(internal: &Bytes) -> Option<String> {
     let key = Key::from_internal(internal.clone()).ok()?;
-    Some(escape::cell(key.name()))
+    Some(escape::cell(&key.display_name()))
 }
 
 /// Converts a protobuf enum name for display: `END_ROLLED_BACK` becomes `rolled back`.

@@ -9,10 +9,24 @@
 //! | `00` | cluster metadata |
 //! | `10` | user keys: database 0 |
 //! | `11` to `1f` | databases 1 to 15, since cluster version 2 |
+//! | `20` | the hidden keyspace, since cluster version 3 |
 //!
 //! Version 1 programs know only database 0. An unbounded range that they send ends at the end of database 0.
+//!
+//! ## The hidden keyspace
+//!
+//! Gateways keep their own rows in the hidden keyspace, so that they can write them in the same transaction as a
+//! user's keys. These are ordinary rows in ordinary shards, but no permission covers them, and scans, watches,
+//! checksums and backups end before them ([`KeyRange::without_hidden`]). The second byte selects a table:
+//!
+//! | table | rest of the key |
+//! |---|---|
+//! | `01`: idempotency keys | 16 bytes of the hash of the user's name, and the 32-byte digest of the user's key |
+//!
+//! Older programs cannot parse hidden keys, so nodes remove them from the shard maps that those programs request.
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 
 /// Maximum length of a user key, in bytes.
 pub const KEY_MAX_BYTES: usize = 4096;
@@ -29,8 +43,12 @@ pub const SYSTEM_PREFIX: &[u8] = b"_/";
 const SYSTEM: u8 = 0x00;
 const USER: u8 = 0x10;
 const LAST_USER: u8 = 0x1f;
-/// The exclusive end of the last database. No key starts with this byte.
-const USER_END: u8 = 0x20;
+/// The hidden keyspace. This byte alone is also the exclusive end of the last database.
+const HIDDEN: u8 = 0x20;
+/// The hidden table of idempotency keys.
+const IDEMPOTENCY_TABLE: u8 = 0x01;
+/// Number of bytes of the hash of a user's name in an idempotency key.
+const USER_HASH_BYTES: usize = 16;
 
 /// A numbered, independent namespace of user keys. The default database is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -106,6 +124,8 @@ impl Key {
     pub const FIRST: Key = Key(Bytes::from_static(&[SYSTEM]));
     /// The smallest user key, where the first user shard starts.
     pub const FIRST_USER: Key = Key(Bytes::from_static(&[USER]));
+    /// The smallest hidden key, where the user keys end.
+    pub const FIRST_HIDDEN: Key = Key(Bytes::from_static(&[HIDDEN]));
 
     /// Returns the internal key for `name`: a system key if the name starts with `_/`, otherwise a key in
     /// database 0.
@@ -122,13 +142,24 @@ impl Key {
     pub fn from_internal(bytes: Bytes) -> Result<Key, KeyError> {
         match bytes.first() {
             None => Err(KeyError::Empty),
-            // Valid only as the end of a range.
-            Some(&USER_END) if bytes.len() == 1 => Ok(Key(bytes)),
-            Some(&(SYSTEM | USER..=LAST_USER)) if bytes.len() <= KEY_MAX_BYTES + 1 => Ok(Key(bytes)),
+            Some(&(SYSTEM | USER..=HIDDEN)) if bytes.len() <= KEY_MAX_BYTES + 1 => Ok(Key(bytes)),
             Some(&(USER..=LAST_USER)) if is_valid_long_key(&bytes) => Ok(Key(bytes)),
-            Some(&(SYSTEM | USER..=LAST_USER)) => Err(KeyError::TooLong { bytes: bytes.len() }),
+            Some(&(SYSTEM | USER..=HIDDEN)) => Err(KeyError::TooLong { bytes: bytes.len() }),
             Some(_) => Err(KeyError::Keyspace),
         }
+    }
+
+    /// Returns the hidden key of the row that records a request of `user`. `digest` is the hash of the
+    /// idempotency key that the user chose. A caller without a name is the user `""`.
+    pub fn idempotency(user: &str, digest: &[u8; 32]) -> Key {
+        let user = blake3::hash(user.as_bytes());
+        Key([&[HIDDEN, IDEMPOTENCY_TABLE], &user.as_bytes()[..USER_HASH_BYTES], digest].concat().into())
+    }
+
+    /// Returns true if `stored` is the stored form of one of the idempotency keys of `user`.
+    pub fn is_idempotency_key_of(stored: &[u8], user: &str) -> bool {
+        Key::is_hidden_bytes(stored)
+            && stored.last_chunk().is_some_and(|digest| Key::idempotency(user, digest).as_bytes() == stored)
     }
 
     fn prefixed(space: u8, name: &[u8]) -> Key {
@@ -158,7 +189,7 @@ impl Key {
         Key::prefixed(self.0[0], name)
     }
 
-    /// Returns the key's database, or `None` for a system key.
+    /// Returns the key's database, or `None` for a system key or a hidden key.
     pub fn database(&self) -> Option<Database> {
         self.0[0].checked_sub(USER).and_then(Database::new)
     }
@@ -219,6 +250,25 @@ impl Key {
     pub fn is_system(&self) -> bool {
         self.0[0] == SYSTEM
     }
+
+    /// Returns true for keys of the hidden keyspace.
+    pub fn is_hidden(&self) -> bool {
+        Key::is_hidden_bytes(&self.0)
+    }
+
+    /// Like [`Key::is_hidden`], for a stored form that has not been validated.
+    pub fn is_hidden_bytes(stored: &[u8]) -> bool {
+        stored.first() == Some(&HIDDEN)
+    }
+
+    /// Returns the name under which operators see this key, for example as the bound of a shard. A hidden key
+    /// appears as `_/hidden/` and its bytes in hexadecimal, which is not the name of any key in database 0.
+    pub fn display_name(&self) -> Bytes {
+        match self.is_hidden() {
+            true => format!("_/hidden/{}", HEXLOWER.encode(self.name())).into(),
+            false => self.to_name(),
+        }
+    }
 }
 
 /// Returns true if a key that exceeds the length limit is nevertheless valid: it is a page key, or the end of
@@ -247,7 +297,7 @@ impl KeyRange {
         KeyRange::new(key.clone(), Some(key.successor()))
     }
 
-    /// Returns the range of all user keys, in all databases.
+    /// Returns the range of all user keys, in all databases. It is unbounded, like the range of the last shard.
     pub fn user() -> KeyRange {
         KeyRange::new(Key::FIRST_USER, None)
     }
@@ -264,6 +314,12 @@ impl KeyRange {
             space => space.saturating_add(1),
         };
         let end = self.end.unwrap_or_else(|| Key(Bytes::copy_from_slice(&[next_keyspace])));
+        KeyRange::new(self.start, Some(end))
+    }
+
+    /// Ends the range at the start of the hidden keyspace, unless it ends earlier.
+    pub fn without_hidden(self) -> KeyRange {
+        let end = self.end.filter(|end| !end.is_hidden()).unwrap_or(Key::FIRST_HIDDEN);
         KeyRange::new(self.start, Some(end))
     }
 
@@ -366,6 +422,43 @@ mod tests {
         );
         assert_eq!(KeyRange::user().within_keyspace(), Database::default().range());
         assert_eq!(KeyRange::new(Key::FIRST, None).within_keyspace(), KeyRange::system());
+    }
+
+    #[test]
+    fn hidden_keys_are_outside_every_database() {
+        let key = Key::idempotency("alice", &[0xff; 32]);
+        assert!(key.is_hidden() && !key.is_system() && !key.is_known_to_version_1());
+        assert_eq!(key.database(), None);
+        assert_eq!(Key::from_internal(key.successor().to_bytes()), Ok(key.successor()));
+        for database in (0..Database::COUNT).filter_map(Database::new) {
+            assert!(!database.range().contains(&key) && !database.key(key.as_bytes()).unwrap().is_hidden());
+            assert!(!database.with_prefix(b"\xff").unwrap().contains(&key));
+            assert_eq!(database.range().without_hidden(), database.range());
+        }
+        for end in [None, Some(key.successor())] {
+            let visible = KeyRange::new(Key::FIRST_USER, end).without_hidden();
+            assert_eq!(visible.end, Some(Key::FIRST_HIDDEN));
+        }
+        assert!(KeyRange::of(&key).without_hidden().is_empty());
+        assert_eq!(Key::from_internal(Bytes::from_static(b"\x21")), Err(KeyError::Keyspace));
+    }
+
+    #[test]
+    fn idempotency_key_belongs_to_one_user() {
+        let key = Key::idempotency("alice", &[7; 32]);
+        assert!(Key::is_idempotency_key_of(key.as_bytes(), "alice"));
+        assert!(["", "alic", "bob"].iter().all(|user| !Key::is_idempotency_key_of(key.as_bytes(), user)));
+        for other in [key.successor().as_bytes(), &key.as_bytes()[..49], &key.as_bytes()[..18], b""] {
+            assert!(!Key::is_idempotency_key_of(other, "alice"));
+        }
+    }
+
+    #[test]
+    fn idempotency_key_format_is_stable() {
+        // The user's part is the start of the BLAKE3 hash of the empty string.
+        let expected = format!("_/hidden/01af1349b9f5f9a1a6a0404dea36dcc949{}", "07".repeat(32));
+        assert_eq!(Key::idempotency("", &[7; 32]).display_name(), expected);
+        assert_eq!(Key::from_name(b"a").unwrap().display_name(), "a");
     }
 
     #[test]

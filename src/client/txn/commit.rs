@@ -343,7 +343,7 @@ impl Cluster {
                 response = &mut response => return response,
                 () = sleep(probe_interval) => {}
             }
-            let probe = request::Body::Map(MapRequest { newest: false, databases: true });
+            let probe = request::Body::Map(MapRequest { newest: false, databases: true, hidden_keys: true });
             tokio::select! {
                 biased;
                 response = &mut response => return response,

@@ -42,7 +42,7 @@ pub async fn split(ui: &Ui, client: &Client, shard: ShardId, at: Option<OsString
     let begin = Instant::now();
     let started = start_split(ui, client, &ShardSplit { shard: shard.0, at }).await?;
     let child = ShardId(started.child);
-    let at = Key::from_internal(started.at).map(|key| key.to_name()).unwrap_or_default();
+    let at = Key::from_internal(started.at).map(|key| key.display_name()).unwrap_or_default();
     wait_for_split(ui, client, (shard, child), &at).await?;
     let took_ms = begin.elapsed().as_millis() as u64;
     let view = SplitView { shard: shard.0, child: child.0, at: escape::JsonKey::new(&at), took_ms };

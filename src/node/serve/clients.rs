@@ -14,6 +14,7 @@ use crate::meta::controller::admin::AdminCaller;
 use crate::replica::Replica;
 use crate::request_metrics::operation;
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
 use nodenomad_model::map::Shard;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
 use nodenomad_net::transport::{Connection, Peer};
@@ -191,7 +192,7 @@ impl NodeRequestHandler {
             self.confirm_meta_leader().await?;
             self.controller.sync_view().await.map_err(|error| self.admin_failure(error))?;
         }
-        Ok(reply::Body::Map(self.known_map(req.databases)))
+        Ok(reply::Body::Map(self.known_map(req.databases, req.hidden_keys)))
     }
 
     pub(super) fn map_version(&self) -> u64 {
@@ -199,8 +200,12 @@ impl NodeRequestHandler {
     }
 
     /// Returns this node's copy of the shard map. `databases` is true if the client supports databases other
-    /// than the first.
-    pub(super) fn known_map(&self, databases: bool) -> wire::MapReply {
+    /// than the first, and `hidden_keys` if it can parse hidden keys.
+    pub(super) fn known_map(&self, databases: bool, hidden_keys: bool) -> wire::MapReply {
+        let is_supported = |key: &Key| match key.is_hidden() {
+            true => databases && hidden_keys,
+            false => databases || key.is_known_to_version_1(),
+        };
         let cluster = self.view.current();
         let replicas = self.shards.all();
         let leaders = replicas.iter().filter_map(|replica| {
@@ -211,7 +216,7 @@ impl NodeRequestHandler {
             version: cluster.map.version().0,
             cluster_id: self.join_handler.cluster_id.clone(),
             nodes: cluster.map.nodes().map(NodeRecord::from).collect(),
-            shards: cluster.map.shards().filter_map(|shard| record_for_client(shard, databases)).collect(),
+            shards: cluster.map.shards().filter_map(|shard| record_for_client(shard, is_supported)).collect(),
             leaders: leaders.collect(),
             cluster_version: cluster.map.cluster_version().0,
             restored: cluster.backups.restored.clone(),
@@ -309,15 +314,13 @@ fn shard_of(body: &request::Body) -> ShardId {
 
 /// Returns a shard's record in a form that the client understands. Returns `None` if the client supports none
 /// of the shard's keys.
-fn record_for_client(shard: &Shard, databases: bool) -> Option<ShardRecord> {
+fn record_for_client(shard: &Shard, is_supported: impl Fn(&Key) -> bool) -> Option<ShardRecord> {
+    if !is_supported(&shard.range.start) {
+        return None;
+    }
     let mut record = ShardRecord::from(shard);
-    if !databases {
-        if !shard.range.start.is_known_to_version_1() {
-            return None;
-        }
-        if shard.range.end.as_ref().is_some_and(|end| !end.is_known_to_version_1()) {
-            record.end = Bytes::new();
-        }
+    if shard.range.end.as_ref().is_some_and(|end| !is_supported(end)) {
+        record.end = Bytes::new();
     }
     Some(record)
 }

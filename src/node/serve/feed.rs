@@ -67,7 +67,7 @@ impl NodeRequestHandler {
 }
 
 fn user_range(start: bytes::Bytes, end: bytes::Bytes) -> Result<KeyRange, Failure> {
-    let range = range_of(Span { start, end }).map_err(invalid)?;
+    let range = range_of(Span { start, end }).map_err(invalid)?.without_hidden();
     if range.start.is_system() || range.is_empty() {
         return Err(failure(FailureCode::FailureForbidden, "system keys cannot be watched"));
     }

@@ -3,6 +3,9 @@
 //! A gateway's client connects to other nodes with this node's certificate, so this node authorizes each request
 //! before it is sent, by the same rules as a native request ([`super::permissions`]). The credential is checked with every
 //! request, so a revocation also ends transactions that are in progress.
+//!
+//! Unlike a native client, a gateway's caller can read and write the idempotency keys of its own user, whatever its
+//! roles are. Gateways build those keys themselves and never accept one from a client.
 
 use std::net::SocketAddr;
 
@@ -91,6 +94,11 @@ impl NodeRequestHandler {
         self.has_valid_credential(caller, access) && is_permitted(access, caller.name(), permission)
     }
 
+    /// Returns how many requests per second the caller's user can make at one node, or `None` if there is no limit.
+    pub fn rate_limit(&self, caller: &GatewayCaller) -> Option<u32> {
+        self.view.current().access.rate_limit(caller.name()?)
+    }
+
     /// Authorizes a request that a gateway is about to send for its caller. Refusals and admin changes are
     /// audited.
     ///
@@ -109,7 +117,8 @@ impl NodeRequestHandler {
         let (access, name) = (&self.view.current().access, caller.name());
         let mut check = |permission: RequiredPermission<'_>| {
             let is_enough = |permission| is_permitted(access, name, permission);
-            match is_enough(permission)
+            match is_own_idempotency_key(name, permission)
+                || is_enough(permission)
                 || purpose == ReadPurpose::ForUpdate && permission.as_write().is_some_and(is_enough)
             {
                 true => Ok(()),
@@ -149,6 +158,10 @@ impl NodeRequestHandler {
     }
 }
 
+fn is_own_idempotency_key(user: Option<&str>, permission: RequiredPermission<'_>) -> bool {
+    matches!(permission, RequiredPermission::Key(_, key) if Key::is_idempotency_key_of(key, user.unwrap_or_default()))
+}
+
 /// Like [`required_permissions`], except for scripts, which every user of a gateway can load and run.
 pub(super) fn gateway_permissions(
     body: &request::Body,
@@ -172,5 +185,80 @@ pub(super) fn gateway_permissions(
             Err(failure(FailureCode::FailureForbidden, "a rescue needs the key of a node"))
         }
         _ => required_permissions(body, check),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::key::KeyRange;
+    use nodenomad_model::txn::span_of;
+    use nodenomad_model::wire::{
+        Operation, Put, ReadSetEntry, Transaction, Write, operation, read_set_entry,
+    };
+    use nodenomad_net::wire;
+
+    fn commit(transaction: Transaction) -> request::Body {
+        request::Body::Commit(wire::CommitRequest { transaction: Some(transaction), ..Default::default() })
+    }
+
+    fn rely_on(what: read_set_entry::What) -> request::Body {
+        let relies_on = vec![ReadSetEntry { what: Some(what), ..Default::default() }];
+        commit(Transaction { relies_on, ..Default::default() })
+    }
+
+    fn fresh(range: &KeyRange) -> request::Body {
+        request::Body::Fresh(wire::ReadTimestampRequest { over: vec![span_of(range)] })
+    }
+
+    /// Whether a gateway's caller can make a request while permissions are not enforced.
+    fn gateway_allows(user: Option<&str>, body: &request::Body) -> bool {
+        let mut check = |permission: RequiredPermission<'_>| {
+            let is_allowed = is_own_idempotency_key(user, permission)
+                || is_permitted(&Directory::default(), user, permission);
+            is_allowed.then_some(()).ok_or_else(Failure::default)
+        };
+        gateway_permissions(body, &mut check).is_ok()
+    }
+
+    #[test]
+    fn only_the_owner_can_use_an_idempotency_key() {
+        for owner in [Some("ann"), None] {
+            let key = Key::idempotency(owner.unwrap_or_default(), &[1; 32]);
+            let change = Some(operation::Change::Put(Put::default()));
+            let operations = vec![Operation { key: key.to_bytes(), condition: None, change }];
+            let write = Some(Write { operations: operations.clone(), ..Default::default() });
+            let more = vec![key.to_bytes()];
+            for body in [
+                request::Body::Get(wire::Get { key: key.to_bytes(), ..Default::default() }),
+                request::Body::Get(wire::Get { key: Key::FIRST_USER.to_bytes(), more, ..Default::default() }),
+                request::Body::Write(wire::WriteRequest { shard: 1, write }),
+                commit(Transaction { then: operations, ..Default::default() }),
+                rely_on(read_set_entry::What::Key(key.to_bytes())),
+                fresh(&KeyRange::of(&key)),
+            ] {
+                for user in [Some("ann"), Some("admin"), None] {
+                    assert_eq!(gateway_allows(user, &body), user == owner, "{user:?}: {body:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_owner_cannot_use_a_range_of_hidden_keys() {
+        let range = KeyRange::new(Key::idempotency("ann", &[0; 32]), Some(Key::idempotency("ann", &[9; 32])));
+        let (start, end) = (range.start.to_bytes(), range.end_to_wire());
+        for body in [
+            request::Body::Range(wire::Range {
+                start: start.clone(),
+                end: end.clone(),
+                ..Default::default()
+            }),
+            request::Body::Changes(wire::ChangesRequest { start, end, ..Default::default() }),
+            rely_on(read_set_entry::What::Span(span_of(&range))),
+            fresh(&range),
+        ] {
+            assert!(!gateway_allows(Some("ann"), &body), "{body:?}");
+        }
     }
 }

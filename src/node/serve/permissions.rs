@@ -6,6 +6,8 @@
 //! that this kind of caller can make this kind of call. A member is allowed every request, because it already
 //! holds all data. For a user's request, [`required_permissions`] lists the permissions that it needs, and
 //! [`nodenomad_model::access`] decides whether the user has them.
+//!
+//! No user has a permission for hidden keys, even while permissions are not enforced.
 
 use nodenomad_model::access::{Directory, Permissions, Verb};
 use nodenomad_model::key::Key;
@@ -48,7 +50,11 @@ impl NodeRequestHandler {
             Peer::Node(_) if self.has_left(caller) => {
                 Err(failure(FailureCode::FailureForbidden, format!("{caller} was removed from the cluster")))
             }
-            Peer::Node(_) | Peer::Stranger => Ok(()),
+            Peer::Node(_) => Ok(()),
+            Peer::Stranger => required_permissions(body, &mut |permission| match permission.is_hidden() {
+                true => Err(failure(FailureCode::FailureForbidden, permission.denial_message("nobody"))),
+                false => Ok(()),
+            }),
             Peer::Client(name) => self.check_user_request(name, body),
         }
     }
@@ -94,6 +100,9 @@ pub(super) fn is_permitted(
     user: Option<&str>,
     permission: RequiredPermission<'_>,
 ) -> bool {
+    if permission.is_hidden() {
+        return false;
+    }
     !access.is_enforced()
         || user.and_then(|name| access.user(name)).is_some_and(|user| permission.is_granted_by(&user.rights))
 }
@@ -107,6 +116,17 @@ impl<'a> RequiredPermission<'a> {
                 Some(RequiredPermission::Range(Verb::Write, start, end))
             }
             _ => None,
+        }
+    }
+
+    /// Whether the key, or the start of the range, is hidden. The handlers end all other ranges before the
+    /// hidden keyspace.
+    fn is_hidden(self) -> bool {
+        match self {
+            RequiredPermission::Cluster(_) => false,
+            RequiredPermission::Key(_, key) | RequiredPermission::Range(_, key, _) => {
+                Key::is_hidden_bytes(key)
+            }
         }
     }
 
@@ -124,6 +144,9 @@ impl<'a> RequiredPermission<'a> {
         let named = |key: &[u8]| key.get(1..).unwrap_or_default().escape_ascii().to_string();
         let (verb, what) = match self {
             RequiredPermission::Cluster(verb) => (verb, String::new()),
+            RequiredPermission::Key(verb, _) | RequiredPermission::Range(verb, ..) if self.is_hidden() => {
+                (verb, " keys of the hidden keyspace".to_owned())
+            }
             RequiredPermission::Range(verb, start, b"") if start == Key::FIRST_USER.as_bytes() => {
                 (verb, " all keys".to_owned())
             }
@@ -163,7 +186,14 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
             commit.transaction.as_ref().map_or(Ok(()), |txn| transaction_permissions(txn, check))
         }
         Body::Outcome(req) if req.why => check(RequiredPermission::Cluster(Verb::Monitor)),
-        Body::Map(_) | Body::Fresh(_) | Body::Outcome(_) => Ok(()),
+        Body::Fresh(req) => {
+            let mut hidden = req.over.iter().filter(|span| Key::is_hidden_bytes(&span.start));
+            hidden.try_for_each(|span| match span.end.strip_suffix(&[0]) == Some(&span.start[..]) {
+                true => check(RequiredPermission::Key(Verb::Read, &span.start)),
+                false => check(RequiredPermission::Range(Verb::Read, &span.start, &span.end)),
+            })
+        }
+        Body::Map(_) | Body::Outcome(_) => Ok(()),
         Body::Status(_) | Body::Digest(_) | Body::Monitor(_) => {
             check(RequiredPermission::Cluster(Verb::Monitor))
         }

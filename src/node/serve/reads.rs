@@ -1,7 +1,7 @@
 //! Serves clients' point reads and range scans.
 //!
-//! A response holds at most one page plus one row, and never contains secret system records. Authorization
-//! happens before these handlers run.
+//! A response holds at most one page plus one row, and never contains secret system records. A scan never
+//! returns hidden rows. Authorization happens before these handlers run.
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -66,6 +66,7 @@ impl NodeRequestHandler {
         options: Option<wire::ReadOptions>,
         collections: bool,
     ) -> Result<Option<wire::Row>, Failure> {
+        self.check_hidden_keyspace_exists(&key)?;
         let key = Key::from_internal(key).map_err(invalid)?;
         if is_secret(&key) {
             return Err(failure(
@@ -97,6 +98,9 @@ impl NodeRequestHandler {
         let start = Key::from_internal(req.start).map_err(invalid)?;
         let end = Some(req.end).filter(|end| !end.is_empty()).map(Key::from_internal);
         let range = KeyRange::new(start, end.transpose().map_err(invalid)?);
+        if range.start.is_hidden() {
+            return Ok(reply::Body::Range(wire::RangeReply::default()));
+        }
         if range.end.is_none() && !range.start.is_known_to_version_1() {
             // A client that supports the additional databases always specifies the end of the range.
             return Ok(reply::Body::Range(wire::RangeReply::default()));
@@ -104,7 +108,7 @@ impl NodeRequestHandler {
         let max_rows = knob(Knob::ReplyRows, PAGE_MAX_ROWS);
         let max_bytes = if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES };
         let page = PageRequest {
-            range: range.within_keyspace(),
+            range: range.within_keyspace().without_hidden(),
             limit: match req.limit as usize {
                 _ if fault(Point::SmallPage) => SMALL_PAGE_ROWS,
                 0 => max_rows,
@@ -148,8 +152,8 @@ impl NodeRequestHandler {
 
     pub(super) async fn checksum(&self, req: wire::ChecksumRequest) -> HandlerResult {
         let key = |bytes| Key::from_internal(bytes).map_err(invalid);
-        let range = KeyRange::new(key(req.start)?, Some(key(req.end)?));
-        if range.start.is_system() {
+        let range = KeyRange::new(key(req.start)?, Some(key(req.end)?)).without_hidden();
+        if range.start.is_system() || range.start.is_hidden() {
             return Err(failure(FailureCode::FailureForbidden, "cluster metadata has no checksums"));
         }
         let (replica, at) = (self.shard(req.shard)?, Timestamp(req.at));

@@ -37,6 +37,7 @@ const LOCK_RETRIES_MAX: usize = 20;
 impl NodeRequestHandler {
     pub(super) async fn snapshot_time(&self, request: ReadTimestampRequest) -> HandlerResult {
         self.check_version()?;
+        request.over.iter().try_for_each(|span| self.check_hidden_keyspace_exists(&span.start))?;
         let over = request.over.into_iter().map(range_of).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
         let at = self.transactions.fresh_timestamp(&over).await;
         let at = at.ok_or_else(|| {
@@ -48,9 +49,9 @@ impl NodeRequestHandler {
         Ok(reply::Body::Fresh(ReadTimestampReply { at: at.0 }))
     }
 
-    pub(super) async fn commit(&self, request: CommitRequest) -> HandlerResult {
+    pub(super) async fn commit(&self, mut request: CommitRequest) -> HandlerResult {
         self.check_version()?;
-        let txn = request.transaction.as_ref();
+        let txn = request.transaction.as_mut();
         let txn =
             txn.ok_or_else(|| failure(FailureCode::FailureInvalid, "the commit request has no transaction"))?;
         let identity = request.identity.as_ref();
@@ -60,6 +61,7 @@ impl NodeRequestHandler {
         let seen = Timestamp(identity.first_seen.max(txn.snapshot));
         self.clock.merge(seen).map_err(|ahead| failure(clock_ahead_code(ahead), ahead))?;
         self.check_transaction(txn)?;
+        exclude_hidden_keys_from_ranges(txn);
         let delay = self.memory.write_delay();
         // Even a sleep of zero duration lasts until the next millisecond.
         if !delay.is_zero() {
@@ -140,10 +142,16 @@ impl NodeRequestHandler {
         }
         for dependency in &txn.relies_on {
             match &dependency.what {
-                Some(read_set_entry::What::Key(key)) => check_user_key(key)?,
+                Some(read_set_entry::What::Key(key)) => {
+                    self.check_hidden_keyspace_exists(key)?;
+                    check_user_key(key)?;
+                }
                 Some(read_set_entry::What::Span(span)) => {
                     range_of(span.clone()).map_err(invalid)?;
                     check_user_key(&span.start)?;
+                    if Key::is_hidden_bytes(&span.start) {
+                        return Err(failure(FailureCode::FailureForbidden, "hidden keys cannot be scanned"));
+                    }
                 }
                 None => {
                     return Err(failure(
@@ -195,6 +203,17 @@ impl NodeRequestHandler {
             }
         }
         Err(WriteError::Busy)
+    }
+}
+
+/// Ends the ranges of the read set where scans end. Otherwise, a conflict would reveal a hidden key.
+fn exclude_hidden_keys_from_ranges(txn: &mut Transaction) {
+    for dependency in &mut txn.relies_on {
+        if let Some(read_set_entry::What::Span(span)) = &mut dependency.what
+            && (span.end.is_empty() || Key::is_hidden_bytes(&span.end))
+        {
+            span.end = Key::FIRST_HIDDEN.to_bytes();
+        }
     }
 }
 

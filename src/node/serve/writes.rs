@@ -11,7 +11,7 @@ use crate::disk_space::may_grow;
 use nodenomad_model::evaluate::check;
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
-use nodenomad_model::version::DATABASES_SINCE;
+use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
 use nodenomad_model::wire::{Operation, Outcome, Write, operation, outcome};
 use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
@@ -90,6 +90,7 @@ impl NodeRequestHandler {
     /// Checks that users are allowed to write this key. The key is in its stored form and has already been
     /// validated.
     pub(super) fn check_writable_key(&self, key: &[u8]) -> Result<(), Failure> {
+        self.check_hidden_keyspace_exists(key)?;
         let default_keyspace = Key::FIRST_USER;
         let (first, default_keyspace) = (key.first(), default_keyspace.as_bytes().first());
         if first < default_keyspace {
@@ -105,6 +106,22 @@ impl NodeRequestHandler {
             return Err(failure(FailureCode::FailureNotYet, message));
         }
         Ok(())
+    }
+
+    /// Refuses a hidden key, given in its stored form, while some member may be unable to parse it.
+    pub(super) fn check_hidden_keyspace_exists(&self, key: &[u8]) -> Result<(), Failure> {
+        if !Key::is_hidden_bytes(key) {
+            return Ok(());
+        }
+        let version = self.shards.versions().cluster();
+        if version >= HIDDEN_KEYSPACE_SINCE {
+            return Ok(());
+        }
+        let message = format!(
+            "idempotency keys require cluster version {HIDDEN_KEYSPACE_SINCE}, but the cluster is at version \
+             {version}"
+        );
+        Err(failure(FailureCode::FailureNotYet, message))
     }
 
     /// Returns the maximum value size. If the write exceeds it, waits briefly, because the client may have

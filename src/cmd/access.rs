@@ -22,6 +22,7 @@ use nodenomad_model::access::directory::key_id;
 use nodenomad_net::identity::{key_hash, pem};
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{AccessEnforce, AccessList, AccessReply, AccessRequest, AccessWhy, admin_request};
+use nodenomad_view::access::{AffectedUser, affected_users};
 
 /// Check and enforce permissions
 #[derive(Debug, Subcommand)]
@@ -69,18 +70,6 @@ struct WhyView {
     allowed: bool,
     enforced: bool,
     because: String,
-}
-
-/// A user who has full access now and would lose it once permissions are enforced.
-#[derive(Serialize)]
-struct AffectedUser {
-    name: String,
-    /// The ID of the certificate, if it is not registered.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<String>,
-    keeps: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    silent_ms: Option<u64>,
 }
 
 fn parse_verb(text: &str) -> Result<Verb, String> {
@@ -137,7 +126,7 @@ async fn enforce(ui: &Ui, client: &Client, own_certificate: Option<String>, dry_
         ui.note("permissions are already enforced");
         return Ok(Exit::Done);
     }
-    let mut users = affected_users(client, &directory).await?;
+    let mut users = affected_users(client, &directory).await;
     // The caller who turns on enforcement keeps full access.
     users.retain(|affected| affected.id.is_none() || affected.id != own_certificate);
     let row = |affected: &AffectedUser| {
@@ -170,37 +159,6 @@ async fn enforce(ui: &Ui, client: &Client, own_certificate: Option<String>, dry_
 fn own_certificate_id(context: &Context) -> Option<String> {
     let certificates = pem::certificates(context.cert.as_ref()?).ok()?;
     Some(key_id(&key_hash(certificates.first()?).ok()?))
-}
-
-/// Lists the users and unregistered certificates that would lose full access.
-async fn affected_users(client: &Client, directory: &AccessReply) -> Result<Vec<AffectedUser>, Failure> {
-    let is_admin = |roles: &[String]| roles.iter().any(|role| role == nodenomad_model::access::ADMIN);
-    let users = directory.users.iter().filter(|user| !is_admin(&user.roles));
-    let mut all_affected: Vec<AffectedUser> = users
-        .map(|user| AffectedUser {
-            name: user.name.clone(),
-            id: None,
-            keeps: if user.roles.is_empty() { "nothing".to_owned() } else { user.roles.join(" ") },
-            silent_ms: None,
-        })
-        .collect();
-    for (node, _) in client.members() {
-        // The list is best effort, so unavailable nodes are skipped.
-        let Ok(status) = client.node_status(node).await else { continue };
-        for seen in status.nodes.iter().flat_map(|status| &status.clients) {
-            let id = Some(key_id(&seen.key_hash));
-            match all_affected.iter_mut().find(|affected| affected.id == id) {
-                Some(affected) => affected.silent_ms = affected.silent_ms.min(Some(seen.silent_ms)),
-                None => all_affected.push(AffectedUser {
-                    name: seen.name.clone(),
-                    id,
-                    keeps: "nothing: it is not registered".to_owned(),
-                    silent_ms: Some(seen.silent_ms),
-                }),
-            }
-        }
-    }
-    Ok(all_affected)
 }
 
 /// Fetches all users, roles and credentials.

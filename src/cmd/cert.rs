@@ -3,7 +3,6 @@
 mod authority;
 
 use clap::Subcommand;
-use serde::Serialize;
 
 use crate::access;
 use crate::cluster::global::Global;
@@ -13,12 +12,11 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::ui::Ui;
 use nodenomad_client::Client;
-use nodenomad_model::access::directory::CredentialOwner;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::wire::{CredentialKind, CredentialRecord};
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::credential_revoke::Whose;
 use nodenomad_net::wire::{AccessReply, CredentialRevoke};
+use nodenomad_view::access::{CredentialView, credential};
 
 /// The number of characters of an ID that the table shows. This prefix is enough to identify a credential.
 const SHORT_ID_CHARS: usize = 12;
@@ -56,17 +54,6 @@ pub enum Cert {
     },
 }
 
-#[derive(Serialize)]
-struct CredentialView {
-    id: String,
-    whose: String,
-    /// `certificate`, `token` or `password`.
-    kind: &'static str,
-    created_at_ms: u64,
-    /// 0 if the credential does not expire.
-    expires_at_ms: u64,
-}
-
 impl Cert {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
@@ -80,7 +67,7 @@ impl Cert {
         let directory = access::list(&client).await?;
         match self {
             Cert::Ls => {
-                let views: Vec<CredentialView> = directory.credentials.iter().map(view).collect();
+                let views: Vec<CredentialView> = directory.credentials.iter().map(credential).collect();
                 ui.list(&views, &["ID", "OWNER", "KIND", "CREATED", "EXPIRES"], row, |view| view.id.clone())?;
                 access::warn_if_not_enforced(&ui, &directory);
                 Ok(Exit::Done)
@@ -134,24 +121,6 @@ fn resolve_target(directory: &AccessReply, input: &str) -> Result<Whose, Failure
     }
 }
 
-fn view(credential: &CredentialRecord) -> CredentialView {
-    CredentialView {
-        id: credential.id.clone(),
-        whose: match CredentialOwner::of(credential) {
-            CredentialOwner::Node(node) => node.to_string(),
-            CredentialOwner::User(name) => name.to_owned(),
-        },
-        kind: match credential.kind() {
-            CredentialKind::CredentialKey => "certificate",
-            CredentialKind::CredentialToken => "token",
-            CredentialKind::CredentialPassword => "password",
-            CredentialKind::CredentialUnspecified => "?",
-        },
-        created_at_ms: credential.created_at_ms,
-        expires_at_ms: credential.expires_at_ms,
-    }
-}
-
 fn row(view: &CredentialView) -> Vec<String> {
     let ends = match view.expires_at_ms {
         0 => "never".to_owned(),
@@ -164,7 +133,7 @@ fn row(view: &CredentialView) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodenomad_model::wire::UserRecord;
+    use nodenomad_model::wire::{CredentialRecord, UserRecord};
 
     #[test]
     fn revoke_target_is_a_user_a_node_or_an_id_prefix() {

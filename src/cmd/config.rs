@@ -1,20 +1,16 @@
 //! `nomad config`: reads and changes cluster-wide settings.
 
 use clap::Subcommand;
-use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
-use crate::meta;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::{CommandResult, Failure, OrFail};
 use nodenomad_client::Client;
-use nodenomad_model::config::{self, Settings, TABLE};
+use nodenomad_model::config::{self, Settings};
 use nodenomad_net::wire::ConfigSet;
 use nodenomad_net::wire::admin_request::Body;
-
-/// The prefix of the system keys that store settings.
-const SETTINGS_PREFIX: &[u8] = b"_/cluster/config/";
+use nodenomad_view::settings::{self, SettingView, views};
 
 /// Read and change cluster settings
 #[derive(Debug, Subcommand)]
@@ -39,18 +35,6 @@ pub enum Config {
         /// Name of the setting
         name: String,
     },
-}
-
-#[derive(Serialize)]
-struct SettingView {
-    name: &'static str,
-    /// In the unit given by the suffix of the name.
-    value: u64,
-    default: u64,
-    unit: String,
-    doc: &'static str,
-    #[serde(skip)]
-    shown: String,
 }
 
 impl Config {
@@ -99,29 +83,7 @@ impl Config {
 
 /// Fetches the cluster's current settings.
 pub async fn fetch_settings(client: &Client) -> Result<Settings, Failure> {
-    let rows = meta::rows(client, SETTINGS_PREFIX).await?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let pairs: Vec<(String, String)> = rows
-        .iter()
-        .map(|row| {
-            (text(meta::name(row).strip_prefix(SETTINGS_PREFIX).unwrap_or_default()), text(&row.value))
-        })
-        .collect();
-    let (settings, errors) =
-        Settings::from_rows(pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-    for error in errors {
-        tracing::warn!(%error, "cannot parse a stored setting; showing its default");
-    }
-    Ok(settings)
-}
-
-fn views(settings: &Settings) -> Vec<SettingView> {
-    let view = |setting: &config::Setting| {
-        let (value, default) = (setting.get(settings), setting.default);
-        let (unit, shown) = (setting.unit.to_string(), setting.show(value));
-        SettingView { name: setting.name, value, default, unit, doc: setting.doc, shown }
-    };
-    TABLE.iter().map(view).collect()
+    settings::fetch(client).await.or_fail(|| "cannot read the cluster metadata".to_owned())
 }
 
 fn find_setting(name: &str) -> Result<&'static config::Setting, Failure> {

@@ -178,7 +178,7 @@ impl Migrate {
                     _ => plan_get::What::Rebalance(true),
                 };
                 let plan = plan::fetch(&client, what, || "cannot create the plan".to_owned()).await;
-                plan.map_err(|failure| failure.hint("nomad node ls; nomad shard ls"))?.show(&ui)?;
+                plan::show(&plan.map_err(|failure| failure.hint("nomad node ls; nomad shard ls"))?, &ui)?;
                 Ok(Exit::Done)
             }
             Some(MigrateCommand::Apply(apply)) => apply::run(&ui, &client, &apply.file, apply.detach).await,

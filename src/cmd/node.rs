@@ -6,7 +6,6 @@ use clap::Subcommand;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
-use crate::config;
 use crate::input::watch_args::WatchArgs;
 use crate::migrate::plan;
 use crate::output::exit::Exit;
@@ -15,10 +14,10 @@ use crate::output::ui::Ui;
 use crate::output::{format, log, table};
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::version::TWO_VOTERS_SINCE;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, plan_get};
 use nodenomad_tui::view::{Cluster, NodeView};
+use nodenomad_view::advice::lost_redundancy;
 
 /// List, drain and remove nodes
 #[derive(Debug, Subcommand)]
@@ -124,7 +123,7 @@ async fn drain(
     let plan = plan::fetch(client, what, || format!("cannot drain {node}")).await;
     let plan = plan.map_err(|failure| failure.hint("nomad node ls"))?;
     if dry_run {
-        plan.show(&ui)?;
+        plan::show(&plan, &ui)?;
         request(client, node, NodeRequestKind::NodeDrain, (force, true), "drain").await?;
         return Ok(Exit::Done);
     }
@@ -167,29 +166,6 @@ async fn remove(
     request(client, node, NodeRequestKind::NodeRemove, (force, false), "remove").await?;
     ui.note(&format!("{node} was removed; you can delete its data directory once it has stopped"));
     Ok(Exit::Done)
-}
-
-/// A warning, if removing a member leaves fewer nodes than each shard should have replicas.
-async fn lost_redundancy(client: &Client, node: NodeId) -> Option<String> {
-    let members = client.members();
-    members.iter().find(|(member, _)| *member == node)?;
-    let remaining = members.len() as u64 - 1;
-    let replicas = config::fetch_settings(client).await.unwrap_or_default().replicas;
-    if remaining >= replicas {
-        return None;
-    }
-    let version = client.cluster_version().await.ok().flatten();
-    let consequence = match remaining {
-        2 if version.is_some_and(|version| version >= TWO_VOTERS_SINCE) => {
-            "the cluster stops if one more node fails"
-        }
-        ..=2 => "each shard has a single voter, and losing that disk loses acknowledged writes",
-        _ => "each shard tolerates only one failure",
-    };
-    Some(format!(
-        "without {node}, the cluster has too few nodes for {replicas} replicas, so {consequence}; \
-         add a node first: nomad token new"
-    ))
 }
 
 /// Sends an admin request to drain, undrain or remove a node. With `dry_run`, only checks that it would be

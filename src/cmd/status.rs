@@ -15,6 +15,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::{BackupsGet, backup_request::Body};
 use nodenomad_tui::humanize::short_duration;
 use nodenomad_tui::view::{Cluster, Health};
+use nodenomad_view::advice::advice;
 
 /// Show whether the cluster is healthy
 ///
@@ -60,18 +61,6 @@ pub async fn health(client: &Client) -> Result<Health, Failure> {
     let backup_log_ms = backups.log.and_then(|log| log.window_ms());
     let backup_time_ms = backups.last.map(|last| Timestamp(last.at).ms()).filter(|time_ms| *time_ms > 0);
     Ok(Health { backup_time_ms, backup_oldest_ms, backup_log_ms, ..health })
-}
-
-/// A problem that the cluster cannot repair by itself, and what to do about it.
-async fn advice(client: &Client, health: &Health) -> Option<(String, &'static str)> {
-    if health.leaderless > 0 {
-        let cause = probe::lost_quorum(client, &probe::members(client).await.missing)?;
-        return Some((cause, probe::RECOVER_HINT));
-    }
-    let map = client.map();
-    let has_two_voters = map.shards().any(|route| route.replicas.iter().filter(|one| one.voter).count() == 2);
-    let cause = "only two nodes are left: the cluster stops if either one fails";
-    (health.nodes == 2 && has_two_voters).then(|| (cause.to_owned(), "add a node: nomad token new"))
 }
 
 fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> String {

@@ -19,11 +19,10 @@ use crate::output::ui::Ui;
 use crate::output::{format, table};
 use crate::{access, private_file};
 use nodenomad_client::Client;
-use nodenomad_model::access::directory::CredentialOwner;
-use nodenomad_model::wire::UserRecord;
 use nodenomad_net::identity::{Identity, NodeKey, certificate_expiry_ms};
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{AccessReply, CertificateIssue, UserAdd, UserGrant, UserRemove};
+use nodenomad_view::access::{UserView, users};
 
 /// Manage users, their roles and their credentials
 #[derive(Debug, Subcommand)]
@@ -102,15 +101,6 @@ pub enum User {
         /// User name
         name: String,
     },
-}
-
-#[derive(Serialize)]
-struct UserView {
-    name: String,
-    roles: Vec<String>,
-    created_at_ms: u64,
-    /// The number of certificates, tokens and passwords.
-    credentials: usize,
 }
 
 #[derive(Serialize)]
@@ -198,20 +188,7 @@ fn describe_roles(reply: &AccessReply, name: &str) -> String {
 
 async fn list(ui: &Ui, client: &Client) -> Result<(), Failure> {
     let directory = access::list(client).await?;
-    let credentials = |user: &UserRecord| {
-        let is_owner = |owner: CredentialOwner<'_>| owner == CredentialOwner::User(&user.name);
-        directory.credentials.iter().filter(|credential| is_owner(CredentialOwner::of(credential))).count()
-    };
-    let views: Vec<UserView> = directory
-        .users
-        .iter()
-        .map(|user| UserView {
-            name: user.name.clone(),
-            roles: user.roles.clone(),
-            created_at_ms: user.created_at_ms,
-            credentials: credentials(user),
-        })
-        .collect();
+    let views = users(&directory);
     let row = |user: &UserView| {
         vec![
             user.name.clone(),

@@ -14,7 +14,7 @@ use ratatui::widgets::{Clear, Paragraph, Widget};
 use super::app::{App, Freshness};
 use super::keys;
 use super::tabs::{ClickableAreas, Screen};
-use super::theme::{MUTED, SELECTED, STRONG, Severity, TerminalCapabilities};
+use super::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle, TerminalCapabilities};
 use super::view_model::ViewModel;
 use super::widgets::{LineWriter, pane};
 use super::{humanize, screen};

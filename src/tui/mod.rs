@@ -1,7 +1,7 @@
 //! # The terminal user interface
 //!
-//! This crate implements the monitor, `nomad top`. It also formats numbers, bytes, shards, nodes and
-//! migrations for all other commands.
+//! This crate implements the monitor, `nomad top`. It re-exports the view models of [`nodenomad_view`] that
+//! it displays.
 //!
 //! The monitor is a model-update-view loop with four parts, three of which are pure:
 //!
@@ -39,14 +39,9 @@
 
 #![forbid(unsafe_code)]
 
-pub mod escape;
-pub mod humanize;
-pub mod view;
-pub mod migration;
+pub use nodenomad_view::{cluster as view, escape, history, humanize, migration, view_model};
+
 pub mod theme;
-pub mod history;
-mod backups;
-pub mod view_model;
 pub mod list;
 pub mod columns;
 pub mod widgets;

@@ -16,7 +16,7 @@ use ratatui::text::Span;
 
 use super::app::App;
 use super::tabs::Screen;
-use super::theme::{MUTED, Severity};
+use super::theme::{MUTED, Severity, SeverityStyle};
 use super::view_model::ViewModel;
 
 /// Draws the current screen.

@@ -7,16 +7,7 @@
 use ratatui::buffer::Buffer;
 use ratatui::style::{Color, Modifier, Style};
 
-/// The severity of a status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
-    Good,
-    /// An operation is in progress, and no action is needed.
-    Busy,
-    /// An operator should investigate.
-    Warning,
-    Bad,
-}
+pub use nodenomad_view::severity::Severity;
 
 /// What the terminal can display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,17 +23,13 @@ pub const STRONG: Style = Style::new().add_modifier(Modifier::BOLD);
 /// The style of the selection.
 pub const SELECTED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
-impl Severity {
-    pub fn symbol(self) -> &'static str {
-        match self {
-            Severity::Good => "●",
-            Severity::Busy => "▶",
-            Severity::Warning => "▲",
-            Severity::Bad => "✖",
-        }
-    }
+/// Gives a severity its colour.
+pub trait SeverityStyle {
+    fn style(self) -> Style;
+}
 
-    pub fn style(self) -> Style {
+impl SeverityStyle for Severity {
+    fn style(self) -> Style {
         match self {
             Severity::Good => Style::new().fg(Color::Green),
             Severity::Busy => Style::new().fg(Color::Cyan),

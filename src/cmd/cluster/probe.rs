@@ -1,67 +1,8 @@
-//! Queries each member directly, for what the leader of the meta shard cannot report: that there is no such leader,
-//! or status fields that its release does not know.
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+//! Explains a failed request to the meta shard by querying each member directly.
 
 use crate::output::failure::Failure;
-use nodenomad_client::{Client, Error};
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_net::wire::NodeStatus;
-
-/// How long a member has to respond.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of shards to list by name. Beyond that, only the count is shown.
-const NAMED_MAX: usize = 3;
-
-/// What to do about a lost quorum.
-pub const RECOVER_HINT: &str = "start the missing nodes; if their data is lost, see nomad recover --help";
-
-/// The members' own reports.
-#[derive(Default)]
-pub struct Probe {
-    pub statuses: BTreeMap<NodeId, NodeStatus>,
-    /// Members that did not respond. A refusal is a response.
-    pub missing: BTreeSet<NodeId>,
-}
-
-/// Queries all members in parallel.
-pub async fn members(client: &Client) -> Probe {
-    let requests = client
-        .members()
-        .into_iter()
-        .map(async |(node, _)| (node, tokio::time::timeout(TIMEOUT, client.node_status(node)).await));
-    let mut probe = Probe::default();
-    for (node, response) in futures_util::future::join_all(requests).await {
-        match response {
-            Ok(Ok(reply)) => probe.statuses.extend(reply.nodes.into_iter().map(|status| (node, status))),
-            Err(_) | Ok(Err(Error::Unreachable(_) | Error::TimedOut(_))) => _ = probe.missing.insert(node),
-            Ok(Err(_)) => {}
-        }
-    }
-    probe
-}
-
-/// Names the shards that have no quorum without the `missing` members, and those members. `None` if every shard has
-/// a quorum.
-pub fn lost_quorum(client: &Client, missing: &BTreeSet<NodeId>) -> Option<String> {
-    let map = client.map();
-    let lost = map.shards().filter(|route| {
-        let voters = || route.replicas.iter().filter(|replica| replica.voter);
-        2 * voters().filter(|voter| missing.contains(&voter.node)).count() >= voters().count()
-    });
-    let lost: Vec<ShardId> = lost.map(|route| route.shard).collect();
-    let subject = match &lost[..] {
-        [] => return None,
-        _ if lost.contains(&ShardId::META) => "the cluster has".to_owned(),
-        [shard] => format!("{shard} has"),
-        _ if lost.len() > NAMED_MAX => format!("{} shards have", lost.len()),
-        _ => format!("{} have", lost.iter().map(ShardId::to_string).collect::<Vec<_>>().join(", ")),
-    };
-    let nodes = client.members().into_iter().filter(|(node, _)| missing.contains(node));
-    let nodes: Vec<String> = nodes.map(|(node, address)| format!("{node} ({address})")).collect();
-    Some(format!("{subject} no quorum: no response from {}", nodes.join(", ")))
-}
+use nodenomad_client::Client;
+pub use nodenomad_view::probe::{RECOVER_HINT, lost_quorum, members};
 
 /// Adds a lost quorum, if there is one, to the failure of a request to the meta shard.
 pub async fn explain(client: &Client, failure: Failure) -> Failure {

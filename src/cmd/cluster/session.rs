@@ -11,13 +11,12 @@ use crate::cluster::context_file::{Context, refresh_endpoints};
 use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_client::{Client, ClusterMap, ContextError};
-use nodenomad_model::id::ShardId;
+use nodenomad_client::{Client, ContextError};
 use nodenomad_model::map::NodeState;
-use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
+use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::identity::Identity;
 use nodenomad_net::transport::quic::BindError;
-use nodenomad_net::wire::{AdminReply, Leader, MapReply, StatusReply, admin_request};
+use nodenomad_net::wire::{AdminReply, MapReply, StatusReply, admin_request};
 
 /// The client library enforces the timeout itself. This margin is a fallback for cases in which it does not.
 const GRACE: Duration = Duration::from_millis(250);
@@ -56,7 +55,7 @@ pub async fn update_context_file(file: &Path, context: &Context, client: &Client
 /// Fetches the latest shard map, so that the caller sees the effect of its own admin request.
 pub async fn map(client: &Client) -> Result<MapReply, Failure> {
     let map = client.newest_map().await.or_fail(|| "cannot fetch the shard map".to_owned())?;
-    Ok(to_wire(client, &map))
+    Ok(nodenomad_view::metadata::to_wire(client, &map))
 }
 
 /// Returns the members' addresses as currently known to the client.
@@ -120,43 +119,5 @@ fn context_failure(context: &Context, error: &ContextError) -> Failure {
         _ => Failure::usage(format!("the context `{}` cannot be used", context.name))
             .caused_by(error)
             .hint("nomad context ls, or pass another file to -c"),
-    }
-}
-
-/// Converts the client's map to the wire format, from which all views are built.
-fn to_wire(client: &Client, map: &ClusterMap) -> MapReply {
-    let nodes = map.members().map(|(node, member)| NodeRecord {
-        node: node.0,
-        quic: member.address.0.clone(),
-        http: member.http.clone(),
-        zone: member.zone.clone(),
-        weight: member.weight,
-        state: if member.draining { NodeState::Draining } else { NodeState::Member }.name().to_owned(),
-        ..NodeRecord::default()
-    });
-    let shards = map.shards().map(|route| ShardRecord {
-        shard: route.shard.0,
-        start: route.range.start.to_bytes(),
-        end: route.range.end.as_ref().map(|end| end.to_bytes()).unwrap_or_default(),
-        epoch: route.epoch,
-        replicas: route
-            .replicas
-            .iter()
-            .map(|replica| ReplicaRecord {
-                replica: replica.replica.0,
-                node: replica.node.0,
-                role: if replica.voter { ReplicaRole::RoleVoter } else { ReplicaRole::RoleLearner } as i32,
-            })
-            .collect(),
-        ..ShardRecord::default()
-    });
-    let leader = |shard: ShardId| client.leader(shard).map(|node| Leader { shard: shard.0, node: node.0 });
-    MapReply {
-        version: map.version,
-        cluster_id: map.cluster_id.clone(),
-        nodes: nodes.collect(),
-        shards: shards.collect(),
-        leaders: map.shards().filter_map(|route| leader(route.shard)).collect(),
-        ..MapReply::default()
     }
 }

@@ -3,12 +3,11 @@
 //! Ctrl-C stops only the watching, and the command says so. The size of the input is limited. Input that is
 //! not in the format of `plan -o json` is rejected before the plan is submitted.
 
-use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::session;
@@ -22,6 +21,7 @@ use nodenomad_model::job::plan::MOVES_MAX;
 use nodenomad_model::wire::{PlanRecord, PlannedMove};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{PlanApply, PlanList, PlanStop};
+use nodenomad_view::plan::{PlanProgress, unsettled};
 
 use super::bars::MigrationBars;
 use super::view::MigrationView;
@@ -43,24 +43,6 @@ struct FileChange {
     shard: u64,
     source: Option<u64>,
     target: Option<u64>,
-}
-
-/// The progress of a plan.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct PlanProgress {
-    /// The plan's ID, or 0 if the plan had no moves and was never sent to the cluster.
-    pub plan: u64,
-    pub moves: u64,
-    /// Number of moves that have cut over or were abandoned.
-    pub moved: u64,
-    #[serde(rename = "under_way")]
-    pub in_progress: u64,
-    /// `running`, `stopping`, `done` or `stopped`.
-    pub state: &'static str,
-    /// The reason why the remaining moves are not executed.
-    pub reason: Option<String>,
-    pub started_at_ms: u64,
-    pub ended_at_ms: Option<u64>,
 }
 
 /// Submits the plan in a file or on stdin, and watches it unless `detach` is set.
@@ -214,41 +196,6 @@ fn report_result(ui: &Ui, view: &PlanProgress) -> CommandResult {
     Ok(Exit::Done)
 }
 
-impl PlanProgress {
-    fn new(plan: &PlanRecord, moving: &[MigrationView]) -> PlanProgress {
-        let in_progress = unsettled(plan, moving).len() as u64;
-        let started = plan.moves.iter().filter(|planned| planned.migration != 0).count() as u64;
-        let (moves, moved) = (plan.moves.len() as u64, started - in_progress.min(started));
-        let state = match (plan.stopped.is_empty(), in_progress) {
-            (true, _) if moved == moves => "done",
-            (true, _) => "running",
-            (false, 0) => "stopped",
-            (false, _) => "stopping",
-        };
-        PlanProgress {
-            plan: plan.id,
-            moves,
-            moved,
-            in_progress,
-            state,
-            reason: Some(plan.stopped.clone()).filter(|reason| !reason.is_empty()),
-            started_at_ms: plan.started_at_ms,
-            ended_at_ms: Some(plan.ended_at_ms).filter(|at| *at != 0),
-        }
-    }
-}
-
-/// Returns the moves of a plan that have started and have not yet cut over or rolled back.
-fn unsettled(plan: &PlanRecord, moving: &[MigrationView]) -> Vec<MigrationView> {
-    let started = plan.moves.iter().filter(|planned| planned.migration != 0 && !planned.over);
-    let started: BTreeSet<u64> = started.map(|planned| planned.migration).collect();
-    moving
-        .iter()
-        .filter(|migration| started.contains(&migration.id) && !migration.is_settled())
-        .cloned()
-        .collect()
-}
-
 async fn fetch_migrations(client: &Client) -> Result<Vec<MigrationView>, Failure> {
     Ok(super::list(client).await?.iter().map(MigrationView::new).collect())
 }
@@ -277,34 +224,6 @@ pub struct Apply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodenomad_net::wire::MigrationStatus;
-
-    fn moving(id: u64, state: &str) -> MigrationView {
-        MigrationView::new(&MigrationStatus { id, state: state.to_owned(), ..MigrationStatus::default() })
-    }
-
-    fn plan(stopped: &str, migrations: &[(u64, bool)]) -> PlanRecord {
-        let planned = |(migration, over): &(u64, bool)| PlannedMove {
-            migration: *migration,
-            over: *over,
-            ..PlannedMove::default()
-        };
-        let moves = migrations.iter().map(planned).collect();
-        PlanRecord { id: 3, moves, stopped: stopped.to_owned(), ..PlanRecord::default() }
-    }
-
-    #[test]
-    fn move_counts_as_done_after_its_cutover() {
-        let all = [moving(1, "done"), moving(2, "running"), moving(3, "waiting"), moving(9, "running")];
-        let view = |plan: &PlanRecord| {
-            let view = PlanProgress::new(plan, &all);
-            (view.moved, view.in_progress, view.state)
-        };
-        assert_eq!(view(&plan("", &[(1, false), (2, false), (3, false), (0, false)])), (1, 2, "running"));
-        assert_eq!(view(&plan("why", &[(1, false), (2, false), (0, false)])), (1, 1, "stopping"));
-        assert_eq!(view(&plan("why", &[(1, false), (0, false)])), (1, 0, "stopped"));
-        assert_eq!(view(&plan("", &[(1, false), (7, true)])), (2, 0, "done"));
-    }
 
     #[test]
     fn only_valid_plan_files_are_accepted() {

@@ -13,9 +13,9 @@ use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use nodenomad_model::config;
 use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
-use nodenomad_model::wire::RuleRecord;
 use nodenomad_tui::escape;
 pub use nodenomad_tui::humanize::{count, datetime, format_duration, size};
+pub use nodenomad_view::access::rule;
 
 /// Parses a duration such as `30m`, `1h30m` or `250ms`. The minimum is one millisecond.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -70,14 +70,6 @@ pub fn parse_range(start: Option<&[u8]>, end: Option<&[u8]>) -> Result<KeyRange,
             .hint("nomad range START END, and --reverse to read it backwards"));
     }
     Ok(KeyRange::new(start, end))
-}
-
-/// Formats a permission rule in its input syntax, even if this release does not know its verb.
-pub fn rule(rule: &RuleRecord) -> String {
-    match rule.prefix.is_empty() {
-        true => escape::cell(rule.verb.as_bytes()),
-        false => escape::cell(&[rule.verb.as_bytes(), b":", &rule.prefix].concat()),
-    }
 }
 
 #[cfg(test)]

@@ -11,13 +11,11 @@ use crate::input::secret_input::SecretReader;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::{format, table};
+use nodenomad_net::identity::Secrets;
 use nodenomad_net::identity::password::{PASSWORD_MAX_BYTES, PasswordHash};
-use nodenomad_net::identity::{Secrets, fingerprint};
 use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AccessReply, PasswordSet, Secret, UserTokenNew};
-
-/// The minimum length of a password, in characters.
-const PASSWORD_MIN_CHARS: usize = 8;
+use nodenomad_net::wire::{PasswordSet, Secret, UserTokenNew};
+use nodenomad_view::access::{PASSWORD_MIN_CHARS, login_target};
 
 #[derive(Serialize)]
 struct TokenView {
@@ -95,9 +93,4 @@ pub async fn password(global: &Global, name: String) -> CommandResult {
     let page = || table::pairs(&[("user", view.user.clone()), ("log in with", view.login.clone())]);
     ui.show(&view, page, || view.login.clone())?;
     Ok(Exit::Done)
-}
-
-/// Formats the addresses and the CA fingerprint for a `nomad login` command.
-fn login_target(members: &[String], reply: &AccessReply) -> String {
-    format!("{} --ca {}", members.join(","), fingerprint(&reply.ca_der))
 }

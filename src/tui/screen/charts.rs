@@ -10,7 +10,7 @@ use crate::app::App;
 use crate::graph::{self, Scale, Series};
 use crate::history::{CURRENT_WINDOW_MS, TimeSlot};
 use crate::humanize;
-use crate::theme::{STRONG, Severity};
+use crate::theme::{STRONG, Severity, SeverityStyle};
 use crate::view_model::ViewModel;
 use crate::widgets::{LineWriter, bar, pane, sparkline};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};

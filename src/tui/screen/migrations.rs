@@ -11,7 +11,7 @@ use crate::columns::MIGRATIONS;
 use crate::grid;
 use crate::humanize;
 use crate::migration::{MigrationView, stages};
-use crate::theme::{STRONG, Severity};
+use crate::theme::{STRONG, Severity, SeverityStyle};
 use crate::view_model::ViewModel;
 use crate::widgets::{LineWriter, bar, pane};
 use nodenomad_model::id::{MigrationId, PlanId, ShardId};

@@ -10,7 +10,7 @@ use crate::app::App;
 use crate::columns::NODES;
 use crate::grid;
 use crate::humanize;
-use crate::theme::{STRONG, Severity};
+use crate::theme::{STRONG, Severity, SeverityStyle};
 use crate::view_model::{NodeRow, ViewModel};
 use crate::widgets::{LineWriter, bar, pane};
 use nodenomad_model::id::NodeId;

@@ -9,7 +9,7 @@ use crate::app::App;
 use crate::history::CURRENT_WINDOW_MS;
 use crate::humanize;
 use crate::migration::MigrationView;
-use crate::theme::{STRONG, Severity};
+use crate::theme::{STRONG, Severity, SeverityStyle};
 use crate::view_model::{NodeRow, ViewModel};
 use crate::widgets::{LineWriter, bar, pane, sparkline};
 use nodenomad_model::id::{NodeId, ShardId};

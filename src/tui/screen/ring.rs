@@ -20,7 +20,7 @@ use super::{muted, plain, state, styled};
 use crate::app::App;
 use crate::humanize;
 use crate::list::first_visible_row;
-use crate::theme::{MUTED, SELECTED, STRONG, Severity};
+use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
 use crate::view_model::{ShardRow, ViewModel};
 use crate::widgets::{LineWriter, pane, sparkline};
 use nodenomad_model::id::{NodeId, ShardId};

@@ -9,7 +9,7 @@ use crate::app::App;
 use crate::columns::SHARDS;
 use crate::grid;
 use crate::humanize;
-use crate::theme::{STRONG, Severity};
+use crate::theme::{STRONG, Severity, SeverityStyle};
 use crate::view::ReplicaView;
 use crate::view_model::{ShardRow, ViewModel};
 use crate::widgets::{LineWriter, pane};

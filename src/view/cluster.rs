@@ -410,5 +410,5 @@ fn bound(internal: &[u8]) -> Option<(Option<String>, Option<String>)> {
 }
 
 #[cfg(test)]
-#[path = "view/tests.rs"]
+#[path = "cluster/tests.rs"]
 mod tests;

@@ -8,7 +8,7 @@ use nodenomad_net::wire::BackupReply;
 
 use super::escape;
 use super::humanize::short_duration;
-use super::theme::Severity;
+use super::severity::Severity;
 
 /// A severity, a message, and a command that shows details.
 type BackupMessage = (Severity, String, &'static str);

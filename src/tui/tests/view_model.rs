@@ -1,0 +1,50 @@
+//! Tests of the health messages, on the sample clusters.
+
+use super::fixtures::{self, healthy};
+use crate::theme::Severity;
+use crate::view_model::ViewModel;
+
+fn texts(model: &ViewModel) -> Vec<(Severity, String)> {
+    model.messages.iter().map(|message| (message.state, message.text.clone())).collect()
+}
+
+#[test]
+fn healthy_cluster_has_one_message() {
+    let (map, response) = healthy(3, 4);
+    let model = ViewModel::new(&map, &response);
+    let all = "all 5 shards are healthy".to_owned();
+    assert_eq!(texts(&model), [(Severity::Good, all)]);
+    assert_eq!(model.nodes.iter().map(|node| node.share_permille).sum::<u64>(), 999);
+    assert_eq!(model.shard(1).unwrap().operations_per_s, 100);
+}
+
+#[test]
+fn distant_nodes_are_reported() {
+    let (map, mut response) = healthy(3, 4);
+    response.nodes[0].links[1].round_trip_us = 250_000;
+    assert_eq!(ViewModel::new(&map, &response).messages.len(), 1);
+    response.nodes[0].links[1].round_trip_us = 330_000;
+    let messages = texts(&ViewModel::new(&map, &response));
+    let far = "n1: round trip to n3 is 330 ms; leaders wait at most 400 ms".to_owned();
+    assert_eq!(messages[0], (Severity::Warning, far));
+}
+
+#[test]
+fn messages_are_sorted_by_severity_and_problems_have_hints() {
+    let (map, mut response) = healthy(3, 4);
+    fixtures::mark_silent(&mut response, 2);
+    response.nodes[0].free_bytes = 10 << 30;
+    response.node_loads[2].clock_ahead_ms = -300;
+    let model = ViewModel::new(&map, &response);
+    let messages = texts(&model);
+    let texts: Vec<&str> = messages.iter().map(|(_, text)| text.as_str()).collect();
+    assert!(messages.is_sorted_by_key(|(state, _)| std::cmp::Reverse(*state)), "{messages:?}");
+    for expected in ["n2 is silent for 7s", "n1: disk 90% full", "n3: clock 300 ms behind"] {
+        assert!(texts.contains(&expected), "{expected}: {texts:?}");
+    }
+    assert!(texts.iter().any(|text| text.ends_with("of 3 replicas")), "{texts:?}");
+    assert!(model.messages.iter().all(|one| one.state == Severity::Good
+        || !one.hint.is_empty()
+        || one.text.contains("have a leader")));
+    assert_eq!(model.state(), Severity::Bad);
+}

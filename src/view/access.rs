@@ -1,0 +1,125 @@
+//! View models of users, roles and credentials. None of them contains a secret.
+
+use serde::Serialize;
+
+use nodenomad_client::Client;
+use nodenomad_model::access::directory::{CredentialOwner, key_id};
+use nodenomad_model::wire::{CredentialKind, CredentialRecord, RuleRecord, UserRecord};
+use nodenomad_net::identity::fingerprint;
+use nodenomad_net::wire::AccessReply;
+
+use super::escape;
+
+/// The minimum length of a password, in characters.
+pub const PASSWORD_MIN_CHARS: usize = 8;
+
+#[derive(Serialize)]
+pub struct UserView {
+    pub name: String,
+    pub roles: Vec<String>,
+    pub created_at_ms: u64,
+    /// The number of certificates, tokens and passwords.
+    pub credentials: usize,
+}
+
+#[derive(Serialize)]
+pub struct CredentialView {
+    pub id: String,
+    pub whose: String,
+    /// `certificate`, `token` or `password`.
+    pub kind: &'static str,
+    pub created_at_ms: u64,
+    /// 0 if the credential does not expire.
+    pub expires_at_ms: u64,
+}
+
+/// A user who has full access now and would lose it once permissions are enforced.
+#[derive(Serialize)]
+pub struct AffectedUser {
+    pub name: String,
+    /// The ID of the certificate, if it is not registered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    pub keeps: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub silent_ms: Option<u64>,
+}
+
+pub fn users(directory: &AccessReply) -> Vec<UserView> {
+    let credentials = |user: &UserRecord| {
+        let is_owner = |owner: CredentialOwner<'_>| owner == CredentialOwner::User(&user.name);
+        directory.credentials.iter().filter(|credential| is_owner(CredentialOwner::of(credential))).count()
+    };
+    directory
+        .users
+        .iter()
+        .map(|user| UserView {
+            name: user.name.clone(),
+            roles: user.roles.clone(),
+            created_at_ms: user.created_at_ms,
+            credentials: credentials(user),
+        })
+        .collect()
+}
+
+pub fn credential(credential: &CredentialRecord) -> CredentialView {
+    CredentialView {
+        id: credential.id.clone(),
+        whose: match CredentialOwner::of(credential) {
+            CredentialOwner::Node(node) => node.to_string(),
+            CredentialOwner::User(name) => name.to_owned(),
+        },
+        kind: match credential.kind() {
+            CredentialKind::CredentialKey => "certificate",
+            CredentialKind::CredentialToken => "token",
+            CredentialKind::CredentialPassword => "password",
+            CredentialKind::CredentialUnspecified => "?",
+        },
+        created_at_ms: credential.created_at_ms,
+        expires_at_ms: credential.expires_at_ms,
+    }
+}
+
+/// Formats a permission rule in its input syntax, even if this release does not know its verb.
+pub fn rule(rule: &RuleRecord) -> String {
+    match rule.prefix.is_empty() {
+        true => escape::cell(rule.verb.as_bytes()),
+        false => escape::cell(&[rule.verb.as_bytes(), b":", &rule.prefix].concat()),
+    }
+}
+
+/// Lists the users and unregistered certificates that would lose full access.
+pub async fn affected_users(client: &Client, directory: &AccessReply) -> Vec<AffectedUser> {
+    let is_admin = |roles: &[String]| roles.iter().any(|role| role == nodenomad_model::access::ADMIN);
+    let users = directory.users.iter().filter(|user| !is_admin(&user.roles));
+    let mut all_affected: Vec<AffectedUser> = users
+        .map(|user| AffectedUser {
+            name: user.name.clone(),
+            id: None,
+            keeps: if user.roles.is_empty() { "nothing".to_owned() } else { user.roles.join(" ") },
+            silent_ms: None,
+        })
+        .collect();
+    for (node, _) in client.members() {
+        // The list is best effort, so unavailable nodes are skipped.
+        let Ok(status) = client.node_status(node).await else { continue };
+        for seen in status.nodes.iter().flat_map(|status| &status.clients) {
+            let id = Some(key_id(&seen.key_hash));
+            match all_affected.iter_mut().find(|affected| affected.id == id) {
+                Some(affected) => affected.silent_ms = affected.silent_ms.min(Some(seen.silent_ms)),
+                None => all_affected.push(AffectedUser {
+                    name: seen.name.clone(),
+                    id,
+                    keeps: "nothing: it is not registered".to_owned(),
+                    silent_ms: Some(seen.silent_ms),
+                }),
+            }
+        }
+    }
+    all_affected
+}
+
+/// Formats the addresses and the CA fingerprint for a `nomad login` command.
+pub fn login_target(members: &[String], reply: &AccessReply) -> String {
+    format!("{} --ca {}", members.join(","), fingerprint(&reply.ca_der))
+}

@@ -394,6 +394,9 @@ fn bound(internal: &[u8]) -> Option<(Option<String>, Option<String>)> {
     if internal.is_empty() {
         return None;
     }
+    if let Some(key) = Key::from_internal(internal.to_vec().into()).ok().filter(Key::is_hidden) {
+        return Some((Some(String::from_utf8_lossy(&key.display_name()).into_owned()), None));
+    }
     // User keys start where system keys end. In the notation for system keys, that is after all keys with the
     // prefix `_/`.
     let name: &[u8] = match internal {

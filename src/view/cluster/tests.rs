@@ -133,5 +133,6 @@ fn json_field_names_are_stable() {
 fn bounds_that_are_not_text_are_base64() {
     assert_eq!(bound(b"\x10\xff"), Some((None, Some("/w==".into()))));
     assert_eq!(bound(b"\x10/a"), Some((Some("/a".into()), None)));
+    assert_eq!(bound(b"\x20\x01\xff"), Some((Some("_/hidden/01ff".into()), None)));
     assert_eq!(bound(b""), None);
 }

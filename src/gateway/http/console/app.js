@@ -1,0 +1,125 @@
+// The console's entry point: the header, the banners, and the screen that the fragment names.
+import { html, render, useEffect, useErrorBoundary, useRef } from './vendor/preact.js';
+import { call, loginExpired } from './api.js';
+import { cluster, pollError, stale, startPolling } from './cluster.js';
+import { closeDialog, dialog, openDialog } from './dialog.js';
+import { capital, moment } from './format.js';
+import { handleKey, Preferences, SCREENS, toggleFrozen } from './keyboard.js';
+import { clearNotices, Notices, notify } from './notices.js';
+import { frozen } from './resource.js';
+import { link, route } from './route.js';
+import { Access } from './screens/access.js';
+import { Keys } from './screens/keys.js';
+import { Load } from './screens/load.js';
+import { Login } from './screens/login.js';
+import { Migrations } from './screens/migrations.js';
+import { Overview } from './screens/overview.js';
+import { Shards } from './screens/shards.js';
+import { can, firstData, Missing, whoami } from './session.js';
+import { Failure, Heading, loaded, prose, status, symbol } from './widgets.js';
+
+/** The screens that show the cluster's state, and therefore need the `monitor` permission. */
+const MONITORS = { overview: Overview, load: Load, migrations: Migrations, shards: Shards };
+
+async function logOut() {
+  try {
+    await call('DELETE', 'session');
+    // Reloading discards everything that this user was allowed to see.
+    location.reload();
+  } catch (error) {
+    notify({ text: '', error: /** @type {Error} */ (error) });
+  }
+}
+
+/** @param {{ screen: string }} props */
+function Header({ screen }) {
+  const { user, via } = whoami.value ?? {};
+  const state = frozen.value ? status('idle', 'Frozen') : stale.value ? status('warn', 'Offline') : status('good', 'Live');
+  return html`<header class="top">
+    <div>
+      <button type="button" class="skip" onClick=${focusHeading}>Skip to the content</button>
+      <a class="brand" href=${link('overview')}>NodeNomad</a>
+      <nav class="tabs" aria-label="Screens">
+        ${SCREENS.map((name) => html`<a href=${link(name)} aria-current=${name === screen ? 'page' : undefined}>${capital(name)}</a>`)}
+      </nav>
+      <div class="tools">
+        ${can('monitor') &&
+        html`<button type="button" class="quiet" title="Freeze or resume the display" onClick=${toggleFrozen}>${state}</button>`}
+        <span class="account muted wide">${prose(user ? `${user} on ${firstData.node}` : firstData.node)}</span>
+        <a class="wide" href="docs">API</a>
+        <button type="button" class="quiet" onClick=${() => openDialog(Preferences, {})}>Settings</button>
+        ${via === 'cookie' && html`<button type="button" class="quiet" onClick=${logOut}>Log out</button>`}
+      </div>
+    </div>
+  </header>`;
+}
+
+function Banner() {
+  if (!cluster.value) return null;
+  const { nowMs, nodes, local } = cluster.value;
+  let text = null;
+  if (frozen.value) {
+    text = html`${symbol('idle')}The display is frozen as of ${moment(nowMs)}.`;
+  } else if (stale.value) {
+    const others = nodes.filter(({ id, http }) => id !== firstData.node && http);
+    text = html`${symbol('warn')}<span class="strong">${firstData.node} is not responding.</span> This is the cluster as
+      of ${moment(nowMs)}.${others.length > 0 && ' Open the console on:'}
+      ${others.map(({ id, http }) => html`<a href="${location.protocol}//${http}/${location.hash}">${id}</a>`)}`;
+  } else if (local) {
+    text = html`${symbol('warn')}<span class="strong">The meta shard has no leader.</span> This is what ${firstData.node} and
+      the nodes that it can reach report.`;
+  }
+  return text && html`<section class="banner" aria-label="Connection"><p>${text}</p></section>`;
+}
+
+/** @param {{ screen: string }} props */
+function Screen({ screen }) {
+  const [error] = useErrorBoundary();
+  const heading = html`<${Heading} title=${capital(screen)} />`;
+  if (error) return html`${heading}<div class="crash"><${Failure} error=${new Error(`cannot show this screen: ${error}`)} /></div>`;
+  if (screen === 'keys') return html`<${Keys} />`;
+  if (screen === 'access') return html`<${Access} />`;
+  if (!can('monitor')) {
+    return html`${heading}<${Missing} permission="monitor" consequence="This screen is unavailable." />
+      <p class="muted">You can still <a href=${link('keys')}>browse the keys</a> that your roles allow.</p>`;
+  }
+  if (!cluster.value) return html`${heading}${loaded({ error: pollError.value, loading: true }, () => null)}`;
+  return html`<${MONITORS[/** @type {keyof typeof MONITORS} */ (screen)]} cluster=${cluster.value} />`;
+}
+
+const focusHeading = () => document.querySelector('h1')?.focus({ preventScroll: true });
+
+function Console() {
+  const { id } = route.value;
+  const screen = SCREENS.includes(route.value.screen) ? route.value.screen : 'overview';
+  const arrived = useRef(false);
+  useEffect(() => {
+    document.title = `${id || capital(screen)} · NodeNomad`;
+    // A screen reader learns of the new screen through the focus.
+    if (arrived.current) {
+      closeDialog();
+      scrollTo(0, 0);
+      focusHeading();
+    }
+    arrived.current = true;
+  }, [screen, id]);
+  useEffect(() => {
+    addEventListener('keydown', handleKey);
+    const stopPolling = can('monitor') ? startPolling() : undefined;
+    return () => {
+      removeEventListener('keydown', handleKey);
+      stopPolling?.();
+      clearNotices();
+      dialog.value = null;
+    };
+  }, []);
+  return html`<${Header} screen=${screen} />
+    <${Banner} />
+    <main class=${stale.value ? 'stale' : ''}><${Screen} key=${screen} screen=${screen} /></main>
+    <${Notices} />
+    ${dialog.value}`;
+}
+
+const App = () => (whoami.value && !loginExpired.value ? html`<${Console} />` : html`<${Login} />`);
+
+render(html`<${App} />`, /** @type {HTMLElement} */ (document.getElementById('app')));

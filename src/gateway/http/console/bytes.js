@@ -1,0 +1,176 @@
+// Converts keys and values between bytes, base64 and the escaped text that the CLI prints.
+//
+// Escaped text contains no control, invisible or direction-changing character, and `unescape` restores its bytes.
+
+/** @typedef {Uint8Array<ArrayBuffer>} Bytes */
+/** @typedef {{ text: string, escaped: boolean }} Run A piece of plain text, or of escape sequences. */
+
+const encoder = new TextEncoder();
+// A byte order mark is part of the data.
+const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
+
+const SPECIAL = /([\p{Cc}\\\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff\u{e0000}-\u{e007f}])/u;
+/** @type {Record<string, string>} */
+const SHORT = { '\n': '\\n', '\t': '\\t', '\r': '\\r', '\\': '\\\\' };
+
+/** @param {string} text */
+export const fromText = (text) => /** @type {Bytes} */ (encoder.encode(text));
+
+/**
+ * Returns null unless the bytes are UTF-8.
+ * @param {Bytes} bytes
+ */
+export function toText(bytes) {
+  try {
+    return decoder.decode(bytes);
+  } catch {
+    return null;
+  }
+}
+
+/**
+ * Encodes with the URL alphabet, without padding.
+ * @param {Bytes} bytes
+ */
+export function toBase64(bytes) {
+  const binary = Array.from(bytes, (byte) => String.fromCharCode(byte)).join('');
+  return btoa(binary).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '');
+}
+
+/**
+ * Decodes either alphabet.
+ * @param {string} text
+ */
+export const fromBase64 = (text) =>
+  Uint8Array.from(atob(text.replaceAll('-', '+').replaceAll('_', '/')), (char) => char.charCodeAt(0));
+
+/**
+ * Reads a field that the API sends as `NAME` if it is UTF-8, and otherwise as `NAME_b64`.
+ * @param {Record<string, any>} object
+ * @param {string} name
+ */
+export function field(object, name) {
+  const encoded = object[`${name}_b64`];
+  return encoded == null ? fromText(object[name] ?? '') : fromBase64(encoded);
+}
+
+/** @param {number} byte */
+export const hex = (byte) => byte.toString(16).padStart(2, '0');
+
+/**
+ * Parses pairs of hexadecimal digits, ignoring white space. Returns null for any other text.
+ * @param {string} text
+ */
+export function fromHex(text) {
+  const digits = text.replace(/\s/g, '');
+  if (digits.length % 2 || /[^0-9a-f]/i.test(digits)) return null;
+  return Uint8Array.from(digits.match(/../g) ?? [], (pair) => parseInt(pair, 16));
+}
+
+/**
+ * Splits bytes into valid text and single invalid bytes.
+ * @param {Bytes} bytes
+ * @returns {(string | number)[]}
+ */
+function utf8Chunks(bytes) {
+  const whole = toText(bytes);
+  if (whole !== null) return [whole];
+  const chunks = [];
+  for (let at = 0; at < bytes.length; ) {
+    const lead = bytes[at];
+    const length = lead < 0x80 ? 1 : lead < 0xc2 ? 0 : lead < 0xe0 ? 2 : lead < 0xf0 ? 3 : lead < 0xf5 ? 4 : 0;
+    const piece = bytes.subarray(at, at + length);
+    const plausible = length > 0 && piece.every((byte, index) => index === 0 || byte >> 6 === 2);
+    const char = plausible ? toText(piece) : null;
+    chunks.push(char ?? lead);
+    at += char === null ? 1 : length;
+  }
+  return chunks;
+}
+
+/**
+ * Splits data into plain text and escape sequences.
+ * @param {Bytes | string} data
+ * @param {string} keep Special characters to leave as they are.
+ */
+export function runs(data, keep = '') {
+  /** @type {Run[]} */
+  const all = [];
+  /** @type {(text: string, escaped: boolean) => void} */
+  const add = (text, escaped) => {
+    const last = all.at(-1);
+    if (last?.escaped === escaped) last.text += text;
+    else if (text) all.push({ text, escaped });
+  };
+  for (const chunk of typeof data === 'string' ? [data] : utf8Chunks(data)) {
+    if (typeof chunk === 'number') {
+      add(`\\x${hex(chunk)}`, true);
+      continue;
+    }
+    chunk.split(SPECIAL).forEach((piece, at) => {
+      if (at % 2 === 0 || keep.includes(piece)) return add(piece, false);
+      const code = piece.codePointAt(0) ?? 0;
+      add(SHORT[piece] ?? (code < 0x80 ? `\\x${hex(code)}` : `\\u{${code.toString(16)}}`), true);
+    });
+  }
+  return all;
+}
+
+/**
+ * @param {Bytes | string} data
+ * @param {string} [keep]
+ */
+export const escape = (data, keep) => runs(data, keep).reduce((text, run) => text + run.text, '');
+
+/**
+ * The inverse of `escape`. Returns null for an invalid escape sequence.
+ * @param {string} text
+ */
+export function unescape(text) {
+  const bytes = [];
+  for (const [at, piece] of text.split(/(\\(?:x[0-9a-fA-F]{2}|u\{[0-9a-fA-F]{1,6}\}|[ntr\\]))/).entries()) {
+    if (at % 2 === 0) {
+      if (piece.includes('\\')) return null;
+      bytes.push(...fromText(piece));
+    } else if (piece[1] === 'x') {
+      bytes.push(parseInt(piece.slice(2), 16));
+    } else if (piece[1] === 'u') {
+      const code = parseInt(piece.slice(3), 16);
+      if (code > 0x10ffff || (code >= 0xd800 && code < 0xe000)) return null;
+      bytes.push(...fromText(String.fromCodePoint(code)));
+    } else {
+      bytes.push(...fromText(Object.keys(SHORT).find((char) => SHORT[char] === piece) ?? ''));
+    }
+  }
+  return Uint8Array.from(bytes);
+}
+
+/**
+ * Returns the text of a value only if a text area shows all of it and returns it unchanged. A text area would, for
+ * example, turn a carriage return into a newline.
+ * @param {Bytes} bytes
+ */
+export function editableText(bytes) {
+  const text = toText(bytes);
+  return text !== null && !runs(text, '\n\t\\').some((run) => run.escaped) ? text : null;
+}
+
+/**
+ * Quotes one argument for a POSIX shell.
+ * @param {string} text
+ */
+export const quote = (text) => (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+
+/**
+ * A `nomad kv` command for exactly this key.
+ * @param {string} verb
+ * @param {Bytes} key
+ * @param {string[]} options
+ * @param {string[]} values Arguments that follow the key.
+ */
+export function kvCommand(verb, key, options = [], values = []) {
+  const escaped = runs(key).some((run) => run.escaped) ? ['--escaped'] : [];
+  const operands = [escape(key), ...values];
+  const separator = operands.some((operand) => operand.startsWith('-')) ? ['--'] : [];
+  return ['nomad', 'kv', verb, ...escaped, ...options, ...separator, ...operands].map(quote).join(' ');
+}

@@ -1,0 +1,127 @@
+// The Overview screen: whether the cluster is healthy, and what to run if it is not.
+import { html, useState } from '../vendor/preact.js';
+import { chart } from '../chart.js';
+import { SAMPLES_KEPT_MS } from '../cluster.js';
+import { compact, count, duration, latency, NONE, plural, size } from '../format.js';
+import { link } from '../route.js';
+import { Missing } from '../session.js';
+import { activeTable, nodeTable } from '../tables.js';
+import { Command, hint, Panel, prose, status, symbol, time } from '../widgets.js';
+
+/** @typedef {import('../cluster.js').Cluster} Cluster */
+
+const PROBLEMS_FIRST = 6;
+/** The charts widen from this span as samples arrive. */
+const SPAN_MIN_MS = 60_000;
+const WORDS = { bad: 'Failure', warn: 'Warning', busy: 'In progress', good: 'Healthy', idle: 'Note' };
+
+/** @param {Cluster} cluster */
+function verdict({ problems, local }) {
+  const serious = problems.filter(({ level }) => level === 'bad' || level === 'warn');
+  if (local) return html`${symbol('bad')}The cluster metadata is unavailable`;
+  if (!serious.length) return html`${symbol('good')}The cluster is healthy`;
+  return html`${symbol(serious[0].level)}${plural(serious.length, 'problem')} ${serious.length === 1 ? 'needs' : 'need'} attention`;
+}
+
+/** @param {{ cluster: Cluster }} props */
+function Problems({ cluster: { problems, nowMs } }) {
+  const [all, setAll] = useState(false);
+  if (!problems.length) return null;
+  return html`<section class="panel" aria-label="Problems">
+    <ul class="problems">
+      ${problems.slice(0, all ? undefined : PROBLEMS_FIRST).map(
+        (problem) =>
+          html`<li key=${problem.id}>
+            ${status(problem.level, WORDS[problem.level])}
+            <div>
+              <span class="strong">${prose(problem.text)}</span>
+              <p class="muted small">
+                ${problem.sinceMs !== null && html`Since ${time(problem.sinceMs)}, for ${duration(nowMs - problem.sinceMs)}. `}
+                ${problem.forecast && html`Forecast: ${prose(problem.forecast)}.`}
+              </p>
+            </div>
+            ${hint(problem.hint)}
+          </li>`,
+      )}
+    </ul>
+    ${!all && problems.length > PROBLEMS_FIRST &&
+    html`<footer><button type="button" onClick=${() => setAll(true)}>Show all ${problems.length}</button></footer>`}
+  </section>`;
+}
+
+/** @param {Cluster} cluster */
+function figures({ shards, load }) {
+  const led = shards.filter((shard) => shard.leader).length;
+  /** @type {(term: string, text: string, tone?: string) => unknown} */
+  const figure = (term, text, tone) => {
+    const [number, ...unit] = text.split(' ');
+    return html`<div class="figure">
+      <dt>${term}</dt>
+      <dd class=${text === NONE ? 'muted' : tone}>${number}<span class="unit"> ${unit.join(' ')}</span></dd>
+    </div>`;
+  };
+  return html`<dl class="panel figures">
+    ${figure('Shards with a leader', `${count(led)} of ${count(shards.length)}`, led < shards.length ? 'bad' : '')}
+    ${figure('Reads', load ? `${count(load.reads_per_s)} /s` : NONE)}
+    ${figure('Writes', load ? `${count(load.writes_per_s)} /s` : NONE)}
+    ${figure('Read p99', latency(load?.read_p99_us || null))}
+    ${figure('Write p99', latency(load?.write_p99_us || null))}
+  </dl>`;
+}
+
+/** @param {Cluster} cluster */
+function charts({ samples, nowMs }) {
+  const from = Math.min(nowMs - SPAN_MIN_MS, Math.max(nowMs - SAMPLES_KEPT_MS, samples[0]?.atMs ?? nowMs));
+  /** @type {Partial<import('../cluster.js').Sample>[]} */
+  const points = [];
+  let previous = Infinity;
+  for (const sample of samples.filter(({ atMs }) => atMs >= from)) {
+    if (sample.atMs - previous > 5000) points.push({ atMs: previous + 1000 });
+    points.push(sample);
+    previous = sample.atMs;
+  }
+  // Trailing gaps keep an old value from being labeled as the current one.
+  if (nowMs - previous > 10_000) points.push({ atMs: nowMs - 2 }, { atMs: nowMs - 1 }, { atMs: nowMs });
+  /** @type {(read: 'reads' | 'readP99Us', write: 'writes' | 'writeP99Us') => import('../chart.js').Series[]} */
+  const pair = (read, write) => [
+    { label: 'reads', tone: 'read', values: points.map((point) => point[read] ?? null) },
+    { label: 'writes', tone: 'write', values: points.map((point) => point[write] ?? null) },
+  ];
+  const axis = { times: points.map(({ atMs }) => atMs ?? 0), span: /** @type {[number, number]} */ ([from, nowMs]) };
+  return html`<div class="panel charts">
+    ${chart({ ...axis, title: 'Operations per second', format: compact, series: pair('reads', 'writes') })}
+    ${chart({ ...axis, title: 'Latency, p99', format: latency, series: pair('readP99Us', 'writeP99Us') })}
+  </div>`;
+}
+
+const firstSteps = () =>
+  html`<${Panel} title="The cluster has no keys yet">
+    <div class="first-steps padded">
+      <p class="muted">Write a key, read it back, and list what is there. You can also <a href=${link('keys')}>create a key here</a>.</p>
+      <${Command} text="nomad kv put /greeting hello" />
+      <${Command} text="nomad kv get /greeting" />
+      <${Command} text="nomad range --prefix / --limit 10" />
+    </div>
+  <//>`;
+
+/** @param {{ cluster: Cluster }} props */
+export function Overview({ cluster }) {
+  const { nodes, shards, migrations, local } = cluster;
+  const active = migrations.filter((migration) => migration.active);
+  const summary = [
+    `${nodes.filter((node) => node.up).length} of ${plural(nodes.length, 'node')} up`,
+    plural(shards.length, 'shard'),
+    !local && `${size(cluster.bytes)} of data`,
+    cluster.replicas > 0 && `replication factor ${cluster.replicas}`,
+  ];
+  return html`<div class="heading verdict">
+      <div><h1 tabindex="-1">${verdict(cluster)}</h1><p class="muted">${summary.filter(Boolean).join(' · ')}</p></div>
+    </div>
+    <${Problems} cluster=${cluster} />
+    ${cluster.empty && firstSteps()}
+    ${figures(cluster)}
+    ${!local && charts(cluster)}
+    <${Panel} title="Nodes">${nodeTable(nodes)}<//>
+    <${Missing} permission="operate" consequence="The actions are disabled." />
+    ${active.length > 0 && html`<${Panel} title="Migrations in progress">${activeTable(active)}<//>`}`;
+}

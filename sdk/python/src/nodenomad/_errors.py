@@ -1,0 +1,178 @@
+"""Errors, classified by what the caller can do about them."""
+
+import enum
+from collections.abc import Sequence
+
+import grpc
+from google.protobuf.message import DecodeError
+
+from ._proto import error_pb2
+
+
+class Outcome(enum.StrEnum):
+    """What a failed call did to the data."""
+
+    NOTHING_CHANGED = "nothing_changed"
+    UNKNOWN = "unknown"
+
+
+class Error(Exception):
+    """The base class of all errors. Every error except `UnknownOutcomeError` means that the call changed nothing.
+
+    Attributes:
+        code: A stable name for the kind of error, such as `conflict`.
+        because: The causes, outermost first.
+        hint: A command or action that may fix the problem.
+        request_id: The ID under which the node logged the request. Empty if no node reported the error.
+        key: For `conflict`, `not_a_number` and `overflow`: the key, if it is known.
+        transaction: For the unknown outcome of a transaction: the name that `nomad txn outcome` accepts, if known.
+    """
+
+    code = "internal"
+    outcome = Outcome.NOTHING_CHANGED
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        code: str = "",
+        because: Sequence[str] = (),
+        hint: str = "",
+        request_id: str = "",
+        key: bytes = b"",
+        transaction: str = "",
+    ) -> None:
+        super().__init__(message)
+        self.code = code or self.code
+        self.because = tuple(because)
+        self.hint = hint
+        self.request_id = request_id
+        self.key = key
+        self.transaction = transaction
+
+    def __str__(self) -> str:
+        text = ": ".join((super().__str__(), *self.because))
+        return f"{text} (try: {self.hint})" if self.hint else text
+
+
+class ContextError(Error):
+    """The context cannot be read, or is not usable by an SDK."""
+
+    code = "context"
+
+
+class ClosedError(Error):
+    """The client, transaction or batch can no longer be used."""
+
+    code = "closed"
+
+
+class InvalidRequestError(Error):
+    """The request is malformed, or does not fit the stored data."""
+
+    code = "invalid"
+
+
+class UnauthenticatedError(Error):
+    """The token is missing, wrong, expired or revoked."""
+
+    code = "unauthenticated"
+
+
+class PermissionDeniedError(Error):
+    """None of the user's roles allows the request."""
+
+    code = "forbidden"
+
+
+class ConflictError(Error):
+    """Other writes conflicted with every attempt."""
+
+    code = "conflict"
+
+
+class HistoryExpiredError(Error):
+    """The timestamp is older than the history that the cluster retains."""
+
+    code = "too_old"
+
+
+class ResourceExhaustedError(Error):
+    """The request exceeds a rate limit or a size limit, or a disk is full."""
+
+    code = "resource_exhausted"
+
+
+class UnavailableError(Error):
+    """No node could execute the request before its deadline."""
+
+    code = "unavailable"
+
+
+class UnknownOutcomeError(Error):
+    """The write may have been applied, or may still be applied. It is applied at most once."""
+
+    code = "unknown_outcome"
+    outcome = Outcome.UNKNOWN
+
+
+_CLASSES: dict[grpc.StatusCode, type[Error]] = {
+    grpc.StatusCode.ABORTED: ConflictError,
+    grpc.StatusCode.DEADLINE_EXCEEDED: UnavailableError,
+    grpc.StatusCode.FAILED_PRECONDITION: InvalidRequestError,
+    grpc.StatusCode.INVALID_ARGUMENT: InvalidRequestError,
+    grpc.StatusCode.OUT_OF_RANGE: HistoryExpiredError,
+    grpc.StatusCode.PERMISSION_DENIED: PermissionDeniedError,
+    grpc.StatusCode.RESOURCE_EXHAUSTED: ResourceExhaustedError,
+    grpc.StatusCode.UNAUTHENTICATED: UnauthenticatedError,
+    grpc.StatusCode.UNAVAILABLE: UnavailableError,
+    grpc.StatusCode.UNKNOWN: UnavailableError,
+}
+
+
+class AttemptError(Exception):
+    """The failure of one attempt. It never reaches the application.
+
+    `report` is the node's error object. Without one, the status came from gRPC or from a proxy, and says nothing about
+    whether a write was applied.
+    """
+
+    def __init__(self, gateway: str, status: grpc.StatusCode, text: str, report: error_pb2.Error | None = None) -> None:
+        super().__init__(f"{gateway}: {text}")
+        self.status = status
+        self.report = report
+
+    @classmethod
+    def from_grpc(cls, gateway: str, error: grpc.RpcError) -> "AttemptError":
+        report = None
+        # The type stubs describe the metadata as objects, but the library returns pairs.
+        trailers: Sequence[tuple[str, str | bytes]] = error.trailing_metadata() or ()  # type: ignore[assignment]
+        for name, value in trailers:
+            if name == "nomad-error-bin" and isinstance(value, bytes):
+                try:
+                    report = error_pb2.Error.FromString(value)
+                except DecodeError:
+                    report = None
+        return cls(gateway, error.code(), error.details() or error.code().name, report)
+
+    @property
+    def retryable(self) -> bool:
+        return self.report is None or self.report.retryable
+
+    @property
+    def retry_after(self) -> float:
+        return self.report.retry_after_ms / 1000 if self.report else 0
+
+    def public(self) -> Error:
+        """Returns the error for the application, provided that the call is known to have changed nothing."""
+        if self.report is None:
+            return UnavailableError("no gateway responded", because=[str(self)])
+        return _CLASSES.get(self.status, Error)(
+            self.report.error,
+            code=self.report.code,
+            because=self.report.because,
+            hint=self.report.hint,
+            request_id=self.report.request_id,
+            key=self.report.key,
+            transaction=self.report.transaction,
+        )

@@ -1,0 +1,135 @@
+"""Keys, ranges, conditions and operations, and their encoding for the API."""
+
+import math
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Self, TypeAlias, assert_never
+
+from ._proto import kv_pb2
+
+# A key or a value. Text is encoded as UTF-8.
+Data: TypeAlias = bytes | str
+# A time to live. A number is in seconds.
+Ttl: TypeAlias = timedelta | float
+
+
+@dataclass(frozen=True, slots=True)
+class Exists:
+    """Holds if the key exists. `Exists(False)` holds if it does not."""
+
+    exists: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class ValueIs:
+    """Holds if the key has exactly this value."""
+
+    value: Data
+
+
+@dataclass(frozen=True, slots=True)
+class TsIs:
+    """Holds if the key was last written at this timestamp."""
+
+    ts: int
+
+
+@dataclass(frozen=True, slots=True)
+class Get:
+    """Reads a key in `Client.txn`."""
+
+    key: Data
+
+
+@dataclass(frozen=True, slots=True)
+class Put:
+    """Writes a key in `Client.txn`."""
+
+    key: Data
+    value: Data
+    ttl: Ttl | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """Deletes a key in `Client.txn`."""
+
+    key: Data
+
+
+@dataclass(frozen=True, slots=True)
+class Incr:
+    """Adds to the decimal integer that a key holds, in `Client.txn`."""
+
+    key: Data
+    by: int = 1
+
+
+Condition: TypeAlias = Exists | ValueIs | TsIs
+Operation: TypeAlias = Get | Put | Delete | Incr
+
+
+@dataclass(frozen=True, slots=True)
+class Bounds:
+    """The keys from `start`, inclusive, to `end`, exclusive. An empty `end` means unbounded."""
+
+    start: bytes
+    end: bytes
+
+    @classmethod
+    def of(cls, prefix: Data | None, start: Data | None, end: Data | None) -> Self:
+        if prefix is None:
+            return cls(to_bytes(start or b""), to_bytes(end or b""))
+        if start is not None or end is not None:
+            raise ValueError("a prefix cannot be combined with start or end")
+        stem = to_bytes(prefix).rstrip(b"\xff")
+        return cls(to_bytes(prefix), stem[:-1] + bytes([stem[-1] + 1]) if stem else b"")
+
+    def __contains__(self, key: bytes) -> bool:
+        return self.start <= key and (not self.end or key < self.end)
+
+    def encode(self) -> kv_pb2.KeyRange:
+        return kv_pb2.KeyRange(start=self.start, end=self.end)
+
+
+def to_bytes(data: Data) -> bytes:
+    if isinstance(data, str):
+        return data.encode()
+    if isinstance(data, bytes):
+        return data
+    raise TypeError(f"a key or value must be bytes or str, not {type(data).__name__}")
+
+
+def ttl_ms(ttl: Ttl | None) -> int:
+    if ttl is None:
+        return 0
+    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    # The API reads 0 as "never expires", so a short time must not round down.
+    if seconds <= 0:
+        raise ValueError("the time to live must be positive")
+    return math.ceil(seconds * 1000)
+
+
+def encode_condition(condition: Condition) -> kv_pb2.Condition:
+    match condition:
+        case Exists(exists):
+            return kv_pb2.Condition(exists=exists)
+        case ValueIs(value):
+            return kv_pb2.Condition(value=to_bytes(value))
+        case TsIs(ts):
+            return kv_pb2.Condition(ts=ts)
+    assert_never(condition)
+
+
+def encode_operation(operation: Operation) -> kv_pb2.Operation:
+    key = to_bytes(operation.key)
+    match operation:
+        case Get():
+            return kv_pb2.Operation(key=key, get=kv_pb2.GetOperation())
+        case Put(_, value, ttl):
+            return kv_pb2.Operation(key=key, put=kv_pb2.PutOperation(value=to_bytes(value), ttl_ms=ttl_ms(ttl)))
+        case Delete():
+            return kv_pb2.Operation(key=key, delete=kv_pb2.DeleteOperation())
+        case Incr(_, by):
+            return kv_pb2.Operation(key=key, incr=kv_pb2.IncrOperation(by=by))
+    assert_never(operation)

@@ -1,0 +1,1 @@
+"""Code generated from proto/nomad/v1 by the script `generate`."""

@@ -1,0 +1,85 @@
+"""Rows and the results of writes. A timestamp is milliseconds since 1970, times 65536, plus a counter."""
+
+from dataclasses import dataclass
+
+from ._proto import kv_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A key with its value, the timestamp of its last write, and its expiry in milliseconds since 1970."""
+
+    key: bytes
+    value: bytes
+    ts: int
+    expires_at_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PutResult:
+    """True if the put was applied. Otherwise `current` is the row, without its expiry, that failed the condition."""
+
+    done: bool
+    ts: int
+    current: Row | None
+
+    def __bool__(self) -> bool:
+        return self.done
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteResult:
+    """True if the delete was applied, even to a missing key. Otherwise `current` is as in `PutResult`."""
+
+    done: bool
+    ts: int
+    existed: bool
+    current: Row | None
+
+    def __bool__(self) -> bool:
+        return self.done
+
+
+@dataclass(frozen=True, slots=True)
+class IncrResult:
+    """The sum, and the timestamp of the write."""
+
+    value: int
+    ts: int
+
+
+@dataclass(frozen=True, slots=True)
+class OperationResult:
+    """`row` is the result of a `Get`, `existed` that of a `Delete`, and `value` that of an `Incr`."""
+
+    row: Row | None
+    existed: bool
+    value: int
+
+
+@dataclass(frozen=True, slots=True)
+class TxnResult:
+    """True if the conditions held.
+
+    `results` has one entry for each operation of the executed branch. It is `None` if the transaction committed, but
+    the response was lost and a retry could no longer obtain the results.
+    """
+
+    done: bool
+    ts: int
+    results: tuple[OperationResult, ...] | None
+
+    def __bool__(self) -> bool:
+        return self.done
+
+
+def decode_row(row: kv_pb2.Row) -> Row:
+    return Row(row.key, row.value, row.ts, row.expires_at_ms or None)
+
+
+def optional_row(message: kv_pb2.GetResponse | kv_pb2.OperationResult) -> Row | None:
+    return decode_row(message.row) if message.HasField("row") else None
+
+
+def current_row(message: kv_pb2.PutResponse | kv_pb2.DeleteResponse) -> Row | None:
+    return decode_row(message.current) if message.HasField("current") else None

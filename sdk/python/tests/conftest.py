@@ -1,0 +1,111 @@
+"""A scripted gRPC server in place of a node, for responses that a real cluster cannot be made to give on demand."""
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf import message_factory
+
+import nodenomad as nn
+from nodenomad._proto import error_pb2, kv_pb2
+
+
+@dataclass
+class Failure:
+    """An error status. Without a `report`, it looks like a broken connection."""
+
+    status: grpc.StatusCode
+    report: error_pb2.Error | None = None
+
+
+class Node:
+    """Answers `Gateways`, and every other call with the next entry of `script`. The last entry repeats."""
+
+    def __init__(self) -> None:
+        self.script: deque[Any] = deque()
+        self.requests: list[Any] = []
+        self.listing: kv_pb2.GatewaysResponse | Failure = kv_pb2.GatewaysResponse(cluster_id="c", seen=100)
+        handlers: dict[str, Any] = {}
+        for method in kv_pb2.DESCRIPTOR.services_by_name["Kv"].methods:
+            parse = message_factory.GetMessageClass(method.input_type).FromString
+            if method.server_streaming:
+                handlers[method.name] = grpc.unary_stream_rpc_method_handler(self._stream, parse, _serialize)
+            else:
+                handlers[method.name] = grpc.unary_unary_rpc_method_handler(self._unary, parse, _serialize)
+        self.server = grpc.server(
+            ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("nomad.v1.Kv", handlers)]
+        )
+        self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+        self.server.start()
+
+    def will(self, *script: Any) -> None:
+        self.script = deque(script)
+
+    def _next(self, request: Any) -> Any:
+        self.requests.append(request)
+        return self.script.popleft() if len(self.script) > 1 else self.script[0]
+
+    def _unary(self, request: Any, context: grpc.ServicerContext) -> Any:
+        return _deliver(self.listing if isinstance(request, kv_pb2.GatewaysRequest) else self._next(request), context)
+
+    def _stream(self, request: Any, context: grpc.ServicerContext) -> Iterator[Any]:
+        for response in self._next(request):
+            yield _deliver(response, context)
+
+
+def _serialize(message: Any) -> bytes:
+    return bytes(message.SerializeToString())
+
+
+def _deliver(response: Any, context: grpc.ServicerContext) -> Any:
+    if isinstance(response, Failure):
+        if response.report:
+            context.set_trailing_metadata((("nomad-error-bin", response.report.SerializeToString()),))
+        context.abort(response.status, "scripted")
+    return response(context) if callable(response) else response
+
+
+def reported(status: grpc.StatusCode, code: str, **fields: Any) -> Failure:
+    return Failure(status, error_pb2.Error(code=code, **{"outcome": error_pb2.OUTCOME_NOTHING_CHANGED, **fields}))
+
+
+BROKEN = Failure(grpc.StatusCode.UNAVAILABLE)
+BUSY = reported(grpc.StatusCode.UNAVAILABLE, "unavailable", retryable=True)
+CONFLICT = reported(grpc.StatusCode.ABORTED, "conflict", conclusive=True, retryable=True)
+
+
+def hang(context: grpc.ServicerContext) -> None:
+    """A script entry that does not respond until the client gives up."""
+    ended = threading.Event()
+    if context.add_callback(ended.set):
+        ended.wait()
+    context.abort(grpc.StatusCode.CANCELLED, "the client gave up")
+
+
+@pytest.fixture
+def new_node() -> Iterator[Callable[[], Node]]:
+    nodes: list[Node] = []
+
+    def create() -> Node:
+        nodes.append(Node())
+        return nodes[-1]
+
+    yield create
+    for each in nodes:
+        each.server.stop(None).wait()
+
+
+@pytest.fixture
+def node(new_node: Callable[[], Node]) -> Node:
+    return new_node()
+
+
+@pytest.fixture
+def client(node: Node) -> Iterator[nn.Client]:
+    with nn.Client(nn.Context([node.address]), timeout=30) as client:
+        yield client

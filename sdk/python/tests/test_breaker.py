@@ -1,0 +1,68 @@
+"""Only transport failures open a breaker, and a gateway gets no calls until it has answered a probe."""
+
+from collections.abc import Callable
+
+import grpc
+import pytest
+from conftest import BROKEN, BUSY, Node, hang, reported
+
+import nodenomad as nn
+from nodenomad._breaker import Breaker
+from nodenomad._proto import kv_pb2
+
+
+class Transitions(nn.Hooks):
+    def __init__(self) -> None:
+        self.seen: list[bool] = []
+
+    def on_breaker(self, gateway: str, is_open: bool) -> None:
+        self.seen.append(is_open)
+
+
+def test_the_breaker_counts_consecutive_failures() -> None:
+    breaker = Breaker(threshold=2, cooldown=30)
+    breaker.record_failure(100)
+    breaker.record_response()
+    breaker.record_failure(100)
+    assert breaker.next_probe(urgent=False) < 101
+    breaker.record_failure(100)
+    assert breaker.is_open
+    assert breaker.next_probe(urgent=False) == 130
+    assert 100 < breaker.next_probe(urgent=True) <= 101
+
+
+def test_a_probe_closes_an_open_breaker(node: Node) -> None:
+    hooks = Transitions()
+    listing, node.listing = node.listing, BROKEN
+    node.will(kv_pb2.PutResponse(done=True))
+    with nn.Client(nn.Context([node.address]), breaker_threshold=1, breaker_cooldown=600, hooks=[hooks]) as client:
+        with pytest.raises(nn.UnavailableError):
+            client.put("k", "v", timeout=0.5)
+        assert not node.requests
+        node.listing = listing
+        assert client.put("k", "v")
+    assert hooks.seen == [True, False]
+
+
+def test_an_unavailable_shard_does_not_open_the_breaker(node: Node) -> None:
+    hooks = Transitions()
+    node.will(BUSY, hang, BUSY, kv_pb2.GetResponse())
+    with nn.Client(nn.Context([node.address]), attempt_timeout=1, breaker_threshold=1, hooks=[hooks]) as client:
+        assert client.get("k") is None
+    assert hooks.seen == []
+
+
+def test_a_node_of_another_cluster_gets_no_calls(new_node: Callable[[], Node]) -> None:
+    ours, foreign = new_node(), new_node()
+    ours.listing = kv_pb2.GatewaysResponse(cluster_id="ours", gateways=[kv_pb2.Gateway(address=foreign.address)])
+    ours.will(BUSY)
+    with nn.Client(nn.Context([ours.address])) as client, pytest.raises(nn.UnavailableError):
+        client.get("k", timeout=1)
+    assert ours.requests
+    assert not foreign.requests
+
+
+def test_a_rejected_token_fails_without_waiting_for_the_deadline(node: Node, client: nn.Client) -> None:
+    node.listing = reported(grpc.StatusCode.UNAUTHENTICATED, "unauthenticated")
+    with pytest.raises(nn.UnauthenticatedError):
+        client.get("k", timeout=3600)

@@ -1,0 +1,118 @@
+"""A write keeps its ID while it is in doubt, and takes a new one only after it has certainly failed."""
+
+import grpc
+import pytest
+from conftest import BROKEN, BUSY, CONFLICT, Node, hang, reported
+
+import nodenomad as nn
+from nodenomad._proto import error_pb2, kv_pb2
+from nodenomad._write_ids import WINDOW, WriteIds
+
+DONE = kv_pb2.IncrResponse(value=1, ts=200)
+COMMITTED = kv_pb2.TxnResponse(done=True, ts=200)
+SNAPSHOT = kv_pb2.SnapshotResponse(at=150)
+UNKNOWN = reported(grpc.StatusCode.UNKNOWN, "unknown", outcome=error_pb2.OUTCOME_UNKNOWN, transaction="t7", seen=180)
+FORBIDDEN = reported(grpc.StatusCode.PERMISSION_DENIED, "forbidden")
+
+
+@pytest.mark.parametrize(
+    ("failures", "ids"),
+    [
+        ([BROKEN], [(1, False), (1, True)]),
+        ([UNKNOWN], [(1, False), (1, True)]),
+        ([reported(grpc.StatusCode.INTERNAL, "new", outcome=0)], [(1, False), (1, True)]),
+        ([BUSY], [(1, False), (2, False)]),
+        ([BROKEN, BUSY], [(1, False), (1, True), (1, True)]),
+        ([BROKEN, CONFLICT], [(1, False), (1, True), (2, False)]),
+    ],
+)
+def test_ids_of_attempts(node: Node, client: nn.Client, failures: list[object], ids: list[tuple[int, bool]]) -> None:
+    node.will(*failures, DONE)
+    assert client.incr("k").value == 1
+    assert [(r.id.sequence, r.id.retry) for r in node.requests] == ids
+    assert all(r.id.lowest_awaited == r.id.sequence for r in node.requests)
+
+
+def test_a_retry_keeps_first_seen_and_the_next_write_raises_it(node: Node, client: nn.Client) -> None:
+    node.will(UNKNOWN, DONE)
+    client.incr("k")
+    client.incr("k")
+    assert [r.id.first_seen for r in node.requests] == [100, 100, 200]
+
+
+def test_a_permanent_error_is_not_retried(node: Node, client: nn.Client) -> None:
+    node.will(FORBIDDEN)
+    with pytest.raises(nn.PermissionDeniedError):
+        client.incr("k")
+    assert len(node.requests) == 1
+
+
+def test_an_inconclusive_error_does_not_resolve_a_doubt(node: Node, client: nn.Client) -> None:
+    node.will(UNKNOWN, FORBIDDEN)
+    with pytest.raises(nn.UnknownOutcomeError) as caught:
+        client.incr("k", timeout=1)
+    assert caught.value.transaction == "t7"
+
+
+def test_closing_the_client_leaves_a_sent_write_unknown(node: Node, client: nn.Client) -> None:
+    def close(context: grpc.ServicerContext) -> None:
+        client.close()
+        hang(context)
+
+    node.will(close)
+    with pytest.raises(nn.UnknownOutcomeError):
+        client.incr("k")
+    with pytest.raises(nn.ClosedError):
+        client.incr("k")
+
+
+def test_advice_to_wait_beyond_the_deadline_ends_the_call(node: Node, client: nn.Client) -> None:
+    node.will(reported(grpc.StatusCode.RESOURCE_EXHAUSTED, "rate_limited", retryable=True, retry_after_ms=60_000))
+    with pytest.raises(nn.ResourceExhaustedError):
+        client.incr("k")
+    assert len(node.requests) == 1
+
+
+def test_a_closure_runs_again_only_after_a_conflict(node: Node, client: nn.Client) -> None:
+    node.will(SNAPSHOT, kv_pb2.GetResponse(), BUSY, CONFLICT, SNAPSHOT, kv_pb2.GetResponse(), BROKEN)
+    runs = []
+
+    def closure(txn: nn.Transaction) -> None:
+        runs.append(txn.get("k"))
+        txn.put("k", "v")
+
+    with pytest.raises(nn.UnknownOutcomeError):
+        client.transaction(closure, timeout=2)
+    assert len(runs) == 2
+
+
+def test_a_failed_batch_sends_nothing_more(node: Node, client: nn.Client) -> None:
+    node.will(COMMITTED, FORBIDDEN, COMMITTED)
+    batch = client.batch()
+    batch.put("k", "1")
+    batch.incr("k")
+    for _ in range(2):
+        with pytest.raises(nn.PermissionDeniedError):
+            batch.flush()
+    assert batch.applied == 1
+    assert [[op.WhichOneof("kind") for op in r.then] for r in node.requests] == [["put"], ["incr"]]
+
+
+def test_a_slow_write_makes_later_writes_use_a_new_identity() -> None:
+    ids = WriteIds()
+    slow = ids.allocate()
+    for _ in range(WINDOW - 1):
+        last = ids.allocate()
+        assert (last.client, last.lowest_awaited) == (slow.client, 1)
+        ids.release(last)
+    fresh = ids.allocate()
+    assert fresh.client != slow.client
+    ids.release(slow)
+    assert ids.allocate().lowest_awaited == fresh.sequence == 1
+
+
+def test_a_client_is_unusable_after_a_fork(client: nn.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("os.getpid", lambda: -1)
+        with pytest.raises(nn.ClosedError, match="fork"):
+            client.incr("k")

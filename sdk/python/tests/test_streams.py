@@ -1,0 +1,62 @@
+"""Ranges and watches resume where they stopped, and fail if their history is gone."""
+
+import threading
+
+import grpc
+import pytest
+from conftest import BROKEN, Node, hang, reported
+
+import nodenomad as nn
+from nodenomad._proto import kv_pb2
+
+TOO_OLD = reported(grpc.StatusCode.OUT_OF_RANGE, "too_old")
+
+
+def page(*keys: bytes) -> kv_pb2.RangeResponse:
+    return kv_pb2.RangeResponse(at=7, rows=[kv_pb2.Row(key=key) for key in keys])
+
+
+def event(ts: int, *keys: bytes) -> kv_pb2.ChangesResponse:
+    return kv_pb2.ChangesResponse(ts=ts, changes=[kv_pb2.Change(key=key, kind=kv_pb2.CHANGE_KIND_PUT) for key in keys])
+
+
+def test_a_stalled_range_resumes_at_its_snapshot(node: Node, client: nn.Client) -> None:
+    node.will([page(b"a", b"b"), hang], [page(b"b", b"c")])
+    assert [row.key for row in client.range(limit=3, timeout=2)] == [b"a", b"b", b"c"]
+    assert node.requests[1] == kv_pb2.RangeRequest(range=kv_pb2.KeyRange(start=b"b"), limit=2, at=7)
+
+
+def test_a_range_fails_if_its_snapshot_expires(node: Node, client: nn.Client) -> None:
+    node.will([page(b"a"), BROKEN], [TOO_OLD])
+    rows = client.range()
+    assert next(rows).key == b"a"
+    with pytest.raises(nn.HistoryExpiredError):
+        next(rows)
+
+
+def test_a_watch_resumes_from_its_last_timestamp(node: Node, client: nn.Client) -> None:
+    node.will([event(5), BROKEN], [event(5), event(6, b"a"), event(8)], [event(8), event(9, b"b"), TOO_OLD])
+    with client.watch() as watch:
+        assert [next(watch).ts, next(watch).ts] == [6, 9]
+        with pytest.raises(nn.HistoryExpiredError):
+            next(watch)
+    assert [request.after for request in node.requests] == [0, 5, 8]
+
+
+def test_another_thread_can_end_a_watch(node: Node, client: nn.Client) -> None:
+    node.will([event(5), hang])
+    watch = client.watch()
+    threading.Thread(target=watch.close).start()
+    assert list(watch) == []
+
+
+def test_a_limited_range_in_a_transaction_depends_only_on_the_scanned_keys(node: Node, client: nn.Client) -> None:
+    node.will(kv_pb2.SnapshotResponse(at=7), [page(b"a", b"c", b"d", b"e")], kv_pb2.TxnResponse(done=True))
+
+    def closure(txn: nn.Transaction) -> list[bytes]:
+        txn.delete("a")
+        txn.put("b", "v")
+        return [row.key for row in txn.range(limit=2)]
+
+    assert client.transaction(closure) == [b"b", b"c"]
+    assert list(node.requests[-1].reads) == [kv_pb2.Read(range=kv_pb2.KeyRange(end=b"c\0"))]

@@ -1,0 +1,1 @@
+"""The conformance harness. README.md describes what it does."""

@@ -1,0 +1,38 @@
+"""The users of the scenarios, and their context files."""
+
+import json
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+
+from .cluster import Cluster
+
+
+class Contexts:
+    def __init__(self, cluster: Cluster, directory: Path, prefixes: Sequence[str]) -> None:
+        rules = [f"{verb}:{prefix}allowed/" for prefix in prefixes for verb in ("read", "write")]
+        cluster.command("role", "add", "restricted", *rules)
+        cluster.command("user", "add", "restricted", "--role=restricted")
+        self._path = directory / "sdk.toml"
+        self._cli = cluster.admin_context
+        self._exported = cluster.export_context()
+        admin = self._exported["token"]
+        self._tokens = {
+            "admin": admin,
+            "restricted": cluster.export_context("--user=restricted")["token"],
+            "invalid": admin[:-8] + ("1" if admin[-8] == "0" else "0") + admin[-7:],
+        }
+
+    def write(self, gateways: Sequence[str] | None, user: str, tls: bool | str) -> Path:
+        """Returns a variant of the exported context, or the CLI's context if there are no `gateways`."""
+        if gateways is None:
+            return self._cli
+        context = self._exported | {"gateways": gateways, "token": self._tokens[user]}
+        if tls == "untrusted":
+            # The CA of the native protocol is a valid certificate, but has not signed those of the gateways.
+            context["gateway-ca"] = tomllib.loads(self._cli.read_text())["ca"]
+        elif not tls:
+            del context["gateway-ca"]
+        # These values have the same syntax in JSON and TOML.
+        self._path.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in context.items()))
+        return self._path

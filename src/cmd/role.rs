@@ -10,9 +10,11 @@ use crate::access;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
+use nodenomad_client::Client;
 use nodenomad_model::access::{BUILT_IN, Rule, built_in};
+use nodenomad_model::version::RATE_LIMITS_SINCE;
 use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{RolePut, RoleRemove};
@@ -25,14 +27,19 @@ pub enum Role {
     ///
     ///   nomad role add shop read:shop/ write:shop/orders/
     ///   nomad role add watcher monitor read
+    ///   nomad role add throttled --rate-limit 100
     #[command(verbatim_doc_comment)]
     Add {
         /// Name of the role (characters: a-z 0-9 . _ -)
         name: String,
         /// Permissions: read:PREFIX or write:PREFIX (omit :PREFIX for all keys), monitor, operate, config,
         /// access
-        #[arg(required = true, value_name = "RULE")]
+        #[arg(required_unless_present = "rate_limit", value_name = "RULE")]
         rules: Vec<OsString>,
+        /// Limit each user with this role to N REST and gRPC requests per second at each node. If several of a
+        /// user's roles have a limit, the highest applies
+        #[arg(long, value_name = "N", value_parser = parse_rate_limit)]
+        rate_limit: Option<u32>,
         /// Replace an existing role; this affects all users who have it
         #[arg(long)]
         replace: bool,
@@ -50,6 +57,8 @@ pub enum Role {
 struct RoleView {
     name: String,
     rules: Vec<String>,
+    /// `None` if the role sets no rate limit.
+    requests_per_s: Option<u32>,
     /// Whether the role is predefined and cannot be changed.
     built_in: bool,
     #[serde(skip)]
@@ -60,16 +69,19 @@ impl Role {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         match self {
-            Role::Add { name, rules, replace } => {
+            Role::Add { name, rules, rate_limit, replace } => {
                 // Reject invalid rules before connecting.
                 let rules = rules.iter().map(|rule| parse_rule(&name, rule.as_bytes()));
                 let rules = rules.collect::<Result<Vec<_>, _>>()?;
                 rules.iter().filter_map(probable_mistake).for_each(|warning| ui.warn(&warning));
                 let client = session::connect(global).await?;
+                if rate_limit.is_some() {
+                    check_rate_limits_exist(&client, &name).await?;
+                }
                 let role = RoleRecord {
                     name: name.clone(),
                     rules: rules.iter().map(Rule::to_wire).collect(),
-                    requests_per_s: 0,
+                    requests_per_s: rate_limit.unwrap_or(0),
                 };
                 let body = Body::RolePut(RolePut { role: Some(role), replace });
                 let created =
@@ -84,15 +96,26 @@ impl Role {
                 }
                 created?;
                 let allowed: Vec<String> = rules.iter().map(describe).collect();
-                ui.note(&format!("the role {name} allows: {}", allowed.join("; ")));
+                if !allowed.is_empty() {
+                    ui.note(&format!("the role {name} allows: {}", allowed.join("; ")));
+                }
+                if let Some(limit) = rate_limit {
+                    ui.note(&format!("the role {name} limits REST and gRPC to {limit}/s per user and node"));
+                }
                 ui.note(&format!("to assign it to a user: nomad user grant USER {name}"));
             }
             Role::Ls => {
                 let directory = access::list(&session::connect(global).await?).await?;
                 let views = views(&directory.roles);
-                let row =
-                    |role: &RoleView| vec![role.name.clone(), role.rules.join(" "), role.meaning.to_owned()];
-                ui.list(&views, &["NAME", "ALLOWS", ""], row, |role| role.name.clone())?;
+                let has_limits = views.iter().any(|role| role.requests_per_s.is_some());
+                let row = |role: &RoleView| {
+                    let limit = role.requests_per_s.map_or("-".to_owned(), |limit| format!("{limit}/s"));
+                    let cells = [role.name.clone(), role.rules.join(" ")].into_iter();
+                    cells.chain(has_limits.then_some(limit)).chain([role.meaning.to_owned()]).collect()
+                };
+                let header: &[&str] =
+                    if has_limits { &["NAME", "ALLOWS", ">LIMIT", ""] } else { &["NAME", "ALLOWS", ""] };
+                ui.list(&views, header, row, |role| role.name.clone())?;
             }
             Role::Rm { name } => {
                 let client = session::connect(global).await?;
@@ -107,6 +130,25 @@ impl Role {
             }
         }
         Ok(Exit::Done)
+    }
+}
+
+fn parse_rate_limit(text: &str) -> Result<u32, String> {
+    match text.strip_suffix("/s").unwrap_or(text).parse() {
+        Ok(0) => Err("it must be at least 1; omit --rate-limit for no limit".to_owned()),
+        Ok(limit) => Ok(limit),
+        Err(_) => Err("expected a whole number of requests per second, such as 100".to_owned()),
+    }
+}
+
+/// A node of an older release would ignore the limit, and create the role without it.
+async fn check_rate_limits_exist(client: &Client, role: &str) -> Result<(), Failure> {
+    let what = || format!("cannot create the role {role}");
+    match client.cluster_version().await.or_fail(what)? {
+        Some(version) if version >= RATE_LIMITS_SINCE => Ok(()),
+        _ => Err(Failure::usage(what())
+            .because(format!("rate limits require cluster version {RATE_LIMITS_SINCE}"))
+            .hint("nomad upgrade")),
     }
 }
 
@@ -150,12 +192,14 @@ fn views(custom_roles: &[RoleRecord]) -> Vec<RoleView> {
     let built_in_roles = BUILT_IN.iter().map(|(name, _, meaning)| RoleView {
         name: (*name).to_owned(),
         rules: built_in(name).unwrap_or_default().iter().map(Rule::to_string).collect(),
+        requests_per_s: None,
         built_in: true,
         meaning,
     });
     let custom_roles = custom_roles.iter().map(|role| RoleView {
         name: role.name.clone(),
         rules: role.rules.iter().map(format::rule).collect(),
+        requests_per_s: Some(role.requests_per_s).filter(|limit| *limit > 0),
         built_in: false,
         meaning: "custom role",
     });

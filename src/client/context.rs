@@ -199,6 +199,14 @@ impl Context {
             text::to_string(text.as_bytes()).map_err(|error| ContextError::Malformed(error.to_string()))?;
         let context =
             from_toml(&text).map_err(|error| ContextError::Malformed(syntax_error(&text, &error)))?;
+        // Also without TLS, where the context would work until its next update dropped the gateways.
+        if context.key.is_none() && has_gateways(&text) {
+            return Err(ContextError::Malformed(
+                "it was exported for the Go, Python and TypeScript SDKs; use the context that it was exported \
+                 from, or create one with `nomad login`"
+                    .to_owned(),
+            ));
+        }
         if let Some(reason) = context.lookalike_in_value(&text) {
             return Err(ContextError::Malformed(reason));
         }
@@ -352,6 +360,10 @@ fn from_toml(text: &str) -> Result<Context, toml::de::Error> {
         return toml::from_str(text);
     }
     table.into_iter().map(|(name, value)| (fold(&name), value)).collect::<toml::Table>().try_into()
+}
+
+fn has_gateways(text: &str) -> bool {
+    toml::from_str::<toml::Table>(text).is_ok_and(|table| table.contains_key("gateways"))
 }
 
 /// The error's `Display` would quote the line, which may be part of a private key.

@@ -12,6 +12,7 @@ use crate::cert::Cert;
 use crate::cluster::global::Global;
 use crate::completions::Completions;
 use crate::config::Config;
+use crate::console::Console;
 use crate::context::ContextCommand;
 use crate::debug::Debug;
 use crate::demo::Demo;
@@ -78,6 +79,7 @@ pub enum Command {
     Serve(Box<Serve>),
     Status(Status),
     Top(Top),
+    Console(Console),
     Doctor(Doctor),
     #[command(subcommand)]
     Kv(Kv),
@@ -132,8 +134,11 @@ pub enum Command {
 impl Command {
     /// Whether the command needs a multi-threaded runtime or handles Ctrl-C itself.
     pub fn is_long_running(&self) -> bool {
-        use Command::{Bench, Demo, Lock, Migrate, Node, Serve, Shell, Up};
-        matches!(self, Bench(_) | Demo(_) | Lock(_) | Migrate(_) | Node(_) | Serve(_) | Shell(_) | Up(_))
+        use Command::{Bench, Console, Demo, Lock, Migrate, Node, Serve, Shell, Up};
+        matches!(
+            self,
+            Bench(_) | Console(_) | Demo(_) | Lock(_) | Migrate(_) | Node(_) | Serve(_) | Shell(_) | Up(_)
+        )
     }
 
     pub async fn run(self, global: &Global) -> CommandResult {
@@ -143,6 +148,7 @@ impl Command {
             Command::Serve(serve) => serve.run(global).await,
             Command::Status(status) => status.run(global).await,
             Command::Top(top) => top.run(global).await,
+            Command::Console(console) => console.run(global).await,
             Command::Doctor(doctor) => doctor.run(global).await,
             Command::Kv(kv) => kv.run(global).await,
             Command::Range(range) => range.run(global).await,
@@ -166,7 +172,7 @@ impl Command {
             Command::Audit(audit) => audit.run(global).await,
             Command::Login(login) => login.run(global).await,
             Command::Redis(redis) => redis.run(global).await,
-            Command::Context(context) => context.run(global),
+            Command::Context(context) => context.run(global).await,
             Command::Config(config) => config.run(global).await,
             Command::Upgrade(upgrade) => upgrade.run(global).await,
             Command::Meta(meta) => meta.run(global).await,

@@ -1,5 +1,7 @@
 //! `nomad context`: manages the current user's saved cluster connections.
 
+mod export;
+
 use std::path::PathBuf;
 
 use clap::Subcommand;
@@ -44,6 +46,7 @@ pub enum ContextCommand {
         /// Name of the context
         name: String,
     },
+    Export(export::Export),
 }
 
 #[derive(Serialize)]
@@ -57,10 +60,14 @@ struct ContextView {
 }
 
 impl ContextCommand {
-    pub fn run(self, global: &Global) -> CommandResult {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        if let ContextCommand::Export(export) = self {
+            return export.run(global).await;
+        }
         let ui = global.ui();
         let contexts = Contexts::for_current_user()?;
         match self {
+            ContextCommand::Export(_) => unreachable!("handled above"),
             ContextCommand::Ls => {
                 let views = views(&contexts, &ui)?;
                 let row = |view: &ContextView| {

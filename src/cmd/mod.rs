@@ -56,6 +56,7 @@ pub mod serve;
 pub mod up;
 pub mod demo;
 pub mod top;
+pub mod console;
 pub mod bench;
 pub mod cli;
 pub mod tab_completion;

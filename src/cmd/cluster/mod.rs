@@ -4,5 +4,6 @@ pub mod context_file;
 pub mod node_file;
 pub mod global;
 pub mod session;
+pub mod gateways;
 pub mod probe;
 pub mod local_node;

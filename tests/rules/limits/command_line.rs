@@ -4,7 +4,7 @@ use nodenomad::client::{TRIES_MAX, TRIES_WITHIN};
 use nodenomad::cmd::cluster::context_file;
 use nodenomad::cmd::input::{lines, secret_input};
 use nodenomad::cmd::kv::batch;
-use nodenomad::cmd::{backup, bench, private_file, txn, up};
+use nodenomad::cmd::{backup, bench, console, private_file, txn, up};
 use nodenomad::model::script;
 
 use super::{NO_TEST, Row, bytes, duration};
@@ -72,6 +72,12 @@ pub fn rows() -> Vec<Row> {
             up::NODES_MAX.to_string(),
             "rejected",
             "process::cli::error_messages_include_hints",
+        ),
+        (
+            "connections to `nomad console`",
+            console::CONNECTIONS_MAX.to_string(),
+            "the connection is closed",
+            NO_TEST,
         ),
         (
             "operations recorded by `nomad bench --check`",

@@ -180,7 +180,7 @@ async fn load(client: &Client, keys: u64) {
 }
 
 async fn set(client: &Client, name: &str, value: &str) {
-    let set = ConfigSet { name: name.to_owned(), value: value.to_owned(), reset: false };
+    let set = ConfigSet { name: name.to_owned(), value: value.to_owned(), ..ConfigSet::default() };
     client.admin(Body::ConfigSet(set)).await.unwrap();
 }
 

@@ -9,6 +9,7 @@
 //! | file formats: encryption, the rows of a key range, the description of a backup | [`encryption`], [`chunk`], [`manifest`] |
 //! | layout of a backup location | [`head`], [`repository`]; `format.md` explains how to read it without this program |
 //! | creating, verifying and pruning backups | [`plan`], [`history_hold`], [`create`]; [`rows`], [`check`]; [`retention`] |
+//! | reporting the progress of backups and restores to the cluster | [`run_report`] |
 //! | the log of all changes between backups | [`log`] |
 //! | backups and log writing that the cluster runs automatically | [`scheduled`] |
 //! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], `resume`; the dry run is [`preview`] |
@@ -32,6 +33,7 @@ pub mod rows;
 pub mod plan;
 pub mod check;
 pub mod history_hold;
+pub mod run_report;
 pub mod create;
 pub mod log;
 pub mod retention;

@@ -24,6 +24,7 @@ use super::log::write::LogWriter;
 use super::manifest::Manifest;
 use super::repository::Repository;
 use super::retention::{Retention, RetentionRule, prune};
+use super::run_report::{RunKind, RunReporter};
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule};
@@ -127,7 +128,11 @@ impl<S: BackupEnvironment> Scheduler<S> {
         let bytes_per_s = Some(schedule.bytes_per_s).filter(|bytes| *bytes > 0);
         let (client, exec) = (self.client().await.clone(), self.node.exec);
         let job = BackupJob { client, repository, exec, full: false, manual: false, bytes_per_s };
-        let manifest = job.run(|_| ()).await?;
+        let id = self.node.clock.peek().0;
+        let reporter = RunReporter::start(&job.client, exec, id, RunKind::ScheduledBackup, &schedule.place);
+        let result = job.run(|at| reporter.set_progress(at.bytes, at.total_bytes, 0)).await;
+        reporter.finish(result.as_ref().err().map(BackupError::reason)).await;
+        let manifest = result?;
         tracing::info!(
             place = schedule.place,
             id = manifest.id,

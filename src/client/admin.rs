@@ -6,20 +6,22 @@
 //! module does not interpret the responses.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::error::Error;
+use super::error::{Cause, Error};
 use super::kv::{self, Client};
 use super::map::ClusterMap;
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::version::{ClusterVersion, OPERATION_HISTORY_SINCE};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
-    AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, DigestReply, DigestRequest,
-    MapRequest, MonitorReply, MonitorRequest, StatusReply, StatusRequest, access_request, admin_request,
+    AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
+    ConfigSet, DigestReply, DigestRequest, FailureCode, HistoryReply, HistoryRequest, MapRequest,
+    MonitorReply, MonitorRequest, StatusReply, StatusRequest, access_request, admin_request, history_request,
     reply, request,
 };
 
@@ -107,6 +109,33 @@ impl Client {
         }
     }
 
+    /// Reads one member's load history or timeline. Needs no quorum, and gives up after `timeout`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the member's release keeps no history.
+    pub async fn node_history(
+        &self,
+        node: NodeId,
+        query: history_request::Query,
+        timeout: Duration,
+    ) -> Result<HistoryReply, Error> {
+        let mut retry = Retry::new(RetryKind::Read, timeout);
+        let request = request::Body::History(HistoryRequest { query: Some(query) });
+        match self.0.call_member(&mut retry, node, request).await? {
+            reply::Body::History(history) => Ok(history),
+            _ => Err(kv::unexpected_response(node)),
+        }
+    }
+
+    /// Returns all settings with the timestamps of their last changes, and the history of changes.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the release of the meta leader keeps no history.
+    pub async fn config(&self) -> Result<ConfigReply, Error> {
+        let reply = self.admin(admin_request::Body::ConfigGet(ConfigGet {})).await?;
+        Ok(*reply.config.unwrap_or_default())
+    }
+
     /// The content digest of a member's replica of a shard.
     pub async fn digest(&self, node: NodeId, shard: ShardId) -> Result<DigestReply, Error> {
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
@@ -131,6 +160,7 @@ impl Client {
         let nature = match &body {
             admin_request::Body::Access(access) if is_read_only(access) => RetryKind::Read,
             admin_request::Body::TokenList(_)
+            | admin_request::Body::ConfigGet(_)
             | admin_request::Body::MetaGet(_)
             | admin_request::Body::MigrationList(_)
             | admin_request::Body::PlanGet(_)
@@ -154,16 +184,34 @@ impl Client {
             | admin_request::Body::UpgradeOrder(_)
             | admin_request::Body::Access(_) => RetryKind::Once,
         };
+        if let admin_request::Body::ConfigSet(ConfigSet { expected_stamp: Some(_), .. }) = &body {
+            self.check_conditional_settings().await?;
+        }
         if nature == RetryKind::Once {
             // A request that was sent to a paused former leader cannot be retried. A read can be, so read
             // first to find the leader.
             self.newest_map().await?;
         }
-        let request = request::Body::Admin(AdminRequest { body: Some(body) });
+        let on_behalf_of = self.0.on_behalf_of().map(Box::new);
+        let request = request::Body::Admin(AdminRequest { body: Some(body), on_behalf_of });
         match self.call_meta_leader(nature, request).await? {
             (_, reply::Body::Admin(response)) => Ok(response),
             (node, _) if nature == RetryKind::Read => Err(kv::unexpected_response(node)),
             (node, _) => Err(Error::Unknown(kv::unexpected_response(node).cause().clone())),
+        }
+    }
+
+    /// A leader of an earlier release would ignore the condition and change the setting.
+    async fn check_conditional_settings(&self) -> Result<(), Error> {
+        let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
+        match self.call_meta_leader(RetryKind::Read, request).await? {
+            (_, reply::Body::Map(map)) if map.cluster_version >= OPERATION_HISTORY_SINCE.0 => Ok(()),
+            (node, reply::Body::Map(_)) => Err(Error::Invalid(Cause::Failure {
+                node,
+                code: FailureCode::FailureNotYet,
+                message: "a conditional change of a setting needs cluster version 3".to_owned(),
+            })),
+            (node, _) => Err(kv::unexpected_response(node)),
         }
     }
 

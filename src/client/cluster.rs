@@ -189,6 +189,11 @@ impl Cluster {
         self.map.load_full()
     }
 
+    /// The gateway's caller for whom this client acts, if any.
+    pub(super) fn on_behalf_of(&self) -> Option<nodenomad_net::wire::OnBehalfOf> {
+        self.delegation.as_ref()?.authorizer.on_behalf_of()
+    }
+
     pub(super) fn nearest_member(&self) -> Option<NodeId> {
         self.hints.lock().nearest_member
     }

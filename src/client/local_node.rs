@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_net::wire::{Failure, Reply, Request, request};
+use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, request};
 
 /// Serves requests with the same semantics as over the network: a write that was already proposed continues
 /// even if the caller stops waiting.
@@ -31,6 +31,11 @@ pub struct LocalNode {
 pub trait Authorizer: Send + Sync + 'static {
     /// Called before every attempt, so a revocation also stops operations that are in progress.
     fn authorize(&self, request: &request::Body) -> Result<(), Failure>;
+
+    /// The caller, as the meta leader should name it in its records of an admin request.
+    fn on_behalf_of(&self) -> Option<OnBehalfOf> {
+        None
+    }
 }
 
 /// How a node's client acts for one caller of a gateway.

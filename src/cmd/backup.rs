@@ -23,7 +23,9 @@ use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::repository::BackupState;
 use nodenomad_backup::retention::{self, Retention, RetentionRule};
+use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::backup_request::Body;
 
 use args::{BackupSelector, LocationArgs};
@@ -155,8 +157,11 @@ async fn create_backup(
     let job = BackupJob { client: client.clone(), repository, exec, full, manual: true, bytes_per_s: limit };
     let begin = tokio::time::Instant::now();
     let mut progress: Option<Progress> = None;
+    let location = job.repository.location.name().to_owned();
+    let reporter = RunReporter::start(&client, exec, Rng::system().number(), RunKind::Backup, &location);
     let result = job
         .run(|at| {
+            reporter.set_progress(at.bytes, at.total_bytes, 0);
             let begin = || Progress::start(&ui, "copying", Unit::Bytes, at.total_bytes);
             progress.get_or_insert_with(begin).set_position(at.bytes);
         })
@@ -165,7 +170,7 @@ async fn create_backup(
         progress.finish();
     }
     let duration_ms = begin.elapsed().as_millis() as u64;
-    let location = job.repository.location.name().to_owned();
+    reporter.finish(result.as_ref().err().map(|error| error.reason())).await;
     let manifest = result.or_backup_failure(|| format!("cannot create a backup in {location}"))?;
     // The backup is valid even if the user is not allowed to record it in the cluster metadata.
     if let Err(error) =

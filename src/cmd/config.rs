@@ -1,15 +1,21 @@
 //! `nomad config`: reads and changes cluster-wide settings.
 
 use clap::Subcommand;
+use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::format;
 use nodenomad_client::Client;
 use nodenomad_model::config::{self, Settings};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::OPERATION_HISTORY_SINCE;
+use nodenomad_model::wire::SettingChange;
 use nodenomad_net::wire::ConfigSet;
 use nodenomad_net::wire::admin_request::Body;
+use nodenomad_tui::escape;
 use nodenomad_view::settings::{self, SettingView, views};
 
 /// Read and change cluster settings
@@ -35,6 +41,23 @@ pub enum Config {
         /// Name of the setting
         name: String,
     },
+    /// List recent changes of settings, newest first
+    History {
+        /// List only the changes of this setting
+        name: Option<String>,
+    },
+}
+
+#[derive(Serialize)]
+struct ChangeView {
+    ts: u64,
+    ts_text: String,
+    at_ms: u64,
+    name: String,
+    /// As `nomad config set` accepts it. `None` means the default.
+    old: Option<String>,
+    new: Option<String>,
+    user: Option<String>,
 }
 
 impl Config {
@@ -63,7 +86,7 @@ impl Config {
                 // Reject an invalid value before connecting. The cluster validates it again.
                 let number = find_setting(&name)?.parse(&value).map_err(|error| usage_failure(&error))?;
                 let client = session::connect(global).await?;
-                let body = Body::ConfigSet(ConfigSet { name: name.clone(), value, reset: false });
+                let body = Body::ConfigSet(ConfigSet { name: name.clone(), value, ..ConfigSet::default() });
                 session::admin(&client, body, || format!("cannot set {name}")).await?;
                 let shown = find_setting(&name)?.show(number);
                 ui.note(&format!("{name} is now {shown}; nomad config reset {name} restores the default"));
@@ -72,13 +95,51 @@ impl Config {
                 let default = find_setting(&name)?;
                 let client = session::connect(global).await?;
                 let body =
-                    Body::ConfigSet(ConfigSet { name: name.clone(), value: String::new(), reset: true });
+                    Body::ConfigSet(ConfigSet { name: name.clone(), reset: true, ..ConfigSet::default() });
                 session::admin(&client, body, || format!("cannot reset {name}")).await?;
                 ui.note(&format!("{name} is back to its default, {}", default.show(default.default)));
             }
+            Config::History { name } => list_history(global, name.as_deref()).await?,
         }
         Ok(Exit::Done)
     }
+}
+
+async fn list_history(global: &Global, name: Option<&str>) -> Result<(), Failure> {
+    name.map(find_setting).transpose()?;
+    let client = session::connect(global).await?;
+    let context = || "cannot read the history of settings".to_owned();
+    let version = client.cluster_version().await.or_fail(context)?;
+    if version.is_none_or(|version| version < OPERATION_HISTORY_SINCE) {
+        return Err(Failure::new(Exit::No, context())
+            .because("changes are recorded from cluster version 3 on")
+            .hint("nomad upgrade"));
+    }
+    let changes = client.config().await.or_fail(context)?.changes.into_iter().rev();
+    let view = |change: SettingChange| {
+        let (stamp, (old, new)) = (Timestamp(change.stamp), change.shown_values());
+        let user = Some(change.user).filter(|user| !user.is_empty());
+        ChangeView {
+            ts: stamp.0,
+            ts_text: stamp.to_string(),
+            at_ms: stamp.ms(),
+            name: change.name,
+            old,
+            new,
+            user,
+        }
+    };
+    let changes: Vec<ChangeView> =
+        changes.filter(|change| name.is_none_or(|name| change.name == name)).map(view).collect();
+    let row = |change: &ChangeView| {
+        let cell =
+            |text: &Option<String>, absent: &str| escape::cell(text.as_deref().unwrap_or(absent).as_bytes());
+        let (old, new) = (cell(&change.old, "default"), cell(&change.new, "default"));
+        vec![format::datetime(change.at_ms), change.name.clone(), old, new, cell(&change.user, "-")]
+    };
+    global
+        .ui()
+        .list(&changes, &["TIME", "NAME", ">OLD", ">NEW", "USER"], row, |change| row(change).join("\t"))
 }
 
 /// Fetches the cluster's current settings.

@@ -209,7 +209,8 @@ impl Migrate {
             Some(MigrateCommand::Limit { rate }) => {
                 let value = if rate == "none" { "0" } else { rate.trim_end_matches("/s") };
                 let name = "migration_bytes_per_s".to_owned();
-                let body = Body::ConfigSet(ConfigSet { name, value: value.to_owned(), reset: false });
+                let body =
+                    Body::ConfigSet(ConfigSet { name, value: value.to_owned(), ..ConfigSet::default() });
                 session::admin(&client, body, || format!("cannot limit migrations to {rate}")).await?;
                 ui.note(&match value {
                     "0" => "the migration rate is unlimited".to_owned(),

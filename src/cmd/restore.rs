@@ -33,6 +33,7 @@ use nodenomad_backup::presplit;
 use nodenomad_backup::preview::RestorePreview;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob, RestoreProgress};
+use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::{Client, Snapshot};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
@@ -248,15 +249,20 @@ impl Restore {
         let total = max_restore_bytes(manifest, &job.mapping).or_backup_failure(context)?;
         let total = point.segments.is_empty().then_some(total);
         let mut progress = Progress::start(&global.ui(), "restoring", Unit::Bytes, total);
+        let kind = RunKind::Restore(OrFail::or_fail(job.mapping.target(), context)?);
+        let location = job.repository.location.name();
+        let reporter = RunReporter::start(&job.client, Exec::Threads, Rng::system().number(), kind, location);
         let mut has_started = false;
         let restored = job
             .run(manifest, &changes, |done| {
                 has_started = true;
+                reporter.set_progress(done.bytes, total, done.rows);
                 progress.set_position(done.bytes);
             })
             .await;
         progress.finish();
         let duration_ms = begin.elapsed().as_millis() as u64;
+        reporter.finish(restored.as_ref().err().map(BackupError::reason)).await;
         let restored = restored.or_backup_failure(context);
         let restored = restored.map_err(|failure| match has_started {
             true => {

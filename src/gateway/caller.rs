@@ -11,7 +11,7 @@ use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_model::access::Verb;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_net::wire::{Failure, ListenersReply, request};
+use nodenomad_net::wire::{Failure, ListenersReply, OnBehalfOf, request};
 use nodenomad_node::audit::AuditOutcome;
 use nodenomad_node::serve::{GatewayCaller, NodeRequestHandler, ReadPurpose, RequiredPermission};
 
@@ -41,6 +41,10 @@ struct NodeAuthorizer(Arc<NodeRequestHandler>, GatewayCaller, ReadPurpose);
 impl Authorizer for NodeAuthorizer {
     fn authorize(&self, request: &request::Body) -> Result<(), Failure> {
         self.0.authorize(&self.1, self.2, request)
+    }
+
+    fn on_behalf_of(&self) -> Option<OnBehalfOf> {
+        Some(self.1.on_behalf_of())
     }
 }
 

@@ -18,5 +18,7 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.model.Outcome.kind.locked")
         .boxed(".nodenomad.model.JobRecord.split")
         .boxed(".nodenomad.model.JobRecord.merge")
+        .boxed(".nodenomad.model.JobRecord.last_action")
+        .boxed(".nodenomad.model.NodeRecord.last_action")
         .compile_fds(files)
 }

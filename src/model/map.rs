@@ -263,6 +263,8 @@ impl ShardMap {
                 | SystemKey::Hold(_)
                 | SystemKey::BackupSchedule
                 | SystemKey::BackupLog
+                | SystemKey::BackupRuns
+                | SystemKey::ConfigHistory
                 | SystemKey::LastBackup
                 | SystemKey::LastRestore
                 | SystemKey::Credential(_),
@@ -482,6 +484,7 @@ impl From<&Node> for NodeRecord {
             state: node.state.name().to_owned(),
             meta_replica: node.meta_replica.0,
             versions: node.versions.to_wire(),
+            last_action: None,
         }
     }
 }

@@ -16,6 +16,7 @@
 //! | crash-safe execution of those decisions | [`job`] |
 //! | memory budgets of a node | [`memory`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`] |
+//! | records of past operation | [`load_history`], [`timeline`], [`setting_history`], [`backup_runs`] |
 //! | transaction scripts and name patterns | [`script`], [`glob`] |
 //! | encoding of text files | [`text`] |
 //! | ordered change feeds | [`feed`] |
@@ -52,6 +53,8 @@ pub mod map;
 pub mod token;
 pub mod access;
 pub mod backup;
+pub mod backup_runs;
+pub mod setting_history;
 pub mod ring;
 pub mod assign;
 pub mod placement;
@@ -63,6 +66,8 @@ pub mod job;
 pub mod state;
 pub mod why;
 pub mod latency;
+pub mod load_history;
+pub mod timeline;
 pub mod text;
 pub mod script;
 pub mod glob;

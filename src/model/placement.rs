@@ -215,6 +215,8 @@ impl Proposal {
             split: None,
             merge: None,
             migration: None,
+            requested_by: String::new(),
+            last_action: None,
         }
     }
 }

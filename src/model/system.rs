@@ -8,11 +8,13 @@
 //! | `_/cluster/id` | the cluster ID, as text |
 //! | `_/cluster/access` | `AccessRecord`: whether permissions are enforced |
 //! | `_/cluster/config/<name>` | a setting, as text |
+//! | `_/cluster/config_history` | `SettingHistory`: the most recent changes of settings |
 //! | `_/cluster/version` | `VersionRecord`: the cluster version |
 //! | `_/cluster/next/<counter>` | the next ID to allocate, in decimal |
 //! | `_/backups/last` | `BackupDone` |
 //! | `_/backups/log` | `BackupLog` |
 //! | `_/backups/restored` | `RestoreRecord` |
+//! | `_/backups/runs` | `BackupRuns` |
 //! | `_/backups/schedule` | `BackupSchedule` |
 //! | `_/holds/<name>` | `HoldRecord`: protects history from garbage collection during a backup |
 //! | `_/jobs/<shard>` | `JobRecord`: the shard's placement change in progress (at most one) |
@@ -48,10 +50,12 @@ const ACCESS: &str = "_/cluster/access";
 const CLUSTER_ID: &str = "_/cluster/id";
 const CLUSTER_VERSION: &str = "_/cluster/version";
 const CONFIG: &str = "_/cluster/config/";
+const CONFIG_HISTORY: &str = "_/cluster/config_history";
 const NEXT: &str = "_/cluster/next/";
 const LAST_BACKUP: &str = "_/backups/last";
 const LAST_RESTORE: &str = "_/backups/restored";
 const BACKUP_LOG: &str = "_/backups/log";
+const BACKUP_RUNS: &str = "_/backups/runs";
 const BACKUP_SCHEDULE: &str = "_/backups/schedule";
 const HOLDS: &str = "_/holds/";
 const JOBS: &str = "_/jobs/";
@@ -79,12 +83,16 @@ pub enum SystemKey {
     BackupSchedule,
     /// The location and progress of the continuous backup log.
     BackupLog,
+    /// The backups and restores that are running or have ended recently.
+    BackupRuns,
     /// The cluster ID.
     ClusterId,
     /// The cluster version.
     ClusterVersion,
     /// The setting with this name.
     Config(String),
+    /// The most recent changes of settings.
+    ConfigHistory,
     /// The hold on MVCC history with this name.
     Hold(String),
     /// The most recent completed backup.
@@ -172,6 +180,8 @@ impl SystemKey {
             SystemKey::Access => ACCESS.to_owned(),
             SystemKey::BackupSchedule => BACKUP_SCHEDULE.to_owned(),
             SystemKey::BackupLog => BACKUP_LOG.to_owned(),
+            SystemKey::BackupRuns => BACKUP_RUNS.to_owned(),
+            SystemKey::ConfigHistory => CONFIG_HISTORY.to_owned(),
             SystemKey::LastBackup => LAST_BACKUP.to_owned(),
             SystemKey::LastRestore => LAST_RESTORE.to_owned(),
             SystemKey::Hold(name) => format!("{HOLDS}{name}"),
@@ -204,6 +214,8 @@ impl SystemKey {
             ACCESS => Some(SystemKey::Access),
             BACKUP_SCHEDULE => Some(SystemKey::BackupSchedule),
             BACKUP_LOG => Some(SystemKey::BackupLog),
+            BACKUP_RUNS => Some(SystemKey::BackupRuns),
+            CONFIG_HISTORY => Some(SystemKey::ConfigHistory),
             LAST_BACKUP => Some(SystemKey::LastBackup),
             LAST_RESTORE => Some(SystemKey::LastRestore),
             CLUSTER_ID => Some(SystemKey::ClusterId),
@@ -334,6 +346,8 @@ mod tests {
             SystemKey::Hold(name.to_owned()),
             SystemKey::BackupSchedule,
             SystemKey::BackupLog,
+            SystemKey::BackupRuns,
+            SystemKey::ConfigHistory,
             SystemKey::LastBackup,
             SystemKey::LastRestore,
             SystemKey::Access,

@@ -93,6 +93,10 @@ pub const HIDDEN_KEYSPACE_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, a role can have a rate limit ([`wire::RoleRecord::requests_per_s`]).
 pub const RATE_LIMITS_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, the cluster metadata has the history of settings ([`super::setting_history`]), the progress of
+/// backups ([`super::backup_runs`]), and the users who requested jobs and node states.
+pub const OPERATION_HISTORY_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -15,7 +15,7 @@
 //! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader |
 //! | cross-shard features | [`txn`]: transactions; [`change_feed`]: watches; [`pubsub`]: publish/subscribe |
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
-//! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`] |
+//! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events |
 //! | the node as a whole | [`start`], [`running`]; [`server`] runs a node on real hardware; [`inspect`] checks the files of a stopped node |
 //!
 //! ## The path of a write
@@ -54,6 +54,7 @@ pub mod change_feed;
 pub mod recent_clients;
 pub mod pubsub;
 pub mod audit;
+pub mod history;
 pub mod authentication;
 pub mod serve;
 pub mod metrics;

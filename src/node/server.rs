@@ -26,6 +26,7 @@ use nodenomad_net::wire::{AdminRequest, TokenNew, admin_request};
 use super::disk::Disk;
 use super::disk::real::RealDisk;
 use super::heap;
+use super::history::recorder::Recorder;
 use super::meta::join::{self, JoinError};
 use super::process::{self, memory_bytes};
 use super::running::{Node, NodeDeps, NodeError};
@@ -153,6 +154,7 @@ impl Server {
         let advertise = options.advertised(listen);
 
         let node = Node::start(node_deps(&options, &ready, &disk, transport.clone(), &advertise)).await?;
+        node.until_stopped(history_recorder(&node).run());
         if let Some(identity) = &ready.identity {
             // The certificate may have expired while the node was down. Until it is renewed, peers reject
             // this node and retry.
@@ -248,6 +250,24 @@ fn node_deps(
     }
 }
 
+/// Only a production node records its history. A simulated node that idles for days would spend its time on that.
+fn history_recorder(node: &Node) -> Recorder {
+    let requests = &node.requests;
+    Recorder {
+        disk: requests.disk.clone(),
+        exec: requests.exec,
+        clock: requests.clock.clone(),
+        wal: node.wal.clone(),
+        shards: node.shards.clone(),
+        view: node.view.clone(),
+        metadata: requests.metadata.clone(),
+        reports: node.reports.clone(),
+        addresses: requests.addresses.clone(),
+        disk_space: requests.disk_space.clone(),
+        requests: requests.counts.clone(),
+    }
+}
+
 /// Advertises the node's HTTP address to the cluster, and collects the information for the operator. After a
 /// bootstrap, this creates the first user and join token.
 async fn announce(
@@ -289,7 +309,7 @@ async fn announce(
 }
 
 async fn first_token(node: &Node) -> Result<String, StartError> {
-    let request = AdminRequest { body: Some(admin_request::Body::TokenNew(FIRST_TOKEN)) };
+    let request = AdminRequest { body: Some(admin_request::Body::TokenNew(FIRST_TOKEN)), on_behalf_of: None };
     let response = node.requests.controller.serve(request).await;
     response.map(|response| response.token).map_err(|error| StartError::FirstToken(error.to_string()))
 }

@@ -40,6 +40,7 @@ use super::file_space;
 use super::flusher::{FlushMetrics, Flusher};
 use super::handover;
 use super::handshake::NodeHandshake;
+use super::history::HistoryReader;
 use super::incarnation::IncarnationTracker;
 use super::member::{Member, MembershipStore};
 use super::meta::addresses::AddressBook;
@@ -315,6 +316,7 @@ fn prepare_requests(
         transactions,
         sign_in: Authenticator::new(view.watch(), clock.clone(), deps.exec),
         audit: AuditLog::new(deps.member.node, clock.clone(), deps.disk.clone(), deps.exec),
+        history: Arc::new(HistoryReader::new(deps.disk.clone(), deps.exec)),
     })
 }
 
@@ -365,6 +367,7 @@ fn own_record(deps: &NodeDeps, now_ms: u64) -> NodeRecord {
         state: "member".to_owned(),
         meta_replica: deps.member.meta_replica.0,
         versions: deps.store.versions.supported().to_wire(),
+        last_action: None,
     }
 }
 

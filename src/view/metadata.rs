@@ -9,8 +9,8 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::wire::{
-    AccessRecord, JobRecord, MigrationRecord, NodeRecord, ReplicaRecord, ReplicaRole, RoleRecord,
-    ShardRecord, TokenRecord, UserRecord, VersionRecord,
+    AccessRecord, BackupRuns, JobRecord, MigrationRecord, NodeRecord, ReplicaRecord, ReplicaRole, RoleRecord,
+    SettingHistory, ShardRecord, TokenRecord, UserRecord, VersionRecord,
 };
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{Leader, MapReply, MetaGet, Row};
@@ -67,6 +67,12 @@ pub fn decode_record(name: &[u8], value: &[u8]) -> Option<Value> {
         return Some(json!({"id": record.id, "shard": record.shard, "source": node(migration.source),
             "target": node(migration.target), "end": enum_label(record.end().as_str_name()), "because": migration.because,
             "started_at_ms": record.started_at_ms, "ended_at_ms": record.ended_at_ms}));
+    }
+    if under("_/cluster/config_history") {
+        return Some(json!({"changes": SettingHistory::decode(value).ok()?.changes.len()}));
+    }
+    if under("_/backups/runs") {
+        return Some(json!({"runs": BackupRuns::decode(value).ok()?.runs.len()}));
     }
     if under("_/cluster/access") {
         return Some(json!({"enforced": AccessRecord::decode(value).ok()?.enforced}));

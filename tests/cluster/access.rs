@@ -239,7 +239,7 @@ fn invalid_requests_fail_and_change_nothing() {
             ("a range with empty bounds", range(0, Bytes::new(), Bytes::new())),
             (
                 "an empty administrative request",
-                Some(request::Body::Admin(wire::AdminRequest { body: None })),
+                Some(request::Body::Admin(wire::AdminRequest { body: None, on_behalf_of: None })),
             ),
         ];
         for (what, body) in refused {
@@ -401,8 +401,10 @@ fn tokens_are_bounded_in_number_uses_and_time() {
     for_seeds("tokens_are_bounded_in_number_uses_and_time", [1], |world| async move {
         world.bootstrap().await;
         let new = async |uses, ttl_ms| {
-            let request =
-                AdminRequest { body: Some(admin_request::Body::TokenNew(TokenNew { ttl_ms, uses })) };
+            let request = AdminRequest {
+                body: Some(admin_request::Body::TokenNew(TokenNew { ttl_ms, uses })),
+                on_behalf_of: None,
+            };
             let made =
                 world.machine(0).spawn(|node| async move { node.requests.controller.serve(request).await });
             made.await.unwrap()

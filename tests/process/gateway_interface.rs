@@ -100,5 +100,6 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
     let has = |words: &[&str]| audit.iter().any(|line| words.iter().all(|word| line.contains(word)));
     assert!(has(&["client ann", "write keys", "forbidden"]), "{audit:#?}");
     assert!(has(&["client admin", "add the user ann", "forwarded"]), "{audit:#?}");
+    assert!(has(&["client admin", "add the user ann", "done"]), "{audit:#?}");
     server.shutdown().await;
 }

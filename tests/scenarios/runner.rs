@@ -241,7 +241,8 @@ impl Runner {
 
     /// Disables leader balancing, then transfers leadership of the shards until machine `n` leads them.
     async fn lead(&self, shards: &[ShardId], n: usize) -> Result<(), Mismatch> {
-        let set = ConfigSet { name: "balance_leaders".to_owned(), value: "0".to_owned(), reset: false };
+        let set =
+            ConfigSet { name: "balance_leaders".to_owned(), value: "0".to_owned(), ..ConfigSet::default() };
         let begin = Instant::now();
         while let Err(error) = self.clients.any.admin(admin_request::Body::ConfigSet(set.clone())).await {
             if begin.elapsed() > DEFAULT_TIMEOUT {

@@ -84,7 +84,8 @@ async fn probe(world: &World, client: &Client, key: Option<String>, healed_at: I
 /// Returns true if the write was acknowledged.
 async fn write(client: &Client, key: Option<&str>) -> bool {
     let Some(key) = key else {
-        let set = ConfigSet { name: "retention_ms".to_owned(), value: "5m".to_owned(), reset: false };
+        let set =
+            ConfigSet { name: "retention_ms".to_owned(), value: "5m".to_owned(), ..ConfigSet::default() };
         return client.admin(admin_request::Body::ConfigSet(set)).await.is_ok();
     };
     client.put(key.as_bytes(), "1").await.is_ok()

@@ -141,7 +141,7 @@ impl World {
 
     pub async fn token(&self) -> JoinToken {
         let new = TokenNew { ttl_ms: 3_600_000, uses: 100 };
-        let request = AdminRequest { body: Some(admin_request::Body::TokenNew(new)) };
+        let request = AdminRequest { body: Some(admin_request::Body::TokenNew(new)), on_behalf_of: None };
         let response =
             self.machine(0).spawn(|node| async move { node.requests.controller.serve(request).await });
         response.await.unwrap().unwrap().token.parse().unwrap()
@@ -213,7 +213,7 @@ impl World {
     }
 
     pub async fn configure(&self, client: &Client, name: &str, value: &str) {
-        let set = ConfigSet { name: name.to_owned(), value: value.to_owned(), reset: false };
+        let set = ConfigSet { name: name.to_owned(), value: value.to_owned(), ..ConfigSet::default() };
         client.admin(admin_request::Body::ConfigSet(set)).await.unwrap();
     }
 

@@ -324,6 +324,7 @@ impl ClusterState {
             request::Body::Changes(_)
             | request::Body::Versions(_)
             | request::Body::Checksum(_)
+            | request::Body::History(_)
             | request::Body::Audit(_) => {
                 return reply::Body::Failure(failure(FailureCode::FailureNotYet));
             }
@@ -376,6 +377,7 @@ impl ClusterState {
             | request::Body::Changes(_)
             | request::Body::Versions(_)
             | request::Body::Checksum(_)
+            | request::Body::History(_)
             | request::Body::Audit(_) => unreachable!("answered above"),
         }
     }

@@ -428,7 +428,7 @@ async fn admin_request_is_not_retried_after_it_may_have_arrived() {
         admin_request::Body::ConfigSet(nodenomad_net::wire::ConfigSet {
             name: "reads.lease".to_owned(),
             value: "on".to_owned(),
-            reset: false,
+            ..Default::default()
         })
     };
     fake.faults(vec![Fault::Fail(failure(FailureCode::FailureBusy))]);

@@ -150,7 +150,7 @@ impl DemoCluster {
 
 /// Sets a cluster setting.
 pub async fn set_config(client: &Client, name: &str, value: &str) -> Result<(), Failure> {
-    let set = ConfigSet { name: name.to_owned(), value: value.to_owned(), reset: false };
+    let set = ConfigSet { name: name.to_owned(), value: value.to_owned(), ..ConfigSet::default() };
     session::admin(client, Body::ConfigSet(set), || format!("cannot set {name}")).await.map(drop)
 }
 

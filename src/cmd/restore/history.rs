@@ -10,9 +10,11 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
+use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Client;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_tui::escape;
 
@@ -66,10 +68,21 @@ async fn restore_range(
 ) -> Result<(HistoryRestoreReport, HistoryRestoreProgress), Failure> {
     let label = if dry_run { "comparing" } else { "restoring" };
     let mut progress = Progress::start(&global.ui(), label, Unit::Keys, None);
+    let kind = RunKind::Restore(range.clone());
+    let reporter =
+        (!dry_run).then(|| RunReporter::start(client, Exec::Threads, Rng::system().number(), kind, ""));
     let restore = HistoryRestore { client: client.clone(), range, at, dry_run, rng: Rng::system() };
     let mut outcome = HistoryRestoreProgress::default();
-    let result = restore.run(&mut outcome, |done| progress.set_position(done.keys)).await;
+    let result = restore
+        .run(&mut outcome, |done| {
+            progress.set_position(done.keys);
+            reporter.iter().for_each(|reporter| reporter.set_progress(0, None, done.keys));
+        })
+        .await;
     let duration_ms = progress.finish().as_millis() as u64;
+    if let Some(reporter) = reporter {
+        reporter.finish(result.as_ref().err().map(ToString::to_string)).await;
+    }
     let time = format::datetime(at.ms());
     result.or_fail(|| format!("cannot restore the keys to their state at {time}")).map_err(|failure| {
         match outcome.transactions > 0 && !dry_run {

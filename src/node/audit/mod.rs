@@ -37,6 +37,7 @@ use nodenomad_model::access::directory::key_id;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::{Exec, Queue};
 use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_net::wire::OnBehalfOf;
 
 use super::clock::Clock;
 use super::disk::Disk;
@@ -282,6 +283,15 @@ impl AuditCaller {
                 format!("{} at {host}", self.who)
             }
             false => self.who.clone(),
+        }
+    }
+}
+
+impl From<&OnBehalfOf> for AuditCaller {
+    fn from(OnBehalfOf { user, credential, address }: &OnBehalfOf) -> AuditCaller {
+        match user.is_empty() {
+            true => AuditCaller::unauthenticated(address),
+            false => AuditCaller::user(user, Some(credential.as_str()).filter(|id| !id.is_empty()), address),
         }
     }
 }

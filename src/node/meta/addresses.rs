@@ -65,6 +65,11 @@ impl AddressBook {
         self.is_leader_missing.store(!found, Ordering::Relaxed);
     }
 
+    /// Whether the last status report reached the leader of the meta shard.
+    pub fn is_leader_found(&self) -> bool {
+        !self.is_leader_missing.load(Ordering::Relaxed)
+    }
+
     pub fn peers(&self) -> &Peers {
         &self.peers
     }

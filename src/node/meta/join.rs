@@ -221,6 +221,7 @@ impl JoinHandler {
             state: "member".to_owned(),
             meta_replica,
             versions: request.versions,
+            last_action: None,
         }
     }
 

@@ -30,8 +30,13 @@ impl NodeRequestHandler {
         id: u64,
         req: AdminRequest,
     ) -> HandlerResult {
-        let audit_entry = describe_change(&req)
-            .map(|description| self.audit.begin_request(AuditCaller::from_connection(from), description, id));
+        let audit_entry = describe_change(&req).map(|description| {
+            let caller = req
+                .on_behalf_of
+                .as_deref()
+                .map_or_else(|| AuditCaller::from_connection(from), AuditCaller::from);
+            self.audit.begin_request(caller, description, id)
+        });
         let result = match password_change(&req) {
             Some((set, current)) => self.change_password(from, set, current).await,
             None => self.admin(&AdminCaller::from_connection(from), req).await,
@@ -96,9 +101,12 @@ fn describe_request(req: &request::Body) -> String {
         | Body::Fresh(_) => "read keys",
         Body::Write(_) => "write keys",
         Body::Commit(_) => "read and write keys in a transaction",
-        Body::Map(_) | Body::Status(_) | Body::Digest(_) | Body::Monitor(_) | Body::Outcome(_) => {
-            "read the cluster status"
-        }
+        Body::Map(_)
+        | Body::Status(_)
+        | Body::Digest(_)
+        | Body::Monitor(_)
+        | Body::History(_)
+        | Body::Outcome(_) => "read the cluster status",
         Body::Audit(_) => "read the audit log",
         Body::Admin(req) => {
             return describe_change(req).unwrap_or_else(|| "read the cluster metadata".to_owned());
@@ -133,6 +141,7 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
         Body::Access(req) => describe_access(req)?,
         Body::Backup(req) => describe_backup(req)?,
         Body::TokenList(_)
+        | Body::ConfigGet(_)
         | Body::MetaGet(_)
         | Body::MigrationList(_)
         | Body::PlanGet(_)
@@ -153,9 +162,10 @@ fn describe_backup(req: &BackupRequest) -> Option<String> {
         backup_request::Body::Restoring(_) => Some("restore a backup of another cluster".to_owned()),
         backup_request::Body::Log(log) if log.place.is_empty() => Some("disable the backup log".to_owned()),
         backup_request::Body::Log(log) => Some(format!("write the backup log to {}", log.place)),
-        backup_request::Body::Logged(_) | backup_request::Body::Hold(_) | backup_request::Body::Get(_) => {
-            None
-        }
+        backup_request::Body::Logged(_)
+        | backup_request::Body::Run(_)
+        | backup_request::Body::Hold(_)
+        | backup_request::Body::Get(_) => None,
     }
 }
 

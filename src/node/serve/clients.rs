@@ -167,6 +167,7 @@ impl NodeRequestHandler {
             request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
             request::Body::Admin(admin) => Box::pin(self.serve_admin(from, id, admin)).await,
             request::Body::Monitor(req) => self.monitor(&req).await,
+            request::Body::History(req) => Box::pin(self.read_history(req)).await,
             request::Body::Fresh(req) => Box::pin(self.snapshot_time(req)).await,
             request::Body::Commit(commit) => Box::pin(self.commit(commit)).await,
             request::Body::Outcome(req) => Box::pin(self.outcome(req)).await,
@@ -305,6 +306,7 @@ fn shard_of(body: &request::Body) -> ShardId {
         | request::Body::Status(_)
         | request::Body::Admin(_)
         | request::Body::Monitor(_)
+        | request::Body::History(_)
         | request::Body::Audit(_)
         | request::Body::Fresh(_)
         | request::Body::Commit(_)

@@ -53,6 +53,7 @@ impl NodeRequestHandler {
             AdminError::NotFound(message) => failure(FailureCode::FailureNotFound, message),
             AdminError::Forbidden(message) => failure(FailureCode::FailureForbidden, message),
             AdminError::Conflict(message) => failure(FailureCode::FailureConflict, message),
+            AdminError::NotYet(_) => failure(FailureCode::FailureNotYet, error),
             AdminError::Busy(_) | AdminError::SplitPointPending(_) => {
                 failure(FailureCode::FailureBusy, error)
             }

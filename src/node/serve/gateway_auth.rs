@@ -13,7 +13,9 @@ use crate::audit::{AuditCaller, AuditOutcome};
 use nodenomad_model::access::{Directory, Verb};
 use nodenomad_model::key::Key;
 use nodenomad_model::system::SystemKey;
-use nodenomad_net::wire::{AdminRequest, Failure, FailureCode, access_request, admin_request, request};
+use nodenomad_net::wire::{
+    AdminRequest, Failure, FailureCode, OnBehalfOf, access_request, admin_request, request,
+};
 
 use super::NodeRequestHandler;
 use super::auditing::describe_change;
@@ -56,13 +58,21 @@ impl GatewayCaller {
     }
 
     pub fn audit_actor(&self) -> AuditCaller {
-        let address = self.address.to_string();
-        match &self.user {
-            None => AuditCaller::unauthenticated(&address),
-            Some((name, GatewayCredential::Guest)) => AuditCaller::user(name, None, &address),
-            Some((name, GatewayCredential::Secret { id, .. } | GatewayCredential::Certificate(id))) => {
-                AuditCaller::user(name, Some(id), &address)
+        AuditCaller::from(&self.on_behalf_of())
+    }
+
+    /// Names this caller in an admin request that the node sends to the meta leader.
+    pub fn on_behalf_of(&self) -> OnBehalfOf {
+        let credential = match &self.user {
+            None | Some((_, GatewayCredential::Guest)) => String::new(),
+            Some((_, GatewayCredential::Secret { id, .. } | GatewayCredential::Certificate(id))) => {
+                id.clone()
             }
+        };
+        OnBehalfOf {
+            user: self.name().unwrap_or_default().to_owned(),
+            credential,
+            address: self.address.to_string(),
         }
     }
 }
@@ -134,7 +144,7 @@ impl NodeRequestHandler {
         };
         match (&checked, body) {
             (Err(refusal), _) => self.audit_denied(&caller.audit_actor(), None, body, refusal),
-            // The leader of the meta shard audits the result, under the name of this node.
+            // The leader of the meta shard audits the result.
             (Ok(()), request::Body::Admin(admin)) => {
                 describe_change(admin).iter().for_each(|description| {
                     self.audit.record_limited(
@@ -174,12 +184,12 @@ pub(super) fn gateway_permissions(
     };
     match body {
         request::Body::Get(get) if get.more.is_empty() && is_script(&get.key) => Ok(()),
-        request::Body::Admin(AdminRequest { body: Some(Body::ScriptLoad(_)) }) => Ok(()),
-        request::Body::Admin(AdminRequest { body: Some(Body::ScriptFlush(_)) }) => {
+        request::Body::Admin(AdminRequest { body: Some(Body::ScriptLoad(_)), .. }) => Ok(()),
+        request::Body::Admin(AdminRequest { body: Some(Body::ScriptFlush(_)), .. }) => {
             check(RequiredPermission::Range(Verb::Write, Key::FIRST_USER.as_bytes(), b""))
         }
         // The leader would take this node's certificate as the caller's proof.
-        request::Body::Admin(AdminRequest { body: Some(Body::Access(admin)) })
+        request::Body::Admin(AdminRequest { body: Some(Body::Access(admin)), .. })
             if matches!(admin.body, Some(access_request::Body::Rescue(_))) =>
         {
             Err(failure(FailureCode::FailureForbidden, "a rescue needs the key of a node"))

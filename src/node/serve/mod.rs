@@ -68,6 +68,7 @@ use super::clock::{Clock, TimeReport};
 use super::disk::Disk;
 use super::disk_space::DiskSpace;
 use super::handshake::NodeHandshake;
+use super::history::HistoryReader;
 use super::meta::addresses::AddressBook;
 use super::meta::controller::Controller;
 use super::meta::join::JoinHandler;
@@ -114,6 +115,7 @@ pub struct NodeRequestHandler {
     pub transactions: TxnCoordinator,
     pub sign_in: Authenticator,
     pub audit: Arc<AuditLog>,
+    pub history: Arc<HistoryReader>,
 }
 
 /// Adapts the node's request handlers to the RPC layer.

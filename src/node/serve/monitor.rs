@@ -4,13 +4,18 @@
 //! A response contains only what has changed since the client's last request, plus the state of each replica.
 //! The handler does not confirm that this node is still the leader. The data can be as old as a status
 //! report, and the response includes its age.
+//!
+//! Also serves requests for this node's own history, which need no leader.
 
 use bytes::Bytes;
 
-use nodenomad_net::wire::{BackupReply, MonitorReply, MonitorRequest, ReplicaStatus, reply};
+use crate::history::HistoryError;
+use nodenomad_net::wire::{
+    BackupReply, FailureCode, HistoryRequest, MonitorReply, MonitorRequest, ReplicaStatus, reply,
+};
 
 use super::NodeRequestHandler;
-use super::failures::HandlerResult;
+use super::failures::{HandlerResult, failure};
 
 impl NodeRequestHandler {
     pub(super) async fn monitor(&self, request: &MonitorRequest) -> HandlerResult {
@@ -45,8 +50,17 @@ impl NodeRequestHandler {
                 last: cluster.backups.last.clone(),
                 schedule: cluster.backups.schedule.clone(),
                 log: cluster.backups.log.clone(),
+                runs: self.controller.backup_runs().map_err(to_failure)?,
             }),
         }))
+    }
+
+    pub(super) async fn read_history(&self, request: HistoryRequest) -> HandlerResult {
+        let history = self.history.read(request, self.clock.peek().ms()).await;
+        history.map(reply::Body::History).map_err(|error| match error {
+            HistoryError::Query(_) | HistoryError::Empty => failure(FailureCode::FailureInvalid, error),
+            HistoryError::Disk(_) => failure(FailureCode::FailureInternal, error),
+        })
     }
 }
 

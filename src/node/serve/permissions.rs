@@ -16,8 +16,8 @@ use nodenomad_model::membership;
 use nodenomad_model::wire::{Operation, Transaction, operation, read_set_entry};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    AdminRequest, AuthorityRequestKind, Failure, FailureCode, PasswordSet, Secret, access_request,
-    admin_request, backup_request, request,
+    AdminRequest, AuthorityRequestKind, BackupRunReport, Failure, FailureCode, PasswordSet, Secret,
+    access_request, admin_request, backup_request, request,
 };
 
 use super::NodeRequestHandler;
@@ -45,6 +45,14 @@ impl NodeRequestHandler {
         }
         if let Some(reason) = self.outdated.get() {
             return Err(failure(FailureCode::FailureNotLeader, reason));
+        }
+        if !matches!(caller, Peer::Node(_))
+            && matches!(body, request::Body::Admin(AdminRequest { on_behalf_of: Some(_), .. }))
+        {
+            return Err(failure(
+                FailureCode::FailureForbidden,
+                "only a member can make a request on behalf of a user",
+            ));
         }
         match caller {
             Peer::Node(_) if self.has_left(caller) => {
@@ -194,7 +202,7 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
             })
         }
         Body::Map(_) | Body::Outcome(_) => Ok(()),
-        Body::Status(_) | Body::Digest(_) | Body::Monitor(_) => {
+        Body::Status(_) | Body::Digest(_) | Body::Monitor(_) | Body::History(_) => {
             check(RequiredPermission::Cluster(Verb::Monitor))
         }
         Body::Audit(_) => check(RequiredPermission::Cluster(Verb::Access)),
@@ -221,6 +229,7 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
         | Body::ScriptLoad(_)
         | Body::ScriptFlush(_) => Verb::Operate,
         Body::TokenList(_)
+        | Body::ConfigGet(_)
         | Body::MetaGet(_)
         | Body::MigrationList(_)
         | Body::PlanGet(_)
@@ -238,8 +247,15 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
             Some(backup_request::Body::Restoring(_)) => {
                 return check(RequiredPermission::Range(Verb::Write, Key::FIRST_USER.as_bytes(), b""));
             }
+            Some(backup_request::Body::Run(BackupRunReport { restored: Some(keys), .. })) => {
+                // The range alone is not enough, because it may be empty.
+                check(RequiredPermission::Key(Verb::Write, &keys.start))?;
+                return check(RequiredPermission::Range(Verb::Write, &keys.start, &keys.end));
+            }
             // Allowed for every user who can read, and thus back up, all keys.
-            Some(backup_request::Body::Hold(_) | backup_request::Body::Done(_)) => {
+            Some(
+                backup_request::Body::Hold(_) | backup_request::Body::Done(_) | backup_request::Body::Run(_),
+            ) => {
                 return check(RequiredPermission::Range(Verb::Read, Key::FIRST_USER.as_bytes(), b""));
             }
         },

@@ -10,7 +10,8 @@ use nodenomad_model::id::{PlanId, ShardId};
 use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::token::redact;
-use nodenomad_model::wire::TokenRecord;
+use nodenomad_model::version::OPERATION_HISTORY_SINCE;
+use nodenomad_model::wire::{Attribution, TokenRecord};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, AdminReply, AdminRequest, admin_request::Body};
 
@@ -40,6 +41,8 @@ pub enum AdminError {
     /// A temporary failure. The same request can be retried shortly.
     #[error("{0}")]
     Busy(String),
+    #[error("{0} needs cluster version 3; see nomad upgrade")]
+    NotYet(&'static str),
     #[error("the split point of shard {0} is still being computed")]
     SplitPointPending(ShardId),
     #[error(transparent)]
@@ -74,32 +77,40 @@ impl Controller {
         caller: &AdminCaller,
     ) -> Result<AdminReply, AdminError> {
         let body = request.body.ok_or_else(|| AdminError::Invalid("an empty request".to_owned()))?;
+        let user = match (&request.on_behalf_of, &caller.peer) {
+            (Some(gateway_caller), Peer::Node(_)) => gateway_caller.user.as_str(),
+            (_, Peer::Client(name)) => name,
+            (_, Peer::Node(_) | Peer::Stranger) => "",
+        };
         let mut attempts = 0;
         loop {
             attempts += 1;
             self.sync_view().await?;
+            // Earlier releases drop unknown fields, and would then find a job's record changed forever.
+            let user = if self.keeps_history() { user } else { "" };
             let response = match &body {
                 Body::TokenNew(new) => self.token_new(new).await,
                 Body::TokenRevoke(revoke) => self.token_revoke(&revoke.id).await,
                 Body::TokenList(_) => self.tokens(),
-                Body::ConfigSet(set) => self.config_set(set).await,
-                Body::NodeOrder(order) => self.node_order(order).await,
+                Body::ConfigSet(set) => self.config_set(set, user).await,
+                Body::ConfigGet(_) => self.config_get(),
+                Body::NodeOrder(order) => self.node_order(order, user).await,
                 Body::PlanGet(get) => self.plan_get(get),
                 Body::LeadSet(set) => self.lead_set(*set).await,
-                Body::ShardSplit(split) => self.shard_split(split).await,
-                Body::ShardMerge(merge) => self.shard_merge(*merge).await,
+                Body::ShardSplit(split) => self.shard_split(split, user).await,
+                Body::ShardMerge(merge) => self.shard_merge(*merge, user).await,
                 Body::WhyGet(get) => self.why_get(get).await,
-                Body::PlanApply(apply) => self.plan_apply(apply).await,
+                Body::PlanApply(apply) => self.plan_apply(apply, user).await,
                 Body::PlanList(_) => self.plan_list(),
                 Body::PlanStop(stop) => self.plan_stop(PlanId(stop.id)).await,
                 Body::MetaGet(get) => self.meta_get(get),
-                Body::MigrationBegin(begin) => self.migration_begin(begin).await,
-                Body::MigrationOrder(order) => self.migration_order(order).await,
+                Body::MigrationBegin(begin) => self.migration_begin(begin, user).await,
+                Body::MigrationOrder(order) => self.migration_order(order, user).await,
                 Body::MigrationList(_) => self.migration_list(),
                 Body::UpgradeOrder(order) => self.upgrade_order(*order).await,
                 Body::ScriptLoad(load) => self.script_load(&load.text).await,
                 Body::ScriptFlush(_) => self.script_flush().await,
-                Body::Backup(request_body) => self.backups(request_body).await,
+                Body::Backup(request_body) => self.backups(request_body, user).await,
                 Body::Access(request_body) => Box::pin(self.access(request_body, caller)).await,
             };
             match response {
@@ -119,6 +130,17 @@ impl Controller {
             Ok(Ok(_)) => Ok(()),
             _ => Err(AdminError::Busy("this node's view of the cluster metadata is out of date".to_owned())),
         }
+    }
+
+    /// Whether the cluster version allows records of who did what.
+    pub(super) fn keeps_history(&self) -> bool {
+        self.view.current().map.cluster_version() >= OPERATION_HISTORY_SINCE
+    }
+
+    /// Records that `user` acts now, if the cluster version allows it.
+    pub(super) fn attribution(&self, user: &str) -> Option<Box<Attribution>> {
+        self.keeps_history()
+            .then(|| Box::new(Attribution { user: user.to_owned(), at_ms: self.clock.wall_ms() }))
     }
 
     fn meta_get(&self, get: &wire::MetaGet) -> Result<AdminReply, AdminError> {

@@ -17,8 +17,12 @@ use nodenomad_model::system::{Listing, SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::range_of;
 use nodenomad_model::version::RESTORE_RECORD_SINCE;
-use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule, HoldRecord, RestoreRecord, Span};
-use nodenomad_net::wire::{AdminReply, BackupReply, BackupRequest, HistoryHold, backup_request::Body};
+use nodenomad_model::wire::{
+    BackupDone, BackupLog, BackupRun, BackupRuns, BackupSchedule, HoldRecord, RestoreRecord, Span,
+};
+use nodenomad_net::wire::{
+    AdminReply, BackupReply, BackupRequest, BackupRunReport, HistoryHold, backup_request::Body,
+};
 
 use super::Controller;
 use super::admin::AdminError;
@@ -96,7 +100,11 @@ impl Controller {
         receiver
     }
 
-    pub(super) async fn backups(&self, request: &BackupRequest) -> Result<AdminReply, AdminError> {
+    pub(super) async fn backups(
+        &self,
+        request: &BackupRequest,
+        user: &str,
+    ) -> Result<AdminReply, AdminError> {
         match &request.body {
             None => return Err(AdminError::Invalid("an empty request".to_owned())),
             Some(Body::Hold(hold)) => self.history_hold(hold).await?,
@@ -105,6 +113,7 @@ impl Controller {
             Some(Body::Log(log)) => self.backup_log(log).await?,
             Some(Body::Logged(logged)) => self.backup_logged(logged).await?,
             Some(Body::Restoring(keys)) => self.record_restore(keys).await?,
+            Some(Body::Run(report)) => self.record_run(report, user).await?,
             Some(Body::Get(_)) => {}
         }
         // Read from the store, because the view may not include the write above yet.
@@ -112,8 +121,30 @@ impl Controller {
             last: self.backup_record(&SystemKey::LastBackup)?.0,
             schedule: self.backup_record(&SystemKey::BackupSchedule)?.0,
             log: self.backup_record(&SystemKey::BackupLog)?.0,
+            runs: self.backup_runs()?,
         });
         Ok(AdminReply { backup, ..AdminReply::default() })
+    }
+
+    /// The backups and restores that are running or have ended recently.
+    pub fn backup_runs(&self) -> Result<Vec<BackupRun>, AdminError> {
+        let (runs, _) = self.backup_record::<BackupRuns>(&SystemKey::BackupRuns)?;
+        Ok(runs.unwrap_or_default().unexpired(self.clock.peek().ms()).runs)
+    }
+
+    async fn record_run(&self, report: &BackupRunReport, user: &str) -> Result<(), AdminError> {
+        if !self.keeps_history() {
+            return Err(AdminError::NotYet("reporting the progress of a backup"));
+        }
+        let run = report.run.clone().ok_or_else(|| AdminError::Invalid("an empty report".to_owned()))?;
+        check_text_lengths([&run.place, &run.failed])?;
+        let key = SystemKey::BackupRuns;
+        let (runs, read_at) = self.backup_record::<BackupRuns>(&key)?;
+        let run = BackupRun { user: user.to_owned(), ..run };
+        let Some(runs) = runs.unwrap_or_default().with_report(run, self.clock.peek().ms()) else {
+            return Ok(());
+        };
+        self.commit_backup_change(MetadataBatch::default().put(&key, runs.encode_to_vec(), read_at)).await
     }
 
     /// Reads a backup record and its timestamp.

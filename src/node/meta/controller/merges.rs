@@ -33,7 +33,11 @@ const STEPS_MAX: usize = 64;
 
 impl Controller {
     /// Starts a merge that an operator requested.
-    pub(super) async fn shard_merge(&self, request: wire::ShardMerge) -> Result<AdminReply, AdminError> {
+    pub(super) async fn shard_merge(
+        &self,
+        request: wire::ShardMerge,
+        user: &str,
+    ) -> Result<AdminReply, AdminError> {
         let left = ShardId(request.shard);
         let (cluster, _) = self.cluster_and_liveness()?;
         let known = cluster.map.shard(left);
@@ -43,12 +47,17 @@ impl Controller {
                 "shard {left} is the last shard and has no right neighbour to merge with"
             ))
         })?;
-        self.start_merge(left, right.id).await?;
+        self.start_merge(left, right.id, user).await?;
         Ok(AdminReply { gone: right.id.0, ..AdminReply::default() })
     }
 
-    /// Starts to merge two adjacent shards.
-    pub(super) async fn start_merge(&self, left: ShardId, right: ShardId) -> Result<(), AdminError> {
+    /// Starts to merge two adjacent shards. `user` is empty for an automatic merge.
+    pub(super) async fn start_merge(
+        &self,
+        left: ShardId,
+        right: ShardId,
+        user: &str,
+    ) -> Result<(), AdminError> {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let pair = cluster.map.shard(left).zip(cluster.map.shard(right));
         let (left_shard, right_shard) = pair
@@ -95,7 +104,7 @@ impl Controller {
                 "a shard that was split off from {left} or {right} is still being created"
             )));
         }
-        self.record_merge(&cluster.map, (left, right), left_side.applied_index).await
+        self.record_merge(&cluster.map, (left, right), left_side.applied_index, user).await
     }
 
     async fn record_merge(
@@ -103,6 +112,7 @@ impl Controller {
         map: &ShardMap,
         (left, right): (ShardId, ShardId),
         left_index: u64,
+        user: &str,
     ) -> Result<(), AdminError> {
         let (id, change) = self.metadata.allocate_ids(MetadataBatch::default(), Counter::Job, 2)?;
         let merge = MergeJob { attempt: id, left: left.0, right: right.0, left_index, ..MergeJob::default() };
@@ -113,6 +123,7 @@ impl Controller {
             started_at_ms: self.clock.wall_ms(),
             phase: JobPhase::JobLearn.into(),
             merge: Some(merge.clone().into()),
+            requested_by: user.to_owned(),
             ..JobRecord::default()
         };
         let change = self.metadata.add_job(change, map, &job(id, left))?;

@@ -37,7 +37,11 @@ const REVERT_COOLDOWN_MS: u64 = 60 * 60 * 1000;
 
 impl Controller {
     /// Starts a migration. If the same migration is already in progress, returns its status.
-    pub(super) async fn migration_begin(&self, message: &MigrationBegin) -> Result<AdminReply, AdminError> {
+    pub(super) async fn migration_begin(
+        &self,
+        message: &MigrationBegin,
+        user: &str,
+    ) -> Result<AdminReply, AdminError> {
         let request = move_request(message);
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let settings = &cluster.settings;
@@ -62,6 +66,7 @@ impl Controller {
             None => (ReplicaId(0), change),
         };
         let job = plan.job(id, target, settings.undo_window_ms, self.clock.wall_ms());
+        let job = JobRecord { requested_by: user.to_owned(), ..job };
         self.metadata.commit(self.metadata.add_job(change, &cluster.map, &job)?).await?;
         tracing::info!(shard = %request.shard, migration = %MigrationId(id), to = %request.to, "starting a migration");
         Ok(status_reply(self.running_status(&job)))
@@ -90,6 +95,7 @@ impl Controller {
     pub(super) async fn migration_order(
         &self,
         message: &wire::MigrationRequest,
+        user: &str,
     ) -> Result<AdminReply, AdminError> {
         let id = MigrationId(message.id);
         let order = match message.order() {
@@ -111,8 +117,9 @@ impl Controller {
                 None => AdminError::NotFound(format!("migration {id} does not exist")),
             });
         };
-        let changed = migration::apply_action(&job, order, self.clock.wall_ms())?;
+        let mut changed = migration::apply_action(&job, order, self.clock.wall_ms())?;
         if changed != job {
+            changed.last_action = self.attribution(user);
             self.metadata.rewrite_job(&changed, stamp).await?;
             tracing::info!(migration = %id, ?order, "applied an admin action to a migration");
         }

@@ -17,7 +17,11 @@ use super::admin::AdminError;
 
 impl Controller {
     /// Changes the state of a node.
-    pub(super) async fn node_order(&self, request: &wire::NodeRequest) -> Result<AdminReply, AdminError> {
+    pub(super) async fn node_order(
+        &self,
+        request: &wire::NodeRequest,
+        user: &str,
+    ) -> Result<AdminReply, AdminError> {
         let node = NodeId(request.node);
         let order = match request.order() {
             NodeRequestKind::NodeDrain => MembershipAction::Drain,
@@ -38,6 +42,7 @@ impl Controller {
             membership::next_state(&cluster.map, &cluster.settings, &liveness, node, order, request.force)?;
         if record.state != state.name() && !request.dry_run {
             record.state = state.name().to_owned();
+            record.last_action = self.attribution(user);
             let change = MetadataBatch::default().put(&name, record.encode_to_vec(), Some(read_at));
             self.metadata.commit(change).await?;
             tracing::info!(%node, ?order, "changed the state of a node");

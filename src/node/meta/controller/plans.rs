@@ -17,7 +17,11 @@ use super::{Controller, ControllerRound};
 
 impl Controller {
     /// Starts to execute a plan.
-    pub(super) async fn plan_apply(&self, request: &wire::PlanApply) -> Result<AdminReply, AdminError> {
+    pub(super) async fn plan_apply(
+        &self,
+        request: &wire::PlanApply,
+        user: &str,
+    ) -> Result<AdminReply, AdminError> {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let (map, settings, now_ms) = (&cluster.map, &cluster.settings, self.clock.wall_ms());
         let plan = plan::begin(map, settings, &liveness, &request.made_for, &request.moves, now_ms)?;
@@ -26,7 +30,7 @@ impl Controller {
         if let Some(oldest) = known.first().filter(|_| known.len() >= PLANS_MAX) {
             change = change.delete(&oldest.key, oldest.stamp);
         }
-        let plan = PlanRecord { id, ..plan };
+        let plan = PlanRecord { id, requested_by: user.to_owned(), ..plan };
         let name = SystemKey::Plan(PlanId(id));
         self.metadata.commit(change.put(&name, plan.encode_to_vec(), None)).await?;
         tracing::info!(plan = %PlanId(id), moves = plan.moves.len(), "starting a plan");
@@ -96,6 +100,7 @@ impl Controller {
                 let (id, change) = self.metadata.allocate_ids(MetadataBatch::default(), Counter::Job, 1)?;
                 let (target, change) = self.metadata.allocate_replica_id(map, change)?;
                 let job = proposed.job(id, target, settings.undo_window_ms, now_ms);
+                let job = JobRecord { requested_by: active.requested_by.clone(), ..job };
                 let mut record = active.clone();
                 record.moves[index].migration = id;
                 (self.metadata.add_job(change, map, &job)?, record)

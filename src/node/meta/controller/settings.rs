@@ -1,29 +1,84 @@
-//! Admin requests that change cluster settings. [`nodenomad_model::config`] defines the settings.
+//! Admin requests that read and change cluster settings. [`nodenomad_model::config`] defines the settings.
+//!
+//! A change and its entry in the history ([`nodenomad_model::setting_history`]) are one compare-and-set on both
+//! records, which also makes the check of `expected_stamp` atomic.
+
+use prost::Message;
 
 use crate::meta::metadata::MetadataBatch;
-use nodenomad_model::config::{self, ConfigError};
+use nodenomad_model::config::{self, ConfigError, TABLE};
 use nodenomad_model::system::SystemKey;
-use nodenomad_net::wire::{AdminReply, ConfigSet};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{SettingChange, SettingHistory};
+use nodenomad_net::wire::{AdminReply, ConfigReply, ConfigSet, SettingState};
 
 use super::Controller;
 use super::admin::AdminError;
 
 impl Controller {
-    pub(super) async fn config_set(&self, set: &ConfigSet) -> Result<AdminReply, AdminError> {
+    pub(super) fn config_get(&self) -> Result<AdminReply, AdminError> {
+        let (history, _) = self.setting_history()?;
+        let settings = TABLE.iter().map(|setting| self.setting_state(setting.name, &history));
+        Ok(config_reply(settings.collect::<Result<_, _>>()?, history.changes))
+    }
+
+    pub(super) async fn config_set(&self, set: &ConfigSet, user: &str) -> Result<AdminReply, AdminError> {
         let invalid = |error: ConfigError| AdminError::Invalid(error.to_string());
         let setting = config::setting(&set.name).map_err(invalid)?;
-        let name = SystemKey::Config(setting.name.to_owned());
-        let read_at = self.metadata.read(&name)?.map(|(_, read_at)| read_at);
-        let change = match (set.reset, read_at) {
-            (true, None) => return Ok(AdminReply::default()),
-            (true, Some(read_at)) => MetadataBatch::default().delete(&name, read_at),
-            (false, read_at) => {
-                let value = setting.parse(&set.value).map_err(invalid)?;
-                MetadataBatch::default().put(&name, value.to_string(), read_at)
-            }
+        let value = (!set.reset).then(|| setting.parse(&set.value)).transpose().map_err(invalid)?;
+        let value = value.map(|number| number.to_string());
+        let keeps_history = self.keeps_history();
+        if set.expected_stamp.is_some() && !keeps_history {
+            return Err(AdminError::NotYet("a conditional change of a setting"));
+        }
+        let (mut history, history_read_at) = self.setting_history()?;
+        let before = self.setting_state(setting.name, &history)?;
+        if let Some(expected) = set.expected_stamp.filter(|expected| *expected != before.stamp) {
+            return Err(AdminError::Conflict(format!(
+                "the setting {} has the timestamp {}, not {expected}",
+                setting.name, before.stamp
+            )));
+        }
+        let key = SystemKey::Config(setting.name.to_owned());
+        let read_at = before.value.is_some().then_some(Timestamp(before.stamp));
+        let mut change = match (&value, read_at) {
+            (None, None) => return Ok(config_reply(vec![before], Vec::new())),
+            (None, Some(read_at)) => MetadataBatch::default().delete(&key, read_at),
+            (Some(value), read_at) => MetadataBatch::default().put(&key, value.clone(), read_at),
         };
-        self.metadata.commit(change).await?;
+        let SettingState { name, value: old, .. } = before;
+        if keeps_history {
+            history.push(SettingChange {
+                stamp: 0,
+                name: name.clone(),
+                old,
+                new: value.clone(),
+                user: user.to_owned(),
+            });
+            change = change.put(&SystemKey::ConfigHistory, history.encode_to_vec(), history_read_at);
+        }
+        let stamp = self.metadata.commit(change).await?.0;
         tracing::info!(setting = set.name, value = set.value, reset = set.reset, "setting changed");
-        Ok(AdminReply::default())
+        Ok(config_reply(vec![SettingState { name, value, stamp }], Vec::new()))
     }
+
+    /// Returns the history, and its record's timestamp for a compare-and-set.
+    fn setting_history(&self) -> Result<(SettingHistory, Option<Timestamp>), AdminError> {
+        let stored = self.metadata.read(&SystemKey::ConfigHistory)?;
+        let history = stored.as_ref().map(|(value, stamp)| SettingHistory::from_stored(value, *stamp));
+        Ok((history.unwrap_or_default(), stored.map(|(_, stamp)| stamp)))
+    }
+
+    fn setting_state(&self, name: &str, history: &SettingHistory) -> Result<SettingState, AdminError> {
+        let (value, stamp) = self.metadata.read(&SystemKey::Config(name.to_owned()))?.unzip();
+        Ok(SettingState {
+            name: name.to_owned(),
+            value: value.map(|value| String::from_utf8_lossy(&value).into_owned()),
+            stamp: stamp.unwrap_or_else(|| history.last_change(name)).0,
+        })
+    }
+}
+
+fn config_reply(settings: Vec<SettingState>, changes: Vec<SettingChange>) -> AdminReply {
+    AdminReply { config: Some(Box::new(ConfigReply { settings, changes })), ..AdminReply::default() }
 }

@@ -61,12 +61,12 @@ impl Controller {
         let started = due.into_iter().map(async |due| {
             let (shard, started) = match due {
                 SizingAction::Split { shard, by: SplitReason::Size } => {
-                    (shard, self.start_split(shard, SplitPosition::SizeMidpoint, true).await.map(drop))
+                    (shard, self.start_split(shard, SplitPosition::SizeMidpoint, None).await.map(drop))
                 }
                 SizingAction::Split { shard, by: SplitReason::Load } => {
-                    (shard, self.start_split(shard, SplitPosition::LoadMidpoint, true).await.map(drop))
+                    (shard, self.start_split(shard, SplitPosition::LoadMidpoint, None).await.map(drop))
                 }
-                SizingAction::Merge { left, right } => (left, self.start_merge(left, right).await),
+                SizingAction::Merge { left, right } => (left, self.start_merge(left, right, "").await),
             };
             match started {
                 // A pending split point is requested again after the next reports.

@@ -49,13 +49,17 @@ const LOAD_NOT_DIVISIBLE: &str = "no split key divides the load: one key receive
 
 impl Controller {
     /// Starts a split that an operator requested. If a split is already in progress, the response says so.
-    pub(super) async fn shard_split(&self, request: &wire::ShardSplit) -> Result<AdminReply, AdminError> {
+    pub(super) async fn shard_split(
+        &self,
+        request: &wire::ShardSplit,
+        user: &str,
+    ) -> Result<AdminReply, AdminError> {
         let position = if request.at.is_empty() {
             SplitPosition::SizeMidpoint
         } else {
             SplitPosition::At(request.at.clone())
         };
-        let split = match self.start_split(ShardId(request.shard), position, false).await {
+        let split = match self.start_split(ShardId(request.shard), position, Some(user)).await {
             // Finding the split point can take longer than the client waits for one response.
             Err(AdminError::SplitPointPending(_)) => SplitReply { later: true, ..SplitReply::default() },
             started => started?,
@@ -63,12 +67,12 @@ impl Controller {
         Ok(AdminReply { split: Some(split), ..AdminReply::default() })
     }
 
-    /// Starts a split. `by_itself` is true for an automatic split.
+    /// Starts a split. `user` is `None` for an automatic split.
     pub(super) async fn start_split(
         &self,
         shard: ShardId,
         position: SplitPosition,
-        by_itself: bool,
+        user: Option<&str>,
     ) -> Result<SplitReply, AdminError> {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let known = cluster.map.shard(shard);
@@ -116,7 +120,7 @@ impl Controller {
             )));
         }
         self.ensure_no_job(shard).await?;
-        self.record_split(&cluster.map, shard, (at, by_itself), &status).await
+        self.record_split(&cluster.map, shard, (at, user), &status).await
     }
 
     /// Fails with `Busy` if the shard has a job. If that job is a migration that is complete except for its
@@ -152,14 +156,14 @@ impl Controller {
         &self,
         map: &ShardMap,
         shard: ShardId,
-        (at, by_itself): (Bytes, bool),
+        (at, user): (Bytes, Option<&str>),
         status: &PlacementReply,
     ) -> Result<SplitReply, AdminError> {
         let Some(parent) = status.membership.as_ref().filter(|membership| membership.configs.len() == 1)
         else {
             return Err(AdminError::Busy(format!("the membership of shard {shard} is changing")));
         };
-        let count = parent.members.len() as u64;
+        let (count, by_itself) = (parent.members.len() as u64, user.is_none());
         let (id, change) = self.metadata.allocate_ids(MetadataBatch::default(), Counter::Job, 1)?;
         let (child, change) = self.metadata.allocate_ids(change, Counter::Shard, 1)?;
         let (first, change) = self.metadata.allocate_ids(change, Counter::Replica, count)?;
@@ -179,6 +183,7 @@ impl Controller {
             phase: JobPhase::JobLearn.into(),
             voters: parent.configs.iter().flat_map(|set| set.replicas.iter().copied()).collect(),
             split: Some(split.into()),
+            requested_by: user.unwrap_or_default().to_owned(),
             ..JobRecord::default()
         };
         self.metadata.commit(self.metadata.add_job(change, map, &job)?).await?;

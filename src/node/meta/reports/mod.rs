@@ -47,7 +47,7 @@ use traffic::TrafficStats;
 /// Interval between a node's status reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that has not reported for this long is shown as silent.
-const SILENT_AFTER: Duration = Duration::from_secs(4);
+pub const SILENT_AFTER: Duration = Duration::from_secs(4);
 /// Maximum number of buckets in a node's or replica's latency histogram. Further buckets are dropped.
 const BUCKETS_MAX: usize = 64;
 /// Maximum number of nodes whose reports are kept.

@@ -21,7 +21,7 @@ fn write(operation: Operation) -> request::Body {
 }
 
 fn admin(body: admin_request::Body) -> request::Body {
-    request::Body::Admin(AdminRequest { body: Some(body) })
+    request::Body::Admin(AdminRequest { body: Some(body), on_behalf_of: None })
 }
 
 fn access(body: access_request::Body) -> request::Body {
@@ -30,6 +30,11 @@ fn access(body: access_request::Body) -> request::Body {
 
 fn backup(body: backup_request::Body) -> request::Body {
     admin(admin_request::Body::Backup(wire::BackupRequest { body: Some(body) }))
+}
+
+fn restore_run(start: &str, end: &str) -> request::Body {
+    let restored = Some(Span { start: key(start), end: key(end) });
+    backup(backup_request::Body::Run(wire::BackupRunReport { run: None, restored }))
 }
 
 fn commit(transaction: Transaction) -> request::Body {
@@ -94,11 +99,13 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("status", Body::Status(wire::StatusRequest::default())),
         ("digest", Body::Digest(wire::DigestRequest::default())),
         ("monitor", Body::Monitor(wire::MonitorRequest::default())),
+        ("history", Body::History(wire::HistoryRequest::default())),
         ("audit", Body::Audit(wire::AuditRequest::default())),
         ("token new", admin(Admin::TokenNew(Default::default()))),
         ("token revoke", admin(Admin::TokenRevoke(Default::default()))),
         ("token list", admin(Admin::TokenList(Default::default()))),
         ("config set", admin(Admin::ConfigSet(Default::default()))),
+        ("config get", admin(Admin::ConfigGet(Default::default()))),
         ("node order", admin(Admin::NodeOrder(Default::default()))),
         ("meta get", admin(Admin::MetaGet(Default::default()))),
         ("migration begin", admin(Admin::MigrationBegin(Default::default()))),
@@ -120,6 +127,9 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("backup schedule", backup(Backup::Schedule(Default::default()))),
         ("backup log", backup(Backup::Log(Default::default()))),
         ("backup logged", backup(Backup::Logged(Default::default()))),
+        ("backup run", backup(Backup::Run(Default::default()))),
+        ("restore run", restore_run("app/", "app0")),
+        ("restore run, no keys", restore_run("app/x", "app/x")),
         ("backups", backup(Backup::Get(Default::default()))),
         ("access list", access(Access::List(Default::default()))),
         ("access why, me", access(Access::Why(Default::default()))),
@@ -202,11 +212,13 @@ map: all
 status: admin operator backup monitor
 digest: admin operator backup monitor
 monitor: admin operator backup monitor
+history: admin operator backup monitor
 audit: admin
 token new: admin
 token revoke: admin
 token list: admin operator backup monitor
 config set: admin operator
+config get: admin operator backup monitor
 node order: admin operator
 meta get: admin operator backup monitor
 migration begin: admin operator
@@ -228,6 +240,9 @@ backup done: admin writer reader backup
 backup schedule: admin operator
 backup log: admin operator
 backup logged: admin operator
+backup run: admin writer reader backup
+restore run: admin writer app feeder
+restore run, no keys: admin writer app feeder
 backups: admin operator backup monitor
 access list: admin
 access why, me: all

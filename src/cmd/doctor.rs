@@ -214,7 +214,7 @@ fn transactions(node: NodeId, problems: &TransactionContention) -> Vec<Finding> 
         let text = format!(
             "{aborted} transactions were aborted on {node} in the last minute, {of_key} of them by \
              conflicts on {}",
-            escape::short(key.name(), 60)
+            escape::short(&key.display_name(), 60)
         );
         findings.push(Finding::new(
             Severity::Busy,

@@ -15,6 +15,7 @@ mod faults;
 mod feed;
 mod gateway;
 mod handover;
+mod hidden_keyspace;
 mod idle;
 mod jobs;
 mod key_counts;

@@ -1,0 +1,80 @@
+// Rows, conditions and operations, and their conversion to and from the generated messages.
+
+import * as wire from "./generated/nomad/v1/kv.js";
+import { type Bounds, type Bytes, toBuffer } from "./keys.js";
+import { positive } from "./options.js";
+
+/** A key with its value. */
+export interface Row {
+  key: Buffer;
+  value: Buffer;
+  /** The timestamp of the write that stored the value. */
+  ts: bigint;
+  /** When the key expires, in milliseconds since 1970. It is `undefined` if the key does not expire. */
+  expiresAtMs: bigint | undefined;
+}
+
+/** A test of a key: whether it exists, has exactly this value, or was last written at this timestamp. */
+export type Condition = { exists: boolean } | { value: Bytes } | { ts: bigint };
+
+export interface Expiry {
+  /** The time to live. Without it, the key does not expire. */
+  ttlMs?: number | undefined;
+}
+
+/** An operation of a conditional transaction. */
+export type Operation =
+  | { op: "get"; key: Bytes }
+  | ({ op: "put"; key: Bytes; value: Bytes } & Expiry)
+  | { op: "delete"; key: Bytes }
+  | { op: "incr"; key: Bytes; by: bigint };
+
+export type OperationResult =
+  | { op: "get"; row: Row | undefined }
+  | { op: "put" }
+  | { op: "delete"; existed: boolean }
+  | { op: "incr"; value: bigint };
+
+export function fromRow(row: wire.Row): Row {
+  return { key: row.key, value: row.value, ts: row.ts, expiresAtMs: row.expiresAtMs || undefined };
+}
+
+export function toCondition(condition: Condition): wire.Condition {
+  const { exists, value, ts }: { exists?: boolean; value?: Bytes; ts?: bigint } = condition;
+  // A condition without a test, such as `{ ts: row?.ts }` for a missing row, must not become an unconditional write.
+  if ([exists, value, ts].filter((test) => test !== undefined).length !== 1) {
+    throw new TypeError("a condition must have exactly one of exists, value and ts");
+  }
+  return { exists, value: value === undefined ? undefined : toBuffer(value), ts };
+}
+
+/** Rejects 0, which on the wire means that the key never expires. */
+export function toTtl({ ttlMs }: Expiry): bigint {
+  return ttlMs === undefined ? 0n : BigInt(Math.ceil(positive("ttlMs", ttlMs)));
+}
+
+export function toKeyRange(bounds: Bounds): wire.KeyRange {
+  return wire.KeyRange.create(bounds);
+}
+
+export function toOperation(operation: Operation): wire.Operation {
+  const key = toBuffer(operation.key);
+  switch (operation.op) {
+    case "get":
+      return { key, get: {} };
+    case "put":
+      return { key, put: { value: toBuffer(operation.value), ttlMs: toTtl(operation) } };
+    case "delete":
+      return { key, delete: {} };
+    case "incr":
+      return { key, incr: { by: operation.by } };
+    default:
+      throw new TypeError("an operation must be get, put, delete or incr");
+  }
+}
+
+export function fromResult(operation: wire.Operation | undefined, result: wire.OperationResult): OperationResult {
+  if (operation?.get) return { op: "get", row: result.row && fromRow(result.row) };
+  if (operation?.delete) return { op: "delete", existed: result.existed };
+  return operation?.incr ? { op: "incr", value: result.value } : { op: "put" };
+}

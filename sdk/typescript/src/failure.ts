@@ -1,0 +1,102 @@
+// Why one attempt failed. The retry loop decides from this what the whole call reports.
+
+import { status as Status } from "@grpc/grpc-js";
+
+import {
+  AccessError,
+  ConflictError,
+  type ErrorDetails,
+  HistoryExpiredError,
+  NomadError,
+  UnavailableError,
+  UnknownOutcomeError,
+} from "./errors.js";
+import type { Error as ErrorReport } from "./generated/nomad/v1/error.js";
+
+/** A node answered with its error object. */
+export class NodeFailure extends Error {
+  override readonly name = "NodeFailure";
+
+  constructor(
+    readonly status: Status,
+    readonly report: ErrorReport,
+  ) {
+    super([report.error, ...report.because].join(": "));
+  }
+
+  get isConflict(): boolean {
+    return this.report.code === "conflict";
+  }
+}
+
+/** No node answered. If the request was `sent`, a node may have executed it. */
+export class TransportFailure extends Error {
+  override readonly name = "TransportFailure";
+
+  constructor(
+    message: string,
+    readonly sent: boolean,
+    readonly timedOut = false,
+  ) {
+    super(message);
+  }
+}
+
+/** The caller's signal, or closing the client, ended an attempt whose request had been sent. */
+export class Interruption extends Error {
+  override readonly name = "Interruption";
+
+  constructor(readonly reason: unknown) {
+    super("the call was interrupted");
+  }
+}
+
+export type Failure = NodeFailure | TransportFailure;
+
+export function isFailure(error: unknown): error is Failure {
+  return error instanceof NodeFailure || error instanceof TransportFailure;
+}
+
+/** The error of a call that changed nothing. Anything other than a failed attempt is returned as it is. */
+export function publicError(error: unknown): unknown {
+  if (error instanceof Interruption) return error.reason;
+  if (error instanceof TransportFailure) return new UnavailableError(error.message);
+  return error instanceof NodeFailure ? new (errorClass(error))(error.message, details(error)) : error;
+}
+
+/** The error of a write that is still in doubt. `report` is the most informative failure of its attempts. */
+export function unknownOutcome(error: unknown, report: NodeFailure | undefined): UnknownOutcomeError {
+  // The cause must not be one of our errors, whose `outcome` would say that nothing changed.
+  const cause = error instanceof Interruption ? error.reason : error;
+  const reason = cause instanceof Error ? cause.message : String(cause);
+  return new UnknownOutcomeError(`the write may or may not have been applied: ${reason}`, {
+    ...(report && details(report)),
+    cause: cause instanceof NomadError ? undefined : cause,
+  });
+}
+
+function errorClass(failure: NodeFailure): typeof NomadError {
+  if (failure.isConflict) return ConflictError;
+  switch (failure.status) {
+    case Status.UNAUTHENTICATED:
+    case Status.PERMISSION_DENIED:
+      return AccessError;
+    case Status.OUT_OF_RANGE:
+      return HistoryExpiredError;
+    case Status.UNAVAILABLE:
+    case Status.DEADLINE_EXCEEDED:
+      return UnavailableError;
+    default:
+      return NomadError;
+  }
+}
+
+function details({ report }: NodeFailure): ErrorDetails {
+  return {
+    code: report.code,
+    hint: report.hint || undefined,
+    requestId: report.requestId || undefined,
+    key: report.key.length > 0 ? report.key : undefined,
+    transaction: report.transaction || undefined,
+  };
+}

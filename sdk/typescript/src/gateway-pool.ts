@@ -1,0 +1,159 @@
+// Discovery, failover and circuit breaking: the known gateways, and which one gets the next attempt.
+//
+// Attempts rotate over the gateways whose breaker is closed. Calls trigger probes and refreshes in the background, so an
+// idle client has no timers and does not keep the process alive.
+
+import { Breaker } from "./breaker.js";
+import type { Connection } from "./connection.js";
+import { allows, type Context } from "./context.js";
+import { ATTEMPT_MAX_MS, type Clock } from "./deadline.js";
+import { ClosedError } from "./errors.js";
+import { NodeFailure, TransportFailure } from "./failure.js";
+import type { GatewaysResponse } from "./generated/nomad/v1/kv.js";
+import type { Hooks, Method } from "./hooks.js";
+import type { Settings } from "./options.js";
+
+/** The maximum age of the list of gateways, and of the timestamp in a new write ID. */
+export const REFRESH_MS = 30_000;
+
+/** What the layers of a client share. */
+export interface Environment {
+  context: Context;
+  settings: Settings;
+  hooks: Required<Hooks>;
+  clock: Clock;
+  connect(address: string): Connection;
+}
+
+export interface Gateway {
+  readonly address: string;
+  readonly connection: Connection;
+  readonly breaker: Breaker;
+  probing: boolean;
+}
+
+export class GatewayPool {
+  readonly #env: Environment;
+  #gateways: Gateway[];
+  #turn: number;
+  #refreshedAt: number;
+  #seen = 0n;
+  #seenAt = -Infinity;
+  #closed = false;
+
+  constructor(env: Environment) {
+    this.#env = env;
+    this.#gateways = [...new Set(env.context.gateways)].map((address) => this.#create(address));
+    this.#turn = Math.floor(env.clock.random() * this.#gateways.length);
+    this.#refreshedAt = env.clock.now();
+  }
+
+  get addresses(): string[] {
+    return this.#gateways.map((gateway) => gateway.address);
+  }
+
+  /** The highest timestamp that a node has reported. */
+  get seen(): bigint {
+    return this.#seen;
+  }
+
+  get seenIsRecent(): boolean {
+    return this.#env.clock.now() - this.#seenAt < REFRESH_MS;
+  }
+
+  /** Records a node's current timestamp. The timestamp of an old row would make `seen` look recent when it is not. */
+  observe(ts: bigint): void {
+    if (ts === 0n) return;
+    if (ts > this.#seen) this.#seen = ts;
+    this.#seenAt = this.#env.clock.now();
+  }
+
+  /** Applies a response of `Gateways`. The context's gateways always stay, because they may be load balancers. */
+  learn(response: GatewaysResponse): void {
+    this.observe(response.seen);
+    const { context, settings, clock } = this.#env;
+    if (!settings.discovery || this.#closed || response.gateways.length === 0) return;
+    this.#refreshedAt = clock.now();
+    const discovered = response.gateways.map(({ address }) => address).filter((address) => allows(context, address));
+    const wanted = new Set([...context.gateways, ...discovered]);
+    const known = new Map(this.#gateways.map((gateway) => [gateway.address, gateway]));
+    this.#gateways = [...wanted].map((address) => known.get(address) ?? this.#create(address));
+    for (const gateway of known.values()) {
+      if (!wanted.has(gateway.address)) gateway.connection.close();
+    }
+  }
+
+  /** Chooses a gateway that the call has not `tried` yet, if possible. If all breakers are open, it ignores them. */
+  pick(tried: Set<Gateway>): Gateway {
+    if (this.#closed) throw new ClosedError();
+    const now = this.#env.clock.now();
+    for (const gateway of this.#gateways) {
+      if (gateway.breaker.needsProbe(now)) void this.#probe(gateway);
+    }
+    const healthy = this.#gateways.filter((gateway) => !gateway.breaker.open);
+    const usable = healthy.length > 0 ? healthy : this.#gateways;
+    if (usable.every((gateway) => tried.has(gateway))) tried.clear();
+    const candidates = usable.filter((gateway) => !tried.has(gateway));
+    const gateway = candidates[this.#turn++ % candidates.length];
+    if (gateway === undefined) throw new Error("the pool always has the context's gateways");
+    tried.add(gateway);
+    if (this.#env.settings.discovery && now - this.#refreshedAt >= REFRESH_MS) {
+      this.#refreshedAt = now;
+      void this.#probe(gateway);
+    }
+    return gateway;
+  }
+
+  /** Reports the end of an attempt to the breaker and the hooks. */
+  record(gateway: Gateway, method: Method, startedAt: number, failed?: { error: unknown }): void {
+    const now = this.#env.clock.now();
+    const error = failed?.error;
+    let code = "client";
+    if (error instanceof NodeFailure) {
+      code = error.report.code;
+      this.observe(error.report.seen);
+      gateway.breaker.recordAnswer();
+    } else if (error instanceof TransportFailure) {
+      code = error.timedOut ? "timeout" : "transport";
+      // A healthy gateway also times out when a shard has no quorum. `Gateways` needs no quorum, so it decides.
+      if (error.timedOut && error.sent && method !== "gateways") {
+        void this.#probe(gateway);
+      } else {
+        gateway.breaker.recordFailure(now);
+        if (error.timedOut) gateway.connection.reconnect();
+      }
+    } else if (!failed) {
+      gateway.breaker.recordAnswer();
+    }
+    const event = { method, gateway: gateway.address, durationMs: now - startedAt, ok: !failed };
+    const message = error instanceof Error ? error.message : String(error);
+    this.#env.hooks.onAttempt(failed ? { ...event, code, message } : event);
+  }
+
+  close(): void {
+    this.#closed = true;
+    for (const gateway of this.#gateways) gateway.connection.close(new ClosedError());
+  }
+
+  async #probe(gateway: Gateway): Promise<void> {
+    if (gateway.probing) return;
+    gateway.probing = true;
+    const startedAt = this.#env.clock.now();
+    const timeoutMs = Math.min(this.#env.settings.attemptTimeoutMs, ATTEMPT_MAX_MS);
+    try {
+      this.learn(await gateway.connection.unary("gateways", {}, { timeoutMs }));
+      this.record(gateway, "gateways", startedAt);
+    } catch (error) {
+      this.record(gateway, "gateways", startedAt, { error });
+    } finally {
+      gateway.probing = false;
+    }
+  }
+
+  #create(address: string): Gateway {
+    const { settings, hooks } = this.#env;
+    const onChange = (open: boolean): void => hooks.onBreaker({ gateway: address, open });
+    const breaker = new Breaker(settings.breakerThreshold, settings.breakerCooldownMs, onChange);
+    return { address, connection: this.#env.connect(address), breaker, probing: false };
+  }
+}

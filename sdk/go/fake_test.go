@@ -1,0 +1,234 @@
+// A scripted cluster that serves real gRPC over in-memory connections. Tests run on the fake clock of synctest.
+
+package nodenomad
+
+import (
+	"context"
+	"errors"
+	"net"
+	"reflect"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+
+	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
+)
+
+const nodeA, nodeB = "127.0.0.1:1", "127.0.0.1:2"
+
+// fakeCluster answers at every address with the same handlers.
+type fakeCluster struct {
+	t *testing.T
+
+	get     func(context.Context, *pb.GetRequest) (*pb.GetResponse, error)
+	txn     func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error)
+	rows    func(*pb.RangeRequest, grpc.ServerStreamingServer[pb.RangeResponse]) error
+	changes func(*pb.ChangesRequest, grpc.ServerStreamingServer[pb.ChangesResponse]) error
+
+	mu        sync.Mutex
+	servers   map[string]fakeServer
+	members   []string
+	hanging   string
+	snapshots uint64
+	attempts  []Attempt
+	breakers  []bool
+}
+
+type fakeServer struct {
+	*grpc.Server
+	listener *bufconn.Listener
+}
+
+func withCluster(t *testing.T, test func(*testing.T, *fakeCluster)) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &fakeCluster{t: t, servers: map[string]fakeServer{}}
+		f.get = func(context.Context, *pb.GetRequest) (*pb.GetResponse, error) {
+			return &pb.GetResponse{Row: &pb.Row{}}, nil
+		}
+		f.start(nodeA)
+		f.start(nodeB)
+		test(t, f)
+	})
+}
+
+func (f *fakeCluster) locked(action func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	action()
+}
+
+func (f *fakeCluster) start(address string) {
+	server := fakeServer{grpc.NewServer(grpc.WaitForHandlers(true)), bufconn.Listen(1 << 16)}
+	pb.RegisterKvServer(server, fakeNode{cluster: f, address: address})
+	go server.Serve(server.listener)
+	f.locked(func() { f.servers[address] = server })
+	f.t.Cleanup(server.Stop)
+}
+
+func (f *fakeCluster) stop(address string) {
+	var server fakeServer
+	f.locked(func() { server = f.servers[address]; delete(f.servers, address) })
+	server.Stop()
+	synctest.Wait()
+}
+
+func (f *fakeCluster) dial(ctx context.Context, address string) (net.Conn, error) {
+	var listener *bufconn.Listener
+	f.locked(func() { listener = f.servers[address].listener })
+	if listener == nil {
+		return nil, errors.New("connection refused")
+	}
+	return listener.DialContext(ctx)
+}
+
+func (f *fakeCluster) tryConnect(config Config, options ...Option) (*Client, error) {
+	hooks := Hooks{
+		Attempt: func(_ context.Context, a Attempt) { f.locked(func() { f.attempts = append(f.attempts, a) }) },
+		Breaker: func(_ string, open bool) { f.locked(func() { f.breakers = append(f.breakers, open) }) },
+	}
+	options = append(options, WithHooks(hooks), WithDialOptions(grpc.WithContextDialer(f.dial)))
+	return Connect(f.t.Context(), config, options...)
+}
+
+func (f *fakeCluster) connect(gateways []string, options ...Option) *Client {
+	client, err := f.tryConnect(Config{Gateways: gateways, Token: "secret"}, options...)
+	succeeds(f.t, err)
+	f.t.Cleanup(func() { client.Close() })
+	synctest.Wait()
+	return client
+}
+
+func (f *fakeCluster) client(options ...Option) *Client {
+	return f.connect([]string{nodeA, nodeB}, options...)
+}
+
+// count returns the number of attempts of a method, at one gateway or, if that is empty, at all.
+func (f *fakeCluster) count(method, gateway string) (count int) {
+	f.locked(func() {
+		for _, a := range f.attempts {
+			if a.Method == method && (gateway == "" || a.Gateway == gateway) {
+				count++
+			}
+		}
+	})
+	return count
+}
+
+func (f *fakeCluster) transitions() (opened []bool) {
+	synctest.Wait()
+	f.locked(func() { opened = f.breakers })
+	return opened
+}
+
+// scriptTxns makes successive commits fail with the given errors and then succeed. It returns the log of requests.
+func (f *fakeCluster) scriptTxns(failures ...error) *[]*pb.TxnRequest {
+	var requests []*pb.TxnRequest
+	f.txn = func(_ context.Context, request *pb.TxnRequest) (_ *pb.TxnResponse, err error) {
+		f.locked(func() {
+			if requests = append(requests, request); len(requests) <= len(failures) {
+				err = failures[len(requests)-1]
+			}
+		})
+		return &pb.TxnResponse{Done: true, Ts: 7}, err
+	}
+	return &requests
+}
+
+type fakeNode struct {
+	pb.UnimplementedKvServer
+	cluster *fakeCluster
+	address string
+}
+
+func (n fakeNode) hangIfTold(ctx context.Context) error {
+	var hanging bool
+	n.cluster.locked(func() { hanging = n.cluster.hanging == n.address })
+	if hanging {
+		<-ctx.Done()
+	}
+	return ctx.Err()
+}
+
+func (n fakeNode) Gateways(ctx context.Context, _ *pb.GatewaysRequest) (*pb.GatewaysResponse, error) {
+	response := &pb.GatewaysResponse{ClusterId: "fake", Seen: uint64(time.Now().UnixMilli()) << 16}
+	n.cluster.locked(func() {
+		for _, address := range n.cluster.members {
+			response.Gateways = append(response.Gateways, &pb.Gateway{Address: address})
+		}
+	})
+	return response, n.hangIfTold(ctx)
+}
+
+func (n fakeNode) Snapshot(context.Context, *pb.SnapshotRequest) (response *pb.SnapshotResponse, _ error) {
+	n.cluster.locked(func() {
+		n.cluster.snapshots++
+		response = &pb.SnapshotResponse{At: n.cluster.snapshots}
+	})
+	return response, nil
+}
+
+func (n fakeNode) Get(ctx context.Context, request *pb.GetRequest) (*pb.GetResponse, error) {
+	if err := n.hangIfTold(ctx); err != nil {
+		return nil, err
+	}
+	return n.cluster.get(ctx, request)
+}
+
+func (n fakeNode) Txn(ctx context.Context, request *pb.TxnRequest) (*pb.TxnResponse, error) {
+	return n.cluster.txn(ctx, request)
+}
+
+func (n fakeNode) Range(request *pb.RangeRequest, out grpc.ServerStreamingServer[pb.RangeResponse]) error {
+	return n.cluster.rows(request, out)
+}
+
+func (n fakeNode) Changes(request *pb.ChangesRequest, out grpc.ServerStreamingServer[pb.ChangesResponse]) error {
+	return n.cluster.changes(request, out)
+}
+
+func nodeError(code codes.Code, detail *pb.Error) error {
+	s, err := status.New(code, detail.Code).WithDetails(detail)
+	if err != nil {
+		panic(err)
+	}
+	return s.Err()
+}
+
+const unchanged = pb.Outcome_OUTCOME_NOTHING_CHANGED
+
+var (
+	errProxy     = status.Error(codes.Unavailable, "upstream connection reset")
+	errBusy      = nodeError(codes.Unavailable, &pb.Error{Code: "busy", Outcome: unchanged, Retryable: true})
+	errAborted   = nodeError(codes.Unavailable, &pb.Error{Outcome: unchanged, Retryable: true, Conclusive: true})
+	errDenied    = nodeError(codes.PermissionDenied, &pb.Error{Code: "forbidden", Outcome: unchanged})
+	errExpired   = nodeError(codes.OutOfRange, &pb.Error{Code: "too_old", Outcome: unchanged})
+	errContended = nodeError(codes.Aborted, &pb.Error{Code: "conflict", Outcome: unchanged})
+	errUndecided = nodeError(codes.Unknown, &pb.Error{Outcome: pb.Outcome_OUTCOME_UNKNOWN, Transaction: "t1"})
+)
+
+func succeeds(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func failsWith(t *testing.T, err, want error) {
+	t.Helper()
+	if !errors.Is(err, want) {
+		t.Fatalf("got the error %v, want %v", err, want)
+	}
+}
+
+func equal[T any](t *testing.T, got, want T) {
+	t.Helper()
+	if !reflect.DeepEqual(got, want) {
+		t.Fatalf("got %+v, want %+v", got, want)
+	}
+}

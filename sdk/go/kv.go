@@ -1,0 +1,228 @@
+// Operations on single keys.
+
+package nodenomad
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
+)
+
+// Timestamp is a value of the cluster's hybrid logical clock. Timestamps order writes and identify snapshots.
+type Timestamp uint64
+
+// Time returns the timestamp's wall-clock part, which has a resolution of one millisecond.
+func (t Timestamp) Time() time.Time { return time.UnixMilli(int64(t >> 16)) }
+
+// Row is a key with its value.
+type Row struct {
+	Key   string
+	Value []byte
+	// Timestamp is that of the write that stored the value. It is 0 for a transaction's own uncommitted write.
+	Timestamp Timestamp
+	// ExpiresAt is the zero time if the key does not expire.
+	ExpiresAt time.Time
+}
+
+func rowFrom(row *pb.Row) *Row {
+	if row == nil {
+		return nil
+	}
+	return &Row{string(row.Key), row.Value, Timestamp(row.Ts), expiryFrom(row.ExpiresAtMs)}
+}
+
+func expiryFrom(ms uint64) time.Time {
+	if ms == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(int64(ms))
+}
+
+// GetOption configures [Client.Get]. See [At] and [Stale].
+type GetOption interface{ applyToGet(*pb.GetRequest) }
+
+// ReadOption configures both [Client.Get] and [Client.Range].
+type ReadOption interface {
+	GetOption
+	RangeOption
+}
+
+// At reads the state at a timestamp. The read fails with [ErrTooOld] if the cluster no longer retains that state.
+func At(ts Timestamp) ReadOption { return atOption(ts) }
+
+type atOption Timestamp
+
+func (o atOption) applyToGet(r *pb.GetRequest) { r.At = uint64(o) }
+func (o atOption) applyToScan(s *scan)         { s.at = Timestamp(o) }
+
+// Stale reads from any replica. The read needs no quorum, and its result may be out of date.
+func Stale() GetOption { return staleOption{} }
+
+type staleOption struct{}
+
+func (staleOption) applyToGet(r *pb.GetRequest) { r.Consistency = pb.Consistency_CONSISTENCY_STALE }
+
+// PutOption configures [Client.Put]. It is a [TTL] or a [Condition].
+type PutOption interface{ applyToPut(*pb.PutRequest) error }
+
+// TTL makes a key expire after a duration, which is rounded up to milliseconds. 0 means never.
+//
+//	client.Put(ctx, "session/7", value, nodenomad.TTL(time.Hour))
+type TTL time.Duration
+
+func (t TTL) milliseconds() (uint64, error) {
+	if t < 0 {
+		return 0, invalid("the time to live %v is negative", time.Duration(t))
+	}
+	const unit = uint64(time.Millisecond)
+	return (uint64(t) + unit - 1) / unit, nil
+}
+
+func (t TTL) applyToPut(r *pb.PutRequest) (err error) {
+	r.TtlMs, err = t.milliseconds()
+	return err
+}
+
+// Condition tests a key's current state. Create it with [IfExists], [IfAbsent], [IfValue] or [IfTimestamp].
+type Condition struct{ test *pb.Condition }
+
+// IfExists holds if the key exists.
+func IfExists() Condition {
+	return Condition{&pb.Condition{Test: &pb.Condition_Exists{Exists: true}}}
+}
+
+// IfAbsent holds if the key does not exist.
+func IfAbsent() Condition {
+	return Condition{&pb.Condition{Test: &pb.Condition_Exists{Exists: false}}}
+}
+
+// IfValue holds if the key has exactly this value.
+func IfValue(value []byte) Condition {
+	return Condition{&pb.Condition{Test: &pb.Condition_Value{Value: bytes.Clone(value)}}}
+}
+
+// IfTimestamp holds if the key was last written at this timestamp.
+func IfTimestamp(ts Timestamp) Condition {
+	return Condition{&pb.Condition{Test: &pb.Condition_Ts{Ts: uint64(ts)}}}
+}
+
+// storeIn fails instead of dropping a condition, which would make a write less safe than its caller intends.
+func (c Condition) storeIn(field **pb.Condition) error {
+	switch {
+	case c.test == nil:
+		return invalid("the condition is empty")
+	case *field != nil:
+		return invalid("a write can have only one condition; use a transaction")
+	}
+	*field = c.test
+	return nil
+}
+
+func (c Condition) applyToPut(r *pb.PutRequest) error { return c.storeIn(&r.Condition) }
+
+// Get returns a key's row, or [ErrNotFound]. By default, it sees every write that was acknowledged before the call.
+func (c *Client) Get(ctx context.Context, key string, options ...GetOption) (_ Row, err error) {
+	ctx, end := c.settings.hooks.call(ctx, "Get")
+	defer func() { end(err) }()
+	request := &pb.GetRequest{Key: []byte(key)}
+	for _, option := range options {
+		option.applyToGet(request)
+	}
+	response, err := read(ctx, c, "Get", pb.KvClient.Get, request)
+	if err != nil {
+		return Row{}, err
+	}
+	if response.Row == nil {
+		return Row{}, ErrNotFound
+	}
+	return *rowFrom(response.Row), nil
+}
+
+// Put writes a key and returns the write's timestamp. If a condition does not hold, the error is a [*ConditionError].
+func (c *Client) Put(ctx context.Context, key string, value []byte, options ...PutOption) (_ Timestamp, err error) {
+	ctx, end := c.settings.hooks.call(ctx, "Put")
+	defer func() { end(err) }()
+	request := &pb.PutRequest{Key: []byte(key), Value: value}
+	for _, option := range options {
+		if err := option.applyToPut(request); err != nil {
+			return 0, err
+		}
+	}
+	response, err := write[*pb.PutRequest, *pb.PutResponse]{
+		method: "Put", call: pb.KvClient.Put, request: request, id: &request.Id,
+	}.run(ctx, c)
+	if err != nil {
+		return 0, err
+	}
+	if !response.Done {
+		return 0, &ConditionError{rowFrom(response.Current)}
+	}
+	return Timestamp(response.Ts), nil
+}
+
+// DeleteResult is the result of [Client.Delete].
+type DeleteResult struct {
+	Existed   bool
+	Timestamp Timestamp
+}
+
+// Delete deletes a key, which need not exist. It takes at most one condition. If that condition does not hold, the
+// error is a [*ConditionError].
+func (c *Client) Delete(ctx context.Context, key string, condition ...Condition) (_ DeleteResult, err error) {
+	ctx, end := c.settings.hooks.call(ctx, "Delete")
+	defer func() { end(err) }()
+	request := &pb.DeleteRequest{Key: []byte(key)}
+	for _, condition := range condition {
+		if err := condition.storeIn(&request.Condition); err != nil {
+			return DeleteResult{}, err
+		}
+	}
+	response, err := write[*pb.DeleteRequest, *pb.DeleteResponse]{
+		method: "Delete", call: pb.KvClient.Delete, request: request, id: &request.Id,
+	}.run(ctx, c)
+	if err != nil {
+		return DeleteResult{}, err
+	}
+	if !response.Done {
+		return DeleteResult{}, &ConditionError{rowFrom(response.Current)}
+	}
+	return DeleteResult{response.Existed, Timestamp(response.Ts)}, nil
+}
+
+// IncrResult is the result of [Client.Incr].
+type IncrResult struct {
+	Sum       int64
+	Timestamp Timestamp
+}
+
+// Incr adds to the decimal integer that a key holds. A missing key counts as 0.
+func (c *Client) Incr(ctx context.Context, key string, by int64) (_ IncrResult, err error) {
+	ctx, end := c.settings.hooks.call(ctx, "Incr")
+	defer func() { end(err) }()
+	request := &pb.IncrRequest{Key: []byte(key), By: by}
+	response, err := write[*pb.IncrRequest, *pb.IncrResponse]{
+		method: "Incr", call: pb.KvClient.Incr, request: request, id: &request.Id,
+	}.run(ctx, c)
+	if err != nil {
+		return IncrResult{}, err
+	}
+	return IncrResult{response.Value, Timestamp(response.Ts)}, nil
+}
+
+// Snapshot returns a timestamp at or above every write that was acknowledged before the call, for use with [At] and
+// [After]. If ranges are given, that guarantee covers only their keys, and only their shards need a quorum.
+func (c *Client) Snapshot(ctx context.Context, ranges ...KeyRange) (_ Timestamp, err error) {
+	ctx, end := c.settings.hooks.call(ctx, "Snapshot")
+	defer func() { end(err) }()
+	request := &pb.SnapshotRequest{}
+	for _, keys := range ranges {
+		request.Ranges = append(request.Ranges, keys.proto())
+	}
+	response, err := read(ctx, c, "Snapshot", pb.KvClient.Snapshot, request)
+	if err != nil {
+		return 0, err
+	}
+	return Timestamp(response.At), nil
+}

@@ -1,0 +1,137 @@
+// Key ranges, and the iterator that reads one at a single timestamp.
+
+package nodenomad
+
+import (
+	"context"
+	"iter"
+	"strings"
+
+	"google.golang.org/grpc"
+
+	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
+)
+
+// KeyRange selects the keys from Start up to, but not including, End. An empty End means unbounded, so the zero value
+// selects all keys.
+type KeyRange struct{ Start, End string }
+
+// Prefix selects the keys that start with prefix.
+func Prefix(prefix string) KeyRange {
+	end := []byte(prefix)
+	for len(end) > 0 && end[len(end)-1] == 0xff {
+		end = end[:len(end)-1]
+	}
+	if len(end) > 0 {
+		end[len(end)-1]++
+	}
+	return KeyRange{prefix, string(end)}
+}
+
+// Contains reports whether the range includes a key.
+func (r KeyRange) Contains(key string) bool { return r.Start <= key && (r.End == "" || key < r.End) }
+
+func (r KeyRange) covers(other KeyRange) bool {
+	return r.Start <= other.Start && (r.End == "" || other.End != "" && other.End <= r.End)
+}
+
+func (r KeyRange) proto() *pb.KeyRange {
+	return &pb.KeyRange{Start: []byte(r.Start), End: []byte(r.End)}
+}
+
+// RangeOption configures [Client.Range]. See [At], [Limit], [Reverse] and [KeysOnly].
+type RangeOption interface{ applyToScan(*scan) }
+
+type scanOption func(*scan)
+
+func (o scanOption) applyToScan(s *scan) { o(s) }
+
+// Limit returns at most this many rows. 0 means all.
+func Limit(rows int) RangeOption { return scanOption(func(s *scan) { s.limit = rows }) }
+
+// Reverse returns the rows in descending key order.
+func Reverse() RangeOption { return scanOption(func(s *scan) { s.reverse = true }) }
+
+// KeysOnly omits the values.
+func KeysOnly() RangeOption { return scanOption(func(s *scan) { s.keysOnly = true }) }
+
+type scan struct {
+	keys     KeyRange
+	at       Timestamp
+	limit    int
+	reverse  bool
+	keysOnly bool
+}
+
+func newScan(keys KeyRange, options []RangeOption) (scan, error) {
+	s := scan{keys: keys}
+	for _, option := range options {
+		option.applyToScan(&s)
+	}
+	if s.limit < 0 {
+		return s, invalid("the limit %d is negative", s.limit)
+	}
+	return s, nil
+}
+
+// compare orders keys in the direction of the scan.
+func (s scan) compare(a, b string) int {
+	if s.reverse {
+		a, b = b, a
+	}
+	return strings.Compare(a, b)
+}
+
+// Range iterates over the rows of a key range, all read at one timestamp. If a stream breaks, the iterator resumes at
+// that timestamp. It fails with [ErrTooOld] if the loop outlasts the cluster's history. An error ends the iteration.
+func (c *Client) Range(ctx context.Context, keys KeyRange, options ...RangeOption) iter.Seq2[Row, error] {
+	return func(yield func(Row, error) bool) {
+		ctx, end := c.settings.hooks.call(ctx, "Range")
+		s, err := newScan(keys, options)
+		defer func() { end(err) }()
+		if err == nil {
+			err = s.run(ctx, c, func(row Row) bool { return yield(row, nil) })
+		}
+		if err != nil {
+			yield(Row{}, err)
+		}
+	}
+}
+
+// run passes the rows to visit, until visit returns false.
+func (s scan) run(ctx context.Context, c *Client, visit func(Row) bool) error {
+	count, last := 0, ""
+	return stream[pb.RangeResponse]{
+		method:   "Range",
+		position: func() uint64 { return uint64(count) },
+		open: func(ctx context.Context, kv pb.KvClient) (grpc.ServerStreamingClient[pb.RangeResponse], error) {
+			keys, limit := s.keys, s.limit-count
+			if count > 0 && s.reverse {
+				keys.End = last
+			} else if count > 0 {
+				// The last row is read again and skipped, because its successor could exceed the maximum key length.
+				keys.Start, limit = last, limit+1
+			}
+			if s.limit == 0 {
+				limit = 0
+			}
+			return kv.Range(ctx, &pb.RangeRequest{
+				Range: keys.proto(), Limit: uint64(limit), Reverse: s.reverse, KeysOnly: s.keysOnly, At: uint64(s.at),
+			})
+		},
+		handle: func(page *pb.RangeResponse) bool {
+			s.at = Timestamp(page.At)
+			for _, stored := range page.Rows {
+				row := rowFrom(stored)
+				if count > 0 && row.Key == last {
+					continue
+				}
+				count, last = count+1, row.Key
+				if !visit(*row) || count == s.limit || s.reverse && last == s.keys.Start {
+					return false
+				}
+			}
+			return true
+		},
+	}.run(ctx, c)
+}

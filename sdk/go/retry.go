@@ -1,0 +1,216 @@
+// Retries of unary calls, and the rules that prevent a write from being applied twice.
+
+package nodenomad
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
+)
+
+const (
+	backoffMin = 10 * time.Millisecond
+	backoffMax = time.Second
+)
+
+// backoffDelay returns the wait after a number of consecutive failures: between half and all of a doubling limit.
+func backoffDelay(failures int) time.Duration {
+	limit := min(backoffMin<<min(failures-1, 16), backoffMax)
+	return limit/2 + rand.N(limit/2)
+}
+
+// rpc is a method expression of pb.KvClient.
+type rpc[Request, Response any] func(pb.KvClient, context.Context, Request, ...grpc.CallOption) (Response, error)
+
+// attempts is the retry state of one request.
+type attempts struct {
+	client  *Client
+	method  string
+	isWrite bool
+
+	gateway  *gateway
+	began    time.Time
+	count    int
+	failures int
+	// last is the failure to report if the call gives up.
+	last *Error
+}
+
+// begin waits for the backoff and picks a gateway. It returns an error if the call must end instead.
+func (a *attempts) begin(ctx context.Context) *Error {
+	c := a.client
+	if ctx.Err() != nil || a.last != nil && !c.sleep(ctx, max(backoffDelay(a.failures), a.last.retryAfter)) {
+		return c.interrupted(ctx, a.last)
+	}
+	if a.gateway = c.pool.pick(a.gateway); a.gateway == nil {
+		return c.interrupted(ctx, a.last)
+	}
+	a.began = time.Now()
+	a.count++
+	return nil
+}
+
+// end reports the result of an attempt to the breaker and the hooks, and returns its failure, if any.
+func (a *attempts) end(ctx context.Context, err error, sent bool) *Error {
+	c := a.client
+	attempt := Attempt{Method: a.method, Gateway: a.gateway.address, Number: a.count, Duration: time.Since(a.began)}
+	var failure *Error
+	if err != nil {
+		failure = attemptError(err, a.gateway.address, a.isWrite && sent)
+		if !failure.fromNode && ctx.Err() == context.Canceled {
+			failure = c.interrupted(ctx, nil).withOutcome(failure.OutcomeUnknown)
+		}
+		attempt.Err = failure
+		c.session.observe(failure.seen)
+		a.failures++
+		// An earlier failure explains more than an attempt that the end of the call has cut short.
+		if a.last == nil || failure.fromNode || ctx.Err() == nil {
+			a.last = failure
+		}
+	}
+	if ctx.Err() != context.Canceled {
+		// A node that reaches the deadline first may reset the stream, which gRPC reports as Canceled.
+		code := status.Code(err)
+		c.pool.record(a.gateway, failure, code == codes.DeadlineExceeded || code == codes.Canceled)
+	}
+	c.settings.hooks.attempt(ctx, attempt)
+	return failure
+}
+
+// interrupted returns the error of a call whose context has ended or whose client is closed.
+func (c *Client) interrupted(ctx context.Context, last *Error) *Error {
+	failure := Error{Message: "the call has ended"}
+	if last != nil {
+		failure = *last
+	}
+	if failure.cause = ctx.Err(); failure.cause == nil {
+		failure.Message, failure.Because, failure.Hint, failure.kind = "the client is closed", nil, "", ErrClosed
+	}
+	return &failure
+}
+
+func (c *Client) withDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, c.settings.timeout)
+}
+
+// send makes one attempt at the gateway that begin has picked.
+func send[Request, Response any](
+	ctx context.Context, a *attempts, timeout time.Duration, call rpc[Request, Response], request Request,
+) (Response, *Error) {
+	attemptCtx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	// gRPC sets the peer if and only if it has opened a stream. Without one, the request never left this process.
+	var to peer.Peer
+	response, err := call(a.gateway.kv, attemptCtx, request, grpc.Peer(&to))
+	return response, a.end(ctx, err, to.Addr != nil)
+}
+
+// read retries a request that changes nothing.
+func read[Request, Response any](
+	ctx context.Context, c *Client, method string, call rpc[Request, Response], request Request,
+) (none Response, _ error) {
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	a := attempts{client: c, method: method}
+	for {
+		if failure := a.begin(ctx); failure != nil {
+			return none, failure
+		}
+		response, failure := send(ctx, &a, c.settings.attemptTimeout, call, request)
+		if failure == nil {
+			return response, nil
+		}
+		if !failure.retryable {
+			return none, failure
+		}
+	}
+}
+
+type writeResponse interface{ GetTs() uint64 }
+
+// write is a request that changes data.
+type write[Request proto.Message, Response writeResponse] struct {
+	method  string
+	call    rpc[Request, Response]
+	request Request
+	// id points to the request's ID field.
+	id **pb.WriteId
+	// optimistic marks a transaction with a read set. Sending it again cannot resolve a conflict.
+	optimistic bool
+}
+
+// run retries the write. It takes a new ID only when no attempt with the previous ID can ever be applied.
+func (w write[Request, Response]) run(ctx context.Context, c *Client) (none Response, _ error) {
+	const idMaxBytes = 64
+	size := proto.Size(w.request) + idMaxBytes
+	if size > messageMaxBytes {
+		return none, &Error{Message: "the request is larger than 80 MiB", kind: ErrExhausted}
+	}
+	timeout := min(c.settings.attemptTimeout+time.Duration(size>>20)*time.Second, attemptTimeoutMax)
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	a := attempts{client: c, method: w.method, isWrite: true}
+	for {
+		if err := c.ensureRecentTimestamp(ctx); err != nil {
+			return none, err
+		}
+		if failure := a.begin(ctx); failure != nil {
+			return none, failure.withOutcome(false)
+		}
+		response, failure := w.resolve(ctx, &a, timeout)
+		if failure == nil {
+			c.session.observe(Timestamp(response.GetTs()))
+			return response, nil
+		}
+		again := failure.retryable
+		if failure.kind == ErrConflict {
+			again = !w.optimistic
+		}
+		if failure.OutcomeUnknown || !again {
+			return none, failure
+		}
+	}
+}
+
+// resolve sends the write under one new ID, and repeats it for as long as it is in doubt. The outcome of the returned
+// error covers all these attempts.
+func (w write[Request, Response]) resolve(
+	ctx context.Context, a *attempts, timeout time.Duration,
+) (none Response, _ *Error) {
+	ticket := a.client.session.begin()
+	defer a.client.session.finish(ticket)
+	inDoubt, transaction := false, ""
+	for {
+		*w.id = ticket.id(inDoubt)
+		response, failure := send(ctx, a, timeout, w.call, w.request)
+		if failure == nil {
+			return response, nil
+		}
+		if inDoubt = (inDoubt || failure.OutcomeUnknown) && !failure.conclusive; !inDoubt {
+			return none, failure.withOutcome(false)
+		}
+		transaction = cmp.Or(failure.Transaction, transaction)
+		if failure := a.begin(ctx); failure != nil {
+			failure.OutcomeUnknown, failure.Transaction = true, transaction
+			return none, failure
+		}
+	}
+}
+
+// withOutcome returns a copy, because a hook may have kept the original.
+func (e Error) withOutcome(unknown bool) *Error {
+	e.OutcomeUnknown = unknown
+	return &e
+}

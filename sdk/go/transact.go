@@ -1,0 +1,274 @@
+// Optimistic transactions as closures: snapshot reads, buffered writes, and validation of the read set at commit.
+
+package nodenomad
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"iter"
+	"maps"
+	"slices"
+	"sync"
+
+	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
+)
+
+// TransactOption configures [Client.Transact].
+type TransactOption func(*transactSettings)
+
+type transactSettings struct {
+	maxRuns int
+	scope   []KeyRange
+}
+
+// MaxRuns limits how often the closure runs before the transaction fails with its last conflict. The default is 20.
+func MaxRuns(runs int) TransactOption { return func(s *transactSettings) { s.maxRuns = runs } }
+
+// ReadsWithin declares that each read of the transaction lies within one of these ranges. The snapshot then needs a
+// quorum only of their shards, instead of all shards. Any other read fails with [ErrInvalid].
+func ReadsWithin(ranges ...KeyRange) TransactOption {
+	return func(s *transactSettings) { s.scope = append(s.scope, ranges...) }
+}
+
+// Transact runs body in a serializable transaction, commits it and returns the commit timestamp.
+//
+// The transaction reads from one snapshot and buffers its writes. If something that it has read changes before the
+// commit, body runs again, so body must have no other side effects. It never runs again after [ErrUnknownOutcome].
+//
+// If body returns an error, nothing is written and Transact returns that error. A method of [Tx] that fails, other than
+// with [ErrNotFound], fails the transaction even if body ignores the error. A transaction without writes needs no
+// commit and returns the timestamp of its snapshot, or 0 if it has read nothing.
+func (c *Client) Transact(
+	ctx context.Context, body func(ctx context.Context, tx *Tx) error, options ...TransactOption,
+) (_ Timestamp, err error) {
+	ctx, end := c.settings.hooks.call(ctx, "Transact")
+	defer func() { end(err) }()
+	s := transactSettings{maxRuns: 20}
+	for _, option := range options {
+		option(&s)
+	}
+	for run := 1; ; run++ {
+		tx := &Tx{client: c, scope: s.scope, readKeys: map[string]bool{}, writes: map[string]*pb.Operation{}}
+		bodyErr := body(ctx, tx)
+		request, err := tx.finish()
+		// Only the transaction's own failures cause another run, not a conflict that body has met elsewhere.
+		if bodyErr != nil && !needsNewSnapshot(err) {
+			return 0, bodyErr
+		}
+		if err == nil && len(request.Then) == 0 {
+			return Timestamp(request.At), nil
+		}
+		if err == nil {
+			var response *pb.TxnResponse
+			if response, err = c.commit(ctx, request); err == nil {
+				return Timestamp(response.Ts), nil
+			}
+		}
+		if !needsNewSnapshot(err) || run >= s.maxRuns {
+			return 0, err
+		}
+		if !c.sleep(ctx, backoffDelay(run)) {
+			last, _ := errors.AsType[*Error](err)
+			return 0, c.interrupted(ctx, last)
+		}
+	}
+}
+
+func needsNewSnapshot(err error) bool {
+	return errors.Is(err, ErrConflict) || errors.Is(err, ErrTooOld)
+}
+
+// Tx is one run of a transaction. It is safe for concurrent use until the closure returns, and unusable afterwards.
+type Tx struct {
+	client *Client
+	scope  []KeyRange
+	// snapshotting serializes the first reads, so that they share one snapshot.
+	snapshotting sync.Mutex
+
+	mu         sync.Mutex
+	at         Timestamp
+	readKeys   map[string]bool
+	readRanges []KeyRange
+	writes     map[string]*pb.Operation
+	// err is the first failure. Once it is set, every method returns it.
+	err error
+}
+
+// Get returns the transaction's own write of a key, or else the key's row in the snapshot, or [ErrNotFound].
+func (tx *Tx) Get(ctx context.Context, key string) (Row, error) {
+	var own *pb.Operation
+	err := tx.locked(func() {
+		if own = tx.writes[key]; own == nil {
+			tx.readKeys[key] = true
+		}
+	})
+	switch {
+	case err != nil:
+		return Row{}, err
+	case own.GetPut() != nil:
+		return Row{Key: key, Value: bytes.Clone(own.GetPut().Value)}, nil
+	case own != nil:
+		return Row{}, ErrNotFound
+	}
+	at, err := tx.snapshot(ctx, KeyRange{key, key + "\x00"})
+	if err != nil {
+		return Row{}, tx.fail(err)
+	}
+	row, err := tx.client.Get(ctx, key, At(at))
+	if err != nil && !errors.Is(err, ErrNotFound) {
+		return Row{}, tx.fail(err)
+	}
+	return row, err
+}
+
+// Put writes a key when the transaction commits. It copies the value.
+func (tx *Tx) Put(key string, value []byte, ttl ...TTL) error {
+	return tx.buffer(key, PutOp(key, value, ttl...))
+}
+
+// Delete deletes a key when the transaction commits.
+func (tx *Tx) Delete(key string) error { return tx.buffer(key, DeleteOp(key)) }
+
+func (tx *Tx) buffer(key string, op Op) error {
+	if op.err != nil {
+		return tx.fail(op.err)
+	}
+	return tx.locked(func() { tx.writes[key] = op.operation })
+}
+
+// Range iterates over the snapshot's rows, merged with the writes that the transaction made before the loop began. A
+// concurrent change or insertion in the range is a conflict. If the loop ends early, that applies only up to its last
+// row. The option [At] is not allowed.
+func (tx *Tx) Range(ctx context.Context, keys KeyRange, options ...RangeOption) iter.Seq2[Row, error] {
+	return func(yield func(Row, error) bool) {
+		s, err := newScan(keys, options)
+		if err == nil && s.at != 0 {
+			err = invalid("a transaction reads only at its own snapshot")
+		}
+		if err == nil {
+			s.at, err = tx.snapshot(ctx, keys)
+		}
+		if err == nil {
+			err = tx.scan(ctx, s, func(row Row) bool { return yield(row, nil) })
+		}
+		if err != nil {
+			yield(Row{}, tx.fail(err))
+		}
+	}
+}
+
+func (tx *Tx) scan(ctx context.Context, s scan, visit func(Row) bool) error {
+	var own []Row
+	overwritten := map[string]bool{}
+	var index int
+	if err := tx.locked(func() {
+		index, tx.readRanges = len(tx.readRanges), append(tx.readRanges, s.keys)
+		for key, operation := range tx.writes {
+			if !s.keys.Contains(key) {
+				continue
+			}
+			overwritten[key] = true
+			if put := operation.GetPut(); put != nil && s.keysOnly {
+				own = append(own, Row{Key: key})
+			} else if put != nil {
+				own = append(own, Row{Key: key, Value: bytes.Clone(put.Value)})
+			}
+		}
+	}); err != nil {
+		return err
+	}
+	slices.SortFunc(own, func(a, b Row) int { return s.compare(a.Key, b.Key) })
+
+	count, stopped := 0, false
+	deliver := func(row Row) {
+		count++
+		if stopped = !visit(row) || count == s.limit; stopped {
+			tx.narrow(index, row.Key, s.reverse)
+		}
+	}
+	stored := s
+	if s.limit > 0 {
+		// Each own write can hide one stored row. An overflow means no limit.
+		stored.limit = max(s.limit+len(overwritten), 0)
+	}
+	err := stored.run(ctx, tx.client, func(row Row) bool {
+		for ; !stopped && len(own) > 0 && s.compare(own[0].Key, row.Key) <= 0; own = own[1:] {
+			deliver(own[0])
+		}
+		if !stopped && !overwritten[row.Key] {
+			deliver(row)
+		}
+		return !stopped
+	})
+	for ; err == nil && !stopped && len(own) > 0; own = own[1:] {
+		deliver(own[0])
+	}
+	return err
+}
+
+// narrow shrinks a range of the read set to the part that a scan has seen, which ends with the key last.
+func (tx *Tx) narrow(index int, last string, reverse bool) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if reverse {
+		tx.readRanges[index].Start = last
+	} else {
+		tx.readRanges[index].End, tx.readKeys[last] = last, true
+	}
+}
+
+// snapshot returns the timestamp at which to read keys. The transaction's first read chooses it.
+func (tx *Tx) snapshot(ctx context.Context, keys KeyRange) (at Timestamp, err error) {
+	if len(tx.scope) > 0 && !slices.ContainsFunc(tx.scope, func(r KeyRange) bool { return r.covers(keys) }) {
+		return 0, invalid("the read at %q is outside the ranges of ReadsWithin", keys.Start)
+	}
+	tx.snapshotting.Lock()
+	defer tx.snapshotting.Unlock()
+	if err := tx.locked(func() { at = tx.at }); err != nil || at != 0 {
+		return at, err
+	}
+	if at, err = tx.client.Snapshot(ctx, tx.scope...); err != nil {
+		return 0, err
+	}
+	return at, tx.locked(func() { tx.at = at })
+}
+
+// locked runs action with the lock held, unless the transaction has failed or ended.
+func (tx *Tx) locked(action func()) error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.err == nil {
+		action()
+	}
+	return tx.err
+}
+
+func (tx *Tx) fail(err error) error {
+	// An earlier failure takes precedence.
+	_ = tx.locked(func() { tx.err = err })
+	return err
+}
+
+// finish ends the transaction, and returns its commit request or its first failure.
+func (tx *Tx) finish() (*pb.TxnRequest, error) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.err != nil {
+		return nil, tx.err
+	}
+	tx.err = invalid("the transaction has ended")
+	request := &pb.TxnRequest{At: uint64(tx.at)}
+	for _, key := range slices.Sorted(maps.Keys(tx.writes)) {
+		request.Then = append(request.Then, tx.writes[key])
+	}
+	for _, key := range slices.Sorted(maps.Keys(tx.readKeys)) {
+		request.Reads = append(request.Reads, &pb.Read{What: &pb.Read_Key{Key: []byte(key)}})
+	}
+	for _, keys := range tx.readRanges {
+		if keys.End == "" || keys.Start < keys.End {
+			request.Reads = append(request.Reads, &pb.Read{What: &pb.Read_Range{Range: keys.proto()}})
+		}
+	}
+	return request, nil
+}

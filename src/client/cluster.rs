@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cert_renewal::RenewingTransport;
 use super::error::{Cause, Error};
-use super::local_node::{Delegation, LocalNode};
+use super::local_node::{CallerWriteId, Delegation, LocalNode};
 use super::map::{ClusterMap, Route};
 use super::pool::Pool;
 use super::retry::AttemptError;
@@ -90,7 +90,9 @@ fn most_relevant_cause(causes: Vec<Cause>) -> Cause {
 pub(super) struct Cluster {
     shared: Arc<SharedState>,
     pub(super) timeout: Duration,
-    delegation: Option<Delegation>,
+    delegation: Option<Arc<Delegation>>,
+    /// Replaces the session's identity for the one write that this client makes.
+    pub(super) write_id: Option<CallerWriteId>,
 }
 
 impl Deref for Cluster {
@@ -167,7 +169,7 @@ impl Cluster {
             watch_permits: Semaphore::new(PENDING_WATCHES_MAX),
             renewing_transport: OnceLock::new(),
         };
-        Cluster { shared: Arc::new(shared), timeout: options.timeout, delegation: None }
+        Cluster { shared: Arc::new(shared), timeout: options.timeout, delegation: None, write_id: None }
     }
 
     pub(super) fn delegate(&self, delegation: Delegation) -> Cluster {
@@ -175,8 +177,13 @@ impl Cluster {
         Cluster {
             shared: Arc::clone(&self.shared),
             timeout: delegation.timeout,
-            delegation: Some(delegation),
+            delegation: Some(Arc::new(delegation)),
+            write_id: None,
         }
+    }
+
+    pub(super) fn for_request(&self, timeout: Duration, write_id: Option<CallerWriteId>) -> Cluster {
+        Cluster { shared: Arc::clone(&self.shared), timeout, delegation: self.delegation.clone(), write_id }
     }
 
     /// The time limit of a write. `bytes` returns its size.
@@ -248,7 +255,7 @@ impl Cluster {
         body: request::Body,
         within: Duration,
     ) -> Result<reply::Body, AttemptError> {
-        if let Some(Delegation { authorizer, .. }) = &self.delegation {
+        if let Some(Delegation { authorizer, .. }) = self.delegation.as_deref() {
             authorizer.authorize(&body).map_err(|refusal| AttemptError::Failure(node, refusal))?;
         }
         let end = Instant::now() + within;

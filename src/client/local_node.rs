@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use nodenomad_model::id::NodeId;
+use nodenomad_model::wire::Identity;
 use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, request};
 
 /// Serves requests with the same semantics as over the network: a write that was already proposed continues
@@ -46,6 +47,15 @@ pub struct Delegation {
     pub timeout: Duration,
     /// Added to the time limit for each MiB that an operation writes.
     pub timeout_per_mib: Duration,
+}
+
+/// The identity of a write that a gateway's caller has chosen, so that the caller can retry the write at any node.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct CallerWriteId {
+    pub identity: Identity,
+    /// Whether an earlier attempt with this identity may have been applied.
+    pub in_doubt: bool,
 }
 
 // Aliases for the names in earlier releases.

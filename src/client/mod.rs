@@ -160,6 +160,8 @@ mod kv;
 mod batch;
 mod range;
 mod txn;
+#[doc(hidden)]
+pub mod forward;
 mod watch;
 mod versions;
 mod checksum;

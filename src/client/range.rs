@@ -156,6 +156,13 @@ impl Client {
         )
     }
 
+    /// Like [`Client::range`], but the rows have empty values.
+    #[doc(hidden)]
+    pub fn range_without_values(&self, query: RangeQuery) -> RangeStream {
+        let rows = self.scan(query, Projection::keys(net::Rows::Values));
+        RangeStream(rows.map_ok(|row| Row::from(StoredRow { value: None, ..row })).boxed())
+    }
+
     /// Scans the keys of a range without transferring their values.
     pub fn keys(&self, query: RangeQuery) -> BoxStream<'static, Result<ListedKey, Error>> {
         self.scan(query, Projection::keys(net::Rows::Keys)).map_ok(ListedKey::from_row).boxed()

@@ -60,7 +60,7 @@ use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{Delete, Put};
 
 pub use branches::{BranchOperation, BranchOutcome, BranchResult, Branches};
-pub use commit::{FinalizedTxn, TransactionOutcome};
+pub use commit::{Committed, FinalizedTxn, TransactionOutcome};
 pub use draft::{Draft, PlannedWrite};
 pub use snapshot::Snapshot;
 

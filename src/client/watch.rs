@@ -66,6 +66,8 @@ struct WatchState {
     /// The earliest time at which lagging shards can be asked to advance their resolved timestamps again.
     next_resolve_at: Instant,
     progress: Arc<AtomicU64>,
+    /// The timestamp at which the watch ends, if it does. Such a watch never waits for new changes.
+    end: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -111,14 +113,15 @@ impl Client {
         if after.is_none() {
             state.begin_now().await?;
         }
-        progress.store(state.merger.delivered().0, Ordering::Relaxed);
-        let sets = stream::unfold(Some(state), |state| async move {
-            let mut state = state?;
-            let set = state.next().await;
-            let continues = set.as_ref().err().is_none_or(Error::retryable);
-            Some((set, continues.then_some(state)))
-        });
-        Ok(Watch { sets: sets.boxed(), progress })
+        Ok(state.into_watch())
+    }
+
+    /// Like [`Client::watch`], but the stream ends after the changes at `upto`, a timestamp that the cluster has
+    /// returned. Its [`Watch::progress`] is meaningless after the end.
+    #[doc(hidden)]
+    pub fn watch_until(&self, range: KeyRange, after: Timestamp, upto: Timestamp) -> Watch {
+        let state = WatchState::new(self, range.within_keyspace(), after, Arc::default());
+        WatchState { end: Some(upto), ..state }.into_watch()
     }
 }
 
@@ -152,9 +155,22 @@ impl WatchState {
             generation: 0,
             next_resolve_at,
             progress,
+            end: None,
         };
         state.repartition();
         state
+    }
+
+    fn into_watch(self) -> Watch {
+        let progress = Arc::clone(&self.progress);
+        progress.store(self.merger.delivered().0, Ordering::Relaxed);
+        let sets = stream::unfold(Some(self), |state| async move {
+            let mut state = state?;
+            let set = state.next().await.transpose()?;
+            let continues = set.as_ref().err().is_none_or(Error::retryable);
+            Some((set, continues.then_some(state)))
+        });
+        Watch { sets: sets.boxed(), progress }
     }
 
     /// Partitions the range by the current shard map, and resumes after the last delivered timestamp.
@@ -193,13 +209,15 @@ impl WatchState {
         }
     }
 
-    /// Returns the next set of changes.
-    async fn next(&mut self) -> Result<ChangeSet, Error> {
+    /// Returns the next set of changes, or `None` at the end of a bounded watch.
+    async fn next(&mut self) -> Result<Option<ChangeSet>, Error> {
         loop {
             let set = self.merger.next_set();
             self.progress.store(self.merger.delivered().0, Ordering::Relaxed);
-            if let Some(set) = set {
-                return Ok(set);
+            match (set, self.end) {
+                (Some(set), end) => return Ok(end.is_none_or(|end| set.stamp <= end).then_some(set)),
+                (None, Some(end)) if self.merger.delivered() >= end => return Ok(None),
+                (None, _) => {}
             }
             let is_behind = self.poll_parts();
             let received = tokio::select! {
@@ -228,12 +246,18 @@ impl WatchState {
         let mut is_behind = false;
         for part in 0..self.merger.parts() {
             let PendingRequests { long_poll, resolves } = self.pending[part];
-            match self.merger.timestamp_to_resolve(part) {
+            let needed = match self.end {
+                None => self.merger.timestamp_to_resolve(part),
+                Some(end) => (self.merger.resolved(part) < end && !self.merger.is_ahead(part)).then_some(end),
+            };
+            match needed {
                 Some(upto) if !resolves => match can_resolve {
                     true => self.poll_part(part, Some(upto)),
                     false => is_behind = true,
                 },
-                None if !long_poll && !self.merger.is_ahead(part) => self.poll_part(part, None),
+                None if !long_poll && !self.merger.is_ahead(part) && self.end.is_none() => {
+                    self.poll_part(part, None)
+                }
                 _ => {}
             }
         }

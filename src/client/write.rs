@@ -26,8 +26,9 @@ use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
 use nodenomad_net::wire::{WriteRequest, reply, request};
 
 /// The outcome of a write.
+#[doc(hidden)]
 #[derive(Debug)]
-pub(super) enum WriteOutcome {
+pub enum WriteOutcome {
     /// The first `results.len()` operations were applied, all of them at `stamp`.
     Applied { stamp: Timestamp, results: Vec<wire::Result> },
     /// The condition did not hold, and nothing was changed.
@@ -39,14 +40,9 @@ impl Cluster {
     /// by key, and must contain each key only once.
     pub(super) async fn write(&self, operations: &[Operation]) -> Result<WriteOutcome, Error> {
         let first = Key::from_internal(operations[0].key.clone())?;
-        let mut retry = Retry::new(
-            RetryKind::Write,
-            self.write_timeout(|| operations.iter().map(Message::encoded_len).sum()),
-        );
-        self.refresh_timestamp_if_idle(&retry).await;
-        let mut ticket = self.ticket(&mut retry, &first).await?;
+        let mut retry = self.write_retry(|| operations.iter().map(Message::encoded_len).sum());
+        let (mut identity, mut ticket) = self.identity(&mut retry, &first).await?;
         loop {
-            let identity = ticket.identity();
             let make_request = |route: &Route| self.write_request(identity, route, operations);
             let response = self
                 .call_shard(&mut retry, ReplicaChoice::Leader, |map| map.route(&first).cloned(), make_request)
@@ -59,25 +55,45 @@ impl Cluster {
             let needs_new_identity =
                 matches!(error, AttemptError::Refused(_, Refusal::Forgotten)) && !retry.in_doubt();
             self.handle_shard_error(&mut retry, shard, node, error).await?;
+            if needs_new_identity && self.write_id.is_some() {
+                return Err(retry.give_up());
+            }
             if needs_new_identity {
                 // No attempt was evaluated, so the write may continue under a new identity.
                 drop(ticket);
-                ticket = self.ticket(&mut retry, &first).await?;
+                (identity, ticket) = self.identity(&mut retry, &first).await?;
             }
         }
     }
 
-    /// Allocates a new identity for a write to the shard that holds `key`.
-    pub(super) async fn ticket(&self, retry: &mut Retry, key: &Key) -> Result<Ticket, Error> {
+    /// The retry state of a new write. `bytes` returns its size.
+    pub(super) fn write_retry(&self, bytes: impl FnOnce() -> usize) -> Retry {
+        match self.write_id.is_some_and(|id| id.in_doubt) {
+            true => Retry::new_in_doubt(RetryKind::Write, self.write_timeout(bytes)),
+            false => Retry::new(RetryKind::Write, self.write_timeout(bytes)),
+        }
+    }
+
+    /// Returns the identity that a gateway's caller chose, or allocates one for a write to the shard that holds `key`.
+    pub(super) async fn identity(
+        &self,
+        retry: &mut Retry,
+        key: &Key,
+    ) -> Result<(Identity, Option<Ticket>), Error> {
+        if let Some(id) = self.write_id {
+            return Ok((id.identity, None));
+        }
+        self.refresh_timestamp_if_idle(retry).await;
         let shard = self.map().route(key).map_or(ShardId::META, |route| route.shard);
         let begun = timeout_at(retry.deadline(), self.session.begin(shard)).await;
-        begun.map_err(|_| retry.timed_out_locally(Cause::WindowFull))
+        let ticket = begun.map_err(|_| retry.timed_out_locally(Cause::WindowFull))?;
+        Ok((ticket.identity(), Some(ticket)))
     }
 
     /// Fetches a server timestamp if the client has been idle, because its last timestamp may be older than
     /// the history that shards retain. This costs one map request. If the fetch fails, the write proceeds
     /// anyway; at worst, the shard rejects it.
-    pub(super) async fn refresh_timestamp_if_idle(&self, retry: &Retry) {
+    async fn refresh_timestamp_if_idle(&self, retry: &Retry) {
         if self.is_idle() {
             let deadline = retry.deadline().min(Instant::now() + Duration::from_millis(MAP_ATTEMPT_MS));
             let _ = timeout_at(deadline, self.fetch_map(0, None, deadline)).await;

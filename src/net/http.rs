@@ -37,12 +37,30 @@ pub struct HttpLimits {
 
 /// Serves requests forever. Connections over the limit get status 503 and are counted in `refused`.
 pub async fn serve(listener: Listener, router: Router, exec: Exec, limits: HttpLimits, refused: Counter) {
+    serve_remaining(listener, router, exec, limits, refused, &Some).await;
+}
+
+/// Like [`serve`], but first offers each connection to `divert`, which returns the connections that it does not take.
+#[doc(hidden)]
+pub async fn serve_remaining(
+    listener: Listener,
+    router: Router,
+    exec: Exec,
+    limits: HttpLimits,
+    refused: Counter,
+    divert: &(dyn Fn(TcpStream) -> Option<TcpStream> + Sync),
+) {
     loop {
-        match listener.accept().await {
-            AcceptOutcome::Admitted(stream, permit) => {
+        let (stream, permit) = match listener.accept().await {
+            AcceptOutcome::Admitted(stream, permit) => (stream, Some(permit)),
+            AcceptOutcome::TurnedAway(stream) => (stream, None),
+        };
+        match (divert(stream), permit) {
+            (None, _) => {}
+            (Some(stream), Some(permit)) => {
                 drop(exec.spawn(serve_connection(stream, router.clone(), limits, permit)));
             }
-            AcceptOutcome::TurnedAway(stream) => {
+            (Some(stream), None) => {
                 refused.inc();
                 // If even this short response does not fit into the socket buffer, the client is not reading.
                 let _ = stream.try_write(OVERLOADED_RESPONSE);

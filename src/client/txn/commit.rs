@@ -65,12 +65,13 @@ pub enum TransactionOutcome {
 }
 
 /// The result of a successful commit.
-pub(super) struct Committed {
-    pub(super) stamp: Timestamp,
+#[doc(hidden)]
+pub struct Committed {
+    pub stamp: Timestamp,
     /// Whether a condition did not hold, so that the `otherwise` branch was executed.
-    pub(super) otherwise: bool,
+    pub otherwise: bool,
     /// `None` if an earlier attempt committed and its results are no longer available.
-    pub(super) results: Option<Vec<wire::Result>>,
+    pub results: Option<Vec<wire::Result>>,
 }
 
 /// The definite outcome of a transaction that was sent.
@@ -207,17 +208,21 @@ impl Client {
         }
     }
 
-    pub(super) async fn commit_wire<E: From<Error>>(
+    pub(crate) async fn commit_wire<E: From<Error>>(
         &self,
         transaction: Transaction,
         mut on_finalize: impl FnMut(&FinalizedTxn) -> Result<(), E>,
     ) -> Result<Committed, E> {
-        let mut retry = Retry::new(RetryKind::Write, self.0.write_timeout(|| transaction.encoded_len()));
+        let mut retry = self.0.write_retry(|| transaction.encoded_len());
         loop {
             let finalized = self.0.finalize(&mut retry, transaction.clone()).await?;
             on_finalize(&finalized)?;
             if let CommitResult::Committed(committed) = self.0.send(&mut retry, &finalized).await? {
                 return Ok(committed);
+            }
+            if self.0.write_id.is_some() {
+                // Only the gateway's caller can choose a new ID.
+                return Err(retry.give_up().into());
             }
             retry.back_off(&self.0.rng).await;
         }
@@ -227,12 +232,11 @@ impl Client {
 impl Cluster {
     async fn finalize(&self, retry: &mut Retry, transaction: Transaction) -> Result<FinalizedTxn, Error> {
         let primary = primary_key(&transaction)?;
-        // The identity's timestamp must be within the history that shards retain, and not before the
-        // transaction's snapshot.
-        self.session.observe(Timestamp(transaction.snapshot));
-        self.refresh_timestamp_if_idle(retry).await;
-        let ticket = self.ticket(retry, &primary).await?;
-        Ok(FinalizedTxn { identity: ticket.identity(), transaction, primary, _ticket: Some(ticket) })
+        let (mut identity, ticket) = self.identity(retry, &primary).await?;
+        // The identity's timestamp must not be before the snapshot. The session does not observe the snapshot, because a
+        // gateway's caller can name any timestamp, and all callers share the session.
+        identity.first_seen = identity.first_seen.max(transaction.snapshot);
+        Ok(FinalizedTxn { identity, transaction, primary, _ticket: ticket })
     }
 
     /// Sends a transaction, or queries its outcome if it was sent before, until the outcome is known.

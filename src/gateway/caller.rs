@@ -159,6 +159,24 @@ impl Caller {
         }
     }
 
+    /// The roles of the caller's user.
+    pub fn roles(&self) -> Vec<String> {
+        let access = &self.0.requests.view.current().access;
+        self.name()
+            .and_then(|name| access.user(name))
+            .map(|user| user.record.roles.clone())
+            .unwrap_or_default()
+    }
+
+    /// How many requests per second the caller's roles allow, if they set a limit.
+    pub fn rate_limit(&self) -> Option<u32> {
+        self.0.requests.rate_limit(&self.0.identity)
+    }
+
+    pub(super) fn identity(&self) -> &GatewayCaller {
+        &self.0.identity
+    }
+
     pub(super) fn requests(&self) -> &NodeRequestHandler {
         &self.0.requests
     }

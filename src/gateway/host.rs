@@ -1,23 +1,27 @@
 //! The interface that a node offers to its gateways. Only this module can create a [`Caller`].
 //!
 //! A few services use the node's own privileges, because they work for many callers at once. None of them changes data
-//! or returns a value: [`Host::versions`], [`Host::estimated_keys`] and the notices between gateways.
+//! or returns a value: [`Host::versions`], [`Host::estimated_keys`] and the notices between gateways. The shared change
+//! feeds ([`Host::changes`]) check each subscriber's permission themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use axum::Router;
 use futures_util::FutureExt;
 use tokio::net::TcpStream;
 use tokio::sync::{OnceCell, broadcast, watch};
 use tokio_rustls::server::TlsStream;
 
 use super::caller::Caller;
+use super::changes::{ChangeHub, ChangeStream};
 use super::local_client;
 use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
 use super::page_gc::PageCollector;
+use super::ticket::{TICKET_LIFETIME, Ticket};
 use super::tls::{CertifiedUser, TlsAcceptor, TlsError};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::access::directory::key_id;
@@ -26,13 +30,15 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::memory::Budgets;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
-use nodenomad_net::identity::KnownKeys;
-use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, Listener};
+use nodenomad_net::identity::{KnownKeys, UserToken};
+use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::Refusal;
+use nodenomad_net::transport::{Refusal, source_network};
 use nodenomad_net::wire::KeyNotice;
 use nodenomad_node::audit::AuditCaller;
 use nodenomad_node::authentication::{AuthError, PresentedSecret};
+use nodenomad_node::http_metrics::HttpMetrics;
+use nodenomad_node::meta::authority;
 use nodenomad_node::redis_metrics::RedisMetrics;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential};
 use nodenomad_node::server::NodeHandle;
@@ -49,6 +55,7 @@ struct HostState {
     connections: Arc<ConnectionLimiter>,
     request_memory: Budget,
     execution_memory: Budget,
+    changes: Arc<ChangeHub>,
 }
 
 /// Why a TLS connection was not accepted. The refusal is in the audit log.
@@ -70,6 +77,7 @@ impl Host {
             connections: ConnectionLimiter::new(ConnectionLimits { all, per_address: all / 6 * 5 }),
             request_memory: Budget::new(gateway_requests as usize),
             execution_memory: Budget::new(gateway_execution as usize),
+            changes: ChangeHub::new(node.node, node.exec, gateway_execution as usize / 2),
             node,
         }));
         let own = host.clone();
@@ -131,6 +139,56 @@ impl Host {
         Listener::bind_sharing(address, Arc::clone(&self.0.connections)).await
     }
 
+    pub fn http_counts(&self) -> &HttpMetrics {
+        &self.0.node.requests.counts.http
+    }
+
+    /// The routes of the node's health checks and metrics.
+    pub fn probes(&self) -> Router {
+        self.0.node.http_port.probes()
+    }
+
+    /// Passes the connections of the node's HTTP port to `serve`, as far as the limits of all gateways allow.
+    pub fn share_http_port(&self, serve: impl Fn(TcpStream, ConnectionPermit) + Send + Sync + 'static) {
+        let connections = Arc::clone(&self.0.connections);
+        self.0.node.http_port.share(Box::new(move |stream| {
+            match connections.try_acquire(source_network(stream.peer_addr().ok()?.ip())) {
+                Some(permit) => serve(stream, permit),
+                None => return Some(stream),
+            }
+            None
+        }));
+    }
+
+    /// Returns when the node begins to stop.
+    pub async fn stopping(&self) {
+        self.0.node.stopping().await;
+    }
+
+    pub fn cluster_id(&self) -> &str {
+        &self.0.node.cluster_id
+    }
+
+    pub fn rng(&self) -> &Rng {
+        &self.0.rng
+    }
+
+    /// Streams the changes to a range after a timestamp, or from now on. Unless `follow` is set, the stream ends with
+    /// the last change that was acknowledged before this call.
+    ///
+    /// # Errors
+    /// As for [`Client::watch`].
+    pub async fn changes(
+        &self,
+        caller: &Caller,
+        range: KeyRange,
+        after: Option<Timestamp>,
+        follow: bool,
+    ) -> Result<ChangeStream, Error> {
+        let feed_client = if follow { Some(self.client().await) } else { None };
+        self.0.changes.subscribe(feed_client, caller, self.access_changes(), range, after).await
+    }
+
     /// Returns once the cluster is reachable.
     pub async fn ready(&self) {
         self.client().await;
@@ -142,10 +200,20 @@ impl Host {
         stream: TcpStream,
         from: SocketAddr,
     ) -> Result<(TlsStream<TcpStream>, Option<Caller>), TlsRefusal> {
+        self.accept_tls_with_alpn(stream, from, &[]).await
+    }
+
+    /// Like [`Host::accept_tls`], and negotiates one of these application protocols.
+    pub async fn accept_tls_with_alpn(
+        &self,
+        stream: TcpStream,
+        from: SocketAddr,
+        protocols: &'static [&'static [u8]],
+    ) -> Result<(TlsStream<TcpStream>, Option<Caller>), TlsRefusal> {
         let audit = |reason: String| {
             self.0.node.requests.audit_refusal(&Refusal { from, unregistered: None, reason })
         };
-        let stream = self.0.tls.accept(stream).await.map_err(|error| {
+        let stream = self.0.tls.accept(stream, protocols).await.map_err(|error| {
             audit(error.to_string());
             TlsRefusal::Handshake(error)
         })?;
@@ -186,6 +254,41 @@ impl Host {
             .await?;
         let credential = GatewayCredential::Secret { id: known.id, created_at_ms: known.created_at_ms };
         Ok(self.caller(Some((known.user, credential)), from).await)
+    }
+
+    /// Like [`Host::authenticate`], for a token that accompanies every request. Only a failure is audited.
+    pub async fn verify_token(&self, from: SocketAddr, token: &UserToken) -> Result<Caller, AuthError> {
+        let proof =
+            || PresentedSecret::Token { id: token.id.clone(), secret: token.secret().to_vec().into() };
+        let Ok(known) = self.0.node.requests.sign_in.authenticate(proof()).await else {
+            return self.authenticate(from, proof()).await;
+        };
+        let credential = GatewayCredential::Secret { id: known.id, created_at_ms: known.created_at_ms };
+        Ok(self.caller(Some((known.user, credential)), from).await)
+    }
+
+    /// Issues a login ticket ([`super::ticket`]) for a caller that has presented a password or token.
+    pub fn issue_ticket(&self, caller: &Caller) -> Option<String> {
+        let Some((user, GatewayCredential::Secret { id, created_at_ms })) = caller.identity().user.clone()
+        else {
+            return None;
+        };
+        let expires_at_ms = self.now_ms() + TICKET_LIFETIME.as_millis() as u64;
+        Some(Ticket { user, credential: id, created_at_ms, expires_at_ms }.sign(&self.ticket_key()?))
+    }
+
+    /// Returns the caller of a login ticket, if the ticket and its credential are still valid.
+    pub async fn redeem_ticket(&self, from: SocketAddr, text: &str) -> Option<Caller> {
+        let ticket = Ticket::verify(text, &self.ticket_key()?, self.now_ms())?;
+        let credential =
+            GatewayCredential::Secret { id: ticket.credential, created_at_ms: ticket.created_at_ms };
+        Some(self.caller(Some((ticket.user, credential)), from).await).filter(Caller::is_authenticated)
+    }
+
+    /// All nodes derive the same key from the cluster CA, so a ticket is valid at every node until the CA is replaced.
+    fn ticket_key(&self) -> Option<[u8; 32]> {
+        let (record, _) = authority::record(&self.0.node.requests.metadata).ok()??;
+        Some(blake3::derive_key("nodenomad login ticket key", authority::member_ca_parts(&record).1))
     }
 
     /// Signals every change of users, roles or credentials, and every expiry of a credential.

@@ -1,6 +1,6 @@
-//! # Gateways: other databases' protocols
+//! # Gateways: protocols besides the native one
 //!
-//! A gateway lets programs written for another database use the cluster. It can run on any node, serves the whole key
+//! A gateway lets programs use the cluster without the client library. It can run on any node, serves the whole key
 //! space and stores no data. Each protocol is a crate in a folder below this one, which holds that protocol's syntax,
 //! number formats and errors.
 //!
@@ -9,6 +9,9 @@
 //! | `resp` | the wire format of Redis |
 //! | `lua` | the sandbox for scripts |
 //! | `redis` | the Redis gateway |
+//! | `api` | what REST and gRPC share: errors, request context, messages and the data operations |
+//! | `operator` | the REST and gRPC endpoints for operators |
+//! | `http` | the HTTP gateway: its server, the endpoints for data, and the web console |
 //!
 //! This crate is the only interface between a protocol and its node. A protocol crate does not depend on
 //! `nodenomad-node`, so it cannot act with the node's privileges.
@@ -18,6 +21,8 @@
 //! | [`Host`] | listens, terminates TLS ([`tls`]) and authenticates; all gateways of a node share its limits |
 //! | [`Caller`] | one authenticated client; the node authorizes and audits every request that is made through it |
 //! | [`Subscription`] | a caller's channels, which end when its permission does |
+//! | [`changes`] | change streams that share watches |
+//! | [`ticket`] | signed proofs of a login, for cookies |
 //! | [`memory`] | the budgets for requests and replies |
 //! | [`page_gc`] | garbage collection of collection pages, which runs on every node |
 //!
@@ -36,6 +41,8 @@ pub mod tls;
 pub mod page_gc;
 mod caller;
 mod subscription;
+pub mod changes;
+pub mod ticket;
 mod host;
 
 pub use caller::{Caller, Denied, OPERATION_TIMEOUT};
@@ -44,6 +51,7 @@ pub use subscription::{SubscribeError, Subscription};
 
 // Plain data and limits of the node, which grant no access to it.
 pub use nodenomad_node::authentication::{AuthError, PresentedSecret};
+pub use nodenomad_node::http_metrics::HttpMetrics;
 pub use nodenomad_node::meta::controller::scripts::SCRIPT_MAX_BYTES;
 pub use nodenomad_node::process::usage;
 pub use nodenomad_node::pubsub::{CHANNEL_MAX_BYTES, CONTROL_MAX_BYTES, Delivery, MESSAGE_MAX_BYTES};

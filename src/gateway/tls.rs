@@ -115,6 +115,7 @@ struct CertificateKey {
     local_address: IpAddr,
     name: Option<String>,
     has_ed25519: bool,
+    protocols: &'static [&'static [u8]],
 }
 
 #[derive(Clone)]
@@ -138,7 +139,11 @@ impl TlsAcceptor {
     }
 
     /// Waits for a handshake permit, then performs the handshake.
-    pub async fn accept(&self, stream: TcpStream) -> Result<TlsStream<TcpStream>, TlsError> {
+    pub async fn accept(
+        &self,
+        stream: TcpStream,
+        protocols: &'static [&'static [u8]],
+    ) -> Result<TlsStream<TcpStream>, TlsError> {
         let (from, local_address) = (stream.peer_addr()?.ip(), stream.local_addr()?.ip().to_canonical());
         let _permit = self.limiter.acquire(from).await;
         let handshake = async {
@@ -147,6 +152,7 @@ impl TlsAcceptor {
                 local_address,
                 name: begun.client_hello().server_name().map(str::to_ascii_lowercase),
                 has_ed25519: begun.client_hello().signature_schemes().contains(&SignatureScheme::ED25519),
+                protocols,
             })?;
             Ok(begun.into_stream(certificate.config).await?)
         };
@@ -211,6 +217,7 @@ impl TlsAcceptor {
         // certificate.
         let identity = Identity { ca_der: cluster_ca.ca_der().to_vec(), ..identity };
         let mut config = tls::server(&tls::provider(), tls::roots(&identity, &trust)?, &chain, &identity)?;
+        config.alpn_protocols = key.protocols.iter().map(|name| name.to_vec()).collect();
         if let Some(operator) = &self.operator {
             config.cert_resolver = operator.clone();
         }

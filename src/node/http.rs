@@ -6,6 +6,10 @@
 //! waited for each other, a cluster that was stopped entirely would never come back. `nomad doctor` reports
 //! shards without a leader.
 //!
+//! The node shares its port with the HTTP gateway, which starts later ([`HttpPort`]). The gateway then takes all
+//! connections that fit its own limits, and serves these endpoints too. The server in this module takes the remaining
+//! connections, so that probes still succeed while clients have exhausted the gateway.
+//!
 //! The endpoints are read-only and expose no secrets, so they require no authentication. For that reason all
 //! limits are tight:
 //!
@@ -18,14 +22,15 @@
 //! Request bodies are not read, and no stored data is served.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
 use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use nodenomad_model::id::ShardId;
@@ -63,9 +68,42 @@ const LIMITS: HttpLimits = HttpLimits {
 /// The content type of `/metrics`.
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
+/// The response to other paths while the gateway is starting or has no free connection.
+const GATEWAY_UNAVAILABLE: &str = r#"{"type":"about:blank","status":503,"code":"overloaded","error":"the node cannot accept this connection","because":["the node is starting, or has too many connections"],"try":"retry, preferably at another node","exit_code":3,"outcome":"nothing_changed","request_id":""}"#;
+
+/// Takes over a connection, or returns it if there is no capacity for it.
+pub type ConnectionHandler = Box<dyn Fn(TcpStream) -> Option<TcpStream> + Send + Sync>;
+
+/// The node's HTTP port, which a gateway can share.
+#[derive(Default)]
+pub struct HttpPort {
+    probes: OnceLock<Router>,
+    gateway: OnceLock<ConnectionHandler>,
+}
+
+impl HttpPort {
+    /// The routes of the monitoring endpoints.
+    pub fn probes(&self) -> Router {
+        self.probes.get().cloned().unwrap_or_default()
+    }
+
+    /// Offers all further connections to `handler` first.
+    pub fn share(&self, handler: ConnectionHandler) {
+        assert!(self.gateway.set(handler).is_ok(), "a node has one HTTP gateway");
+    }
+
+    fn offer(&self, stream: TcpStream) -> Option<TcpStream> {
+        match self.gateway.get() {
+            Some(gateway) => gateway(stream),
+            None => Some(stream),
+        }
+    }
+}
+
 /// Serves HTTP in the background until `stop` becomes true. Returns the bound address.
 pub async fn serve(
     listen: SocketAddr,
+    port: Arc<HttpPort>,
     exec: Exec,
     requests: Arc<NodeRequestHandler>,
     wal: Wal,
@@ -85,12 +123,20 @@ pub async fn serve(
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready))
         .route("/metrics", get(move || metrics_response(metrics.clone(), exec)));
+    port.probes.get_or_init(|| router.clone());
+    let overloaded = refused.clone();
+    let router = router.fallback(move || {
+        overloaded.inc();
+        let headers = [(CONTENT_TYPE, "application/problem+json"), (RETRY_AFTER, "1")];
+        std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, GATEWAY_UNAVAILABLE))
+    });
     exec.spawn(async move {
+        let divert = |stream| port.offer(stream);
         tokio::select! {
             biased;
             // An error means that the node was dropped.
             _ = stop.wait_for(|stop| *stop) => {}
-            () = http::serve(listener, router, exec, LIMITS, refused) => {}
+            () = http::serve_remaining(listener, router, exec, LIMITS, refused, &divert) => {}
         }
     });
     Ok(address)

@@ -38,6 +38,7 @@ pub use nodenomad_store as store;
 pub use nodenomad_wal as wal;
 
 pub mod redis_metrics;
+pub mod http_metrics;
 pub mod request_metrics;
 pub mod disk_space;
 pub mod file_space;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::histogram::Histogram;
+use crate::http_metrics::HttpMetrics;
 use crate::redis_metrics::RedisMetrics;
 use nodenomad_net::kind::RULES;
 use nodenomad_net::wire::{Failure, FailureCode, reply, request};
@@ -40,6 +41,7 @@ pub struct RequestMetrics {
     pub overload: Counter,
     /// The metrics of the Redis gateway.
     pub redis: RedisMetrics,
+    pub http: HttpMetrics,
 }
 
 /// The index of a request's operation, as [`RequestMetrics::record_request`] expects it.
@@ -128,6 +130,7 @@ impl Default for RequestMetrics {
             joins_refused: Counter::default(),
             overload: Counter::default(),
             redis: RedisMetrics::default(),
+            http: HttpMetrics::default(),
         }
     }
 }

@@ -21,6 +21,7 @@ use nodenomad_net::transport::{Address, Transport};
 use super::clock::Clock;
 use super::disk::Disk;
 use super::handover;
+use super::http::HttpPort;
 use super::incarnation::IncarnationError;
 use super::member::Member;
 pub use super::member::StopReason;
@@ -95,6 +96,7 @@ pub struct Node {
     pub(super) peers: Peers,
     pub(super) budgets: Budgets,
     pub(super) deletions: Arc<Deletions>,
+    pub(super) http_port: Arc<HttpPort>,
     pub(super) exec: Exec,
     pub(super) stop: watch::Sender<bool>,
     pub(super) stopped: watch::Receiver<Option<StopReason>>,
@@ -119,6 +121,7 @@ pub struct NodeHandle {
     pub insecure: bool,
     pub budgets: Budgets,
     pub deletions: Arc<Deletions>,
+    pub http_port: Arc<HttpPort>,
     stop: watch::Receiver<bool>,
 }
 
@@ -126,6 +129,12 @@ impl NodeHandle {
     /// Spawns a task that is dropped when the node stops.
     pub fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
         until_stopped(self.exec, self.stop.clone(), Box::pin(task));
+    }
+
+    /// Returns when the node begins to stop. Requests in progress then have [`DRAIN_TIME`] to finish.
+    pub async fn stopping(&self) {
+        // An error means that the node was dropped.
+        let _ = self.stop.clone().wait_for(|stop| *stop).await;
     }
 }
 
@@ -147,7 +156,16 @@ impl Node {
     /// Starts the HTTP monitoring endpoints, and returns their address.
     pub async fn serve_http(&self, listen: SocketAddr) -> std::io::Result<SocketAddr> {
         let (requests, wal, metrics) = (self.requests.clone(), self.wal.clone(), self.metrics.clone());
-        super::http::serve(listen, self.exec, requests, wal, metrics, self.stop.subscribe()).await
+        super::http::serve(
+            listen,
+            self.http_port.clone(),
+            self.exec,
+            requests,
+            wal,
+            metrics,
+            self.stop.subscribe(),
+        )
+        .await
     }
 
     pub(super) fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -169,6 +187,7 @@ impl Node {
             insecure: self.member.insecure,
             budgets: self.budgets,
             deletions: self.deletions.clone(),
+            http_port: self.http_port.clone(),
             stop: self.stop.subscribe(),
         }
     }

@@ -145,6 +145,7 @@ impl Node {
             peers,
             budgets: deps.budgets,
             deletions: deps.store.deletions,
+            http_port: Arc::default(),
             exec,
             stop,
             stopped,

@@ -169,4 +169,32 @@ pub(super) const METRICS: &[Metric] = &[
         "at the limit (see LIMITS.md), new connections are rejected",
         |scrape, out| out.value(scrape.requests.counts.redis.open()),
     ),
+    labeled(
+        Counter,
+        ("nodenomad_http_responses_total", "status"),
+        "Responses of the HTTP gateway, REST and gRPC, by the status that REST uses",
+        "`503`: a shard has no quorum, or the node is overloaded; `504`: a write has an unknown outcome",
+        |scrape, out| {
+            scrape
+                .requests
+                .counts
+                .http
+                .responses()
+                .try_for_each(|(status, count)| out.with_label(status, count))
+        },
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_http_connections",
+        "Open connections to the HTTP gateway",
+        "a steady rise means that a client leaks connections",
+        |scrape, out| out.value(scrape.requests.counts.http.connections.get().unsigned_abs()),
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_http_change_streams",
+        "Open change streams of the HTTP gateway, REST and gRPC",
+        "a steady rise means that a client leaks streams",
+        |scrape, out| out.value(scrape.requests.counts.http.streams.get().unsigned_abs()),
+    ),
 ];

@@ -1,1 +1,29 @@
-//! Placeholder.
+//! # What the REST and gRPC APIs share
+//!
+//! An endpoint is an axum handler. It takes a [`Call`], which exists only for an authenticated request, and returns a
+//! [`Problem`] if it fails. The server renders the problem as JSON or as a gRPC status.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`proto`] | the public gRPC messages, which are also the arguments and results of [`data`] |
+//! | [`problem`] | errors, and their statuses in both protocols |
+//! | [`call`] | the context of one request: its caller, time limit and memory |
+//! | [`extract`] | strict extractors for query strings, paths and bodies |
+//! | [`json`] | timestamps and binary data in JSON |
+//! | [`grpc`] | gRPC's framing, as adapters from functions to routes |
+//! | [`data`] | reads, writes and transactions, with one implementation for both protocols |
+
+#![forbid(unsafe_code)]
+
+pub mod proto;
+pub mod problem;
+pub mod call;
+pub mod extract;
+pub mod json;
+pub mod grpc;
+pub mod data;
+
+pub use call::Call;
+pub use extract::{Json, Path, Query};
+pub use json::Ts;
+pub use problem::{Code, OrProblem, Problem};

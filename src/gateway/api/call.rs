@@ -1,0 +1,125 @@
+//! The context of one authenticated request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::problem::{Code, Problem};
+use nodenomad_client::Client;
+use nodenomad_gateway::memory::{Reservation, WAIT_MAX};
+use nodenomad_gateway::{Caller, Host, ReadPurpose};
+
+/// The time limit of an operation, unless the request sets one.
+pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// The highest time limit that a request can set.
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// How a caller has authenticated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Via {
+    Token,
+    Cookie,
+    Certificate,
+    Guest,
+    Insecure,
+}
+
+/// One authenticated request. Its memory is reserved until the last clone is dropped. The server keeps a clone until
+/// the response has been sent.
+#[derive(Clone)]
+pub struct Call(Arc<CallState>);
+
+struct CallState {
+    host: Host,
+    caller: Caller,
+    via: Via,
+    client: Client,
+    timeout: Duration,
+    request_id: String,
+    body_memory: Reservation,
+    memory: Reservation,
+}
+
+impl Call {
+    pub fn new(host: &Host, caller: Caller, via: Via, timeout: Duration, request_id: String) -> Call {
+        Call(Arc::new(CallState {
+            client: caller.client(ReadPurpose::ForCaller).with_timeout(timeout),
+            body_memory: host.request_memory().reservation(),
+            memory: host.execution_memory().reservation(),
+            host: host.clone(),
+            caller,
+            via,
+            timeout,
+            request_id,
+        }))
+    }
+
+    pub fn host(&self) -> &Host {
+        &self.0.host
+    }
+
+    pub fn caller(&self) -> &Caller {
+        &self.0.caller
+    }
+
+    pub fn via(&self) -> Via {
+        self.0.via
+    }
+
+    /// A client that the node restricts to the caller's permissions, with the request's time limit.
+    /// [`Client::with_timeout`] returns one with another limit.
+    pub fn client(&self) -> &Client {
+        &self.0.client
+    }
+
+    /// The time limit of each operation of this request.
+    pub fn timeout(&self) -> Duration {
+        self.0.timeout
+    }
+
+    pub fn request_id(&self) -> &str {
+        &self.0.request_id
+    }
+
+    /// The reservation for the request's body.
+    pub fn body_memory(&self) -> &Reservation {
+        &self.0.body_memory
+    }
+
+    /// The reservation for what the request reads, and for its response.
+    pub fn memory(&self) -> &Reservation {
+        &self.0.memory
+    }
+
+    /// Waits until [`Call::memory`] covers `bytes`.
+    pub async fn reserve(&self, bytes: usize) -> Result<(), Problem> {
+        Ok(self.0.memory.grow(bytes, Instant::now() + WAIT_MAX).await?)
+    }
+}
+
+/// The result of authentication, which the server stores in the request's extensions.
+#[derive(Clone)]
+pub struct Authentication(pub Result<Call, Problem>);
+
+impl Authentication {
+    /// The call of a request. A request that the server has not authenticated has none.
+    pub fn of(extensions: &axum::http::Extensions) -> Result<Call, Problem> {
+        match extensions.get::<Authentication>() {
+            Some(Authentication(result)) => result.clone(),
+            None => Err(Problem::new(Code::Unauthenticated, "the request is not authenticated")),
+        }
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Call {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Call, Problem> {
+        Authentication::of(&parts.extensions)
+    }
+}

@@ -1,0 +1,11 @@
+//! The data operations of both APIs. REST converts its requests to the gRPC messages, so the two cannot disagree.
+//!
+//! A client has two ways to retry a write safely. A gRPC request carries a `WriteId`, which the shards' deduplication
+//! tables recognize ([`write`](mod@write)). A REST request carries an `Idempotency-Key`, which is stored as a row
+//! ([`idempotent`]).
+
+pub mod convert;
+pub mod read;
+pub mod write;
+pub mod idempotent;
+pub mod changes;

@@ -1,0 +1,125 @@
+//! Validation of the public messages, and their conversion to the internal ones.
+
+use bytes::Bytes;
+
+use crate::problem::{Code, Problem};
+use crate::proto::{self, condition::Test, operation::Kind};
+use nodenomad_model::key::{KEY_MAX_BYTES, Key, KeyError, KeyRange, VALUE_MAX_BYTES};
+use nodenomad_model::wire::{self, operation::Change};
+
+/// Converts the name of a user key.
+pub fn key(name: &[u8]) -> Result<Key, Problem> {
+    Some(Key::from_name(name)?).filter(|key| !key.is_system()).ok_or_else(|| {
+        Problem::new(Code::Forbidden, "keys that start with `_/` are reserved for the cluster")
+            .hint("use another key")
+    })
+}
+
+/// Converts a selection of keys. The range has an end, and can be empty.
+pub fn range(range: Option<&proto::KeyRange>) -> Result<KeyRange, Problem> {
+    let all = proto::KeyRange::default();
+    let proto::KeyRange { prefix, start, end } = range.unwrap_or(&all);
+    if !prefix.is_empty() {
+        if !start.is_empty() || !end.is_empty() {
+            return Err(Problem::invalid("`prefix` cannot be combined with `start` or `end`"));
+        }
+        key(prefix)?;
+        return Ok(KeyRange::with_prefix(prefix)?);
+    }
+    // The successor of the longest key is a valid bound too.
+    let bound = |name: &Bytes| match name.strip_suffix(&[0]).unwrap_or(name).len() {
+        ..=KEY_MAX_BYTES => Ok(Key::FIRST_USER.sibling(name)),
+        _ => Err(KeyError::TooLong { bytes: name.len() }),
+    };
+    let end = Some(end).filter(|end| !end.is_empty()).map(bound).transpose()?;
+    Ok(KeyRange::new(bound(start)?, end).within_keyspace())
+}
+
+pub fn condition(condition: &proto::Condition) -> Result<wire::Condition, Problem> {
+    let kind = match condition.test.clone().ok_or_else(|| Problem::invalid("a condition has no test"))? {
+        Test::Exists(exists) => wire::condition::Kind::Absent(!exists),
+        Test::Value(value) => wire::condition::Kind::Value(value),
+        Test::Ts(ts) => wire::condition::Kind::Stamp(ts),
+    };
+    Ok(wire::Condition { kind: Some(kind) })
+}
+
+/// Converts a condition of a transaction.
+pub fn check(check: &proto::TxnCondition) -> Result<wire::Operation, Problem> {
+    let condition = Some(condition(&check.condition.clone().unwrap_or_default())?);
+    Ok(wire::Operation {
+        key: key(&check.key)?.to_bytes(),
+        condition,
+        change: Some(Change::Check(wire::Check {})),
+    })
+}
+
+pub fn operation(operation: &proto::Operation) -> Result<wire::Operation, Problem> {
+    let change = match operation.kind.clone().ok_or_else(|| Problem::invalid("an operation has no kind"))? {
+        Kind::Get(_) => Change::Get(wire::Get {}),
+        Kind::Put(put) if put.value.len() > VALUE_MAX_BYTES => {
+            return Err(Problem::new(Code::TooLarge, "the value is too large")
+                .because(format!("it has {} bytes, but the limit is {VALUE_MAX_BYTES}", put.value.len())));
+        }
+        Kind::Put(proto::PutOperation { value, ttl_ms }) => {
+            Change::Put(wire::Put { value, ttl_ms, ..Default::default() })
+        }
+        Kind::Delete(_) => Change::Delete(wire::Delete {}),
+        Kind::Incr(incr) => Change::Increment(wire::Increment { by: incr.by, canonical: false }),
+    };
+    Ok(wire::Operation { key: key(&operation.key)?.to_bytes(), condition: None, change: Some(change) })
+}
+
+/// Converts the conditions and branches of a transaction. The read set is left empty.
+pub fn transaction(request: &proto::TxnRequest) -> Result<wire::Transaction, Problem> {
+    let is_optimistic = request.at != 0;
+    if !request.reads.is_empty() && !is_optimistic {
+        return Err(Problem::invalid("`reads` requires `at`, the timestamp at which the keys were read"));
+    }
+    if is_optimistic && !(request.conditions.is_empty() && request.otherwise.is_empty()) {
+        return Err(Problem::invalid("a transaction with `at` cannot have conditions or a second branch"));
+    }
+    let transaction = wire::Transaction {
+        snapshot: request.at,
+        relies_on: Vec::new(),
+        conditions: request.conditions.iter().map(check).collect::<Result<_, _>>()?,
+        then: request.then.iter().map(operation).collect::<Result<_, _>>()?,
+        otherwise: request.otherwise.iter().map(operation).collect::<Result<_, _>>()?,
+    };
+    for list in [&transaction.conditions, &transaction.then, &transaction.otherwise] {
+        let mut keys = std::collections::BTreeSet::new();
+        if let Some(twice) = list.iter().find(|operation| !keys.insert(&operation.key)) {
+            let mut problem = Problem::invalid("a key can appear only once in each list of a transaction");
+            problem.key = Some(twice.key.slice(1..));
+            return Err(problem);
+        }
+    }
+    Ok(transaction)
+}
+
+/// Builds a row. An absent expiry time becomes 0.
+pub fn row(key: Bytes, value: nodenomad_client::Value) -> proto::Row {
+    proto::Row { key, value: value.value, ts: value.stamp.0, expires_at_ms: value.expires_at_ms.unwrap_or(0) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_stay_inside_database_0() {
+        let select = |prefix: &'static str, start: &'static str, end: &'static str| {
+            range(Some(&proto::KeyRange { prefix: prefix.into(), start: start.into(), end: end.into() }))
+        };
+        let database = nodenomad_model::key::Database::default().range();
+        for selected in
+            [select("", "", ""), select("a", "", ""), select("", "_/a", ""), select("", "", "_/b")]
+        {
+            let selected = selected.unwrap();
+            assert_eq!(selected.intersection(&database), selected);
+        }
+        assert_eq!(select("_/", "", "").unwrap_err().code, Code::Forbidden);
+        assert_eq!(select("a", "a", "").unwrap_err().code, Code::Invalid);
+        assert!(select("", "b", "a").unwrap().is_empty());
+    }
+}

@@ -1,0 +1,247 @@
+//! Idempotency keys: a write and the record of its response commit in one transaction.
+//!
+//! The record is a row in the hidden keyspace, under the user's name and the key. It holds a hash of the request and
+//! the response. The response must be known before the commit, so the gateway evaluates the request itself, as an
+//! optimistic transaction whose read set includes the absent record. Only the commit timestamp is not known; it is the
+//! timestamp of the record.
+//!
+//! A failed condition and a failed increment are recorded too. Otherwise a delayed duplicate could succeed after the
+//! client has seen the failure.
+//!
+//! ## Invariants and what guards each
+//!
+//! - Requests with one key take effect at most once, and all get the first response: guarded by
+//!   `idempotency::duplicates_take_effect_once_and_get_the_first_response`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prost::Message;
+
+use super::write::{Backoff, CANNOT_COMMIT, Written, key_dependency, read_set};
+use super::{convert, read};
+use crate::call::Call;
+use crate::json::memory_for;
+use crate::problem::{Code, OrProblem, Problem};
+use crate::proto::{self, condition::Test, operation::Kind};
+use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
+use nodenomad_gateway::ReadPurpose;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self, operation::Change};
+
+/// How long a record is kept.
+pub const RECORD_TTL: Duration = Duration::from_secs(24 * 3600);
+/// The maximum length of an idempotency key, in bytes.
+pub const IDEMPOTENCY_KEY_MAX_BYTES: usize = 255;
+/// A larger response is recorded without its results.
+pub const RESULTS_KEPT_MAX_BYTES: usize = 16 << 10;
+
+/// The value of a record's row. It is stored data: never reuse a field number.
+#[derive(Clone, PartialEq, Message)]
+struct Record {
+    #[prost(bytes = "vec", tag = "1")]
+    request_hash: Vec<u8>,
+    /// Absent if an increment failed.
+    #[prost(message, optional, tag = "2")]
+    response: Option<proto::TxnResponse>,
+    /// The key of the increment that failed.
+    #[prost(bytes = "bytes", tag = "3")]
+    failed_key: bytes::Bytes,
+    /// The increment failed because of an overflow, and not because the value is not a number.
+    #[prost(bool, tag = "4")]
+    overflow: bool,
+}
+
+/// Applies one operation if its condition holds, at most once for `key`.
+pub async fn write(
+    call: &Call,
+    key: &[u8],
+    operation: proto::Operation,
+    condition: Option<proto::Condition>,
+) -> Result<Written, Problem> {
+    let mut request = proto::TxnRequest::default();
+    if condition.is_some() {
+        request.conditions.push(proto::TxnCondition { key: operation.key.clone(), condition });
+        request
+            .otherwise
+            .push(proto::Operation { key: operation.key.clone(), kind: Some(Kind::Get(Default::default())) });
+    }
+    request.then.push(operation);
+    let response = txn(call, key, request).await?;
+    let result = response.results.into_iter().next().unwrap_or_default();
+    Ok(match response.done {
+        true => Written::Applied { ts: response.ts, result },
+        false => Written::ConditionFailed(result.row),
+    })
+}
+
+/// Commits a transaction, at most once for `key`.
+pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
+    if !(1..=IDEMPOTENCY_KEY_MAX_BYTES).contains(&key.len()) {
+        return Err(Problem::invalid(format!(
+            "an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_MAX_BYTES} bytes"
+        )));
+    }
+    let transaction = convert::transaction(&request)?;
+    let record_key = Key::idempotency(call.caller().name().unwrap_or_default(), blake3::hash(key).as_bytes());
+    let request_hash = blake3::hash(&request.encode_to_vec()).as_bytes().to_vec();
+    let client = client_for(call, &request);
+    let keys = keys_to_read(&request)?;
+    let ranges: Vec<KeyRange> = keys.iter().chain([&record_key]).map(KeyRange::of).collect();
+    let (mut backoff, mut last_conflict) = (Backoff::new(call), None);
+    loop {
+        let now = read::snapshot(call, &ranges).await?;
+        if let Some(recorded) = lookup(&client, &record_key, now, &request_hash).await? {
+            return recorded;
+        }
+        // A duplicate may have caused the conflict, so the record is checked once more before it is reported.
+        if let Some(conflict) = last_conflict {
+            return Err(conflict).or_problem(CANNOT_COMMIT);
+        }
+        let at = if request.at == 0 { now } else { Timestamp(request.at) };
+        let mut relies_on = read_set(call, &request, true).await?;
+        let options = ReadOptions { at: Some(at), ..ReadOptions::default() };
+        let rows =
+            read::get_rows(call, &client, &keys, &options, memory_for).await.or_problem(CANNOT_COMMIT)?;
+        let record = Record { request_hash: request_hash.clone(), ..evaluate(&request, &rows) };
+        let writes: &[wire::Operation] = match &record.response {
+            Some(response) if response.done => &transaction.then,
+            Some(_) => &transaction.otherwise,
+            None => &[],
+        };
+        let writes = writes.iter().filter(|operation| !matches!(operation.change, Some(Change::Get(_))));
+        let then = writes.cloned().chain([record.to_operation(&record_key)]).collect();
+        relies_on.extend(
+            rows.iter()
+                .map(|(key, row)| key_dependency(key, row.as_ref().and_then(|row| row.value.expires_at_ms))),
+        );
+        relies_on.push(key_dependency(&record_key, None));
+        match client
+            .forward_commit(wire::Transaction { snapshot: at.0, relies_on, then, ..Default::default() })
+            .await
+        {
+            Ok(committed) => return record.into_response(committed.stamp),
+            Err(conflict @ Error::Conflict(_)) => {
+                let may_retry = backoff.wait(call).await && request.at == 0;
+                last_conflict = (!may_retry).then_some(conflict);
+            }
+            Err(error) => return Err(error).or_problem(CANNOT_COMMIT),
+        }
+    }
+}
+
+/// Unconditional puts and deletes need no permission to read, although a delete reports whether its key existed.
+fn client_for(call: &Call, request: &proto::TxnRequest) -> Client {
+    let is_blind =
+        |operation: &proto::Operation| matches!(operation.kind, Some(Kind::Put(_) | Kind::Delete(_)));
+    match request.conditions.is_empty() && request.reads.is_empty() && request.then.iter().all(is_blind) {
+        true => call.caller().client(ReadPurpose::ForUpdate).with_timeout(call.timeout()),
+        false => call.client().clone(),
+    }
+}
+
+/// The keys on which the response depends.
+fn keys_to_read(request: &proto::TxnRequest) -> Result<Vec<Key>, Problem> {
+    let operations = request.then.iter().chain(&request.otherwise);
+    let read = operations
+        .filter(|operation| !matches!(operation.kind, Some(Kind::Put(_))))
+        .map(|operation| &operation.key);
+    request
+        .conditions
+        .iter()
+        .map(|condition| &condition.key)
+        .chain(read)
+        .map(|key| convert::key(key))
+        .collect()
+}
+
+/// Returns the recorded result for the request, if there is a record.
+async fn lookup(
+    client: &Client,
+    key: &Key,
+    at: Timestamp,
+    request_hash: &[u8],
+) -> Result<Option<Result<proto::TxnResponse, Problem>>, Problem> {
+    let found = client.snapshot(at).get_many(std::slice::from_ref(key)).await;
+    let Some(row) = found.or_problem("cannot look up the Idempotency-Key")?.into_values().next().flatten()
+    else {
+        return Ok(None);
+    };
+    let record = Record::decode(row.value.value).map_err(|error| {
+        Problem::new(Code::Internal, "the record of the Idempotency-Key is damaged").because(error)
+    })?;
+    match record.request_hash == request_hash {
+        true => Ok(Some(record.into_response(row.value.stamp))),
+        false => Err(Problem::new(
+            Code::IdempotencyMismatch,
+            "the Idempotency-Key was used for a different request",
+        )),
+    }
+}
+
+/// Evaluates a validated request as the shards would.
+fn evaluate(request: &proto::TxnRequest, rows: &BTreeMap<Key, Option<FoundRow>>) -> Record {
+    let row = |name: &[u8]| rows.get(&Key::FIRST_USER.sibling(name)).and_then(Option::as_ref);
+    let plain = |name: &[u8]| row(name).filter(|row| row.kind == RowKind::Value).map(|row| &row.value);
+    let holds = |check: &proto::TxnCondition| match check.condition.as_ref().and_then(|it| it.test.as_ref()) {
+        Some(Test::Exists(exists)) => row(&check.key).is_some() == *exists,
+        Some(Test::Value(value)) => plain(&check.key).is_some_and(|found| found.value == value),
+        Some(Test::Ts(ts)) => row(&check.key).is_some_and(|found| found.value.stamp.0 == *ts),
+        None => unreachable!("a validated condition has a test"),
+    };
+    let done = request.conditions.iter().all(holds);
+    let mut results = Vec::new();
+    for proto::Operation { key, kind } in if done { &request.then } else { &request.otherwise } {
+        let mut result = proto::OperationResult::default();
+        match kind {
+            Some(Kind::Get(_)) => {
+                result.row = plain(key).map(|value| convert::row(key.clone(), value.clone()))
+            }
+            Some(Kind::Delete(_)) => result.existed = row(key).is_some(),
+            Some(Kind::Incr(incr)) => {
+                let parse = || std::str::from_utf8(&plain(key)?.value).ok()?.parse::<i64>().ok();
+                let number = if row(key).is_some() { parse() } else { Some(0) };
+                let Some(sum) = number.and_then(|number| number.checked_add(incr.by)) else {
+                    return Record {
+                        failed_key: key.clone(),
+                        overflow: number.is_some(),
+                        ..Record::default()
+                    };
+                };
+                result.value = sum;
+            }
+            Some(Kind::Put(_)) | None => {}
+        }
+        results.push(result);
+    }
+    Record { response: Some(proto::TxnResponse { done, results, ..Default::default() }), ..Record::default() }
+}
+
+impl Record {
+    fn to_operation(&self, key: &Key) -> wire::Operation {
+        let mut kept = self.clone();
+        if let Some(response) = kept.response.as_mut().filter(|it| it.encoded_len() > RESULTS_KEPT_MAX_BYTES)
+        {
+            (response.results, response.results_missing) = (Vec::new(), true);
+        }
+        let put = wire::Put {
+            value: kept.encode_to_vec().into(),
+            ttl_ms: RECORD_TTL.as_millis() as u64,
+            ..Default::default()
+        };
+        wire::Operation { key: key.to_bytes(), condition: None, change: Some(Change::Put(put)) }
+    }
+
+    fn into_response(self, committed_at: Timestamp) -> Result<proto::TxnResponse, Problem> {
+        let key = self.failed_key;
+        match self.response {
+            Some(response) => Ok(proto::TxnResponse { ts: committed_at.0, ..response }),
+            None if self.overflow => {
+                Err(Error::Invalid(Cause::SumTooLarge { key })).or_problem("cannot increment the key")
+            }
+            None => Err(Error::Invalid(Cause::NotANumber { key })).or_problem("cannot increment the key"),
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Reads: single keys, snapshots, and range scans in pages that all read at one timestamp.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+
+use super::convert;
+use crate::call::Call;
+use crate::json::memory_for;
+use crate::problem::{Code, OrProblem, Problem};
+use crate::proto;
+use nodenomad_client::{Client, Consistency, Error, FoundRow, RangeQuery, ReadOptions};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+
+/// The maximum number of rows and folders in one page.
+pub const PAGE_ROWS_MAX: u64 = 4096;
+/// A page ends after the row with which its keys and values reach this size.
+pub const PAGE_MAX_BYTES: usize = 1 << 20;
+/// How many rows of one folder a scan passes over before it restarts behind the folder.
+const FOLDER_ROWS_SKIPPED_MAX: usize = 32;
+
+/// How much memory a response needs for a value.
+pub type MemoryFor = fn(&[u8]) -> usize;
+
+/// A range scan at one timestamp.
+#[derive(Clone)]
+pub struct Scan {
+    /// The keys that have not been read yet.
+    pub range: KeyRange,
+    pub at: Timestamp,
+    pub reverse: bool,
+    pub keys_only: bool,
+    /// Groups the keys that contain a delimiter into folders.
+    pub folders: Option<Folders>,
+}
+
+/// Where the names of folders end: at the first delimiter after the prefix.
+#[derive(Clone)]
+pub struct Folders {
+    pub prefix_bytes: usize,
+    pub delimiter: Bytes,
+}
+
+/// One page of a [`Scan`].
+#[derive(Default)]
+pub struct Page {
+    pub rows: Vec<proto::Row>,
+    /// The prefixes of folders, each with its delimiter.
+    pub folders: Vec<Bytes>,
+    /// The keys that remain, or `None` if no row follows.
+    pub rest: Option<KeyRange>,
+}
+
+/// Reads one key.
+pub async fn get(
+    call: &Call,
+    request: proto::GetRequest,
+    memory_for: MemoryFor,
+) -> Result<Option<proto::Row>, Problem> {
+    let consistency = match proto::Consistency::try_from(request.consistency) {
+        Ok(proto::Consistency::Linearizable) => Consistency::Linearizable,
+        Ok(proto::Consistency::Stale) => Consistency::Stale,
+        Err(_) => return Err(Problem::invalid("unknown consistency level")),
+    };
+    let options = ReadOptions { consistency, at: (request.at != 0).then_some(Timestamp(request.at)) };
+    let keys = [convert::key(&request.key)?];
+    let found =
+        get_rows(call, call.client(), &keys, &options, memory_for).await.or_problem("cannot read the key")?;
+    match found.into_values().next().flatten() {
+        Some(FoundRow { kind: RowKind::Value, value }) => Ok(Some(convert::row(request.key, value))),
+        Some(FoundRow { kind: RowKind::Collection, .. }) => {
+            Err(Problem::new(Code::Collection, "the key holds a Redis collection"))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Reads keys, and reserves memory for their values.
+pub(super) async fn get_rows(
+    call: &Call,
+    client: &Client,
+    keys: &[Key],
+    options: &ReadOptions,
+    memory_for: MemoryFor,
+) -> Result<BTreeMap<Key, Option<FoundRow>>, Error> {
+    let attempt = || async {
+        let total = Mutex::new(0);
+        let meter = |rows: &[Option<FoundRow>]| {
+            let mut total = total.lock();
+            *total += rows.iter().flatten().map(|row| memory_for(&row.value.value)).sum::<usize>();
+            Ok(call.memory().try_grow(*total)?)
+        };
+        client.get_rows(keys, options, &meter).await
+    };
+    call.memory().retry(attempt).await
+}
+
+/// Returns a timestamp at or above every acknowledged write to `ranges`, or to any key if there are none.
+pub async fn snapshot(call: &Call, ranges: &[KeyRange]) -> Result<Timestamp, Problem> {
+    let ranges: Vec<KeyRange> = ranges.iter().filter(|range| !range.is_empty()).cloned().collect();
+    Ok(call.client().fresh_snapshot_of(&ranges).await.or_problem("cannot take a snapshot")?.at())
+}
+
+impl Scan {
+    /// Begins a scan at the request's timestamp, or at a fresh one. The request's limit is not applied.
+    pub async fn begin(call: &Call, request: &proto::RangeRequest) -> Result<Scan, Problem> {
+        let range = convert::range(request.range.as_ref())?;
+        let at = match request.at {
+            0 => snapshot(call, std::slice::from_ref(&range)).await?,
+            at => Timestamp(at),
+        };
+        Ok(Scan { range, at, reverse: request.reverse, keys_only: request.keys_only, folders: None })
+    }
+
+    /// Reads the next page, of at most `limit` rows and folders.
+    pub async fn page(&self, call: &Call, limit: u64) -> Result<Page, Problem> {
+        call.memory().shrink(0);
+        let page = call.memory().retry(|| self.try_page(call, limit.min(PAGE_ROWS_MAX))).await;
+        page.or_problem("cannot read the range")
+    }
+
+    /// Streams the pages of at most `limit` rows and folders in total. There is at least one page. The first page is
+    /// read before this method returns, so that its error can still become the response's status.
+    pub async fn pages(
+        self,
+        call: Call,
+        limit: u64,
+    ) -> Result<BoxStream<'static, Result<Page, Problem>>, Problem> {
+        let first = self.page(&call, limit).await?;
+        let pages = stream::try_unfold(
+            (self, call, limit, Some(first)),
+            |(mut scan, call, left, ready)| async move {
+                let page = match ready {
+                    Some(page) => page,
+                    None if left == 0 => return Ok(None),
+                    None => scan.page(&call, left).await?,
+                };
+                let left =
+                    page.rest.as_ref().map_or(0, |_| left - (page.rows.len() + page.folders.len()) as u64);
+                scan.range = page.rest.clone().unwrap_or(scan.range);
+                Ok(Some((page, (scan, call, left, None))))
+            },
+        );
+        Ok(pages.boxed())
+    }
+
+    async fn try_page(&self, call: &Call, limit: u64) -> Result<Page, Error> {
+        let (mut page, mut rest) = (Page::default(), self.range.clone());
+        let (mut bytes, mut memory) = (0, 0);
+        loop {
+            // One more row shows whether another page follows.
+            let wanted = limit + 1 - (page.rows.len() + page.folders.len()) as u64;
+            let options = ReadOptions { at: Some(self.at), ..ReadOptions::default() };
+            let query =
+                RangeQuery { range: rest.clone(), limit: Some(wanted), reverse: self.reverse, options };
+            let mut rows = if self.keys_only {
+                call.client().range_without_values(query)
+            } else {
+                call.client().range(query)
+            };
+            let (mut received, mut skipped) = (0, 0);
+            while skipped < FOLDER_ROWS_SKIPPED_MAX {
+                let Some(row) = rows.try_next().await? else {
+                    if received < wanted {
+                        return Ok(page);
+                    }
+                    break;
+                };
+                received += 1;
+                let key = Key::FIRST_USER.sibling(&row.key);
+                if !rest.contains(&key) {
+                    skipped += 1;
+                    continue;
+                }
+                if (page.rows.len() + page.folders.len()) as u64 == limit || bytes >= PAGE_MAX_BYTES {
+                    return Ok(Page { rest: Some(rest), ..page });
+                }
+                skipped = 0;
+                let folder = self.folders.as_ref().and_then(|folders| folders.folder_of(&row.key));
+                let passed = match folder {
+                    Some(folder) => {
+                        (bytes, memory) = (bytes + folder.len(), memory + memory_for(folder));
+                        page.folders.push(Bytes::copy_from_slice(folder));
+                        KeyRange::with_prefix(folder)?
+                    }
+                    None => {
+                        bytes += row.key.len() + row.value.len();
+                        memory += memory_for(&row.key) + memory_for(&row.value);
+                        let expires_at_ms = row.expires_at_ms.unwrap_or(0);
+                        page.rows.push(proto::Row {
+                            key: row.key,
+                            value: row.value,
+                            ts: row.stamp.0,
+                            expires_at_ms,
+                        });
+                        KeyRange::of(&key)
+                    }
+                };
+                call.memory().try_grow(memory)?;
+                match self.reverse {
+                    false => rest.start = passed.end.expect("a prefix and a key have an end"),
+                    true => rest.end = Some(passed.start),
+                }
+            }
+        }
+    }
+}
+
+impl Folders {
+    /// The folder that contains a key, if any.
+    fn folder_of<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
+        let mut windows = key.get(self.prefix_bytes..)?.windows(self.delimiter.len());
+        let position = windows.position(|window| self.delimiter == window)?;
+        Some(&key[..self.prefix_bytes + position + self.delimiter.len()])
+    }
+}

@@ -1,0 +1,243 @@
+//! Writes and transactions, optionally under an identity that the caller has chosen.
+//!
+//! The gateway passes a `WriteId` on to the shards, whose deduplication tables then recognize a retry that arrives
+//! through any node. The client number is hashed with the user's name, so that no user can read or displace the
+//! outcomes of another.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use tokio::time::{Instant, sleep};
+
+use super::{convert, read};
+use crate::call::Call;
+use crate::json::memory_for;
+use crate::problem::{OrProblem, Problem};
+use crate::proto::{self, operation::Kind, read::What};
+use nodenomad_client::forward::{Committed, WriteOutcome};
+use nodenomad_client::local_node::CallerWriteId;
+use nodenomad_client::{
+    Cause, Client, Error, ErrorOutcome, RangeQuery, ReadOptions, TRANSACTION_KEYS_MAX, TRIES_MAX,
+};
+use nodenomad_model::dedup::WINDOW_MAX;
+use nodenomad_model::key::Key;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::span_of;
+use nodenomad_model::wire::{self, ReadSetEntry, read_set_entry};
+
+/// How many keys of a read set are read again at a time.
+const READ_SET_CHUNK: usize = 256;
+pub(super) const CANNOT_COMMIT: &str = "cannot commit the transaction";
+
+/// The result of a write of one key.
+pub enum Written {
+    Applied {
+        ts: u64,
+        result: proto::OperationResult,
+    },
+    /// The condition did not hold. This is the current row.
+    ConditionFailed(Option<proto::Row>),
+}
+
+/// Applies one operation if its condition holds.
+pub async fn write(
+    call: &Call,
+    operation: proto::Operation,
+    condition: Option<proto::Condition>,
+    id: Option<proto::WriteId>,
+) -> Result<Written, Problem> {
+    let condition = condition.as_ref().map(convert::condition).transpose()?;
+    let forwarded = wire::Operation { condition, ..convert::operation(&operation)? };
+    let outcome = client_for(call, id)?.forward_write(forwarded).await;
+    match outcome.map_err(|error| write_problem("cannot write the key", &error, id))? {
+        WriteOutcome::Applied { stamp, results } => {
+            let result = results.into_iter().next().unwrap_or_default();
+            Ok(Written::Applied { ts: stamp.0, result: operation_result(&operation, result) })
+        }
+        WriteOutcome::ConditionFailed(wire::ConditionFailed { present, value, stamp, .. }) => {
+            call.reserve(memory_for(&value)).await?;
+            let current = proto::Row { key: operation.key, value, ts: stamp, expires_at_ms: 0 };
+            Ok(Written::ConditionFailed(present.then_some(current)))
+        }
+    }
+}
+
+/// Commits a transaction.
+pub async fn txn(call: &Call, request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
+    let mut transaction = convert::transaction(&request)?;
+    if [&transaction.conditions, &transaction.then, &transaction.otherwise].iter().all(|list| list.is_empty())
+    {
+        let ts = if request.at == 0 { read::snapshot(call, &[]).await?.0 } else { request.at };
+        return Ok(proto::TxnResponse { done: true, ts, ..Default::default() });
+    }
+    let client = client_for(call, request.id)?;
+    // A retry only looks the outcome up, which must work after the snapshot has expired.
+    transaction.relies_on = read_set(call, &request, !request.id.is_some_and(|id| id.retry)).await?;
+    let (mut backoff, may_retry) = (Backoff::new(call), request.id.is_none() && request.at == 0);
+    let committed = loop {
+        match client.forward_commit(transaction.clone()).await {
+            Err(Error::Conflict(_)) if may_retry && backoff.wait(call).await => {}
+            result => break result.map_err(|error| write_problem(CANNOT_COMMIT, &error, request.id))?,
+        }
+    };
+    let Committed { stamp, otherwise, results } = committed;
+    let branch = if otherwise { &request.otherwise } else { &request.then };
+    // The transaction has committed, so a failure to obtain its results must not become an error.
+    let results = match results.filter(|results| results.len() == branch.len()) {
+        Some(results) => branch_results(call, branch, results, stamp).await,
+        None => None,
+    };
+    let results_missing = results.is_none();
+    Ok(proto::TxnResponse {
+        done: !otherwise,
+        ts: stamp.0,
+        results: results.unwrap_or_default(),
+        results_missing,
+    })
+}
+
+/// Builds the read set of an optimistic transaction. With `with_expiry`, it reads the rows again to learn when they
+/// expire, because an expiry before the commit is a conflict that no write reveals.
+pub(super) async fn read_set(
+    call: &Call,
+    request: &proto::TxnRequest,
+    with_expiry: bool,
+) -> Result<Vec<ReadSetEntry>, Problem> {
+    let too_many = || Error::Invalid(Cause::TransactionKeys { max: TRANSACTION_KEYS_MAX });
+    if request.reads.len() > TRANSACTION_KEYS_MAX {
+        return Err(too_many()).or_problem(CANNOT_COMMIT);
+    }
+    let options = ReadOptions { at: Some(Timestamp(request.at)), ..ReadOptions::default() };
+    let (mut keys, mut entries, mut rows_read) = (Vec::new(), Vec::new(), 0);
+    for read in &request.reads {
+        let range = match read
+            .what
+            .as_ref()
+            .ok_or_else(|| Problem::invalid("a read has neither a key nor a range"))?
+        {
+            What::Key(key) => {
+                keys.push(convert::key(key)?);
+                continue;
+            }
+            What::Range(range) => convert::range(Some(range))?,
+        };
+        if range.is_empty() {
+            continue;
+        }
+        let what = Some(read_set_entry::What::Span(span_of(&range)));
+        let limit = (!with_expiry).then_some(0);
+        let mut rows =
+            call.client().range_without_values(RangeQuery { limit, options, ..RangeQuery::new(range) });
+        let mut ends_at_ms: Option<u64> = None;
+        while let Some(row) = rows.try_next().await.or_problem(CANNOT_COMMIT)? {
+            ends_at_ms = ends_at_ms.into_iter().chain(row.expires_at_ms).min();
+            rows_read += 1;
+            if rows_read > TRANSACTION_KEYS_MAX {
+                return Err(too_many()).or_problem(CANNOT_COMMIT);
+            }
+        }
+        entries.push(ReadSetEntry { what, there: false, ends_at_ms: ends_at_ms.unwrap_or(0) });
+    }
+    keys.sort_unstable();
+    keys.dedup();
+    for keys in keys.chunks(READ_SET_CHUNK) {
+        let read = if with_expiry { keys } else { &[] };
+        let found = read::get_rows(call, call.client(), read, &options, <[u8]>::len)
+            .await
+            .or_problem(CANNOT_COMMIT)?;
+        let ends_at_ms = |key: &Key| found.get(key)?.as_ref()?.value.expires_at_ms;
+        entries.extend(keys.iter().map(|key| key_dependency(key, ends_at_ms(key))));
+    }
+    Ok(entries)
+}
+
+pub(super) fn key_dependency(key: &Key, ends_at_ms: Option<u64>) -> ReadSetEntry {
+    let what = Some(read_set_entry::What::Key(key.to_bytes()));
+    ReadSetEntry { what, there: false, ends_at_ms: ends_at_ms.unwrap_or(0) }
+}
+
+/// Converts the results of a branch. Values that did not fit into the commit's response are read separately.
+async fn branch_results(
+    call: &Call,
+    branch: &[proto::Operation],
+    results: Vec<wire::Result>,
+    stamp: Timestamp,
+) -> Option<Vec<proto::OperationResult>> {
+    let (mut converted, mut memory) = (Vec::with_capacity(results.len()), 0);
+    for (operation, result) in branch.iter().zip(results) {
+        let is_left_out =
+            matches!(operation.kind, Some(Kind::Get(_))) && result.existed && result.found.is_none();
+        let mut result = operation_result(operation, result);
+        if is_left_out {
+            let found = call.client().snapshot(stamp).get(&operation.key).await.ok()?;
+            result.row = found.map(|value| convert::row(operation.key.clone(), value));
+        }
+        memory += result.row.as_ref().map_or(0, |row| memory_for(&row.key) + memory_for(&row.value));
+        call.reserve(memory).await.ok()?;
+        converted.push(result);
+    }
+    Some(converted)
+}
+
+fn operation_result(operation: &proto::Operation, result: wire::Result) -> proto::OperationResult {
+    let found = result.found.filter(|found| !found.deleted && found.kind == RowKind::Value.number());
+    let row = found.map(|found| proto::Row {
+        key: operation.key.clone(),
+        value: found.value,
+        ts: found.stamp,
+        expires_at_ms: Timestamp(found.expires_at).ms(),
+    });
+    let existed = result.existed && matches!(operation.kind, Some(Kind::Delete(_)));
+    proto::OperationResult { row, existed, value: result.number }
+}
+
+fn client_for(call: &Call, id: Option<proto::WriteId>) -> Result<Client, Problem> {
+    let Some(proto::WriteId { client, sequence, lowest_awaited, first_seen, retry }) = id else {
+        return Ok(call.client().clone());
+    };
+    if client == 0
+        || lowest_awaited == 0
+        || sequence.checked_sub(lowest_awaited).is_none_or(|lead| lead >= WINDOW_MAX)
+    {
+        return Err(Problem::invalid("invalid write ID").because(format!(
+            "`client` and `lowest_awaited` must not be 0, and `sequence` must exceed `lowest_awaited` by 0 to {}",
+            WINDOW_MAX - 1
+        )));
+    }
+    let user = call.caller().name().unwrap_or_default();
+    let hash = blake3::Hasher::new().update(&client.to_be_bytes()).update(user.as_bytes()).finalize();
+    let client = u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+    let identity = wire::Identity { client, sequence, first_seen, lowest_awaited };
+    Ok(call.client().with_write_id(CallerWriteId { identity, in_doubt: retry }))
+}
+
+/// The client library reports a definite failure of a write in doubt only if it holds for all attempts.
+fn write_problem(what: &str, error: &Error, id: Option<proto::WriteId>) -> Problem {
+    let mut problem = Problem::from_error(what, error);
+    problem.conclusive = id.is_some() && error.outcome() == ErrorOutcome::Failed;
+    problem
+}
+
+/// Exponential backoff with jitter between the attempts of a transaction that conflicts.
+pub(super) struct Backoff {
+    attempts: u32,
+    deadline: Instant,
+}
+
+impl Backoff {
+    pub fn new(call: &Call) -> Backoff {
+        Backoff { attempts: 1, deadline: Instant::now() + call.timeout() }
+    }
+
+    /// Waits before the next attempt. Returns `false` if no attempt is left.
+    pub async fn wait(&mut self, call: &Call) -> bool {
+        let delay = Duration::from_millis(call.host().rng().between(1, 4 << self.attempts.min(7)));
+        self.attempts += 1;
+        let may_retry = self.attempts <= TRIES_MAX && Instant::now() + delay < self.deadline;
+        if may_retry {
+            sleep(delay).await;
+        }
+        may_retry
+    }
+}

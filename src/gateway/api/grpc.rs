@@ -1,0 +1,192 @@
+//! gRPC over HTTP/2: adapters that turn a function into a route, and the encoding of errors.
+//!
+//! The adapters frame messages themselves instead of using tonic's generated servers. A request is then charged to the
+//! memory budget before it is buffered, and a stream keeps no buffer of the size of its largest message.
+
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, HeaderValue};
+use axum::response::Response;
+use axum::routing::{MethodRouter, post};
+use bytes::{BufMut, Bytes};
+use futures_util::stream::{self, BoxStream, StreamExt};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+use super::call::Call;
+use super::extract::{BODY_DEFAULT_MAX_BYTES, receive};
+use super::problem::{Code, Problem};
+
+/// The content type of gRPC requests and responses.
+pub const CONTENT_TYPE_GRPC: &str = "application/grpc";
+/// A message starts with a compression flag and its length.
+const PREFIX_BYTES: usize = 5;
+/// The maximum number of top-level fields in a request. An empty element takes two bytes on the wire, but about a
+/// hundred in memory.
+const FIELDS_MAX: usize = 1 << 15;
+
+/// The messages of a streaming response. An error ends the stream.
+pub type Messages<R> = BoxStream<'static, Result<R, Problem>>;
+
+/// `google.rpc.Status`, in which gRPC libraries expect the details of an error.
+#[derive(Clone, PartialEq, Message)]
+struct RichStatus {
+    #[prost(int32, tag = "1")]
+    code: i32,
+    #[prost(string, tag = "2")]
+    message: String,
+    #[prost(message, repeated, tag = "3")]
+    details: Vec<prost_types::Any>,
+}
+
+/// The route of a unary method. Mount it at `/nomad.v1.SERVICE/METHOD`.
+pub fn unary<Q, R, F>(method: fn(Call, Q) -> F) -> MethodRouter
+where
+    Q: Message + Default + 'static,
+    R: Message + 'static,
+    F: Future<Output = Result<R, Problem>> + Send + 'static,
+{
+    unary_with_limit(BODY_DEFAULT_MAX_BYTES, method)
+}
+
+/// Like [`unary`], for requests of up to `max_bytes`.
+pub fn unary_with_limit<Q, R, F>(max_bytes: usize, method: fn(Call, Q) -> F) -> MethodRouter
+where
+    Q: Message + Default + 'static,
+    R: Message + 'static,
+    F: Future<Output = Result<R, Problem>> + Send + 'static,
+{
+    post(move |call: Call, request: Request| async move {
+        let message = read_message(&call, request, max_bytes).await?;
+        let frames = [Frame::data(encode(&method(call, message).await?)), Frame::trailers(success())];
+        Ok::<_, Problem>(response(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>))))))
+    })
+}
+
+/// The route of a method with a stream of responses.
+pub fn streaming<Q, R, F>(method: fn(Call, Q) -> F) -> MethodRouter
+where
+    Q: Message + Default + 'static,
+    R: Message + 'static,
+    F: Future<Output = Result<Messages<R>, Problem>> + Send + 'static,
+{
+    post(move |call: Call, request: Request| async move {
+        let message = read_message(&call, request, BODY_DEFAULT_MAX_BYTES).await?;
+        let messages = method(call.clone(), message).await?;
+        let frames = stream::unfold(Some((messages, call)), |state| async move {
+            let (mut messages, call) = state?;
+            let trailers = match messages.next().await {
+                Some(Ok(message)) => return Some((Frame::data(encode(&message)), Some((messages, call)))),
+                Some(Err(problem)) => failure(&problem, call.request_id(), call.client().seen().0),
+                None => success(),
+            };
+            Some((Frame::trailers(trailers), None))
+        });
+        Ok::<_, Problem>(response(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))
+    })
+}
+
+/// The trailers of a failed call.
+pub fn failure(problem: &Problem, request_id: &str, seen: u64) -> HeaderMap {
+    let (code, error) = (problem.code.info().grpc, problem.to_proto(request_id, seen).encode_to_vec());
+    let message =
+        problem.because.last().map_or(problem.error.clone(), |cause| format!("{}: {cause}", problem.error));
+    let mut metadata = MetadataMap::new();
+    metadata.insert_bin("nomad-error-bin", MetadataValue::from_bytes(&error));
+    let details =
+        vec![prost_types::Any { type_url: "type.googleapis.com/nomad.v1.Error".to_owned(), value: error }];
+    let details = RichStatus { code: code.into(), message: message.clone(), details }.encode_to_vec();
+    let mut trailers = HeaderMap::new();
+    let status = tonic::Status::with_details_and_metadata(code, message, details.into(), metadata);
+    status.add_header(&mut trailers).expect("an encoded status is a valid header value");
+    trailers
+}
+
+/// A response with gRPC's content type.
+pub fn response(body: Body) -> Response {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_GRPC));
+    response
+}
+
+fn success() -> HeaderMap {
+    HeaderMap::from_iter([(tonic::Status::GRPC_STATUS, HeaderValue::from_static("0"))])
+}
+
+fn encode(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
+    frame.put_u8(0);
+    frame.put_u32(u32::try_from(length).expect("a response is smaller than 4 GiB"));
+    message.encode(&mut frame).expect("a vector has room for any message");
+    frame.into()
+}
+
+async fn read_message<Q: Message + Default>(
+    call: &Call,
+    request: Request,
+    max_bytes: usize,
+) -> Result<Q, Problem> {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    if content_type.is_none_or(|name| name != CONTENT_TYPE_GRPC && name != "application/grpc+proto") {
+        return Err(Problem::new(Code::UnsupportedMediaType, "this endpoint serves only gRPC with protobuf"));
+    }
+    decode(receive(request.into_body(), max_bytes, Some(call.body_memory()), &framed_length).await?)
+}
+
+/// The length of the first message with its prefix.
+fn framed_length(body: &[u8]) -> Option<usize> {
+    let [_, length @ ..] = *body.first_chunk::<PREFIX_BYTES>()?;
+    Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
+}
+
+fn decode<Q: Message + Default>(body: Bytes) -> Result<Q, Problem> {
+    let malformed = |cause: &dyn std::fmt::Display| Problem::invalid("malformed gRPC request").because(cause);
+    if framed_length(&body) != Some(body.len()) {
+        return Err(malformed(&"the body is not exactly one message"));
+    }
+    if body[0] != 0 {
+        return Err(Problem::new(Code::UnsupportedMediaType, "a gRPC request cannot be compressed")
+            .hint("turn compression off in the client"));
+    }
+    let (mut rest, mut fields) = (&body[PREFIX_BYTES..], 0);
+    while body.len() > FIELDS_MAX && !rest.is_empty() {
+        let skipped = decode_key(&mut rest)
+            .and_then(|(tag, kind)| skip_field(kind, tag, &mut rest, DecodeContext::default()));
+        skipped.map_err(|error| malformed(&error))?;
+        fields += 1;
+        if fields > FIELDS_MAX {
+            return Err(Problem::new(
+                Code::TooLarge,
+                format!("a request can have at most {FIELDS_MAX} elements"),
+            ));
+        }
+    }
+    Q::decode(body.slice(PREFIX_BYTES..)).map_err(|error| malformed(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::{Operation, TxnRequest};
+
+    #[test]
+    fn a_request_is_exactly_one_bounded_message() {
+        let request =
+            |operations| TxnRequest { then: vec![Operation::default(); operations], ..Default::default() };
+        let framed = encode(&request(FIELDS_MAX));
+        assert_eq!(decode::<TxnRequest>(framed.clone()).unwrap(), request(FIELDS_MAX));
+        let code = |body: &[u8]| decode::<TxnRequest>(Bytes::copy_from_slice(body)).unwrap_err().code;
+        assert_eq!(code(&encode(&request(FIELDS_MAX + 1))), Code::TooLarge);
+        assert_eq!(code(&framed[..framed.len() - 1]), Code::Invalid);
+        assert_eq!(code(&[0; 10]), Code::Invalid);
+        assert_eq!(code(&[]), Code::Invalid);
+        assert_eq!(code(&[1, 0, 0, 0, 0]), Code::UnsupportedMediaType);
+    }
+}

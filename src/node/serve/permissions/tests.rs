@@ -1,10 +1,17 @@
 //! Checks every kind of request against every role.
 
+#[path = "tests/handler.rs"]
+mod handler;
+
 use bytes::Bytes;
+use prost::Message;
 
 use super::*;
 use nodenomad_model::access::{BUILT_IN, Rule, built_in};
-use nodenomad_model::wire::{Condition, Delete, Get, Increment, Put, ReadSetEntry, Span, Write, condition};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::{
+    AccessRecord, Condition, Delete, Get, Increment, Put, ReadSetEntry, Span, UserRecord, Write, condition,
+};
 use nodenomad_net::wire;
 
 fn key(name: &str) -> Bytes {
@@ -41,6 +48,16 @@ fn commit(transaction: Transaction) -> request::Body {
     request::Body::Commit(wire::CommitRequest { transaction: Some(transaction), ..Default::default() })
 }
 
+fn enforcement_record() -> (SystemKey, Vec<u8>) {
+    (SystemKey::Access, AccessRecord { enforced: true }.encode_to_vec())
+}
+
+/// Returns the record of a user with the role `reader`.
+fn reader_record(name: &str) -> (SystemKey, Vec<u8>) {
+    let record = UserRecord { name: name.to_owned(), roles: vec!["reader".to_owned()], created_at_ms: 0 };
+    (SystemKey::User(name.to_owned()), record.encode_to_vec())
+}
+
 /// Returns one request of each kind, with its label in the table below.
 fn requests() -> Vec<(&'static str, request::Body)> {
     use access_request::Body as Access;
@@ -52,6 +69,7 @@ fn requests() -> Vec<(&'static str, request::Body)> {
     let range = |start: Bytes, end: Bytes| Body::Range(wire::Range { start, end, ..Default::default() });
     let span = Span { start: key("app/"), end: key("app0") };
     let dependency = ReadSetEntry { what: Some(read_set_entry::What::Span(span)), ..ReadSetEntry::default() };
+    let gateway_certificate = wire::AuthorityRequest { order: AuthorityRequestKind::AuthorityGateway.into() };
     vec![
         ("get", Body::Get(wire::Get { key: key("app/x"), ..Default::default() })),
         (
@@ -130,6 +148,7 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("backup run", backup(Backup::Run(Default::default()))),
         ("restore run", restore_run("app/", "app0")),
         ("restore run, no keys", restore_run("app/x", "app/x")),
+        ("restoring", backup(Backup::Restoring(Default::default()))),
         ("backups", backup(Backup::Get(Default::default()))),
         ("access list", access(Access::List(Default::default()))),
         ("access why, me", access(Access::Why(Default::default()))),
@@ -149,6 +168,7 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("password set", access(Access::PasswordSet(Default::default()))),
         ("access rescue", access(Access::Rescue(Default::default()))),
         ("authority", access(Access::Authority(Default::default()))),
+        ("authority, gateway", access(Access::Authority(gateway_certificate))),
     ]
 }
 
@@ -243,6 +263,7 @@ backup logged: admin operator
 backup run: admin writer reader backup
 restore run: admin writer app feeder
 restore run, no keys: admin writer app feeder
+restoring: admin writer
 backups: admin operator backup monitor
 access list: admin
 access why, me: all
@@ -258,7 +279,8 @@ credential revoke: admin
 user token new: admin
 password set: admin
 access rescue: admin
-authority: admin";
+authority: admin
+authority, gateway: all";
     assert_eq!(lines.collect::<Vec<_>>().join("\n"), expected);
 }
 
@@ -280,4 +302,47 @@ fn denial_names_the_user_and_the_missing_permission() {
         message(RequiredPermission::Range(Verb::Read, Key::FIRST_USER.as_bytes(), b"")),
         "ann may not read all keys"
     );
+}
+
+#[test]
+fn system_keys_end_just_before_the_first_user_key() {
+    let first_user = Key::FIRST_USER.to_bytes();
+    let requires_only = |body: request::Body, expected: RequiredPermission<'_>| {
+        let mut checks = 0;
+        let check = &mut |permission: RequiredPermission<'_>| {
+            assert_eq!(permission, expected);
+            checks += 1;
+            Ok(())
+        };
+        required_permissions(&body, check).unwrap();
+        assert_eq!(checks, 1);
+    };
+    let get = wire::Get { key: first_user.clone(), ..Default::default() };
+    requires_only(request::Body::Get(get), RequiredPermission::Key(Verb::Read, &first_user));
+    let system = wire::Range { start: Key::FIRST.to_bytes(), end: first_user, ..Default::default() };
+    requires_only(request::Body::Range(system), RequiredPermission::Cluster(Verb::Monitor));
+}
+
+#[test]
+fn unknown_and_unnamed_users_are_permitted_only_while_permissions_are_not_enforced() {
+    let key = key("app/x");
+    let is_allowed_to_read = |directory: &Directory| {
+        [Some("ann"), Some("bob"), None]
+            .map(|user| is_permitted(directory, user, RequiredPermission::Key(Verb::Read, &key)))
+    };
+    let mut directory = Directory::default();
+    assert_eq!(is_allowed_to_read(&directory), [true, true, true]);
+    for (name, value) in [reader_record("ann"), enforcement_record()] {
+        directory.set(&name, Some(&value)).unwrap();
+    }
+    assert_eq!(is_allowed_to_read(&directory), [true, false, false]);
+}
+
+#[test]
+fn only_a_read_permission_converts_to_a_write_permission() {
+    use RequiredPermission::{Cluster, Key, Range};
+    assert_eq!(Key(Verb::Read, b"a").as_write(), Some(Key(Verb::Write, b"a")));
+    assert_eq!(Range(Verb::Read, b"a", b"b").as_write(), Some(Range(Verb::Write, b"a", b"b")));
+    assert_eq!(Key(Verb::Write, b"a").as_write(), None);
+    assert_eq!(Cluster(Verb::Monitor).as_write(), None);
 }

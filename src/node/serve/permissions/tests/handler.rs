@@ -1,0 +1,146 @@
+//! Checks callers against the cluster metadata of one simulated node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::LocalSet;
+
+use super::*;
+use crate::disk::sim::SimDisk;
+use crate::member::{Bootstrap, Member};
+use crate::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
+use crate::meta::metadata::MetadataBatch;
+use crate::process::UsageSample;
+use crate::running::{Node, NodeDeps};
+use crate::store::{MemoryBudget, StoreOptions};
+use crate::wal::WalOptions;
+use crate::wall_clock::SimWallClock;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::memory::Budgets;
+use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::transport::sim::SimNet;
+
+/// Bootstraps a cluster of one node, and runs `test` with that node's request handler.
+async fn with_handler(test: impl AsyncFnOnce(&NodeRequestHandler)) {
+    let (rng, address) = (Rng::from_seed(1), "first:7300");
+    let deps = NodeDeps {
+        disk: Arc::new(SimDisk::new()),
+        transport: Arc::new(SimNet::new(rng.fork()).transport(address, Peer::Node(FIRST_NODE))),
+        exec: Exec::Inline { delay: Duration::ZERO, gate: None },
+        wall_clock: Arc::new(SimWallClock::new(1_700_000_000_000)),
+        rng: rng.fork(),
+        member: Member {
+            cluster_id: "simulated".to_owned(),
+            node: FIRST_NODE,
+            meta_replica: FIRST_REPLICA,
+            insecure: true,
+            seeds: Vec::new(),
+            opened: false,
+            bootstrap: Some(Bootstrap::default()),
+        },
+        advertise: address.to_owned(),
+        zone: String::new(),
+        weight: 100,
+        ca_fingerprint: String::new(),
+        secrets: Secrets::Simulated(rng.fork()),
+        authority: None,
+        wal: WalOptions { segment_bytes: 512 << 10, spare_segments: 1, ..WalOptions::default() },
+        store: StoreOptions::new(MemoryBudget::new(1 << 20)),
+        budgets: Budgets::of(16 << 30),
+        release_memory: || {},
+        resource_usage: UsageSample::default,
+    };
+    LocalSet::new().run_until(async { test(&Node::start(deps).await.unwrap().requests).await }).await;
+}
+
+/// Writes a record of the cluster metadata, and waits until the node's view includes it.
+async fn set_record(handler: &NodeRequestHandler, (name, value): (SystemKey, Vec<u8>)) {
+    let expected = handler.metadata.read(&name).unwrap().map(|(_, stamp)| stamp);
+    let stamp = handler.metadata.commit(MetadataBatch::default().put(&name, value, expected)).await.unwrap();
+    handler.view.watch().wait_for(|cluster| cluster.map.version() >= stamp).await.unwrap();
+}
+
+fn node_record(node: NodeId, state: NodeState) -> (SystemKey, Vec<u8>) {
+    let record = NodeRecord { node: node.0, state: state.name().to_owned(), ..NodeRecord::default() };
+    (SystemKey::Node(node), record.encode_to_vec())
+}
+
+fn ann() -> Peer {
+    Peer::Client("ann".into())
+}
+
+fn put_request() -> request::Body {
+    write(operation(operation::Change::Put(Put::default())))
+}
+
+fn forbidden(message: &str) -> Result<(), Failure> {
+    Err(failure(FailureCode::FailureForbidden, message))
+}
+
+#[tokio::test(start_paused = true)]
+async fn user_is_limited_to_their_roles_once_permissions_are_enforced() {
+    with_handler(async |handler| {
+        set_record(handler, reader_record("ann")).await;
+        assert_eq!(handler.check_request(&ann(), &put_request()), Ok(()));
+
+        set_record(handler, enforcement_record()).await;
+        let get = request::Body::Get(wire::Get { key: key("app/x"), ..Default::default() });
+        assert_eq!(handler.check_request(&ann(), &get), Ok(()));
+        assert_eq!(handler.check_request(&ann(), &put_request()), forbidden("ann may not write app/x"));
+        assert_eq!(handler.check_request(&Peer::Node(FIRST_NODE), &put_request()), Ok(()));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn current_password_replaces_the_permission_only_for_the_callers_own_password() {
+    with_handler(async |handler| {
+        set_record(handler, reader_record("ann")).await;
+        set_record(handler, enforcement_record()).await;
+        let set_password = |user: &str, current: Option<&str>| {
+            let current = current.map(|text| Secret { text: text.to_owned() });
+            let set = PasswordSet { user: user.to_owned(), current, ..PasswordSet::default() };
+            handler.check_request(&ann(), &access(access_request::Body::PasswordSet(set)))
+        };
+        assert_eq!(set_password("ann", Some("old")), Ok(()));
+        assert_eq!(set_password("ann", None), forbidden("ann may not access"));
+        assert_eq!(set_password("bob", Some("old")), forbidden("ann may not access"));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_of_a_node_are_refused_once_it_has_left() {
+    with_handler(async |handler| {
+        let (node, caller) = (NodeId(2), Peer::Node(NodeId(2)));
+        for state in [NodeState::Member, NodeState::Draining] {
+            set_record(handler, node_record(node, state)).await;
+            assert_eq!(handler.check_request(&caller, &put_request()), Ok(()), "{state:?}");
+            assert!(!handler.is_released(&caller), "{state:?}");
+        }
+        set_record(handler, node_record(node, NodeState::Left)).await;
+        let refusal = forbidden(&format!("{caller} was removed from the cluster"));
+        assert_eq!(handler.check_request(&caller, &put_request()), refusal);
+        assert!(handler.is_released(&caller));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_node_is_not_released_while_a_shard_has_a_replica_on_it() {
+    with_handler(async |handler| {
+        let (node, caller, shard) = (NodeId(2), Peer::Node(NodeId(2)), ShardId(1));
+        set_record(handler, node_record(node, NodeState::Left)).await;
+        let mut record = ShardRecord::from(handler.view.current().map.shard(shard).unwrap());
+        let role = ReplicaRole::RoleVoter.into();
+        record.replicas.push(ReplicaRecord { replica: 9, node: node.0, role });
+        set_record(handler, (SystemKey::Shard(shard), record.encode_to_vec())).await;
+
+        assert!(!handler.is_released(&caller));
+        assert!(handler.check_request(&caller, &put_request()).is_err());
+    })
+    .await;
+}

@@ -1,4 +1,4 @@
-//! File snapshots, and the counts that are derived from the memtables.
+//! File snapshots, the bounds of a scan page, and the counts that are derived from the memtables.
 
 use redb::Database;
 use redb::backends::InMemoryBackend;
@@ -14,6 +14,8 @@ use super::super::read_snapshot::{
 use super::super::record::{self, FileHeader, InheritedRows};
 use super::*;
 use nodenomad_model::row::{RowKind, Version};
+use nodenomad_net::fault::{Armed, Knob, arm, disarm};
+use nodenomad_net::rng::Rng;
 
 fn user_keys() -> KeyRange {
     KeyRange::new(Key::FIRST_USER, None)
@@ -47,6 +49,84 @@ async fn flushed(log: &Log, store: &Store) -> Arc<dyn ReadSnapshot> {
     log.replay(store);
     flush(store).await.unwrap();
     store.shared.view.read().snapshot.clone()
+}
+
+/// Returns a name of constant length, so that numeric order is key order.
+fn numbered(n: usize) -> String {
+    format!("k{n:03}")
+}
+
+/// Writes and then deletes the first `count` numbered keys.
+fn write_tombstones(log: &mut Log, count: usize) {
+    log.write((0..count).map(|n| put(numbered(n), "v", 0)).collect());
+    log.write((0..count).map(|n| delete(numbered(n))).collect());
+}
+
+fn first_keys(store: &Store, limit: usize, max_bytes: usize) -> Vec<Key> {
+    store.first_rows(&user_keys(), limit, max_bytes).unwrap().into_iter().map(|row| row.0).collect()
+}
+
+#[tokio::test]
+async fn first_rows_applies_its_limit_across_pages() {
+    let store = open(&RamDisk::default(), "s");
+    let mut log = Log::new();
+    log.write(["a", "x", "y", "z"].map(|name| put(name, "v", 0)).to_vec());
+    write_tombstones(&mut log, 100);
+    log.replay(&store);
+
+    let page = store.range(&user_keys(), &ScanOptions::newest(3, usize::MAX)).unwrap();
+    assert_eq!(page.rows.len(), 1, "the tombstones end the first page early");
+    assert_eq!(first_keys(&store, 3, usize::MAX), [key("a"), key("x"), key("y")]);
+}
+
+#[tokio::test]
+async fn first_rows_includes_a_row_that_exactly_fills_the_byte_limit() {
+    let store = open(&RamDisk::default(), "s");
+    let mut log = Log::new();
+    log.write(["a", "b", "c"].map(|name| put(name, "v", 0)).to_vec());
+    log.replay(&store);
+
+    let row_bytes = key("a").as_bytes().len() + "v".len();
+    assert_eq!(first_keys(&store, 10, 2 * row_bytes), [key("a"), key("b")]);
+    assert_eq!(first_keys(&store, 10, 2 * row_bytes - 1), [key("a")]);
+}
+
+#[tokio::test]
+async fn page_with_a_high_limit_examines_that_many_memtable_keys() {
+    let store = open(&RamDisk::default(), "s");
+    let mut log = Log::new();
+    write_tombstones(&mut log, 110);
+    log.replay(&store);
+
+    let page = store.range(&user_keys(), &ScanOptions::newest(100, usize::MAX)).unwrap();
+    assert_eq!(page, ScanPage { rows: Vec::new(), next: Some(key(numbered(100))) });
+}
+
+#[tokio::test]
+async fn page_ends_once_the_skipped_bytes_exceed_their_bound() {
+    let store = open(&RamDisk::default(), "s");
+    let mut log = Log::new();
+    write_tombstones(&mut log, 10);
+    log.replay(&store);
+
+    // Two tombstones reach the bound, and the third exceeds it.
+    let bound = 2 * key(numbered(0)).as_bytes().len();
+    arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::ScanBytes, bound));
+    let page = store.range(&user_keys(), &all(None, Timestamp::ZERO));
+    disarm();
+    assert_eq!(page.unwrap(), ScanPage { rows: Vec::new(), next: Some(key(numbered(3))) });
+}
+
+#[tokio::test]
+async fn file_returns_the_newest_version_at_or_below_a_timestamp() {
+    let store = open(&RamDisk::default(), "s");
+    let mut log = Log::new();
+    let first = log.write(vec![put("a", "1", 0)]);
+    let second = log.write(vec![put("a", "2", 0)]);
+    let file = flushed(&log, &store).await;
+
+    let stamp_at = |at| file.get(&key("a"), Some(at)).unwrap().map(|version| version.stamp);
+    assert_eq!([first, second, second.plus(1)].map(stamp_at), [Some(first), Some(second), Some(second)]);
 }
 
 #[tokio::test]
@@ -100,6 +180,13 @@ fn key_in_two_memtables_counts_once_in_the_live_bytes() {
     stack.freeze();
     stack.active = memtable(&["a"], Timestamp(2));
     assert_eq!(stack.live(), (2, bytes));
+}
+
+#[test]
+fn pushing_an_empty_memtable_does_not_grow_the_stack() {
+    let mut stack = MemtableStack::new(memtable(&["a"], Timestamp(1)));
+    stack.push_newer(&[Arc::default()]);
+    assert_eq!(stack.tables().count(), 1);
 }
 
 #[test]

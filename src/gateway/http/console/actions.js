@@ -12,28 +12,47 @@ import { facts, meter, prose, status, symbol, table, time, typed } from './widge
 /** @typedef {import('./cluster.js').Shard} Shard */
 /** @typedef {import('./notices.js').Outcome} Outcome */
 /** @typedef {{ shard: string, source: string | null, target: string | null, bytes: number }} Change */
-/** @typedef {{ made_for: string, changes: Change[], bytes: number, seconds: number, summary: string, warnings: string[] }} Plan */
+/**
+ * @typedef {object} Plan
+ * @property {string} made_for
+ * @property {Change[]} changes
+ * @property {number} bytes
+ * @property {number} seconds
+ * @property {string} summary
+ * @property {string[]} warnings
+ */
 /** @typedef {{ summary: string, command?: string, warnings: string[], plan: Plan | null }} Report */
 
 /** @param {Report} report */
 function effects({ summary, warnings, plan }) {
   const changes = plan?.changes ?? [];
   return html`<p>${prose(summary)}</p>
-    ${plan && changes.length > 0 &&
-    facts([['Replicas', count(changes.length)], ['To copy', size(plan.bytes)], ['Estimated time', duration(Math.max(1, plan.seconds) * 1000)]])}
-    ${[...new Set([...warnings, ...(plan?.warnings ?? [])])].map((text) => html`<p>${symbol('warn')}${prose(text)}</p>`)}
-    ${changes.length > 1 &&
-    table({
-      label: 'Changes',
-      rows: changes,
-      first: 5,
-      empty: '',
-      columns: [
-        ['Shard', ({ shard }) => shard],
-        ['Move', ({ source, target }) => `${source ?? 'new'} → ${target ?? 'removed'}`],
-        ['Size', ({ bytes }) => size(bytes), 'number'],
-      ],
-    })}`;
+    ${
+      plan &&
+      changes.length > 0 &&
+      facts([
+        ['Replicas', count(changes.length)],
+        ['To copy', size(plan.bytes)],
+        ['Estimated time', duration(Math.max(1, plan.seconds) * 1000)],
+      ])
+    }
+    ${[...new Set([...warnings, ...(plan?.warnings ?? [])])].map(
+      (text) => html`<p>${symbol('warn')}${prose(text)}</p>`,
+    )}
+    ${
+      changes.length > 1 &&
+      table({
+        label: 'Changes',
+        rows: changes,
+        first: 5,
+        empty: '',
+        columns: [
+          ['Shard', ({ shard }) => shard],
+          ['Move', ({ source, target }) => `${source ?? 'new'} → ${target ?? 'removed'}`],
+          ['Size', ({ bytes }) => size(bytes), 'number'],
+        ],
+      })
+    }`;
 }
 
 /**
@@ -67,12 +86,14 @@ const endpointDialog = (path, body, { undo, ...action }) =>
  * @param {(value: string) => void} set
  */
 export const select = (label, options, value, set) =>
-  html`<label>${label}<select value=${value} onChange=${typed(set)}>${options.map((one) => html`<option key=${one}>${one}</option>`)}</select></label>`;
+  html`<label>${label}<select value=${value} onChange=${typed(set)}>
+    ${options.map((one) => html`<option key=${one}>${one}</option>`)}</select></label>`;
 
 /** @param {string} label */
 function useForce(label) {
   const [force, setForce] = useState(false);
-  const field = html`<label class="inline"><input type="checkbox" checked=${force} onChange=${() => setForce(!force)} />${label}</label>`;
+  const field = html`<label class="inline"><input type="checkbox" checked=${force} onChange=${() => setForce(!force)} />
+    ${label}</label>`;
   return /** @type {const} */ ([force, field, force ? ' --force' : '']);
 }
 
@@ -80,7 +101,11 @@ function useForce(label) {
 function DrainDialog({ id }) {
   const [force, fields, flag] = useForce('Drain even if too few nodes remain for the replication factor');
   const undo = () => act(`nodes/${id}/undrain`);
-  return endpointDialog(`nodes/${id}/drain`, { force }, { title: `Drain ${id}`, fields, command: `nomad node drain ${id}${flag}`, verb: 'Drain', undo });
+  return endpointDialog(
+    `nodes/${id}/drain`,
+    { force },
+    { title: `Drain ${id}`, fields, command: `nomad node drain ${id}${flag}`, verb: 'Drain', undo },
+  );
 }
 
 /** @param {{ id: string }} props */
@@ -105,7 +130,8 @@ function RemoveDialog({ id }) {
  * @param {string} subject
  * @param {() => unknown} run
  */
-const rowButton = (label, subject, run) => html`<${Guarded} needs="operate" kind="quiet" subject=${subject} run=${run}>${label}<//>`;
+const rowButton = (label, subject, run) =>
+  html`<${Guarded} needs="operate" kind="quiet" subject=${subject} run=${run}>${label}<//>`;
 
 /** @param {import('./cluster.js').Node} node */
 export function nodeActions({ id, state }) {
@@ -123,7 +149,8 @@ export function SplitDialog({ shard: { id } }) {
     title: `Split ${id}`,
     fields: html`<label>
       First key of the new shard
-      <input class="mono" value=${at} onInput=${typed(setAt)} placeholder="The middle, by size" autocapitalize="none" spellcheck=${false} />
+      <input class="mono" value=${at} onInput=${typed(setAt)} placeholder="The middle, by size"
+        autocapitalize="none" spellcheck=${false} />
     </label>`,
     command: `nomad shard split ${id}${at && ` --at=${quote(at)}`}`,
     verb: 'Split',
@@ -131,28 +158,42 @@ export function SplitDialog({ shard: { id } }) {
 }
 
 /** @param {Shard} shard */
-export const splitButton = (shard) => !shard.meta && rowButton('Split', shard.id, () => openDialog(SplitDialog, { shard }));
+export const splitButton = (shard) =>
+  !shard.meta && rowButton('Split', shard.id, () => openDialog(SplitDialog, { shard }));
 
 /** @param {{ shard: Shard }} props */
 export const MergeDialog = ({ shard: { id } }) =>
-  endpointDialog(`shards/${id}/merge`, {}, { title: `Merge ${id} with the next shard`, command: `nomad shard merge ${id}`, verb: 'Merge' });
+  endpointDialog(
+    `shards/${id}/merge`,
+    {},
+    { title: `Merge ${id} with the next shard`, command: `nomad shard merge ${id}`, verb: 'Merge' },
+  );
 
 /** @param {{ shard: Shard }} props */
 export function LeadDialog({ shard: { id, leader, replicas } }) {
   const followers = replicas.filter((node) => node !== leader);
   const [to, setTo] = useState(followers[0] ?? leader);
-  return endpointDialog(`shards/${id}/lead`, { to }, {
-    title: `Transfer the leadership of ${id}`,
-    fields: select('New leader', followers, to, setTo),
-    command: `nomad shard lead ${id} --to ${to}`,
-    verb: 'Transfer',
-    undo: leader ? () => act(`shards/${id}/lead`, { to: leader }) : undefined,
-  });
+  return endpointDialog(
+    `shards/${id}/lead`,
+    { to },
+    {
+      title: `Transfer the leadership of ${id}`,
+      fields: select('New leader', followers, to, setTo),
+      command: `nomad shard lead ${id} --to ${to}`,
+      verb: 'Transfer',
+      undo: leader ? () => act(`shards/${id}/lead`, { to: leader }) : undefined,
+    },
+  );
 }
 
 /** @param {{ cluster: Cluster, shard?: Shard }} props */
 export function MigrateDialog({ cluster: { shards, nodes }, shard: given }) {
-  const [choice, setChoice] = useState({ shard: given?.id ?? shards.find(({ meta }) => !meta)?.id, from: '', to: '', p99: '' });
+  const [choice, setChoice] = useState({
+    shard: given?.id ?? shards.find(({ meta }) => !meta)?.id,
+    from: '',
+    to: '',
+    p99: '',
+  });
   const set = (/** @type {string} */ name) => (/** @type {string} */ value) => setChoice({ ...choice, [name]: value });
   const shard = shards.find(({ id }) => id === choice.shard) ?? shards[0];
   const targets = nodes.filter(({ id, state }) => state === 'up' && !shard.replicas.includes(id)).map(({ id }) => id);
@@ -161,32 +202,45 @@ export function MigrateDialog({ cluster: { shards, nodes }, shard: given }) {
   const to = targets.includes(choice.to) ? choice.to : (targets[0] ?? shard.replicas.at(-1));
   const p99 = Number(choice.p99) || undefined;
   const [force, forceField, flag] = useForce('Allow two replicas in one zone');
-  return endpointDialog('migrations', { shard: shard.id, from, to, keep_p99_ms: p99, force }, {
-    title: 'Move a replica',
-    fields: html`<div class="fields">
-        ${select('Shard', shards.map(({ id }) => id), shard.id, set('shard'))}
+  return endpointDialog(
+    'migrations',
+    { shard: shard.id, from, to, keep_p99_ms: p99, force },
+    {
+      title: 'Move a replica',
+      fields: html`<div class="fields">
+        ${select(
+          'Shard',
+          shards.map(({ id }) => id),
+          shard.id,
+          set('shard'),
+        )}
         ${select('From', shard.replicas, from, set('from'))}
         ${select('To', targets, to, set('to'))}
       </div>
       <label>
         Slow the copy while p99 latency exceeds (ms)
-        <input type="number" min="1" value=${choice.p99} onInput=${typed(set('p99'))} placeholder="The cluster's setting" />
+        <input type="number" min="1" value=${choice.p99} onInput=${typed(set('p99'))}
+          placeholder="The cluster's setting" />
       </label>
       ${nodes.some(({ zone }) => zone) && forceField}`,
-    command: `nomad migrate --shard ${shard.id} --from ${from} --to ${to}${p99 ? ` --keep-p99 ${p99}ms` : ''}${flag}`,
-    verb: 'Move',
-  });
+      command: `nomad migrate --shard ${shard.id} --from ${from} --to ${to}${p99 ? ` --keep-p99 ${p99}ms` : ''}${flag}`,
+      verb: 'Move',
+    },
+  );
 }
 
 export const RebalanceDialog = () =>
   actionDialog({
     title: 'Rebalance the cluster',
     dryRun: (signal) => /** @type {Promise<Plan>} */ (call('POST', 'plans', { json: { rebalance: true }, signal })),
-    effects: (plan) => effects({ summary: plan.changes.length ? plan.summary : 'The nodes are balanced.', warnings: [], plan }),
+    effects: (plan) =>
+      effects({ summary: plan.changes.length ? plan.summary : 'The nodes are balanced.', warnings: [], plan }),
     pointless: (plan) => !plan.changes.length,
     command: 'nomad migrate plan --rebalance -o json > plan.json && nomad migrate apply plan.json',
     verb: 'Rebalance',
-    run: async ({ made_for, changes }) => ({ text: `Started plan ${(await post('plans/apply', { made_for, changes })).id}.` }),
+    run: async ({ made_for, changes }) => ({
+      text: `Started plan ${(await post('plans/apply', { made_for, changes })).id}.`,
+    }),
   });
 
 export function LimitDialog() {
@@ -200,10 +254,14 @@ export function LimitDialog() {
   const wanted = Number(text) * 2 ** 20;
   return actionDialog({
     title: 'Limit the copy rate',
-    fields: html`<label>MiB per second, or 0 for no limit<input type="number" min="0" required value=${text} onInput=${typed(setText)} /></label>`,
+    fields: html`<label>MiB per second, or 0 for no limit<input type="number" min="0" required
+      value=${text} onInput=${typed(setText)} /></label>`,
     dryRun: async (signal) => Number((await get('migrations/limit', {}, signal)).bytes_per_s),
     effects: (current) =>
-      html`${facts([['Now', rate(current)], ['Afterwards', text ? rate(wanted) : NONE]])}
+      html`${facts([
+        ['Now', rate(current)],
+        ['Afterwards', text ? rate(wanted) : NONE],
+      ])}
         <p>The limit also applies to migrations in progress.</p>`,
     command: `nomad migrate limit ${text === '0' ? 0 : `${text || 'N'}MiB/s`}`,
     verb: 'Set limit',
@@ -214,14 +272,19 @@ export function LimitDialog() {
 
 /** @param {{ id: string }} props */
 const CancelDialog = ({ id }) =>
-  endpointDialog(`migrations/${id}/cancel`, {}, { title: `Cancel ${id}`, command: `nomad migrate cancel ${id}`, verb: 'Cancel migration', danger: true });
+  endpointDialog(
+    `migrations/${id}/cancel`,
+    {},
+    { title: `Cancel ${id}`, command: `nomad migrate cancel ${id}`, verb: 'Cancel migration', danger: true },
+  );
 
 /** @param {import('./cluster.js').Migration} migration */
 export function migrationActions({ id, actions, undoLeftMs }) {
   const order = (/** @type {string} */ verb) => () => act(`migrations/${id}/${verb}`);
   const [verb, opposite] = actions.includes('resume') ? ['resume', 'pause'] : ['pause', 'resume'];
   return [
-    actions.includes(verb) && rowButton(capital(verb), id, () => perform(() => act(`migrations/${id}/${verb}`, {}, order(opposite)))),
+    actions.includes(verb) &&
+      rowButton(capital(verb), id, () => perform(() => act(`migrations/${id}/${verb}`, {}, order(opposite)))),
     actions.includes('cancel') && rowButton('Cancel', id, () => openDialog(CancelDialog, { id })),
     actions.includes('undo') &&
       html`<${Guarded} needs="operate" kind="quiet strong" subject=${id} run=${() => perform(order('undo'))}>
@@ -236,7 +299,11 @@ const StopDialog = ({ id }) =>
     title: `Stop ${id}`,
     dryRun: (signal) => get(`plans/${id}`, {}, signal),
     effects: ({ moves, moved, in_progress }) =>
-      facts([['Finished', count(moved)], ['Will still finish', count(in_progress)], ['Will not start', count(moves - moved - in_progress)]]),
+      facts([
+        ['Finished', count(moved)],
+        ['Will still finish', count(in_progress)],
+        ['Will not start', count(moves - moved - in_progress)],
+      ]),
     command: `nomad migrate stop ${id}`,
     verb: 'Stop plan',
     run: () => post(`plans/${id}/stop`).then(() => ({ text: `${id} starts no more migrations.` })),
@@ -251,11 +318,19 @@ export const planTable = (plans) =>
     first: 5,
     empty: '',
     columns: [
-      ['Plan', ({ id }) => id, 'narrowest'],
-      ['State', ({ state }) => status(state === 'done' ? 'good' : state === 'stopped' ? 'idle' : 'busy', capital(state)), 'narrowest'],
-      ['Moves', ({ moved, moves }) => html`${meter(moved / (moves || 1), 'long busy')} ${moved} of ${moves}`, 'narrowest'],
-      ['Started', (plan) => time(plan.started_at_ms), 'wide number narrowest'],
-      ['Note', ({ reason }) => prose(reason ?? ''), 'wider wrap muted'],
-      ['', ({ id, state }) => state === 'running' && rowButton('Stop', id, () => openDialog(StopDialog, { id })), 'actions'],
+      ['Plan', ({ id }) => id, 'tenth'],
+      [
+        'State',
+        ({ state }) => status(state === 'done' ? 'good' : state === 'stopped' ? 'idle' : 'busy', capital(state)),
+        'tenth',
+      ],
+      ['Moves', ({ moved, moves }) => html`${meter(moved / (moves || 1), 'long busy')} ${moved} of ${moves}`, 'tenth'],
+      ['Started', (plan) => time(plan.started_at_ms), 'wide number tenth'],
+      ['Reason', ({ reason }) => prose(reason ?? NONE), 'wide wrap muted'],
+      [
+        '',
+        ({ id, state }) => state === 'running' && rowButton('Stop', id, () => openDialog(StopDialog, { id })),
+        'actions',
+      ],
     ],
   });

@@ -34,24 +34,42 @@ async function logOut() {
 /** @param {{ screen: string }} props */
 function Header({ screen }) {
   const { user, via } = whoami.value ?? {};
-  const state = frozen.value ? status('idle', 'Frozen') : stale.value ? status('warn', 'Offline') : status('good', 'Live');
+  const state = frozen.value
+    ? status('idle', 'Frozen')
+    : stale.value
+      ? status('warn', 'Offline')
+      : status('good', 'Live');
   return html`<header class="top">
     <div>
       <button type="button" class="skip" onClick=${focusHeading}>Skip to the content</button>
       <a class="brand" href=${link('overview')}>NodeNomad</a>
       <nav class="tabs" aria-label="Screens">
-        ${SCREENS.map((name) => html`<a href=${link(name)} aria-current=${name === screen ? 'page' : undefined}>${capital(name)}</a>`)}
+        ${SCREENS.map(
+          (name) => html`<a href=${link(name)} aria-current=${name === screen && 'page'}>${capital(name)}</a>`,
+        )}
       </nav>
       <div class="tools">
-        ${can('monitor') &&
-        html`<button type="button" class="quiet" title="Freeze or resume the display" onClick=${toggleFrozen}>${state}</button>`}
-        <span class="account muted wide">${prose(user ? `${user} on ${firstData.node}` : firstData.node)}</span>
+        ${
+          can('monitor') &&
+          html`<button type="button" class="quiet" title="Freeze or resume the display" onClick=${toggleFrozen}>
+            ${state}</button>`
+        }
         <a class="wide" href="docs">API</a>
         <button type="button" class="quiet" onClick=${() => openDialog(Preferences, {})}>Settings</button>
+        <span class="account wide">${prose(user ? `${user} on ${firstData.node}` : firstData.node)}</span>
         ${via === 'cookie' && html`<button type="button" class="quiet" onClick=${logOut}>Log out</button>`}
       </div>
     </div>
   </header>`;
+}
+
+/**
+ * Another node requires TLS unless it is on this machine, even if this page came through `nomad console`.
+ * @param {string} address
+ */
+function consoleUrl(address) {
+  const local = /^(127\.|\[::1\]|localhost:)/.test(address);
+  return `${local ? location.protocol : 'https:'}//${address}/${location.hash}`;
 }
 
 function Banner() {
@@ -64,10 +82,10 @@ function Banner() {
     const others = nodes.filter(({ id, http }) => id !== firstData.node && http);
     text = html`${symbol('warn')}<span class="strong">${firstData.node} is not responding.</span> This is the cluster as
       of ${moment(nowMs)}.${others.length > 0 && ' Open the console on:'}
-      ${others.map(({ id, http }) => html`<a href="${location.protocol}//${http}/${location.hash}">${id}</a>`)}`;
+      ${others.map(({ id, http }) => html`<a href=${consoleUrl(http)}>${id}</a>`)}`;
   } else if (local) {
-    text = html`${symbol('warn')}<span class="strong">The meta shard has no leader.</span> This is what ${firstData.node} and
-      the nodes that it can reach report.`;
+    text = html`${symbol('warn')}<span class="strong">The meta shard has no leader.</span> This is
+      what ${firstData.node} and the nodes that it can reach report.`;
   }
   return text && html`<section class="banner" aria-label="Connection"><p>${text}</p></section>`;
 }
@@ -76,7 +94,9 @@ function Banner() {
 function Screen({ screen }) {
   const [error] = useErrorBoundary();
   const heading = html`<${Heading} title=${capital(screen)} />`;
-  if (error) return html`${heading}<div class="crash"><${Failure} error=${new Error(`cannot show this screen: ${error}`)} /></div>`;
+  if (error)
+    return html`${heading}<div class="crash">
+      <${Failure} error=${new Error(`cannot show this screen: ${error}`)} /></div>`;
   if (screen === 'keys') return html`<${Keys} />`;
   if (screen === 'access') return html`<${Access} />`;
   if (!can('monitor')) {

@@ -76,7 +76,7 @@ function utf8Chunks(bytes) {
   const whole = toText(bytes);
   if (whole !== null) return [whole];
   const chunks = [];
-  for (let at = 0; at < bytes.length; ) {
+  for (let at = 0; at < bytes.length;) {
     const lead = bytes[at];
     const length = lead < 0x80 ? 1 : lead < 0xc2 ? 0 : lead < 0xe0 ? 2 : lead < 0xf0 ? 3 : lead < 0xf5 ? 4 : 0;
     const piece = bytes.subarray(at, at + length);
@@ -159,7 +159,8 @@ export function editableText(bytes) {
  * Quotes one argument for a POSIX shell.
  * @param {string} text
  */
-export const quote = (text) => (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+export const quote = (text) =>
+  /^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
 /**
  * A `nomad kv` command for exactly this key.

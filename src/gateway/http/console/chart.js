@@ -66,7 +66,8 @@ function valueTicks(max, binary) {
  * @returns {[number, string][]}
  */
 export function timeTicks([from, to], width) {
-  const step = TIME_STEPS.find((candidate) => ((to - from) / candidate) * 72 <= width) ?? 183 * DAY;
+  const step =
+    TIME_STEPS.find((candidate) => ((to - from) / candidate) * (width < 300 ? 52 : 72) <= width) ?? 183 * DAY;
   const zone = new Date(to).getTimezoneOffset() * MINUTE;
   const ticks = [];
   for (let at = Math.ceil((from - zone) / step) * step + zone; at <= to; at += step) ticks.push(at);
@@ -98,14 +99,15 @@ const peak = (values) => values.reduce((/** @type {number} */ max, value) => Mat
 /**
  * Moves labels apart until they do not overlap, and keeps them above the axis.
  * @param {number[]} wanted
+ * @param {number} height
  */
-function spread(wanted) {
+function spread(wanted, height) {
   const order = wanted.map((_, at) => at).sort((a, b) => wanted[b] - wanted[a] || b - a);
   const placed = [...wanted];
   let floor = BOTTOM;
-  for (const at of order) floor = (placed[at] = Math.min(wanted[at], floor)) - LABEL_HEIGHT;
+  for (const at of order) floor = (placed[at] = Math.min(wanted[at], floor)) - height;
   let ceiling = LABEL_HEIGHT / 2;
-  for (const at of order.reverse()) ceiling = (placed[at] = Math.max(placed[at], ceiling)) + LABEL_HEIGHT;
+  for (const at of order.reverse()) ceiling = (placed[at] = Math.max(placed[at], ceiling)) + height;
   return placed;
 }
 
@@ -115,7 +117,8 @@ function Plot({ title, times, series, format, span, markers = [], binary, width 
   const ticks = valueTicks(peak(series.map(({ values }) => peak(values))), binary);
   const tickLabel = (/** @type {number} */ value) => (value ? format(value).replace(/\.0+(?= )/, '') : '0');
   // Fixed margins keep the time axes of neighboring charts aligned.
-  const [left, right] = [52, width - (width < 400 ? 92 : 108)];
+  const stacked = width < 400;
+  const [left, right] = [52, width - (stacked ? 60 : 112)];
   const x = (/** @type {number} */ ms) => left + ((ms - from) / (to - from)) * (right - left);
   const y = (/** @type {number} */ value) => BOTTOM - (value / (ticks.at(-1) || 1)) * (BOTTOM - TOP);
   const paths = useMemo(
@@ -131,7 +134,10 @@ function Plot({ title, times, series, format, span, markers = [], binary, width 
   // The newest step can still be empty. An older value is not current, so it is not shown as such.
   const current = series.map(({ values }) => values.slice(-3).findLast((value) => value != null));
   const shown = pointed === null ? current : series.map(({ values }) => (near ? values[nearest] : null));
-  const labels = spread(ends.map((value) => y(value ?? 0)));
+  const labels = spread(
+    ends.map((value) => y(value ?? 0)),
+    LABEL_HEIGHT * (stacked ? 2 : 1),
+  );
   const cursor = near ? times[nearest] : pointed;
   const visible = markers.filter(({ at_ms }) => at_ms >= from && at_ms <= to);
   const touched = pointed === null ? [] : visible.filter(({ at_ms }) => distance(at_ms) < 5);
@@ -162,31 +168,43 @@ function Plot({ title, times, series, format, span, markers = [], binary, width 
           html`<g class=${tone}>
             <path class="line" d=${paths[at]} />
             <text class="end" x=${right + 8} y=${labels[at] + 4}>${label}</text>
-            <text class="value" x=${width} y=${labels[at] + 4} text-anchor="end">
+            <text class="value" x=${stacked ? right + 8 : width} y=${labels[at] + (stacked ? 18 : 4)}
+              text-anchor=${stacked ? 'start' : 'end'}>
               ${shown[at] == null ? NONE : format(shown[at])}
             </text>
             ${near && shown[at] != null && html`<circle cx=${x(times[nearest])} cy=${y(shown[at])} r="3" />`}
           </g>`,
       )}
-      ${ends.every((value) => value == null) &&
-      html`<text x=${(left + right) / 2} y=${HEIGHT / 2} text-anchor="middle">No data in this period</text>`}
-      ${cursor !== null &&
-      html`<path class="cursor" d="M${x(cursor)} ${TOP - 4}V${BOTTOM}" />
-        <text class="value" x=${Math.max(x(cursor), (moment(cursor).length * CHAR_WIDTH) / 2)} y="11" text-anchor="middle">
+      ${
+        ends.every((value) => value == null) &&
+        html`<text x=${(left + right) / 2} y=${HEIGHT / 2} text-anchor="middle">No data in this period</text>`
+      }
+      ${
+        cursor !== null &&
+        html`<path class="cursor" d="M${x(cursor)} ${TOP - 4}V${BOTTOM}" />
+        <text class="value" x=${Math.max(x(cursor), (moment(cursor).length * CHAR_WIDTH) / 2)}
+          y="11" text-anchor="middle">
           ${moment(cursor)}
-        </text>`}
+        </text>`
+      }
     </svg>
-    ${touched.length > 0 &&
-    html`<div class="marker-text">
+    ${
+      touched.length > 0 &&
+      html`<div class="marker-text">
       ${touched.slice(0, 3).map(({ text }) => html`<p>${prose(text)}</p>`)}
       ${touched.length > 3 && html`<p class="muted">and ${touched.length - 3} more</p>`}
-    </div>`}`;
+    </div>`
+    }`;
 }
 
 /** @param {ChartProps} props */
 function DataTable({ title, times, series, format }) {
   /** @type {import('./widgets.js').Column<number>[]} */
-  const values = series.map(({ label, values }) => [label, (at) => (values[at] == null ? NONE : format(values[at])), 'number']);
+  const values = series.map(({ label, values }) => [
+    label,
+    (at) => (values[at] == null ? NONE : format(values[at])),
+    'number',
+  ]);
   const rows = times.map((_, at) => at).filter((at) => series.some(({ values }) => values[at] != null));
   return html`<div class="chart-table" tabindex="0" role="group" aria-label="${title}, values">
     ${table({

@@ -13,8 +13,23 @@ import { firstData } from './session.js';
 /** @typedef {ReturnType<typeof toShard>} Shard */
 /** @typedef {ReturnType<typeof toMigration>} Migration */
 /** @typedef {ReturnType<typeof toProblem>} Problem */
-/** @typedef {{ atMs: number, reads: number, writes: number, readP99Us: number | null, writeP99Us: number | null }} Sample */
-/** @typedef {{ id: string, moves: number, moved: number, state: string, reason: string | null, started_at_ms: number }} Plan */
+/**
+ * @typedef {object} Sample
+ * @property {number} atMs
+ * @property {number} reads
+ * @property {number} writes
+ * @property {number | null} readP99Us
+ * @property {number | null} writeP99Us
+ */
+/**
+ * @typedef {object} Plan
+ * @property {string} id
+ * @property {number} moves
+ * @property {number} moved
+ * @property {string} state
+ * @property {string | null} reason
+ * @property {number} started_at_ms
+ */
 /**
  * @typedef {object} Cluster
  * @property {string} cursor
@@ -142,7 +157,9 @@ function merge(before, { cursor, cluster, nodes, migrations, plans, ranges, shar
     readP99Us: samples.read_p99_us[at] || null,
     writeP99Us: samples.write_p99_us[at] || null,
   }));
-  const kept = before?.samples.filter(({ atMs }) => atMs > cluster.now_ms - SAMPLES_KEPT_MS && !(atMs >= fresh[0]?.atMs));
+  const kept = before?.samples.filter(
+    ({ atMs }) => atMs > cluster.now_ms - SAMPLES_KEPT_MS && !(atMs >= fresh[0]?.atMs),
+  );
   return {
     cursor,
     nowMs: cluster.now_ms,

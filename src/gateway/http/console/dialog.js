@@ -87,8 +87,11 @@ function ActionDialog(action) {
         ${loaded(preview, action.effects)}
       </section>
       <section><h3>Equivalent command</h3><${Command} text=${action.command} /></section>
-      ${action.typedName &&
-      html`<label>Type ${action.typedName} to confirm<input value=${name} onInput=${typed(setName)} autocomplete="off" /></label>`}
+      ${
+        action.typedName &&
+        html`<label>Type ${action.typedName} to confirm
+          <input value=${name} onInput=${typed(setName)} autocomplete="off" /></label>`
+      }
       ${state.error && html`<${Failure} error=${state.error} />`}
       <footer>
         <button type="button" onClick=${closeDialog}>Close</button>

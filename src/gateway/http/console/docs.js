@@ -18,7 +18,9 @@ function markdown(text = '') {
   const inline = (/** @type {string} */ line) =>
     line.split(/(`[^`]+`|\*\*[^*]+\*\*)/).map((piece, at) => {
       if (at % 2 === 0) return piece;
-      return piece[0] === '`' ? html`<code>${piece.slice(1, -1)}</code>` : html`<b class="strong">${piece.slice(2, -2)}</b>`;
+      return piece[0] === '`'
+        ? html`<code>${piece.slice(1, -1)}</code>`
+        : html`<b class="strong">${piece.slice(2, -2)}</b>`;
     });
   return text.split(/^```\w*\n?/m).map((part, at) => {
     if (at % 2) return html`<${Command} text=${part.trim()} />`;
@@ -26,7 +28,10 @@ function markdown(text = '') {
       const block = untrimmed.trim();
       if (block.startsWith('#')) return html`<p class="strong">${inline(block.replace(/^#+ */, ''))}</p>`;
       if (!block.startsWith('- ')) return block && html`<p>${inline(block)}</p>`;
-      return html`<ul class="bullets">${block.split(/^- /m).slice(1).map((item) => html`<li>${inline(item)}</li>`)}</ul>`;
+      return html`<ul class="bullets">${block
+        .split(/^- /m)
+        .slice(1)
+        .map((item) => html`<li>${inline(item)}</li>`)}</ul>`;
     });
   });
 }
@@ -84,7 +89,8 @@ const parameterField = (api, { name, schema, required, description, in: place })
 
 /** @param {string} method */
 const methodLabel = (method) =>
-  html`<span class="method ${['GET', 'HEAD'].includes(method) ? 'read' : method === 'DELETE' ? 'bad' : 'write'}">${method}</span>`;
+  html`<span class="method ${['GET', 'HEAD'].includes(method) ? 'read' : method === 'DELETE' ? 'bad' : 'write'}">
+    ${method}</span>`;
 
 /** @param {{ api: Description, operation: import('./openapi.js').Operation, token: boolean }} props */
 function OperationView({ api, operation, token }) {
@@ -111,13 +117,21 @@ function OperationView({ api, operation, token }) {
     <h3><a href="#${id}">${methodLabel(method)} ${path}</a></h3>
     ${markdown(summary)}${markdown(description)}
     <${Command} text=${api.curl(operation, base, token)} label="curl line for ${method} ${path}" />
-    ${parameters.length > 0 && html`<h4>Parameters</h4>${fieldList(api, parameters.map((one) => parameterField(api, one)))}`}
+    ${
+      parameters.length > 0 &&
+      html`<h4>Parameters</h4>${fieldList(
+        api,
+        parameters.map((one) => parameterField(api, one)),
+      )}`
+    }
     ${body && html`<h4>Request body</h4>${markdown(body.description)}${contents(api, body)}`}
     <h4>Responses</h4>
     <dl class="field-list">${responses.filter(([code]) => code < '400').map(response)}</dl>
-    ${errors.length > 0 &&
-    html`<${Folded} summary="Errors: ${errors.map(([code]) => code).join(', ')}"
-      content=${() => html`<dl class="field-list">${errors.map(response)}</dl>`} />`}
+    ${
+      errors.length > 0 &&
+      html`<${Folded} summary="Errors: ${errors.map(([code]) => code).join(', ')}"
+      content=${() => html`<dl class="field-list">${errors.map(response)}</dl>`} />`
+    }
   </article>`;
 }
 
@@ -139,7 +153,9 @@ function Reference({ api }) {
       ${groups.map(
         ({ name, operations }) =>
           html`<p class="strong">${capital(name)}</p>
-            <ul>${operations.map(({ id, method, path }) => html`<li><a href="#${id}">${methodLabel(method)} ${path}</a></li>`)}</ul>`,
+            <ul>${operations.map(
+              ({ id, method, path }) => html`<li><a href="#${id}">${methodLabel(method)} ${path}</a></li>`,
+            )}</ul>`,
       )}
     </nav>
     <div class="text">
@@ -155,7 +171,9 @@ function Reference({ api }) {
           html`<h2>${capital(name)}</h2>
             ${markdown(tags.find((tag) => tag.name === name)?.description)}
             <div class="panel">
-              ${operations.map((one) => html`<${OperationView} key=${one.id} api=${api} operation=${one} token=${token} />`)}
+              ${operations.map(
+                (one) => html`<${OperationView} key=${one.id} api=${api} operation=${one} token=${token} />`,
+              )}
             </div>`,
       )}
     </div>

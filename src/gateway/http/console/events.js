@@ -55,10 +55,16 @@ export function eventTable(events, { first, detailed }) {
   const columns = [
     ['Time', ({ at_ms }) => time(at_ms), 'muted narrowest'],
     ['Event', describe, 'wrap hanging'],
-    ['User', ({ user }) => prose(user ?? NONE), 'wrap'],
+    ['User', ({ user }) => prose(user ?? NONE), 'clip'],
     ['Reason', ({ reason }) => prose(reason ?? NONE), 'wrap wide muted'],
   ];
-  return table({ label: 'Events', rows: events, first, columns: columns.slice(0, detailed ? 4 : 2), empty: 'No events in this period.' });
+  return table({
+    label: 'Events',
+    rows: events,
+    first,
+    columns: columns.slice(0, detailed ? 4 : 2),
+    empty: 'No events in this period.',
+  });
 }
 
 /**
@@ -72,7 +78,13 @@ function lanes(events, nowMs) {
   for (const event of events.toReversed()) {
     const { at_ms: from, kind, text: title, alert } = event;
     const span = { from, to: nowMs, label: '', level: level(event), title };
-    const lane = alert ? all.Alerts : kind === 'shard.leader' ? all.Leader : event.migration ? all.Migration : all.Range;
+    const lane = alert
+      ? all.Alerts
+      : kind === 'shard.leader'
+        ? all.Leader
+        : event.migration
+          ? all.Migration
+          : all.Range;
     const open = lane.at(-1);
     if (!alert && open?.to === nowMs) open.to = from;
     if (alert) lane.push({ ...span, from: alert.start_ms, to: alert.end_ms ?? nowMs, label: title });
@@ -96,17 +108,24 @@ export function Timeline({ events, nowMs }) {
     return html`<g>
       <title>${moment(from)}: ${title}</title>
       <rect class="span-${level}" x=${x(from)} y=${y} width=${length} height=${ROW - 4} />
-      ${label.length * 7 + 12 < length && html`<text class=${level === 'idle' ? 'on-idle' : 'on-span'} x=${x(from) + 6} y=${y + 16}>${label}</text>`}
+      ${
+        label.length * 7 + 12 < length &&
+        html`<text class=${level === 'idle' ? 'on-idle' : 'on-span'} x=${x(from) + 6} y=${y + 16}>${label}</text>`
+      }
     </g>`;
   };
   return html`<div class="timeline" ref=${element}>
-    <svg width=${width} height=${all.length * ROW + 20} role="img" aria-label="State timeline. The table below lists its events.">
-      ${width > 0 && all.map(
-        ([name, spans], at) =>
-          html`<text y=${at * ROW + 16}>${name}</text>
+    <svg width=${width} height=${all.length * ROW + 20} role="img"
+      aria-label="State timeline. The table below lists its events.">
+      ${
+        width > 0 &&
+        all.map(
+          ([name, spans], at) =>
+            html`<text y=${at * ROW + 16}>${name}</text>
             <rect class="lane" x=${LEFT} y=${at * ROW} width=${width - LEFT} height=${ROW - 4} />
             ${spans.map((span) => bar(span, at * ROW))}`,
-      )}
+        )
+      }
       ${timeTicks([from, nowMs], width - LEFT).map(
         ([at, label]) =>
           x(at) < width - 24 &&

@@ -2,7 +2,7 @@
 import { html } from './vendor/preact.js';
 import { get } from './api.js';
 import { chart } from './chart.js';
-import { compact, latency, size } from './format.js';
+import { compact, duration, latency, moment, size } from './format.js';
 import { useResource } from './resource.js';
 import { prose, symbol } from './widgets.js';
 
@@ -12,6 +12,7 @@ import { prose, symbol } from './widgets.js';
  * @property {number} step_ms
  * @property {number} points
  * @property {Record<string, (number | null)[]>} series
+ * @property {number[]} reporting How many nodes recorded each point.
  * @property {{ node: string, because: string }[]} missing
  */
 /**
@@ -24,6 +25,7 @@ import { prose, symbol } from './widgets.js';
 
 /** The shortest step that nodes record. */
 const REFRESH_MS = 10_000;
+const POINTS_MIN = 12;
 
 /** @param {number} ms */
 const milliseconds = (ms) => latency(ms * 1000);
@@ -36,14 +38,36 @@ const percentiles = (kind) => ['p99', 'p90', 'p50'].map((name) => [`${kind}_${na
 
 /** @satisfies {Record<string, ChartKind>} */
 export const CHARTS = {
-  operations: { title: 'Operations per second', format: compact, lines: [['reads_per_s', 'reads', 'read'], ['writes_per_s', 'writes', 'write']] },
+  operations: {
+    title: 'Operations per second',
+    format: compact,
+    lines: [
+      ['reads_per_s', 'reads', 'read'],
+      ['writes_per_s', 'writes', 'write'],
+    ],
+  },
   errors: { title: 'Errors per second', format: compact, lines: [['errors_per_s', 'errors', 'bad']] },
   readLatency: { title: 'Read latency', format: milliseconds, lines: percentiles('read') },
   writeLatency: { title: 'Write latency', format: milliseconds, lines: percentiles('write') },
   cpu: { title: 'CPU in use', format: compact, lines: [['cpu_cores', 'cores', 'plain']] },
   memory: { title: 'Memory', format: size, binary: true, lines: [['memory_bytes', 'used', 'plain']] },
-  disk: { title: 'Disk', format: size, binary: true, lines: [['disk_free_bytes', 'free', 'plain p90'], ['disk_used_bytes', 'used', 'plain']] },
-  replicas: { title: 'Replicas', format: compact, lines: [['replicas', 'all', 'plain p90'], ['leaders', 'leaders', 'plain']] },
+  disk: {
+    title: 'Disk',
+    format: size,
+    binary: true,
+    lines: [
+      ['disk_free_bytes', 'free', 'plain p90'],
+      ['disk_used_bytes', 'used', 'plain'],
+    ],
+  },
+  replicas: {
+    title: 'Replicas',
+    format: compact,
+    lines: [
+      ['replicas', 'all', 'plain p90'],
+      ['leaders', 'leaders', 'plain'],
+    ],
+  },
   size: { title: 'Size', format: size, binary: true, lines: [['bytes', 'data', 'plain']] },
 };
 
@@ -65,6 +89,16 @@ export function useEvents(scope, spanMs, nowMs = 0) {
   return useResource((signal) => get('events', query, signal), [scope, spanMs], spanMs ? REFRESH_MS : 3000);
 }
 
+/** @param {History} history */
+const firstRecorded = ({ reporting }) => reporting.findIndex(Boolean);
+
+/** @param {History} history */
+export function coverage(history) {
+  const first = firstRecorded(history);
+  const start = first > 1 ? `The history starts at ${moment(history.start_ms + first * history.step_ms)}. ` : '';
+  return `${start}Each point covers ${duration(history.step_ms)}.`;
+}
+
 /**
  * Until the history arrives, empty boxes of the same size keep the layout.
  * @param {import('./resource.js').Resource<History>} history
@@ -74,14 +108,19 @@ export function useEvents(scope, spanMs, nowMs = 0) {
 export function historyCharts({ data, error }, kinds, markers) {
   if (!data) {
     const notice = html`<p class="empty ${error ? '' : 'late'}">${error ? 'No data' : 'Loading…'}</p>`;
-    return kinds.map(({ title }) => html`<section class="chart"><header><h2>${title}</h2></header><div class="plot">${notice}</div></section>`);
+    return kinds.map(
+      ({ title }) =>
+        html`<section class="chart"><header><h2>${title}</h2></header><div class="plot">${notice}</div></section>`,
+    );
   }
   const { start_ms, step_ms, points, series } = data;
-  const times = Array.from({ length: points }, (_, at) => start_ms + at * step_ms);
+  // The history of a young cluster fills the chart, instead of being squeezed against its right edge.
+  const skipped = Math.max(0, Math.min(firstRecorded(data), points - POINTS_MIN));
+  const times = Array.from({ length: points - skipped }, (_, at) => start_ms + (skipped + at) * step_ms);
   /** @type {[number, number]} */
-  const span = [start_ms, start_ms + Math.max(1, points - 1) * step_ms];
+  const span = [times[0], times[0] + Math.max(1, times.length - 1) * step_ms];
   return kinds.map(({ lines, ...kind }) => {
-    const shown = lines.map(([name, label, tone]) => ({ label, tone, values: series[name] ?? [] }));
+    const shown = lines.map(([name, label, tone]) => ({ label, tone, values: series[name]?.slice(skipped) ?? [] }));
     return chart({ ...kind, times, span, markers, series: shown });
   });
 }

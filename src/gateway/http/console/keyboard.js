@@ -34,7 +34,8 @@ export function Preferences() {
       </section>
       <section>
         <h3>Keyboard</h3>
-        <label class="inline"><input type="checkbox" checked=${shortcuts.value === 'on'} onChange=${toggle} />Enable shortcuts</label>
+        <label class="inline"><input type="checkbox" checked=${shortcuts.value === 'on'} onChange=${toggle} />
+          Enable shortcuts</label>
         <table aria-label="Shortcuts">
           <tbody>
             ${KEYS.map(([keys, effect]) => {
@@ -44,7 +45,8 @@ export function Preferences() {
           </tbody>
         </table>
       </section>
-      <footer><a class="button" href="docs">API reference</a><button type="button" onClick=${closeDialog}>Close</button></footer>
+      <footer><a class="button" href="docs">API reference</a><button type="button" onClick=${closeDialog}>
+        Close</button></footer>
     </div>
   <//>`;
 }

@@ -61,7 +61,11 @@ function NoticeView({ notice }) {
   };
   return html`<div class="notice" ref=${element}>
     ${error ? html`<${Failure} error=${error} />` : html`<p>${prose(text)}</p>`}
-    ${undo && html`<button type="button" class="primary" data-undo onClick=${revert}>Undo ${countdown(leftMs)}</button>`}
+    ${
+      undo &&
+      html`<button type="button" class="primary" data-undo onClick=${revert}>
+      Undo ${countdown(leftMs)}</button>`
+    }
     <button type="button" class="quiet" onClick=${dismiss}>Dismiss</button>
   </div>`;
 }

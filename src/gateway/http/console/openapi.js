@@ -128,7 +128,10 @@ export class Description {
     // `key` is optional only because `key_b64` can replace it.
     const needed = (/** @type {Json} */ { name, required }) => required || (name === 'key' && path.endsWith('/kv'));
     const query = parameters
-      .filter((one) => one.in === 'query' && (needed(one) || (['key', 'prefix', 'shard'].includes(one.name) && this.example(one))))
+      .filter(
+        (one) =>
+          one.in === 'query' && (needed(one) || (['key', 'prefix', 'shard'].includes(one.name) && this.example(one))),
+      )
       .map((one) => `${one.name}=${encodeURIComponent(value(one)).replaceAll('%2F', '/')}`);
     const words = ['curl'];
     if (responses?.[200]?.content?.['text/event-stream']) words.push('-N');

@@ -1,7 +1,7 @@
 // The tables of nodes, shards and migrations, which several screens show.
 import { html } from './vendor/preact.js';
 import { migrationActions, nodeActions, splitButton } from './actions.js';
-import { capital, compact, count, duration, latency, NONE, percent, size } from './format.js';
+import { capital, count, duration, latency, NONE, percent, size } from './format.js';
 import { link } from './route.js';
 import { meter, prose, status, table, time } from './widgets.js';
 
@@ -61,21 +61,35 @@ const SHARD_COLUMNS = {
 
 /** @param {Shard[]} shards */
 export const shardTable = (shards) =>
-  table({ label: 'Shards', rows: shards, id: (shard) => shard.id, empty: 'No shard matches.', columns: Object.values(SHARD_COLUMNS) });
+  table({
+    label: 'Shards',
+    rows: shards,
+    id: (shard) => shard.id,
+    empty: 'No shard matches.',
+    columns: Object.values(SHARD_COLUMNS),
+  });
 
 /** @param {Shard[]} shards The busiest first. */
 export function busiestTable(shards) {
   const { id, range, leader } = SHARD_COLUMNS;
   const most = shards[0]?.operations || 1;
   /** @param {Shard} shard */
-  const load = ({ operations }) => html`${meter((operations ?? 0) / most, 'busy')}<span class="gauge">${compact(operations)}</span>`;
+  const load = ({ operations }) =>
+    html`${meter((operations ?? 0) / most, 'busy')}<span class="gauge">${count(operations)}</span>`;
   return table({
     label: 'Busiest shards',
     rows: shards,
     id: (shard) => shard.id,
     first: 8,
     empty: 'No shard is serving requests.',
-    columns: [id, range, leader, ['Ops/s', load, 'number'], ['p99', ({ p99Us }) => latency(p99Us), 'number'], ['', splitButton, 'actions']],
+    columns: [
+      id,
+      range,
+      leader,
+      ['Ops/s', load, 'number'],
+      ['p99', ({ p99Us }) => latency(p99Us), 'number'],
+      ['', splitButton, 'actions'],
+    ],
   });
 }
 
@@ -84,10 +98,19 @@ const migrationState = ({ level, state, stage }) => status(level, capital(state 
 
 /** @type {Column<Migration>[]} */
 const MIGRATION_COLUMNS = [
-  ['ID', ({ id }) => id, 'wide muted narrowest'],
-  ['Shard', ({ shard }) => shardLink(shard), 'narrowest'],
-  ['Move', ({ from, to }) => `${from} → ${to}`, 'narrowest'],
+  ['ID', ({ id }) => id, 'wide muted tenth'],
+  ['Shard', ({ shard }) => shardLink(shard), 'tenth'],
+  ['Move', ({ from, to }) => `${from} → ${to}`, 'tenth'],
 ];
+
+/**
+ * @param {Migration[]} migrations
+ * @returns {Column<Migration>[]}
+ */
+const noteColumn = (migrations) =>
+  migrations.some(({ reason }) => reason)
+    ? [['Reason', ({ reason }) => prose(reason ?? ''), 'wider wrap muted note']]
+    : [];
 
 /** @param {Migration[]} migrations */
 export const activeTable = (migrations) =>
@@ -98,13 +121,17 @@ export const activeTable = (migrations) =>
     empty: 'No replica is moving.',
     columns: [
       ...MIGRATION_COLUMNS,
-      ['State', (one) => html`${migrationState(one)}<span class="narrow-only muted">${percent(one.progress)}</span>`, 'narrowest'],
-      ['Copied', ({ progress, level }) => gauge(progress, `long ${level}`), 'wide number narrowest'],
-      ['Size', ({ bytes }) => size(bytes), 'wider number narrowest'],
-      ['Rate', ({ bytesPerS }) => (bytesPerS ? `${size(bytesPerS)}/s` : NONE), 'wide number narrowest'],
-      ['Left', ({ leftMs }) => duration(leftMs), 'wide number narrowest'],
-      ['Note', ({ reason }) => prose(reason ?? ''), 'wider wrap muted'],
-      ['', migrationActions, 'actions'],
+      [
+        'State',
+        (one) => html`${migrationState(one)}<span class="narrow-only muted">${percent(one.progress)}</span>`,
+        'tenth',
+      ],
+      ['Copied', ({ progress, level }) => gauge(progress, `long ${level}`), 'wide tenth'],
+      ['Size', ({ bytes }) => size(bytes), 'wider number tenth'],
+      ['Rate', ({ bytesPerS }) => (bytesPerS ? `${size(bytesPerS)}/s` : NONE), 'wide number tenth'],
+      ['Left', ({ leftMs }) => duration(leftMs), 'wide number tenth'],
+      ...noteColumn(migrations),
+      ['', migrationActions, 'actions tenth'],
     ],
   });
 
@@ -118,11 +145,11 @@ export const finishedTable = (migrations) =>
     empty: 'No migration has finished recently.',
     columns: [
       ...MIGRATION_COLUMNS,
-      ['State', migrationState, 'narrowest'],
-      ['Started', ({ startedAtMs }) => time(startedAtMs), 'wide number narrowest'],
-      ['Size', ({ bytes }) => size(bytes), 'wide number narrowest'],
-      ['Write pause', ({ writePauseUs }) => latency(writePauseUs), 'wider number narrowest'],
-      ['Note', ({ reason }) => prose(reason ?? ''), 'wider wrap muted'],
-      ['', migrationActions, 'actions'],
+      ['State', migrationState, 'tenth'],
+      ['Started', ({ startedAtMs }) => time(startedAtMs), 'wide number tenth'],
+      ['Size', ({ bytes }) => size(bytes), 'wide number tenth'],
+      ['Write pause', ({ writePauseUs }) => latency(writePauseUs), 'wider number tenth'],
+      ...noteColumn(migrations),
+      ['', migrationActions, 'actions tenth'],
     ],
   });

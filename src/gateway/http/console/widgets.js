@@ -57,7 +57,8 @@ export function time(ms) {
  * @param {string} tone
  */
 export const meter = (fraction, tone = '') =>
-  html`<span class="meter ${tone}" aria-hidden="true"><span style=${{ width: `${Math.min(1, fraction) * 100}%` }} /></span>`;
+  html`<span class="meter ${tone}" aria-hidden="true">
+    <span style=${{ width: `${Math.min(1, fraction) * 100}%` }} /></span>`;
 
 /**
  * Pairs of a term and its value. Pairs without a value are left out.
@@ -92,7 +93,8 @@ export function Command({ text, label = 'command' }) {
   }
   return html`<div class="command">
     <code tabindex=${shown.length > 200 ? 0 : undefined} class=${shown.length > 200 ? 'long' : ''}>${shown}</code>
-    <button type="button" class="quiet" onClick=${copy}>${result || 'Copy'}<span class="unseen"> ${label}</span></button>
+    <button type="button" class="quiet" onClick=${copy}>${result || 'Copy'}
+      <span class="unseen"> ${label}</span></button>
   </div>`;
 }
 
@@ -175,14 +177,16 @@ export const typed = (set) => (/** @type {{ currentTarget: HTMLInputElement }} *
  * @param {{ label: string, value: string, set: (text: string) => void }} props
  */
 export const Filter = ({ label, value, set }) =>
-  html`<input type="search" data-filter aria-label=${label} placeholder=${label} value=${value} onInput=${typed(set)} />`;
+  html`<input type="search" data-filter aria-label=${label} placeholder=${label} value=${value}
+    onInput=${typed(set)} />`;
 
 /**
  * Whether any of the texts contains the filter, ignoring case, as in `nomad top`.
  * @param {string} filter
  * @param {(string | null | undefined)[]} texts
  */
-export const matches = (filter, texts) => !filter || texts.some((text) => text?.toLowerCase().includes(filter.toLowerCase()));
+export const matches = (filter, texts) =>
+  !filter || texts.some((text) => text?.toLowerCase().includes(filter.toLowerCase()));
 
 /**
  * A column's title, its cells, and its classes: `number` aligns right, `wide` hides it on narrow screens, `fill` takes
@@ -210,11 +214,13 @@ function Table({ label, columns, rows, id, empty, first = PAGE_ROWS }) {
       </tr>`,
   );
   return html`<table aria-label=${label}><thead><tr>${head}</tr></thead><tbody>${body}</tbody></table>
-    ${rows.length > shown &&
-    html`<footer>
+    ${
+      rows.length > shown &&
+      html`<footer>
       <span class="muted">${count(shown)} of ${plural(rows.length, 'row')}</span>
       <button type="button" onClick=${() => setShown(shown + PAGE_ROWS)}>Show more</button>
-    </footer>`}`;
+    </footer>`
+    }`;
 }
 
 /**

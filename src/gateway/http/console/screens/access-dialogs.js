@@ -9,7 +9,14 @@ import { Command, facts, prose, time, typed } from '../widgets.js';
 
 /** @typedef {{ name: string, roles: string[], credentials: number }} User */
 /** @typedef {{ name: string, rules: string[], built_in: boolean }} Role */
-/** @typedef {{ id: string, kind: string, user: string | null, created_at_ms: number, expires_at_ms: number | null }} Token */
+/**
+ * @typedef {object} Token
+ * @property {string} id
+ * @property {string} kind
+ * @property {string | null} user
+ * @property {number} created_at_ms
+ * @property {number | null} expires_at_ms
+ */
 
 const NAME_PATTERN = '[a-z0-9._\\-]+';
 const DAY_MS = 86_400_000;
@@ -28,7 +35,8 @@ export const list = (names) => (names.length ? prose(names.join(', ')) : 'None')
  * @param {(name: string) => void} set
  */
 const nameField = (name, set) =>
-  html`<label>Name<input required pattern=${NAME_PATTERN} title="Lowercase letters, digits, and . _ -" autocapitalize="none" value=${name} onInput=${typed(set)} /></label>`;
+  html`<label>Name<input required pattern=${NAME_PATTERN} title="Lowercase letters, digits, and . _ -"
+    autocapitalize="none" value=${name} onInput=${typed(set)} /></label>`;
 
 /**
  * @param {string} collection
@@ -50,28 +58,42 @@ export function UserDialog({ user, roles }) {
   const [name, setName] = useState(user?.name ?? '');
   const before = user?.roles ?? [];
   const [chosen, setChosen] = useState(before);
-  const toggle = (/** @type {string} */ role) => setChosen(chosen.includes(role) ? chosen.filter((one) => one !== role) : [...chosen, role]);
-  const [grant, revoke] = [chosen.filter((role) => !before.includes(role)), before.filter((role) => !chosen.includes(role))];
+  const toggle = (/** @type {string} */ role) =>
+    setChosen(chosen.includes(role) ? chosen.filter((one) => one !== role) : [...chosen, role]);
+  const [grant, revoke] = [
+    chosen.filter((role) => !before.includes(role)),
+    before.filter((role) => !chosen.includes(role)),
+  ];
   /** @type {(held: string[], other: string[]) => string[]} */
   const rulesOnlyIn = (held, other) => {
-    const rules = (/** @type {string[]} */ names) => roles.filter((role) => names.includes(role.name)).flatMap((role) => role.rules);
+    const rules = (/** @type {string[]} */ names) =>
+      roles.filter((role) => names.includes(role.name)).flatMap((role) => role.rules);
     return [...new Set(rules(held))].filter((rule) => !rules(other).includes(rule));
   };
   /** @type {(verb: string, names: string[]) => string[]} */
-  const line = (verb, names) => (names.length ? [['nomad user', verb, quote(name), ...names.map(quote)].join(' ')] : []);
+  const line = (verb, names) =>
+    names.length ? [['nomad user', verb, quote(name), ...names.map(quote)].join(' ')] : [];
   /** @param {{ grant: string[], revoke: string[] }} change */
-  const change = (change) => post(`${pathOf('users', name)}/roles`, change).then(() => ({ text: `Changed the roles of ${name}.` }));
+  const change = (change) =>
+    post(`${pathOf('users', name)}/roles`, change).then(() => ({ text: `Changed the roles of ${name}.` }));
   return actionDialog({
     title: user ? html`Roles of ${prose(name)}` : 'Add a user',
     fields: html`${!user && nameField(name, setName)}
       <div class="checks" role="group" aria-label="Roles">
-        ${roles.map((role) => html`<label class="inline">
-          <input type="checkbox" checked=${chosen.includes(role.name)} onChange=${() => toggle(role.name)} />${prose(role.name)}
-        </label>`)}
+        ${roles.map(
+          (role) => html`<label class="inline">
+          <input type="checkbox" checked=${chosen.includes(role.name)} onChange=${() => toggle(role.name)} />
+            ${prose(role.name)}
+        </label>`,
+        )}
       </div>`,
     inputs: [name],
     dryRun: (signal) => (user ? get(pathOf('users', name), {}, signal) : assertUnused('users', name, signal)),
-    effects: () => facts([['Rules gained', list(rulesOnlyIn(chosen, before))], ['Rules lost', user && list(rulesOnlyIn(before, chosen))]]),
+    effects: () =>
+      facts([
+        ['Rules gained', list(rulesOnlyIn(chosen, before))],
+        ['Rules lost', user && list(rulesOnlyIn(before, chosen))],
+      ]),
     command: user
       ? [...line('grant', grant), ...line('revoke', revoke)].join(' && ') || 'nomad user ls'
       : `nomad user add ${quote(name || 'NAME')}${chosen.map((role) => ` --role ${quote(role)}`).join('')}`,
@@ -90,7 +112,8 @@ export const RemoveUserDialog = ({ name }) =>
   actionDialog({
     title: html`Remove user ${prose(name)}`,
     dryRun: (signal) => /** @type {Promise<User>} */ (get(pathOf('users', name), {}, signal)),
-    effects: ({ credentials }) => html`<p>This removes the user, and revokes ${plural(credentials, 'credential')}. It cannot be undone.</p>`,
+    effects: ({ credentials }) =>
+      html`<p>This removes the user, and revokes ${plural(credentials, 'credential')}. It cannot be undone.</p>`,
     command: `nomad user rm ${quote(name)}`,
     verb: 'Remove',
     danger: true,
@@ -100,14 +123,19 @@ export const RemoveUserDialog = ({ name }) =>
 export function RoleDialog() {
   const [name, setName] = useState('');
   const [text, setText] = useState('');
-  const rules = text.split('\n').map((rule) => rule.trim()).filter(Boolean);
+  const rules = text
+    .split('\n')
+    .map((rule) => rule.trim())
+    .filter(Boolean);
   return actionDialog({
     title: 'Add a role',
     fields: html`${nameField(name, setName)}
-      <label>Rules, one per line<textarea rows="4" placeholder=${'read:shop/\nwrite:shop/orders/\nmonitor'} value=${text} onInput=${typed(setText)} /></label>`,
+      <label>Rules, one per line<textarea rows="4" placeholder=${'read:shop/\nwrite:shop/orders/\nmonitor'}
+        value=${text} onInput=${typed(setText)} /></label>`,
     inputs: [name],
     dryRun: (signal) => assertUnused('roles', name, signal),
-    effects: () => html`<p>This adds a role with ${plural(rules.length, 'rule')}. No user has it until you grant it.</p>`,
+    effects: () =>
+      html`<p>This adds a role with ${plural(rules.length, 'rule')}. No user has it until you grant it.</p>`,
     command: ['nomad role add', quote(name || 'NAME'), ...rules.map(quote)].join(' '),
     verb: 'Add role',
     incomplete: !name || !rules.length,
@@ -122,7 +150,10 @@ export function RoleDialog() {
 export async function removeRole(name) {
   const { rules, requests_per_s } = await get(pathOf('roles', name));
   await call('DELETE', pathOf('roles', name));
-  const undo = () => post('roles', { name, rules, requests_per_s: requests_per_s ?? undefined }).then(() => ({ text: `Restored role ${name}.` }));
+  const undo = () =>
+    post('roles', { name, rules, requests_per_s: requests_per_s ?? undefined }).then(() => ({
+      text: `Restored role ${name}.`,
+    }));
   return { text: `Removed role ${name}.`, undo };
 }
 
@@ -144,12 +175,22 @@ export function TokenDialog({ users }) {
   return actionDialog({
     title: 'Create a token',
     fields: html`<div class="fields">
-      ${select('User', users.map(({ name }) => name), user, setUser)}
-      <label>Valid for (days)<input type="number" min="1" max="36500" required value=${days} onInput=${typed(setDays)} /></label>
+      ${select(
+        'User',
+        users.map(({ name }) => name),
+        user,
+        setUser,
+      )}
+      <label>Valid for (days)<input type="number" min="1" max="36500" required value=${days}
+        onInput=${typed(setDays)} /></label>
     </div>`,
     inputs: [user],
     dryRun: (signal) => /** @type {Promise<User>} */ (get(pathOf('users', user), {}, signal)),
-    effects: ({ roles }) => facts([['Has the roles', list(roles)], ['Expires', time(Date.now() + ttl_ms)]]),
+    effects: ({ roles }) =>
+      facts([
+        ['Has the roles', list(roles)],
+        ['Expires', time(Date.now() + ttl_ms)],
+      ]),
     command: `nomad user token ${quote(user)} --ttl ${days}d`,
     verb: 'Create token',
     async run() {
@@ -167,7 +208,8 @@ export const RevokeDialog = ({ token: { id, kind, user } }) =>
     effects: (/** @type {{ tokens: Token[] }} */ { tokens }) => {
       if (!user) return html`<p>No more nodes can join with this token. Nodes that have joined stay.</p>`;
       const others = tokens.filter((token) => token.user === user && token.id !== id).length;
-      return html`<p>Programs and logins that use this token lose access at once. ${prose(user)} keeps ${plural(others, 'other token')}.</p>`;
+      return html`<p>Programs and logins that use this token lose access at
+        once. ${prose(user)} keeps ${plural(others, 'other token')}.</p>`;
     },
     command: `nomad ${user ? 'cert' : 'token'} revoke ${quote(id)}`,
     verb: 'Revoke',

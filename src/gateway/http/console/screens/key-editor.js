@@ -39,7 +39,9 @@ export function KeyEditor({ stem, version }) {
   const [draft, setDraft] = useState(() => {
     if (version && version.bytes.length < version.size) return { format: 'File', text: '' };
     const text = version ? editableText(version.bytes) : '';
-    return text === null && version ? { format: 'Hex', text: hexText(version.bytes) } : { format: 'Text', text: text ?? '' };
+    return text === null && version
+      ? { format: 'Hex', text: hexText(version.bytes) }
+      : { format: 'Text', text: text ?? '' };
   });
   const [file, setFile] = useState(/** @type {Bytes | null} */ (null));
   const [suffix, setSuffix] = useState('');
@@ -50,7 +52,8 @@ export function KeyEditor({ stem, version }) {
 
   /** @param {string} format */
   function convert(format) {
-    const bytes = draft.format === 'File' ? (version && version.bytes.length === version.size ? version.bytes : null) : value;
+    const bytes =
+      draft.format === 'File' ? (version && version.bytes.length === version.size ? version.bytes : null) : value;
     const text = format === 'File' ? '' : bytes && (format === 'Hex' ? hexText(bytes) : editableText(bytes));
     const possible = text !== null || (!version && draft.format === 'File');
     setComplaint(possible ? '' : `This value cannot be edited as ${format.toLowerCase()} without changing it.`);
@@ -69,20 +72,28 @@ export function KeyEditor({ stem, version }) {
 
   const problem = complaint || (draft.format === 'Hex' && !value ? 'Enter pairs of hexadecimal digits.' : '');
   const fields = html`
-    ${(version || stem.length > 0) && html`<p class="mono"><${Escaped} data=${stem} max=${200} />${!version && '…'}</p>`}
-    ${!version &&
-    html`<label>
+    ${
+      (version || stem.length > 0) &&
+      html`<p class="mono"><${Escaped} data=${stem} max=${200} />
+      ${!version && '…'}</p>`
+    }
+    ${
+      !version &&
+      html`<label>
       ${stem.length ? 'Rest of the key' : 'Key'}
       <input class="mono" value=${suffix} onInput=${typed(setSuffix)} autocapitalize="none" spellcheck=${false} />
-    </label>`}
+    </label>`
+    }
     <${Choice} label="Format" options=${['Text', 'Hex', 'File']} value=${draft.format} choose=${convert} />
-    ${draft.format === 'File'
-      ? html`<label>File with the new value<input type="file" onChange=${pick} /></label>`
-      : html`<label>
+    ${
+      draft.format === 'File'
+        ? html`<label>File with the new value<input type="file" onChange=${pick} /></label>`
+        : html`<label>
           Value
           <textarea rows="8" spellcheck=${false} autofocus=${!!version} value=${draft.text}
             onInput=${typed((text) => setDraft({ ...draft, text }))} />
-        </label>`}
+        </label>`
+    }
     ${problem && html`<p class="bad" role="alert">${problem}</p>`}`;
 
   return actionDialog({

@@ -46,7 +46,12 @@ function hexDump(bytes) {
   for (let at = 0; at < bytes.length; at += perLine) {
     const row = Array.from(bytes.subarray(at, at + perLine));
     const text = row.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : '·')).join('');
-    lines.push(`${at.toString(16).padStart(4, '0')}  ${row.map(hex).join(' ').padEnd(perLine * 3)} ${text}`);
+    lines.push(
+      `${at.toString(16).padStart(4, '0')}  ${row
+        .map(hex)
+        .join(' ')
+        .padEnd(perLine * 3)} ${text}`,
+    );
   }
   return lines.join('\n');
 }
@@ -62,7 +67,8 @@ function Views({ version, children }) {
   const [chosen, choose] = useState('');
   const view = options.includes(chosen) ? chosen : json?.includes('\n') ? 'JSON' : isText ? 'Text' : 'Hex';
   const content = useMemo(
-    () => (view === 'Hex' ? hexDump(bytes) : html`<${Escaped} data=${view === 'JSON' ? json : bytes} keep=${'\n\t\\'} />`),
+    () =>
+      view === 'Hex' ? hexDump(bytes) : html`<${Escaped} data=${view === 'JSON' ? json : bytes} keep=${'\n\t\\'} />`,
     [bytes, view],
   );
   return html`<div class="toolbar">
@@ -72,7 +78,11 @@ function Views({ version, children }) {
     <pre class="value-text ${view === 'Hex' ? 'unwrapped' : ''}" tabindex="0" role="group" aria-label="Value">
       ${bytes.length ? content : html`<span class="muted">The value is empty.</span>`}
     </pre>
-    ${truncated && html`<p class="muted">These are the first ${size(SHOWN_BYTES)} of ${size(version.size)}. Download the value to see the rest.</p>`}`;
+    ${
+      truncated &&
+      html`<p class="muted">These are the first ${size(SHOWN_BYTES)} of ${size(version.size)}.
+        Download the value to see the rest.</p>`
+    }`;
 }
 
 /**
@@ -96,20 +106,20 @@ export function KeyValue({ name: key, at }) {
   /** @param {{ at: string | null, version: Version | null }} shown */
   function show({ at, version }) {
     if (!version) {
-      return html`<p class="empty">
-        ${at ? 'The key did not exist at this time.' : 'The key does not exist. Move the time slider to look for an earlier version.'}
-      </p>`;
+      if (at) return html`<p class="empty">The key did not exist at this time.</p>`;
+      return html`<p class="empty">The key does not exist. Move the time slider to look for an earlier version.</p>`;
     }
     const actions = at
-      ? html`<button type="button" class="primary" onClick=${() => perform(() => restore(key, at))}>Restore this version</button>`
+      ? html`<button type="button" class="primary" onClick=${() => perform(() => restore(key, at))}>
+        Restore this version</button>`
       : html`<button type="button" onClick=${() => openDialog(KeyEditor, { stem: key, version })}>Edit</button>
           <button type="button" onClick=${() => perform(() => replace(key, null, version, 'Deleted'))}>Delete</button>`;
     return html`${facts([
-        ['Size', size(version.size)],
-        ['Written', time(timestampToMs(version.ts))],
-        ['Expires', version.expiresAtMs ? time(version.expiresAtMs) : 'Never'],
-        ['Timestamp', version.ts],
-      ])}
+      ['Size', size(version.size)],
+      ['Written', time(timestampToMs(version.ts))],
+      ['Expires', version.expiresAtMs ? time(version.expiresAtMs) : 'Never'],
+      ['Timestamp', version.ts],
+    ])}
       <${Views} version=${version}>
         <a class="button" href=${linkWith({ at: String(BigInt(version.ts) - 1n) })}>Previous version</a>
         <a class="button" href=${url('kv', { key_b64, at })} download="value.bin">Download</a>

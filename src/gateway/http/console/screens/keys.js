@@ -94,7 +94,8 @@ function Entries({ prefix, skip, view, page }) {
     ...rows.map((row) => ({ folder: false, name: field(row, 'key') })),
   ].sort((a, b) => compare(a.name, b.name));
   if (!entries.length && !page && !next) {
-    return html`<li class="empty">${prefix.length ? 'No key has this prefix' : 'There are no keys'}${at && ' at this time'}.</li>`;
+    return html`<li class="empty">
+      ${prefix.length ? 'No key has this prefix' : 'There are no keys'}${at && ' at this time'}.</li>`;
   }
   const items = entries.map(({ folder, name }) => {
     const id = toBase64(name);
@@ -126,7 +127,8 @@ function PrefixSearch({ prefix }) {
   }
   const invalid = draft !== null && !unescape(draft);
   return html`<input type="search" class="mono" data-filter aria-label="Key prefix" placeholder="Prefix"
-    title=${'Write a byte as \\xff, and a backslash as \\\\'} autocapitalize="none" spellcheck=${false} aria-invalid=${invalid}
+    title=${'Write a byte as \\xff, and a backslash as \\\\'} autocapitalize="none" spellcheck=${false}
+      aria-invalid=${invalid}
     value=${draft ?? escape(prefix)} onInput=${typed(search)} onBlur=${() => setDraft(null)} />`;
 }
 
@@ -163,7 +165,8 @@ function PastNotice({ prefix, at }) {
   const escaped = runs(prefix).some((run) => run.escaped) ? ' --escaped' : '';
   const options = `--prefix=${quote(escape(prefix))}${escaped} --at ${new Date(ms).toJSON()}`;
   return html`<div class="past">
-    <p><span class="strong">These are the keys as of ${moment(ms)}.</span> <a href=${linkWith({ at: null })}>Return to now</a></p>
+    <p><span class="strong">These are the keys as of ${moment(ms)}.</span> <a href=${linkWith({ at: null })}>
+      Return to now</a></p>
     <details>
       <summary>Restore ${prefix.length ? 'the whole prefix' : 'all keys'}</summary>
       <${Command} text="nomad restore --from history ${options} --overwrite --dry-run" />
@@ -179,7 +182,8 @@ export function Keys() {
   const delimiter = query.get('delimiter') === ':' ? ':' : '/';
   return html`<${Heading} title="Keys" note="Browse by prefix, now or at any time in the retained history.">
       <button type="button" onClick=${() => revision.value++}>Refresh</button>
-      <button type="button" class="primary" onClick=${() => openDialog(KeyEditor, { stem: prefix, version: null })}>New key</button>
+      <button type="button" class="primary" onClick=${() => openDialog(KeyEditor, { stem: prefix, version: null })}>
+        New key</button>
     <//>
     <div class="panel browser ${selected ? 'has-key' : ''}">
       <div class="search">
@@ -192,10 +196,13 @@ export function Keys() {
       <${TimeSlider} at=${at} />
       ${at && html`<${PastNotice} prefix=${prefix} at=${at} />`}
       <nav class="tree" aria-label="Keys">
-        <ul><${Entries} key=${toBase64(prefix) + delimiter} prefix=${prefix} skip=${0} view=${{ at, delimiter, selected }} /></ul>
+        <ul><${Entries} key=${toBase64(prefix) + delimiter} prefix=${prefix} skip=${0}
+          view=${{ at, delimiter, selected }} /></ul>
       </nav>
-      ${selected
-        ? html`<${KeyValue} key=${toBase64(selected)} name=${selected} at=${at} />`
-        : html`<p class="key-value empty">Select a key to see its value.</p>`}
+      ${
+        selected
+          ? html`<${KeyValue} key=${toBase64(selected)} name=${selected} at=${at} />`
+          : html`<p class="key-value empty">Select a key to see its value.</p>`
+      }
     </div>`;
 }

@@ -1,8 +1,7 @@
 // The Load screen: why the cluster is slow, and since when.
 import { html } from '../vendor/preact.js';
 import { eventTable } from '../events.js';
-import { duration } from '../format.js';
-import { CHARTS, historyCharts, missingNodes, useEvents, useHistory } from '../history.js';
+import { CHARTS, coverage, historyCharts, missingNodes, useEvents, useHistory } from '../history.js';
 import { replaceQuery, route } from '../route.js';
 import { busiestTable } from '../tables.js';
 import { Choice, Failure, Heading, loaded, Panel, typed } from '../widgets.js';
@@ -11,7 +10,8 @@ const HOUR = 3_600_000;
 /** @type {Record<string, number>} */
 const SPANS = { '1h': HOUR, '6h': 6 * HOUR, '1d': 24 * HOUR, '14d': 14 * 24 * HOUR, '1y': 365 * 24 * HOUR };
 const { operations, errors, readLatency, writeLatency, cpu, memory, disk, replicas } = CHARTS;
-const SHOWN = [operations, errors, readLatency, writeLatency, cpu, memory, disk, replicas];
+const REQUESTS = [operations, errors, readLatency, writeLatency];
+const RESOURCES = [cpu, memory, disk, replicas];
 const EVENTS_MAX = 300;
 
 /** @param {{ cluster: import('../cluster.js').Cluster }} props */
@@ -26,7 +26,7 @@ export function Load({ cluster }) {
   const busiest = cluster.shards
     .filter((shard) => shard.operations && (!node || shard.leader === node))
     .sort((a, b) => (b.operations ?? 0) - (a.operations ?? 0));
-  const step = history.data && `Each point covers ${duration(history.data.step_ms)}. Vertical lines mark events.`;
+  const step = history.data && `${coverage(history.data)} Vertical lines mark events.`;
   return html`<${Heading} title=${node ? `Load of ${node}` : 'Load'} note=${step ?? '\u00a0'}>
       <select aria-label="Scope" value=${node ?? ''} onChange=${typed((id) => replaceQuery({ node: id }))}>
         <option value="">Whole cluster</option>
@@ -37,11 +37,12 @@ export function Load({ cluster }) {
     <//>
     ${history.error && html`<${Failure} error=${history.error} />`}
     ${missingNodes(history.data)}
-    <div class="panel charts" aria-busy=${history.loading}>${historyCharts(history, SHOWN, markers)}</div>
+    <div class="panel charts" aria-busy=${history.loading}>${historyCharts(history, REQUESTS, markers)}</div>
     <div class="columns">
       <${Panel} title="Busiest shards" note=${node ? `led by ${node}, now` : 'now'}>${busiestTable(busiest)}<//>
       <${Panel} title="Events" note=${events.data?.next && `the latest ${EVENTS_MAX}`}>
         ${loaded(events, () => eventTable(markers ?? [], { first: 8 }))}
       <//>
-    </div>`;
+    </div>
+    <div class="panel charts" aria-busy=${history.loading}>${historyCharts(history, RESOURCES, markers)}</div>`;
 }

@@ -25,7 +25,8 @@ export function Login() {
     method === 'Password'
       ? html`<label>User<input name="user" required autocomplete="username" autocapitalize="none" autofocus /></label>
           <label>Password<input name="password" type="password" required autocomplete="current-password" /></label>`
-      : html`<label key="token">Token<input name="token" type="password" required autocomplete="off" placeholder="nnt1…" /></label>`;
+      : html`<label key="token">Token<input name="token" type="password" required autocomplete="off"
+        placeholder="nnt1…" /></label>`;
   return html`<main class="login">
     <h1>Log in to NodeNomad</h1>
     <p class="muted">${whoami.value && 'Your login has ended. '}Node ${firstData.node} at ${location.host}</p>

@@ -26,5 +26,9 @@ export function Migrations({ cluster }) {
     <//>
     <${Missing} permission="operate" consequence="The actions are disabled." />
     <${Panel} title="Replicas" tools=${mapLegend()}><${ReplicaMap} cluster=${cluster} /><//>
-    ${cluster.local ? html`<p class="panel empty">Migrations are unknown while the cluster metadata is unavailable.</p>` : lists}`;
+    ${
+      cluster.local
+        ? html`<p class="panel empty">Migrations are unknown while the cluster metadata is unavailable.</p>`
+        : lists
+    }`;
 }

@@ -20,7 +20,8 @@ function verdict({ problems, local }) {
   const serious = problems.filter(({ level }) => level === 'bad' || level === 'warn');
   if (local) return html`${symbol('bad')}The cluster metadata is unavailable`;
   if (!serious.length) return html`${symbol('good')}The cluster is healthy`;
-  return html`${symbol(serious[0].level)}${plural(serious.length, 'problem')} ${serious.length === 1 ? 'needs' : 'need'} attention`;
+  const verb = serious.length === 1 ? 'needs' : 'need';
+  return html`${symbol(serious[0].level)}${plural(serious.length, 'problem')} ${verb} attention`;
 }
 
 /** @param {{ cluster: Cluster }} props */
@@ -36,7 +37,10 @@ function Problems({ cluster: { problems, nowMs } }) {
             <div>
               <span class="strong">${prose(problem.text)}</span>
               <p class="muted small">
-                ${problem.sinceMs !== null && html`Since ${time(problem.sinceMs)}, for ${duration(nowMs - problem.sinceMs)}. `}
+                ${
+                  problem.sinceMs !== null &&
+                  html`Since ${time(problem.sinceMs)}, for ${duration(nowMs - problem.sinceMs)}. `
+                }
                 ${problem.forecast && html`Forecast: ${prose(problem.forecast)}.`}
               </p>
             </div>
@@ -44,8 +48,11 @@ function Problems({ cluster: { problems, nowMs } }) {
           </li>`,
       )}
     </ul>
-    ${!all && problems.length > PROBLEMS_FIRST &&
-    html`<footer><button type="button" onClick=${() => setAll(true)}>Show all ${problems.length}</button></footer>`}
+    ${
+      !all &&
+      problems.length > PROBLEMS_FIRST &&
+      html`<footer><button type="button" onClick=${() => setAll(true)}>Show all ${problems.length}</button></footer>`
+    }
   </section>`;
 }
 
@@ -97,7 +104,8 @@ function charts({ samples, nowMs }) {
 const firstSteps = () =>
   html`<${Panel} title="The cluster has no keys yet">
     <div class="first-steps padded">
-      <p class="muted">Write a key, read it back, and list what is there. You can also <a href=${link('keys')}>create a key here</a>.</p>
+      <p class="muted">Write a key, read it back, and list what is there. You can also <a href=${link('keys')}>
+        create a key here</a>.</p>
       <${Command} text="nomad kv put /greeting hello" />
       <${Command} text="nomad kv get /greeting" />
       <${Command} text="nomad range --prefix / --limit 10" />

@@ -38,6 +38,7 @@ function ShardList({ cluster: { shards } }) {
   const note = `${plural(shards.length, 'shard')}, ${ailing ? `${count(ailing)} with a problem` : 'all healthy'}.`;
   return html`<${Heading} title="Shards" note=${note}>
       <${Filter} label="Filter" value=${filter} set=${(/** @type {string} */ text) => replaceQuery({ filter: text })} />
+      <span class="muted wide" aria-hidden="true">Sort by</span>
       <${Choice} label="Sort by" options=${Object.keys(ORDERS)} value=${order}
         choose=${(/** @type {string} */ name) => replaceQuery({ order: name })} />
     <//>
@@ -48,7 +49,12 @@ function ShardList({ cluster: { shards } }) {
 function Explanation({ id }) {
   const why = useResource((signal) => get('why', { shard: id }, signal), [id], 5000);
   return html`<${Panel} title="Placement">
-    ${loaded(why, (answer) => html`<ul class="padded">${answer.sentences.map((/** @type {string} */ line) => html`<li>${prose(line)}</li>`)}</ul>`)}
+    ${loaded(
+      why,
+      (answer) =>
+        html`<ul class="padded">${answer.sentences.map((/** @type {string} */ line) => html`<li>${prose(line)}</li>`)}
+        </ul>`,
+    )}
   <//>`;
 }
 
@@ -64,10 +70,13 @@ function ShardDetail({ cluster, id }) {
   const heading = shard
     ? html`<${Heading} title=${title} note=${html`<span class="mono range">${prose(shard.range)}</span>`}>
           <${Guarded} needs="operate" run=${() => openDialog(LeadDialog, { shard })}>Transfer leadership<//>
-          ${!shard.meta &&
-          html`<${Guarded} needs="operate" run=${() => openDialog(SplitDialog, { shard })}>Split<//>
-            <${Guarded} needs="operate" run=${() => openDialog(MergeDialog, { shard })}>Merge<//>`}
-          <${Guarded} needs="operate" kind="primary" run=${() => openDialog(MigrateDialog, { cluster, shard })}>Move a replica<//>
+          ${
+            !shard.meta &&
+            html`<${Guarded} needs="operate" run=${() => openDialog(SplitDialog, { shard })}>Split<//>
+            <${Guarded} needs="operate" run=${() => openDialog(MergeDialog, { shard })}>Merge<//>`
+          }
+          <${Guarded} needs="operate" kind="primary" run=${() => openDialog(MigrateDialog, { cluster, shard })}>
+            Move a replica<//>
         <//>
         <${Missing} permission="operate" consequence="The actions are disabled." />
         <div class="panel summary">
@@ -81,7 +90,8 @@ function ShardDetail({ cluster, id }) {
             ['Latency, p99', latency(shard.p99Us)],
           ])}
         </div>`
-    : html`<${Heading} title=${title} note="The cluster has no such shard now. It may have been merged into another one." />`;
+    : html`<${Heading} title=${title}
+      note="The cluster has no such shard now. It may have been merged into another one." />`;
   return html`${heading}
     ${active.length > 0 && html`<${Panel} title="Moving now">${activeTable(active)}<//>`}
     ${undoable.length > 0 && html`<${Panel} title="Just moved">${finishedTable(undoable)}<//>`}
@@ -91,19 +101,24 @@ function ShardDetail({ cluster, id }) {
         eventTable(data.events, { first: 10, detailed: true }),
       ])}
     <//>
-    ${shard &&
-    html`<div class="toolbar">
+    ${
+      shard &&
+      html`<div class="toolbar">
         <h2>History</h2>
-        <div class="tools"><${Choice} label="Period" options=${['6h', '1d', '14d', '30d']} value=${span} choose=${setSpan} /></div>
+        <div class="tools"><${Choice} label="Period" options=${['6h', '1d', '14d', '30d']}
+          value=${span} choose=${setSpan} /></div>
       </div>
       ${history.error && html`<${Failure} error=${history.error} />`}
       ${missingNodes(history.data)}
       <div class="panel charts">${historyCharts(history, [CHARTS.operations, CHARTS.size], events.data?.events)}</div>
-      ${!cluster.local && html`<${Explanation} id=${id} />`}`}`;
+      ${!cluster.local && html`<${Explanation} id=${id} />`}`
+    }`;
 }
 
 /** @param {{ cluster: Cluster }} props */
 export function Shards({ cluster }) {
   const { id } = route.value;
-  return id ? html`<${ShardDetail} key=${id} cluster=${cluster} id=${id} />` : html`<${ShardList} cluster=${cluster} />`;
+  return id
+    ? html`<${ShardDetail} key=${id} cluster=${cluster} id=${id} />`
+    : html`<${ShardList} cluster=${cluster} />`;
 }

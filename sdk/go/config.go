@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"net/netip"
 	"os"
@@ -104,14 +105,21 @@ func contextPath(name string) (string, error) {
 		base = filepath.Join(home, ".config")
 	}
 	folder := filepath.Join(base, "nodenomad", "contexts")
-	if name == "" {
-		current, err := os.ReadFile(filepath.Join(folder, "current"))
-		if err != nil && !errors.Is(err, os.ErrNotExist) {
-			return "", err
-		}
-		name = cmp.Or(strings.TrimSpace(string(current)), "default")
+	if name != "" {
+		return filepath.Join(folder, name+".toml"), nil
 	}
-	return filepath.Join(folder, name+".toml"), nil
+	return currentContext(folder), nil
+}
+
+// currentContext returns the path of the selected context, or else of the only one, or else of the default one.
+func currentContext(folder string) string {
+	if current, err := os.ReadFile(filepath.Join(folder, "current")); err == nil {
+		return filepath.Join(folder, strings.TrimSpace(string(current))+".toml")
+	}
+	if files, _ := fs.Glob(os.DirFS(folder), "*.toml"); len(files) == 1 {
+		return filepath.Join(folder, files[0])
+	}
+	return filepath.Join(folder, "default.toml")
 }
 
 // checkAddress returns an error if the client must not connect to a configured or discovered address.

@@ -48,16 +48,16 @@ func TestLoadConfigSelectsAContextLikeTheCLI(t *testing.T) {
 	t.Setenv("NODENOMAD_CONTEXT", "")
 	folder := filepath.Join(home, "nodenomad", "contexts")
 	succeeds(t, os.MkdirAll(folder, 0o700))
-	for _, name := range []string{"default", "chosen", "named"} {
-		text := fmt.Appendf(nil, "gateways = ['a:1']\ntoken = %q", name)
-		succeeds(t, os.WriteFile(filepath.Join(folder, name+".toml"), text, 0o600))
-	}
 	token := func(nameOrPath string) string {
 		config, err := LoadConfig(nameOrPath)
 		succeeds(t, err)
 		return config.Token
 	}
-	equal(t, token(""), "default")
+	for _, step := range [][2]string{{"named", "named"}, {"default", "default"}, {"chosen", "default"}} {
+		text := fmt.Appendf(nil, "gateways = ['a:1']\ntoken = %q", step[0])
+		succeeds(t, os.WriteFile(filepath.Join(folder, step[0]+".toml"), text, 0o600))
+		equal(t, token(""), step[1])
+	}
 	succeeds(t, os.WriteFile(filepath.Join(folder, "current"), []byte("chosen\n"), 0o600))
 	equal(t, token(""), "chosen")
 	t.Setenv("NODENOMAD_CONTEXT", "named")

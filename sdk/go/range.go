@@ -28,6 +28,9 @@ func Prefix(prefix string) KeyRange {
 	return KeyRange{prefix, string(end)}
 }
 
+// successor returns the lowest key above a key.
+func successor(key string) string { return key + "\x00" }
+
 // Contains reports whether the range includes a key.
 func (r KeyRange) Contains(key string) bool { return r.Start <= key && (r.End == "" || key < r.End) }
 
@@ -105,15 +108,11 @@ func (s scan) run(ctx context.Context, c *Client, visit func(Row) bool) error {
 		method:   "Range",
 		position: func() uint64 { return uint64(count) },
 		open: func(ctx context.Context, kv pb.KvClient) (grpc.ServerStreamingClient[pb.RangeResponse], error) {
-			keys, limit := s.keys, s.limit-count
+			keys, limit := s.keys, max(s.limit-count, 0)
 			if count > 0 && s.reverse {
 				keys.End = last
 			} else if count > 0 {
-				// The last row is read again and skipped, because its successor could exceed the maximum key length.
-				keys.Start, limit = last, limit+1
-			}
-			if s.limit == 0 {
-				limit = 0
+				keys.Start = successor(last)
 			}
 			return kv.Range(ctx, &pb.RangeRequest{
 				Range: keys.proto(), Limit: uint64(limit), Reverse: s.reverse, KeysOnly: s.keysOnly, At: uint64(s.at),
@@ -123,9 +122,6 @@ func (s scan) run(ctx context.Context, c *Client, visit func(Row) bool) error {
 			s.at = Timestamp(page.At)
 			for _, stored := range page.Rows {
 				row := rowFrom(stored)
-				if count > 0 && row.Key == last {
-					continue
-				}
 				count, last = count+1, row.Key
 				if !visit(*row) || count == s.limit || s.reverse && last == s.keys.Start {
 					return false

@@ -76,11 +76,10 @@ func TestRangeFailsIfItsSnapshotExpires(t *testing.T) {
 func TestRangeGivesUpIfItsPagesBringNothingNew(t *testing.T) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
 		f.rows = func(_ *pb.RangeRequest, out grpc.ServerStreamingServer[pb.RangeResponse]) error {
-			out.Send(&pb.RangeResponse{At: 1, Rows: []*pb.Row{{Key: []byte("a")}}})
+			out.Send(&pb.RangeResponse{At: 1})
 			return errBusy
 		}
-		keys, err := keysOf(f.client().Range(t.Context(), KeyRange{}))
-		equal(t, keys, "a")
+		_, err := keysOf(f.client().Range(t.Context(), KeyRange{}))
 		failsWith(t, err, ErrUnavailable)
 	})
 }

@@ -111,7 +111,7 @@ func (tx *Tx) Get(ctx context.Context, key string) (Row, error) {
 	case own != nil:
 		return Row{}, ErrNotFound
 	}
-	at, err := tx.snapshot(ctx, KeyRange{key, key + "\x00"})
+	at, err := tx.snapshot(ctx, KeyRange{key, successor(key)})
 	if err != nil {
 		return Row{}, tx.fail(err)
 	}
@@ -214,7 +214,7 @@ func (tx *Tx) narrow(index int, last string, reverse bool) {
 	if reverse {
 		tx.readRanges[index].Start = last
 	} else {
-		tx.readRanges[index].End, tx.readKeys[last] = last, true
+		tx.readRanges[index].End = successor(last)
 	}
 }
 
@@ -266,9 +266,7 @@ func (tx *Tx) finish() (*pb.TxnRequest, error) {
 		request.Reads = append(request.Reads, &pb.Read{What: &pb.Read_Key{Key: []byte(key)}})
 	}
 	for _, keys := range tx.readRanges {
-		if keys.End == "" || keys.Start < keys.End {
-			request.Reads = append(request.Reads, &pb.Read{What: &pb.Read_Range{Range: keys.proto()}})
-		}
+		request.Reads = append(request.Reads, &pb.Read{What: &pb.Read_Range{Range: keys.proto()}})
 	}
 	return request, nil
 }

@@ -18,6 +18,7 @@ mod lua;
 mod shards;
 mod migrations;
 mod backups;
+mod history;
 mod command_line;
 
 use std::path::Path;
@@ -77,6 +78,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Shards", shards::rows()),
         ("Migrations", migrations::rows()),
         ("Backups", backups::rows()),
+        ("History of load, events and settings", history::rows()),
         ("Command line", command_line::rows()),
     ]
 }

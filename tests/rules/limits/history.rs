@@ -1,0 +1,71 @@
+//! Limits on the history of load, events, settings and backup runs.
+
+use nodenomad::model::{backup_runs, load_history, setting_history, timeline};
+use nodenomad::node::history::{READERS_MAX, files, recorder};
+
+use super::{NO_TEST, Row, bytes, ms};
+
+pub fn rows() -> Vec<Row> {
+    vec![
+        (
+            "age of a node's load history",
+            ms(load_history::SPAN_MAX_MS),
+            "older steps are overwritten",
+            "node::history::load_matches_a_model_past_the_end_of_every_ring",
+        ),
+        (
+            "points in one query of the load history",
+            load_history::POINTS_MAX.to_string(),
+            "the request is rejected",
+            "model::load_history::malformed_windows_are_rejected",
+        ),
+        (
+            "events that a node keeps, and separately its leader changes",
+            files::EVENTS_MAX.to_string(),
+            "the oldest are overwritten",
+            "node::history::timeline_keeps_the_newest_events_across_restarts",
+        ),
+        (
+            "events in one page",
+            timeline::PAGE_EVENTS_MAX.to_string(),
+            "the request is rejected",
+            "process::history::malformed_queries_are_rejected",
+        ),
+        (
+            "open alerts per node",
+            timeline::ALERTS_MAX.to_string(),
+            "further problems are not recorded",
+            "model::timeline::lasting_problem_becomes_one_alert_with_a_start_and_an_end",
+        ),
+        (
+            "free disk space that the history leaves unused",
+            bytes(files::FREE_MIN_BYTES),
+            "the history has a gap",
+            "node::history::nothing_is_written_to_a_nearly_full_disk",
+        ),
+        (
+            "history updates waiting for the disk",
+            recorder::QUEUE_MAX.to_string(),
+            "the history has a gap",
+            NO_TEST,
+        ),
+        (
+            "history queries that a node executes at once",
+            READERS_MAX.to_string(),
+            "further queries wait",
+            NO_TEST,
+        ),
+        (
+            "changes in the history of settings",
+            setting_history::CHANGES_MAX.to_string(),
+            "the oldest change is dropped, unless it is the last change of its setting",
+            "process::history::setting_history_is_bounded_and_names_the_user",
+        ),
+        (
+            "backups and restores whose progress is listed",
+            backup_runs::RUNS_MAX.to_string(),
+            "the oldest ended run is dropped; if none has ended, the new run is not listed",
+            "model::backup_runs::full_list_drops_only_ended_runs",
+        ),
+    ]
+}

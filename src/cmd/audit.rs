@@ -2,7 +2,6 @@
 //!
 //! Each node logs the requests that it received. This command merges the logs by time.
 
-use futures_util::future::join_all;
 use serde_json::Value;
 
 use crate::cluster::global::Global;
@@ -11,6 +10,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
 use nodenomad_node::audit::READ_LINES_MAX;
 use nodenomad_tui::escape;
+use nodenomad_view::audit::{self, MergedLog};
 
 /// Show the audit log of denials, logins and changes
 ///
@@ -33,25 +33,19 @@ impl Audit {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         let client = session::connect(global).await?;
-        let nodes = client.members().into_iter().map(|(node, _)| node);
-        let reply = join_all(nodes.map(async |node| (node, client.audit(node, self.lines).await))).await;
-        let (mut lines, mut missing) = (Vec::new(), None);
-        for (node, reply) in reply {
-            match reply.or_fail(|| format!("cannot read the audit log of {node}")) {
-                Ok(node_lines) => {
-                    lines.extend(node_lines.iter().filter_map(|line| serde_json::from_str(line).ok()))
-                }
-                Err(failure) => {
-                    ui.warn(&format!("{}: {}", failure.error, failure.because.join(": ")));
-                    missing.get_or_insert(failure);
-                }
+        let MergedLog { lines, missing, .. } = audit::fetch(&client, self.lines).await;
+        let mut first_failure = None;
+        for (node, error) in missing {
+            if let Err(failure) =
+                Err::<(), _>(error).or_fail(|| format!("cannot read the audit log of {node}"))
+            {
+                ui.warn(&format!("{}: {}", failure.error, failure.because.join(": ")));
+                first_failure.get_or_insert(failure);
             }
         }
-        if let Some(failure) = missing.filter(|_| lines.is_empty()) {
+        if let Some(failure) = first_failure.filter(|_| lines.is_empty()) {
             return Err(failure);
         }
-        // All nodes use the same time format, which sorts chronologically as text.
-        lines.sort_by_key(|line| field(line, "time"));
         let last = &lines[lines.len().saturating_sub(self.lines as usize)..];
         ui.list(last, &["TIME", "NODE", "WHO", "WHAT", "RESULT", "FROM"], row, Value::to_string)?;
         Ok(Exit::Done)

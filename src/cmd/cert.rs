@@ -12,11 +12,10 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::ui::Ui;
 use nodenomad_client::Client;
-use nodenomad_model::id::NodeId;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::credential_revoke::Whose;
 use nodenomad_net::wire::{AccessReply, CredentialRevoke};
-use nodenomad_view::access::{CredentialView, credential};
+use nodenomad_view::access::{CredentialView, credential, revocation_target};
 
 /// The number of characters of an ID that the table shows. This prefix is enough to identify a credential.
 const SHORT_ID_CHARS: usize = 12;
@@ -98,17 +97,11 @@ async fn revoke(ui: &Ui, client: &Client, directory: &AccessReply, input: &str) 
 
 /// Resolves an argument to a user, a node or a credential ID. A unique prefix of an ID is accepted.
 fn resolve_target(directory: &AccessReply, input: &str) -> Result<Whose, Failure> {
-    if directory.users.iter().any(|user| user.name == input) {
-        return Ok(Whose::User(input.to_owned()));
-    }
     if input.is_empty() {
         return Err(Failure::usage("the user, node or ID is empty").hint("nomad cert ls"));
     }
-    if directory.credentials.iter().any(|credential| credential.id == input) {
-        return Ok(Whose::Id(input.to_owned()));
-    }
-    if let Ok(node) = input.parse::<NodeId>() {
-        return Ok(Whose::Node(node.0));
+    if let Some(whose) = revocation_target(directory, input) {
+        return Ok(whose);
     }
     let mut ids =
         directory.credentials.iter().map(|credential| &credential.id).filter(|id| id.starts_with(input));

@@ -17,7 +17,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, plan_get};
 use nodenomad_tui::view::{Cluster, NodeView};
-use nodenomad_view::advice::lost_redundancy;
+use nodenomad_view::advice::{lost_redundancy, refused_node_hint};
 
 /// List, drain and remove nodes
 #[derive(Debug, Subcommand)]
@@ -179,18 +179,7 @@ pub async fn request(
 ) -> Result<(), Failure> {
     let body = Body::NodeOrder(NodeRequest { node: node.0, order: kind.into(), force, dry_run });
     let response = session::admin(client, body, || format!("cannot {verb} {node}")).await;
-    response.map(|_| ()).map_err(|failure| failure.hint(hint(node, kind)))
-}
-
-/// Returns the hint for a rejected request.
-fn hint(node: NodeId, kind: NodeRequestKind) -> String {
-    match kind {
-        NodeRequestKind::NodeDrain => {
-            format!("add a node (nomad token new), or nomad node drain {node} --force")
-        }
-        NodeRequestKind::NodeRemove => format!("nomad node drain {node} --wait; nomad status"),
-        NodeRequestKind::NodeUndrain | NodeRequestKind::NodeUnspecified => "nomad node ls".to_owned(),
-    }
+    response.map(|_| ()).map_err(|failure| failure.hint(refused_node_hint(node, kind)))
 }
 
 fn row(node: &NodeView) -> Vec<String> {

@@ -4,21 +4,20 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use clap::Subcommand;
-use serde::Serialize;
 
 use crate::access;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
-use crate::output::format;
 use nodenomad_client::Client;
-use nodenomad_model::access::{BUILT_IN, Rule, built_in};
+use nodenomad_model::access::Rule;
 use nodenomad_model::version::RATE_LIMITS_SINCE;
 use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{RolePut, RoleRemove};
 use nodenomad_tui::escape;
+use nodenomad_view::access::{RoleView, empty_prefix, roles};
 
 /// Create, list and remove roles (sets of permissions)
 #[derive(Debug, Subcommand)]
@@ -51,18 +50,6 @@ pub enum Role {
         /// Name of the role
         name: String,
     },
-}
-
-#[derive(Serialize)]
-struct RoleView {
-    name: String,
-    rules: Vec<String>,
-    /// `None` if the role sets no rate limit.
-    requests_per_s: Option<u32>,
-    /// Whether the role is predefined and cannot be changed.
-    built_in: bool,
-    #[serde(skip)]
-    meaning: &'static str,
 }
 
 impl Role {
@@ -106,7 +93,7 @@ impl Role {
             }
             Role::Ls => {
                 let directory = access::list(&session::connect(global).await?).await?;
-                let views = views(&directory.roles);
+                let views = roles(&directory.roles);
                 let has_limits = views.iter().any(|role| role.requests_per_s.is_some());
                 let row = |role: &RoleView| {
                     let limit = role.requests_per_s.map_or("-".to_owned(), |limit| format!("{limit}/s"));
@@ -161,7 +148,7 @@ fn parse_rule(role: &str, text: &[u8]) -> Result<Rule, Failure> {
     if rule.prefix.is_empty() && text.ends_with(b":") {
         let verb = rule.verb;
         return Err(failure()
-            .because(format!("`{verb}:` has an empty prefix, which would allow all keys"))
+            .because(empty_prefix(verb.name()))
             .hint(format!("{verb}:PREFIX for some keys, or {verb} without a colon for all keys")));
     }
     Ok(rule)
@@ -186,22 +173,4 @@ fn describe(rule: &Rule) -> String {
         (true, []) => format!("{} all keys", rule.verb),
         (true, prefix) => format!("{} keys that start with {}", rule.verb, escape::cell(prefix)),
     }
-}
-
-fn views(custom_roles: &[RoleRecord]) -> Vec<RoleView> {
-    let built_in_roles = BUILT_IN.iter().map(|(name, _, meaning)| RoleView {
-        name: (*name).to_owned(),
-        rules: built_in(name).unwrap_or_default().iter().map(Rule::to_string).collect(),
-        requests_per_s: None,
-        built_in: true,
-        meaning,
-    });
-    let custom_roles = custom_roles.iter().map(|role| RoleView {
-        name: role.name.clone(),
-        rules: role.rules.iter().map(format::rule).collect(),
-        requests_per_s: Some(role.requests_per_s).filter(|limit| *limit > 0),
-        built_in: false,
-        meaning: "custom role",
-    });
-    built_in_roles.chain(custom_roles).collect()
 }

@@ -13,6 +13,7 @@ use crate::output::{format, table};
 use nodenomad_model::wire::TokenRecord;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{TokenList, TokenNew, TokenRevoke};
+use nodenomad_view::access::join_command;
 
 /// Create, list and revoke join tokens for new nodes
 #[derive(Debug, Subcommand)]
@@ -65,8 +66,7 @@ impl Token {
                 let token = session::admin(&client, body, || "cannot create a token".to_owned()).await?.token;
                 // Use the member list from connection time. Another request could fail after the token has
                 // been created.
-                let members = session::members(&client).join(",");
-                let join = format!("nomad serve --data DIR --join {members} --token {token}");
+                let join = join_command(&session::members(&client), &token);
                 let new = NewToken { token, ttl_ms, uses, join };
                 let page = || {
                     let validity = format!("{} use(s), within {}", uses, format::format_duration(ttl_ms));

@@ -9,11 +9,10 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::table;
 use nodenomad_client::Client;
 use nodenomad_model::id::format_nodes;
-use nodenomad_model::version::UpgradeStage;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{UpgradeRequest, UpgradeRequestKind};
 use nodenomad_tui::humanize;
-use nodenomad_view::upgrade::{NodeView, UpgradeView, fetch_metadata, supported, view};
+use nodenomad_view::upgrade::{NodeView, UpgradeView, obstacle, view};
 
 /// Show the cluster version, and hold or finish an upgrade
 ///
@@ -59,16 +58,11 @@ impl UpgradeAction {
             UpgradeAction::Hold => (UpgradeRequestKind::UpgradeHold, "cannot hold the upgrade"),
             UpgradeAction::Finish => (UpgradeRequestKind::UpgradeFinish, "cannot finish the upgrade"),
         };
-        // Check this on the client too, because the meta leader may run a release that predates upgrades.
         if matches!(self, UpgradeAction::Finish)
-            && let (_, UpgradeStage::Lacking { next, members }) =
-                supported(client, &fetch_metadata(client).await.or_fail(unreadable)?).await
+            && let Some(cause) = obstacle(client).await.or_fail(unreadable)?
         {
             return Err(Failure::new(Exit::Conflict, what)
-                .because(format!(
-                    "the release on {} does not support cluster version {next}",
-                    format_nodes(&members)
-                ))
+                .because(cause)
                 .hint("install a newer release on those nodes, then retry"));
         }
         let body = Body::UpgradeOrder(UpgradeRequest { order: order.into() });

@@ -382,7 +382,8 @@ impl Setting {
         )
     }
 
-    fn expected(&self) -> String {
+    /// Describes the accepted values, such as `from 1s to 1d`.
+    pub fn expected(&self) -> String {
         match self.allowed {
             Allowed::OneOf(values) => {
                 let values: Vec<String> = values.iter().map(|value| self.show(*value)).collect();

@@ -1,12 +1,18 @@
 //! View models of users, roles and credentials. None of them contains a secret.
 
+use prost::Message;
 use serde::Serialize;
 
 use nodenomad_client::Client;
 use nodenomad_model::access::directory::{CredentialOwner, key_id};
-use nodenomad_model::wire::{CredentialKind, CredentialRecord, RuleRecord, UserRecord};
+use nodenomad_model::access::{AccessError, BUILT_IN, Directory, Rule, Verb, built_in};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::{CredentialKind, CredentialRecord, RoleRecord, RuleRecord, UserRecord};
 use nodenomad_net::identity::fingerprint;
+use nodenomad_net::identity::password::PASSWORD_MAX_BYTES;
 use nodenomad_net::wire::AccessReply;
+use nodenomad_net::wire::credential_revoke::Whose;
 
 use super::escape;
 
@@ -31,6 +37,18 @@ pub struct CredentialView {
     pub created_at_ms: u64,
     /// 0 if the credential does not expire.
     pub expires_at_ms: u64,
+}
+
+#[derive(Serialize)]
+pub struct RoleView {
+    pub name: String,
+    pub rules: Vec<String>,
+    /// `None` if the role sets no rate limit.
+    pub requests_per_s: Option<u32>,
+    /// Whether the role is predefined and cannot be changed.
+    pub built_in: bool,
+    #[serde(skip)]
+    pub meaning: &'static str,
 }
 
 /// A user who has full access now and would lose it once permissions are enforced.
@@ -78,6 +96,78 @@ pub fn credential(credential: &CredentialRecord) -> CredentialView {
         created_at_ms: credential.created_at_ms,
         expires_at_ms: credential.expires_at_ms,
     }
+}
+
+/// The built-in roles, followed by the custom roles.
+pub fn roles(custom_roles: &[RoleRecord]) -> Vec<RoleView> {
+    let built_in_roles = BUILT_IN.iter().map(|(name, _, meaning)| RoleView {
+        name: (*name).to_owned(),
+        rules: built_in(name).unwrap_or_default().iter().map(Rule::to_string).collect(),
+        requests_per_s: None,
+        built_in: true,
+        meaning,
+    });
+    let custom_roles = custom_roles.iter().map(|role| RoleView {
+        name: role.name.clone(),
+        rules: role.rules.iter().map(rule).collect(),
+        requests_per_s: Some(role.requests_per_s).filter(|limit| *limit > 0),
+        built_in: false,
+        meaning: "custom role",
+    });
+    built_in_roles.chain(custom_roles).collect()
+}
+
+/// Why the rule `VERB:` is rejected. It is usually the result of an unset shell variable.
+pub fn empty_prefix(verb: &str) -> String {
+    format!("`{verb}:` has an empty prefix, which would allow all keys")
+}
+
+pub fn is_valid_password(password: &str) -> bool {
+    password.chars().count() >= PASSWORD_MIN_CHARS && password.len() <= PASSWORD_MAX_BYTES
+}
+
+/// Describes what [`is_valid_password`] accepts.
+pub fn password_rule() -> String {
+    format!(
+        "a password must have at least {PASSWORD_MIN_CHARS} characters and at most {PASSWORD_MAX_BYTES} bytes"
+    )
+}
+
+/// Resolves a name to a user, the full ID of a credential or a node, in this order.
+pub fn revocation_target(directory: &AccessReply, name: &str) -> Option<Whose> {
+    if directory.users.iter().any(|user| user.name == name) {
+        return Some(Whose::User(name.to_owned()));
+    }
+    if directory.credentials.iter().any(|credential| credential.id == name) {
+        return Some(Whose::Id(name.to_owned()));
+    }
+    name.parse::<NodeId>().ok().map(|node| Whose::Node(node.0))
+}
+
+/// The command with which a new node joins the members at these addresses.
+pub fn join_command(members: &[String], token: &str) -> String {
+    format!("nomad serve --data DIR --join {} --token {token}", members.join(","))
+}
+
+/// Returns the users whose roles grant `verb` on `key`, each with the sentence that `nomad access why` prints.
+pub fn permitted_users<'a>(
+    listed: &'a AccessReply,
+    verb: Verb,
+    key: &[u8],
+) -> Result<Vec<(&'a UserRecord, String)>, AccessError> {
+    let roles = listed.roles.iter().map(|role| (SystemKey::Role(role.name.clone()), role.encode_to_vec()));
+    let users = listed.users.iter().map(|user| (SystemKey::User(user.name.clone()), user.encode_to_vec()));
+    let mut directory = Directory::default();
+    for (name, record) in roles.chain(users) {
+        directory.set(&name, Some(&record)).expect("a record that was just encoded can be decoded");
+    }
+    let mut permitted = Vec::new();
+    for user in &listed.users {
+        if let (true, because) = directory.explain(&user.name, verb, key)? {
+            permitted.push((user, because));
+        }
+    }
+    Ok(permitted)
 }
 
 /// Formats a permission rule in its input syntax, even if this release does not know its verb.

@@ -1,8 +1,9 @@
-//! Warnings about redundancy that need more than the status reports.
+//! Advice for operators who add, drain or remove nodes.
 
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::version::TWO_VOTERS_SINCE;
+use nodenomad_net::wire::NodeRequestKind;
 
 use super::cluster::Health;
 use super::{probe, settings};
@@ -40,4 +41,15 @@ pub async fn lost_redundancy(client: &Client, node: NodeId) -> Option<String> {
         "without {node}, the cluster has too few nodes for {replicas} replicas, so {consequence}; \
          add a node first: nomad token new"
     ))
+}
+
+/// Returns the hint for a rejected request about a node.
+pub fn refused_node_hint(node: NodeId, kind: NodeRequestKind) -> String {
+    match kind {
+        NodeRequestKind::NodeDrain => {
+            format!("add a node (nomad token new), or nomad node drain {node} --force")
+        }
+        NodeRequestKind::NodeRemove => format!("nomad node drain {node} --wait; nomad status"),
+        NodeRequestKind::NodeUndrain | NodeRequestKind::NodeUnspecified => "nomad node ls".to_owned(),
+    }
 }

@@ -120,6 +120,15 @@ impl MetricsHistory {
         self.slots(end_ms, span_ms, 1).pop().unwrap_or_default()
     }
 
+    /// The samples that were taken after `after_ms`, oldest first, each with its time.
+    pub fn samples(&self, after_ms: u64) -> impl Iterator<Item = (u64, TimeSlot)> {
+        self.samples.iter().filter(move |sample| sample.at_ms > after_ms).map(|sample| {
+            let mut slot = TimeSlot::default();
+            slot.add(sample);
+            (sample.at_ms, slot)
+        })
+    }
+
     /// The current request rates.
     pub fn rates(&self, now_ms: u64) -> Rates {
         self.sum(now_ms, CURRENT_WINDOW_MS).rates()

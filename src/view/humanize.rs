@@ -91,6 +91,17 @@ pub fn short_duration(ms: u64) -> String {
     }
 }
 
+/// Parses a duration such as `30m`, `1h30m` or `250ms`. The minimum is one millisecond.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let parsed = humantime::parse_duration(text)
+        .map_err(|_| format!("expected a duration such as 30s, 5m or 1h30m, not `{text}`"))?;
+    match parsed.as_millis() {
+        0 => Err("it must be at least 1ms".to_owned()),
+        ms if u64::try_from(ms).is_err() => Err("the duration is too long".to_owned()),
+        ms => Ok(Duration::from_millis(ms as u64)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,6 +13,7 @@
 
 pub mod escape;
 pub mod humanize;
+pub mod batch;
 pub mod severity;
 pub mod cluster;
 pub mod migration;
@@ -21,6 +22,7 @@ pub mod history;
 mod backups;
 pub mod view_model;
 pub mod access;
+pub mod audit;
 pub mod metadata;
 pub mod settings;
 pub mod ring;

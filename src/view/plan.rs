@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::wire::PlanRecord;
 use nodenomad_net::wire::{Plan, PlannedChange};
 
@@ -98,6 +98,25 @@ impl PlanView {
         }
     }
 
+    /// Describes what gets worse if the plan is executed.
+    pub fn warnings(&self) -> Vec<String> {
+        let short = self.room.iter().filter(|space| space.needed_bytes > space.free_bytes);
+        let mut warnings: Vec<String> = short.map(DiskSpaceView::summary).collect();
+        let shards = |has: fn(&ChangeView) -> bool| {
+            let shards: BTreeSet<u64> =
+                self.changes.iter().filter(|change| has(change)).map(|change| change.shard).collect();
+            let first = ShardId(*shards.first()?);
+            Some(if shards.len() == 1 { first.to_string() } else { format!("{} shards", shards.len()) })
+        };
+        if let Some(shards) = shards(|change| change.target.is_none()) {
+            warnings.push(format!("{shards} will have one replica fewer"));
+        }
+        if let Some(shards) = shards(|change| change.may_fail == 0) {
+            warnings.push(format!("one node failure during the change makes {shards} unavailable"));
+        }
+        warnings
+    }
+
     /// Returns a one-line summary of the plan.
     pub fn summary(&self) -> String {
         let count = self.changes.len();
@@ -155,6 +174,11 @@ impl PlanProgress {
     }
 }
 
+/// Why a plan cannot be applied, if the change at `index` only adds or removes a replica.
+pub fn not_a_move(index: usize) -> String {
+    format!("change {} of the plan is not a move; the cluster makes such changes automatically", index + 1)
+}
+
 /// Returns the moves of a plan that have started and have not yet cut over or rolled back.
 pub fn unsettled(plan: &PlanRecord, moving: &[MigrationView]) -> Vec<MigrationView> {
     let started = plan.moves.iter().filter(|planned| planned.migration != 0 && !planned.over);
@@ -188,6 +212,19 @@ mod tests {
             concurrent: 8,
             made_for: String::new(),
         }
+    }
+
+    #[test]
+    fn plan_warns_about_disk_space_and_lost_redundancy() {
+        let mut risky = plan(&[(1, 2, 4, 2 << 30), (2, 2, 0, 0), (3, 2, 0, 0)]);
+        risky.changes[0].margin = 0;
+        let expected = [
+            "n4 needs 2.0 GiB and has 1.0 GiB available: not enough",
+            "2 shards will have one replica fewer",
+            "one node failure during the change makes s1 unavailable",
+        ];
+        assert_eq!(PlanView::new(&risky).warnings(), expected);
+        assert!(PlanView::new(&Plan { room: Vec::new(), ..plan(&[(1, 2, 4, 1)]) }).warnings().is_empty());
     }
 
     #[test]

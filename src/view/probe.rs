@@ -22,20 +22,26 @@ pub struct Probe {
     pub statuses: BTreeMap<NodeId, NodeStatus>,
     /// Members that did not respond. A refusal is a response.
     pub missing: BTreeSet<NodeId>,
+    /// The error of a member that responded without its status, for example because the caller lacks permission.
+    pub refusal: Option<Error>,
 }
 
 /// Queries all members in parallel.
 pub async fn members(client: &Client) -> Probe {
-    let requests = client
-        .members()
-        .into_iter()
-        .map(async |(node, _)| (node, tokio::time::timeout(TIMEOUT, client.node_status(node)).await));
+    members_within(client, TIMEOUT).await
+}
+
+/// Like [`members`], but gives each member only `timeout` to respond.
+pub async fn members_within(client: &Client, timeout: Duration) -> Probe {
+    let nodes = client.members().into_iter().map(|(node, _)| node);
+    let requests = nodes
+        .map(|node| async move { (node, tokio::time::timeout(timeout, client.node_status(node)).await) });
     let mut probe = Probe::default();
     for (node, response) in futures_util::future::join_all(requests).await {
         match response {
             Ok(Ok(reply)) => probe.statuses.extend(reply.nodes.into_iter().map(|status| (node, status))),
             Err(_) | Ok(Err(Error::Unreachable(_) | Error::TimedOut(_))) => _ = probe.missing.insert(node),
-            Ok(Err(_)) => {}
+            Ok(Err(error)) => probe.refusal = Some(error),
         }
     }
     probe

@@ -41,11 +41,14 @@ pub async fn fetch(client: &Client) -> Result<Settings, Error> {
     Ok(settings)
 }
 
+/// All settings, ordered by name.
 pub fn views(settings: &Settings) -> Vec<SettingView> {
-    let view = |setting: &config::Setting| {
-        let (value, default) = (setting.get(settings), setting.default);
+    TABLE.iter().map(|setting| SettingView::new(setting, setting.get(settings))).collect()
+}
+
+impl SettingView {
+    pub fn new(setting: &config::Setting, value: u64) -> SettingView {
         let (unit, shown) = (setting.unit.to_string(), setting.show(value));
-        SettingView { name: setting.name, value, default, unit, doc: setting.doc, shown }
-    };
-    TABLE.iter().map(view).collect()
+        SettingView { name: setting.name, value, default: setting.default, unit, doc: setting.doc, shown }
+    }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use nodenomad_client::{Client, Error};
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{self, UpgradeStage, VersionRange};
@@ -38,7 +38,7 @@ pub struct NodeView {
 }
 
 /// Reads the nodes and the cluster version from the cluster metadata.
-pub async fn fetch_metadata(client: &Client) -> Result<ShardMap, Error> {
+async fn fetch_metadata(client: &Client) -> Result<ShardMap, Error> {
     let mut map = ShardMap::default();
     for prefix in [&b"_/nodes/"[..], b"_/cluster/version"] {
         for row in metadata::rows(client, prefix).await? {
@@ -55,7 +55,7 @@ pub async fn fetch_metadata(client: &Client) -> Result<ShardMap, Error> {
 ///
 /// The members are asked directly, because a meta leader of release 0.1.0 does not record their versions. The
 /// metadata stands in for a member that does not respond.
-pub async fn supported(client: &Client, map: &ShardMap) -> (BTreeMap<NodeId, VersionRange>, UpgradeStage) {
+async fn supported(client: &Client, map: &ShardMap) -> (BTreeMap<NodeId, VersionRange>, UpgradeStage) {
     let statuses = probe::members(client).await.statuses;
     let reported = |node| statuses.get(&node).map(|status| VersionRange::from_wire(status.versions));
     let ranges: BTreeMap<_, _> =
@@ -66,6 +66,17 @@ pub async fn supported(client: &Client, map: &ShardMap) -> (BTreeMap<NodeId, Ver
         stage => stage,
     };
     (ranges, stage)
+}
+
+/// Why the upgrade cannot be finished, if some member does not support the next version. The client checks this
+/// too, because the meta leader may run a release that predates upgrades.
+pub async fn obstacle(client: &Client) -> Result<Option<String>, Error> {
+    Ok(match supported(client, &fetch_metadata(client).await?).await {
+        (_, UpgradeStage::Lacking { next, members }) => {
+            Some(format!("the release on {} does not support cluster version {next}", format_nodes(&members)))
+        }
+        _ => None,
+    })
 }
 
 pub async fn view(client: &Client) -> Result<UpgradeView, Error> {

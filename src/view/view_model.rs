@@ -57,6 +57,23 @@ pub struct HealthMessage {
     pub text: String,
     /// A suggested command, or empty if there is none.
     pub hint: String,
+    pub topic: Topic,
+}
+
+/// What a health message is about. It stays the same while the figures in the text change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Topic {
+    /// The count of healthy shards.
+    Summary,
+    Down(NodeId),
+    Disk(NodeId),
+    Clock(NodeId),
+    Certificate(NodeId),
+    RoundTrip(NodeId),
+    Drain(NodeId),
+    /// The shards whose [`ShardRow::status`] is this text.
+    Shards(String),
+    Backups,
 }
 
 #[derive(Clone, Debug)]
@@ -119,6 +136,7 @@ impl ViewModel {
             state,
             text,
             hint: hint.to_owned(),
+            topic: Topic::Backups,
         }));
         messages.sort_by_key(|message| std::cmp::Reverse(message.state));
         ViewModel {
@@ -281,7 +299,7 @@ impl NodeRow {
         let (id, view) = (NodeId(self.view.id), &self.view);
         let mut all = Vec::new();
         let mut add_message =
-            |state, text: String, hint: String| all.push(HealthMessage { state, text, hint });
+            |topic, state, text: String, hint: String| all.push(HealthMessage { state, text, hint, topic });
         let why = format!("nomad why node {id}");
         if !view.is_up() {
             let since =
@@ -290,22 +308,29 @@ impl NodeRow {
                 NodeCondition::Leaving => format!("{id} is stopping"),
                 _ => format!("{id} is silent{since}"),
             };
-            add_message(Severity::Bad, text, why);
+            add_message(Topic::Down(id), Severity::Bad, text, why);
             return all;
         }
         if self.is_full() {
             add_message(
+                Topic::Disk(id),
                 Severity::Bad,
                 format!("{id}: disk full, writes that add data are rejected"),
                 why.clone(),
             );
         } else if let Some(percent) = self.disk_used.filter(|percent| *percent >= DISK_FULL_PERCENT) {
-            add_message(Severity::Warning, format!("{id}: disk {percent}% full"), why.clone());
+            add_message(
+                Topic::Disk(id),
+                Severity::Warning,
+                format!("{id}: disk {percent}% full"),
+                why.clone(),
+            );
         }
         if self.clock_ahead_ms.unsigned_abs() > CLOCK_OFFSET_WARNING_MS {
             let (ms, direction) = (self.clock_ahead_ms.unsigned_abs(), self.clock_ahead_ms > 0);
             let direction = if direction { "ahead" } else { "behind" };
             add_message(
+                Topic::Clock(id),
                 Severity::Warning,
                 format!("{id}: clock {ms} ms {direction}"),
                 "timedatectl".to_owned(),
@@ -318,23 +343,34 @@ impl NodeRow {
             let ends = format!("{id}: certificate expires in {}", humanize::short_duration(ms));
             match self.certificate_life_ms {
                 // The node runs the first release, which does not renew certificates.
-                0 => add_message(state, ends, "nomad upgrade".to_owned()),
-                _ => {
-                    add_message(state, format!("{ends} and was not renewed; see the node's log"), why.clone())
-                }
+                0 => add_message(Topic::Certificate(id), state, ends, "nomad upgrade".to_owned()),
+                _ => add_message(
+                    Topic::Certificate(id),
+                    state,
+                    format!("{ends} and was not renewed; see the node's log"),
+                    why.clone(),
+                ),
             }
         }
         if let Some((far, ms)) = self.too_far() {
             let text =
                 format!("{id}: round trip to {far} is {ms} ms; leaders wait at most {HEARTBEAT_MAX_MS} ms");
-            add_message(Severity::Warning, text, format!("nomad why node {far}"));
+            add_message(Topic::RoundTrip(id), Severity::Warning, text, format!("nomad why node {far}"));
         }
         if view.state == NodeCondition::Draining {
             match view.replicas {
-                0 => {
-                    add_message(Severity::Busy, format!("{id} is drained"), format!("nomad node remove {id}"))
-                }
-                left => add_message(Severity::Busy, format!("{id} is draining, {left} replicas left"), why),
+                0 => add_message(
+                    Topic::Drain(id),
+                    Severity::Busy,
+                    format!("{id} is drained"),
+                    format!("nomad node remove {id}"),
+                ),
+                left => add_message(
+                    Topic::Drain(id),
+                    Severity::Busy,
+                    format!("{id} is draining, {left} replicas left"),
+                    why,
+                ),
             }
         }
         all
@@ -360,7 +396,7 @@ fn cluster_messages(health: &Health, nodes: &[NodeRow], shards: &[ShardRow]) -> 
         _ => format!("{led} of {} shards have a leader", health.shards),
     };
     let state = if health.leaderless > 0 { Severity::Bad } else { Severity::Good };
-    let mut all = vec![HealthMessage { state, text: first, hint: String::new() }];
+    let mut all = vec![HealthMessage { state, text: first, hint: String::new(), topic: Topic::Summary }];
     all.extend(nodes.iter().flat_map(NodeRow::health_messages));
     // Group shards with the same problem. They usually share one cause, which a node's message reports.
     let mut same: BTreeMap<(std::cmp::Reverse<Severity>, &str), Vec<&ShardRow>> = BTreeMap::new();
@@ -384,7 +420,7 @@ fn cluster_messages(health: &Health, nodes: &[NodeRow], shards: &[ShardRow]) -> 
             (2, 2) if status == "2 of 3" => "add a node: nomad token new".to_owned(),
             _ => format!("nomad why shard {}", names[0]),
         };
-        all.push(HealthMessage { state, text, hint });
+        all.push(HealthMessage { state, text, hint, topic: Topic::Shards(status.to_owned()) });
     }
     all.sort_by_key(|message| std::cmp::Reverse(message.state));
     all

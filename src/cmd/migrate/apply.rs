@@ -21,7 +21,7 @@ use nodenomad_model::job::plan::MOVES_MAX;
 use nodenomad_model::wire::{PlanRecord, PlannedMove};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{PlanApply, PlanList, PlanStop};
-use nodenomad_view::plan::{PlanProgress, unsettled};
+use nodenomad_view::plan::{PlanProgress, not_a_move, unsettled};
 
 use super::bars::MigrationBars;
 use super::view::MigrationView;
@@ -127,10 +127,7 @@ fn read(file: &Path) -> Result<PlanApply, Failure> {
         (Some(from_node), Some(to_node)) => {
             Ok(PlannedMove { shard: change.shard, from_node, to_node, ..PlannedMove::default() })
         }
-        _ => Err(invalid(format!(
-            "change {} of the plan is not a move; the cluster makes such changes automatically",
-            n + 1
-        ))),
+        _ => Err(invalid(not_a_move(n))),
     });
     Ok(PlanApply { made_for: plan.made_for, moves: moves.collect::<Result<_, _>>()? })
 }

@@ -12,10 +12,10 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::{format, table};
 use nodenomad_net::identity::Secrets;
-use nodenomad_net::identity::password::{PASSWORD_MAX_BYTES, PasswordHash};
+use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{PasswordSet, Secret, UserTokenNew};
-use nodenomad_view::access::{PASSWORD_MIN_CHARS, login_target};
+use nodenomad_view::access::{is_valid_password, login_target, password_rule};
 
 #[derive(Serialize)]
 struct TokenView {
@@ -67,12 +67,8 @@ pub async fn password(global: &Global, name: String) -> CommandResult {
         false => None,
     };
     let password = reader.normalized_line(&format!("new password for {name}")).await?;
-    if password.chars().count() < PASSWORD_MIN_CHARS || password.len() > PASSWORD_MAX_BYTES {
-        return Err(Failure::usage(format!(
-            "a password must have at least {PASSWORD_MIN_CHARS} characters and at most {PASSWORD_MAX_BYTES} \
-             bytes"
-        ))
-        .hint("retry with another password"));
+    if !is_valid_password(&password) {
+        return Err(Failure::usage(password_rule()).hint("retry with another password"));
     }
     if reader.is_terminal() && reader.normalized_line("new password again").await? != password {
         return Err(Failure::usage("the passwords do not match").hint("retry the command"));

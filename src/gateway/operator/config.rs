@@ -1,0 +1,207 @@
+//! `/v1/config`: reads and changes cluster-wide settings. A setting's ETag is the timestamp of its last change.
+
+use axum::http::HeaderMap;
+use axum::http::header::{ETAG, IF_MATCH};
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoResponses, ToSchema};
+
+use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem};
+use nodenomad_model::config::{self, TABLE};
+use nodenomad_model::version::OPERATION_HISTORY_SINCE;
+use nodenomad_net::wire::ConfigSet;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_view::settings::{self, SettingView};
+
+use super::admin::{self, refused};
+use super::values::{Name, NoBody, NoQuery, Quantity};
+
+const HINT: &str = "nomad config ls";
+
+/// A cluster-wide setting.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Setting {
+    pub name: &'static str,
+    /// The current value, in `unit`.
+    pub value: u64,
+    /// The same value with a suffix, such as `5m`.
+    pub text: String,
+    pub default: u64,
+    /// `count`, `ms` or `bytes`.
+    pub unit: String,
+    pub doc: &'static str,
+    /// A description of the accepted values.
+    pub allowed: String,
+    /// The timestamp of the last change, or 0.
+    #[serde(skip)]
+    pub version: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct Settings {
+    /// Ordered by name.
+    settings: Vec<Setting>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"value": "5m"})))]
+pub struct NewValue {
+    value: SettingValue,
+}
+
+/// A number in the setting's unit, or text such as `10m` or `64MiB`.
+#[derive(Deserialize, ToSchema)]
+#[serde(untagged, expecting = "expected a whole number, or text such as 10m or 64MiB")]
+enum SettingValue {
+    Number(Quantity),
+    Text(String),
+}
+
+/// The response with one setting, for the API description.
+#[derive(IntoResponses)]
+#[expect(dead_code, reason = "only the derived description is used")]
+pub enum Tagged {
+    /// The setting
+    #[response(status = 200, headers(("ETag" = String, description = "The version of the setting, for `If-Match`")))]
+    Setting(Setting),
+}
+
+/// List settings
+///
+/// Needs the `monitor` permission.
+#[utoipa::path(get, path = "/v1/config", operation_id = "listSettings", tag = "Settings",
+    responses((status = 200, description = "All settings", body = Settings)))]
+pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Settings>, Problem> {
+    Ok(Json(Settings { settings: list(&call).await? }))
+}
+
+/// Get a setting
+///
+/// Needs the `monitor` permission.
+#[utoipa::path(get, path = "/v1/config/{name}", operation_id = "getSetting", tag = "Settings",
+    params(("name" = inline(Name), Path, example = "undo_window_ms")), responses(Tagged))]
+pub async fn get(call: Call, _: NoQuery, Path(name): Path<Name>) -> Result<Setting, Problem> {
+    read(&call, &name.0).await
+}
+
+/// Change a setting
+///
+/// The change takes effect on all nodes immediately. The status is 409 if the setting does not accept the value, and
+/// 412 if it has changed since the version in `If-Match`. Needs the `config` permission.
+#[utoipa::path(put, path = "/v1/config/{name}", operation_id = "setSetting", tag = "Settings",
+    params(("name" = inline(Name), Path, example = "undo_window_ms"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "The setting's current ETag")),
+    request_body = NewValue, responses(Tagged))]
+pub async fn put(
+    call: Call,
+    _: NoQuery,
+    Path(name): Path<Name>,
+    headers: HeaderMap,
+    Json(new): Json<NewValue>,
+) -> Result<Setting, Problem> {
+    let value = match new.value {
+        SettingValue::Number(number) => number.0.to_string(),
+        SettingValue::Text(text) => text,
+    };
+    change(&call, &name.0, Some(value), expected_version(&headers)?).await
+}
+
+/// Reset a setting
+///
+/// Restores the default. The status is 412 if the setting has changed since the version in `If-Match`. Needs the
+/// `config` permission.
+#[utoipa::path(delete, path = "/v1/config/{name}", operation_id = "resetSetting", tag = "Settings",
+    params(("name" = inline(Name), Path, example = "undo_window_ms"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "The setting's current ETag")),
+    responses(Tagged))]
+pub async fn delete(
+    call: Call,
+    _: NoQuery,
+    Path(name): Path<Name>,
+    headers: HeaderMap,
+    _: NoBody,
+) -> Result<Setting, Problem> {
+    change(&call, &name.0, None, expected_version(&headers)?).await
+}
+
+pub async fn list(call: &Call) -> Result<Vec<Setting>, Problem> {
+    const FAILED: &str = "cannot read the settings";
+    let (values, versions) = match call.client().config().await {
+        Ok(reply) => {
+            let stored =
+                reply.settings.iter().filter_map(|it| Some((it.name.as_str(), it.value.as_deref()?)));
+            (config::Settings::from_rows(stored).0, reply.settings)
+        }
+        // During an upgrade, the meta leader may not report versions yet.
+        Err(error) if error.cause().is_older_release() => {
+            (settings::fetch(call.client()).await.or_problem(FAILED)?, Vec::new())
+        }
+        Err(error) => return Err(Problem::from_error(FAILED, &error)),
+    };
+    let version = |name: &str| versions.iter().find(|it| it.name == name).map_or(0, |it| it.stamp);
+    Ok(TABLE
+        .iter()
+        .map(|setting| Setting::new(setting, setting.get(&values), version(setting.name)))
+        .collect())
+}
+
+pub async fn read(call: &Call, name: &str) -> Result<Setting, Problem> {
+    let name = definition(name)?.name;
+    let found = list(call).await?.into_iter().find(|setting| setting.name == name);
+    Ok(found.expect("the list has every defined setting"))
+}
+
+/// Sets a setting, or resets it if `value` is `None`.
+pub async fn change(
+    call: &Call,
+    name: &str,
+    value: Option<String>,
+    if_version: Option<u64>,
+) -> Result<Setting, Problem> {
+    let setting = definition(name)?;
+    let failed = format!("cannot {} {name}", if value.is_some() { "set" } else { "reset" });
+    let number = value.as_deref().map(|text| setting.parse(text)).transpose();
+    let number = number.map_err(|error| refused(&failed, error, HINT))?.unwrap_or(setting.default);
+    if if_version.is_some() {
+        admin::require_version(call, OPERATION_HISTORY_SINCE, &failed, "conditional changes").await?;
+    }
+    let (reset, value) = (value.is_none(), value.unwrap_or_default());
+    let body = Body::ConfigSet(ConfigSet { name: name.to_owned(), value, reset, expected_stamp: if_version });
+    let reply = admin::send(call, body, &failed, HINT).await.map_err(|mut problem| {
+        if problem.code == Code::Conflict && if_version.is_some() {
+            problem.code = Code::ConditionFailed;
+            return problem.hint("read the setting again, then retry");
+        }
+        problem
+    })?;
+    let version = reply.config.and_then(|config| Some(config.settings.first()?.stamp));
+    Ok(Setting::new(setting, number, version.unwrap_or(0)))
+}
+
+fn definition(name: &str) -> Result<&'static config::Setting, Problem> {
+    config::setting(name).map_err(|error| Problem::new(Code::NotFound, error.to_string()).hint(HINT))
+}
+
+/// Parses `If-Match`. A weak tag is accepted, because proxies weaken tags when they compress a response.
+fn expected_version(headers: &HeaderMap) -> Result<Option<u64>, Problem> {
+    let Some(tag) = headers.get(IF_MATCH).filter(|tag| *tag != "*") else { return Ok(None) };
+    let digits = tag.to_str().unwrap_or_default().trim_start_matches("W/").trim_matches('"');
+    digits.parse().map(Some).map_err(|_| {
+        Problem::new(Code::ConditionFailed, "If-Match is not an ETag of a setting")
+            .hint("read the setting, and send its ETag")
+    })
+}
+
+impl Setting {
+    fn new(setting: &config::Setting, value: u64, version: u64) -> Setting {
+        let SettingView { name, value, default, unit, doc, shown } = SettingView::new(setting, value);
+        Setting { name, value, text: shown, default, unit, doc, allowed: setting.expected(), version }
+    }
+}
+
+impl IntoResponse for Setting {
+    fn into_response(self) -> Response {
+        ([(ETAG, format!("\"{}\"", self.version))], Json(self)).into_response()
+    }
+}

@@ -1,0 +1,127 @@
+//! `/v1/cluster`: the cluster's health, its problems and its current load.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use nodenomad_api::{Call, Json, Problem};
+use nodenomad_model::latency::FINE;
+use nodenomad_view::history::{CURRENT_WINDOW_MS, TimeSlot};
+use nodenomad_view::settings;
+use nodenomad_view::view_model::{HealthMessage, Topic};
+
+use super::observer::Observation;
+use super::outlook::HealthProblem;
+use super::state::{OperatorState, SharedState};
+use super::values::{NoQuery, NodeName, Severity};
+
+/// A forecast is not worth a longer delay of the health report.
+const SETTINGS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The cluster's health.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ClusterHealth {
+    pub cluster_id: String,
+    /// The clock of the node that collected the data.
+    pub now_ms: u64,
+    pub reported_by: NodeName,
+    /// False if the meta shard has no leader that responds. The data then comes from this node's copy of the shard
+    /// map and from each node's own status.
+    pub quorum: bool,
+    /// Every node is up, and every shard has a leader and all its replicas.
+    pub healthy: bool,
+    pub severity: Severity,
+    pub nodes: u64,
+    pub nodes_up: u64,
+    /// The number of shards, including the meta shard.
+    pub shards: u64,
+    /// The number of shards without a leader.
+    pub leaderless: u64,
+    /// The number of shards with too few healthy voters.
+    pub under_replicated: u64,
+    /// The replication factor.
+    pub replicas: u64,
+    /// The estimated size of the user data, counting one replica of each shard.
+    pub bytes: u64,
+    /// The estimated number of user keys.
+    pub keys: u64,
+    /// The current problems, worst first.
+    pub problems: Vec<HealthProblem>,
+    /// Health messages that need no action.
+    pub notes: Vec<String>,
+    /// The requests of the last five seconds. Null without a quorum.
+    pub load: Option<Load>,
+}
+
+/// Request rates and latency percentiles. A percentile is 0 if there were no requests.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+pub struct Load {
+    pub reads_per_s: u64,
+    pub writes_per_s: u64,
+    pub read_p50_us: u64,
+    pub read_p99_us: u64,
+    pub write_p50_us: u64,
+    pub write_p99_us: u64,
+}
+
+impl From<TimeSlot> for Load {
+    fn from(slot: TimeSlot) -> Load {
+        let rates = slot.rates();
+        Load {
+            reads_per_s: rates.reads,
+            writes_per_s: rates.writes,
+            read_p50_us: FINE.percentile_us(&slot.read_counts, 500),
+            read_p99_us: FINE.percentile_us(&slot.read_counts, 990),
+            write_p50_us: FINE.percentile_us(&slot.write_counts, 500),
+            write_p99_us: FINE.percentile_us(&slot.write_counts, 990),
+        }
+    }
+}
+
+/// Get the cluster's health
+///
+/// Lists each problem with its start time, a forecast and a command that helps. The status is 200 even if the
+/// cluster is not healthy. Without a quorum, the response arrives after about a second and has `quorum: false`.
+/// Needs the `monitor` permission.
+#[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "Cluster",
+    responses((status = 200, description = "The cluster's health", body = ClusterHealth)))]
+pub async fn get(call: Call, _: NoQuery, state: SharedState) -> Result<Json<ClusterHealth>, Problem> {
+    let seen = state.observer.observe(&call).await?;
+    Ok(Json(summarize(&call, &state, &seen).await))
+}
+
+pub async fn summarize(call: &Call, state: &OperatorState, seen: &Observation) -> ClusterHealth {
+    let (model, health, quorum) = (&seen.model, &seen.model.health, seen.has_quorum());
+    let mut rebuild_after_ms = None;
+    if quorum
+        && health.nodes_up < health.nodes
+        && let Ok(Ok(settings)) = tokio::time::timeout(SETTINGS_TIMEOUT, settings::fetch(call.client())).await
+    {
+        rebuild_after_ms = Some(settings.silent_after_ms);
+    }
+    let problems = state.outlook.lock().problems(seen, rebuild_after_ms);
+    let is_note = |message: &&HealthMessage| {
+        Severity::from(message.state) == Severity::Good && (quorum || message.topic != Topic::Summary)
+    };
+    let user_shards = || model.shards.iter().map(|shard| &shard.view).filter(|shard| shard.id != 0);
+    ClusterHealth {
+        cluster_id: health.cluster_id.clone(),
+        now_ms: model.now_ms,
+        reported_by: NodeName(model.reported_by),
+        quorum,
+        healthy: health.healthy && quorum,
+        severity: problems.iter().map(|problem| problem.severity).max().unwrap_or(Severity::Good),
+        nodes: health.nodes,
+        nodes_up: health.nodes_up,
+        shards: health.shards,
+        leaderless: health.leaderless,
+        under_replicated: health.under_replicated,
+        replicas: model.replicas,
+        bytes: user_shards().map(|shard| shard.bytes).sum(),
+        keys: user_shards().map(|shard| shard.keys).sum(),
+        problems,
+        notes: model.messages.iter().filter(is_note).map(|message| message.text.clone()).collect(),
+        load: quorum.then(|| state.observer.history.lock().sum(model.now_ms, CURRENT_WINDOW_MS).into()),
+    }
+}

@@ -1,0 +1,220 @@
+//! `/v1/tokens`: manages join tokens (`nn1...`), which admit nodes, and user tokens (`nnt1...`).
+
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use nodenomad_api::{Call, Code, Json, Path, Problem, Query};
+use nodenomad_model::wire::{CredentialKind, CredentialRecord, TokenRecord};
+use nodenomad_net::wire::credential_revoke::Whose;
+use nodenomad_net::wire::{
+    CredentialRevoke, TokenList, TokenNew, TokenRevoke, UserTokenNew, access_request, admin_request,
+};
+use nodenomad_view::access::{join_command, login_target};
+
+use super::admin::{self, only};
+use super::values::{CredentialTtlMs, JoinTtlMs, JoinUses, Name, NoBody, NoQuery, NodeName};
+
+const JOIN_TTL_DEFAULT_MS: u64 = 3600 * 1000;
+const USER_TTL_DEFAULT_MS: u64 = 30 * 24 * 3600 * 1000;
+
+/// A `join` token admits new nodes. A `user` token authenticates a user.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TokenKind {
+    Join,
+    User,
+}
+
+/// A token, without its secret.
+#[derive(Serialize, ToSchema)]
+pub struct Token {
+    id: String,
+    kind: TokenKind,
+    /// For a user token: its owner.
+    user: Option<String>,
+    created_at_ms: u64,
+    expires_at_ms: u64,
+    /// For a join token: how many more nodes can join.
+    uses_left: Option<u32>,
+    /// For a join token: the nodes that have joined with it.
+    nodes: Vec<NodeName>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct Tokens {
+    tokens: Vec<Token>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct TokenQuery {
+    /// List only tokens of this kind.
+    #[param(inline, nullable = false)]
+    kind: Option<TokenKind>,
+    /// List only the tokens of this user.
+    #[param(inline, nullable = false)]
+    user: Option<Name>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(
+    untagged,
+    expecting = "expected `kind` \"user\" with `user` and an optional `ttl_ms` of at most ten years, or `kind` \
+                 \"join\" with an optional `ttl_ms` of at most 30 days and 1 to 1000 `uses`"
+)]
+pub enum NewToken {
+    User(NewUserToken),
+    Join(NewJoinToken),
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"kind": "user", "user": "ann"})))]
+pub struct NewUserToken {
+    #[serde(rename = "kind")]
+    #[schema(inline)]
+    _kind: UserKind,
+    user: Name,
+    /// The default is 30 days.
+    ttl_ms: Option<CredentialTtlMs>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewJoinToken {
+    #[serde(rename = "kind")]
+    #[schema(inline)]
+    _kind: JoinKind,
+    /// The default is one hour.
+    ttl_ms: Option<JoinTtlMs>,
+    /// The default is 1.
+    uses: Option<JoinUses>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum UserKind {
+    User,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum JoinKind {
+    Join,
+}
+
+/// A new token.
+#[derive(Serialize, ToSchema)]
+pub struct IssuedToken {
+    id: String,
+    kind: TokenKind,
+    /// The secret. It is shown only this once.
+    token: String,
+    expires_at_ms: u64,
+    /// A command that uses the token.
+    command: String,
+}
+
+/// List tokens
+///
+/// Secrets are never listed. Join tokens need the `monitor` permission, and user tokens the `access` permission.
+#[utoipa::path(get, path = "/v1/tokens", operation_id = "listTokens", tag = "Credentials", params(TokenQuery),
+    responses((status = 200, description = "The join tokens, followed by the user tokens", body = Tokens)))]
+pub async fn get_all(call: Call, Query(query): Query<TokenQuery>) -> Result<Json<Tokens>, Problem> {
+    let mut tokens = Vec::new();
+    if query.kind != Some(TokenKind::User) && query.user.is_none() {
+        let body = admin_request::Body::TokenList(TokenList {});
+        let listed = admin::send(&call, body, "cannot list the tokens", "nomad status").await?;
+        tokens.extend(listed.tokens.into_iter().map(Token::from));
+    }
+    if query.kind != Some(TokenKind::Join) {
+        let is_listed =
+            |token: &CredentialRecord| query.user.as_ref().is_none_or(|user| user.0 == token.user);
+        tokens.extend(user_tokens(&call).await?.filter(is_listed).map(Token::from));
+    }
+    Ok(Json(Tokens { tokens }))
+}
+
+/// Create a token
+///
+/// The response contains the secret, which cannot be shown again. Needs the `access` permission.
+#[utoipa::path(post, path = "/v1/tokens", operation_id = "createToken", tag = "Credentials", request_body = NewToken,
+    responses((status = 201, description = "The new token", body = IssuedToken)))]
+pub async fn post(
+    call: Call,
+    _: NoQuery,
+    Json(new): Json<NewToken>,
+) -> Result<(StatusCode, Json<IssuedToken>), Problem> {
+    let members: Vec<String> = call.client().members().into_iter().map(|(_, address)| address.0).collect();
+    let issued = match new {
+        NewToken::Join(NewJoinToken { ttl_ms, uses, .. }) => {
+            let ttl_ms = ttl_ms.map_or(JOIN_TTL_DEFAULT_MS, |ttl| ttl.0);
+            let body =
+                admin_request::Body::TokenNew(TokenNew { ttl_ms, uses: uses.map_or(1, |uses| uses.0) });
+            let reply = admin::send(&call, body, "cannot create a token", "nomad token ls").await?;
+            let TokenRecord { id, expires_at_ms, .. } = only(reply.tokens, "token")?;
+            let command = join_command(&members, &reply.token);
+            IssuedToken { id, kind: TokenKind::Join, token: reply.token, expires_at_ms, command }
+        }
+        NewToken::User(NewUserToken { user: Name(user), ttl_ms, .. }) => {
+            let failed = format!("cannot create a token for {user}");
+            let new = UserTokenNew { user, ttl_ms: ttl_ms.map_or(USER_TTL_DEFAULT_MS, |ttl| ttl.0) };
+            let reply =
+                admin::access(&call, access_request::Body::UserTokenNew(new), &failed, "nomad user ls")
+                    .await?;
+            let command = format!("nomad login {} --token -", login_target(&members, &reply));
+            let CredentialRecord { id, expires_at_ms, .. } = only(reply.credentials, "token")?;
+            let token = reply.token.map(|token| token.text).unwrap_or_default();
+            IssuedToken { id, kind: TokenKind::User, token, expires_at_ms, command }
+        }
+    };
+    Ok((StatusCode::CREATED, Json(issued)))
+}
+
+/// Revoke a token
+///
+/// Revokes a join token or a user token. Sessions that were started with a user token end too. Needs the `access`
+/// permission.
+#[utoipa::path(delete, path = "/v1/tokens/{id}", operation_id = "revokeToken", tag = "Credentials",
+    params(("id" = inline(Name), Path, example = "3fa1c2d4")),
+    responses((status = 204, description = "The token was revoked")))]
+pub async fn delete(
+    call: Call,
+    _: NoQuery,
+    Path(Name(id)): Path<Name>,
+    _: NoBody,
+) -> Result<StatusCode, Problem> {
+    let (failed, hint) = (format!("cannot revoke the token {id}"), "nomad token ls; nomad cert ls");
+    let body = admin_request::Body::TokenRevoke(TokenRevoke { id: id.clone() });
+    // Trying the join token first records a denied caller in the audit log as the attempt that it was.
+    match admin::send(&call, body, &failed, hint).await {
+        Err(problem) if problem.code == Code::NotFound => {
+            user_tokens(&call).await?.find(|token| token.id == id).ok_or(problem)?;
+            let revoke = CredentialRevoke { whose: Some(Whose::Id(id)) };
+            admin::access(&call, access_request::Body::CredentialRevoke(revoke), &failed, hint).await?;
+        }
+        revoked => drop(revoked?),
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn user_tokens(call: &Call) -> Result<impl Iterator<Item = CredentialRecord> + use<>, Problem> {
+    let credentials = admin::directory(call).await?.credentials.into_iter();
+    Ok(credentials.filter(|credential| credential.kind() == CredentialKind::CredentialToken))
+}
+
+impl From<TokenRecord> for Token {
+    fn from(TokenRecord { id, created_at_ms, expires_at_ms, uses_left, nodes, .. }: TokenRecord) -> Token {
+        let (uses_left, nodes) = (Some(uses_left), nodes.into_iter().map(NodeName).collect());
+        Token { id, kind: TokenKind::Join, user: None, created_at_ms, expires_at_ms, uses_left, nodes }
+    }
+}
+
+impl From<CredentialRecord> for Token {
+    fn from(CredentialRecord { id, user, created_at_ms, expires_at_ms, .. }: CredentialRecord) -> Token {
+        let (kind, user) = (TokenKind::User, Some(user));
+        Token { id, kind, user, created_at_ms, expires_at_ms, uses_left: None, nodes: Vec::new() }
+    }
+}

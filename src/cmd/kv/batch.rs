@@ -6,9 +6,8 @@
 //! Guarantees: an error names the failed line and the lines that were written. An exit code that means
 //! "nothing changed" is used only if nothing changed. Only a few groups are held in memory at a time.
 
-mod change;
 mod writer;
-mod json;
+mod record;
 mod cells;
 mod table;
 mod input;
@@ -34,12 +33,12 @@ use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use nodenomad_client::{BatchOperation, Cause, Client, Error};
 use nodenomad_model::time::Timestamp;
+use nodenomad_view::batch::change::Change;
 
 pub use cells::CELLS_MAX;
-use change::Change;
 pub use input::TITLE_LINES_MAX;
 use input::{Input, TableOptions};
-pub(crate) use json::parse;
+pub(crate) use record::parse;
 use writer::{BatchWriter, GroupResult};
 
 /// Size of the read buffer for files, in bytes.

@@ -5,7 +5,6 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -14,19 +13,8 @@ use crate::output::failure::Failure;
 use nodenomad_model::config;
 use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
 use nodenomad_tui::escape;
-pub use nodenomad_tui::humanize::{count, datetime, format_duration, size};
+pub use nodenomad_tui::humanize::{count, datetime, format_duration, parse_duration, size};
 pub use nodenomad_view::access::rule;
-
-/// Parses a duration such as `30m`, `1h30m` or `250ms`. The minimum is one millisecond.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let parsed = humantime::parse_duration(text)
-        .map_err(|_| format!("expected a duration such as 30s, 5m or 1h30m, not `{text}`"))?;
-    match parsed.as_millis() {
-        0 => Err("it must be at least 1ms".to_owned()),
-        ms if u64::try_from(ms).is_err() => Err("the duration is too long".to_owned()),
-        ms => Ok(Duration::from_millis(ms as u64)),
-    }
-}
 
 /// Parses a size such as `50MiB`, `1GiB` or `4096`.
 pub fn parse_size(text: &str) -> Result<u64, String> {

@@ -7,14 +7,14 @@
 use tokio::io::AsyncBufRead;
 
 use super::cells::{Cell, Dialect, Splitter};
-use super::change::{Change, FIELD_LIST, Field};
-use super::json;
+use super::record;
 use super::table::{Layout, Table, has_required_columns};
 use super::writer::at_position;
 use crate::input::json_values::{JsonValues, ValuePosition};
 use crate::input::lines::{Lines, is_annotation};
 use crate::output::failure::Failure;
 use nodenomad_tui::escape;
+use nodenomad_view::batch::change::{Change, FIELD_LIST, Field};
 
 /// The most lines of text above the header of a table.
 pub const TITLE_LINES_MAX: usize = 50;
@@ -127,7 +127,7 @@ impl<R: AsyncBufRead + Unpin> Input<R> {
             Input::Table(table) => Ok(table.next(warn).await?.map(|change| (change, table.position()))),
             Input::Json(values) => {
                 while let Some(value) = values.next().await? {
-                    match json::parse(&value).map_err(|failure| at_position(values.position(), failure))? {
+                    match record::parse(&value).map_err(|failure| at_position(values.position(), failure))? {
                         Some(change) => return Ok(Some((change, values.position()))),
                         None => values.reuse_number(),
                     }

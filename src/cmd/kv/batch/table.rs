@@ -6,13 +6,14 @@
 use tokio::io::AsyncBufRead;
 
 use super::cells::{Cell, Dialect, Splitter};
-use super::change::{Change, Field, InvalidRecord, Record};
+use super::record;
 use super::writer::at_position;
 use crate::input::json_values::ValuePosition;
 use crate::input::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
 use crate::output::failure::Failure;
 use nodenomad_model::text;
 use nodenomad_tui::escape;
+use nodenomad_view::batch::change::{Change, Field, InvalidRecord, Record};
 
 const HINT: &str =
     "correct the row; put a cell in double quotes if it contains the delimiter, a quote or a line break";
@@ -96,7 +97,7 @@ impl<R: AsyncBufRead + Unpin> Table<R> {
         let Some(mut line) = self.lines.next().await? else { return Ok(None) };
         let position = ValuePosition { line: self.lines.number(), on_line: 1, ..self.position };
         self.position = position;
-        let invalid = |reason: &str| at_position(position, InvalidRecord::from(reason).into_failure(HINT));
+        let invalid = |reason: &str| at_position(position, record::invalid(reason, HINT));
         // Concatenated files have a BOM before each header.
         if line.starts_with(text::BOM.encode_utf8(&mut [0; 4]).as_bytes()) {
             line.drain(..text::BOM.len_utf8());
@@ -126,15 +127,16 @@ impl Layout {
         }
         let mut imported = self.columns.iter().zip(&cells).filter(|(field, _)| field.is_some());
         if imported.any(|(_, cell)| std::str::from_utf8(&cell.text).is_err()) {
-            return Err(InvalidRecord::from("the text is not valid UTF-8").into_failure(SAVE_AS_UTF8));
+            return Err(record::invalid("the text is not valid UTF-8", SAVE_AS_UTF8));
         }
-        self.record(cells).and_then(Record::into_change).map_err(|invalid| invalid.into_failure(HINT))
+        let change = self.record(cells).and_then(Record::into_change);
+        record::with_valid_key(change.map_err(|reason| record::invalid(reason, HINT))?)
     }
 
     fn record(&self, cells: Vec<Cell>) -> Result<Record, InvalidRecord> {
         if cells.iter().skip(self.columns.len()).any(|cell| !cell.is_blank()) {
             let (cells, columns) = (cells.len(), self.columns.len());
-            return Err(format!("the row has {cells} cells, but the table has {columns} columns").into());
+            return Err(format!("the row has {cells} cells, but the table has {columns} columns"));
         }
         let (mut record, mut has_empty_value) = (Record::default(), false);
         for (field, cell) in self.columns.iter().zip(cells) {

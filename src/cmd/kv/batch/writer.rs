@@ -15,8 +15,7 @@ use crate::input::json_values::ValuePosition;
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use nodenomad_client::BatchOperation;
-
-use super::change::Change;
+use nodenomad_view::batch::change::Change;
 
 /// Maximum number of changes in a group.
 pub const GROUP_MAX_CHANGES: usize = 256;

@@ -16,6 +16,7 @@ use crate::output::failure::Failure;
 use crate::output::log::LogFormat;
 use crate::serve::interfaces::Interface;
 use crate::serve::settings_file;
+use nodenomad_http::HttpOptions;
 use nodenomad_model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
 use nodenomad_model::memory::LIMIT_MIN_BYTES;
 
@@ -73,9 +74,33 @@ pub struct Serve {
     #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_LISTEN", hide_env_values = true, value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
 
-    /// TCP address for health checks and metrics [default: same as --listen]
+    /// TCP address for REST, gRPC, the web console, health checks and metrics [default: same as --listen]
     #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_HTTP", hide_env_values = true, value_parser = parse_listen_address)]
     pub http: Option<SocketAddr>,
+
+    /// Default user for unauthenticated HTTP requests from localhost
+    #[arg(long, value_name = "NAME", env = "NODENOMAD_HTTP_USER", hide_env_values = true)]
+    pub http_user: Option<String>,
+
+    /// Host names under which HTTP clients reach this node, besides localhost and the advertised host
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "NODENOMAD_HTTP_HOST",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    pub http_host: Vec<String>,
+
+    /// Addresses of reverse proxies, which can use plaintext and whose X-Forwarded headers are trusted
+    #[arg(
+        long,
+        value_name = "IP",
+        env = "NODENOMAD_HTTP_PROXY",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    pub http_proxy: Vec<IpAddr>,
 
     /// Address at which others reach this node, if it differs from --listen [default with 0.0.0.0: the
     /// machine's address, if it has only one]
@@ -153,6 +178,9 @@ struct SettingsFile {
     token: Option<String>,
     listen: Option<SocketAddr>,
     http: Option<SocketAddr>,
+    http_user: Option<String>,
+    http_host: Vec<String>,
+    http_proxy: Vec<IpAddr>,
     advertise: Option<String>,
     redis: Option<SocketAddr>,
     redis_user: Option<String>,
@@ -188,6 +216,7 @@ pub struct ServeConfig {
     pub start_mode: StartMode,
     pub listen: SocketAddr,
     pub http: SocketAddr,
+    pub http_options: HttpOptions,
     pub advertise: Option<String>,
     pub redis: Option<SocketAddr>,
     pub redis_user: Option<String>,
@@ -241,6 +270,11 @@ impl Serve {
             start_mode,
             listen,
             http: self.http.or(file.http).unwrap_or(listen),
+            http_options: HttpOptions {
+                guest: self.http_user.or(file.http_user),
+                hosts: if self.http_host.is_empty() { file.http_host } else { self.http_host },
+                proxies: if self.http_proxy.is_empty() { file.http_proxy } else { self.http_proxy },
+            },
             advertise: self.advertise.or(file.advertise),
             redis: self.redis.or(file.redis),
             redis_user: self.redis_user.or(file.redis_user),
@@ -287,6 +321,11 @@ impl ServeConfig {
         }
         if let Some(invalid) = self.advertise.iter().find(|text| !is_endpoint(text)) {
             return Err(Failure::usage(invalid_endpoint_message(invalid)).hint("--advertise HOST:PORT"));
+        }
+        let is_host_name = |name: &&String| !name.contains(':') && is_endpoint(&format!("{name}:1"));
+        if let Some(invalid) = self.http_options.hosts.iter().find(|name| !is_host_name(name)) {
+            return Err(Failure::usage(format!("`{invalid}` is not a host name"))
+                .hint("--http-host db.example.com, without a scheme or port"));
         }
         if !(1..=WEIGHT_MAX).contains(&self.weight) {
             return Err(Failure::usage(format!("invalid node weight {}", self.weight)).because(format!(

@@ -64,8 +64,9 @@ impl Serve {
             () = signals.next() => return Ok(Exit::Done),
             started = start(&config) => started?,
         };
-        start_redis_gateway(&config, &server, &Host::start(server.handle(), certificate, Rng::system()))
-            .await?;
+        let host = Host::start(server.handle(), certificate, Rng::system());
+        start_redis_gateway(&config, &server, &host).await?;
+        nodenomad_http::open(&host, config.http_options.clone());
         backups::start(&server);
         let ready = server.ready_info();
         let contexts = announce(&ui, &config, ready)?;

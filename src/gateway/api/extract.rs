@@ -28,6 +28,11 @@ pub const BODY_MIN_BYTES_PER_S: usize = 64 << 10;
 /// The parameters of the query string.
 pub struct Query<T>(pub T);
 
+/// The query of an endpoint without parameters. It refuses a parameter that belongs into the body.
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NoParameters {}
+
 /// The parameters of the path.
 pub struct Path<T>(pub T);
 

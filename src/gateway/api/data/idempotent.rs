@@ -73,6 +73,7 @@ pub async fn write(
     let result = response.results.into_iter().next().unwrap_or_default();
     Ok(match response.done {
         true => Written::Applied { ts: response.ts, result },
+        false if response.results_missing => Written::ConditionFailedEarlier,
         false => Written::ConditionFailed(result.row),
     })
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::{convert, read};
 use crate::call::Call;
 use crate::json::memory_for;
-use crate::problem::{OrProblem, Problem};
+use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, operation::Kind, read::What};
 use nodenomad_client::forward::{Committed, WriteOutcome};
 use nodenomad_client::local_node::CallerWriteId;
@@ -38,6 +38,26 @@ pub enum Written {
     },
     /// The condition did not hold. This is the current row.
     ConditionFailed(Option<proto::Row>),
+    /// The condition did not hold at the first attempt, and the row of that time is no longer known.
+    ConditionFailedEarlier,
+}
+
+impl Written {
+    /// The row that a failed condition found.
+    pub fn current(self) -> Option<proto::Row> {
+        match self {
+            Written::ConditionFailed(current) => current,
+            _ => None,
+        }
+    }
+
+    /// The timestamp and the result of a write that had no condition.
+    pub fn unconditional(self) -> Result<(u64, proto::OperationResult), Problem> {
+        match self {
+            Written::Applied { ts, result } => Ok((ts, result)),
+            _ => Err(Problem::new(Code::Internal, "an unconditional write failed a condition")),
+        }
+    }
 }
 
 /// Applies one operation if its condition holds.

@@ -1,0 +1,184 @@
+//! The gRPC service `nomad.v1.Kv`, and the standard services for health checks and reflection.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::IntoResponse;
+use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use tonic::server::NamedService;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use tower_service::Service;
+
+use nodenomad_api::data::read::{self, Scan};
+use nodenomad_api::data::write::{self, Written};
+use nodenomad_api::data::{changes, convert};
+use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
+use nodenomad_api::proto::{self, operation::Kind};
+use nodenomad_api::{Call, OrProblem, Problem};
+use nodenomad_gateway::Host;
+
+use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES};
+
+/// The maximum size of a request to the standard services, which need no credential.
+const STANDARD_REQUEST_MAX_BYTES: usize = 4096;
+/// How often a health watch checks the node.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+const SERVICES: [&str; 3] = ["", "nomad.v1.Kv", "nomad.v1.Cluster"];
+
+/// Reports the result of `/readyz` for every service.
+#[derive(Clone)]
+struct Readiness(Router);
+
+pub fn router(host: &Host) -> Router {
+    const VALID: &str = "the build has generated valid descriptors";
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    Router::new()
+        .route("/nomad.v1.Kv/Get", unary(get))
+        .route("/nomad.v1.Kv/Put", unary_with_limit(2 * BODY_MAX_BYTES, put))
+        .route("/nomad.v1.Kv/Delete", unary_with_limit(BODY_MAX_BYTES, delete))
+        .route("/nomad.v1.Kv/Incr", unary(incr))
+        .route("/nomad.v1.Kv/Txn", unary_with_limit(TXN_BODY_MAX_BYTES, txn))
+        .route("/nomad.v1.Kv/Snapshot", unary(snapshot))
+        .route("/nomad.v1.Kv/Range", streaming(range))
+        .route("/nomad.v1.Kv/Changes", streaming(changes::open))
+        .route("/nomad.v1.Kv/Gateways", unary(gateways))
+        .merge(mount(
+            HealthServer::new(Readiness(host.probes())).max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
+        ))
+        .merge(mount(
+            reflection().build_v1().expect(VALID).max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
+        ))
+        // Some clients know only the earlier version.
+        .merge(mount(
+            reflection().build_v1alpha().expect(VALID).max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
+        ))
+}
+
+fn mount<S>(service: S) -> Router
+where
+    S: Service<Request, Error = Infallible, Response: IntoResponse, Future: Send> + NamedService,
+    S: Clone + Send + Sync + 'static,
+{
+    Router::new().route_service(&format!("/{}/{{method}}", S::NAME), service)
+}
+
+async fn get(call: Call, request: proto::GetRequest) -> Result<proto::GetResponse, Problem> {
+    Ok(proto::GetResponse { row: read::get(&call, request, |value| 2 * value.len()).await? })
+}
+
+async fn put(call: Call, request: proto::PutRequest) -> Result<proto::PutResponse, Problem> {
+    let proto::PutRequest { key, value, ttl_ms, condition, id } = request;
+    let operation = proto::Operation { key, kind: Some(Kind::Put(proto::PutOperation { value, ttl_ms })) };
+    Ok(match write::write(&call, operation, condition, id).await? {
+        Written::Applied { ts, .. } => proto::PutResponse { done: true, ts, current: None },
+        failed => proto::PutResponse { current: failed.current(), ..Default::default() },
+    })
+}
+
+async fn delete(call: Call, request: proto::DeleteRequest) -> Result<proto::DeleteResponse, Problem> {
+    let operation =
+        proto::Operation { key: request.key, kind: Some(Kind::Delete(proto::DeleteOperation {})) };
+    Ok(match write::write(&call, operation, request.condition, request.id).await? {
+        Written::Applied { ts, result } => {
+            proto::DeleteResponse { done: true, ts, existed: result.existed, current: None }
+        }
+        failed => proto::DeleteResponse { current: failed.current(), ..Default::default() },
+    })
+}
+
+async fn incr(call: Call, request: proto::IncrRequest) -> Result<proto::IncrResponse, Problem> {
+    let operation = proto::Operation {
+        key: request.key,
+        kind: Some(Kind::Incr(proto::IncrOperation { by: request.by })),
+    };
+    let (ts, result) = write::write(&call, operation, None, request.id).await?.unconditional()?;
+    Ok(proto::IncrResponse { value: result.value, ts })
+}
+
+async fn txn(call: Call, request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
+    write::txn(&call, request).await
+}
+
+async fn snapshot(call: Call, request: proto::SnapshotRequest) -> Result<proto::SnapshotResponse, Problem> {
+    let ranges =
+        request.ranges.iter().map(|range| convert::range(Some(range))).collect::<Result<Vec<_>, _>>()?;
+    Ok(proto::SnapshotResponse { at: read::snapshot(&call, &ranges).await?.0 })
+}
+
+async fn range(call: Call, request: proto::RangeRequest) -> Result<Messages<proto::RangeResponse>, Problem> {
+    let scan = Scan::begin(&call, &request).await?;
+    let (at, limit) = (scan.at.0, if request.limit == 0 { u64::MAX } else { request.limit });
+    Ok(scan
+        .pages(call, limit)
+        .await?
+        .map_ok(move |page| proto::RangeResponse { rows: page.rows, at })
+        .boxed())
+}
+
+async fn gateways(call: Call, _request: proto::GatewaysRequest) -> Result<proto::GatewaysResponse, Problem> {
+    let map = call.client().refresh().await.or_problem("cannot list the gateways")?;
+    let members = map.members().filter(|(_, member)| !member.http.is_empty());
+    let gateways = members.map(|(node, member)| proto::Gateway {
+        node: node.to_string(),
+        address: member.http.clone(),
+        zone: member.zone.clone(),
+    });
+    let (cluster_id, seen) = (call.host().cluster_id().to_owned(), call.client().seen().0);
+    Ok(proto::GatewaysResponse { cluster_id, gateways: gateways.collect(), seen })
+}
+
+impl Readiness {
+    async fn status(&self, service: &str) -> ServingStatus {
+        let request = Request::get("/readyz").body(Body::empty()).expect("the request is valid");
+        let Ok(response) = self.0.clone().call(request).await;
+        match (SERVICES.contains(&service), response.status().is_success()) {
+            (false, _) => ServingStatus::ServiceUnknown,
+            (true, true) => ServingStatus::Serving,
+            (true, false) => ServingStatus::NotServing,
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Health for Readiness {
+    type WatchStream = BoxStream<'static, tonic::Result<HealthCheckResponse>>;
+
+    async fn check(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> tonic::Result<tonic::Response<HealthCheckResponse>> {
+        match self.status(&request.into_inner().service).await {
+            ServingStatus::ServiceUnknown => Err(tonic::Status::not_found("there is no such service")),
+            status => Ok(HealthCheckResponse { status: status.into() }.into()),
+        }
+    }
+
+    async fn watch(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> tonic::Result<tonic::Response<Self::WatchStream>> {
+        let state = (self.clone(), request.into_inner().service, None);
+        let changes = stream::unfold(state, |(readiness, service, last)| async move {
+            loop {
+                let status = readiness.status(&service).await;
+                if Some(status) != last {
+                    return Some((
+                        Ok(HealthCheckResponse { status: status.into() }),
+                        (readiness, service, Some(status)),
+                    ));
+                }
+                tokio::time::sleep(HEALTH_INTERVAL).await;
+            }
+        });
+        Ok(changes.boxed().into())
+    }
+}

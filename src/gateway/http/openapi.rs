@@ -1,0 +1,88 @@
+//! The OpenAPI description. utoipa derives it from the handlers; this module adds what all operations have in common.
+
+use serde_json::{Value, json};
+use utoipa::OpenApi;
+use utoipa_axum::router::OpenApiRouter;
+
+use super::rest;
+use nodenomad_api::call::TIMEOUT_MAX;
+use nodenomad_api::json::{Base64, Text};
+use nodenomad_api::{Code, Ts};
+
+#[derive(OpenApi)]
+#[openapi(info(title = "NodeNomad"), components(schemas(Ts, Base64, Text, Code)))]
+struct Root;
+
+/// All REST endpoints.
+pub(super) fn endpoints() -> OpenApiRouter {
+    OpenApiRouter::with_openapi(Root::openapi()).merge(rest::router()).merge(nodenomad_operator::rest())
+}
+
+/// The description that the gateway serves at `/openapi.json`.
+pub fn description() -> Value {
+    complete(&endpoints().into_openapi())
+}
+
+pub(super) fn complete(generated: &utoipa::openapi::OpenApi) -> Value {
+    let mut description = serde_json::to_value(generated).expect("a description is serializable");
+    description["info"]["description"] = "The REST API of NodeNomad. Every node serves all keys and all operator \
+        actions. Timestamps are strings, because JavaScript and jq round numbers above 2^53. A key or value that is not \
+        UTF-8 is in a field whose name ends with `_b64`. Unknown parameters and fields are refused."
+        .into();
+    description["security"] = json!([{ "token": [] }]);
+    let components = &mut description["components"];
+    components["securitySchemes"] = json!({
+        "token": { "type": "http", "scheme": "bearer", "description": "A user token, from `nomad user token NAME`." }
+    });
+    components["schemas"]["Problem"] = problem_schema();
+    components["responses"]["Problem"] = json!({
+        "description": "The request failed. `outcome` says whether it may have changed something.",
+        "content": { "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } }
+    });
+    components["parameters"]["Timeout"] = json!({
+        "name": "Nomad-Timeout-Ms", "in": "header",
+        "description": "The time limit of the request, in milliseconds. The default is 10 s.",
+        "schema": { "type": "integer", "minimum": 1, "maximum": TIMEOUT_MAX.as_millis() as u64 }
+    });
+    let paths = description["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
+    for operation in paths.filter_map(Value::as_object_mut).flat_map(|path| path.values_mut()) {
+        for statuses in ["4XX", "5XX"] {
+            operation["responses"][statuses] = json!({ "$ref": "#/components/responses/Problem" });
+        }
+        let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
+        parameters.push(json!({ "$ref": "#/components/parameters/Timeout" }));
+        operation["parameters"] = parameters.into();
+    }
+    description
+}
+
+fn problem_schema() -> Value {
+    let text = |description: &str| json!({ "type": "string", "description": description });
+    json!({
+        "type": "object",
+        "description": "An error (RFC 9457).",
+        "required": ["type", "status", "code", "error", "because", "try", "exit_code", "outcome", "request_id"],
+        "properties": {
+            "type": { "type": "string" },
+            "status": { "type": "integer" },
+            "code": { "$ref": "#/components/schemas/Code" },
+            "error": text("What failed."),
+            "because": { "type": "array", "items": { "type": "string" }, "description": "The causes, outermost first." },
+            "try": text("A command or action that may fix the problem."),
+            "exit_code": { "type": "integer", "description": "The exit code of a command that fails in this way." },
+            "outcome": { "type": "string", "enum": ["nothing_changed", "unknown"] },
+            "request_id": text("The ID under which the node logs the request."),
+            "key": text("The key that caused a conflict."),
+            "key_b64": { "$ref": "#/components/schemas/Base64" },
+            "transaction": text("The name of a transaction whose outcome is unknown."),
+            "current": {
+                "description": "With status 412 from `/v1/kv`: the key's row, or null if the key does not exist.",
+                "oneOf": [{ "$ref": "#/components/schemas/Row" }, { "type": "null" }]
+            },
+            "at": {
+                "description": "With status 410: a fresh timestamp at which to start again.",
+                "$ref": "#/components/schemas/Timestamp"
+            }
+        }
+    })
+}

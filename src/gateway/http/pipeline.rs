@@ -1,0 +1,203 @@
+//! The path of one request through the gateway. The crate documentation lists the steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue};
+use axum::response::{IntoResponse, Response};
+use tokio::sync::Semaphore;
+use tower_service::Service;
+
+use super::authenticate::{Peer, authenticate};
+use super::options::HttpOptions;
+use super::origin::Origin;
+use super::rate_limit::RateLimiter;
+use super::sending::{Exchange, TrackedBody};
+use super::{respond, routes};
+use nodenomad_api::call::{Authentication, TIMEOUT_DEFAULT, TIMEOUT_MAX, Via};
+use nodenomad_api::grpc::CONTENT_TYPE_GRPC;
+use nodenomad_api::{Call, Code, Problem};
+use nodenomad_gateway::Host;
+
+/// The maximum length of a request ID that the gateway adopts from a client.
+pub const REQUEST_ID_MAX_BYTES: usize = 64;
+/// The maximum number of requests in progress that have no caller, such as logins and gRPC health checks.
+pub const ANONYMOUS_REQUESTS_MAX: usize = 512;
+const PROBES: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
+const REQUEST_ID: &str = "x-request-id";
+/// How much earlier than a gRPC deadline an operation ends, so that its error still reaches the client.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
+/// The state that all connections share.
+pub struct Gateway {
+    pub host: Host,
+    options: HttpOptions,
+    router: Router,
+    probes: Router,
+    rate_limiter: RateLimiter,
+    /// One HTTP/2 connection carries many requests, so the connection limit does not bound them.
+    requests: Arc<Semaphore>,
+    anonymous_requests: Arc<Semaphore>,
+}
+
+impl Gateway {
+    pub fn new(host: &Host, mut options: HttpOptions) -> Gateway {
+        options.hosts.extend(host.address().rsplit_once(':').map(|(name, _)| name.to_owned()));
+        Gateway {
+            host: host.clone(),
+            options,
+            router: routes::router(host),
+            probes: host.probes(),
+            rate_limiter: RateLimiter::default(),
+            requests: Arc::new(Semaphore::new(host.budgets().gateway_connections)),
+            anonymous_requests: Arc::new(Semaphore::new(ANONYMOUS_REQUESTS_MAX)),
+        }
+    }
+
+    pub async fn handle(
+        &self,
+        peer: &Peer,
+        mut exchange: Exchange,
+        request: Request,
+    ) -> Response<TrackedBody> {
+        if PROBES.contains(&request.uri().path()) {
+            return call(&self.probes, request).await.map(|body| exchange.track(body));
+        }
+        let (mut parts, body) = request.into_parts();
+        let content_type = parts.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+        let is_grpc =
+            content_type.starts_with(CONTENT_TYPE_GRPC.as_bytes()) && !parts.uri.path().starts_with("/v1/");
+        let (request_id, accepts_gzip) =
+            (self.request_id(&parts.headers), respond::accepts_gzip(&parts.headers));
+        let mut response = match self.admit(peer, &mut exchange, &mut parts, &request_id, is_grpc).await {
+            Ok(()) => call(&self.router, Request::from_parts(parts, body)).await,
+            Err(problem) => problem.into_response(),
+        };
+        let problem = respond::take_problem(&mut response);
+        self.host.http_counts().record_response(response.status().as_u16());
+        if let Some(problem) = &problem {
+            let (code, error, because) = (problem.code.name(), &problem.error, &problem.because);
+            match problem.code {
+                Code::Internal => tracing::warn!(request_id, code, ?error, ?because, "request failed"),
+                _ => tracing::debug!(request_id, code, ?error, ?because, "request failed"),
+            }
+        }
+        let mut response = match (problem, is_grpc) {
+            (None, true) => response,
+            (None, false) => respond::compress(response, accepts_gzip).await,
+            (Some(problem), true) => {
+                let seen = exchange.call.as_ref().map_or(0, |call| call.client().seen().0);
+                respond::grpc_problem(&problem, &request_id, seen)
+            }
+            (Some(problem), false) => respond::rest_problem(response, &problem, &request_id),
+        };
+        if !is_grpc {
+            respond::add_common_headers(response.headers_mut());
+        }
+        // A new ID in every successful gRPC response would defeat HTTP/2's header compression.
+        if !is_grpc || response.headers().contains_key(tonic::Status::GRPC_STATUS) {
+            response
+                .headers_mut()
+                .insert(REQUEST_ID, request_id.parse().expect("a request ID is printable ASCII"));
+        }
+        response.map(|body| exchange.track(body))
+    }
+
+    /// Checks the request's origin and limits, and stores the result of authentication for the endpoint.
+    async fn admit(
+        &self,
+        peer: &Peer,
+        exchange: &mut Exchange,
+        request: &mut Parts,
+        request_id: &str,
+        is_grpc: bool,
+    ) -> Result<(), Problem> {
+        let (origin, path) = (Origin::of(request, peer.transport, &self.options), request.uri.path());
+        // Like `/healthz`, this service reveals nothing, and Kubernetes calls it only in plaintext.
+        if !path.starts_with("/grpc.health.v1.") {
+            origin.check_encryption()?;
+            origin.check_site(request)?;
+        }
+        let caller = match path == "/" || path.starts_with("/v1/") || path.starts_with("/nomad.v1.") {
+            true => Some(authenticate(&self.host, &self.options, peer, &origin, &request.headers).await),
+            false => None,
+        };
+        // A gRPC client can use any name for the node, unless it relies on having connected to a loopback address.
+        let is_ambient = matches!(caller, Some(Ok((_, Via::Guest | Via::Insecure | Via::Cookie))));
+        if !is_grpc || is_ambient || path == "/" {
+            origin.check_host(&self.options)?;
+        }
+        if let Some(caller) = caller {
+            let timeout = timeout(&request.headers)?;
+            let call = caller
+                .map(|(caller, via)| Call::new(&self.host, caller, via, timeout, request_id.to_owned()));
+            exchange.call = call.as_ref().ok().cloned();
+            request.extensions.insert(Authentication(call));
+        }
+        if let Some(caller) = exchange.call.as_ref().map(Call::caller)
+            && let Some((user, limit)) = caller.name().zip(caller.rate_limit())
+        {
+            self.rate_limiter.admit(user, limit)?;
+        }
+        let permits = if exchange.call.is_some() { &self.requests } else { &self.anonymous_requests };
+        let permit = Arc::clone(permits).try_acquire_owned();
+        exchange.permit =
+            Some(permit.map_err(|_| Problem::new(Code::Overloaded, "the node has too many open requests"))?);
+        if !is_grpc {
+            request.extensions.insert(origin);
+        }
+        Ok(())
+    }
+
+    fn request_id(&self, headers: &HeaderMap) -> String {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:+/=".contains(&byte);
+        let is_valid =
+            |id: &&str| (1..=REQUEST_ID_MAX_BYTES).contains(&id.len()) && id.bytes().all(is_allowed);
+        let given = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()).filter(is_valid);
+        given.map_or_else(|| format!("{:016x}", self.host.rng().number()), str::to_owned)
+    }
+}
+
+async fn call(router: &Router, request: Request<Body>) -> Response {
+    let Ok(response) = router.clone().call(request).await;
+    response
+}
+
+/// The time limit that a request asks for.
+fn timeout(headers: &HeaderMap) -> Result<Duration, Problem> {
+    if let Some(header) = headers.get("nomad-timeout-ms") {
+        let asked = header.to_str().ok().and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
+        return asked.filter(|asked| !asked.is_zero() && *asked <= TIMEOUT_MAX).ok_or_else(|| {
+            Problem::invalid(format!(
+                "Nomad-Timeout-Ms must be a number from 1 to {}",
+                TIMEOUT_MAX.as_millis()
+            ))
+        });
+    }
+    let Some(header) = headers.get("grpc-timeout") else { return Ok(TIMEOUT_DEFAULT) };
+    let left = header
+        .to_str()
+        .ok()
+        .and_then(parse_grpc_timeout)
+        .ok_or_else(|| Problem::invalid("invalid grpc-timeout"))?;
+    Ok((left - DEADLINE_MARGIN.min(left / 10)).min(TIMEOUT_MAX))
+}
+
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
+    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    Some(unit * count.parse::<u32>().ok()?)
+}

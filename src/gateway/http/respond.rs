@@ -1,0 +1,99 @@
+//! The last step of every response: renders a problem, adds the common headers, and compresses on request.
+
+use std::io::Write as _;
+
+use axum::body::Body;
+use axum::http::header::{
+    ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE,
+    REFERRER_POLICY, RETRY_AFTER, VARY, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::Response;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use hyper::body::Body as _;
+
+use nodenomad_api::{Code, Problem, grpc};
+
+/// Smaller bodies are not compressed.
+const COMPRESSED_MIN_BYTES: u64 = 1024;
+/// Larger bodies are not compressed, because that would occupy a worker thread for too long.
+pub const COMPRESSED_MAX_BYTES: u64 = 4 << 20;
+/// The policy of everything but the console's pages. A browser runs nothing in such a response.
+const SANDBOX: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
+
+/// Replaces the body of a response with a problem's JSON object.
+pub(super) fn rest_problem(mut response: Response, problem: &Problem, request_id: &str) -> Response {
+    *response.status_mut() = problem.code.info().status;
+    *response.body_mut() = Body::from(format!("{}\n", problem.to_json(request_id)));
+    let headers = response.headers_mut();
+    headers.remove(CONTENT_LENGTH);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+    if let Some(ms) = problem.retry_after_ms {
+        headers.insert(RETRY_AFTER, ms.div_ceil(1000).into());
+    }
+    if problem.code == Code::Unauthenticated {
+        headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    response
+}
+
+/// A gRPC response that consists only of trailers.
+pub(super) fn grpc_problem(problem: &Problem, request_id: &str, seen: u64) -> Response {
+    let mut response = grpc::response(Body::empty());
+    response.headers_mut().extend(grpc::failure(problem, request_id, seen));
+    response
+}
+
+/// Takes the problem that a response stands for. The router's own refusals become problems too.
+pub(super) fn take_problem(response: &mut Response) -> Option<Problem> {
+    response.extensions_mut().remove::<Problem>().or_else(|| match response.status() {
+        StatusCode::NOT_FOUND => Some(Problem::new(Code::NoEndpoint, "there is no endpoint at this path")),
+        StatusCode::METHOD_NOT_ALLOWED => {
+            Some(Problem::new(Code::MethodNotAllowed, "the endpoint has no such method"))
+        }
+        _ => None,
+    })
+}
+
+/// Adds the headers that an endpoint has not set itself. A cache must revalidate, or it would serve stale reads.
+pub(super) fn add_common_headers(headers: &mut HeaderMap) {
+    for (name, value) in [
+        (CACHE_CONTROL, "private, no-cache"),
+        (CONTENT_SECURITY_POLICY, SANDBOX),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (REFERRER_POLICY, "no-referrer"),
+    ] {
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
+    }
+}
+
+pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let lines = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).any(|entry| {
+        let (name, weight) = entry.split_once(';').unwrap_or((entry, ""));
+        let weight = weight.trim().strip_prefix("q=").and_then(|weight| weight.parse::<f32>().ok());
+        name.trim().eq_ignore_ascii_case("gzip") && weight != Some(0.0)
+    })
+}
+
+/// Compresses a complete response. Streams are not compressed, because each would need its own compressor.
+pub(super) async fn compress(mut response: Response, accepts_gzip: bool) -> Response {
+    let length = response.body().size_hint().exact().unwrap_or(0);
+    if response.status() != StatusCode::OK || !(COMPRESSED_MIN_BYTES..=COMPRESSED_MAX_BYTES).contains(&length)
+    {
+        return response;
+    }
+    response.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));
+    if !accepts_gzip {
+        return response;
+    }
+    let (mut parts, body) = response.into_parts();
+    let body = axum::body::to_bytes(body, usize::MAX).await.expect("a body of known length is in memory");
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    let compressed =
+        encoder.write_all(&body).and_then(|()| encoder.finish()).expect("a vector accepts all writes");
+    parts.headers.remove(CONTENT_LENGTH);
+    parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    Response::from_parts(parts, Body::from(compressed))
+}

@@ -1,0 +1,33 @@
+//! The REST endpoints for data and logins. The doc comments of handlers and their types become the API reference.
+//!
+//! A key is always in the query string or in the body. Proxies normalize paths, so a key in the path could reach the
+//! node as another key.
+
+mod row;
+mod headers;
+mod kv;
+mod txn;
+mod range;
+mod changes;
+mod batch;
+pub(super) mod session;
+
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+pub use kv::BODY_MAX_BYTES;
+pub use range::LIMIT_DEFAULT;
+pub use txn::TXN_BODY_MAX_BYTES;
+
+pub(super) fn router() -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(kv::get, kv::put, kv::delete))
+        .routes(routes!(kv::incr))
+        .routes(routes!(txn::txn))
+        .routes(routes!(txn::snapshot))
+        .routes(routes!(range::range))
+        .routes(routes!(changes::changes))
+        .routes(routes!(batch::batch))
+        .routes(routes!(session::whoami))
+        .routes(routes!(session::log_in, session::log_out))
+}

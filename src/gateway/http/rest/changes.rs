@@ -1,0 +1,131 @@
+//! `/v1/changes`: the change feed, as server-sent events.
+
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Response};
+use futures_util::stream::{self, StreamExt};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use utoipa::IntoParams;
+
+use super::row::{Entry, key_range, with_fresh_timestamp};
+use nodenomad_api::data::{changes as feed, convert};
+use nodenomad_api::json::{Base64, Text};
+use nodenomad_api::proto::{self, ChangeKind};
+use nodenomad_api::{Call, Problem, Query, Ts};
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ChangesParameters {
+    /// Selects the keys that start with this prefix. Without a prefix or bounds, all keys are selected.
+    #[param(example = "/")]
+    prefix: Option<Text>,
+    /// The prefix, in base64.
+    prefix_b64: Option<Base64>,
+    /// The first key, inclusive.
+    start: Option<Text>,
+    /// The first key, in base64.
+    start_b64: Option<Base64>,
+    /// The end, exclusive.
+    end: Option<Text>,
+    /// The end, in base64.
+    end_b64: Option<Base64>,
+    /// Streams the changes after this timestamp. The default is now.
+    from: Option<Ts>,
+    /// With `false`, the stream ends after the changes that were acknowledged before the request.
+    #[param(example = false)]
+    follow: Option<bool>,
+}
+
+#[derive(Serialize)]
+struct ChangeSet {
+    ts: Ts,
+    changes: Vec<Change>,
+}
+
+#[derive(Serialize)]
+struct Change {
+    change: &'static str,
+    #[serde(flatten)]
+    entry: Entry,
+}
+
+/// Watch a range of keys
+///
+/// Streams server-sent events in timestamp order, without gaps or duplicates. A `changes` event holds one whole write or
+/// transaction: `{"ts":TS,"changes":[{"change":"put","key":K,"value":V}]}`. The other kinds of change are `deleted`,
+/// `expired` and `collection`. A `settled` event comes first and then every 15 s; all changes up to its `ts` have been
+/// delivered. The `id` of both is the timestamp from which to resume. The stream ends with an `error` event, or without
+/// `follow`, with an `end` event. Status 410 means that the history after `from` has expired.
+#[utoipa::path(
+    get, path = "/v1/changes", tag = "Keys", operation_id = "watch_keys",
+    params(
+        ChangesParameters,
+        ("Last-Event-ID" = Option<Ts>, Header, nullable = false, description = "Resumes a stream. It overrides `from`."),
+    ),
+    responses((status = 200, description = "The events.", content_type = "text/event-stream")),
+)]
+pub async fn changes(
+    call: Call,
+    Query(query): Query<ChangesParameters>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let range = key_range([
+        (query.prefix, query.prefix_b64),
+        (query.start, query.start_b64),
+        (query.end, query.end_b64),
+    ])?;
+    let resumed = headers.get("last-event-id").map(|id| {
+        id.to_str()
+            .ok()
+            .and_then(Ts::parse)
+            .ok_or_else(|| Problem::invalid("Last-Event-ID is not a timestamp"))
+    });
+    let (keys, after) =
+        (convert::range(Some(&range))?, resumed.transpose()?.or(query.from).map_or(0, |ts| ts.0));
+    let request = proto::ChangesRequest { range: Some(range), after, once: query.follow == Some(false) };
+    let messages = match feed::open(call.clone(), request).await {
+        Ok(messages) => messages,
+        Err(problem) => return Err(with_fresh_timestamp(&call, keys, problem).await),
+    };
+    let events = stream::unfold(Some((messages, call)), |state| async move {
+        let (mut messages, call) = state?;
+        Some(match messages.next().await {
+            Some(Ok(message)) => (message_event(message), Some((messages, call))),
+            Some(Err(problem)) => (event("error", None, &problem.to_json(call.request_id())), None),
+            None => (event("end", None, &json!({})), None),
+        })
+    });
+    // Without the second header, nginx buffers the events.
+    let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
+    Ok((headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
+}
+
+fn message_event(message: proto::ChangesResponse) -> Vec<u8> {
+    let ts = Ts(message.ts);
+    if message.changes.is_empty() {
+        return event("settled", Some(ts), &json!({ "ts": ts }));
+    }
+    let change = |change: proto::Change| {
+        let (name, value) = match change.kind() {
+            ChangeKind::Put => ("put", Some(change.value)),
+            ChangeKind::Deleted => ("deleted", None),
+            ChangeKind::Expired => ("expired", None),
+            ChangeKind::Collection | ChangeKind::Unspecified => ("collection", None),
+        };
+        Change { change: name, entry: Entry::new(change.key, value, change.expires_at_ms) }
+    };
+    event("changes", Some(ts), &ChangeSet { ts, changes: message.changes.into_iter().map(change).collect() })
+}
+
+/// JSON escapes line breaks, so a value cannot end the event or forge another.
+fn event(name: &str, id: Option<Ts>, data: &impl Serialize) -> Vec<u8> {
+    let id = id.map(|id| format!("id: {}\n", id.0)).unwrap_or_default();
+    let mut text = format!("event: {name}\n{id}data: ").into_bytes();
+    serde_json::to_writer(&mut text, data).expect("events are serializable");
+    text.extend_from_slice(b"\n\n");
+    text
+}

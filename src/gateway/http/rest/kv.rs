@@ -1,0 +1,279 @@
+//! `/v1/kv`: single keys.
+
+use std::num::NonZeroU64;
+
+use axum::extract::Request;
+use axum::http::header::{ACCEPT_RANGES, CONTENT_DISPOSITION, CONTENT_RANGE, CONTENT_TYPE, ETAG, VARY};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::headers::{self, ByteRange, IDEMPOTENCY_KEY, entity_tag};
+use super::row::Row;
+use nodenomad_api::data::write::{self, Written};
+use nodenomad_api::data::{idempotent, read};
+use nodenomad_api::extract::{NoParameters, read_body};
+use nodenomad_api::json::{Base64, Text, memory_for, required};
+use nodenomad_api::proto::{self, operation::Kind};
+use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
+
+/// The maximum size of a body that holds a value or a batch.
+pub const BODY_MAX_BYTES: usize = 17 << 20;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct GetParameters {
+    /// The key. Either `key` or `key_b64` is required.
+    #[param(example = "/greeting")]
+    key: Option<Text>,
+    /// The key, in base64.
+    key_b64: Option<Base64>,
+    /// Reads the state at this timestamp.
+    at: Option<Ts>,
+    /// `stale` reads any replica, which may be out of date, and needs no quorum.
+    #[param(inline)]
+    consistency: Option<Consistency>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum Consistency {
+    Linearizable,
+    Stale,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct PutParameters {
+    /// The key. Either `key` or `key_b64` is required.
+    #[param(example = "/greeting")]
+    key: Option<Text>,
+    /// The key, in base64.
+    key_b64: Option<Base64>,
+    /// The time to live, in milliseconds. Without it, the key does not expire.
+    #[param(value_type = Option<u64>, minimum = 1)]
+    ttl_ms: Option<NonZeroU64>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct DeleteParameters {
+    /// The key. Either `key` or `key_b64` is required.
+    #[param(example = "/greeting")]
+    key: Option<Text>,
+    /// The key, in base64.
+    key_b64: Option<Base64>,
+}
+
+/// An increment. Either `key` or `key_b64` is required.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"key": "/visits", "by": 1}))]
+pub struct Increment {
+    key: Option<Text>,
+    key_b64: Option<Base64>,
+    /// The amount to add, which may be negative. The default is 1.
+    by: Option<i64>,
+}
+
+/// The stored bytes.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+struct RawValue(#[allow(dead_code, reason = "the type exists only for the description")] Vec<u8>);
+
+#[derive(Serialize, ToSchema)]
+struct PutResult {
+    /// The timestamp of the write.
+    ts: Ts,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct DeleteResult {
+    existed: bool,
+    /// The timestamp of the write.
+    ts: Ts,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct IncrementResult {
+    /// The sum.
+    value: i64,
+    /// The sum as a string, for programs that round large numbers.
+    value_text: String,
+    /// The timestamp of the write.
+    ts: Ts,
+}
+
+/// Read a key
+///
+/// Returns the raw value, or the whole row with `Accept: application/json`. The headers `ETag` and `Nomad-Ts` hold the
+/// timestamp of the value, and `Nomad-Expires-At-Ms` its expiry time. `HEAD` returns only the headers.
+#[utoipa::path(
+    get, path = "/v1/kv", tag = "Keys", operation_id = "get_key",
+    params(
+        GetParameters,
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Returns 304 for this ETag."),
+        ("Range" = Option<String>, Header, nullable = false, description = "One range of bytes, such as `bytes=0-99`."),
+    ),
+    responses(
+        (status = 200, description = "The value.", content((RawValue = "application/octet-stream"), (Row = "application/json"))),
+        (status = 206, description = "A part of the value.", body = RawValue, content_type = "application/octet-stream"),
+        (status = 304, description = "The value has not changed."),
+    ),
+)]
+pub async fn get(
+    call: Call,
+    Query(query): Query<GetParameters>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let consistency = match query.consistency {
+        None | Some(Consistency::Linearizable) => proto::Consistency::Linearizable,
+        Some(Consistency::Stale) => proto::Consistency::Stale,
+    };
+    let (key, at) = (required("key", query.key, query.key_b64)?, query.at.map_or(0, |at| at.0));
+    let as_json = headers::accepts(&headers, "application/json");
+    let request = proto::GetRequest { key, at, consistency: consistency.into() };
+    let row = read::get(&call, request, if as_json { memory_for } else { |value| 2 * value.len() }).await?;
+    let row = row.ok_or_else(|| {
+        Problem::new(Code::NotFound, "the key does not exist")
+            .hint("GET /v1/range?keys_only=true lists the keys")
+    })?;
+    let (ts, expires_at_ms) = (row.ts, row.expires_at_ms);
+    let mut response = match (headers::is_unmodified(&headers, ts), as_json) {
+        (true, _) => StatusCode::NOT_MODIFIED.into_response(),
+        (false, true) => Json(Row::from(row)).into_response(),
+        (false, false) => raw_value(row, &headers),
+    };
+    let headers = response.headers_mut();
+    headers.insert(ETAG, entity_tag(ts));
+    headers.insert("nomad-ts", ts.into());
+    headers.insert(VARY, axum::http::header::ACCEPT.into());
+    if expires_at_ms != 0 {
+        headers.insert("nomad-expires-at-ms", expires_at_ms.into());
+    }
+    Ok(response)
+}
+
+/// A value is untrusted, so a browser must download it instead of displaying it.
+fn raw_value(row: proto::Row, request: &HeaderMap) -> Response {
+    let headers = [
+        (CONTENT_TYPE, "application/octet-stream"),
+        (CONTENT_DISPOSITION, "attachment"),
+        (ACCEPT_RANGES, "bytes"),
+    ];
+    let length = row.value.len();
+    match headers::byte_range(request, length, row.ts) {
+        ByteRange::All => (headers, row.value).into_response(),
+        ByteRange::Part(part) => {
+            let range = [(CONTENT_RANGE, format!("bytes {}-{}/{length}", part.start, part.end - 1))];
+            (StatusCode::PARTIAL_CONTENT, headers, range, row.value.slice(part)).into_response()
+        }
+        ByteRange::Unsatisfiable => {
+            let problem =
+                Problem::new(Code::RangeNotSatisfiable, format!("the value has only {length} bytes"));
+            ([(CONTENT_RANGE, format!("bytes */{length}"))], problem).into_response()
+        }
+    }
+}
+
+/// Write a key
+///
+/// The body is the value, whatever its content type. If a condition does not hold, the status is 412 and the error has
+/// the `current` row.
+#[utoipa::path(
+    put, path = "/v1/kv", tag = "Keys", operation_id = "put_key",
+    params(
+        PutParameters,
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[1-9][0-9]{0,18}"|[1-9][0-9]{0,18})$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("If-None-Match" = Option<String>, Header, nullable = false, pattern = r"^\*$", description = "`*` requires that the key does not exist."),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
+    ),
+    request_body(content = Option<RawValue>, content_type = "application/octet-stream", example = "hello"),
+    responses((status = 200, description = "The value is stored.", body = PutResult)),
+)]
+pub async fn put(
+    call: Call,
+    Query(query): Query<PutParameters>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (key, headers) = (required("key", query.key, query.key_b64)?, request.headers().clone());
+    let value = read_body(request, BODY_MAX_BYTES).await?;
+    let kind = Kind::Put(proto::PutOperation { value, ttl_ms: query.ttl_ms.map_or(0, NonZeroU64::get) });
+    let (ts, _) = apply(&call, proto::Operation { key, kind: Some(kind) }, &headers).await?;
+    Ok(([(ETAG, entity_tag(ts))], Json(PutResult { ts: Ts(ts) })).into_response())
+}
+
+/// Delete a key
+///
+/// Succeeds for a key that does not exist, too.
+#[utoipa::path(
+    delete, path = "/v1/kv", tag = "Keys", operation_id = "delete_key",
+    params(
+        DeleteParameters,
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[1-9][0-9]{0,18}"|[1-9][0-9]{0,18})$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
+    ),
+    responses((status = 200, description = "The key no longer exists.", body = DeleteResult)),
+)]
+pub async fn delete(
+    call: Call,
+    Query(query): Query<DeleteParameters>,
+    headers: HeaderMap,
+) -> Result<Json<DeleteResult>, Problem> {
+    let (key, kind) = (required("key", query.key, query.key_b64)?, Kind::Delete(proto::DeleteOperation {}));
+    let (ts, result) = apply(&call, proto::Operation { key, kind: Some(kind) }, &headers).await?;
+    Ok(Json(DeleteResult { existed: result.existed, ts: Ts(ts) }))
+}
+
+/// Increment a key
+///
+/// Adds to the decimal integer that the key holds. A missing key counts as 0.
+#[utoipa::path(
+    post, path = "/v1/kv/incr", tag = "Keys", operation_id = "increment_key",
+    params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),),
+    request_body = Increment,
+    responses((status = 200, description = "The sum is stored.", body = IncrementResult)),
+)]
+pub async fn incr(
+    call: Call,
+    _: Query<NoParameters>,
+    headers: HeaderMap,
+    Json(increment): Json<Increment>,
+) -> Result<Json<IncrementResult>, Problem> {
+    let (ts, result) = apply(&call, increment.into_operation()?, &headers).await?;
+    Ok(Json(IncrementResult { value: result.value, value_text: result.value.to_string(), ts: Ts(ts) }))
+}
+
+impl Increment {
+    pub fn into_operation(self) -> Result<proto::Operation, Problem> {
+        let kind = Some(Kind::Incr(proto::IncrOperation { by: self.by.unwrap_or(1) }));
+        Ok(proto::Operation { key: required("key", self.key, self.key_b64)?, kind })
+    }
+}
+
+/// Applies an operation under the condition and the idempotency key in `headers`.
+async fn apply(
+    call: &Call,
+    operation: proto::Operation,
+    headers: &HeaderMap,
+) -> Result<(u64, proto::OperationResult), Problem> {
+    let condition = headers::write_condition(headers)?;
+    let written = match headers.get(IDEMPOTENCY_KEY) {
+        Some(key) => Box::pin(idempotent::write(call, key.as_bytes(), operation, condition)).await?,
+        None => write::write(call, operation, condition, None).await?,
+    };
+    match written {
+        Written::Applied { ts, result } => Ok((ts, result)),
+        Written::ConditionFailed(current) => {
+            Err(Problem::new(Code::ConditionFailed, "the condition does not hold")
+                .with("current", current.map(Row::from)))
+        }
+        Written::ConditionFailedEarlier => {
+            Err(Problem::new(Code::ConditionFailed, "the condition did not hold"))
+        }
+    }
+}

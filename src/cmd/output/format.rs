@@ -62,6 +62,8 @@ pub fn parse_range(start: Option<&[u8]>, end: Option<&[u8]>) -> Result<KeyRange,
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -35,6 +35,8 @@ use nodenomad_net::wire::admin_request::Body;
 pub const NODES_MAX: u64 = 9;
 /// The port of the Redis gateway: 1000 above the default port of Redis.
 const REDIS_PORT: u16 = 7379;
+/// The HTTP port of the first node, which is the default port of `nomad serve`.
+const HTTP_PORT: u16 = 7300;
 /// The name of the context that `up` creates.
 const LOCAL: &str = "local";
 /// The lifetime of the join token for a new node, in milliseconds.
@@ -45,6 +47,9 @@ const TOKEN_TTL_MS: u64 = 5 * 60_000;
 /// The cluster keeps its data in DIR and resumes from it on the next run. Connect with the context `local`
 /// (or `local-2` and so on if another cluster has that name), or with `-c DIR/admin.toml`. On a terminal,
 /// press + to add a node, - to drain one, or k to kill one, and watch the effect with nomad top.
+///
+/// REST, gRPC and the web console are at 127.0.0.1:7300 if that port is free. Every program on this machine can
+/// use them as the administrator, without a password.
 #[derive(Debug, clap::Args)]
 pub struct Up {
     /// Number of nodes
@@ -74,7 +79,7 @@ impl Up {
         let mut interrupt = signal(SignalKind::interrupt()).or_fail(what)?;
         let mut terminate = signal(SignalKind::terminate()).or_fail(what)?;
         let mut nodes: Vec<LocalNode> =
-            (1..=node_count(&dir, self.nodes)).map(|n| LocalNode::new(&dir, n)).collect();
+            (1..=node_count(&dir, self.nodes)).map(|n| new_node(&dir, n)).collect();
         for key in &self.split_at {
             format::validate_user_key(key.as_bytes())?;
         }
@@ -111,6 +116,10 @@ async fn supervise(
     no_context: bool,
 ) -> CommandResult {
     let redis = free_redis_port(ui);
+    match is_free(HTTP_PORT) {
+        true => nodes[0].set_http_port(HTTP_PORT),
+        false => ui.note(&format!("port {HTTP_PORT} is in use, so HTTP uses another port")),
+    }
     let files = start(ui, dir, nodes, split_at, redis.is_some()).await?;
     let endpoints = files.iter().map(|file| file.quic.clone()).collect();
     let admin = Context::read(&admin_file(&nodes[0]))?;
@@ -203,13 +212,20 @@ async fn start(
 
 /// Returns the port for the first node's Redis gateway, or `None` if it is in use.
 fn free_redis_port(ui: &Ui) -> Option<u16> {
-    match std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, REDIS_PORT)) {
-        Ok(_) => Some(REDIS_PORT),
-        Err(_) => {
-            ui.note(&format!("port {REDIS_PORT} is in use, so the Redis gateway is disabled"));
-            None
-        }
+    if is_free(REDIS_PORT) {
+        return Some(REDIS_PORT);
     }
+    ui.note(&format!("port {REDIS_PORT} is in use, so the Redis gateway is disabled"));
+    None
+}
+
+fn is_free(port: u16) -> bool {
+    std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+}
+
+/// Describes a node of this cluster, at which `curl` and the console work without a password.
+fn new_node(dir: &Path, number: u64) -> LocalNode {
+    LocalNode::new(dir, number).with_http_user(ADMIN)
 }
 
 /// Returns the member addresses and a join token for a new node.
@@ -270,6 +286,10 @@ fn print_next_steps(ui: &Ui, dir: &Path, files: &[NodeFile], command_prefix: &st
     ));
     for example in ["top", "kv put hello world", "kv get hello", "shard ls"] {
         ui.note(&format!("  {command_prefix} {example}"));
+    }
+    if let Some(NodeFile { http, .. }) = files.first() {
+        ui.note(&format!("  curl 'http://{http}/v1/kv?key=hello'"));
+        ui.note(&format!("\nThe web console is at http://{http}/ and needs no password."));
     }
     if is_interactive {
         ui.note(&format!("\nKeys in this terminal: {}.", controls::KEY_HELP));

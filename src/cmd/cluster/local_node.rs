@@ -34,6 +34,10 @@ pub struct LocalNode {
     name: String,
     data_dir: PathBuf,
     log: PathBuf,
+    /// 0 selects the port of the last run, or a free port.
+    http_port: u16,
+    /// The user of HTTP clients that do not authenticate.
+    http_user: Option<&'static str>,
     child: Option<Child>,
 }
 
@@ -41,7 +45,24 @@ impl LocalNode {
     /// Describes the node `n{number}` in `dir`, without starting it.
     pub fn new(dir: &Path, number: u64) -> LocalNode {
         let name = format!("n{number}");
-        LocalNode { data_dir: dir.join(&name), log: dir.join(format!("{name}.log")), name, child: None }
+        LocalNode {
+            data_dir: dir.join(&name),
+            log: dir.join(format!("{name}.log")),
+            name,
+            http_port: 0,
+            http_user: None,
+            child: None,
+        }
+    }
+
+    /// Lets HTTP clients act as `user` without a password, from the next start on.
+    pub fn with_http_user(self, user: &'static str) -> LocalNode {
+        LocalNode { http_user: Some(user), ..self }
+    }
+
+    /// Sets the HTTP port, from the next start on.
+    pub fn set_http_port(&mut self, port: u16) {
+        self.http_port = port;
     }
 
     pub fn name(&self) -> &str {
@@ -74,7 +95,9 @@ impl LocalNode {
         let log = std::fs::OpenOptions::new().append(true).create(true).open(&self.log).or_fail(what)?;
         let mut command = Command::new(exe);
         command.arg("serve").arg("--data").arg(&self.data_dir);
-        command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--no-context"]).args(args);
+        let http = format!("127.0.0.1:{}", self.http_port);
+        command.args(["--listen", "127.0.0.1:0", "--http", &http, "--no-context"]).args(args);
+        command.args(self.http_user.into_iter().flat_map(|user| ["--http-user", user]));
         remove_nomad_env(&mut command);
         if let Some(token) = token {
             command.env("NODENOMAD_TOKEN", token);

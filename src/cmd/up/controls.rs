@@ -15,7 +15,7 @@ use crate::output::failure::Failure;
 use crate::output::ui::Ui;
 use nodenomad_model::id::NodeId;
 
-use super::{NODES_MAX, join_credentials};
+use super::{NODES_MAX, join_credentials, new_node};
 
 /// The help line that lists the keys.
 pub const KEY_HELP: &str = "+ adds a node (or restarts a killed one), - drains one, k kills one";
@@ -115,7 +115,7 @@ impl<'a> Controls<'a> {
         }
         let files: Vec<NodeFile> = nodes.iter().filter_map(|node| NodeFile::read(node.data_dir())).collect();
         let (members, token) = join_credentials(self.dir, &files).await?;
-        let mut node = LocalNode::new(self.dir, number);
+        let mut node = new_node(self.dir, number);
         node.spawn(&["--join", &members], Some(&token))?;
         node.ready().await?;
         let id = NodeId(NodeFile::read(node.data_dir()).map_or(number, |file| file.node_id));

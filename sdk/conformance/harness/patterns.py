@@ -39,8 +39,6 @@ def mismatch(pattern: Any, actual: Any, path: str = "response") -> str | None:
             matches = type(actual) is type(bound) and int(actual) > int(bound)
         case {"$contains": text}:
             matches = isinstance(actual, str) and actual != "" and text in actual
-        case {"$any": choices}:
-            matches = any(mismatch(choice, actual) is None for choice in choices)
         case {"$count": [least, most], "of": element} if isinstance(actual, list):
             count = sum(mismatch(element, item) is None for item in actual)
             if not least <= count <= most:

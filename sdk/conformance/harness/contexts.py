@@ -1,11 +1,13 @@
 """The users of the scenarios, and their context files."""
 
 import json
-import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
 from .cluster import Cluster
+
+# A self-signed certificate that has signed nothing else. Its private key was discarded.
+_UNRELATED_CA = Path(__file__).resolve().parent.parent / "unrelated-ca.pem"
 
 
 class Contexts:
@@ -29,8 +31,7 @@ class Contexts:
             return self._cli
         context = self._exported | {"gateways": gateways, "token": self._tokens[user]}
         if tls == "untrusted":
-            # The CA of the native protocol is a valid certificate, but has not signed those of the gateways.
-            context["gateway-ca"] = tomllib.loads(self._cli.read_text())["ca"]
+            context["gateway-ca"] = _UNRELATED_CA.read_text()
         elif not tls:
             del context["gateway-ca"]
         # These values have the same syntax in JSON and TOML.

@@ -170,7 +170,8 @@ export class GrpcConnection implements Connection {
     if (report) return new NodeFailure(code, report);
     if (signal?.aborted) return new Interruption(signal.reason);
     if (this.#closed?.reason) return new Interruption(this.#closed.reason);
-    const message = `no answer from ${this.#address}: ${error?.details ?? "the response is missing"}`;
+    const reason = error?.details?.replace(/ Resolution note: $/, "") ?? "the response is missing";
+    const message = `no answer from ${this.#address}: ${reason}`;
     return new TransportFailure(message, true, code === grpc.status.DEADLINE_EXCEEDED);
   }
 }

@@ -196,7 +196,9 @@ export function MigrateDialog({ cluster: { shards, nodes }, shard: given }) {
   });
   const set = (/** @type {string} */ name) => (/** @type {string} */ value) => setChoice({ ...choice, [name]: value });
   const shard = shards.find(({ id }) => id === choice.shard) ?? shards[0];
-  const targets = nodes.filter(({ id, state }) => state === 'up' && !shard.replicas.includes(id)).map(({ id }) => id);
+  const targets = nodes
+    .filter(({ id, state }) => state === 'up' && ![...shard.replicas, ...shard.learners].includes(id))
+    .map(({ id }) => id);
   const from = shard.replicas.includes(choice.from) ? choice.from : shard.replicas[0];
   // Without a candidate, the dry run explains why the move is impossible.
   const to = targets.includes(choice.to) ? choice.to : (targets[0] ?? shard.replicas.at(-1));

@@ -95,6 +95,7 @@ const toShard = (columns, at, measured) => ({
   status: String(columns.status[at] === 'ok' ? 'healthy' : columns.status[at]),
   leader: /** @type {string | null} */ (columns.leader[at]),
   replicas: /** @type {string[]} */ (columns.voters[at]),
+  learners: /** @type {string[]} */ (columns.learners[at]),
   unhealthy: /** @type {string[]} */ (columns.unhealthy[at]),
   bytes: Number(columns.bytes[at]),
   keys: Number(columns.keys[at]),

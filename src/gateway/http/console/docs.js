@@ -94,7 +94,8 @@ const methodLabel = (method) =>
 
 /** @param {{ api: Description, operation: import('./openapi.js').Operation, token: boolean }} props */
 function OperationView({ api, operation, token }) {
-  const { id, method, path, summary, description, parameters } = operation;
+  const { id, method, path, summary, description } = operation;
+  const parameters = operation.parameters.filter(({ name }) => !api.shared.some((shared) => shared.name === name));
   const body = operation.requestBody && api.resolve(operation.requestBody);
   /** @param {[string, Json]} entry */
   function response([code, part]) {
@@ -147,6 +148,9 @@ function Reference({ api }) {
   const groups = [...new Set([...tags.map(({ name }) => name), ...found.map(({ tag }) => tag)])]
     .map((name) => ({ name, operations: found.filter(({ tag }) => tag === name) }))
     .filter(({ operations }) => operations.length);
+  const shared = api.shared.map((parameter) => parameterField(api, parameter));
+  const introduction = html`${markdown(info.description)}
+    ${shared.length > 0 && html`<p>Every operation accepts:</p>${fieldList(api, shared)}`}`;
   return html`<main class="reference">
     <nav aria-label="Operations">
       <${Filter} label="Filter operations" value=${filter} set=${setFilter} />
@@ -160,7 +164,7 @@ function Reference({ api }) {
     </nav>
     <div class="text">
       <h1>REST API <span class="muted small">${info.version}</span></h1>
-      ${!filter && markdown(info.description)}
+      ${!filter && introduction}
       <label class="inline">
         <input type="checkbox" checked=${token} onChange=${() => setToken(!token)} />
         <span>Send the token in <code>$NOMAD_TOKEN</code> with each curl line</span>

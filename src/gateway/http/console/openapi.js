@@ -26,6 +26,10 @@ export class Description {
         parameters: [...(item.parameters ?? []), ...(item[method].parameters ?? [])].map((one) => this.resolve(one)),
       })),
     );
+    /** The parameters that every operation accepts. */
+    this.shared = (this.operations[0]?.parameters ?? []).filter(({ name }) =>
+      this.operations.every(({ parameters }) => parameters.some((parameter) => parameter.name === name)),
+    );
   }
 
   /**

@@ -1,12 +1,21 @@
 // The login form. The fragment stays as it is, so the user arrives at the requested screen without a redirect.
-import { html, useState } from '../vendor/preact.js';
-import { loginExpired, post } from '../api.js';
+import { html, useEffect, useState } from '../vendor/preact.js';
+import { get, loginExpired, post } from '../api.js';
 import { firstData, whoami } from '../session.js';
 import { Choice, Command, Failure } from '../widgets.js';
+
+/** @param {import('../session.js').Whoami} user */
+function enter(user) {
+  whoami.value = user;
+  loginExpired.value = false;
+}
 
 export function Login() {
   const [method, setMethod] = useState('Password');
   const [state, setState] = useState(/** @type {{ running?: boolean, error?: Error }} */ ({}));
+
+  // After a link from another site, the browser requests the page without its cookie, although the login is valid.
+  useEffect(() => void (whoami.value || get('whoami').then(enter, () => {})), []);
 
   /** @param {Event & { currentTarget: HTMLFormElement }} event */
   async function submit(event) {
@@ -14,8 +23,7 @@ export function Login() {
     const credentials = Object.fromEntries(new FormData(event.currentTarget));
     setState({ running: true });
     try {
-      whoami.value = await post('session', credentials);
-      loginExpired.value = false;
+      enter(await post('session', credentials));
     } catch (error) {
       setState({ error: /** @type {Error} */ (error) });
     }

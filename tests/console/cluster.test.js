@@ -1,0 +1,288 @@
+// The console's main paths, against a real cluster of four nodes. The tests run in order; the last two kill nodes.
+import assert from 'node:assert/strict';
+import { after, before, test } from 'node:test';
+import { assertAccessible, assertSound, launch, open, settled, visit } from './browser.js';
+import { Cluster, until } from './cluster.js';
+import { CSP } from './mock.js';
+import { keyPath, SCREENS } from './scenarios.js';
+
+/** @typedef {import('playwright-core').Page} Page */
+
+const PASSWORD = 'correct horse battery';
+const cluster = new Cluster();
+const browser = await launch();
+
+before(async () => {
+  await cluster.bootstrap(['m']);
+  await cluster.nomad(['config', 'set', 'rebalance', '0']);
+  for (let joined = 0; joined < 3; joined++) await cluster.join();
+  await cluster.nomad(['user', 'add', 'ann', '--role', 'monitor', '--role', 'reader']);
+  await cluster.nomad(['user', 'password', 'ann'], `${PASSWORD}\n`);
+  await until('the cluster is healthy', async () => {
+    const { cluster: health, migrations } = await cluster.json('v1/monitor');
+    return health.nodes_up === 4 && health.healthy && migrations.every((/** @type {any} */ one) => one.settled);
+  });
+});
+after(() => Promise.all([browser.close(), cluster.stop()]));
+
+/**
+ * @param {Page | import('playwright-core').Locator} within
+ * @param {string | RegExp} name
+ */
+const button = (within, name) => within.getByRole('button', { name, exact: true });
+
+/**
+ * Logs in as `admin` with a token, or as `ann` with a password.
+ * @param {import('node:test').TestContext} t
+ * @param {'admin' | 'ann'} user
+ * @param {string} path
+ */
+async function logIn(t, user, path) {
+  const page = await open(browser, `${cluster.node('n1').url}#/${path}`);
+  t.after(() => page.close());
+  if (user === 'admin') await button(page, 'Token').click();
+  else await page.getByLabel('User').fill(user);
+  await page.locator('[type=password]').fill(user === 'admin' ? cluster.token : PASSWORD);
+  await button(page, 'Log in').click();
+  await page.locator('.tabs').waitFor();
+  return page;
+}
+
+/** @param {string} shard */
+async function voters(shard) {
+  /** @type {{ replicas: { node: string, role: string }[] }} */
+  const { replicas } = await cluster.json(`v1/shards/${shard}`);
+  return replicas
+    .filter(({ role }) => role === 'voter')
+    .map(({ node }) => node)
+    .sort()
+    .join(' ');
+}
+
+test('a wrong password is refused, and the page has the policy that the mock server assumes', async (t) => {
+  assert.equal((await cluster.fetch('')).headers.get('Content-Security-Policy'), CSP);
+  const page = await open(browser, cluster.node('n1').url);
+  t.after(() => page.close());
+  await page.getByLabel('User').fill('ann');
+  await page.locator('[type=password]').fill('not the password');
+  await button(page, 'Log in').click();
+  await page.locator('.failure').waitFor();
+  await assertAccessible(page, 'login');
+});
+
+test('move a replica, and undo the migration', async (t) => {
+  const original = await voters('s2');
+  const page = await logIn(t, 'admin', 'migrations');
+  await button(page, 'Move a replica').click();
+  await page.locator('dialog select').first().selectOption('s2');
+  await page.locator('.dry-run').getByText('To copy').waitFor();
+  assert.match(await page.locator('dialog code').innerText(), /^nomad migrate --shard s2 --from n\d --to n\d$/);
+  await assertAccessible(page, 'dialog');
+  assert.equal(await voters('s2'), original, 'the dry run changes nothing');
+  await button(page, 'Move').click();
+
+  const finished = page.getByRole('table', { name: 'Finished migrations' });
+  const undo = button(finished, /^Undo \d+[sm]/).first();
+  await undo.waitFor();
+  await until('the replica has moved', async () => (await voters('s2')) !== original);
+  await assertAccessible(page, 'migrations');
+  await undo.click();
+  await finished.getByText('Undone').waitFor();
+  await until('the replica is back', async () => (await voters('s2')) === original);
+
+  await visit(page, 'shards/s2');
+  await page.getByRole('table', { name: 'Events' }).getByRole('cell', { name: 'admin', exact: true }).first().waitFor();
+  await assertAccessible(page, 'shard');
+});
+
+test('edit a binary key, restore an earlier version, and undo a delete', async (t) => {
+  const key = 'bin/\\xff\\x00+%2F\\u{202e}';
+  const stored = () => cluster.nomad(['kv', 'get', '--escaped', key, '-o', 'raw'], undefined, 'hex');
+  await cluster.nomad(['kv', 'put', '--escaped', key, '-', '--ttl', '1h'], Buffer.from('fe000d0a', 'hex'));
+  const page = await logIn(t, 'admin', 'keys');
+  await page.getByLabel('Key prefix').fill('bin/\\xff');
+  await page.getByRole('link', { name: key }).click();
+  await button(page, 'Edit').click();
+  assert.equal(await page.locator('textarea').inputValue(), 'fe 00 0d 0a');
+  await page.locator('textarea').fill('fe 00 0d 0a 80');
+  const command = await page.locator('dialog code').innerText();
+  await assertAccessible(page, 'editor');
+  await button(page, 'Save').click();
+  await page.locator('.value-text').getByText('0a 80').waitFor();
+  assert.equal(await stored(), 'fe000d0a80');
+  assert.doesNotMatch(await page.locator('.key-value .facts').innerText(), /Never/, 'the edit keeps the expiry');
+
+  await page.getByText('Previous version').click();
+  await button(page, 'Restore this version').waitFor();
+  await assertAccessible(page, 'earlier version');
+  await button(page, 'Restore this version').click();
+  await page.locator('.notice').getByText('Restored').waitFor();
+  await page.locator('.value-text').getByText('0a 80').waitFor({ state: 'detached' });
+  assert.equal(await stored(), 'fe000d0a');
+
+  await button(page, 'Delete').click();
+  await page.getByText('The key does not exist').waitFor();
+  await assert.rejects(stored());
+  await page.locator('[data-undo]').last().click();
+  await button(page, 'Edit').waitFor();
+  assert.equal(await stored(), 'fe000d0a');
+
+  await cluster.shell(command);
+  assert.equal(await stored(), 'fe000d0a80', 'the equivalent command has the same effect');
+  // The page still shows the version from before the command.
+  await button(page, 'Delete').click();
+  await page.locator('.notice .failure').waitFor();
+  assert.equal(await stored(), 'fe000d0a80', 'a version that the user has not seen is not deleted');
+});
+
+test('an HTML value does not run as a page, and an empty value is shown', async (t) => {
+  await cluster.nomad(['kv', 'put', 'page.html', '<script>alert(1)</script>']);
+  await cluster.nomad(['kv', 'put', 'empty', '']);
+  const page = await logIn(t, 'admin', keyPath('empty'));
+  await page.getByText('The value is empty').waitFor();
+  await visit(page, keyPath('page.html'));
+  const href = await page.getByRole('link', { name: 'Download' }).getAttribute('href');
+  await assert.rejects(page.goto(cluster.node('n1').url + href), /Download is starting|ERR_ABORTED/);
+  await assertSound(page, 'keys');
+});
+
+test('a denied action names the permission, and appears in the audit log', async (t) => {
+  await cluster.nomad(['kv', 'put', 'guarded', 'original']);
+  const page = await logIn(t, 'ann', 'overview');
+  const drain = button(page, 'Drain n2');
+  assert.equal(await drain.getAttribute('aria-disabled'), 'true');
+  await drain.click({ force: true });
+  await page
+    .locator('.notice')
+    .getByText(/ann lacks the operate permission.*access permission can grant it/)
+    .waitFor();
+  assert.equal(await page.locator('dialog').count(), 0);
+  await assertAccessible(page, 'overview');
+
+  await visit(page, keyPath('guarded'));
+  await button(page, 'Delete').click();
+  await page.locator('.notice .failure').getByText(/write/).first().waitFor();
+  assert.equal(await cluster.nomad(['kv', 'get', 'guarded', '-o', 'raw']), 'original');
+  await button(page, 'Log out').click();
+  await button(page, 'Log in').waitFor();
+
+  const admin = await logIn(t, 'admin', 'access');
+  await admin
+    .getByRole('table', { name: 'Audit log' })
+    .getByRole('row', { name: /ann.*Forbidden/ })
+    .first()
+    .waitFor();
+  await admin.getByLabel('Key', { exact: true }).fill('guarded');
+  const allowed = admin.getByRole('table', { name: 'Users with the permission' }).locator('td:first-child');
+  await allowed.first().waitFor();
+  assert.deepEqual(await allowed.allInnerTexts(), ['admin']);
+  await assertAccessible(admin, 'access');
+});
+
+test('add a role and a user, and create and revoke a token', async (t) => {
+  const page = await logIn(t, 'admin', 'access');
+  const dialog = page.locator('dialog');
+  await button(page, 'Add role').click();
+  await dialog.getByLabel('Name').fill('shop');
+  await dialog.getByLabel('Rules').fill('read:shop/');
+  await button(dialog, 'Add role').click();
+  await button(page, 'Remove role shop').waitFor();
+  await button(page, 'Add user').click();
+  await dialog.getByLabel('Name').fill('bob');
+  await dialog.getByLabel('shop').check();
+  await button(dialog, 'Add user').click();
+  await button(page, 'Remove user bob').waitFor();
+  await button(page, 'Create token').click();
+  await dialog.locator('select').selectOption('bob');
+  await button(dialog, 'Create token').click();
+  const token = await dialog.getByText(/^nnt1/).innerText();
+  await button(dialog, 'Close').click();
+  const whoami = () => cluster.fetch('v1/whoami', { headers: { Authorization: `Bearer ${token}` } });
+  await until('the token is accepted', async () => (await whoami()).ok);
+  assert.deepEqual((await (await whoami()).json()).roles, ['shop']);
+  await button(page.getByRole('row', { name: /bob/ }), /^Revoke/).click();
+  await button(dialog, 'Revoke').click();
+  await until('the token is refused', async () => (await whoami()).status === 401);
+  await assertSound(page, 'access');
+});
+
+test('every screen and every dry run works with live responses', async (t) => {
+  const page = await logIn(t, 'admin', 'overview');
+  for (const screen of SCREENS) {
+    await visit(page, screen);
+    await assertSound(page, screen);
+    assert.deepEqual(await page.locator('main .failure').allInnerTexts(), [], screen);
+  }
+  const dialogs = {
+    overview: ['Drain n4', 'Remove n4'],
+    migrations: ['Rebalance', 'Limit rate'],
+    'shards/s1': ['Transfer leadership', 'Split', 'Merge'],
+  };
+  for (const [screen, names] of Object.entries(dialogs)) {
+    await visit(page, screen);
+    for (const name of names) {
+      await button(page, name).click();
+      if (name.startsWith('Remove')) await page.locator('dialog [type=checkbox]').check();
+      await page.locator('.dry-run[aria-busy=false]').waitFor();
+      await assertSound(page, name);
+      assert.deepEqual(await page.locator('dialog .failure').allInnerTexts(), [], name);
+      if (name.startsWith('Remove')) {
+        assert.ok(await page.locator('dialog .danger').isDisabled());
+        await page.getByLabel('Type n4 to confirm').fill('n4');
+        await page.locator('dialog .danger:enabled').waitFor();
+      }
+      await page.keyboard.press('Escape');
+      await page.locator('dialog').waitFor({ state: 'detached' });
+    }
+  }
+  assert.deepEqual(
+    (await cluster.json('v1/nodes')).nodes.map((/** @type {any} */ node) => node.state),
+    Array(4).fill('up'),
+  );
+});
+
+test('the server accepts the curl lines of the reference', async (t) => {
+  const page = await open(browser, `${cluster.node('n1').url}docs`);
+  t.after(() => page.close());
+  await page.getByLabel('Send the token').check();
+  await settled(page);
+  // The other operations would drain nodes, remove users, or never end.
+  const safe =
+    'article:is([id^=get-], [id*=-v1-kv], #post-v1-txn, #post-v1-batch, #post-v1-plans):not(#get-v1-changes)';
+  const lines = await page.locator(`${safe} > .command:last-of-type code`).allTextContents();
+  assert.ok(lines.length > 30, `${lines.length} lines`);
+  const refused = [];
+  for (const line of lines) {
+    const status = await cluster.shell(`${line} --silent --noproxy '*' --output /dev/null --write-out '%{http_code}'`);
+    // An example can name an object that this cluster lacks.
+    if (!/^(2..|404|409)$/.test(status)) refused.push(`${status} ${line}`);
+  }
+  assert.deepEqual(refused, []);
+});
+
+test('find an unhealthy node, and the command that explains it', async (t) => {
+  const page = await logIn(t, 'admin', 'overview');
+  await page.getByRole('heading', { name: 'The cluster is healthy' }).waitFor();
+  await cluster.kill('n4');
+  await page
+    .getByRole('table', { name: 'Nodes' })
+    .getByRole('row', { name: /n4.*Silent/ })
+    .waitFor();
+  const problem = page.locator('.problems li', { hasText: /n4 / }).first();
+  assert.match(await problem.innerText(), /Since \d\d:\d\d:\d\d/);
+  assert.match(await cluster.shell(await problem.locator('code').innerText()), /n4/);
+  await assertAccessible(page, 'overview');
+});
+
+test('log in without a quorum, and see which nodes are missing', async (t) => {
+  await Promise.all([cluster.kill('n2'), cluster.kill('n3')]);
+  const page = await logIn(t, 'ann', 'overview');
+  await page.getByText('The meta shard has no leader').first().waitFor();
+  const nodes = page.getByRole('table', { name: 'Nodes' });
+  for (const state of [/n1.*Up/, /n2.*(Silent|Unknown)/, /n3.*(Silent|Unknown)/])
+    await nodes.getByRole('row', { name: state }).waitFor();
+  await assertAccessible(page, 'overview');
+  await visit(page, 'load');
+  await page.getByText(/The charts lack the history of n2/).waitFor();
+  await assertSound(page, 'load');
+});

@@ -1,0 +1,122 @@
+// The data that the mock server serves. `record.js` records it from a real cluster; the scenarios that a small cluster
+// cannot produce are derived from those recordings.
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+/** @typedef {import('./mock.js').Scenario} Scenario */
+
+/** Markup, quotes, NUL, a direction override and right-to-left text. */
+export const HOSTILE = `</script><img src=x onerror=alert(1)>"'\`\${1}\0\u202egpj.exe שלום مرحبا `;
+export const HOSTILE_KEY = Buffer.concat([Buffer.from([0xff]), Buffer.alloc(4095, HOSTILE.replace('/', ''))]);
+export const SAMPLE_KEY = 'shop/orders/1042';
+export const SAMPLE_VALUE = JSON.stringify({
+  id: 1042,
+  customer: 'user/ada',
+  status: 'paid',
+  items: [
+    { sku: 'tent-2p', quantity: 1, cents: 24_900 },
+    { sku: 'stove', quantity: 2, cents: 4450 },
+  ],
+  gift: false,
+});
+
+/** @type {[string, string][]} */
+export const ROWS = [
+  ['config/currency', 'EUR'],
+  ['config/flags', '{"checkout":true}'],
+  ['session/7f3a', 'ada'],
+  ['shop/carts/88', '[]'],
+  ...[1039, 1040, 1041, 1043, 1044].map((id) => /** @type {[string, string]} */ ([`shop/orders/${id}`, '{}'])),
+  [SAMPLE_KEY, SAMPLE_VALUE],
+  ['shop/prices/stove', '4450'],
+  ['user/ada', 'Ada'],
+  ['visits', '18204'],
+];
+
+/** The path of the Keys screen with a key selected. */
+export const keyPath = (/** @type {string | Buffer} */ key) => `keys?key=${Buffer.from(key).toString('base64url')}`;
+
+export const SCREENS = ['overview', 'load', 'migrations', 'shards', 'shards/s2', keyPath(SAMPLE_KEY), 'access'];
+
+/** @param {string} name */
+const read = (name) => JSON.parse(readFileSync(join(import.meta.dirname, `recorded/${name}.json`), 'utf8'));
+
+/** @param {[string | Buffer, string | Buffer][]} pairs */
+const rows = (pairs) =>
+  pairs
+    .map(([key, value]) => ({ key: Buffer.from(key), value: Buffer.from(value) }))
+    .sort((a, b) => a.key.compare(b.key));
+
+/**
+ * @param {string} name
+ * @returns {Scenario}
+ */
+const recorded = (name) => ({
+  replies: { ...read('healthy'), ...read(name) },
+  rows: name === 'empty' ? [] : rows(ROWS),
+});
+
+/** 3,000 shards, of which the last has no leader; 5,000 keys in one folder; and a value of 16 MiB. */
+function large() {
+  const scenario = recorded('healthy');
+  const { ranges, shards, cluster } = scenario.replies['v1/monitor'].body;
+  const recordedCount = shards.id.length;
+  for (let at = recordedCount; at < 3000; at++) {
+    const model = 1 + (at % (recordedCount - 1));
+    for (const column of Object.values(shards).filter(Array.isArray)) column.push(column[model]);
+    shards.id[at] = ranges.id[at] = `s${at + 100}`;
+    ranges.label[at] = `zone/${at} – zone/${at + 1}`;
+  }
+  [shards.severity[2999], shards.status[2999], shards.leader[2999]] = ['failure', 'no leader', null];
+  cluster.shards = 3000;
+  const many = Array.from({ length: 5000 }, (_, at) => /** @type {[string, string]} */ ([`many/${at}`, '']));
+  return { ...scenario, rows: rows([...ROWS, ...many, ['large', Buffer.alloc(16 << 20, 'a line of text\n')]]) };
+}
+
+/** Every text that a user or a client can choose is hostile, and 4 KiB long. */
+function hostile() {
+  const FIELDS = [
+    'label',
+    'text',
+    'zone',
+    'reason',
+    'forecast',
+    'command',
+    'user',
+    'name',
+    'roles',
+    'rules',
+    'who',
+    'what',
+    'because',
+    'sentences',
+    'summary',
+  ];
+  const long = HOSTILE.padEnd(4096, 'W');
+  /** @type {(value: unknown) => unknown} */
+  const poison = (value) =>
+    Array.isArray(value) ? value.map(poison) : value instanceof Object ? value : `${value ?? ''}${long}`;
+  const { 'openapi.json': description, ...replies } = recorded('broken').replies;
+  const poisoned = JSON.parse(JSON.stringify(replies), (name, value) =>
+    FIELDS.includes(name) ? poison(value) : value,
+  );
+  const value = Buffer.from(long);
+  return {
+    replies: { ...poisoned, 'openapi.json': description },
+    rows: rows([
+      [HOSTILE_KEY, value],
+      [SAMPLE_KEY, value],
+    ]),
+  };
+}
+
+export const SCENARIOS = {
+  healthy: () => recorded('healthy'),
+  broken: () => recorded('broken'),
+  'no-quorum': () => recorded('no-quorum'),
+  empty: () => recorded('empty'),
+  'no-permissions': () => recorded('no-permissions'),
+  anonymous: () => recorded('anonymous'),
+  large,
+  hostile,
+};

@@ -1,0 +1,243 @@
+// Tests of the console against recorded data: every screen in every state, and the behavior that needs no cluster.
+import assert from 'node:assert/strict';
+import { after, test } from 'node:test';
+import { assertAccessible, assertSound, launch, open, settled, THEMES, visit, WIDTHS } from './browser.js';
+import { Mock } from './mock.js';
+import { HOSTILE_KEY, keyPath, SAMPLE_KEY, SCENARIOS, SCREENS } from './scenarios.js';
+
+const browser = await launch();
+after(() => browser.close());
+
+/**
+ * @param {import('node:test').TestContext} t
+ * @param {keyof typeof SCENARIOS} scenario
+ * @param {string} [path]
+ * @param {(mock: Mock) => void} [prepare]
+ */
+async function start(t, scenario, path = '', prepare) {
+  const mock = await new Mock(SCENARIOS[scenario]()).start();
+  t.after(() => mock.stop());
+  prepare?.(mock);
+  const page = await open(browser, mock.url + path);
+  t.after(() => page.close());
+  return { mock, page };
+}
+
+// Each page gets one combination of theme and width from axe-core, and the combinations rotate. `screenshots.js` checks
+// all of them.
+for (const [round, scenario] of /** @type {const} */ (['healthy', 'broken', 'hostile']).entries()) {
+  test(`every screen fits every width and is accessible: ${scenario}`, async (t) => {
+    const { page } = await start(t, scenario);
+    for (const [at, screen] of SCREENS.entries()) {
+      await visit(page, screen);
+      for (const width of WIDTHS) {
+        await page.setViewportSize({ width, height: 800 });
+        await assertSound(page, `${screen} at ${width} px`);
+      }
+      await page.emulateMedia({ colorScheme: THEMES[(round + at) % 2] });
+      await page.setViewportSize({ width: WIDTHS[(round * 2 + at) % 4], height: 800 });
+      await assertAccessible(page, screen);
+      assert.equal(await page.locator('main .failure').count(), 0, `${screen} shows an error`);
+    }
+  });
+}
+
+test('hostile text stays text on every screen', async (t) => {
+  const { page } = await start(t, 'hostile');
+  for (const screen of [...SCREENS, keyPath(HOSTILE_KEY)]) {
+    await visit(page, screen);
+    if (screen === 'migrations') await page.locator('.map svg').hover();
+    const text = await page.locator('body').innerText();
+    assert.match(text, /<img src=x onerror=alert\(1\)>.*\\x00\\u\{202e\}/, screen);
+    assert.ok(!text.includes('\0') && !text.includes('\u202e'), `${screen} has an unescaped character`);
+    assert.equal(await page.locator('img').count(), 0);
+    await assertSound(page, screen);
+  }
+});
+
+test('the first data is rendered within 300 ms, without a request', async (t) => {
+  const { page } = await start(t, 'healthy', '', (mock) => (mock.drops = (path) => path.startsWith('v1/')));
+  await page.getByRole('table', { name: 'Nodes' }).waitFor();
+  // The page's own processor time is measured, because other tests share the machine.
+  const session = await page.context().newCDPSession(page);
+  await session.send('Performance.enable', { timeDomain: 'threadTicks' });
+  await page.reload();
+  await page.evaluate(async () => {
+    while (!document.querySelector('.plot svg')) await new Promise(requestAnimationFrame);
+  });
+  const { metrics } = await session.send('Performance.getMetrics');
+  const ms = (metrics.find(({ name }) => name === 'TaskDuration')?.value ?? 0) * 1000;
+  t.diagnostic(`${ms.toFixed(0)} ms`);
+  assert.ok(ms > 0 && ms < 300, `${ms} ms`);
+});
+
+test('an empty cluster shows the first commands', async (t) => {
+  const { page } = await start(t, 'empty');
+  await page.getByText('nomad kv put /greeting hello').waitFor();
+  await assertAccessible(page, 'overview');
+  for (const screen of SCREENS) await visit(page, screen).then(() => assertSound(page, screen));
+});
+
+test('a user without permissions learns what is missing and who can grant it', async (t) => {
+  const { page, mock } = await start(t, 'no-permissions');
+  for (const screen of SCREENS) {
+    await visit(page, screen);
+    const expected = screen.startsWith('keys')
+      ? /enter their prefix/
+      : /lacks the (monitor|access) permission.*can grant it/;
+    assert.match(await page.locator('main').innerText(), expected);
+  }
+  await assertAccessible(page, 'access');
+  assert.deepEqual(
+    mock.requests.filter((request) => /v1\/(monitor|users|audit)/.test(request)),
+    [],
+  );
+});
+
+test('3,000 shards: the worst come first, and the map has few elements', async (t) => {
+  const { page } = await start(t, 'large', '#/shards');
+  const rows = page.locator('tbody tr');
+  assert.match(await rows.first().innerText(), /s3099.*No leader/s);
+  assert.equal(await rows.count(), 200);
+  await page.getByText('Show more').click();
+  await rows.nth(399).waitFor();
+  await page.getByPlaceholder('Filter').fill('ZONE/2500 ');
+  await rows.nth(1).waitFor({ state: 'detached' });
+  assert.match(await rows.innerText(), /s2600/);
+  await visit(page, 'migrations');
+  assert.ok((await page.locator('.map svg *').count()) < 100);
+  await assertSound(page, 'migrations');
+});
+
+test('a large value and a large folder are loaded in part', async (t) => {
+  const { page } = await start(t, 'large', `#/${keyPath('large')}`);
+  await page.getByText('These are the first 64.0 KiB of 16.0 MiB').waitFor();
+  assert.equal((await page.locator('.value-text').textContent())?.length, 65_536);
+  await page.locator('.tree').getByText('many/').click();
+  await page.getByText('Show more').click();
+  await page.locator('.tree ul ul a').nth(399).waitFor();
+  assert.equal(await page.locator('.tree ul ul a').count(), 400);
+});
+
+test('JSON is indented without rounding its numbers', async (t) => {
+  const value = Buffer.from('{"ts":117852733440131071,"text":"a, {b}","none":[]}');
+  const { page } = await start(
+    t,
+    'healthy',
+    `#/${keyPath('a')}`,
+    (mock) => (mock.scenario.rows = [{ key: Buffer.from('a'), value }]),
+  );
+  assert.equal(
+    await page.locator('.value-text').textContent(),
+    '{\n  "ts": 117852733440131071,\n  "text": "a, {b}",\n  "none": []\n}',
+  );
+});
+
+test('after three missed responses the page turns gray, and then recovers', async (t) => {
+  const { page, mock } = await start(t, 'healthy');
+  mock.drops = (path) => path === 'v1/monitor';
+  await page.locator('main.stale').waitFor();
+  assert.match(await page.locator('.banner').innerText(), /n1 is not responding.*as of .*\d\d:\d\d:\d\d/s);
+  assert.deepEqual(await page.locator('.banner a').allInnerTexts(), ['n2', 'n3', 'n4', 'n5']);
+  await assertAccessible(page, 'stale');
+  mock.drops = () => false;
+  await page.locator('.banner').waitFor({ state: 'detached' });
+});
+
+test('a new problem is announced once', async (t) => {
+  const { page, mock } = await start(t, 'healthy');
+  await settled(page);
+  mock.scenario = SCENARIOS.broken();
+  const { text } = mock.scenario.replies['v1/monitor'].body.cluster.problems[0];
+  await page.locator('.problems').getByText(text).waitFor();
+  for (let polls = 0; polls < 2; polls++) await page.waitForResponse(/v1\/monitor/);
+  assert.equal(await page.locator('#announcements').getByText(text).count(), 1);
+});
+
+test('the keys of nomad top work, and can be disabled', async (t) => {
+  const { page } = await start(t, 'healthy');
+  /** @param {string[]} keys */
+  const press = async (...keys) => {
+    for (const key of keys) await settled(page).then(() => page.keyboard.press(key));
+    await settled(page);
+    return page.locator('h1').innerText();
+  };
+  assert.equal(await press('4'), 'Shards');
+  const second = await page.locator('tbody a').nth(1).innerText();
+  assert.equal(await press('j', 'j', 'ArrowDown', 'k', 'Enter'), `Shards / ${second}`);
+  assert.equal(await press('Escape', '/', 's', '5'), 'Shards');
+  assert.equal(await page.getByPlaceholder('Filter').inputValue(), 's5');
+  await press('Enter', 'Space');
+  await page.getByText('The display is frozen as of').waitFor();
+  await press('?');
+  await assertAccessible(page, 'settings');
+  await page.getByLabel('Enable shortcuts').uncheck();
+  await page.getByRole('button', { name: 'Dark' }).click();
+  await page.reload();
+  assert.equal(await press('2'), 'Shards');
+  assert.equal(await page.evaluate(() => getComputedStyle(document.body).backgroundColor), 'rgb(18, 19, 17)');
+});
+
+test('charts share a crosshair, leave gaps empty, and have a table', async (t) => {
+  const { page } = await start(t, 'healthy', '#/load', ({ scenario }) => {
+    const series = { reads_per_s: [1, 2, null, 4321] };
+    Object.assign(scenario.replies['v1/history'].body, { points: 4, reporting: [1, 1, 0, 1], series });
+  });
+  const first = page.locator('.chart').first();
+  assert.equal((await first.locator('.read .line').getAttribute('d'))?.match(/M/g)?.length, 2);
+  await first.locator('svg').hover();
+  await page.locator('.cursor').nth(7).waitFor({ state: 'attached' });
+  await first.getByRole('button').click();
+  await first.getByRole('cell', { name: '4.32k' }).waitFor();
+  await assertAccessible(page, 'table');
+});
+
+test('a narrow screen keeps every action, with 44 px targets', async (t) => {
+  const { page } = await start(t, 'healthy');
+  for (const screen of ['overview', 'migrations', 'shards/s2', 'access']) {
+    await visit(page, screen);
+    const buttons = page.locator('main button:visible');
+    await page.setViewportSize({ width: 1280, height: 800 });
+    const wide = await buttons.count();
+    await page.setViewportSize({ width: 360, height: 800 });
+    const heights = await buttons.evaluateAll((all) => all.map((button) => button.getBoundingClientRect().height));
+    assert.equal(heights.length, wide, screen);
+    assert.ok(Math.min(...heights) >= 44, screen);
+  }
+});
+
+test("a proxy's error after a write is reported as an unknown outcome", async (t) => {
+  const { page, mock } = await start(t, 'healthy', `#/${keyPath(SAMPLE_KEY)}`);
+  await settled(page);
+  mock.scenario.replies['v1/kv'] = { status: 502, body: '<h1>Bad Gateway</h1>' };
+  await page.getByRole('button', { name: 'Delete' }).click();
+  await page.locator('.notice').getByText('may or may not have been applied').waitFor();
+  assert.equal(mock.requests.filter((request) => request.startsWith('DELETE')).length, 1);
+});
+
+test('after a failed import the page reloads once, and then reports the error', async (t) => {
+  const { page, mock } = await start(t, 'healthy', '', (mock) => (mock.drops = (path) => path.endsWith('/chart.js')));
+  await page.getByText('The page cannot load its scripts').waitFor();
+  assert.equal(mock.requests.filter((request) => request === 'GET ').length, 2);
+});
+
+test('the reference lists every operation with a curl line', async (t) => {
+  const { page, mock } = await start(t, 'healthy', 'docs');
+  await settled(page);
+  const { paths } = mock.scenario.replies['openapi.json'].body;
+  const operations = Object.entries(paths).flatMap(([path, item]) =>
+    Object.keys(item).map((method) => `${method.toUpperCase()} ${path}`),
+  );
+  assert.deepEqual((await page.locator('article h3').allTextContents()).sort(), operations.sort());
+  assert.ok(
+    (await page.locator('#put-v1-kv .command code').last().innerText()).startsWith(
+      `curl -X PUT '${mock.url}v1/kv?key=`,
+    ),
+  );
+  await page.setViewportSize({ width: 360, height: 800 });
+  await assertSound(page, 'docs');
+  await page.setViewportSize({ width: 1280, height: 800 });
+  await page.getByPlaceholder('Filter operations').fill('/v1/kv');
+  await page.locator('summary').first().click();
+  await assertAccessible(page, 'docs');
+});

@@ -14,6 +14,7 @@
 pub mod escape;
 pub mod humanize;
 pub mod batch;
+pub mod watch;
 pub mod severity;
 pub mod cluster;
 pub mod migration;

@@ -15,11 +15,12 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
 use crate::output::{format, stdio};
-use nodenomad_client::{Change, ChangeKind, ChangeSet, ClusterMap, Error};
+use nodenomad_client::{Change, ChangeKind, ChangeSet, Error};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_tui::escape::{self, AsText, JsonKey, JsonRow};
+use nodenomad_view::watch::missing_history;
 
 /// Interval between progress lines with `--progress`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -133,20 +134,6 @@ impl Watch {
         let key = key.map_err(|error| Failure::usage("invalid key").caused_by(&error))?;
         Ok(KeyRange::of(&key))
     }
-}
-
-/// Explains why changes after `from` may have been made in another cluster, if that is so.
-fn missing_history(map: &ClusterMap, keys: &KeyRange, from: Timestamp) -> Option<String> {
-    let if_later = |at_ms: Option<u64>| at_ms.filter(|at_ms| from.ms() < *at_ms).map(format::datetime);
-    if let Some(restored) = if_later(map.restored_at_ms(keys)) {
-        return Some(format!(
-            "keys were restored from a backup of another cluster at {restored}, and their earlier changes are missing"
-        ));
-    }
-    let created = if_later(map.created_at_ms())?;
-    Some(format!(
-        "the cluster was created at {created}; if it was restored from a backup, earlier changes are missing"
-    ))
 }
 
 /// Adds a hint if the requested history is no longer available.

@@ -11,6 +11,7 @@ use crate::proto;
 use nodenomad_client::{Change, ChangeKind};
 use nodenomad_gateway::changes::{ChangeStream, StreamEvent};
 use nodenomad_model::time::Timestamp;
+use nodenomad_view::watch::missing_history;
 
 const CANNOT_WATCH: &str = "cannot watch the keys";
 
@@ -30,6 +31,12 @@ pub async fn open(
         return Err(Problem::invalid("the range to watch is empty").because("`start` is not below `end`"));
     }
     let after = (request.after != 0).then_some(Timestamp(request.after));
+    if let Some(after) = after {
+        let map = Box::pin(call.client().refresh()).await.or_problem(CANNOT_WATCH)?;
+        if let Some(reason) = missing_history(&map, &range, after) {
+            return Err(Problem::new(Code::TooOld, CANNOT_WATCH).because(reason));
+        }
+    }
     let opened = Box::pin(call.host().changes(call.caller(), range, after, !request.once)).await;
     let stream = OpenStream { changes: opened.or_problem(CANNOT_WATCH)?, call };
     stream.call.host().http_counts().streams.inc();

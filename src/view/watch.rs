@@ -1,0 +1,20 @@
+//! Detects a watch that would resume at a timestamp from another cluster.
+
+use super::humanize;
+use nodenomad_client::ClusterMap;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
+
+/// Explains why changes after `from` may have been made in another cluster, if that is so.
+pub fn missing_history(map: &ClusterMap, keys: &KeyRange, from: Timestamp) -> Option<String> {
+    let if_later = |at_ms: Option<u64>| at_ms.filter(|at_ms| from.ms() < *at_ms).map(humanize::datetime);
+    if let Some(restored) = if_later(map.restored_at_ms(keys)) {
+        return Some(format!(
+            "keys were restored from a backup of another cluster at {restored}, and their earlier changes are missing"
+        ));
+    }
+    let created = if_later(map.created_at_ms())?;
+    Some(format!(
+        "the cluster was created at {created}; if it was restored from a backup, earlier changes are missing"
+    ))
+}

@@ -25,11 +25,11 @@ use nodenomad::net::rng::Rng;
 use nodenomad::net::transport::quic::{HANDSHAKES_PER_ADDRESS_MAX, QuicTransport, Security};
 use nodenomad::net::transport::{Address, Class, Connection, Transport};
 use nodenomad::net::wire::{Range, Request, request};
-use nodenomad::node::http;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
+use nodenomad_http::connection::FIRST_REQUEST_TIMEOUT;
 
 /// How much a node's memory may grow during one phase, with the writers running.
 const GROWTH_MAX_BYTES: u64 = 64 << 20;
@@ -213,7 +213,7 @@ async fn rejections_are_counted(cluster: &Cluster) {
         );
         text += &response;
     }
-    for reason in ["handshake", "connections", "frame", "answers_not_taken", "join", "http"] {
+    for reason in ["handshake", "connections", "frame", "answers_not_taken", "join"] {
         let series = format!("nodenomad_rejected_total{{reason=\"{reason}\"}} ");
         let values: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix(&series)).collect();
         assert!(values.len() == 3 && values.iter().any(|value| *value != "0"), "{reason}: {values:?}");
@@ -225,22 +225,22 @@ async fn slow_http(scenario: &Scenario<'_>) {
     let mut slow = Vec::new();
     for _ in 0..CONNECTION_COUNT {
         let mut stream = from_attacker(node).await;
-        // A refused connection may already be closed.
-        let _ = stream.write_all(b"GET /metrics HTTP/1.1\r\nx: ").await;
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nx: ").await.unwrap();
         slow.push(stream);
     }
     fetch_metrics(node).await;
     scenario.writers.wait_for(50, WRITE_TIMEOUT).await;
-    let limit = Duration::from_millis(2 * http::HEAD_TIMEOUT_MS);
+    let limit = 2 * FIRST_REQUEST_TIMEOUT;
     let begin = Instant::now();
-    let mut rejected = 0;
     for stream in &mut slow {
         let mut response = Vec::new();
         let ended = timeout(limit, stream.read_to_end(&mut response)).await;
         let _ = ended.expect("slow connections are closed");
-        rejected += usize::from(response.starts_with(b"HTTP/1.1 503 ") || response.is_empty());
+        assert!(response.starts_with(b"HTTP/1.1 408 "), "{}", response.escape_ascii());
     }
-    assert!(begin.elapsed() < limit && rejected >= CONNECTION_COUNT - http::CONNECTIONS_MAX, "{rejected}");
+    assert!(begin.elapsed() < limit);
+    let timeouts = format!("nodenomad_http_responses_total{{status=\"408\"}} {CONNECTION_COUNT}\n");
+    assert!(fetch_metrics(node).await.contains(&timeouts));
     let rng = Rng::from_seed(2);
     for round in 0..300 {
         let mut stream = from_attacker(address(scenario.cluster, round % 3, "http")).await;

@@ -131,6 +131,7 @@ impl Connection {
         let (mut stream, is_partial) = (parts.io.into_inner(), !parts.read_buf.is_empty());
         let close = async {
             if is_partial {
+                self.gateway.host.http_counts().record_response(408);
                 stream.write_all(slow_head_response().as_bytes()).await?;
             }
             stream.shutdown().await

@@ -6,9 +6,9 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::Semaphore;
 use tower_service::Service;
@@ -66,7 +66,13 @@ impl Gateway {
         request: Request,
     ) -> Response<TrackedBody> {
         if PROBES.contains(&request.uri().path()) {
-            return call(&self.probes, request).await.map(|body| exchange.track(body));
+            let is_http1 = request.version() < Version::HTTP_2;
+            let mut response = call(&self.probes, request).await;
+            // Scripts that were written for earlier releases read until the connection ends.
+            if is_http1 {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            return response.map(|body| exchange.track(body));
         }
         let (mut parts, body) = request.into_parts();
         let content_type = parts.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);

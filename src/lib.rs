@@ -22,12 +22,13 @@
 //! | `net` | identities, transports (QUIC and simulated), RPC and messages |
 //! | `client` | the client library: routing, retries, reads, writes and transactions |
 //! | `node` | the server; `machine`, `wal`, `store` and `replication` inside it are crates of their own |
-//! | `gateway` | other databases' protocols; `resp`, `lua` and `redis` inside it are crates of their own |
+//! | `view` | view models and their wording, for the command line, the monitor and the HTTP gateway |
+//! | `gateway` | the Redis protocol, REST, gRPC and the web console; the folders inside it are crates of their own |
 //! | `backup` | backup and restore |
-//! | `tui` | the terminal monitor, and the formatting of text and numbers for all commands |
+//! | `tui` | the terminal monitor |
 //! | `cmd` | the command line |
 //!
-//! Dependencies point one way: `model <- net <- {client | node} <- {gateway | backup | tui} <- cmd <- main`.
+//! Dependencies point one way: `model <- net <- {client | node} <- view <- {gateway | backup | tui} <- cmd <- main`.
 //! `client` and `node` never import each other. Inside a crate, a file imports only the modules that `mod.rs` lists
 //! above it. A test reads the imports and checks both rules.
 //!

@@ -26,8 +26,8 @@ pub fn is_for_reader(headers: &HeaderMap) -> bool {
 pub fn response(failure: &Failure, is_for_reader: bool) -> Response<Full<Bytes>> {
     let (status, code, outcome) = match failure.exit {
         Exit::Forbidden => (StatusCode::FORBIDDEN, "forbidden", "nothing_changed"),
-        Exit::Unknown => (StatusCode::GATEWAY_TIMEOUT, "unknown", "unknown"),
-        _ => (StatusCode::SERVICE_UNAVAILABLE, "unreachable", "nothing_changed"),
+        Exit::Unknown => (StatusCode::GATEWAY_TIMEOUT, "unknown_outcome", "unknown"),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, "unavailable", "nothing_changed"),
     };
     let (content_type, body) = match is_for_reader {
         true => ("text/plain; charset=utf-8", failure.render(str::to_owned)),

@@ -83,6 +83,7 @@ fn completions(cluster: &Cluster, args: &[&str]) -> String {
 /// key presses.
 #[test]
 fn up_kills_and_restarts_nodes_on_key_presses() {
+    let _ports = crate::support::UP_LOCK.lock();
     let home = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nomad"));
     command.args(["up", "-n", "3", "--no-context", "--dir"]).arg(home.path());

@@ -27,6 +27,8 @@ pub const NOMAD: &str = env!("CARGO_BIN_EXE_nomad");
 pub static PROGRAM_OVERRIDE: OnceLock<String> = OnceLock::new();
 /// Held by the tests that saturate the processors or depend on timing, so that no two of them overlap.
 pub static LOAD_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+/// Held by the tests of `nomad up`, which could otherwise both find its preferred ports free.
+pub static UP_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 /// The time within which a cluster must be fully replicated.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time within which a process that is expected to exit must do so.

@@ -1,6 +1,8 @@
 // The console's main paths, against a real cluster of four nodes. The tests run in order; the last two kill nodes.
 import assert from 'node:assert/strict';
+import { createHash } from 'node:crypto';
 import { after, before, test } from 'node:test';
+import { timestampToMs } from '../../src/gateway/http/console/format.js';
 import { assertAccessible, assertSound, launch, open, settled, visit } from './browser.js';
 import { Cluster, until } from './cluster.js';
 import { CSP } from './mock.js';
@@ -20,7 +22,12 @@ before(async () => {
   await cluster.nomad(['user', 'password', 'ann'], `${PASSWORD}\n`);
   await until('the cluster is healthy', async () => {
     const { cluster: health, migrations } = await cluster.json('v1/monitor');
-    return health.nodes_up === 4 && health.healthy && migrations.every((/** @type {any} */ one) => one.settled);
+    return (
+      health.nodes_up === 4 &&
+      !health.under_replicated &&
+      !health.leaderless &&
+      migrations.every((/** @type {any} */ one) => one.settled)
+    );
   });
 });
 after(() => Promise.all([browser.close(), cluster.stop()]));
@@ -95,6 +102,26 @@ test('move a replica, and undo the migration', async (t) => {
   await assertAccessible(page, 'shard');
 });
 
+test('pause a migration, undo the pause, and cancel the migration', async (t) => {
+  // Random bytes cannot be compressed, so the copy takes minutes at this rate.
+  await cluster.nomad(['kv', 'put', 'ballast', '-'], createHash('shake256', { outputLength: 8 << 20 }).digest());
+  await cluster.nomad(['migrate', 'limit', '64KiB/s']);
+  const original = await voters('s1');
+  const page = await logIn(t, 'admin', 'shards/s1');
+  await button(page, 'Move a replica').click();
+  await button(page, 'Move').click();
+  const active = page.getByRole('table', { name: 'Migrations in progress' });
+  await button(active, /^Pause/).click();
+  await active.getByText('Paused').waitFor();
+  await page.locator('[data-undo]').click();
+  await button(active, /^Pause/).waitFor();
+  await button(active, /^Cancel/).click();
+  await button(page, 'Cancel migration').click();
+  await active.waitFor({ state: 'detached' });
+  assert.equal((await cluster.json('v1/migrations')).migrations.at(-1).state, 'rolled_back');
+  assert.equal(await voters('s1'), original);
+});
+
 test('edit a binary key, restore an earlier version, and undo a delete', async (t) => {
   const key = 'bin/\\xff\\x00+%2F\\u{202e}';
   const stored = () => cluster.nomad(['kv', 'get', '--escaped', key, '-o', 'raw'], undefined, 'hex');
@@ -133,6 +160,21 @@ test('edit a binary key, restore an earlier version, and undo a delete', async (
   await button(page, 'Delete').click();
   await page.locator('.notice .failure').waitFor();
   assert.equal(await stored(), 'fe000d0a80', 'a version that the user has not seen is not deleted');
+});
+
+test('create a key, and see it disappear as the time slider moves back', async (t) => {
+  const { at } = await cluster.json('v1/snapshot');
+  const page = await logIn(t, 'admin', `keys?at=${at}`);
+  await button(page, 'New key').click();
+  await page.locator('dialog').getByLabel('Key', { exact: true }).fill('new/a&b=c #+');
+  await page.locator('textarea').fill('first');
+  await button(page, 'Save').click();
+  await page.locator('.value-text').getByText('first').waitFor();
+  assert.equal(await cluster.nomad(['kv', 'get', 'new/a&b=c #+', '-o', 'raw']), 'first');
+  // One second before the snapshot is before the write, and well within the retained history.
+  await page.getByRole('slider').fill(String(Math.floor((timestampToMs(at) - Date.now()) / 1000) - 1));
+  await page.getByText('The key did not exist at this time').waitFor();
+  await page.locator('.tree').getByText('new/').waitFor({ state: 'detached' });
 });
 
 test('an HTML value does not run as a page, and an empty value is shown', async (t) => {
@@ -262,13 +304,16 @@ test('the server accepts the curl lines of the reference', async (t) => {
 
 test('find an unhealthy node, and the command that explains it', async (t) => {
   const page = await logIn(t, 'admin', 'overview');
-  await page.getByRole('heading', { name: 'The cluster is healthy' }).waitFor();
+  await page
+    .getByRole('table', { name: 'Nodes' })
+    .getByRole('row', { name: /n4.*Up/ })
+    .waitFor();
   await cluster.kill('n4');
   await page
     .getByRole('table', { name: 'Nodes' })
     .getByRole('row', { name: /n4.*Silent/ })
     .waitFor();
-  const problem = page.locator('.problems li', { hasText: /n4 / }).first();
+  const problem = page.locator('.problems li', { hasText: /n4 is silent/ }).first();
   assert.match(await problem.innerText(), /Since \d\d:\d\d:\d\d/);
   assert.match(await cluster.shell(await problem.locator('code').innerText()), /n4/);
   await assertAccessible(page, 'overview');
@@ -277,7 +322,7 @@ test('find an unhealthy node, and the command that explains it', async (t) => {
 test('log in without a quorum, and see which nodes are missing', async (t) => {
   await Promise.all([cluster.kill('n2'), cluster.kill('n3')]);
   const page = await logIn(t, 'ann', 'overview');
-  await page.getByText('The meta shard has no leader').first().waitFor();
+  await page.getByRole('heading', { name: 'The cluster has no quorum' }).waitFor();
   const nodes = page.getByRole('table', { name: 'Nodes' });
   for (const state of [/n1.*Up/, /n2.*(Silent|Unknown)/, /n3.*(Silent|Unknown)/])
     await nodes.getByRole('row', { name: state }).waitFor();

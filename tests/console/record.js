@@ -1,6 +1,7 @@
 // Runs five nodes under load, breaks them step by step, and saves their responses in `recorded/`.
 //
 //   node record.js [--images]     --images also saves the screenshots in docs/images, and takes a few minutes longer
+import { randomBytes } from 'node:crypto';
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout } from 'node:timers/promises';
@@ -106,7 +107,7 @@ try {
   let calm = 0;
   await until('the replicas are placed', async () => {
     const { cluster: state, migrations } = await cluster.json('v1/monitor');
-    calm = state.healthy && migrations.every((/** @type {any} */ one) => one.ended_at_ms) ? calm + 1 : 0;
+    calm = !state.under_replicated && migrations.every((/** @type {any} */ one) => one.ended_at_ms) ? calm + 1 : 0;
     return calm > 30;
   });
   await cluster.nomad(['config', 'set', 'rebalance', '0']);
@@ -120,9 +121,8 @@ try {
   for (const [key, value] of ROWS) await cluster.fetch(`v1/kv?key=${key}`, { method: 'PUT', body: value });
   // These values make two shards slow to copy, so that their migrations can be seen in progress.
   for (let at = 0; at < 24; at++) {
-    const body = crypto.getRandomValues(new Uint8Array(65_536));
     for (const prefix of ['product/image/', 'user/avatar/']) {
-      await cluster.fetch(`v1/kv?key=${prefix}${at}`, { method: 'PUT', body: Buffer.concat(Array(8).fill(body)) });
+      await cluster.fetch(`v1/kv?key=${prefix}${at}`, { method: 'PUT', body: randomBytes(1 << 19) });
     }
   }
   await record('no-permissions', ['v1/whoami', 'v1/monitor', 'v1/range', `v1/kv?key=visits`], limited);

@@ -72,7 +72,8 @@ function consoleUrl(address) {
   return `${local ? location.protocol : 'https:'}//${address}/${location.hash}`;
 }
 
-function Banner() {
+/** @param {{ screen: string }} props */
+function Banner({ screen }) {
   if (!cluster.value) return null;
   const { nowMs, nodes, local } = cluster.value;
   let text = null;
@@ -83,8 +84,8 @@ function Banner() {
     text = html`${symbol('warn')}<span class="strong">${firstData.node} is not responding.</span> This is the cluster as
       of ${moment(nowMs)}.${others.length > 0 && ' Open the console on:'}
       ${others.map(({ id, http }) => html`<a href=${consoleUrl(http)}>${id}</a>`)}`;
-  } else if (local) {
-    text = html`${symbol('warn')}<span class="strong">The meta shard has no leader.</span> This is
+  } else if (local && screen !== 'overview') {
+    text = html`${symbol('warn')}<span class="strong">The cluster has no quorum.</span> This is
       what ${firstData.node} and the nodes that it can reach report.`;
   }
   return text && html`<section class="banner" aria-label="Connection"><p>${text}</p></section>`;
@@ -134,7 +135,7 @@ function Console() {
     };
   }, []);
   return html`<${Header} screen=${screen} />
-    <${Banner} />
+    <${Banner} screen=${screen} />
     <main class=${stale.value ? 'stale' : ''}><${Screen} key=${screen} screen=${screen} /></main>
     <${Notices} />
     ${dialog.value}`;

@@ -20,6 +20,7 @@ const HEIGHT = 184;
 const TOP = 20;
 const BOTTOM = HEIGHT - 24;
 const LABEL_HEIGHT = 16;
+const MARKER_GAP = 10;
 /** An upper estimate of the width of a 12 px character. */
 const CHAR_WIDTH = 7;
 const [MINUTE, HOUR, DAY] = [60_000, 3_600_000, 86_400_000];
@@ -66,8 +67,9 @@ function valueTicks(max, binary) {
  * @returns {[number, string][]}
  */
 export function timeTicks([from, to], width) {
-  const step =
-    TIME_STEPS.find((candidate) => ((to - from) / candidate) * (width < 300 ? 52 : 72) <= width) ?? 183 * DAY;
+  const fits = (/** @type {number} */ step) =>
+    ((to - from) / step) * (step < MINUTE || width >= 300 ? 72 : 52) <= width;
+  const step = TIME_STEPS.find(fits) ?? 183 * DAY;
   const zone = new Date(to).getTimezoneOffset() * MINUTE;
   const ticks = [];
   for (let at = Math.ceil((from - zone) / step) * step + zone; at <= to; at += step) ticks.push(at);
@@ -79,7 +81,7 @@ export function timeTicks([from, to], width) {
 }
 
 /**
- * A path that is interrupted at each missing value. A single point becomes a dot, through its round cap.
+ * A path that is interrupted at each missing value. A single point becomes a dot.
  * @param {(number | null)[]} values
  * @param {(at: number) => number} x
  * @param {(value: number) => number} y
@@ -88,7 +90,8 @@ function line(values, x, y) {
   const steps = values.map((value, at) => {
     if (value == null) return '';
     const point = `${x(at).toFixed(1)} ${y(value).toFixed(1)}`;
-    return values[at - 1] == null ? `M${point}h0` : `L${point}`;
+    if (values[at - 1] != null) return `L${point}`;
+    return values[at + 1] == null ? `M${point}m-1 0a1 1 0 1 0 2 0a1 1 0 1 0-2 0` : `M${point}`;
   });
   return steps.join('');
 }
@@ -141,7 +144,14 @@ function Plot({ title, times, series, format, span, markers = [], binary, width 
   const cursor = near ? times[nearest] : pointed;
   const visible = markers.filter(({ at_ms }) => at_ms >= from && at_ms <= to);
   const touched = pointed === null ? [] : visible.filter(({ at_ms }) => distance(at_ms) < 5);
-  const hairlines = [...new Set(visible.map(({ at_ms }) => Math.round(x(at_ms)) + 0.5))];
+  // Events that are close together share a line, because a burst would otherwise hide the data.
+  const hairlines = visible
+    .map(({ at_ms }) => Math.round(x(at_ms)) + 0.5)
+    .sort((a, b) => a - b)
+    .reduce(
+      (kept, at) => (at - (kept.at(-1) ?? -Infinity) < MARKER_GAP ? kept : [...kept, at]),
+      /** @type {number[]} */ ([]),
+    );
 
   /** @param {PointerEvent & { currentTarget: Element }} event */
   function point(event) {

@@ -8,6 +8,10 @@ import { Command, Failure, Filter, matches } from './widgets.js';
 /** @typedef {import('./openapi.js').Field} Field */
 /** @typedef {import('./widgets.js').Children} Children */
 
+/** The groups and paths that most readers look for. The description is in alphabetical order. */
+const FIRST_TAGS = ['Keys', 'Transactions', 'Cluster', 'Nodes', 'Shards', 'Migrations', 'Plans', 'History'];
+const FIRST_PATH = '/v1/kv';
+
 const base = new URL('.', location.href).href.replace(/\/$/, '');
 
 /**
@@ -81,7 +85,7 @@ const contents = (api, message) =>
  */
 const parameterField = (api, { name, schema, required, description, in: place }) => ({
   name,
-  type: `${api.typeName(schema)}${place && place !== 'query' ? `, in the ${place}` : ''}`,
+  type: `${api.typeName(schema)}${place && place !== 'query' ? ` ${place}` : ''}`,
   required,
   description,
   schema,
@@ -116,7 +120,8 @@ function OperationView({ api, operation, token }) {
   const errors = responses.filter(([code]) => code >= '400');
   return html`<article id=${id}>
     <h3><a href="#${id}">${methodLabel(method)} ${path}</a></h3>
-    ${markdown(summary)}${markdown(description)}
+    <div class="strong">${markdown(summary)}</div>
+    ${markdown(description)}
     <${Command} text=${api.curl(operation, base, token)} label="curl line for ${method} ${path}" />
     ${
       parameters.length > 0 &&
@@ -145,7 +150,8 @@ function Reference({ api }) {
   /** @type {{ info?: Json, tags?: Json[] }} */
   const { info = {}, tags = [] } = api.document;
   const found = api.operations.filter(({ method, path, summary }) => matches(filter, [`${method} ${path}`, summary]));
-  const groups = [...new Set([...tags.map(({ name }) => name), ...found.map(({ tag }) => tag)])]
+  found.sort((a, b) => Number(b.path.startsWith(FIRST_PATH)) - Number(a.path.startsWith(FIRST_PATH)));
+  const groups = [...new Set([...FIRST_TAGS, ...tags.map(({ name }) => name), ...found.map(({ tag }) => tag)])]
     .map((name) => ({ name, operations: found.filter(({ tag }) => tag === name) }))
     .filter(({ operations }) => operations.length);
   const shared = api.shared.map((parameter) => parameterField(api, parameter));

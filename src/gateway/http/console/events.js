@@ -68,13 +68,19 @@ export function eventTable(events, { first, detailed }) {
 }
 
 /**
+ * The event's `nodes` holds both leaders in the order of their IDs. Its text starts with the new one.
+ * @param {ClusterEvent} event
+ */
+const newLeader = ({ nodes, text }) => nodes.find((node) => text.startsWith(`${node} `)) ?? '';
+
+/**
  * Turns events into the spans of four lanes.
  * @param {ClusterEvent[]} events Newest first.
  * @param {number} nowMs
  */
 function lanes(events, nowMs) {
   /** @type {Record<string, Span[]>} */
-  const all = { Leader: [], Migration: [], Range: [], Alerts: [] };
+  const all = { Leader: [], Migration: [], Changes: [], Alerts: [] };
   for (const event of events.toReversed()) {
     const { at_ms: from, kind, text: title, alert } = event;
     const span = { from, to: nowMs, label: '', level: level(event), title };
@@ -84,12 +90,12 @@ function lanes(events, nowMs) {
         ? all.Leader
         : event.migration
           ? all.Migration
-          : all.Range;
+          : all.Changes;
     const open = lane.at(-1);
     if (!alert && open?.to === nowMs) open.to = from;
     if (alert) lane.push({ ...span, from: alert.start_ms, to: alert.end_ms ?? nowMs, label: title });
-    else if (lane === all.Leader) lane.push({ ...span, label: event.nodes[0] ?? '' });
-    else if (lane === all.Range) lane.push({ ...span, to: from, level: 'busy' });
+    else if (lane === all.Leader) lane.push({ ...span, label: newLeader(event) });
+    else if (lane === all.Changes) lane.push({ ...span, to: from, level: 'busy' });
     else if (span.level === 'busy' || span.level === 'warn') lane.push({ ...span, label: event.migration ?? '' });
     else lane.push({ ...span, to: from });
   }

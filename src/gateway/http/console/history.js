@@ -118,7 +118,7 @@ export function historyCharts({ data, error }, kinds, markers) {
   const skipped = Math.max(0, Math.min(firstRecorded(data), points - POINTS_MIN));
   const times = Array.from({ length: points - skipped }, (_, at) => start_ms + (skipped + at) * step_ms);
   /** @type {[number, number]} */
-  const span = [times[0], times[0] + Math.max(1, times.length - 1) * step_ms];
+  const span = [times[0], times[0] + times.length * step_ms];
   return kinds.map(({ lines, ...kind }) => {
     const shown = lines.map(([name, label, tone]) => ({ label, tone, values: series[name]?.slice(skipped) ?? [] }));
     return chart({ ...kind, times, span, markers, series: shown });

@@ -112,7 +112,10 @@ export class Description {
     if (type === 'boolean') return true;
     if (type.startsWith('array')) return [];
     if (type !== 'object' || depth >= DEPTH_MAX) return name.toUpperCase();
-    const wanted = this.fields(schema).filter((field) => field.required || this.example(field.schema) != null);
+    // A pasted line should not change a cluster by accident, so it asks for a dry run where that is possible.
+    const wanted = this.fields(schema).filter(
+      (field) => field.required || field.name === 'dry_run' || this.example(field.schema) != null,
+    );
     const single = wanted.filter((field) => !field.name.endsWith('_b64'));
     return Object.fromEntries(single.map((field) => [field.name, this.sample(field.schema, field.name, depth + 1)]));
   }
@@ -130,7 +133,8 @@ export class Description {
       return `${collection}/${example ?? IDS[/** @type {keyof typeof IDS} */ (collection)] ?? name.toUpperCase()}`;
     });
     // `key` is optional only because `key_b64` can replace it.
-    const needed = (/** @type {Json} */ { name, required }) => required || (name === 'key' && path.endsWith('/kv'));
+    const needed = (/** @type {Json} */ { name, required }) =>
+      required || name === 'dry_run' || (name === 'key' && path.endsWith('/kv'));
     const query = parameters
       .filter(
         (one) =>

@@ -148,7 +148,11 @@ export const finishedTable = (migrations) =>
       ['State', migrationState, 'tenth'],
       ['Started', ({ startedAtMs }) => time(startedAtMs), 'wide number tenth'],
       ['Size', ({ bytes }) => size(bytes), 'wide number tenth'],
-      ['Write pause', ({ writePauseUs }) => latency(writePauseUs), 'wider number tenth'],
+      [
+        'Write pause',
+        ({ writePauseUs }) => (writePauseUs === 0 ? 'None' : latency(writePauseUs)),
+        'wider number tenth',
+      ],
       ...noteColumn(migrations),
       ['', migrationActions, 'actions tenth'],
     ],

@@ -92,6 +92,8 @@ function Views({ version, children }) {
  */
 async function restore(key, at) {
   const [old, current] = await Promise.all([read(key, { at, whole: true }), read(key, {})]);
+  // Replacing the key with nothing would delete it.
+  if (!old) throw new Error('this version is no longer available; nothing was changed');
   const outcome = await replace(key, old, current, 'Restored');
   replaceQuery({ at: null });
   return outcome;

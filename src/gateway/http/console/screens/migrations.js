@@ -11,7 +11,9 @@ import { Heading, Panel } from '../widgets.js';
 /** @param {{ cluster: import('../cluster.js').Cluster }} props */
 export function Migrations({ cluster }) {
   const active = cluster.migrations.filter((migration) => migration.active);
-  const finished = cluster.migrations.filter((migration) => !migration.active);
+  const finished = cluster.migrations
+    .filter((migration) => !migration.active)
+    .sort((a, b) => b.startedAtMs - a.startedAtMs);
   const rate = active.reduce((sum, { bytesPerS }) => sum + bytesPerS, 0);
   const note = active.length
     ? `${plural(active.length, 'migration')} in progress${rate ? `, copying ${size(rate)}/s` : ''}.`
@@ -27,8 +29,6 @@ export function Migrations({ cluster }) {
     <${Missing} permission="operate" consequence="The actions are disabled." />
     <${Panel} title="Replicas" tools=${mapLegend()}><${ReplicaMap} cluster=${cluster} /><//>
     ${
-      cluster.local
-        ? html`<p class="panel empty">Migrations are unknown while the cluster metadata is unavailable.</p>`
-        : lists
+      cluster.local ? html`<p class="panel empty">Migrations are unknown while the cluster has no quorum.</p>` : lists
     }`;
 }

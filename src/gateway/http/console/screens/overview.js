@@ -2,30 +2,32 @@
 import { html, useState } from '../vendor/preact.js';
 import { chart } from '../chart.js';
 import { SAMPLES_KEPT_MS } from '../cluster.js';
-import { compact, count, duration, latency, NONE, plural, size } from '../format.js';
+import { compact, count, latency, NONE, plural, size } from '../format.js';
 import { link } from '../route.js';
 import { Missing } from '../session.js';
 import { activeTable, nodeTable } from '../tables.js';
 import { Command, hint, Panel, prose, status, symbol, time } from '../widgets.js';
 
 /** @typedef {import('../cluster.js').Cluster} Cluster */
+/** @typedef {import('../cluster.js').Sample} Sample */
 
 const PROBLEMS_FIRST = 6;
 /** The charts widen from this span as samples arrive. */
 const SPAN_MIN_MS = 60_000;
+const STEP_MS = 5000;
 const WORDS = { bad: 'Failure', warn: 'Warning', busy: 'In progress', good: 'Healthy', idle: 'Note' };
 
 /** @param {Cluster} cluster */
 function verdict({ problems, local }) {
   const serious = problems.filter(({ level }) => level === 'bad' || level === 'warn');
-  if (local) return html`${symbol('bad')}The cluster metadata is unavailable`;
+  if (local) return html`${symbol('bad')}The cluster has no quorum`;
   if (!serious.length) return html`${symbol('good')}The cluster is healthy`;
   const verb = serious.length === 1 ? 'needs' : 'need';
   return html`${symbol(serious[0].level)}${plural(serious.length, 'problem')} ${verb} attention`;
 }
 
 /** @param {{ cluster: Cluster }} props */
-function Problems({ cluster: { problems, nowMs } }) {
+function Problems({ cluster: { problems } }) {
   const [all, setAll] = useState(false);
   if (!problems.length) return null;
   return html`<section class="panel" aria-label="Problems">
@@ -37,10 +39,7 @@ function Problems({ cluster: { problems, nowMs } }) {
             <div>
               <span class="strong">${prose(problem.text)}</span>
               <p class="muted small">
-                ${
-                  problem.sinceMs !== null &&
-                  html`Since ${time(problem.sinceMs)}, for ${duration(nowMs - problem.sinceMs)}. `
-                }
+                ${problem.sinceMs !== null && html`Since ${time(problem.sinceMs)}. `}
                 ${problem.forecast && html`Forecast: ${prose(problem.forecast)}.`}
               </p>
             </div>
@@ -76,28 +75,37 @@ function figures({ shards, load }) {
   </dl>`;
 }
 
+/** @param {number[]} values */
+const mean = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
+/**
+ * Percentiles cannot be averaged, so a step shows its worst second.
+ * @param {number[]} values
+ */
+const worst = (values) => Math.max(...values);
+
 /** @param {Cluster} cluster */
 function charts({ samples, nowMs }) {
   const from = Math.min(nowMs - SPAN_MIN_MS, Math.max(nowMs - SAMPLES_KEPT_MS, samples[0]?.atMs ?? nowMs));
-  /** @type {Partial<import('../cluster.js').Sample>[]} */
-  const points = [];
-  let previous = Infinity;
-  for (const sample of samples.filter(({ atMs }) => atMs >= from)) {
-    if (sample.atMs - previous > 5000) points.push({ atMs: previous + 1000 });
-    points.push(sample);
-    previous = sample.atMs;
-  }
-  // Trailing gaps keep an old value from being labeled as the current one.
-  if (nowMs - previous > 10_000) points.push({ atMs: nowMs - 2 }, { atMs: nowMs - 1 }, { atMs: nowMs });
-  /** @type {(read: 'reads' | 'readP99Us', write: 'writes' | 'writeP99Us') => import('../chart.js').Series[]} */
-  const pair = (read, write) => [
-    { label: 'reads', tone: 'read', values: points.map((point) => point[read] ?? null) },
-    { label: 'writes', tone: 'write', values: points.map((point) => point[write] ?? null) },
+  const times = [];
+  for (let at = Math.ceil(from / STEP_MS) * STEP_MS; at <= nowMs; at += STEP_MS) times.push(at);
+  const steps = times.map((end) => samples.filter(({ atMs }) => atMs > end - STEP_MS && atMs <= end));
+  /** @type {(name: keyof Sample, combine: (values: number[]) => number) => (number | null)[]} */
+  const column = (name, combine) =>
+    steps.map((step) => {
+      const values = step.flatMap((sample) => sample[name] ?? []);
+      return values.length ? combine(values) : null;
+    });
+  /** @type {(reads: (number | null)[], writes: (number | null)[]) => import('../chart.js').Series[]} */
+  const pair = (reads, writes) => [
+    { label: 'reads', tone: 'read', values: reads },
+    { label: 'writes', tone: 'write', values: writes },
   ];
-  const axis = { times: points.map(({ atMs }) => atMs ?? 0), span: /** @type {[number, number]} */ ([from, nowMs]) };
+  const axis = { times, span: /** @type {[number, number]} */ ([from, nowMs]) };
+  const rates = pair(column('reads', mean), column('writes', mean));
+  const latencies = pair(column('readP99Us', worst), column('writeP99Us', worst));
   return html`<div class="panel charts">
-    ${chart({ ...axis, title: 'Operations per second', format: compact, series: pair('reads', 'writes') })}
-    ${chart({ ...axis, title: 'Latency, p99', format: latency, series: pair('readP99Us', 'writeP99Us') })}
+    ${chart({ ...axis, title: 'Operations per second', format: compact, series: rates })}
+    ${chart({ ...axis, title: 'Peak p99 latency', format: latency, series: latencies })}
   </div>`;
 }
 

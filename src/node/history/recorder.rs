@@ -85,7 +85,7 @@ impl Recorder {
         let read_node = |at_ms| NodeReading::new(at_ms, &self.requests, &self.reports.own_status());
         let (mut shards, mut alerts) = (ShardSampler::default(), AlertTracker::default());
         let (mut last_ms, mut last_tick) = (self.clock.peek().ms(), Instant::now());
-        let mut reading = read_node(last_ms);
+        let (mut reading, mut led_term) = (read_node(last_ms), None);
         loop {
             sleep(Duration::from_millis(TICK_MS - self.clock.peek().ms() % TICK_MS)).await;
             let (now_ms, replicas) = (self.clock.peek().ms(), self.shards.all());
@@ -96,7 +96,8 @@ impl Recorder {
                 Update::Events,
                 shards.sample(&replicas, last_ms, now_ms, lasted.as_millis() as u64),
             );
-            offer(queue, Update::Alerts, alerts.observe(now_ms, self.problems()));
+            led_term = self.meta_leader_term(led_term);
+            offer(queue, Update::Alerts, alerts.observe(now_ms, self.problems(led_term)));
             if has_ended(NODE_RESOLUTIONS[0].step_ms) {
                 let earlier = std::mem::replace(&mut reading, read_node(now_ms));
                 queue.offer(Update::Load(vec![(None, earlier.at_ms, reading.since(&earlier))]));
@@ -111,8 +112,18 @@ impl Recorder {
         }
     }
 
+    /// The term in which this node leads the meta shard. A leader without a quorum is silent half of the time
+    /// ([`crate::quorum`]). It still counts as the leader, or its alerts about the outage would keep ending.
+    fn meta_leader_term(&self, last: Option<u64>) -> Option<u64> {
+        let group = &self.metadata.replica().ok()?.group;
+        let leadership = group.leadership();
+        let lacks_quorum =
+            group.is_silent() && last == Some(leadership.term) && stall::stalled(&self.wal).is_none();
+        (leadership.here || lacks_quorum).then_some(leadership.term)
+    }
+
     /// The problems that this node can observe now, most important first.
-    fn problems(&self) -> Vec<Problem> {
+    fn problems(&self, led_term: Option<u64>) -> Vec<Problem> {
         let own = self.reports.node();
         let of_node = |node: NodeId, is_failure, what: &str| Problem {
             text: format!("{node} {what}"),
@@ -129,10 +140,10 @@ impl Recorder {
         let failed = own_checks.into_iter().filter(|(has_failed, ..)| *has_failed);
         let mut problems: Vec<Problem> =
             failed.map(|(_, is_failure, what)| of_node(own, is_failure, what)).collect();
-        let Some(term) = self.metadata.leader_term() else { return problems };
+        let Some(term) = led_term else { return problems };
         let map = &self.view.current().map;
         let mut silent = self.reports.silence(term, map.members().map(|node| node.id));
-        silent.retain(|_, silence| *silence > SILENT_AFTER);
+        silent.retain(|node, silence| *node != own && *silence > SILENT_AFTER);
         problems.extend(silent.keys().map(|node| of_node(*node, false, "is not responding")));
         if !silent.is_empty() {
             let without_quorum = map.shards().filter(|shard| {

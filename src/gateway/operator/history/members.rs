@@ -91,6 +91,7 @@ pub(super) async fn gather(
             Err(error) if error.cause().is_older_release() => {
                 "the node's release keeps no history".to_owned()
             }
+            Err(Error::Unreachable(_) | Error::TimedOut(_)) => "the node is not responding".to_owned(),
             Err(error) => error.cause().to_string(),
         };
         missing.push(MissingNode { node: NodeName(node.0), because });

@@ -82,7 +82,10 @@ test('move a replica, and undo the migration', async (t) => {
   const page = await logIn(t, 'admin', 'migrations');
   await button(page, 'Move a replica').click();
   await page.locator('dialog select').first().selectOption('s2');
-  await page.locator('.dry-run').getByText('To copy').waitFor();
+  await page
+    .locator('.dry-run[aria-busy=false]')
+    .getByText(/^s2 would move/)
+    .waitFor();
   assert.match(await page.locator('dialog code').innerText(), /^nomad migrate --shard s2 --from n\d --to n\d$/);
   await assertAccessible(page, 'dialog');
   assert.equal(await voters('s2'), original, 'the dry run changes nothing');
@@ -103,9 +106,16 @@ test('move a replica, and undo the migration', async (t) => {
 });
 
 test('pause a migration, undo the pause, and cancel the migration', async (t) => {
-  // Random bytes cannot be compressed, so the copy takes minutes at this rate.
-  await cluster.nomad(['kv', 'put', 'ballast', '-'], createHash('shake256', { outputLength: 8 << 20 }).digest());
-  await cluster.nomad(['migrate', 'limit', '64KiB/s']);
+  // Random bytes cannot be compressed, so the copy takes half a minute at the lowest rate.
+  for (const key of ['ballast/1', 'ballast/2']) {
+    await cluster.nomad(
+      ['kv', 'put', key, '-'],
+      createHash('shake256', { outputLength: 16 << 20 })
+        .update(key)
+        .digest(),
+    );
+  }
+  await cluster.nomad(['migrate', 'limit', '1MiB/s']);
   const original = await voters('s1');
   const page = await logIn(t, 'admin', 'shards/s1');
   await button(page, 'Move a replica').click();

@@ -17,7 +17,7 @@ const scripts = readdirSync(SOURCE, { recursive: true, encoding: 'utf8' }).filte
 function modules() {
   const found = new Set(['app.js']);
   for (const path of found) {
-    for (const [, target] of read(path).matchAll(/^import .* from '(.*)';$/gm)) found.add(join(path, '..', target));
+    for (const [, target] of read(path).matchAll(/ from '(\..*)';$/gm)) found.add(join(path, '..', target));
   }
   return [...found].sort();
 }

@@ -107,7 +107,7 @@ const peak = (values) => values.reduce((/** @type {number} */ max, value) => Mat
 function spread(wanted, height) {
   const order = wanted.map((_, at) => at).sort((a, b) => wanted[b] - wanted[a] || b - a);
   const placed = [...wanted];
-  let floor = BOTTOM;
+  let floor = BOTTOM - (height - LABEL_HEIGHT);
   for (const at of order) floor = (placed[at] = Math.min(wanted[at], floor)) - height;
   let ceiling = LABEL_HEIGHT / 2;
   for (const at of order.reverse()) ceiling = (placed[at] = Math.max(placed[at], ceiling)) + height;
@@ -121,7 +121,7 @@ function Plot({ title, times, series, format, span, markers = [], binary, width 
   const tickLabel = (/** @type {number} */ value) => (value ? format(value).replace(/\.0+(?= )/, '') : '0');
   // Fixed margins keep the time axes of neighboring charts aligned.
   const stacked = width < 400;
-  const [left, right] = [52, width - (stacked ? 60 : 112)];
+  const [left, right] = [52, width - (stacked ? 64 : 112)];
   const x = (/** @type {number} */ ms) => left + ((ms - from) / (to - from)) * (right - left);
   const y = (/** @type {number} */ value) => BOTTOM - (value / (ticks.at(-1) || 1)) * (BOTTOM - TOP);
   const paths = useMemo(

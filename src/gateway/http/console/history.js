@@ -128,6 +128,7 @@ export function historyCharts({ data, error }, kinds, markers) {
 /** @param {History | undefined} history */
 export function missingNodes(history) {
   if (!history?.missing.length) return null;
-  const nodes = history.missing.map(({ node, because }) => `${node} (${because})`).join(', ');
-  return html`<p>${symbol('warn')}The charts lack the history of ${prose(nodes)}.</p>`;
+  const nodes = history.missing.map(({ node }) => node).join(', ');
+  const causes = history.missing.map(({ because }) => because).join('\n');
+  return html`<p title=${causes}>${symbol('warn')}The charts lack the history of ${prose(nodes)}.</p>`;
 }

@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use futures_util::FutureExt;
 use tokio::net::TcpStream;
 use tokio::sync::{OnceCell, broadcast, watch};
+use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 use super::caller::Caller;
@@ -22,7 +24,7 @@ use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
 use super::page_gc::PageCollector;
 use super::ticket::{TICKET_LIFETIME, Ticket};
-use super::tls::{CertifiedUser, TlsAcceptor, TlsError};
+use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::access::directory::key_id;
 use nodenomad_model::id::{NodeId, ShardId};
@@ -42,6 +44,9 @@ use nodenomad_node::meta::authority;
 use nodenomad_node::redis_metrics::RedisMetrics;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential};
 use nodenomad_node::server::NodeHandle;
+
+/// How long after a restart a node may still be applying the log of the meta shard.
+const REPLAY_TIME: Duration = Duration::from_secs(10);
 
 /// Shared by all gateways of one node. Cheap to clone.
 #[derive(Clone)]
@@ -256,15 +261,34 @@ impl Host {
         Ok(self.caller(Some((known.user, credential)), from).await)
     }
 
-    /// Like [`Host::authenticate`], for a token that accompanies every request. Only a failure is audited.
-    pub async fn verify_token(&self, from: SocketAddr, token: &UserToken) -> Result<Caller, AuthError> {
+    /// Like [`Host::authenticate`], for a token that accompanies every request. Only a failure is audited. Returns
+    /// `None` if the token is unknown, but this node's metadata may be too old to have it.
+    pub async fn verify_token(
+        &self,
+        from: SocketAddr,
+        token: &UserToken,
+    ) -> Result<Option<Caller>, AuthError> {
         let proof =
             || PresentedSecret::Token { id: token.id.clone(), secret: token.secret().to_vec().into() };
-        let Ok(known) = self.0.node.requests.sign_in.authenticate(proof()).await else {
-            return self.authenticate(from, proof()).await;
-        };
-        let credential = GatewayCredential::Secret { id: known.id, created_at_ms: known.created_at_ms };
-        Ok(self.caller(Some((known.user, credential)), from).await)
+        let requests = &self.0.node.requests;
+        if let Ok(known) = requests.sign_in.authenticate(proof()).await {
+            let credential = GatewayCredential::Secret { id: known.id, created_at_ms: known.created_at_ms };
+            return Ok(Some(self.caller(Some((known.user, credential)), from).await));
+        }
+        let mut views = requests.view.watch();
+        let arrived = views.wait_for(|view| view.access.credential(&token.id).is_some()).map(drop);
+        if timeout(UNKNOWN_KEY_WAIT, arrived).await.is_err() && self.may_lack_credentials() {
+            return Ok(None);
+        }
+        self.authenticate(from, proof()).await.map(Some)
+    }
+
+    /// After a restart, the metadata is that of the last flush until the meta shard has a leader and has applied its log.
+    fn may_lack_credentials(&self) -> bool {
+        let requests = &self.0.node.requests;
+        let has_leader =
+            || requests.metadata.replica().is_ok_and(|meta| meta.group.leadership().node.is_some());
+        requests.restarted_at.is_some_and(|at| at.elapsed() < REPLAY_TIME || !has_leader())
     }
 
     /// Issues a login ticket ([`super::ticket`]) for a caller that has presented a password or token.

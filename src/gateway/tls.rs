@@ -61,8 +61,8 @@ pub const HANDSHAKES_PER_ADDRESS_MAX: usize = HANDSHAKES_MAX / 2;
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The capacity of the certificate cache. A full cache is cleared.
 const CACHED_CERTIFICATES_MAX: usize = 256;
-/// How long to wait for an unknown client key, which may have just been registered through another node.
-const UNKNOWN_KEY_WAIT: Duration = Duration::from_millis(400);
+/// How long to wait for an unknown client key or token, which may have just been registered through another node.
+pub(super) const UNKNOWN_KEY_WAIT: Duration = Duration::from_millis(400);
 
 /// Shared by the gateways of a node.
 pub(super) struct TlsAcceptor {

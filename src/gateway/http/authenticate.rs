@@ -35,7 +35,11 @@ pub async fn authenticate(
         let token = header.to_str().ok().and_then(|header| header.split_once(' '));
         let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         let token = parse_token(token.map_or("", |(_, token)| token))?;
-        return Ok((host.verify_token(origin.client, &token).await.map_err(refusal)?, Via::Token));
+        let caller = host.verify_token(origin.client, &token).await.map_err(refusal)?;
+        return caller.map(|caller| (caller, Via::Token)).ok_or_else(|| {
+            Problem::new(Code::Unavailable, "cannot verify the token")
+                .because("this node has restarted, and may not know all credentials yet")
+        });
     }
     match &peer.certificate {
         Some(Ok(caller)) if caller.is_authenticated() => return Ok((caller.clone(), Via::Certificate)),

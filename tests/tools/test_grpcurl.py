@@ -1,0 +1,134 @@
+"""Calls every gRPC method with `grpcurl`, which knows the services only through reflection."""
+
+import base64
+import json
+import re
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from cluster import Cluster
+from manual import ROOT
+from servers import TIMEOUT, wait_until
+
+HEALTH = "grpc.health.v1.Health"
+
+
+def run(
+    cluster: Cluster, *arguments: str, options: Sequence[str] = ("-plaintext",)
+) -> subprocess.CompletedProcess[str]:
+    line = ["grpcurl", *options, cluster.address, *arguments]
+    return subprocess.run(line, env=cluster.environment, capture_output=True, text=True, timeout=TIMEOUT)
+
+
+def listing(cluster: Cluster, *service: str) -> set[str]:
+    result = run(cluster, "list", *service)
+    assert result.returncode == 0, result.stderr
+    return set(result.stdout.split())
+
+
+def messages(output: str) -> list[Any]:
+    return [json.loads(message) for message in re.split(r"^(?=\{)", output, flags=re.MULTILINE) if message]
+
+
+def b64(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+class Service:
+    """Calls the methods of a service, and tracks which of them no call has covered yet."""
+
+    def __init__(self, cluster: Cluster, name: str) -> None:
+        self._cluster = cluster
+        self._name = name
+        self.uncalled = {method.removeprefix(f"{name}.") for method in listing(cluster, name)}
+
+    def stream(self, method: str, **request: object) -> list[Any]:
+        self.uncalled.discard(method)
+        options = ["-plaintext", "-emit-defaults", "-d", json.dumps(request)]
+        result = run(self._cluster, f"{self._name}/{method}", options=options)
+        assert result.returncode == 0, f"{method}: {result.stderr}"
+        return messages(result.stdout)
+
+    def call(self, method: str, **request: object) -> Any:
+        (response,) = self.stream(method, **request)
+        return response
+
+
+def test_reflection_lists_the_methods_of_the_proto_files(cluster: Cluster) -> None:
+    assert listing(cluster) >= {"nomad.v1.Kv", "nomad.v1.Cluster", HEALTH}
+    for service in ("Kv", "Cluster"):
+        source = (ROOT / f"proto/nomad/v1/{service.lower()}.proto").read_text(encoding="utf-8")
+        methods = re.findall(r"^ *rpc (\w+)", source, re.MULTILINE)
+        assert listing(cluster, f"nomad.v1.{service}") == {f"nomad.v1.{service}.{method}" for method in methods}
+
+
+def test_every_kv_method(cluster: Cluster) -> None:
+    kv = Service(cluster, "nomad.v1.Kv")
+    a, b, count, everything = b64("/kv/a"), b64("/kv/b"), b64("/kv/count"), {"prefix": b64("/kv/")}
+    written = kv.call("Put", key=a, value=b64("one"))["ts"]
+    row = kv.call("Get", key=a)["row"]
+    assert (row["value"], row["ts"]) == (b64("one"), written)
+    at = kv.call("Snapshot")["at"]
+    assert kv.call("Incr", key=count, by=-3)["value"] == "-3"
+    conditions = [{"key": a, "condition": {"ts": written}}]
+    assert kv.call("Txn", conditions=conditions, then=[{"key": b, "put": {"value": b64("two")}}])["done"]
+    assert kv.call("Delete", key=a)["existed"]
+    assert cluster.rows("/kv/") == {b"/kv/b": b"two", b"/kv/count": b"-3"}
+    assert [row["key"] for page in kv.stream("Range", range=everything, at=at) for row in page["rows"]] == [a]
+    changes = kv.stream("Changes", range=everything, after=at, once=True)
+    assert [change["key"] for message in changes for change in message["changes"]] == [count, b, a]
+    assert cluster.address in [gateway["address"] for gateway in kv.call("Gateways")["gateways"]]
+    assert not kv.uncalled
+
+
+def test_every_cluster_method(cluster: Cluster) -> None:
+    service = Service(cluster, "nomad.v1.Cluster")
+    # With these settings, the second node gets a replica of a data shard only through the migration below.
+    for name, value in {"replicas": "1", "rebalance": "0"}.items():
+        assert service.call("Config", name=name, value=value)["settings"][0]["value"] == value
+    cluster.add_node("n2")
+    wait_until("two live nodes", lambda: service.call("Status")["nodesUp"] == "2")
+    assert [node["id"] for node in service.call("Nodes")["nodes"]] == ["n1", "n2"]
+    assert service.call("Monitor")["full"]
+    shard = service.call("Shards")["shards"][-1]["id"]
+    assert shard in " ".join(service.call("Why", key=b64("/a"))["sentences"])
+    (change,) = service.call("Plan", move={"shard": shard, "to": "n2"})["plan"]["changes"]
+    assert (change["source"], change["target"]) == ("n1", "n2")
+    new_shard = service.call("Order", split_shard={"shard": shard, "at": b64("/x")})["shard"]
+    wait_until("the split", lambda: service.call("Shards")["shards"][-1]["id"] == new_shard)
+    assert service.call("Migrate", shard=new_shard, to="n2")["migration"]["target"] == "n2"
+    wait_until("the migration", lambda: service.call("Shards", shard=new_shard)["shards"][0].get("leader") == "n2")
+    assert not service.uncalled
+
+
+def test_every_health_method(cluster: Cluster) -> None:
+    health = Service(cluster, HEALTH)
+    for service in ("", "nomad.v1.Kv", "nomad.v1.Cluster"):
+        assert health.call("Check", service=service) == {"status": "SERVING"}
+    # A watch never ends, so the test reads only its first message.
+    line = ["grpcurl", "-plaintext", f"-max-time={TIMEOUT}", cluster.address, f"{HEALTH}/Watch"]
+    with subprocess.Popen(line, env=cluster.environment, stdout=subprocess.PIPE, text=True) as watch:
+        assert watch.stdout is not None
+        first = "".join(watch.stdout.readline() for _ in range(3))
+        watch.kill()
+    assert messages(first) == [{"status": "SERVING"}]
+    assert health.uncalled == {"Watch"}
+
+
+def test_a_token_over_tls_has_the_permissions_of_its_user(cluster: Cluster, tmp_path: Path) -> None:
+    ca = tmp_path / "ca.pem"
+    ca.write_text(cluster.command("cert", "ca"))
+    cluster.command("user", "add", "ann", "--role=reader")
+    cluster.command("kv", "put", "/tls", "secret")
+    token = cluster.command("user", "token", "ann", "--output=raw")
+    options = [f"-cacert={ca}", "-H", f"Authorization: Bearer {token}", "-d", json.dumps({"key": b64("/tls")})]
+    read = run(cluster, "nomad.v1.Kv/Get", options=options)
+    assert read.returncode == 0, read.stderr
+    assert messages(read.stdout)[0]["row"]["value"] == b64("secret")
+    # The guest would be allowed to delete the key. grpcurl decodes the error's details through reflection.
+    refusal = run(cluster, "nomad.v1.Kv/Delete", options=options).stderr
+    assert "Code: PermissionDenied" in refusal
+    assert "@error" not in refusal
+    assert cluster.rows("/tls") == {b"/tls": b"secret"}

@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::caller::Caller;
-use feed::Feed;
+use feed::{Feed, shard_count};
 use nodenomad_client::{Cause, ChangeSet, Client, ClusterMap, Error};
 use nodenomad_model::access::Verb;
 use nodenomad_model::id::NodeId;
@@ -44,6 +44,9 @@ use queue::{Popped, Queue, QueueBudget, QueuedSet};
 pub const EXACT_FEEDS_MAX: usize = 64;
 /// The number of feeds from which a new range shares the feed of its whole database.
 pub const FEEDS_MAX: usize = 256;
+/// The number of long polls of feeds that span several shards, from which a new range of that kind shares the feed of
+/// its whole database. A feed polls each of its shards, and polls beyond the client's limit are repeated constantly.
+pub const WIDE_FEED_POLLS_MAX: usize = 128;
 /// The number of streams that read from the history at the same time. Others wait.
 pub const CATCH_UPS_MAX: usize = 32;
 /// How often a stream reports its progress.
@@ -136,7 +139,12 @@ impl ChangeHub {
         feeds.retain(|_, feed| running(feed).is_some());
         let database = range.start.database().unwrap_or_default();
         let shards = covering_shards(&client.map(), range, database);
+        let wide_polls: usize =
+            feeds.values().filter_map(Weak::upgrade).map(|feed| feed.shards).filter(|count| *count > 1).sum();
+        let is_too_wide = wide_polls >= WIDE_FEED_POLLS_MAX && shard_count(&client.map(), range) > 1;
         let covered = match feeds.len() {
+            _ if is_too_wide && feeds.contains_key(&shards) => shards,
+            _ if is_too_wide => database.range(),
             ..EXACT_FEEDS_MAX => range.clone(),
             count if count < FEEDS_MAX || feeds.contains_key(&shards) => shards,
             _ => database.range(),

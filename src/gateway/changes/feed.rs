@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::queue::{self, Queue, QueueBudget};
-use nodenomad_client::{Change, ChangeSet, Client, Error, Watch};
+use nodenomad_client::{Change, ChangeSet, Client, ClusterMap, Error, Watch};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
@@ -24,6 +24,8 @@ const PAUSE_PER_RANGE: Duration = Duration::from_micros(1);
 
 /// One watch. Its task ends after the last stream has dropped the feed.
 pub struct Feed {
+    /// The number of shards that the feed polled when it started.
+    pub shards: usize,
     state: Mutex<State>,
     failure: OnceLock<Error>,
     budget: QueueBudget,
@@ -45,7 +47,12 @@ impl Feed {
         budget: QueueBudget,
     ) -> Arc<Feed> {
         let state = Mutex::new(State { position: after, queues: HashMap::new() });
-        let feed = Arc::new(Feed { state, failure: OnceLock::new(), budget });
+        let feed = Arc::new(Feed {
+            shards: shard_count(&client.map(), &range),
+            state,
+            failure: OnceLock::new(),
+            budget,
+        });
         let weak = Arc::downgrade(&feed);
         exec.spawn(async move {
             let result = async { run(&weak, client.watch(range, Some(after)).await?).await }.await;
@@ -103,6 +110,11 @@ impl Feed {
         state.position = position;
         state.queues.len()
     }
+}
+
+/// The number of shards that hold keys of `range`.
+pub fn shard_count(map: &ClusterMap, range: &KeyRange) -> usize {
+    map.shards().filter(|route| !route.range.intersection(range).is_empty()).count()
 }
 
 async fn run(feed: &Weak<Feed>, mut watch: Watch) -> Result<(), Error> {

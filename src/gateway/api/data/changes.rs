@@ -10,7 +10,7 @@ use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
 use nodenomad_client::{Change, ChangeKind};
 use nodenomad_gateway::changes::{ChangeStream, StreamEvent};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
 use nodenomad_view::watch::missing_history;
 
 const CANNOT_WATCH: &str = "cannot watch the keys";
@@ -33,6 +33,10 @@ pub async fn open(
     let after = (request.after != 0).then_some(Timestamp(request.after));
     if let Some(after) = after {
         let map = Box::pin(call.client().refresh()).await.or_problem(CANNOT_WATCH)?;
+        // Such a stream would silently skip every change until then.
+        if after.ms() > call.host().now_ms().max(call.client().seen().ms()) + CLOCK_BOUND_MS {
+            return Err(Problem::invalid(CANNOT_WATCH).because("the timestamp is in the future"));
+        }
         if let Some(reason) = missing_history(&map, &range, after) {
             return Err(Problem::new(Code::TooOld, CANNOT_WATCH).because(reason));
         }

@@ -9,12 +9,12 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use super::headers::IDEMPOTENCY_KEY;
+use super::headers::{IDEMPOTENCY_KEY, refuse_condition};
 use super::kv::Increment;
 use super::row::{Row, key_range};
 use nodenomad_api::data::{idempotent, read, write};
 use nodenomad_api::extract::{NoParameters, parse_json, read_body};
-use nodenomad_api::json::{Base64, Text, either, required};
+use nodenomad_api::json::{Base64, Object, Text, either, integer, object, required};
 use nodenomad_api::proto::{self, condition::Test, operation::Kind, read::What};
 use nodenomad_api::{Call, Json, Problem, Query, Ts};
 use nodenomad_client::TRANSACTION_KEYS_MAX;
@@ -59,9 +59,13 @@ struct Condition {
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum Operation {
+    #[serde(deserialize_with = "object")]
     Get(NamedKey),
+    #[serde(deserialize_with = "object")]
     Put(Put),
+    #[serde(deserialize_with = "object")]
     Del(NamedKey),
+    #[serde(deserialize_with = "object")]
     Incr(Increment),
 }
 
@@ -82,6 +86,7 @@ struct Put {
     value: Option<Text>,
     value_b64: Option<Base64>,
     /// The time to live, in milliseconds.
+    #[serde(default, deserialize_with = "integer")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     ttl_ms: Option<NonZeroU64>,
 }
@@ -153,6 +158,7 @@ pub async fn txn(
     _: Query<NoParameters>,
     request: Request,
 ) -> Result<Json<TransactionResult>, Problem> {
+    refuse_condition(request.headers())?;
     let idempotency_key = request.headers().get(IDEMPOTENCY_KEY).cloned();
     let request = parse_json::<Transaction>(&read_body(request, TXN_BODY_MAX_BYTES).await?)?.into_proto()?;
     let response = match idempotency_key {
@@ -258,7 +264,7 @@ fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> R
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
             let mut list = Vec::new();
-            while let Some(element) = elements.next_element()? {
+            while let Some(Object(element)) = elements.next_element()? {
                 if list.len() == TRANSACTION_KEYS_MAX {
                     return Err(A::Error::custom(format!(
                         "a transaction can have at most {TRANSACTION_KEYS_MAX} keys"

@@ -3,3 +3,20 @@
 //! To run one topic, name its module: `cargo test --test http changes::`.
 
 mod support;
+
+mod access;
+mod changes;
+mod grpc;
+mod idempotency;
+mod keys;
+#[cfg(target_os = "linux")]
+mod limits;
+mod model;
+mod openapi;
+mod outages;
+#[cfg(target_os = "linux")]
+mod streams;
+mod operator;
+mod operator_access;
+mod operator_actions;
+mod operator_grpc;

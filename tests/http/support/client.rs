@@ -113,7 +113,7 @@ impl Http {
             Some(file) => {
                 let context: toml::Table = std::fs::read_to_string(file).unwrap().parse().unwrap();
                 let pem = |name: &str| context[name].as_str().unwrap().as_bytes();
-                let chain = vec![CertificateDer::from_pem_slice(pem("certificate")).unwrap()];
+                let chain = vec![CertificateDer::from_pem_slice(pem("cert")).unwrap()];
                 builder
                     .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(pem("key")).unwrap())
                     .unwrap()

@@ -43,3 +43,31 @@ pub fn token(cluster: &Cluster, user: &str) -> String {
 pub fn escape(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
+
+/// Parses a timestamp, which must be a JSON string.
+#[track_caller]
+pub fn ts(value: &serde_json::Value) -> u64 {
+    let Some(text) = value.as_str() else { panic!("{value} is not a timestamp") };
+    text.parse().unwrap()
+}
+
+/// Returns a memory figure of the first node, such as `VmRSS` or `VmHWM`, in MiB.
+#[cfg(target_os = "linux")]
+pub fn memory_mib(cluster: &Cluster, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
+    let line = status.lines().find(|line| line.starts_with(name)).unwrap();
+    line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() >> 10
+}
+
+/// Starts a cluster of one node with these space-separated options.
+pub fn single_with(options: &str) -> Cluster {
+    let mut cluster = Cluster::new(1);
+    cluster.restart_all_with(&["--bootstrap"].into_iter().chain(options.split(' ')).collect::<Vec<_>>());
+    cluster
+}
+
+pub fn set_password(cluster: &Cluster, user: &str, password: &str) {
+    let (code, _, error) =
+        cluster.nomad_with(&["user", "password", user], format!("{password}\n").as_bytes());
+    assert_eq!(code, Some(0), "{error}");
+}

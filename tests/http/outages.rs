@@ -1,0 +1,87 @@
+//! What the gateway still does while a shard, or the whole cluster, has no quorum.
+
+use futures_util::{StreamExt, stream};
+use nodenomad::model::key::Key;
+use nodenomad_api::proto;
+use serde_json::json;
+
+use crate::support::process::LOAD_LOCK;
+use crate::support::process::commands::succeeds;
+use crate::support::{Cluster, Http, eventually, set_password};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_can_log_in_and_see_the_missing_nodes_without_a_quorum() {
+    let (mut cluster, _client) = Cluster::start_replicated(3, "").await;
+    set_password(&cluster, "admin", "correct horse battery");
+    let (anonymous, admin) = (Http::anonymous(&cluster, 0), Http::admin(&cluster, 0).await);
+    let login =
+        anonymous.post("/v1/session").json(json!({ "user": "admin", "password": "correct horse battery" }));
+    let log_in =
+        async || login.clone().await.expect(200).header("set-cookie").split(';').next().unwrap().to_owned();
+
+    // Behind a load balancer, all nodes have one name.
+    let balanced = anonymous.with_header("host", &anonymous.address.to_string());
+    balanced.with_header("cookie", &log_in().await).at(&cluster, 1).accepted().await;
+    admin.put("/v1/kv?key=a").body("1").await.ok();
+    let stale = admin.get("/v1/kv?key=a&consistency=stale");
+    eventually("the local replica has the key", async || stale.clone().await.status == 200).await;
+
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    let browser = anonymous.with_header("cookie", &log_in().await);
+    browser.get("/").await.expect(200);
+    eventually("the node reports the outage", async || {
+        browser.get("/v1/cluster").await.ok()["quorum"] == false
+    })
+    .await;
+    let health = browser.get("/v1/cluster").await.ok();
+    assert!(health["healthy"] == false && health["nodes"] == 3 && health["nodes_up"] == 1, "{health}");
+    let nodes = browser.get("/v1/monitor").await.ok()["nodes"].take();
+    let up: Vec<_> = nodes.as_array().unwrap().iter().filter(|node| node["state"] == "up").collect();
+    assert!(up.len() == 1 && up[0]["id"] == "n1", "{nodes}");
+
+    let gateways: proto::GatewaysResponse =
+        admin.call("Kv/Gateways", &proto::GatewaysRequest {}).await.unwrap();
+    assert_eq!(gateways.gateways.len(), 3);
+    assert_eq!(stale.await.expect(200).text(), "1");
+    let refused = admin.get("/v1/kv?key=a").header("nomad-timeout-ms", "500").await;
+    refused.problem(503, "unavailable");
+    assert_eq!(refused.header("retry-after"), "1");
+    anonymous.get("/healthz").await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stuck_shard_does_not_stall_other_shards() {
+    let _alone = LOAD_LOCK.lock().await;
+    let mut cluster = Cluster::new(2);
+    cluster.start_all_with_settings("g,t", &[("replicas", "1"), ("rebalance", "0")]);
+    let (client, http) = (cluster.client().await, Http::admin(&cluster, 0).await);
+    let shard = client.refresh().await.unwrap().route(&Key::from_name(b"m").unwrap()).unwrap().shard;
+    succeeds(&cluster, &format!("migrate --shard {shard} --to n2 --timeout 60s"));
+    http.put("/v1/kv?key=m").body("0").await.ok();
+    let mut changes = http.get("/v1/changes?prefix=z").stream().await;
+
+    cluster.nodes[1].pause(true);
+    let patient = http.with_header("nomad-timeout-ms", "60000");
+    let stuck = tokio::spawn(patient.post("/v1/kv/incr").json(json!({ "key": "m" })).into_future());
+    let hasty = http.with_header("nomad-timeout-ms", "500");
+    // The write may have reached the paused node, so only a node that has given up on it can say otherwise.
+    let failed = hasty.put("/v1/kv?key=n").await;
+    assert!(matches!(failed.status, 503 | 504), "{failed:?}");
+    failed.problem(failed.status, if failed.status == 504 { "unknown_outcome" } else { "unavailable" });
+
+    let write = async |n: usize| {
+        let request = proto::PutRequest { key: format!("a/{n}").into(), ..Default::default() };
+        assert!(http.call::<proto::PutResponse>("Kv/Put", &request).await.unwrap().done);
+    };
+    stream::iter(0..4200).for_each_concurrent(64, write).await;
+    http.put("/v1/kv?key=z").header("idempotency-key", "1").await.ok();
+    while changes.event().await.unwrap().name != "changes" {}
+    assert_eq!(http.get("/v1/range?prefix=z").await.ok()["rows"][0]["key"], "z");
+    let half = "{\"key\":\"b\",\"value\":\"\"}\n{\"key\":\"o\",\"value\":\"\"}";
+    hasty.post("/v1/batch").body(half).await.problem(504, "unknown_outcome");
+    assert!(!stuck.is_finished(), "{:?}", stuck.await);
+
+    cluster.nodes[1].pause(false);
+    assert_eq!(stuck.await.unwrap().ok()["value"], 1);
+}

@@ -10,12 +10,14 @@ use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
+use tokio::task::JoinHandle;
 
+use crate::gateways::{self, System};
 use crate::machine::Servers;
-use crate::{Measurement, Operation, Result, Workload};
+use crate::{Measurement, Operation, Protocol, Result, Workload};
 
 /// Connections that all clients share, spread over the members.
-const CONNECTIONS: usize = 16;
+pub const CONNECTIONS: usize = 16;
 /// Concurrent transactions while the keys are loaded.
 const LOADERS: u64 = 16;
 /// Puts per load transaction; etcd accepts at most 128.
@@ -109,6 +111,11 @@ impl Cluster {
     }
 
     pub async fn measure(&self, workload: &Workload) -> Result<Measurement> {
+        if workload.protocol != Protocol::Native {
+            let addresses: Vec<String> =
+                self.endpoints.iter().map(|url| url.replace("http://", "")).collect();
+            return gateways::measure(System::Etcd, &addresses, &self.servers, workload).await;
+        }
         let clients = self.clients().await?;
         let cpu_before = self.servers.cpu_seconds();
         let (start, length) = (Instant::now(), Duration::from_secs_f64(workload.seconds));
@@ -122,26 +129,36 @@ impl Cluster {
                 start + length,
             )));
         }
-        let (mut latency, mut errors) = (histogram(), 0);
-        for task in tasks {
-            let (client_latency, failed) = task.await?;
-            latency.add(client_latency)?;
-            errors += failed;
-        }
-        let seconds = start.elapsed().as_secs_f64();
-        let cpu = self.servers.cpu_seconds() - cpu_before;
-        Ok(Measurement {
-            per_second: latency.len() as f64 / seconds,
-            p50_us: latency.value_at_quantile(0.5) as f64,
-            p99_us: latency.value_at_quantile(0.99) as f64,
-            max_us: latency.max() as f64,
-            longest_after_s: None,
-            ops: latency.len() as f64,
-            errors,
-            server_cpu_us: cpu * 1e6 / latency.len() as f64,
-            server_rss_mib: self.servers.rss_mib(),
-        })
+        collect(tasks, start, &self.servers, cpu_before).await
     }
+}
+
+/// Waits for the clients, which began at `start`, and sums their latencies and errors.
+pub async fn collect(
+    tasks: Vec<JoinHandle<(Histogram<u64>, u64)>>,
+    start: Instant,
+    servers: &Servers,
+    cpu_before: f64,
+) -> Result<Measurement> {
+    let (mut latency, mut errors) = (histogram(), 0);
+    for task in tasks {
+        let (client_latency, failed) = task.await?;
+        latency.add(client_latency)?;
+        errors += failed;
+    }
+    let seconds = start.elapsed().as_secs_f64();
+    let cpu = servers.cpu_seconds() - cpu_before;
+    Ok(Measurement {
+        per_second: latency.len() as f64 / seconds,
+        p50_us: latency.value_at_quantile(0.5) as f64,
+        p99_us: latency.value_at_quantile(0.99) as f64,
+        max_us: latency.max() as f64,
+        longest_after_s: None,
+        ops: latency.len() as f64,
+        errors,
+        server_cpu_us: cpu * 1e6 / latency.len() as f64,
+        server_rss_mib: servers.rss_mib(),
+    })
 }
 
 /// Runs one client until `end`. Returns its latencies in microseconds and its number of errors.
@@ -213,12 +230,12 @@ async fn run_client(
 }
 
 /// Creates a histogram for latencies of up to a minute, in microseconds.
-fn histogram() -> Histogram<u64> {
+pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are valid")
 }
 
 /// Returns a key of the same length as the keys of `nomad bench`.
-fn key(number: u64) -> String {
+pub fn key(number: u64) -> String {
     format!("bench/{number:010}")
 }
 

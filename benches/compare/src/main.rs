@@ -13,6 +13,7 @@
 mod cost;
 mod disk;
 mod etcd;
+mod gateways;
 mod machine;
 mod nomad;
 mod sustained;
@@ -88,6 +89,17 @@ enum Set {
     Transactions,
     /// YCSB a to f, nomad only
     Ycsb,
+    /// Puts and gets by 256 clients through gRPC, and through REST and etcd's JSON gateway
+    Gateways,
+}
+
+/// How the clients of a workload reach the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// Each system's own client library.
+    Native,
+    Grpc,
+    Rest,
 }
 
 /// The operation that a workload performs.
@@ -115,6 +127,7 @@ pub enum Operation {
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     pub kind: Operation,
+    pub protocol: Protocol,
     pub clients: u64,
     pub seconds: f64,
     pub keys: u64,
@@ -153,6 +166,11 @@ impl Workload {
             Operation::Watch => "put until a watcher receives it".to_owned(),
             Operation::Ycsb(letter) => format!("YCSB {letter}"),
         };
+        let kind = match self.protocol {
+            Protocol::Native => kind,
+            Protocol::Grpc => format!("gRPC {kind}"),
+            Protocol::Rest => format!("REST {kind}"),
+        };
         match self.value_bytes {
             VALUE_BYTES => format!("{kind}, {}", self.clients),
             other => format!("{kind} of {other} B, {}", self.clients),
@@ -162,7 +180,15 @@ impl Workload {
 
 fn workloads(options: &Options) -> Vec<Workload> {
     let Options { seconds, keys, value_bytes, .. } = *options;
-    let workload = |kind, clients| Workload { kind, clients, seconds, keys, value_bytes, seed: 1 };
+    let workload = |kind, clients| Workload {
+        kind,
+        protocol: Protocol::Native,
+        clients,
+        seconds,
+        keys,
+        value_bytes,
+        seed: 1,
+    };
     let get = |stale| Operation::Get { stale };
     let both = |clients| [workload(Operation::Put, clients), workload(get(false), clients)];
     let all = match options.set {
@@ -194,6 +220,10 @@ fn workloads(options: &Options) -> Vec<Workload> {
             workload(Operation::Watch, 1),
             workload(Operation::Watch, 64),
         ],
+        Set::Gateways => {
+            let through = |protocol| both(256).map(|workload| Workload { protocol, ..workload });
+            [Protocol::Grpc, Protocol::Rest].into_iter().flat_map(through).collect()
+        }
         Set::Ycsb => {
             ["a", "b", "c", "d", "e", "f"].map(|letter| workload(Operation::Ycsb(letter), 64)).into()
         }

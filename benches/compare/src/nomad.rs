@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::gateways::{self, System};
 use crate::machine::Servers;
-use crate::{Measurement, Operation, Result, Workload};
+use crate::{Measurement, Operation, Protocol, Result, Workload};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -90,6 +91,18 @@ impl Cluster {
     }
 
     pub async fn measure(&self, workload: &Workload) -> Result<Measurement> {
+        if workload.protocol != Protocol::Native {
+            self.load(workload.keys, workload.value_bytes)?;
+            let created = self.json(&["user", "token", "admin"])?;
+            let token = format!("Bearer {}", created["token"].as_str().ok_or("nomad printed no token")?);
+            return gateways::measure(
+                System::Nomad { token },
+                &self.http_addresses()?,
+                &self.servers,
+                workload,
+            )
+            .await;
+        }
         let name = match workload.kind {
             Operation::Put => "put",
             Operation::Get { .. } => "get",

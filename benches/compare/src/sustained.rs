@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::disk::{PROBE, Writer};
 use crate::machine::{self, Servers, disk_mib};
-use crate::{Measurement, Operation, Result, Workload, etcd, nomad};
+use crate::{Measurement, Operation, Protocol, Result, Workload, etcd, nomad};
 
 /// Number of concurrent puts.
 const CLIENTS: u64 = 256;
@@ -20,8 +20,15 @@ pub async fn run(
     (keys, value_bytes): (u64, usize),
     minutes: u32,
 ) -> Result<()> {
-    let workload =
-        |seed| Workload { kind: Operation::Put, clients: CLIENTS, seconds: 60.0, keys, value_bytes, seed };
+    let workload = |seed| Workload {
+        kind: Operation::Put,
+        protocol: Protocol::Native,
+        clients: CLIENTS,
+        seconds: 60.0,
+        keys,
+        value_bytes,
+        seed,
+    };
     if let Some(etcd) = etcd {
         etcd.servers.pause();
     }

@@ -28,8 +28,15 @@ impl NodeRequestHandler {
         &self,
         from: &dyn Connection,
         id: u64,
-        req: AdminRequest,
+        mut req: AdminRequest,
     ) -> HandlerResult {
+        // A gateway's caller who asks about their own permissions is not the peer of this connection.
+        if let (Some(caller), Some(admin_request::Body::Access(access))) = (&req.on_behalf_of, &mut req.body)
+            && let Some(access_request::Body::Why(why)) = &mut access.body
+            && why.user.is_empty()
+        {
+            why.user.clone_from(&caller.user);
+        }
         let audit_entry = describe_change(&req).map(|description| {
             let caller = req
                 .on_behalf_of

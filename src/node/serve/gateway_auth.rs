@@ -13,6 +13,7 @@ use crate::audit::{AuditCaller, AuditOutcome};
 use nodenomad_model::access::{Directory, Verb};
 use nodenomad_model::key::Key;
 use nodenomad_model::system::SystemKey;
+use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_net::wire::{
     AdminRequest, Failure, FailureCode, OnBehalfOf, access_request, admin_request, request,
 };
@@ -20,7 +21,9 @@ use nodenomad_net::wire::{
 use super::NodeRequestHandler;
 use super::auditing::describe_change;
 use super::failures::failure;
-use super::permissions::{PermissionCheck, RequiredPermission, is_permitted, required_permissions};
+use super::permissions::{
+    PermissionCheck, RequiredPermission, is_permitted, password_change, required_permissions,
+};
 
 /// The client of a gateway connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,6 +142,7 @@ impl NodeRequestHandler {
             }
         };
         let checked = match self.has_valid_credential(caller, access) {
+            true if self.is_own_password_change(name, body) => Ok(()),
             true => gateway_permissions(body, &mut check),
             false => Err(failure(FailureCode::FailureForbidden, "the connection has no valid credential")),
         };
@@ -158,6 +162,14 @@ impl NodeRequestHandler {
             (Ok(()), _) => {}
         }
         checked
+    }
+
+    /// The current password takes the place of the permission, and the meta leader verifies it. A leader of an
+    /// earlier release might ignore it and trust this node.
+    fn is_own_password_change(&self, user: Option<&str>, body: &request::Body) -> bool {
+        let request::Body::Admin(admin) = body else { return false };
+        password_change(admin).is_some_and(|(set, _)| Some(set.user.as_str()) == user)
+            && self.view.current().map.cluster_version() >= OPERATION_HISTORY_SINCE
     }
 
     fn has_valid_credential(&self, caller: &GatewayCaller, access: &Directory) -> bool {

@@ -3,7 +3,7 @@
 //! This module is pure and independent of screen layout. Every message about a problem comes with a suggested
 //! command, and the most severe messages come first.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::{NodeId, ShardId};
@@ -93,6 +93,8 @@ pub struct NodeRow {
     pub certificate_life_ms: u64,
     /// Round-trip time to each other node, in microseconds.
     pub links: BTreeMap<u64, u64>,
+    /// The most distant node that is up, and its round-trip time. A node that is down only seems distant.
+    farthest: Option<(u64, u64)>,
     /// The node's share of all user shard replicas, and its target share according to its weight, in
     /// thousandths.
     pub share_permille: u64,
@@ -246,6 +248,7 @@ fn nodes(response: &MonitorReply, views: Vec<NodeView>, shards: &[ShardRow]) -> 
         *held.entry(replica.node).or_default() += 1;
     }
     let (all, weights) = (held.values().sum::<u64>().max(1), weights(&views).max(1));
+    let up: HashSet<u64> = views.iter().filter(|view| view.is_up()).map(|view| view.id).collect();
     let node = |view: NodeView| {
         let nothing = NodeStatus::default();
         let status = statuses.get(&view.id).copied().unwrap_or(&nothing);
@@ -253,6 +256,7 @@ fn nodes(response: &MonitorReply, views: Vec<NodeView>, shards: &[ShardRow]) -> 
         let used_bytes = status.disk_bytes.saturating_sub(status.free_bytes);
         let disk_used = (status.disk_bytes > 0).then(|| used_bytes * 100 / status.disk_bytes);
         let wants = if view.state == NodeCondition::Draining { 0 } else { u64::from(view.weight) };
+        let links = || status.links.iter().map(|link| (link.node, link.round_trip_us));
         let mut node = NodeRow {
             state: Severity::Good,
             cpu_permille: load.cpu_permille,
@@ -264,7 +268,8 @@ fn nodes(response: &MonitorReply, views: Vec<NodeView>, shards: &[ShardRow]) -> 
             certificate_left_ms: (status.certificate_until_ms > 0)
                 .then(|| status.certificate_until_ms.saturating_sub(response.now_ms)),
             certificate_life_ms: status.certificate_life_ms,
-            links: status.links.iter().map(|link| (link.node, link.round_trip_us)).collect(),
+            links: links().collect(),
+            farthest: links().filter(|(node, _)| up.contains(node)).max_by_key(|(_, us)| *us),
             share_permille: held.get(&view.id).copied().unwrap_or(0) * 1000 / all,
             target_permille: wants * 1000 / weights,
             view,
@@ -290,8 +295,8 @@ impl NodeRow {
     /// The most distant node and its round-trip time in milliseconds, if that time is long enough to make
     /// leaders time out.
     fn too_far(&self) -> Option<(NodeId, u64)> {
-        let (node, us) = self.links.iter().max_by_key(|(_, us)| **us)?;
-        (*us >= ROUND_TRIP_WARNING_US).then_some((NodeId(*node), us / 1000))
+        let (node, us) = self.farthest?;
+        (us >= ROUND_TRIP_WARNING_US).then_some((NodeId(node), us / 1000))
     }
 
     /// The health messages for this node.

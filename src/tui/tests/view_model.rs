@@ -27,6 +27,9 @@ fn distant_nodes_are_reported() {
     let messages = texts(&ViewModel::new(&map, &response));
     let far = "n1: round trip to n3 is 330 ms; leaders wait at most 400 ms".to_owned();
     assert_eq!(messages[0], (Severity::Warning, far));
+    fixtures::mark_silent(&mut response, 3);
+    let messages = texts(&ViewModel::new(&map, &response));
+    assert!(messages.iter().all(|(_, text)| !text.contains("round trip")), "{messages:?}");
 }
 
 #[test]

@@ -113,6 +113,15 @@ impl MigrationView {
         self.state == MigrationState::Done && self.p99_before_us.is_some() && self.p99_after_us.is_none()
     }
 
+    /// Describes the result in one line. It omits the duration, which is known only at the time of the cutover.
+    pub fn outcome(&self) -> String {
+        let (shard, source, target) = (ShardId(self.shard), NodeId(self.source), NodeId(self.target));
+        match self.state {
+            MigrationState::Done => format!("{shard} moved from {source} to {target}"),
+            _ => self.summary(self.started_at_ms),
+        }
+    }
+
     /// Describes the result of the migration and how to undo it.
     pub fn summary(&self, now_ms: u64) -> String {
         let (id, shard) = (MigrationId(self.id), ShardId(self.shard));

@@ -91,7 +91,8 @@ pub async fn get(call: Call, _: NoQuery, Path(name): Path<Name>) -> Result<Setti
 /// 412 if it has changed since the version in `If-Match`. Needs the `config` permission.
 #[utoipa::path(put, path = "/v1/config/{name}", operation_id = "setSetting", tag = "Settings",
     params(("name" = inline(Name), Path, example = "undo_window_ms"),
-        ("If-Match" = Option<String>, Header, nullable = false, description = "The setting's current ETag")),
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[0-9]{1,19}")$"#,
+            description = "The setting's current ETag")),
     request_body = NewValue, responses(Tagged))]
 pub async fn put(
     call: Call,
@@ -113,7 +114,8 @@ pub async fn put(
 /// `config` permission.
 #[utoipa::path(delete, path = "/v1/config/{name}", operation_id = "resetSetting", tag = "Settings",
     params(("name" = inline(Name), Path, example = "undo_window_ms"),
-        ("If-Match" = Option<String>, Header, nullable = false, description = "The setting's current ETag")),
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[0-9]{1,19}")$"#,
+            description = "The setting's current ETag")),
     responses(Tagged))]
 pub async fn delete(
     call: Call,
@@ -186,10 +188,13 @@ fn definition(name: &str) -> Result<&'static config::Setting, Problem> {
 /// Parses `If-Match`. A weak tag is accepted, because proxies weaken tags when they compress a response.
 fn expected_version(headers: &HeaderMap) -> Result<Option<u64>, Problem> {
     let Some(tag) = headers.get(IF_MATCH).filter(|tag| *tag != "*") else { return Ok(None) };
-    let digits = tag.to_str().unwrap_or_default().trim_start_matches("W/").trim_matches('"');
-    digits.parse().map(Some).map_err(|_| {
-        Problem::new(Code::ConditionFailed, "If-Match is not an ETag of a setting")
-            .hint("read the setting, and send its ETag")
+    let text = tag.to_str().unwrap_or_default();
+    let digits =
+        text.strip_prefix("W/").unwrap_or(text).strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+    let digits = digits.filter(|it| it.len() <= 19 && it.bytes().all(|byte| byte.is_ascii_digit()));
+    digits.and_then(|digits| digits.parse().ok()).map(Some).ok_or_else(|| {
+        Problem::invalid("If-Match is not the ETag of a setting")
+            .hint("read the setting, and send its ETag with the quotes")
     })
 }
 

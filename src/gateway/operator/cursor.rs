@@ -9,7 +9,7 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// The number of versions that are kept. Each takes 8 bytes per shard.
-const VERSIONS_MAX: usize = 64;
+pub const VERSIONS_MAX: usize = 64;
 
 /// What a client already has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

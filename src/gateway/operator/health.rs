@@ -26,8 +26,8 @@ pub struct ClusterHealth {
     /// The clock of the node that collected the data.
     pub now_ms: u64,
     pub reported_by: NodeName,
-    /// False if the meta shard has no leader that responds. The data then comes from this node's copy of the shard
-    /// map and from each node's own status.
+    /// False if the meta shard has no leader with a majority. The data then comes from this node's copy of the
+    /// shard map and from each node's own status.
     pub quorum: bool,
     /// Every node is up, and every shard has a leader and all its replicas.
     pub healthy: bool,

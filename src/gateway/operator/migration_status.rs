@@ -70,8 +70,8 @@ impl MigrationAction {
     }
 }
 
-impl Migration {
-    pub fn new(view: &MigrationView, now_ms: u64) -> Migration {
+impl From<&MigrationView> for Migration {
+    fn from(view: &MigrationView) -> Migration {
         let actions = match view.state {
             MigrationState::Running | MigrationState::Waiting => {
                 vec![MigrationAction::Pause, MigrationAction::Cancel]
@@ -102,8 +102,7 @@ impl Migration {
             ended_at_ms: view.ended_at_ms,
             undo_left_ms: view.undo_left_ms,
             actions,
-            // The other lines repeat `undo_left_ms` and the latencies.
-            summary: view.summary(now_ms).lines().next().filter(|_| view.is_settled()).map(str::to_owned),
+            summary: view.is_settled().then(|| view.outcome()),
         }
     }
 }

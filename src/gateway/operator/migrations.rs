@@ -70,8 +70,8 @@ pub struct MigrationLimit {
 #[utoipa::path(get, path = "/v1/migrations", operation_id = "listMigrations", tag = "Migrations",
     responses((status = 200, description = "The migrations", body = Migrations)))]
 pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Migrations>, Problem> {
-    let (all, now_ms) = (admin::migrations(&call).await?, call.host().now_ms());
-    Ok(Json(Migrations { migrations: all.iter().map(|view| Migration::new(view, now_ms)).collect() }))
+    let all = admin::migrations(&call).await?;
+    Ok(Json(Migrations { migrations: all.iter().map(Migration::from).collect() }))
 }
 
 /// Start a migration
@@ -210,7 +210,7 @@ pub async fn start(call: &Call, request: NewMigration) -> Result<Action, Problem
     let hint = format!("nomad shard show {shard}; nomad node ls; nomad migrate ls");
     let started =
         only(admin::send(call, Body::MigrationBegin(begin), &failed, &hint).await?.migrations, "migration")?;
-    let migration = Migration::new(&MigrationView::new(&started), call.host().now_ms());
+    let migration = Migration::from(&MigrationView::new(&started));
     Ok(Action {
         summary: format!("{} is moving {shard} from {} to {to}", migration.id, migration.source),
         command,
@@ -245,7 +245,7 @@ pub async fn control(
         };
         let body = Body::MigrationOrder(MigrationRequest { id: id.0, order: kind.into() });
         let status = only(admin::send(call, body, &failed, &hint).await?.migrations, "migration")?;
-        migration = Migration::new(&MigrationView::new(&status), call.host().now_ms());
+        migration = Migration::from(&MigrationView::new(&status));
     }
     let Migration { shard, source, bytes_done, undo_left_ms, .. } = migration;
     let is = if dry_run { "would be" } else { "is" };
@@ -279,5 +279,5 @@ async fn find(call: &Call, id: MigrationName) -> Result<Migration, Problem> {
         missing(format!("migration {id}"), "nomad migrate ls")
             .because("finished migrations are kept for one day")
     })?;
-    Ok(Migration::new(&view, call.host().now_ms()))
+    Ok(Migration::from(&view))
 }

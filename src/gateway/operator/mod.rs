@@ -62,6 +62,11 @@ use utoipa_axum::routes;
 use nodenomad_api::{Call, Code, Problem};
 use state::OperatorState;
 
+pub use cursor::VERSIONS_MAX;
+pub use monitor::{ENDED_MIGRATIONS_MAX, RECENT_MS};
+pub use state::PASSWORD_HASHES_MAX;
+pub use values::WAIT_MAX_MS;
+
 /// The REST endpoints and their description. The paths include `/v1`. Call this once per node.
 pub fn rest() -> OpenApiRouter {
     let mut router = cluster_routes().merge(access_routes()).merge(history::routes());

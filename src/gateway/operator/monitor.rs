@@ -21,9 +21,9 @@ use super::state::{OperatorState, SharedState};
 use super::values::{NodeName, Severity, ShardName, non_zero};
 
 /// How far back samples and events are sent.
-const RECENT_MS: u64 = 5 * 60 * 1000;
+pub const RECENT_MS: u64 = 5 * 60 * 1000;
 /// The number of ended migrations that are sent.
-const ENDED_MIGRATIONS_MAX: usize = 50;
+pub const ENDED_MIGRATIONS_MAX: usize = 50;
 
 /// The changes since a cursor, as rows.
 pub struct Update {
@@ -143,7 +143,7 @@ pub struct MonitorQuery {
 ///
 /// Returns the health, nodes, migrations and plans, and the shards and load samples that have changed since the
 /// cursor. Poll it about once per second, at any node. Without a quorum, `cluster.quorum` is false, and there are no
-/// migrations, plans or new samples. Needs the `monitor` permission.
+/// migrations or plans. Needs the `monitor` permission.
 #[utoipa::path(get, path = "/v1/monitor", operation_id = "getMonitor", tag = "Cluster", params(MonitorQuery),
     responses((status = 200, description = "The changes since the cursor", body = Monitor)))]
 pub async fn get(
@@ -180,12 +180,7 @@ pub async fn update(call: &Call, state: &OperatorState, cursor: &str) -> Result<
         cursor: next.to_string(),
         cluster,
         nodes: model.nodes.iter().map(Node::from).collect(),
-        migrations: model
-            .migrations
-            .iter()
-            .take(shown)
-            .map(|one| Migration::new(one, model.now_ms))
-            .collect(),
+        migrations: model.migrations.iter().take(shown).map(Migration::from).collect(),
         plans: model.plans.iter().map(|one| plan::PlanProgress::new(one, &model.migrations).into()).collect(),
         ranges: (next.ranges != known.ranges).then_some(ranges),
         full: !is_delta,

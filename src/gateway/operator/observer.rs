@@ -42,7 +42,7 @@ pub struct Observer {
 /// The state of the cluster at one time.
 pub struct Observation {
     pub model: ViewModel,
-    /// Why the data does not come from the meta leader, if it does not.
+    /// Why the meta shard has no leader with a majority, if it has none.
     pub outage: Option<String>,
 }
 
@@ -76,6 +76,9 @@ impl Observer {
         };
         match from_leader {
             None | Some(Err(Error::Unreachable(_) | Error::TimedOut(_))) => {}
+            // A leader that has lost its majority keeps responding for a while, with outdated reports.
+            Some(Ok(seen))
+                if seen.model.shard(ShardId::META.0).is_some_and(|it| it.view.leader.is_none()) => {}
             Some(observed) => return observed,
         }
         let probe = match probe {

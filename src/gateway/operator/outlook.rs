@@ -219,15 +219,15 @@ mod tests {
     #[test]
     fn silent_node_has_a_start_time_and_a_forecast() {
         let silent = |nodes| cluster(nodes, 2, |response| response.nodes[1].silent_ms = 7_000);
-        let problems = Outlook::default().problems(&silent(4), Some(67_000));
+        let problems = Outlook::default().problems(&silent(4), Some(307_000));
         assert_eq!((problems[0].id.as_str(), problems[0].since_ms), ("n2/down", Some(NOW_MS - 7_000)));
-        assert_eq!(problems[0].forecast.as_deref(), Some("its replicas are rebuilt on other nodes in 1m"));
+        assert_eq!(problems[0].forecast.as_deref(), Some("its replicas are rebuilt on other nodes in 5m"));
         assert_eq!(
             (&problems[1].nodes[..], problems[1].since_ms),
             (&[NodeName(2)][..], Some(NOW_MS - 7_000))
         );
         assert_eq!(problems[1].forecast.as_deref(), Some("one more failure makes these keys unavailable"));
-        let without_spare = Outlook::default().problems(&silent(3), Some(67_000));
+        let without_spare = Outlook::default().problems(&silent(3), Some(307_000));
         assert!(without_spare[0].forecast.as_ref().unwrap().contains("a node is added"));
     }
 

@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use nodenomad_api::json::present;
+use nodenomad_api::json::{Object, present};
 use nodenomad_api::{Call, Json, Path, Problem};
 use nodenomad_model::wire::{PlanRecord, PlannedMove};
 use nodenomad_net::wire::admin_request::Body;
@@ -98,12 +98,12 @@ pub struct PlanRequest {
     join: Option<NodeName>,
     /// Rebalance all nodes.
     #[serde(default, deserialize_with = "present")]
-    #[schema(nullable = false, inline)]
+    #[schema(nullable = false)]
     rebalance: Option<True>,
     /// Move one replica.
     #[serde(default, deserialize_with = "present", rename = "move")]
-    #[schema(nullable = false)]
-    one_move: Option<Move>,
+    #[schema(value_type = Option<Move>, nullable = false)]
+    one_move: Option<Object<Move>>,
 }
 
 /// The move of one replica.
@@ -121,7 +121,8 @@ pub struct Move {
 #[serde(deny_unknown_fields)]
 pub struct PlanToApply {
     made_for: String,
-    changes: Vec<ChangeToApply>,
+    #[schema(value_type = Vec<ChangeToApply>)]
+    changes: Vec<Object<ChangeToApply>>,
     #[serde(rename = "room")]
     #[schema(value_type = Option<Vec<Value>>)]
     _room: Option<Vec<IgnoredAny>>,
@@ -161,7 +162,7 @@ pub async fn post(call: Call, _: NoQuery, Json(request): Json<PlanRequest>) -> R
         (Some(node), None, None, None) => What::DrainNode(node.0),
         (None, Some(node), None, None) => What::JoinNode(node.0),
         (None, None, Some(True), None) => What::Rebalance(true),
-        (None, None, None, Some(one)) => What::Move(one.to_wire(true)?),
+        (None, None, None, Some(Object(one))) => What::Move(one.to_wire(true)?),
         _ => return Err(Problem::invalid("set exactly one of `drain`, `join`, `rebalance` and `move`")),
     };
     Ok(Json(compute(&call, what, "cannot create the plan").await?))
@@ -179,7 +180,7 @@ pub async fn post_apply(
     _: NoQuery,
     Json(plan): Json<PlanToApply>,
 ) -> Result<impl IntoResponse, Problem> {
-    let changes = plan.changes.iter().map(|change| (change.shard, change.source, change.target));
+    let changes = plan.changes.iter().map(|Object(change)| (change.shard, change.source, change.target));
     let started = apply(&call, plan.made_for, changes.collect()).await?;
     Ok((StatusCode::ACCEPTED, [(LOCATION, format!("/v1/plans/{}", started.id))], Json(started)))
 }

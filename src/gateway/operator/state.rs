@@ -11,7 +11,7 @@ use super::observer::Observer;
 use super::outlook::Outlook;
 
 /// The number of new passwords that are hashed at a time. Each hash takes a thread and several MiB.
-const PASSWORD_HASHES_MAX: usize = 2;
+pub const PASSWORD_HASHES_MAX: usize = 2;
 
 pub struct OperatorState {
     pub observer: Observer,

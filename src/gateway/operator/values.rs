@@ -2,6 +2,7 @@
 //! description accepts exactly what the server accepts.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use serde::de::Error as _;
@@ -19,6 +20,8 @@ use nodenomad_model::system::is_name;
 const ID_MAX_DIGITS: usize = 18;
 /// The number of audit log entries that a node returns at most.
 pub const AUDIT_LINES_MAX: u32 = 1000;
+/// The longest time that a request can wait for a migration.
+pub const WAIT_MAX_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The schema of a string that matches `pattern`.
@@ -117,6 +120,19 @@ pub fn texts(names: Vec<Name>) -> Vec<String> {
     names.into_iter().map(|name| name.0).collect()
 }
 
+/// In JSON Schema, `5.0` is an integer too. Every range here ends below 2^53, so the conversion is exact.
+fn whole_number<'de, D: Deserializer<'de>>(from: D, range: RangeInclusive<f64>) -> Result<f64, D::Error> {
+    let number = f64::deserialize(from)?;
+    match number.fract() == 0.0 && range.contains(&number) {
+        true => Ok(number),
+        false => Err(D::Error::custom(format!(
+            "expected a whole number from {} to {}",
+            range.start(),
+            range.end()
+        ))),
+    }
+}
+
 macro_rules! bounded {
     ($name:ident, $type:ty, $range:expr, $doc:literal) => {
         #[doc = $doc]
@@ -125,17 +141,14 @@ macro_rules! bounded {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                let (number, range) = (<$type>::deserialize(from)?, $range);
-                match range.contains(&number) {
-                    true => Ok($name(number)),
-                    false => Err(D::Error::custom(format!("expected {} to {}", range.start(), range.end()))),
-                }
+                let range: RangeInclusive<$type> = $range;
+                whole_number(from, *range.start() as f64..=*range.end() as f64).map(|it| $name(it as $type))
             }
         }
 
         impl PartialSchema for $name {
             fn schema() -> RefOr<Schema> {
-                let range: std::ops::RangeInclusive<$type> = $range;
+                let range: RangeInclusive<$type> = $range;
                 let number = ObjectBuilder::new().schema_type(Type::Integer).description(Some($doc));
                 number.minimum(Some(*range.start())).maximum(Some(*range.end())).into()
             }
@@ -146,7 +159,7 @@ macro_rules! bounded {
 }
 
 bounded!(Quantity, u64, 0..=(1 << 53) - 1, "A number that JavaScript represents exactly.");
-bounded!(WaitMs, u64, 0..=60_000, "How long to wait, in milliseconds.");
+bounded!(WaitMs, u64, 0..=WAIT_MAX_MS, "How long to wait, in milliseconds.");
 bounded!(LatencyMs, u64, 1..=DAY_MS, "A latency, in milliseconds.");
 bounded!(CredentialTtlMs, u64, 1..=3652 * DAY_MS, "A lifetime in milliseconds, at most ten years.");
 bounded!(JoinTtlMs, u64, 1..=30 * DAY_MS, "A lifetime in milliseconds, at most 30 days.");
@@ -231,6 +244,7 @@ mod tests {
     #[test]
     fn numbers_outside_their_range_are_rejected() {
         let parse = |json| serde_json::from_str::<JoinUses>(json).ok().map(|uses| uses.0);
-        assert_eq!(["0", "1", "1000", "1001", "-1"].map(parse), [None, Some(1), Some(1000), None, None]);
+        assert_eq!(["1", "1000", "5.0"].map(parse), [Some(1), Some(1000), Some(5)]);
+        assert_eq!(["0", "1001", "-1", "1.5", "\"1\""].map(parse), [None; 5]);
     }
 }

@@ -13,6 +13,7 @@ use nodenomad_net::wire::{WhyGet, why_get::What};
 use nodenomad_view::escape;
 
 use super::admin::{self, missing};
+use super::state::SharedState;
 use super::values::{MigrationName, NodeName, ShardName};
 
 pub enum Subject {
@@ -52,11 +53,16 @@ pub struct Explanation {
 
 /// Explain a state
 ///
-/// Says why something is placed where it is, why it is moving, waiting or stuck, and what would help. Set at least
-/// one parameter. With several, the explanations follow each other. Needs the `monitor` permission.
+/// Says why something is placed where it is, why it is moving, waiting or stuck, and what would help. With several
+/// parameters, the explanations follow each other. With none, the response has the cluster's health messages. Needs
+/// the `monitor` permission.
 #[utoipa::path(get, path = "/v1/why", operation_id = "explain", tag = "Cluster", params(WhyQuery),
     responses((status = 200, description = "The explanation", body = Explanation)))]
-pub async fn get(call: Call, Query(query): Query<WhyQuery>) -> Result<Json<Explanation>, Problem> {
+pub async fn get(
+    call: Call,
+    state: SharedState,
+    Query(query): Query<WhyQuery>,
+) -> Result<Json<Explanation>, Problem> {
     let subjects = [
         query.shard.map(Subject::Shard),
         query.node.map(Subject::Node),
@@ -66,7 +72,9 @@ pub async fn get(call: Call, Query(query): Query<WhyQuery>) -> Result<Json<Expla
         query.txn.map(Subject::Transaction),
     ];
     if subjects.iter().all(Option::is_none) {
-        return Err(Problem::invalid("set one of `shard`, `node`, `migration`, `key`, `key_b64` and `txn`"));
+        let seen = state.observer.observe(&call).await?;
+        let messages = seen.model.messages.into_iter().map(|message| message.text);
+        return Ok(Json(Explanation { sentences: seen.outage.into_iter().chain(messages).collect() }));
     }
     let mut sentences = Vec::new();
     for subject in subjects.into_iter().flatten() {

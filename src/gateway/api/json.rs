@@ -1,13 +1,18 @@
 //! Timestamps and binary data in JSON and in query strings.
 
 use std::borrow::Cow;
+use std::fmt;
+use std::marker::PhantomData;
+use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use serde::de::Error as _;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::RawValue;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
 
@@ -34,9 +39,9 @@ pub struct Base64(pub Bytes);
 pub struct Text(Bytes);
 
 impl Ts {
-    /// Parses a decimal timestamp above zero.
+    /// Parses a decimal timestamp above zero. It has at most 19 digits, so that a pattern describes the valid ones exactly.
     pub fn parse(text: &str) -> Option<Ts> {
-        let is_canonical = !text.starts_with(['0', '+']);
+        let is_canonical = !text.starts_with(['0', '+']) && text.len() <= 19;
         text.parse().ok().filter(|_| is_canonical).map(Ts)
     }
 }
@@ -114,7 +119,7 @@ macro_rules! string_schema {
 string_schema!(
     Ts,
     "Timestamp",
-    Some("^[1-9][0-9]{0,19}$"),
+    Some("^[1-9][0-9]{0,18}$"),
     "A timestamp: milliseconds since 1970, times 65536, plus a counter. Do not convert it to a floating-point number."
 );
 string_schema!(
@@ -164,6 +169,46 @@ pub fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     T::deserialize(deserializer).map(Some)
 }
 
+/// Deserializes an optional integer. In JSON Schema, `5.0` is an integer too. The digits are parsed as text, because a
+/// floating-point number would round large ones.
+pub fn integer<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    let Some(json) = Option::<Box<RawValue>>::deserialize(deserializer)? else { return Ok(None) };
+    let without_zeros =
+        json.get().split_once('.').filter(|(_, fraction)| fraction.bytes().all(|digit| digit == b'0'));
+    let digits = without_zeros.map_or(json.get(), |(digits, _)| digits);
+    digits.parse().map(Some).map_err(|error| D::Error::custom(format!("expected an integer: {error}")))
+}
+
+/// A nested struct that must be a JSON object. serde alone would also read an array as the members, in order.
+pub struct Object<T>(pub T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Object<T>, D::Error> {
+        object(deserializer).map(Object)
+    }
+}
+
+/// Deserializes a field like [`Object`].
+pub fn object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
+    struct Members<T>(PhantomData<T>);
+
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for Members<T> {
+        type Value = T;
+
+        fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
+            f.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<T, A::Error> {
+            T::deserialize(MapAccessDeserializer::new(members))
+        }
+    }
+
+    deserializer.deserialize_map(Members(PhantomData))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,9 +223,27 @@ mod tests {
     }
 
     #[test]
+    fn an_array_is_not_an_object() {
+        #[derive(Deserialize)]
+        struct Named {
+            key: String,
+        }
+        let key = |json| serde_json::from_str::<Object<Named>>(json).ok().map(|Object(named)| named.key);
+        assert_eq!([r#"{"key":"a"}"#, r#"["a"]"#].map(key), [Some("a".to_owned()), None]);
+    }
+
+    #[test]
+    fn an_integer_is_never_rounded() {
+        let parse = |json| integer::<_, i64>(&mut serde_json::Deserializer::from_str(json)).ok();
+        assert_eq!(["-5", "5.00", "null"].map(parse), [Some(Some(-5)), Some(Some(5)), Some(None)]);
+        assert_eq!(parse("9007199254740993.0"), Some(Some(9_007_199_254_740_993)));
+        assert_eq!(["5.5", "5.0e1", r#""5""#, "9223372036854775808"].map(parse), [None; 4]);
+    }
+
+    #[test]
     fn a_timestamp_is_a_string_of_digits() {
         assert_eq!(serde_json::to_string(&Ts(u64::MAX)).unwrap(), r#""18446744073709551615""#);
-        for wrong in ["117", r#""0""#, r#""+1""#, r#""1.2e17""#, r#""""#, r#""18446744073709551616""#] {
+        for wrong in ["117", r#""0""#, r#""+1""#, r#""1.2e17""#, r#""""#, r#""10000000000000000000""#] {
             assert!(serde_json::from_str::<Ts>(wrong).is_err(), "{wrong}");
         }
     }

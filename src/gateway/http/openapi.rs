@@ -30,6 +30,7 @@ pub(super) fn complete(generated: &utoipa::openapi::OpenApi) -> Value {
         UTF-8 is in a field whose name ends with `_b64`. Unknown parameters and fields are refused."
         .into();
     description["security"] = json!([{ "token": [] }]);
+    rest::constraints::add(&mut description);
     let components = &mut description["components"];
     components["securitySchemes"] = json!({
         "token": { "type": "http", "scheme": "bearer", "description": "A user token, from `nomad user token NAME`." }

@@ -11,6 +11,7 @@ mod range;
 mod changes;
 mod batch;
 pub(super) mod session;
+pub(super) mod constraints;
 
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;

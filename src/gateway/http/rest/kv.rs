@@ -14,7 +14,7 @@ use super::row::Row;
 use nodenomad_api::data::write::{self, Written};
 use nodenomad_api::data::{idempotent, read};
 use nodenomad_api::extract::{NoParameters, read_body};
-use nodenomad_api::json::{Base64, Text, memory_for, required};
+use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
 
@@ -77,6 +77,7 @@ pub struct Increment {
     key: Option<Text>,
     key_b64: Option<Base64>,
     /// The amount to add, which may be negative. The default is 1.
+    #[serde(default, deserialize_with = "integer")]
     by: Option<i64>,
 }
 
@@ -188,11 +189,11 @@ fn raw_value(row: proto::Row, request: &HeaderMap) -> Response {
     put, path = "/v1/kv", tag = "Keys", operation_id = "put_key",
     params(
         PutParameters,
-        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[1-9][0-9]{0,18}"|[1-9][0-9]{0,18})$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
         ("If-None-Match" = Option<String>, Header, nullable = false, pattern = r"^\*$", description = "`*` requires that the key does not exist."),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
     ),
-    request_body(content = Option<RawValue>, content_type = "application/octet-stream", example = "hello"),
+    request_body(content = RawValue, content_type = "application/octet-stream", example = "hello"),
     responses((status = 200, description = "The value is stored.", body = PutResult)),
 )]
 pub async fn put(
@@ -214,7 +215,7 @@ pub async fn put(
     delete, path = "/v1/kv", tag = "Keys", operation_id = "delete_key",
     params(
         DeleteParameters,
-        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[1-9][0-9]{0,18}"|[1-9][0-9]{0,18})$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
     ),
     responses((status = 200, description = "The key no longer exists.", body = DeleteResult)),

@@ -1,0 +1,129 @@
+//! The rules of data requests that utoipa cannot derive from their types, as JSON Schema.
+//!
+//! The handlers enforce these rules, and `tests/tools/schema.py` checks that both agree. A member that is `null` counts
+//! as absent.
+
+use serde_json::{Map, Value, json};
+
+use nodenomad_client::TRANSACTION_KEYS_MAX;
+use nodenomad_model::key::KEY_MAX_BYTES;
+
+const KEY: [&str; 2] = ["key", "key_b64"];
+const VALUE: [&str; 2] = ["value", "value_b64"];
+const PREFIX: [&str; 2] = ["prefix", "prefix_b64"];
+const START: [&str; 2] = ["start", "start_b64"];
+const END: [&str; 2] = ["end", "end_b64"];
+
+/// Adds the rules to a generated description.
+pub fn add(description: &mut Value) {
+    add_to_bodies(&mut description["components"]["schemas"]);
+    let paths = &mut description["paths"];
+    for (path, method) in [("/v1/kv", "get"), ("/v1/kv", "put"), ("/v1/kv", "delete"), ("/v1/range", "get")] {
+        for parameter in paths[path][method]["parameters"].as_array_mut().into_iter().flatten() {
+            match parameter["name"].as_str() {
+                Some("key") => parameter["schema"] = reference("Key"),
+                Some("key_b64") => parameter["schema"] = reference("KeyBase64"),
+                Some("ttl_ms" | "limit") => make_unsigned(&mut parameter["schema"]),
+                _ => {}
+            }
+        }
+    }
+    // An empty body is an empty value, batch or transaction.
+    for (path, method) in [("/v1/kv", "put"), ("/v1/batch", "post"), ("/v1/txn", "post")] {
+        paths[path][method]["requestBody"]["required"] = false.into();
+    }
+}
+
+fn add_to_bodies(schemas: &mut Value) {
+    schemas["Key"] = json!({
+        "type": "string", "minLength": 1, "maxLength": KEY_MAX_BYTES,
+        "description": format!("A key of 1 to {KEY_MAX_BYTES} bytes, as UTF-8 text."),
+    });
+    schemas["KeyBase64"] = json!({
+        "type": "string", "minLength": 2, "pattern": schemas["Base64"]["pattern"],
+        "description": format!("A key of 1 to {KEY_MAX_BYTES} bytes, in base64."),
+    });
+    for name in ["NamedKey", "Increment", "Put", "Condition", "Read"] {
+        for (member, schema) in KEY.into_iter().zip(["Key", "KeyBase64"]) {
+            schemas[name]["properties"][member] = json!({ "oneOf": [reference(schema), { "type": "null" }] });
+        }
+    }
+    schemas["NamedKey"]["oneOf"] = exactly_one(&KEY);
+    schemas["Increment"]["oneOf"] = exactly_one(&KEY);
+    schemas["Increment"]["properties"]["by"]["minimum"] = i64::MIN.into();
+    schemas["Increment"]["properties"]["by"]["maximum"] = i64::MAX.into();
+    schemas["Put"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": exactly_one(&VALUE) }]);
+    make_unsigned(&mut schemas["Put"]["properties"]["ttl_ms"]);
+    let tests = exactly_one(&["exists", "value", "value_b64", "ts"]);
+    schemas["Condition"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": tests }]);
+    schemas["Read"]["anyOf"] = reads();
+    schemas["Login"]["oneOf"] =
+        json!([variant(&["user", "password"], &["token"]), variant(&["token"], &["user", "password"])]);
+    for operation in schemas["Operation"]["oneOf"].as_array_mut().into_iter().flatten() {
+        operation["additionalProperties"] = false.into();
+    }
+    let transaction = &mut schemas["Transaction"];
+    for list in ["if", "then", "else", "reads"] {
+        transaction["properties"][list]["maxItems"] = TRANSACTION_KEYS_MAX.into();
+    }
+    let empty = json!({ "maxItems": 0 });
+    transaction["oneOf"] = json!([
+        { "title": "Conditional", "properties": { "at": { "type": "null" }, "reads": empty } },
+        {
+            "title": "Optimistic", "required": ["at"],
+            "properties": { "at": { "type": "string" }, "if": empty, "else": empty },
+        },
+    ]);
+}
+
+/// A key, a prefix, or one or both bounds. An empty prefix or bound restricts nothing, so it can accompany any range.
+fn reads() -> Value {
+    let range = |unused: &[&str]| {
+        let mut range = variant(&[], &KEY);
+        for name in unused {
+            range["properties"][name] = json!({ "maxLength": 0 });
+        }
+        range
+    };
+    let at_most_one = |[text, base64]: [&str; 2]| json!({ "not": variant(&[text, base64], &[]) });
+    let members = [PREFIX, START, END].concat();
+    let any_member: Vec<Value> = members.iter().map(|name| variant(&[name], &[])).collect();
+    json!([
+        { "title": "Key", "allOf": [{ "oneOf": exactly_one(&KEY) }, variant(&[], &members)] },
+        {
+            "title": "Range",
+            "allOf": [
+                { "anyOf": any_member },
+                { "anyOf": [range(&PREFIX), range(&[START, END].concat())] },
+                at_most_one(PREFIX), at_most_one(START), at_most_one(END),
+            ],
+        },
+    ])
+}
+
+/// The variants of an object that has exactly one of these members.
+fn exactly_one(names: &[&str]) -> Value {
+    let only = |name: &&str| {
+        let others: Vec<&str> = names.iter().copied().filter(|other| other != name).collect();
+        variant(&[name], &others)
+    };
+    names.iter().map(only).collect()
+}
+
+fn variant(present: &[&str], absent: &[&str]) -> Value {
+    let is = |name: &&str, schema: Value| ((*name).to_owned(), schema);
+    let present_members = present.iter().map(|name| is(name, json!({ "not": { "type": "null" } })));
+    let absent_members = absent.iter().map(|name| is(name, json!({ "type": "null" })));
+    let properties: Map<String, Value> = present_members.chain(absent_members).collect();
+    json!({ "required": present, "properties": properties })
+}
+
+/// utoipa gives a `u64` the format `int64`, which has only half of its range.
+fn make_unsigned(schema: &mut Value) {
+    schema["format"] = "uint64".into();
+    schema["maximum"] = u64::MAX.into();
+}
+
+fn reference(name: &str) -> Value {
+    json!({ "$ref": format!("#/components/schemas/{name}") })
+}

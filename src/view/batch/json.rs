@@ -39,7 +39,7 @@ impl<'j> Visitor<'j> for Members<'j> {
     }
 }
 
-/// Parses one record. A progress line of `kv watch` has no change.
+/// Parses one record. A progress line of `kv watch` and the last line of `/v1/range` have no change.
 pub fn parse(json: &[u8]) -> Result<Option<Change>, InvalidRecord> {
     let json = std::str::from_utf8(json).map_err(|_| "the text is not valid UTF-8")?;
     let is_operation = |name: &str| ["put", "del"].iter().any(|known| known.eq_ignore_ascii_case(name));
@@ -47,6 +47,7 @@ pub fn parse(json: &[u8]) -> Result<Option<Change>, InvalidRecord> {
     members.retain(|(name, value)| !is_operation(name) || value.get() != "null");
     let record = match members.as_slice() {
         [(name, _)] if name == "told_text" => return Ok(None),
+        _ if is_end_of_range(&members) => return Ok(None),
         [(name, fields)] if is_operation(name) => record(&from_str::<Members>(fields.get())?.0, Some(name))?,
         _ if members.iter().any(|(name, _)| is_operation(name)) => {
             return Err("an object with `put` or `del` must have no other fields".into());
@@ -54,6 +55,12 @@ pub fn parse(json: &[u8]) -> Result<Option<Change>, InvalidRecord> {
         _ => record(&members, None)?,
     };
     record.into_change().map(Some)
+}
+
+/// Whether the line is `{"end":true,"rows":N,"at":TS}`. Any further member makes it a record, so no key is skipped.
+fn is_end_of_range(members: &[(String, &RawValue)]) -> bool {
+    members.iter().any(|(name, value)| name == "end" && value.get() == "true")
+        && members.iter().all(|(name, _)| ["end", "rows", "at"].contains(&name.as_str()))
 }
 
 fn record(members: &[(String, &RawValue)], operation: Option<&str>) -> Result<Record, InvalidRecord> {
@@ -103,4 +110,18 @@ fn from_str<'j, T: Deserialize<'j>>(json: &'j str) -> Result<T, String> {
             None => reason,
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_line_of_a_complete_range_is_skipped() {
+        assert!(parse(br#"{"key":"/a","value":"1","expires_at_ms":9,"ts":"7"}"#).unwrap().is_some());
+        assert_eq!(parse(br#"{"at":"7","end":true,"rows":1}"#), Ok(None));
+        for wrong in [r#"{"end":false}"#, r#"{"end":true,"key":"/a","value":"1"}"#, r#"{"code":"too_old"}"#] {
+            assert!(parse(wrong.as_bytes()).is_err(), "{wrong}");
+        }
+    }
 }

@@ -34,7 +34,7 @@ pub use super::running::{NodeHandle, StopReason};
 use super::store::{CacheBudget, FeedBudget, MemoryBudget, StoreOptions};
 use super::wal::WalOptions;
 use super::wall_clock::SystemWallClock;
-use addresses::{bind, choose_listen_address, serve_http, with_port};
+use addresses::{bind, choose_listen_address, serve_http};
 use certificate::CertificateRenewer;
 pub use data_dir::{IDENTITY_FILE, NodeFile};
 use data_dir::{Initialised, initialise};
@@ -132,15 +132,15 @@ pub struct Server {
 impl Server {
     /// Starts a node, and returns once it is serving.
     pub async fn start(options: ServerOptions) -> Result<Server, StartError> {
-        Server::start_and_persist(options, |_| Ok(())).await
+        Server::start_and_persist(options, |_, _| Ok(())).await
     }
 
     /// Like [`Server::start`], but calls `persist` before `node.json` marks the node as ready. `persist`
     /// stores what must not be lost, above all the administrator's identity. After a crash before that point,
-    /// the next start issues the identity again.
+    /// the next start issues the identity again. It also starts the services that `node.json` announces.
     pub async fn start_and_persist(
         options: ServerOptions,
-        persist: impl FnOnce(&ReadyInfo) -> std::io::Result<()>,
+        persist: impl FnOnce(&ReadyInfo, NodeHandle) -> std::io::Result<()>,
     ) -> Result<Server, StartError> {
         if options.insecure && !options.listen.ip().is_loopback() {
             return Err(StartError::InsecureAddress { address: options.listen });
@@ -168,7 +168,8 @@ impl Server {
             node.discover_members(addresses.clone());
         }
         let http = serve_http(&node, &options, listen, last.as_ref()).await?;
-        let info = announce(&node, &ready, advertise, http.port()).await?;
+        let http = options.advertised_http(&advertise, http);
+        let info = announce(&node, &ready, advertise, http).await?;
         tokio::select! {
             biased;
             why = node.stopped() => {
@@ -179,7 +180,7 @@ impl Server {
             }
             () = wait_until_known(&node) => {}
         }
-        if let Err(error) = persist(&info) {
+        if let Err(error) = persist(&info, node.handle(info.quic.clone())) {
             node.shutdown().await;
             return Err(directory(error));
         }
@@ -274,9 +275,8 @@ async fn announce(
     node: &Node,
     ready: &Initialised,
     quic: String,
-    http_port: u16,
+    http: String,
 ) -> Result<ReadyInfo, StartError> {
-    let http = with_port(&quic, http_port);
     node.reports.set_http(http.clone());
     let own_key = ready.identity.as_ref().map(|identity| key_hash(&identity.cert_der)).transpose()?;
     let admin = match (&ready.authority, own_key) {

@@ -170,7 +170,7 @@ mod tests {
             weight: 100,
             insecure: false,
         };
-        let full = |_: &ReadyInfo| Err(io::ErrorKind::StorageFull.into());
+        let full = |_: &ReadyInfo, _| Err(io::ErrorKind::StorageFull.into());
         assert!(Server::start_and_persist(options.clone(), full).await.is_err());
         assert!(!data.join("node.json").exists());
         // Simulate a restart after a crash: the context that was not stored is created again.
@@ -181,7 +181,7 @@ mod tests {
             |_| std::process::Command::new("cp").arg("-r").args([&from, data]).status().unwrap().success();
         assert!((0..100).any(copy));
         let server =
-            Server::start_and_persist(ServerOptions { data_dir: data.to_owned(), ..options }, |ready| {
+            Server::start_and_persist(ServerOptions { data_dir: data.to_owned(), ..options }, |ready, _| {
                 assert!(!data.join("node.json").exists());
                 store_admin_context(data, ready)
             });

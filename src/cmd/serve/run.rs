@@ -58,15 +58,13 @@ impl Serve {
         check_directory(&config)?;
         let certificate = operator_certificate(&config)?;
         let mut signals = Signals::listen()?;
-        let server = tokio::select! {
+        let (server, host) = tokio::select! {
             biased;
             // Nothing depends on a node that is not ready yet, so it can exit without a clean shutdown.
             () = signals.next() => return Ok(Exit::Done),
-            started = start(&config) => started?,
+            started = start(&config, certificate) => started?,
         };
-        let host = Host::start(server.handle(), certificate, Rng::system());
         start_redis_gateway(&config, &server, &host).await?;
-        nodenomad_http::open(&host, config.http_options.clone());
         backups::start(&server);
         let ready = server.ready_info();
         let contexts = announce(&ui, &config, ready)?;
@@ -132,11 +130,23 @@ async fn start_redis_gateway(config: &ServeConfig, server: &Server, host: &Host)
     Ok(())
 }
 
-async fn start(config: &ServeConfig) -> Result<Server, Failure> {
-    let store_context = |ready: &ReadyInfo| contexts::store_admin_context(&config.data, ready);
-    Server::start_and_persist(server_options(config), store_context)
-        .await
-        .map_err(|error| start_failure(config, &error))
+/// Starts the node and its HTTP gateway, whose address `node.json` announces.
+async fn start(
+    config: &ServeConfig,
+    certificate: Option<Arc<OperatorCertificate>>,
+) -> Result<(Server, Host), Failure> {
+    let mut host = None;
+    let before_ready = |ready: &ReadyInfo, node| {
+        contexts::store_admin_context(&config.data, ready)?;
+        nodenomad_http::open(
+            host.insert(Host::start(node, certificate, Rng::system())),
+            config.http_options.clone(),
+        );
+        Ok(())
+    };
+    let started = Server::start_and_persist(server_options(config), before_ready).await;
+    let server = started.map_err(|error| start_failure(config, &error))?;
+    Ok((server, host.expect("a node that has started has run the callback")))
 }
 
 /// Returns when a stop signal arrives. Fails if the node stops by itself.

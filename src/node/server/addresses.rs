@@ -25,6 +25,16 @@ impl ServerOptions {
             None => listen.to_string(),
         }
     }
+
+    /// The address at which clients reach the HTTP port. It has the advertised host, unless the port is bound to an
+    /// address that this host cannot stand for.
+    pub(super) fn advertised_http(&self, advertised: &str, bound: SocketAddr) -> String {
+        let is_separate = !bound.ip().is_unspecified() && bound.ip() != self.listen.ip();
+        match is_separate && (self.advertise.is_none() || bound.ip().is_loopback()) {
+            true => bound.to_string(),
+            false => with_port(advertised, bound.port()),
+        }
+    }
 }
 
 /// Chooses the listen address. Port 0 becomes the port of the last run, or a free port.
@@ -79,7 +89,7 @@ fn outward_address(unspecified: IpAddr) -> IpAddr {
     chosen.map_or(IpAddr::from([127, 0, 0, 1]), |address| address.ip())
 }
 
-pub(super) fn with_port(address: &str, port: u16) -> String {
+fn with_port(address: &str, port: u16) -> String {
     format!("{}:{port}", address.rsplit_once(':').map_or(address, |(host, _)| host))
 }
 

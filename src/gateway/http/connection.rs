@@ -34,6 +34,9 @@ pub const HEAD_MAX_BYTES: usize = 64 << 10;
 pub const HTTP2_STREAMS_MAX: u32 = 1024;
 /// How much request data an HTTP/2 connection buffers before its endpoints read it.
 const HTTP2_WINDOW_BYTES: u32 = 256 << 10;
+/// How much response data the kernel accepts beyond what it has sent.
+#[cfg(target_os = "linux")]
+const UNSENT_MAX_BYTES: u32 = 64 << 10;
 /// How often the time limits of a connection are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the last response of a connection can take.
@@ -81,6 +84,9 @@ pub(super) async fn serve(gateway: Arc<Gateway>, stream: TcpStream, _permit: Con
 /// Completes a TLS handshake if the client begins one. Also returns whether the client speaks HTTP/2.
 async fn negotiate(gateway: &Gateway, stream: TcpStream) -> Option<(Box<dyn Stream>, Peer, bool)> {
     stream.set_nodelay(true).ok()?;
+    // Otherwise the kernel buffers megabytes for each client that stops reading, outside every budget.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX_BYTES);
     let start = timeout(FIRST_REQUEST_TIMEOUT, peek_start(&stream)).await.ok()??;
     let is_tls = start[0] == tls::FIRST_BYTE;
     let transport = Transport { remote: stream.peer_addr().ok()?, local: stream.local_addr().ok()?, is_tls };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::{CONNECTION, CONTENT_TYPE};
+use axum::http::header::{CONNECTION, CONTENT_TYPE, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::response::{IntoResponse, Response};
@@ -135,7 +135,9 @@ impl Gateway {
         };
         // A gRPC client can use any name for the node, unless it relies on having connected to a loopback address.
         let is_ambient = matches!(caller, Some(Ok((_, Via::Guest | Via::Insecure | Via::Cookie))));
-        if !is_grpc || is_ambient || path == "/" {
+        // A browser presents a client certificate on its own, and sends `Origin` with every POST.
+        let is_browser = request.headers.contains_key(ORIGIN);
+        if !is_grpc || is_ambient || is_browser || path == "/" {
             origin.check_host(&self.options)?;
         }
         if let Some(caller) = caller {

@@ -14,6 +14,7 @@ use nodenomad_client::BatchOperation;
 use nodenomad_gateway::RequiredPermission;
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::text;
 use nodenomad_view::batch::change::Change;
 use nodenomad_view::batch::json;
 
@@ -30,7 +31,7 @@ pub struct BatchResult {
 /// Write many keys
 ///
 /// The body has one JSON object per line, such as `{"key":"/a","value":"1","ttl":"30m"}` or `{"del":{"key":"/b"}}`. The
-/// lines of `/v1/range` and of `nomad range -o json` are accepted too. All lines are validated before any is written,
+/// lines of `/v1/range` and of `nomad range -o jsonl` are accepted too. All lines are validated before any is written,
 /// and an error names the `line`. The batch is not atomic, but writes to one key keep their order.
 #[utoipa::path(
     post, path = "/v1/batch", tag = "Keys", operation_id = "write_batch",
@@ -48,10 +49,11 @@ pub async fn batch(
             .hint("repeat a failed batch without the header, or use /v1/txn"));
     }
     let (body, began) = (read_body(request, BODY_MAX_BYTES).await?, Instant::now());
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
-    // The batcher buffers a copy of the operations, and another while it sends them.
-    call.reserve(2 * body.len()).await?;
-    let lines = || body.split(|byte| *byte == b'\n').zip(1..);
+    // The text may be decoded, and the batcher buffers a copy of the operations.
+    call.reserve(3 * body.len()).await?;
+    let body =
+        text::decode(&body).map_err(|error| Problem::invalid("the body is not text").because(error))?;
+    let lines = || text::lines(&body).zip(1..);
     for (line, number) in lines() {
         check_line(&call, line).map_err(|mut problem| {
             problem.error = format!("line {number}: {}", problem.error);

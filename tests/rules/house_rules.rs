@@ -373,7 +373,7 @@ fn guards_in(source: &Source, text: &str) -> Vec<(String, bool)> {
     let lines: Vec<&str> = text.lines().collect();
     let module = source.module().join("::");
     // A test in `tests/process` is named as that test binary lists it: `durability::…`.
-    let module = ["tests::process::", "tests::"]
+    let module = ["tests::process::", "tests::http::", "tests::"]
         .iter()
         .find_map(|above| module.strip_prefix(above))
         .unwrap_or(&module);

@@ -11,6 +11,8 @@ mod memory;
 mod connections;
 mod streams;
 mod http;
+mod http_gateway;
+mod operator;
 mod joining;
 mod access;
 mod redis;
@@ -70,7 +72,9 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Node memory, at memory limits of 1, 4 and 32 GiB (`nomad serve --memory`)", memory::rows()),
         ("Connections per node (QUIC)", connections::rows()),
         ("Per connection", streams::rows()),
-        ("HTTP", http::rows()),
+        ("HTTP gateway", http_gateway::rows()),
+        ("Server for probes, while the HTTP gateway is starting or full", http::rows()),
+        ("Operator endpoints of the HTTP gateway", operator::rows()),
         ("Joining a cluster", joining::rows()),
         ("Authentication and permissions", access::rows()),
         ("Redis gateway", redis::rows()),

@@ -1,0 +1,125 @@
+//! Limits on the HTTP gateway.
+
+use nodenomad::gateway::changes;
+use nodenomad::gateway::ticket::TICKET_LIFETIME;
+use nodenomad_api::data::{idempotent, read};
+use nodenomad_api::{call, extract};
+use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, respond, rest, sending};
+
+use super::{NO_TEST, Row, bytes, duration};
+
+const REFUSALS: &str = "http::limits::malformed_oversized_and_slow_requests_are_refused_at_bounded_memory";
+
+pub fn rows() -> Vec<Row> {
+    [connections(), requests(), streams()].concat()
+}
+
+fn connections() -> Vec<Row> {
+    vec![
+        (
+            "connections, together with those of the Redis gateway",
+            "see the Redis gateway".to_owned(),
+            "the server for probes takes the connection, and answers other requests with status 503",
+            NO_TEST,
+        ),
+        (
+            "requests in progress; those without a credential; requests per HTTP/2 connection",
+            format!("as many as connections; {ANONYMOUS_REQUESTS_MAX}; {}", connection::HTTP2_STREAMS_MAX),
+            "status 503; the same; the client waits",
+            NO_TEST,
+        ),
+        ("size of the request line and headers", bytes(connection::HEAD_MAX_BYTES), "status 431", REFUSALS),
+        (
+            "time to send the head of a connection's first request; time without a request",
+            format!(
+                "{}; {}",
+                duration(connection::FIRST_REQUEST_TIMEOUT),
+                duration(connection::IDLE_TIMEOUT)
+            ),
+            "the connection is closed, with status 408 if a request has begun",
+            REFUSALS,
+        ),
+        (
+            "time to send a body; time to read a part of a response",
+            format!(
+                "{}; {}, each plus 1 s per {}",
+                duration(extract::BODY_TIMEOUT),
+                duration(sending::SEND_TIMEOUT),
+                bytes(extract::BODY_MIN_BYTES_PER_S)
+            ),
+            "status 408; the connection is closed",
+            "gateway::http::sending::an_unsent_chunk_keeps_its_request_open_until_its_deadline",
+        ),
+    ]
+}
+
+fn requests() -> Vec<Row> {
+    vec![
+        (
+            "body of a put or batch; of a transaction; of other requests",
+            [rest::BODY_MAX_BYTES, rest::TXN_BODY_MAX_BYTES, extract::BODY_DEFAULT_MAX_BYTES]
+                .map(bytes)
+                .join("; "),
+            "status 413, which a body above the node's budget for gateway requests gets too",
+            REFUSALS,
+        ),
+        (
+            "time limit of a request: default; maximum",
+            format!("{}; {}", duration(call::TIMEOUT_DEFAULT), duration(call::TIMEOUT_MAX)),
+            "status 400; a gRPC deadline is shortened",
+            NO_TEST,
+        ),
+        (
+            "rows in a page of a range: default; maximum; size of a page",
+            format!("{}; {}; {}", rest::LIMIT_DEFAULT, read::PAGE_ROWS_MAX, bytes(read::PAGE_MAX_BYTES)),
+            "the rest follows in the next page",
+            "http::model::ranges_of_many_pages_match_the_model",
+        ),
+        (
+            "length of an `Idempotency-Key`; time for which it is kept; results that are kept with it",
+            format!(
+                "{}; {} h; {}",
+                bytes(idempotent::IDEMPOTENCY_KEY_MAX_BYTES),
+                idempotent::RECORD_TTL.as_secs() / 3600,
+                bytes(idempotent::RESULTS_KEPT_MAX_BYTES)
+            ),
+            "status 400; the write is applied again; a retry gets no `results` or `current`",
+            "http::idempotency::duplicates_take_effect_once_and_get_the_first_response",
+        ),
+        (
+            "size of a compressed response",
+            bytes(respond::COMPRESSED_MAX_BYTES),
+            "it is sent uncompressed",
+            NO_TEST,
+        ),
+        (
+            "lifetime of a login",
+            format!("{} h", TICKET_LIFETIME.as_secs() / 3600),
+            "status 401",
+            "gateway::ticket::a_ticket_is_valid_only_unchanged_and_until_it_expires",
+        ),
+    ]
+}
+
+fn streams() -> Vec<Row> {
+    vec![
+        (
+            "watched ranges with a feed of their own; feeds; polls of feeds that span shards",
+            format!("{}; {}; {}", changes::EXACT_FEEDS_MAX, changes::FEEDS_MAX, changes::WIDE_FEED_POLLS_MAX),
+            "a new stream shares the feed of its shards, or else of all keys, and waits while one of them has no quorum",
+            "http::changes::hundreds_of_distinct_ranges_each_get_only_their_changes",
+        ),
+        (
+            "changes queued for one stream; for all streams",
+            format!("{}; half the budget for gateway execution", bytes(changes::QUEUE_MAX_BYTES)),
+            "the stream continues from the history",
+            "http::changes::slow_and_resumed_streams_deliver_every_change_once",
+        ),
+        (
+            "streams that read from the history at a time",
+            changes::CATCH_UPS_MAX.to_string(),
+            "the others wait",
+            NO_TEST,
+        ),
+    ]
+}

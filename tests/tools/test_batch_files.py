@@ -18,19 +18,19 @@ ACCEPTED: dict[str, Save] = {
     "no-final-line-end": lambda text: text.rstrip("\n").encode(),
     "bom": lambda text: (BOM + text).encode(),
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),
+    "cr": lambda text: text.replace("\n", "\r").encode(),
+    "utf-16-le": lambda text: (BOM + text.replace("\n", "\r\n")).encode("utf-16-le"),
+    "utf-16-be": lambda text: (BOM + text).encode("utf-16-be"),
+    "utf-16-without-bom": lambda text: text.encode("utf-16-le"),
     "mixed-line-ends": lambda text: text.replace("\n", "\r\n", 2).encode(),
     "empty-lines": lambda text: ("\n" + text.replace("\n", "\n\n \t\n")).encode(),
     "indented": lambda text: text.replace("\n", " \n\t").encode(),
     "bom-crlf-and-empty-lines": lambda text: (BOM + "\r\n" + text.replace("\n", "\r\n\r\n")).encode(),
 }
 
-# How the file is saved, the line that an error must name, and a part of the cause.
-UNUSUAL: dict[str, tuple[Save, int, str]] = {
-    "utf-16-le": (lambda text: (BOM + text).encode("utf-16-le"), 1, "UTF-"),
-    "utf-16-be": (lambda text: (BOM + text).encode("utf-16-be"), 1, "UTF-"),
-    "utf-16-without-bom": (lambda text: text.encode("utf-16-le"), 1, "UTF-"),
+# How the file is saved, the line that the error must name, and a part of the cause.
+REFUSED: dict[str, tuple[Save, int, str]] = {
     "windows-1252": (lambda text: text.encode("cp1252", "replace"), 2, "UTF-8"),
-    "cr": (lambda text: text.replace("\n", "\r").encode(), 1, "trailing characters"),
     "concatenated-with-bom": (lambda text: (2 * (BOM + text)).encode(), 7, "byte order mark"),
     "truncated-after-empty-lines": (lambda text: text.replace("\n", "\r\n\r\n")[:-6].encode(), 11, "EOF"),
 }
@@ -54,17 +54,10 @@ def test_the_result_is_that_of_a_clean_file(cluster: Cluster, form: str) -> None
     assert cluster.rows(prefix) == clean_rows(prefix)
 
 
-@pytest.mark.parametrize("form", UNUSUAL)
-def test_the_result_is_that_of_a_clean_file_or_an_error_with_line_and_cause(cluster: Cluster, form: str) -> None:
-    (save, line, cause), prefix = UNUSUAL[form], f"/{form}/"
-    response = cluster.http.request("POST", "/v1/batch", save(clean_file(prefix)))
-    if response.status == 200:
-        assert cluster.rows(prefix) == clean_rows(prefix)
-        return
-    problem = response.json(400)
+@pytest.mark.parametrize("form", REFUSED)
+def test_the_error_names_the_line_and_the_cause(cluster: Cluster, form: str) -> None:
+    (save, line, cause), prefix = REFUSED[form], f"/{form}/"
+    problem = cluster.http.request("POST", "/v1/batch", save(clean_file(prefix))).json(400)
     assert (problem["code"], problem["outcome"], problem["line"]) == ("invalid", "nothing_changed", line)
+    assert cause in " ".join(problem["because"])
     assert cluster.rows(prefix) == {}
-    because = " ".join(problem["because"])
-    if form == "utf-16-without-bom" and cause not in because:
-        pytest.xfail("the error reports a JSON syntax error instead of the encoding")
-    assert cause in because

@@ -1,0 +1,62 @@
+"""Adjusts the requests of schemathesis. A valid value stays valid, and an invalid one is left as it is."""
+
+import itertools
+import os
+from typing import Any
+
+import schemathesis
+
+TIMEOUT = "Nomad-Timeout-Ms"
+TIMEOUT_MIN_MS = 30_000
+OWN_NAMES = os.environ["SCHEMA_OWN_NAMES"].split()
+SERIAL = itertools.count()
+# OpenAPI cannot say that two query parameters exclude each other.
+EXCLUSIVE = [
+    *((name, f"{name}_b64") for name in ("key", "prefix", "start", "end")),
+    *((prefix, bound) for prefix in ("prefix", "prefix_b64") for bound in ("start", "start_b64", "end", "end_b64")),
+    ("node", "shard"),
+]
+
+schemathesis.serializer.alias("application/x-ndjson", "text/plain")
+
+
+@schemathesis.deserializer("application/octet-stream")
+def raw_value(_context: schemathesis.DeserializationContext, response: schemathesis.Response) -> str:
+    return response.content.decode("latin-1")
+
+
+@schemathesis.hook
+def before_call(_context: schemathesis.HookContext, case: schemathesis.Case[Any], _options: dict[str, Any]) -> None:
+    if case.meta is not None and case.meta.generation.mode.is_positive:
+        choose_parameters(case)
+        choose_headers(case)
+    # A request that runs out of time correctly fails with 503 or 504, which would count as a server error.
+    timeout = str(case.headers.get(TIMEOUT, ""))
+    if timeout.isascii() and timeout.isdigit() and 0 < int(timeout) < TIMEOUT_MIN_MS:
+        case.headers[TIMEOUT] = str(TIMEOUT_MIN_MS)
+    # A stream that follows the changes never ends.
+    if case.path == "/v1/changes" and case.query.get("follow") in (None, True, "true", [], ["true"], [True]):
+        case.query["follow"] = "false"
+    # schemathesis reuses the names in responses, so it would remove its own user, roles or token.
+    if case.method != "GET":
+        for parameter, value in case.path_parameters.items():
+            if value in OWN_NAMES:
+                case.path_parameters[parameter] = "ann"
+
+
+def choose_parameters(case: schemathesis.Case[Any]) -> None:
+    """Resolves conflicts between the parameters of a valid request, so that it reaches the code behind the parser."""
+    for pair in EXCLUSIVE:
+        if all(name in case.query for name in pair):
+            del case.query[pair[len(str(case.query)) % 2]]
+    if case.path == "/v1/kv" and not {"key", "key_b64"} & case.query.keys():
+        case.query["key"] = "/greeting"
+
+
+def choose_headers(case: schemathesis.Case[Any]) -> None:
+    # schemathesis repeats its idempotency keys, so most writes would end with 422.
+    if "Idempotency-Key" in case.headers:
+        case.headers["Idempotency-Key"] = f"{next(SERIAL)}:{case.headers['Idempotency-Key']}"[:255]
+    # schemathesis 4.32 offers an empty ETag of a setting as valid, although the pattern forbids it.
+    if case.headers.get("If-Match") == "":
+        case.headers["If-Match"] = "*"

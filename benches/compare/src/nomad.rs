@@ -92,8 +92,9 @@ impl Cluster {
 
     pub async fn measure(&self, workload: &Workload) -> Result<Measurement> {
         if workload.protocol != Protocol::Native {
-            self.load(workload.keys, workload.value_bytes)?;
             let created = self.json(&["user", "token", "admin"])?;
+            // Meanwhile, the token reaches all nodes.
+            self.load(workload.keys, workload.value_bytes)?;
             let token = format!("Bearer {}", created["token"].as_str().ok_or("nomad printed no token")?);
             return gateways::measure(
                 System::Nomad { token },

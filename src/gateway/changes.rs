@@ -213,6 +213,7 @@ impl ChangeStream {
         }
         let woken = async {
             tokio::select! {
+                biased;
                 () = self.queue.changed() => {}
                 Ok(()) = self.access_changes.changed() => {}
             }

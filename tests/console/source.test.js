@@ -68,7 +68,7 @@ test('the scripts take less than 80 KB, compressed one by one', (t) => {
 });
 
 test('the vendored file has the documented hash and versions', () => {
-  const notes = read('vendor/LICENSES.txt');
+  const notes = read('vendor/LICENSES');
   assert.ok(notes.includes(`SHA-256: ${createHash('sha256').update(read('vendor/preact.js')).digest('hex')}`));
   const { packages } = JSON.parse(readFileSync(join(import.meta.dirname, 'package-lock.json'), 'utf8'));
   for (const name of ['preact', '@preact/signals', '@preact/signals-core', 'htm', 'esbuild']) {

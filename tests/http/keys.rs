@@ -77,7 +77,7 @@ async fn mistakes_get_an_error_object_and_change_nothing() {
     let http = Http::admin(&cluster, 0).await;
     let txn = |body| http.post("/v1/txn").json(body);
     let put = json!({ "put": { "key": "a", "value": "1" } });
-    let future = u64::MAX;
+    let future = 10_u64.pow(19) - 1;
     for (request, status, code, mention) in [
         (http.get("/v1/nothing"), 404, "no_endpoint", ""),
         (http.get("/v1/kv/a"), 404, "no_endpoint", ""),

@@ -25,11 +25,11 @@ use nodenomad::net::rng::Rng;
 use nodenomad::net::transport::quic::{HANDSHAKES_PER_ADDRESS_MAX, QuicTransport, Security};
 use nodenomad::net::transport::{Address, Class, Connection, Transport};
 use nodenomad::net::wire::{Range, Request, request};
+use nodenomad_http::connection::FIRST_REQUEST_TIMEOUT;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
-use nodenomad_http::connection::FIRST_REQUEST_TIMEOUT;
 
 /// How much a node's memory may grow during one phase, with the writers running.
 const GROWTH_MAX_BYTES: u64 = 64 << 20;

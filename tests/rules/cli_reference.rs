@@ -144,7 +144,8 @@ fn settings_page_is_up_to_date() {
 fn commands_in_the_documentation_parse() {
     let docs = std::fs::read_dir(root().join("docs"))
         .expect("a readable folder")
-        .map(|entry| entry.expect("an entry").path());
+        .map(|entry| entry.expect("an entry").path())
+        .filter(|path| path.is_file());
     let mut count = 0;
     for page in docs.chain([root().join("README.md")]) {
         let text = std::fs::read_to_string(&page).expect("text");

@@ -63,13 +63,14 @@ const WALL_CLOCK_ALLOWED: &[&str] = &["src/node/machine/wall_clock.rs", "src/cmd
 /// `raft/runtime.rs` adapts the same abstraction to openraft.
 const EXEC_ALLOWED: &[&str] = &["src/net/exec.rs", "src/node/replication/raft/runtime.rs", "src/cmd/"];
 /// `process.rs` reads the operating system's information about the process, which is outside any node's
-/// directory. `private_file.rs` reads and writes a user's context files.
+/// directory. `private_file.rs` reads and writes a user's context files, and `build.rs` runs at compile time.
 const DISK_ALLOWED: &[&str] = &[
     "src/node/machine/disk/real.rs",
     "src/node/machine/disk/removal.rs",
     "src/node/machine/disk/overlay.rs",
     "src/node/machine/process.rs",
     "src/client/private_file.rs",
+    "src/gateway/api/build.rs",
     "src/cmd/",
 ];
 /// Calls that must go through an abstraction: the call, the paths where it is allowed, and what to use

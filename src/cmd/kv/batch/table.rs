@@ -151,8 +151,7 @@ impl Layout {
                 let key = escape::short(text.as_bytes(), 60);
                 return Err(format!(
                     "the key `{key}` begins or ends with a space; remove it, or quote the key"
-                )
-                .into());
+                ));
             }
             match field {
                 Field::Value | Field::ValueB64 if text.is_empty() => has_empty_value = true,

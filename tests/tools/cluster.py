@@ -16,13 +16,13 @@ PUBLIC_HOST = "db.example"
 
 
 class Cluster:
-    def __init__(self, nomad: Path, directory: Path, cleanup: ExitStack) -> None:
+    def __init__(self, nomad: Path, directory: Path, cleanup: ExitStack, *options: str) -> None:
         self._nomad = nomad
         self._directory = directory
         self._cleanup = cleanup
         # The developer's own contexts and proxy settings must not redirect any command.
         self._isolated = {"PATH": os.environ["PATH"], "HOME": str(directory), "XDG_CONFIG_HOME": str(directory)}
-        self._first = self._start("n1", "--bootstrap")
+        self._first = self._start("n1", "--bootstrap", *options)
         self.address: str = self._first["http"]
         self.http = Client(self.address)
         # In this environment, `nomad` is the executable under test, and connects to this cluster.

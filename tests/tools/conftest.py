@@ -11,8 +11,12 @@ from cluster import Cluster
 from manual import ROOT
 
 
+@pytest.fixture(scope="session")
+def nomad() -> Path:
+    return Path(os.environ.get("NOMAD", ROOT / "target/debug/nomad")).resolve()
+
+
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    nomad = Path(os.environ.get("NOMAD", ROOT / "target/debug/nomad")).resolve()
+def cluster(nomad: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with ExitStack() as cleanup:
         yield Cluster(nomad, tmp_path_factory.mktemp("cluster"), cleanup)

@@ -10,14 +10,12 @@ use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
-use tokio::task::JoinHandle;
 
+use crate::clients::{CONNECTIONS, collect, histogram, key};
 use crate::gateways::{self, System};
 use crate::machine::Servers;
 use crate::{Measurement, Operation, Protocol, Result, Workload};
 
-/// Connections that all clients share, spread over the members.
-pub const CONNECTIONS: usize = 16;
 /// Concurrent transactions while the keys are loaded.
 const LOADERS: u64 = 16;
 /// Puts per load transaction; etcd accepts at most 128.
@@ -133,34 +131,6 @@ impl Cluster {
     }
 }
 
-/// Waits for the clients, which began at `start`, and sums their latencies and errors.
-pub async fn collect(
-    tasks: Vec<JoinHandle<(Histogram<u64>, u64)>>,
-    start: Instant,
-    servers: &Servers,
-    cpu_before: f64,
-) -> Result<Measurement> {
-    let (mut latency, mut errors) = (histogram(), 0);
-    for task in tasks {
-        let (client_latency, failed) = task.await?;
-        latency.add(client_latency)?;
-        errors += failed;
-    }
-    let seconds = start.elapsed().as_secs_f64();
-    let cpu = servers.cpu_seconds() - cpu_before;
-    Ok(Measurement {
-        per_second: latency.len() as f64 / seconds,
-        p50_us: latency.value_at_quantile(0.5) as f64,
-        p99_us: latency.value_at_quantile(0.99) as f64,
-        max_us: latency.max() as f64,
-        longest_after_s: None,
-        ops: latency.len() as f64,
-        errors,
-        server_cpu_us: cpu * 1e6 / latency.len() as f64,
-        server_rss_mib: servers.rss_mib(),
-    })
-}
-
 /// Runs one client until `end`. Returns its latencies in microseconds and its number of errors.
 async fn run_client(
     mut client: Client,
@@ -193,7 +163,7 @@ async fn run_client(
                 client.get(key, Some(options)).await.map(drop)
             }
             Operation::Transfer => {
-                let keys = [key, self::key(rng.random_range(0..workload.keys))];
+                let keys = [key, crate::clients::key(rng.random_range(0..workload.keys))];
                 // etcd does not allow a transaction to write the same key twice.
                 let keys = if keys[0] == keys[1] { &keys[..1] } else { &keys[..] };
                 let exist = keys.iter().map(|key| Compare::version(key.clone(), CompareOp::Greater, 0));
@@ -227,16 +197,6 @@ async fn run_client(
         }
     }
     (latency, errors)
-}
-
-/// Creates a histogram for latencies of up to a minute, in microseconds.
-pub fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are valid")
-}
-
-/// Returns a key of the same length as the keys of `nomad bench`.
-pub fn key(number: u64) -> String {
-    format!("bench/{number:010}")
 }
 
 /// Ports that were free a moment ago.

@@ -17,7 +17,7 @@ use rand::{Rng, RngCore, SeedableRng};
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use crate::etcd::{self, CONNECTIONS};
+use crate::clients::{self, CONNECTIONS};
 use crate::machine::Servers;
 use crate::{Measurement, Operation, Protocol, Result, Workload};
 
@@ -58,7 +58,7 @@ pub async fn measure(
         let (system, workload) = (system.clone(), *workload);
         tasks.push(tokio::spawn(async move {
             let (mut rng, mut latency, mut errors) =
-                (SmallRng::seed_from_u64((workload.seed << 32) | n), etcd::histogram(), 0);
+                (SmallRng::seed_from_u64((workload.seed << 32) | n), clients::histogram(), 0);
             while Instant::now() < end {
                 let (request, start) = (system.request(&workload, &mut rng), Instant::now());
                 // A get must return its value.
@@ -73,7 +73,7 @@ pub async fn measure(
             (latency, errors)
         }));
     }
-    etcd::collect(tasks, start, servers, cpu_before).await
+    clients::collect(tasks, start, servers, cpu_before).await
 }
 
 /// Returns one sender for each client. gRPC clients share their connections.
@@ -108,7 +108,7 @@ impl System {
             System::Nomad { token } => {
                 (format!("bench/k{number:012}"), Request::builder().header("authorization", token))
             }
-            System::Etcd => (etcd::key(number), Request::builder()),
+            System::Etcd => (clients::key(number), Request::builder()),
         };
         let (request, body) = match (workload.protocol, self) {
             (Protocol::Grpc, _) => {

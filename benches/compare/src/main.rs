@@ -10,6 +10,7 @@
 //! etcd runs as its package starts it, without TLS. Both sync every write to disk. While one system is
 //! measured, the other is suspended with SIGSTOP so that its timers use no CPU time.
 
+mod clients;
 mod cost;
 mod disk;
 mod etcd;

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-PATIENCE_S = 120
+WAIT_MAX_S = 120
 
 # Regular expressions for "METHOD PATH". The group `main` has all other operations.
 ISOLATED = {
@@ -43,7 +43,7 @@ class Gateway:
     def request(self, path: str, body: object = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self.url + path, data, {"Authorization": f"Bearer {self.token}"})
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=PATIENCE_S) as response:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=WAIT_MAX_S) as response:
             return json.load(response)
 
 
@@ -59,13 +59,13 @@ def single_node(nomad: Path, directory: Path) -> Iterator[Gateway]:
             [*serve, "--no-context", "--memory=1GiB"], env=environment, stdout=output, stderr=output
         )
     try:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_MAX_S
         while not (data / "node.json").exists():
             if node.poll() is not None or time.monotonic() > deadline:
                 sys.exit(f"the node did not start:\n{log.read_text()}")
             time.sleep(0.05)
         export = [str(nomad), f"--context={data / 'admin.toml'}", "--quiet", "context", "export", "--sdk"]
-        context = tomllib.loads(subprocess.check_output(export, env=environment, text=True, timeout=PATIENCE_S))
+        context = tomllib.loads(subprocess.check_output(export, env=environment, text=True, timeout=WAIT_MAX_S))
         yield Gateway(f"http://{json.loads((data / 'node.json').read_text())['http']}", context["token"])
         if node.poll() is not None or "panicked" in log.read_text():
             sys.exit(f"the node failed:\n{log.read_text()}")

@@ -12,7 +12,7 @@ from typing import Any
 from .patterns import Json
 
 NODES = ("n1", "n2", "n3", "n4")
-_PATIENCE = 120
+_WAIT_MAX = 120
 
 
 class ClusterError(Exception):
@@ -82,7 +82,7 @@ class Cluster:
     def command(self, *arguments: str) -> str:
         endpoints = [f"--endpoint={self._addresses[node]['quic']}" for node in self._processes]
         line = [str(self._nomad), f"--context={self.admin_context}", *endpoints, "--yes", *arguments]
-        result = subprocess.run(line, env=self._environment, capture_output=True, text=True, timeout=_PATIENCE)
+        result = subprocess.run(line, env=self._environment, capture_output=True, text=True, timeout=_WAIT_MAX)
         if result.returncode != 0:
             raise ClusterError(f"`nomad {' '.join(arguments)}` failed: {result.stderr or result.stdout}")
         return result.stdout
@@ -123,7 +123,7 @@ class Cluster:
 
 
 def _wait(what: str, reached: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _WAIT_MAX
     last_error = ""
     while time.monotonic() < deadline:
         try:

@@ -97,7 +97,7 @@ messages! {
         ended_at_ms, undo_left_ms, actions, summary
     }
     Action => ActionResponse { dry_run, summary, command, warnings, plan, migration, shard }
-    Plan => MigrationPlan { made_for, changes, room, bytes, seconds, summary, warnings }
+    Plan => MigrationPlan { made_for, changes, disk_space, bytes, seconds, summary, warnings }
     PlannedChange => PlannedChange { shard, source, target, bytes, may_fail, reason }
     DiskSpace => DiskSpace { node, needed_bytes, free_bytes }
     PlanProgress => PlanProgress { id, moves, moved, in_progress, state, reason, started_at_ms, ended_at_ms }

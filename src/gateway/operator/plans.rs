@@ -28,7 +28,9 @@ pub struct Plan {
     /// The changes, in execution order.
     pub changes: Vec<PlannedChange>,
     /// The disk space of each node that receives a replica.
-    pub room: Vec<DiskSpace>,
+    // The name is that of the CLI's plan files.
+    #[serde(rename = "room")]
+    pub disk_space: Vec<DiskSpace>,
     /// The total number of bytes to copy.
     pub bytes: u64,
     /// The estimated duration.
@@ -125,7 +127,7 @@ pub struct PlanToApply {
     changes: Vec<Object<ChangeToApply>>,
     #[serde(rename = "room")]
     #[schema(value_type = Option<Vec<Value>>)]
-    _room: Option<Vec<IgnoredAny>>,
+    _disk_space: Option<Vec<IgnoredAny>>,
     #[serde(rename = "bytes")]
     _bytes: Option<Quantity>,
     #[serde(rename = "seconds")]
@@ -283,13 +285,21 @@ impl From<PlanView> for Plan {
             may_fail: change.may_fail,
             reason: change.reason,
         });
-        let room = view.room.iter().map(|space| DiskSpace {
+        let disk_space = view.room.iter().map(|space| DiskSpace {
             node: NodeName(space.node),
             needed_bytes: space.needed_bytes,
             free_bytes: space.free_bytes,
         });
         let PlanView { made_for, bytes, seconds, .. } = view;
-        Plan { made_for, changes: changes.collect(), room: room.collect(), bytes, seconds, summary, warnings }
+        Plan {
+            made_for,
+            changes: changes.collect(),
+            disk_space: disk_space.collect(),
+            bytes,
+            seconds,
+            summary,
+            warnings,
+        }
     }
 }
 

@@ -111,6 +111,12 @@ fn console_admits_one_browser_and_streams_responses() {
 #[tokio::test]
 async fn console_fails_over_and_needs_no_quorum() {
     let (mut cluster, _) = Cluster::start_replicated(3, "m").await;
+    // The shard map gets a node's HTTP address only a moment after the node has joined.
+    eventually(|| {
+        let exported = cluster.command(&["context", "export", "--sdk"]).output().unwrap().stdout;
+        (0..3)
+            .all(|n| String::from_utf8_lossy(&exported).contains(&format!("{:?}", http_address(&cluster, n))))
+    });
     let console = Console::start(cluster.command(&["console", "--no-open"]));
     let cookie = &console.sign_in();
     let whoami = || http(&console.address, "GET /v1/whoami", &[cookie], "");

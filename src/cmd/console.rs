@@ -4,7 +4,7 @@
 //! therefore needs no password and sees no certificate warning. Nothing here needs a quorum: any node returns its
 //! copy of the shard map, and verifies certificates locally.
 //!
-//! Anything that can use the proxy has the user's permissions, so [`admission`] lets only one browser in.
+//! Anything that can use the proxy has the user's permissions, so `admission` lets only one browser in.
 
 mod problem;
 mod admission;

@@ -131,7 +131,7 @@ impl NodeHandle {
         until_stopped(self.exec, self.stop.clone(), Box::pin(task));
     }
 
-    /// Returns when the node begins to stop. Requests in progress then have [`DRAIN_TIME`] to finish.
+    /// Returns when the node begins to stop. Requests in progress then have `DRAIN_TIME` to finish.
     pub async fn stopping(&self) {
         // An error means that the node was dropped.
         let _ = self.stop.clone().wait_for(|stop| *stop).await;

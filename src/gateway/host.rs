@@ -101,6 +101,11 @@ impl Host {
         &self.0.node.quic
     }
 
+    /// The advertised address of the node's HTTP port.
+    pub fn http_address(&self) -> String {
+        self.0.node.requests.reports.http()
+    }
+
     /// Whether the cluster has neither identities nor TLS.
     pub fn is_insecure(&self) -> bool {
         self.0.node.insecure

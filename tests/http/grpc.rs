@@ -3,7 +3,7 @@
 use nodenomad_api::proto;
 
 use crate::support::grpc::{Status, frame};
-use crate::support::{Cluster, Http, ts};
+use crate::support::{Cluster, Http, single_with, ts};
 
 /// `grpc.health.v1.HealthCheckRequest`.
 #[derive(prost::Message)]
@@ -98,4 +98,15 @@ async fn a_malformed_call_gets_a_status_and_an_error_object() {
     // Whatever becomes of this write, a client's timestamp must not move the cluster's clock.
     http.grpc("Kv/Put").body(put(Some(proto::WriteId { first_seen: u64::MAX / 2, ..id }))).await.expect(200);
     assert!(ts(&http.put("/v1/kv?key=a").await.ok()["ts"]) < u64::MAX / 16);
+}
+
+/// The metadata gets a node's address up to a second after the node has started.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_lists_its_own_gateway_at_once() {
+    let cluster = single_with("--http-user admin");
+    let http = Http::anonymous(&cluster, 0);
+    let response: proto::GatewaysResponse =
+        http.call("Kv/Gateways", &proto::GatewaysRequest {}).await.unwrap();
+    let addresses: Vec<String> = response.gateways.into_iter().map(|gateway| gateway.address).collect();
+    assert_eq!(addresses, [http.address.to_string()]);
 }

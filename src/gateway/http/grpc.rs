@@ -126,11 +126,15 @@ async fn range(call: Call, request: proto::RangeRequest) -> Result<Messages<prot
 
 async fn gateways(call: Call, _request: proto::GatewaysRequest) -> Result<proto::GatewaysResponse, Problem> {
     let map = call.client().refresh().await.or_problem("cannot list the gateways")?;
-    let members = map.members().filter(|(_, member)| !member.http.is_empty());
-    let gateways = members.map(|(node, member)| proto::Gateway {
-        node: node.to_string(),
-        address: member.http.clone(),
-        zone: member.zone.clone(),
+    let gateways = map.members().filter_map(|(node, member)| {
+        // The cluster metadata gets a node's address only some time after the node has started.
+        let address =
+            if node == call.host().node() { call.host().http_address() } else { member.http.clone() };
+        (!address.is_empty()).then(|| proto::Gateway {
+            node: node.to_string(),
+            address,
+            zone: member.zone.clone(),
+        })
     });
     let (cluster_id, seen) = (call.host().cluster_id().to_owned(), call.client().seen().0);
     Ok(proto::GatewaysResponse { cluster_id, gateways: gateways.collect(), seen })

@@ -139,6 +139,11 @@ impl NodeReports {
         *self.own.http.lock() = address;
     }
 
+    /// Returns this node's HTTP address, which is empty until it is set.
+    pub fn http(&self) -> String {
+        self.own.http.lock().clone()
+    }
+
     /// Sets the validity of this node's certificate, the hash of its key, and the hash of the CAs that the
     /// node trusts.
     pub fn set_certificate(&self, validity: Validity, key_hash: [u8; 32], authorities: [u8; 32]) {

@@ -10,8 +10,7 @@ from cluster import Cluster
 
 IS_FULL_SCALE = bool(os.environ.get("NODENOMAD_FULL_SCALE"))
 KEYS = 5_000_000 if IS_FULL_SCALE else 20_000
-# A new cluster records all its shards in one write, which has at most 1,024 keys.
-SHARDS = 1_000 if IS_FULL_SCALE else 30
+SHARDS = 3_000 if IS_FULL_SCALE else 30
 # A scan of all keys at full scale takes far longer.
 SECONDS_MAX = 5
 

@@ -3,7 +3,8 @@
 //! Every step is idempotent, so an interrupted bootstrap resumes when the node starts again.
 //!
 //! 1. Initialize the meta shard, with replica 1 on this node as its only voter.
-//! 2. Write the initial cluster metadata in one batch, on the condition that no cluster ID exists yet.
+//! 2. Write the initial cluster metadata, on the condition that it does not exist yet. Many shards need several
+//!    batches, of which the last has the cluster ID.
 //! 3. Initialize the user shards, each with one replica on this node.
 //!
 //! Before its first log entry, each replica persists a marker that it is its shard's only voter.
@@ -20,6 +21,7 @@ use prost::Message;
 use crate::member::{Bootstrap, Member};
 use crate::replica::{InitializeError, ReplicaError};
 use crate::shards::Shards;
+use nodenomad_model::evaluate::OPERATIONS_MAX;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::system::{Counter, SystemKey};
@@ -35,6 +37,8 @@ use super::metadata::{MetaError, MetadataBatch, MetadataStore};
 pub const FIRST_NODE: NodeId = NodeId(1);
 /// The ID of the first node's replica of the meta shard.
 pub const FIRST_REPLICA: ReplicaId = ReplicaId(1);
+/// The number of shard records in one batch. The last batch needs some operations for other records.
+const SHARDS_PER_BATCH: usize = OPERATIONS_MAX - 24;
 
 /// Why a cluster could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -79,10 +83,11 @@ pub async fn create_cluster(
     let system = KeyRange::system();
     meta.initialize(FIRST_NODE, &system.start, system.end.as_ref()).await?;
     if metadata.read(&SystemKey::ClusterId)?.is_none() {
-        let change = initial_metadata(member, &ranges, rng, own, authority);
-        match metadata.commit(change).await {
-            Ok(_) | Err(MetaError::Conflict) => {}
-            Err(error) => return Err(error.into()),
+        for change in initial_metadata(member, &ranges, rng, own, authority) {
+            match metadata.commit(change).await {
+                Ok(_) | Err(MetaError::Conflict) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
     }
     for (n, range) in ranges.iter().enumerate() {
@@ -98,13 +103,14 @@ fn initial_placement(n: usize) -> (ShardId, ReplicaId) {
     (ShardId(n as u64 + 1), ReplicaId(FIRST_REPLICA.0 + n as u64 + 1))
 }
 
+/// Returns the batches in the order in which they must be committed.
 fn initial_metadata(
     member: &Member,
     ranges: &[KeyRange],
     rng: &Rng,
     own: NodeRecord,
     authority: Option<AuthorityRecord>,
-) -> MetadataBatch {
+) -> Vec<MetadataBatch> {
     let shards = ranges.len() as u64;
     let mut change = MetadataBatch::default()
         .put(&SystemKey::ClusterId, member.cluster_id.clone(), None)
@@ -127,7 +133,11 @@ fn initial_metadata(
         let (shard, replica) = initial_placement(n);
         (shard, replica, range.clone())
     });
-    for (shard, replica, range) in std::iter::once(meta).chain(users) {
+    let mut batches = Vec::new();
+    for (n, (shard, replica, range)) in std::iter::once(meta).chain(users).enumerate() {
+        if n > 0 && n % SHARDS_PER_BATCH == 0 {
+            batches.push(std::mem::take(&mut change));
+        }
         let record = ShardRecord {
             shard: shard.0,
             start: range.start.to_bytes(),
@@ -143,5 +153,7 @@ fn initial_metadata(
         };
         change = change.put(&SystemKey::Shard(shard), record.encode_to_vec(), None);
     }
-    change
+    batches.push(change);
+    batches.reverse();
+    batches
 }

@@ -1,6 +1,7 @@
 //! Change streams: every change arrives once and in order, or the stream ends with an error.
 
 use futures_util::future::join_all;
+use nodenomad::gateway::changes::CATCH_UPS_MAX;
 use nodenomad_api::proto;
 use serde_json::{Value, json};
 
@@ -225,4 +226,34 @@ async fn streams_continue_across_a_split_and_the_death_of_a_node() {
     }
     let survivor = http.at(&cluster, (dead + 1) % 3).with_header("last-event-id", &last_id.unwrap());
     expect_writes(&mut open(&survivor, "").await.0, &writes[6..]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_streams_resume_than_can_read_the_history_at_once() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    let (_, start) = write(&http, "k/first", 1).await;
+    let mut writes = Vec::new();
+    for n in 0..20 {
+        writes.push(write(&http, &format!("k/{n}"), 100).await);
+    }
+    let resume = async |_| {
+        let (mut stream, _) = open(&http, &format!("prefix=k/&from={start}")).await;
+        expect_writes(&mut stream, &writes).await;
+        stream
+    };
+    let mut streams = join_all((0..3 * CATCH_UPS_MAX).map(resume)).await;
+    let last = [write(&http, "k/last", 1).await];
+    join_all(streams.iter_mut().map(|stream| expect_writes(stream, &last))).await;
+}
+
+/// The cluster may have been restored from a backup, which has no history.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_cannot_resume_from_before_the_cluster_was_created() {
+    let earlier = Cluster::single();
+    let (_, position) = write(&Http::admin(&earlier, 0).await, "a", 1).await;
+    let later = Cluster::single();
+    let http = Http::admin(&later, 0).await;
+    let problem = http.get(&format!("/v1/changes?from={position}")).await.problem(410, "too_old");
+    assert!(problem["because"][0].as_str().unwrap().contains("restored from a backup"), "{problem}");
 }

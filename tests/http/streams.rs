@@ -11,9 +11,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::process::LOAD_LOCK;
-use crate::support::{Http, TIMEOUT, memory_mib, single_with};
+use crate::support::{Http, TIMEOUT, eventually, memory_mib, single_with};
 use nodenomad::client::Client;
 use nodenomad::model::memory::{BYTES_PER_CONNECTION, Budgets};
+use nodenomad_http::sending::SEND_TIMEOUT;
+
+const REJECTED: &str = "nodenomad_rejected_total{reason=\"http\"} ";
 
 /// Opens a stream with small socket buffers, so that little data blocks it.
 async fn open(http: &Http, prefix: &str) -> TcpStream {
@@ -109,5 +112,56 @@ async fn many_streams_take_bounded_memory_and_do_not_delay_a_shutdown() {
     let began = Instant::now();
     assert_eq!(cluster.nodes[0].terminate(), Some(0));
     println!("the shutdown took {:?}", began.elapsed());
-    assert!(began.elapsed() < Duration::from_secs(2));
+    // The target applies to the full run on an idle machine. Waiting for a blocked stream would take `SEND_TIMEOUT`.
+    assert!(began.elapsed() < if count >= 10_000 { Duration::from_secs(2) } else { SEND_TIMEOUT / 3 });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_gateway_refuses_requests_and_connections_but_answers_probes() {
+    let _alone = LOAD_LOCK.lock().await;
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+    let (cluster, limit) = (single_with("--memory 512MiB"), Budgets::of(512 << 20).gateway_connections);
+    let http = Http::admin(&cluster, 0).await;
+    let is_served = async || http.at_address(http.address).get("/v1/whoami").await.status == 200;
+
+    // A few HTTP/2 connections carry as many requests as the node allows.
+    let connections: Vec<Http> = (0..4).map(|_| http.at_address(http.address)).collect();
+    let mut streams = Vec::new();
+    for connection in connections.iter().cycle().take(limit) {
+        streams.push(connection.get("/v1/changes?prefix=s/").http2().stream().await);
+        assert_eq!(streams.last().unwrap().head.status, 200);
+    }
+    assert_eq!(
+        http.get("/v1/whoami").await.problem(503, "overloaded")["error"],
+        "the node has too many open requests"
+    );
+    http.get("/readyz").await.expect(200);
+    drop((streams, connections));
+    eventually("the requests have ended", is_served).await;
+
+    // HTTP/2 connections can stay idle. The gateway answers their preface with its settings, and the probe server
+    // does not speak HTTP/2.
+    let mut idle = Vec::new();
+    for source in ["127.0.0.2:0", "127.0.0.3:0"] {
+        loop {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(source.parse().unwrap()).unwrap();
+            let (mut stream, mut frame) = (socket.connect(http.address).await.unwrap(), [0; 4]);
+            stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+            if stream.read_exact(&mut frame).await.is_err() || frame[3] != 4 {
+                break;
+            }
+            idle.push(stream);
+        }
+    }
+    assert!((limit - 8..=limit).contains(&idle.len()), "{} connections", idle.len());
+    let rejected = || cluster.nodes[0].metric(REJECTED);
+    let before = rejected();
+    let refusal = http.at_address(http.address).get("/v1/whoami").await.problem(503, "overloaded");
+    assert_eq!(refusal["error"], "the node cannot accept this connection");
+    assert_eq!(rejected(), before + 1.0);
+    http.at_address(http.address).get("/readyz").await.expect(200);
+    drop(idle);
+    eventually("the connections have ended", is_served).await;
 }

@@ -9,6 +9,7 @@ use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, respond, rest, sending}
 use super::{NO_TEST, Row, bytes, duration};
 
 const REFUSALS: &str = "http::limits::malformed_oversized_and_slow_requests_are_refused_at_bounded_memory";
+const FULL: &str = "http::streams::a_full_gateway_refuses_requests_and_connections_but_answers_probes";
 
 pub fn rows() -> Vec<Row> {
     [connections(), requests(), streams()].concat()
@@ -20,13 +21,13 @@ fn connections() -> Vec<Row> {
             "connections, together with those of the Redis gateway",
             "see the Redis gateway".to_owned(),
             "the server for probes takes the connection, and answers other requests with status 503",
-            NO_TEST,
+            FULL,
         ),
         (
             "requests in progress; those without a credential; requests per HTTP/2 connection",
             format!("as many as connections; {ANONYMOUS_REQUESTS_MAX}; {}", connection::HTTP2_STREAMS_MAX),
             "status 503; the same; the client waits",
-            NO_TEST,
+            FULL,
         ),
         ("size of the request line and headers", bytes(connection::HEAD_MAX_BYTES), "status 431", REFUSALS),
         (
@@ -119,7 +120,7 @@ fn streams() -> Vec<Row> {
             "streams that read from the history at a time",
             changes::CATCH_UPS_MAX.to_string(),
             "the others wait",
-            NO_TEST,
+            "http::changes::more_streams_resume_than_can_read_the_history_at_once",
         ),
     ]
 }

@@ -8,7 +8,7 @@ import { join } from 'node:path';
 import { setTimeout } from 'node:timers/promises';
 import { promisify } from 'node:util';
 
-const NOMAD = process.env.NOMAD ?? join(import.meta.dirname, '../../target/debug/nomad');
+export const NOMAD = process.env.NOMAD ?? join(import.meta.dirname, '../../target/debug/nomad');
 const WAIT_MS = 90_000;
 
 /**
@@ -31,6 +31,8 @@ export class Cluster {
   nodes = new Map();
   /** A token of the user `admin`. */
   token = '';
+  /** The executable with which the next node starts. */
+  executable = NOMAD;
 
   /**
    * Starts the first node, and issues the administrator's token.
@@ -52,8 +54,12 @@ export class Cluster {
   async #serve(options) {
     const name = `n${this.nodes.size + 1}`;
     const data = join(this.directory, name);
-    const fixed = ['--data', data, '--listen', '127.0.0.1:0', '--no-context', '--memory', '1GiB'];
-    const child = spawn(NOMAD, ['serve', ...fixed, ...options], { stdio: ['ignore', 'ignore', 'pipe'] });
+    const fixed = ['--data', data, '--listen', '127.0.0.1:0', '--no-context'];
+    const child = spawn(this.executable, ['serve', ...fixed, ...options], {
+      // An earlier release ignores the variable, but would refuse the option.
+      env: { ...process.env, NODENOMAD_MEMORY: '1GiB' },
+      stdio: ['ignore', 'ignore', 'pipe'],
+    });
     const node = { process: child, url: '', address: '' };
     this.nodes.set(name, node);
     let log = '';

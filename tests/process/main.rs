@@ -34,5 +34,6 @@ mod redis;
 mod redis_types;
 mod revocation;
 mod saved_files;
+mod soak;
 mod travel;
 mod upgrade;

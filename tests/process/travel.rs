@@ -26,7 +26,7 @@ use nodenomad::model::history::{Outcome, Transaction, check_transactions};
 use nodenomad::net::rng::Rng;
 use serde_json::Value;
 
-const NODES: usize = 4;
+pub const NODES: usize = 4;
 /// The default duration, in seconds.
 const DEFAULT_SECONDS: u64 = 25;
 /// With this many shards, the test merges instead of splitting.
@@ -50,20 +50,24 @@ fn nodes_of(shard: &Value) -> Vec<u64> {
     replicas.filter_map(|replica| replica["node"].as_u64()).collect()
 }
 
-struct Resharder {
+pub struct Resharder {
     rng: Rng,
-    done: OperationCounts,
+    pub done: OperationCounts,
     refused: OperationCounts,
 }
 
 impl Resharder {
+    pub fn new(rng: Rng) -> Resharder {
+        Resharder { rng, done: OperationCounts::new(), refused: OperationCounts::new() }
+    }
+
     fn pick<'v, T>(&self, all: &'v [T]) -> &'v T {
         &all[self.rng.between(0, all.len() as u64) as usize]
     }
 
     /// Runs one random operation and waits for it to end. A temporary refusal changes nothing and is not a
     /// failure.
-    fn step(&mut self, cluster: &Cluster) {
+    pub fn step(&mut self, cluster: &Cluster) {
         let shards = shards(cluster);
         let shard = self.pick(&shards);
         let holders = nodes_of(shard);
@@ -124,7 +128,7 @@ async fn resharding_causes_no_client_errors() {
     let seconds_max = 4 * seconds;
     let (mut workers, begin) = (clients(&cluster, seconds_max + END_TIMEOUT.as_secs()), Instant::now());
     let rng = Rng::from_seed(seconds);
-    let mut resharder = Resharder { rng, done: OperationCounts::new(), refused: OperationCounts::new() };
+    let mut resharder = Resharder::new(rng);
     while begin.elapsed().as_secs() < if resharder.done.len() < 4 { seconds_max } else { seconds } {
         resharder.step(&cluster);
     }
@@ -331,8 +335,7 @@ async fn transactions_are_serializable_during_resharding_and_node_failures() {
     let stop = Arc::new(AtomicBool::new(false));
     let (workers, begin) = (tokio::spawn(transact(client.clone(), stop.clone())), Instant::now());
     let rng = Rng::from_seed(seconds);
-    let mut resharder =
-        Resharder { rng: rng.fork(), done: OperationCounts::new(), refused: OperationCounts::new() };
+    let mut resharder = Resharder::new(rng.fork());
     let mut killed = 0;
     while begin.elapsed() < Duration::from_secs(seconds) && !workers.is_finished() {
         resharder.step(&cluster);

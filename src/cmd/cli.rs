@@ -17,6 +17,7 @@ use crate::context::ContextCommand;
 use crate::debug::Debug;
 use crate::demo::Demo;
 use crate::doctor::Doctor;
+use crate::health::Health;
 use crate::help::Help;
 use crate::kv::Kv;
 use crate::lock::Lock;
@@ -77,6 +78,7 @@ pub enum Command {
     Demo(Demo),
     Up(Up),
     Serve(Box<Serve>),
+    Health(Health),
     Status(Status),
     Top(Top),
     Console(Console),
@@ -146,6 +148,7 @@ impl Command {
             Command::Demo(demo) => demo.run(global).await,
             Command::Up(up) => up.run(global).await,
             Command::Serve(serve) => serve.run(global).await,
+            Command::Health(health) => health.run(global).await,
             Command::Status(status) => status.run(global).await,
             Command::Top(top) => top.run(global).await,
             Command::Console(console) => console.run(global).await,

@@ -53,6 +53,7 @@ pub mod help;
 pub mod man;
 pub mod version;
 pub mod serve;
+pub mod health;
 pub mod up;
 pub mod demo;
 pub mod top;

@@ -4,7 +4,7 @@
 //!
 //! | reason | when | to which replica |
 //! |---|---|---|
-//! | the node is stopping | immediately, several shards in parallel | the most up-to-date voter |
+//! | the node is stopping | immediately, several shards in parallel | the most up-to-date voter that is responding |
 //! | the disk is full, so growing writes are rejected ([`super::disk_space`]) | after 2 s, one shard at a time | an up-to-date voter with spare disk space |
 //! | the node's timestamps are so far ahead that other nodes reject them ([`super::clock`]) | after 2 s, one shard at a time | an up-to-date voter that is responding |
 //!
@@ -20,6 +20,8 @@
 //! - If all nodes are full, no leadership is transferred: guarded by `scripts::full-disk`.
 //! - A stopping node waits for unresponsive peers once, not once per shard: guarded by
 //!   `cluster::handover::stopping_node_transfers_its_leaderships_in_parallel`.
+//! - A stopping node does not wait for a transfer that cannot succeed, as when the whole cluster stops: guarded by
+//!   `cluster::handover::last_node_does_not_wait_for_transfers`.
 //! - A node whose timestamps other nodes reject leads no shard: guarded by the assertions in
 //!   `sim::txn_scenarios::leader_ahead_of_time`.
 //! - Leadership goes only to a voter that has the log and has disk space: guarded by
@@ -55,6 +57,8 @@ const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 const LAG_MAX: u64 = 256;
 /// Number of parallel transfers when the node stops.
 const PARALLEL_TRANSFERS: usize = 64;
+/// How often a stopping node checks whether a transfer can still succeed.
+const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a node is unfit to lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,17 +67,35 @@ enum UnfitReason {
     ClockAhead,
 }
 
-/// Transfers the leadership of every shard that this node leads to the most up-to-date other voter.
-pub async fn transfer_all(shards: &Shards) {
-    iter(shards.all().iter()).for_each_concurrent(PARALLEL_TRANSFERS, |replica| transfer(replica)).await;
+/// Transfers the leadership of every shard that this node leads to the most up-to-date other voter. Skips the shards
+/// in which no other voter could win an election.
+pub async fn transfer_all(shards: &Shards, heartbeats: &NodeHeartbeats) {
+    let replicas = shards.all();
+    iter(replicas.iter())
+        .for_each_concurrent(PARALLEL_TRANSFERS, |replica| transfer(replica, heartbeats))
+        .await;
 }
 
-async fn transfer(replica: &Replica) {
+async fn transfer(replica: &Replica, heartbeats: &NodeHeartbeats) {
     let status = replica.group.status();
-    let next = status.leadership.here.then(|| next_leader(&status, replica.id, |_| true));
+    let is_alive = |voter: &Voter| heartbeats.is_alive(voter.node);
+    let next = status.leadership.here.then(|| next_leader(&status, replica.id, is_alive));
     let Some(to) = next.flatten() else { return };
-    if !replica.group.transfer_leadership(to, LEADER_TRANSFER_TIMEOUT).await {
-        tracing::warn!(shard = %replica.shard, "leadership transfer timed out; an election will follow");
+    let can_succeed = || {
+        let alive: Vec<ReplicaId> = voters(&status).filter(is_alive).map(|voter| voter.replica).collect();
+        alive.contains(&to) && 2 * alive.len() > voters(&status).count()
+    };
+    let cannot_succeed = async {
+        while can_succeed() {
+            sleep(LIVENESS_POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = cannot_succeed => {}
+        is_done = replica.group.transfer_leadership(to, LEADER_TRANSFER_TIMEOUT) => if !is_done {
+            tracing::warn!(shard = %replica.shard, "leadership transfer timed out; an election will follow");
+        },
     }
 }
 
@@ -127,15 +149,18 @@ struct Voter {
     node: NodeId,
 }
 
+fn voters(status: &GroupStatus) -> impl Iterator<Item = Voter> {
+    let voters = status.membership.members.iter().filter(|member| status.membership.votes(member.replica));
+    voters.map(|member| Voter { replica: ReplicaId(member.replica), node: NodeId(member.node) })
+}
+
 /// The eligible other voter with the longest replicated log.
 fn next_leader(
     status: &GroupStatus,
     own: ReplicaId,
     is_eligible: impl Fn(&Voter) -> bool,
 ) -> Option<ReplicaId> {
-    let voters = status.membership.members.iter().filter(|member| status.membership.votes(member.replica));
-    let voters = voters.map(|member| Voter { replica: ReplicaId(member.replica), node: NodeId(member.node) });
-    voters
+    voters(status)
         .filter(|voter| voter.replica != own && is_eligible(voter))
         .max_by_key(|voter| status.matched.get(&voter.replica.0).copied().unwrap_or(0))
         .map(|voter| voter.replica)

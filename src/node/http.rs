@@ -1,10 +1,12 @@
 //! The HTTP monitoring endpoints: `/healthz` (liveness), `/readyz` (readiness) and `/metrics` (see
 //! `METRICS.md`).
 //!
-//! Readiness depends only on this node. Whether its shards have leaders depends on other nodes, which may be
-//! discoverable only once they are ready (a Kubernetes headless service lists only ready pods). If nodes
-//! waited for each other, a cluster that was stopped entirely would never come back. `nomad doctor` reports
-//! shards without a leader.
+//! The port opens before the node joins a cluster or replays its log, so that a probe can tell a node that is waiting
+//! from one that is dead. `/healthz` depends on nothing but the process. `/readyz` fails while a hold exists
+//! ([`super::readiness`]), and if the node itself is unfit ([`readiness()`]).
+//!
+//! A node needs a quorum to become ready ([`super::catch_up`]), but not to stay ready. Otherwise the loss of a quorum
+//! would take all nodes out of the load balancer at once. `nomad doctor` reports shards without a leader.
 //!
 //! The node shares its port with the HTTP gateway, which starts later ([`HttpPort`]). The gateway then takes all
 //! connections that fit its own limits, and serves these endpoints too. The server in this module takes the remaining
@@ -28,10 +30,11 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use prometheus_client::metrics::counter::Counter;
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use nodenomad_model::id::ShardId;
 use nodenomad_net::exec::Exec;
@@ -39,6 +42,7 @@ use nodenomad_net::http::{self, HttpLimits};
 use nodenomad_net::listener::{ConnectionLimits, Listener};
 
 use super::metrics::Metrics;
+use super::readiness::Readiness;
 use super::serve::NodeRequestHandler;
 use super::shards::Shards;
 use super::stall;
@@ -65,6 +69,8 @@ const LIMITS: HttpLimits = HttpLimits {
     head_timeout: Duration::from_millis(HEAD_TIMEOUT_MS),
     connection_timeout: Duration::from_millis(CONNECTION_TIMEOUT_MS),
 };
+/// Why a node is not ready while no step of its startup has a more specific reason.
+pub const STARTING: &str = "the node is starting";
 /// The content type of `/metrics`.
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -100,54 +106,107 @@ impl HttpPort {
     }
 }
 
-/// Serves HTTP in the background until `stop` becomes true. Returns the bound address.
-pub async fn serve(
-    listen: SocketAddr,
-    port: Arc<HttpPort>,
+/// The components that the endpoints read, once the node has started.
+pub struct ProbedNode {
+    pub requests: Arc<NodeRequestHandler>,
+    pub wal: Wal,
+    pub metrics: Arc<Metrics>,
+}
+
+/// The state of the endpoints.
+struct Probes {
+    holds: Readiness,
     exec: Exec,
-    requests: Arc<NodeRequestHandler>,
-    wal: Wal,
-    metrics: Arc<Metrics>,
-    mut stop: watch::Receiver<bool>,
-) -> std::io::Result<SocketAddr> {
-    let listener = Listener::bind(listen, CONNECTIONS).await?;
-    let address = listener.address()?;
-    let refused = metrics.http_refused().clone();
-    let ready = move || async move {
-        match requests.outdated.get() {
-            Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-            None => readiness(&requests.shards, &wal),
-        }
-    };
-    let router = Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(ready))
-        .route("/metrics", get(move || metrics_response(metrics.clone(), exec)));
-    port.probes.get_or_init(|| router.clone());
-    let overloaded = refused.clone();
-    let router = router.fallback(move || {
-        overloaded.inc();
-        let headers = [(CONTENT_TYPE, "application/problem+json"), (RETRY_AFTER, "1")];
-        std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, GATEWAY_UNAVAILABLE))
-    });
-    exec.spawn(async move {
-        let divert = |stream| port.offer(stream);
-        tokio::select! {
-            biased;
-            // An error means that the node was dropped.
-            _ = stop.wait_for(|stop| *stop) => {}
-            () = http::serve_remaining(listener, router, exec, LIMITS, refused, &divert) => {}
-        }
-    });
-    Ok(address)
+    node: OnceLock<ProbedNode>,
 }
 
-/// The handler of `/metrics`.
-async fn metrics_response(metrics: Arc<Metrics>, exec: Exec) -> impl IntoResponse {
-    ([(CONTENT_TYPE, OPENMETRICS)], metrics.scrape(exec).await)
+/// The server of the monitoring endpoints. Dropping it closes the port.
+pub struct ProbeServer {
+    address: SocketAddr,
+    probes: Arc<Probes>,
+    /// Not part of `probes`, because the port refers to them.
+    port: Arc<OnceLock<Arc<HttpPort>>>,
+    refused: Counter,
+    task: JoinHandle<()>,
 }
 
-/// The node is ready if its disk is not stalled, it has its replica of the meta shard, and no replica has
+impl ProbeServer {
+    /// Opens the port, and serves it in the background.
+    pub async fn bind(listen: SocketAddr, exec: Exec, holds: Readiness) -> std::io::Result<ProbeServer> {
+        let listener = Listener::bind(listen, CONNECTIONS).await?;
+        let address = listener.address()?;
+        let probes = Arc::new(Probes { holds, exec, node: OnceLock::new() });
+        let (port, refused) = (Arc::<OnceLock<Arc<HttpPort>>>::default(), Counter::default());
+        let (shared_port, overloaded, over_limit) = (port.clone(), refused.clone(), refused.clone());
+        let router = probes.router().fallback(move || {
+            overloaded.inc();
+            let headers = [(CONTENT_TYPE, "application/problem+json"), (RETRY_AFTER, "1")];
+            std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, GATEWAY_UNAVAILABLE))
+        });
+        let task = exec.spawn(async move {
+            let divert = |stream| match shared_port.get() {
+                Some(port) => port.offer(stream),
+                None => Some(stream),
+            };
+            http::serve_remaining(listener, router, exec, LIMITS, over_limit, &divert).await;
+        });
+        Ok(ProbeServer { address, probes, port, refused, task })
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Connects the endpoints to the node that has started, and lets its gateway share the port.
+    pub fn attach(&self, node: ProbedNode, port: Arc<HttpPort>) {
+        node.metrics.export_http_refused(self.refused.clone());
+        port.probes.get_or_init(|| self.probes.router());
+        let is_first = self.probes.node.set(node).is_ok() && self.port.set(port).is_ok();
+        assert!(is_first, "a server belongs to one node");
+    }
+}
+
+impl Drop for ProbeServer {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Probes {
+    fn router(self: &Arc<Probes>) -> Router {
+        let (for_readiness, for_metrics) = (self.clone(), self.clone());
+        Router::new()
+            .route("/healthz", get(|| async { "ok\n" }))
+            .route("/readyz", get(move || std::future::ready(for_readiness.readiness())))
+            .route("/metrics", get(move || for_metrics.clone().metrics()))
+    }
+
+    fn readiness(&self) -> (StatusCode, String) {
+        let not_ready = |reason: &str| (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
+        let own = self.node.get().map(|node| match node.requests.outdated.get() {
+            Some(reason) => not_ready(reason),
+            None => readiness(&node.requests.shards, &node.wal),
+        });
+        match (own, self.holds.reason()) {
+            // A fault of the node may be the cause of the hold, so it comes first.
+            (Some(fault), _) if fault.0 != StatusCode::OK => fault,
+            (_, Some(reason)) => not_ready(&reason.text),
+            (Some(ready), None) => ready,
+            (None, None) => not_ready(STARTING),
+        }
+    }
+
+    async fn metrics(self: Arc<Probes>) -> Response {
+        match self.node.get() {
+            Some(node) => {
+                ([(CONTENT_TYPE, OPENMETRICS)], node.metrics.scrape(self.exec).await).into_response()
+            }
+            None => (StatusCode::SERVICE_UNAVAILABLE, format!("{STARTING}\n")).into_response(),
+        }
+    }
+}
+
+/// Checks the node itself: its disk is not stalled, it has its replica of the meta shard, and no replica has
 /// failed.
 pub fn readiness(shards: &Shards, wal: &Wal) -> (StatusCode, String) {
     if let Some(waiting) = stall::stalled(wal) {

@@ -16,6 +16,7 @@
 //! | cross-shard features | [`txn`]: transactions; [`change_feed`]: watches; [`pubsub`]: publish/subscribe |
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
 //! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events |
+//! | readiness | [`readiness`] collects the reasons why a node is not ready; [`catch_up`] is the rule after a start |
 //! | the node as a whole | [`start`], [`running`]; [`server`] runs a node on real hardware; [`inspect`] checks the files of a stopped node |
 //!
 //! ## The path of a write
@@ -38,6 +39,7 @@ pub use nodenomad_store as store;
 pub use nodenomad_wal as wal;
 
 pub mod redis_metrics;
+pub mod readiness;
 pub mod http_metrics;
 pub mod request_metrics;
 pub mod disk_space;
@@ -49,6 +51,7 @@ pub mod quorum;
 pub mod node_heartbeat;
 pub mod meta;
 pub mod handover;
+pub mod catch_up;
 pub mod flusher;
 pub mod txn;
 pub mod change_feed;

@@ -2,12 +2,11 @@
 //!
 //! Shutdown transfers leadership first, and then stops the components in reverse order.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::memory::Budgets;
@@ -18,10 +17,11 @@ use nodenomad_net::peers::Peers;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::{Address, Transport};
 
+use super::catch_up;
 use super::clock::Clock;
 use super::disk::Disk;
 use super::handover;
-use super::http::HttpPort;
+use super::http::{HttpPort, ProbeServer, ProbedNode};
 use super::incarnation::IncarnationError;
 use super::member::Member;
 pub use super::member::StopReason;
@@ -31,6 +31,7 @@ use super::meta::reports::NodeReports;
 use super::meta::view::ClusterView;
 use super::metrics::Metrics;
 use super::process::UsageSample;
+use super::readiness::Readiness;
 use super::replica::ReplicaError;
 use super::serve::NodeRequestHandler;
 use super::shards::Shards;
@@ -153,19 +154,27 @@ fn until_stopped(exec: Exec, mut stop: watch::Receiver<bool>, task: BoxFuture<'s
 const DRAIN_TIME: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Starts the HTTP monitoring endpoints, and returns their address.
-    pub async fn serve_http(&self, listen: SocketAddr) -> std::io::Result<SocketAddr> {
+    /// Connects the HTTP monitoring endpoints to this node. Their port closes when the node stops.
+    pub fn serve_http(&self, server: ProbeServer) {
         let (requests, wal, metrics) = (self.requests.clone(), self.wal.clone(), self.metrics.clone());
-        super::http::serve(
-            listen,
-            self.http_port.clone(),
-            self.exec,
-            requests,
-            wal,
-            metrics,
-            self.stop.subscribe(),
-        )
-        .await
+        server.attach(ProbedNode { requests, wal, metrics }, self.http_port.clone());
+        self.until_stopped(async move {
+            let _server = server;
+            std::future::pending::<()>().await;
+        });
+    }
+
+    /// Holds `readiness` until the node has caught up ([`catch_up`]). The receiver completes at that time.
+    pub fn catch_up(&self, readiness: &Readiness) -> oneshot::Receiver<()> {
+        let (own, hold) = (self.member.node, readiness.hold("catching up"));
+        let caught_up = catch_up::run(own, self.shards.clone(), self.view.clone(), hold);
+        let (sender, receiver) = oneshot::channel();
+        self.until_stopped(async move {
+            caught_up.await;
+            // The caller may have stopped waiting.
+            let _ = sender.send(());
+        });
+        receiver
     }
 
     pub(super) fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -210,7 +219,7 @@ impl Node {
     pub async fn shutdown(&self) {
         self.reports.set_leaving();
         self.stop.send_replace(true);
-        handover::transfer_all(&self.shards).await;
+        handover::transfer_all(&self.shards, &self.requests.heartbeats).await;
         tokio::time::sleep(DRAIN_TIME).await;
         self.transport.close().await;
         self.requests.audit.close().await;

@@ -14,6 +14,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
+
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::memory::Budgets;
 use nodenomad_model::wire::NodeRecord;
@@ -27,20 +29,25 @@ use super::disk::Disk;
 use super::disk::real::RealDisk;
 use super::heap;
 use super::history::recorder::Recorder;
+use super::http::STARTING;
 use super::meta::join::{self, JoinError};
 use super::process::{self, memory_bytes};
+use super::readiness::Readiness;
 use super::running::{Node, NodeDeps, NodeError};
 pub use super::running::{NodeHandle, StopReason};
 use super::store::{CacheBudget, FeedBudget, MemoryBudget, StoreOptions};
 use super::wal::WalOptions;
 use super::wall_clock::SystemWallClock;
-use addresses::{bind, choose_listen_address, serve_http};
+pub use addresses::HTTP_ADDRESS_FILE;
+use addresses::{bind, bind_http, choose_listen_address};
 use certificate::CertificateRenewer;
 pub use data_dir::{IDENTITY_FILE, NodeFile};
 use data_dir::{Initialised, initialise};
 
 /// How long startup waits for the cluster before reporting the node as ready anyway.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long startup waits for the node to catch up, so that `/readyz` usually succeeds as soon as `node.json` exists.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lifetime and number of uses of the join token that a bootstrap prints.
 const FIRST_TOKEN: TokenNew = TokenNew { ttl_ms: 24 * 3600 * 1000, uses: 100 };
 /// The placeholder for the CA fingerprint in the join tokens of an insecure cluster.
@@ -78,6 +85,8 @@ pub struct ServerOptions {
     pub insecure: bool,
     /// The memory limit of the process. `None` means that of its control group, or the machine's memory.
     pub memory_bytes: Option<u64>,
+    /// The holds that `/readyz` reports. The caller can add its own.
+    pub readiness: Readiness,
 }
 
 /// Information about a node that has started serving. `node.json` holds the part that scripts read.
@@ -149,11 +158,20 @@ impl Server {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(options.data_dir.clone()).map_err(directory)?);
         let last = NodeFile::read(&disk);
         let listen = choose_listen_address(options.listen, last.as_ref().map(|last| last.quic.as_str()))?;
+        let starting = options.readiness.hold(match options.start {
+            InitMode::Join { .. } => "joining the cluster",
+            _ => STARTING,
+        });
+        let probes = bind_http(&options, &*disk, last.as_ref()).await?;
         let ready = initialise(&options, &disk, listen).await?;
         let (transport, listen) = bind(&ready, listen, options.listen)?;
         let advertise = options.advertised(listen);
 
+        starting.working("replaying the write-ahead log");
         let node = Node::start(node_deps(&options, &ready, &disk, transport.clone(), &advertise)).await?;
+        starting.working(STARTING);
+        let (http, caught_up) = (probes.address(), node.catch_up(&options.readiness));
+        node.serve_http(probes);
         node.until_stopped(history_recorder(&node).run());
         if let Some(identity) = &ready.identity {
             // The certificate may have expired while the node was down. Until it is renewed, peers reject
@@ -167,7 +185,6 @@ impl Server {
         if let (InitMode::Join { addresses, .. }, false) = (&options.start, ready.fresh) {
             node.discover_members(addresses.clone());
         }
-        let http = serve_http(&node, &options, listen, last.as_ref()).await?;
         let http = options.advertised_http(&advertise, http);
         let info = announce(&node, &ready, advertise, http).await?;
         tokio::select! {
@@ -178,7 +195,7 @@ impl Server {
                 }
                 return Err(StartError::Stopped(why));
             }
-            () = wait_until_known(&node) => {}
+            () = wait_until_known(&node, caught_up) => {}
         }
         if let Err(error) = persist(&info, node.handle(info.quic.clone())) {
             node.shutdown().await;
@@ -314,9 +331,9 @@ async fn first_token(node: &Node) -> Result<String, StartError> {
     response.map(|response| response.token).map_err(|error| StartError::FirstToken(error.to_string()))
 }
 
-/// Waits until this node appears in the cluster metadata and knows a leader of the meta shard. Gives up after
-/// a timeout, because the nodes of a cluster may be starting one by one.
-async fn wait_until_known(node: &Node) {
+/// Waits until this node appears in the cluster metadata and knows a leader of the meta shard, and then briefly until
+/// it has caught up. Gives up after a timeout, because the nodes of a cluster may be starting one by one.
+async fn wait_until_known(node: &Node, caught_up: oneshot::Receiver<()>) {
     let known = async {
         let mut changes = node.view.watch();
         let own = node.member.node;
@@ -331,5 +348,8 @@ async fn wait_until_known(node: &Node) {
             "the meta shard has no quorum yet; waiting for the other nodes. If their addresses have \
              changed, run the same command with --join HOST:PORT of one of them"
         );
+        return;
     }
+    // A node that is far behind can already serve clients, through the leaders on other nodes.
+    let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
 }

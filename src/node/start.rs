@@ -20,7 +20,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{Semaphore, watch};
 
 use nodenomad_model::backup::Holds;
@@ -129,7 +128,8 @@ impl Node {
             served,
             transport: deps.transport.counts(),
             flushes,
-            http_refused: Counter::default(),
+            udp_address: deps.transport.local_addr(),
+            http_refused: OnceLock::new(),
             started_ms,
         }));
         Ok(Node {

@@ -316,6 +316,29 @@ fn memtable_limit_follows_the_setting() {
 }
 
 #[test]
+fn meta_leader_counts_under_replicated_shards() {
+    for_seeds("meta_leader_counts_under_replicated_shards", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        let count = |n| Scraped::scrape(&world, n).value("nodenomad_shards_under_replicated");
+        let limit = Duration::from_secs(30);
+        world.transfer_leader(ShardId::META, 1).await;
+        assert_eq!(count(1), 0.0, "a new leader has no reports yet");
+        world.machine(2).cut_power();
+        world.until("all shards lack a voter", limit, || async { count(1) == 4.0 }).await;
+        assert_eq!(count(0), 0.0);
+        world.start_all().await;
+        world.until("the node is back", limit, || async { count(1) == 0.0 }).await;
+        let destroyed = world.machine(2).spawn(|node| async move {
+            let replica = node.shards.get(ShardId(2)).unwrap();
+            node.shards.destroy(replica.shard, replica.id).await.unwrap();
+        });
+        destroyed.await.unwrap();
+        world.until("one replica is missing", limit, || async { count(1) == 1.0 }).await;
+    });
+}
+
+#[test]
 fn removed_replica_loses_its_series() {
     for_seeds("removed_replica_loses_its_series", [1], |world| async move {
         world.start_cluster(3).await;

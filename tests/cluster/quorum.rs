@@ -34,8 +34,8 @@ async fn assert_never_silent(world: &World, n: usize, time: Duration) {
     }
 }
 
-/// A DNS name may resolve only to ready nodes, so a node's readiness must not depend on other nodes being
-/// ready.
+/// A node that has become ready stays ready without a quorum. Otherwise all nodes would leave the load balancer at
+/// once.
 #[test]
 fn a_node_that_knows_of_no_leader_is_ready() {
     for_seeds("a_node_that_knows_of_no_leader_is_ready", [1], |world| async move {

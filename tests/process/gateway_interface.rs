@@ -39,6 +39,7 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
         weight: 100,
         insecure: false,
         memory_bytes: Some(1 << 30),
+        readiness: Default::default(),
     };
     let server = Server::start(options).await.unwrap();
     let host = Host::start(server.handle(), None, Rng::system());

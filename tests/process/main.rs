@@ -29,6 +29,7 @@ mod hostile;
 mod idle_cost;
 mod membership_mistakes;
 mod migration_crashes;
+mod probes;
 mod read_backup;
 mod redis;
 mod redis_types;

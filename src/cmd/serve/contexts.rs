@@ -169,6 +169,7 @@ mod tests {
             zone: String::new(),
             weight: 100,
             insecure: false,
+            readiness: Default::default(),
         };
         let full = |_: &ReadyInfo, _| Err(io::ErrorKind::StorageFull.into());
         assert!(Server::start_and_persist(options.clone(), full).await.is_err());

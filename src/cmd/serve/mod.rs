@@ -4,8 +4,9 @@
 //! ready, the node writes `DIR/node.json` with its addresses. The node that creates the cluster also writes
 //! `DIR/admin.toml`, the administrator's context, and keeps its endpoints up to date as members change.
 //!
-//! The first SIGTERM or SIGINT transfers leadership, drains requests and exits with 0. A second signal exits
-//! immediately with 130.
+//! After the first SIGTERM or SIGINT, the node fails `/readyz`, serves for `--shutdown-delay`, transfers leadership,
+//! drains requests and exits with 0. A second signal exits immediately with 130. [`systemd`] reports the node's state
+//! to a service manager.
 //!
 //! Does not daemonize, restart itself, or switch to another user.
 
@@ -14,6 +15,7 @@ pub mod interfaces;
 pub mod options;
 mod contexts;
 mod backups;
+pub mod systemd;
 pub mod run;
 
 pub use options::Serve;

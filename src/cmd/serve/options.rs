@@ -7,6 +7,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use serde::Deserialize;
@@ -151,6 +152,11 @@ pub struct Serve {
     #[arg(long, env = "NODENOMAD_INSECURE", hide_env_values = true, value_parser = FalseyValueParser::new())]
     pub insecure: bool,
 
+    /// After SIGTERM, fail /readyz but keep serving for this long, so that load balancers can remove the node
+    /// [default: 0s]
+    #[arg(long, value_name = "DURATION", env = "NODENOMAD_SHUTDOWN_DELAY", hide_env_values = true)]
+    pub shutdown_delay: Option<String>,
+
     /// Do not create or update contexts in the user's configuration directory
     #[arg(long, env = "NODENOMAD_NO_CONTEXT", hide_env_values = true, value_parser = FalseyValueParser::new())]
     pub no_context: bool,
@@ -191,6 +197,7 @@ struct SettingsFile {
     weight: Option<u32>,
     split_at: Vec<String>,
     insecure: bool,
+    shutdown_delay: Option<String>,
     no_context: bool,
     log_format: Option<LogFormat>,
     log_level: Option<String>,
@@ -227,6 +234,7 @@ pub struct ServeConfig {
     pub weight: u32,
     pub split_at: Vec<Vec<u8>>,
     pub insecure: bool,
+    pub shutdown_delay: Duration,
     pub no_context: bool,
     /// Whether a new cluster may use an address that a context has for another cluster.
     pub new_cluster: bool,
@@ -284,6 +292,7 @@ impl Serve {
             weight: self.weight.or(file.weight).unwrap_or(WEIGHT_DEFAULT),
             split_at: split_at.into_iter().map(String::into_bytes).collect(),
             insecure: self.insecure || file.insecure,
+            shutdown_delay: shutdown_delay(self.shutdown_delay.or(file.shutdown_delay))?,
             no_context: self.no_context || file.no_context,
             new_cluster: self.new_cluster,
             log_format: self.log_format.or(file.log_format).unwrap_or_default(),
@@ -369,6 +378,15 @@ fn memory_limit(text: &str) -> Result<u64, Failure> {
         }
         bytes => Ok(bytes),
     }
+}
+
+fn shutdown_delay(text: Option<String>) -> Result<Duration, Failure> {
+    let Some(text) = text else { return Ok(Duration::ZERO) };
+    humantime::parse_duration(&text).map_err(|error| {
+        Failure::usage(format!("`{text}` is not a valid shutdown delay"))
+            .caused_by(&error)
+            .hint("--shutdown-delay 5s")
+    })
 }
 
 /// Parses a local listen address, which must be an IP address and a port.

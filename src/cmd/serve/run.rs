@@ -21,16 +21,19 @@ use crate::output::log;
 use crate::output::ui::Ui;
 use crate::private_file;
 use crate::serve::options::{Serve, ServeConfig, StartMode, advertise_address};
+use crate::serve::systemd::Notifier;
 use crate::serve::{backups, contexts, interfaces};
 use nodenomad_gateway::Host;
 use nodenomad_gateway::operator_certificate::OperatorCertificate;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
 use nodenomad_node::disk::{is_newer_format, is_out_of_descriptors, is_out_of_space};
+use nodenomad_node::http::STARTING;
 use nodenomad_node::incarnation::IncarnationError;
 use nodenomad_node::member;
 use nodenomad_node::meta::join::JoinError;
 use nodenomad_node::process;
+use nodenomad_node::readiness::Readiness;
 use nodenomad_node::replica::ReplicaError;
 use nodenomad_node::running::NodeError;
 use nodenomad_node::server::{InitMode, ReadyInfo, Server, ServerOptions, StartError, StopReason};
@@ -58,26 +61,48 @@ impl Serve {
         check_directory(&config)?;
         let certificate = operator_certificate(&config)?;
         let mut signals = Signals::listen()?;
+        let readiness = Readiness::default();
+        let starting = readiness.hold(STARTING);
+        let notifier = Notifier::from_environment(&readiness);
         let (server, host) = tokio::select! {
             biased;
             // Nothing depends on a node that is not ready yet, so it can exit without a clean shutdown.
             () = signals.next() => return Ok(Exit::Done),
-            started = start(&config, certificate) => started?,
+            started = start(&config, certificate, readiness.clone()) => started?,
         };
         start_redis_gateway(&config, &server, &host).await?;
         backups::start(&server);
+        drop(starting);
         let ready = server.ready_info();
         let contexts = announce(&ui, &config, ready)?;
         serve_until_signal(&server, &contexts, &mut signals).await?;
+        let _stopping = readiness.hold("the node is stopping");
         tokio::select! {
             biased;
             () = signals.next() => {
                 tracing::warn!("received a second signal; stopping immediately");
                 Ok(Exit::Interrupted)
             }
-            () = server.shutdown() => Ok(Exit::Done),
+            stopped = stop(&server, notifier, config.shutdown_delay) => stopped,
         }
     }
+}
+
+/// Keeps serving for `delay`, and then shuts the node down.
+async fn stop(server: &Server, notifier: Option<Notifier>, delay: Duration) -> CommandResult {
+    if let Some(notifier) = notifier {
+        notifier.stopping().await;
+    }
+    if !delay.is_zero() {
+        tracing::info!("serving for another {}", humantime::format_duration(delay));
+        match tokio::time::timeout(delay, server.stopped()).await {
+            // A removed node is intact, and may still have to respond to the request for its removal.
+            Ok(StopReason::Removed) | Err(_) => {}
+            Ok(stopped) => return Err(stop_failure(&stopped)),
+        }
+    }
+    server.shutdown().await;
+    Ok(Exit::Done)
 }
 
 /// Determines the address to advertise for a node that listens on all addresses.
@@ -134,6 +159,7 @@ async fn start_redis_gateway(config: &ServeConfig, server: &Server, host: &Host)
 async fn start(
     config: &ServeConfig,
     certificate: Option<Arc<OperatorCertificate>>,
+    readiness: Readiness,
 ) -> Result<(Server, Host), Failure> {
     let mut host = None;
     let before_ready = |ready: &ReadyInfo, node| {
@@ -144,7 +170,7 @@ async fn start(
         );
         Ok(())
     };
-    let started = Server::start_and_persist(server_options(config), before_ready).await;
+    let started = Server::start_and_persist(server_options(config, readiness), before_ready).await;
     let server = started.map_err(|error| start_failure(config, &error))?;
     Ok((server, host.expect("a node that has started has run the callback")))
 }
@@ -161,7 +187,7 @@ async fn serve_until_signal(
         tokio::select! {
             biased;
             () = signals.next() => {
-                tracing::info!("received a stop signal; transferring leadership");
+                tracing::info!("received a stop signal");
                 return Ok(());
             }
             stopped = server.stopped() => {
@@ -259,7 +285,7 @@ fn check_directory(config: &ServeConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-fn server_options(config: &ServeConfig) -> ServerOptions {
+fn server_options(config: &ServeConfig, readiness: Readiness) -> ServerOptions {
     ServerOptions {
         data_dir: config.data.clone(),
         start: match &config.start_mode {
@@ -277,6 +303,7 @@ fn server_options(config: &ServeConfig) -> ServerOptions {
         weight: config.weight,
         insecure: config.insecure,
         memory_bytes: config.memory_bytes,
+        readiness,
     }
 }
 

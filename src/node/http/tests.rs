@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +42,22 @@ async fn request(to: SocketAddr, bytes: &[u8]) -> String {
     timeout(RESPONSE_TIMEOUT, read_response(&mut stream))
         .await
         .expect("the server responds and closes the connection")
+}
+
+#[tokio::test]
+async fn probes_answer_before_the_node_has_started() {
+    let holds = Readiness::default();
+    let server =
+        ProbeServer::bind("127.0.0.1:0".parse().unwrap(), Exec::Threads, holds.clone()).await.unwrap();
+    let get = async |path: &str| {
+        let response = request(server.address(), format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await;
+        format!("{} {}", &response[9..12], response.lines().last().unwrap())
+    };
+    assert_eq!(get("/healthz").await, "200 ok");
+    assert_eq!(get("/readyz").await, "503 the node is starting");
+    assert_eq!(get("/metrics").await, "503 the node is starting");
+    let _hold = holds.hold("replaying the log");
+    assert_eq!(get("/readyz").await, "503 replaying the log");
 }
 
 #[tokio::test]

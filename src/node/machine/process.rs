@@ -4,6 +4,8 @@
 //! nodes in one process, as in tests, report the same values.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use rustix::param::page_size;
@@ -101,6 +103,20 @@ pub fn raise_open_file_limit() -> Option<u64> {
     Some(max_fds())
 }
 
+/// The number of incoming datagrams that the kernel has dropped at the UDP socket with this local address.
+pub fn udp_drops(address: SocketAddr) -> Option<u64> {
+    let (table, ip) = match address.ip() {
+        IpAddr::V4(ip) => ("/proc/self/net/udp", ip.octets().to_vec()),
+        IpAddr::V6(ip) => ("/proc/self/net/udp6", ip.octets().to_vec()),
+    };
+    // The kernel prints an address as 32-bit words in the machine's byte order.
+    let words = ip.as_chunks::<4>().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
+    let local = format!("{}:{:04X}", words.collect::<String>(), address.port());
+    let sockets = BufReader::new(fs::File::open(table).ok()?).lines().map_while(Result::ok);
+    let mut own = sockets.filter(|socket| socket.split_whitespace().nth(1) == Some(local.as_str()));
+    own.next().map_or(Some(0), |socket| socket.split_whitespace().next_back()?.parse().ok())
+}
+
 fn resident_bytes(status: &str) -> Option<u64> {
     parse_kib_field(status, "VmRSS:")
 }
@@ -155,6 +171,21 @@ mod tests {
             "a container sees its own cgroup as the root"
         );
         assert_eq!(limit("5:cpu:/c\n0::/\n"), None);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn datagrams_that_overflow_a_socket_are_counted() {
+        use std::net::UdpSocket;
+        // The machine may have no IPv6.
+        for ip in ["127.0.0.1:0", "[::1]:0"].into_iter().filter(|ip| UdpSocket::bind(ip).is_ok()) {
+            let (receiver, sender) = (UdpSocket::bind(ip).unwrap(), UdpSocket::bind(ip).unwrap());
+            let address = receiver.local_addr().unwrap();
+            assert_eq!(udp_drops(address), Some(0));
+            let overflows = |_| sender.send_to(&[0; 60_000], address).is_ok() && udp_drops(address) > Some(0);
+            assert!((0..10_000).any(overflows), "{address}");
+            assert_eq!(udp_drops(sender.local_addr().unwrap()), Some(0), "each socket has its own count");
+        }
     }
 
     #[test]

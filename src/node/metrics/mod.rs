@@ -36,12 +36,14 @@ mod metric;
 mod log;
 mod memory;
 mod consensus;
+mod replication;
 mod shard;
 mod service;
 mod machine;
 
 use std::fmt;
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -78,8 +80,10 @@ pub struct MetricSources {
     pub served: Arc<ServeCounts>,
     pub transport: Arc<TransportCounts>,
     pub flushes: Arc<FlushMetrics>,
-    /// HTTP connections rejected because of the connection limit.
-    pub http_refused: Counter,
+    /// The address of the node's UDP socket.
+    pub udp_address: SocketAddr,
+    /// HTTP connections rejected because of the connection limit. Empty if the node has no HTTP port.
+    pub http_refused: OnceLock<Counter>,
     /// The node's start time, in milliseconds since the Unix epoch.
     pub started_ms: u64,
 }
@@ -98,6 +102,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         service::METRICS,
         shard::METRICS,
         consensus::METRICS,
+        replication::METRICS,
         log::METRICS,
         memory::METRICS,
         machine::METRICS,
@@ -129,9 +134,9 @@ impl Metrics {
         Metrics { sources, registry, text: tokio::sync::Mutex::default() }
     }
 
-    /// The counter of HTTP connections rejected because of the connection limit.
-    pub fn http_refused(&self) -> &Counter {
-        &self.sources.http_refused
+    /// Exports the counter of HTTP connections rejected because of the connection limit. It is older than the node.
+    pub fn export_http_refused(&self, refused: Counter) {
+        self.sources.http_refused.get_or_init(|| refused);
     }
 
     /// Renders the current values in the OpenMetrics text format.

@@ -2,6 +2,7 @@
 
 use super::metric::MetricKind::{Counter, Gauge, Histogram};
 use super::metric::{Metric, labeled, unlabeled};
+use crate::process::udp_drops;
 use nodenomad_net::transport::Class;
 
 pub(super) const METRICS: &[Metric] = &[
@@ -53,7 +54,7 @@ pub(super) const METRICS: &[Metric] = &[
             out.with_label("join", counts.joins_refused.get())?;
             out.with_label("overload", counts.overload.get())?;
             out.with_label("redis", counts.redis.rejected.get())?;
-            out.with_label("http", scrape.http_refused.get())
+            out.with_label("http", scrape.http_refused.get().map_or(0, |refused| refused.get()))
         },
     ),
     unlabeled(
@@ -115,6 +116,13 @@ pub(super) const METRICS: &[Metric] = &[
             out.with_label("sent", scrape.transport.sent_bytes.get())?;
             out.with_label("received", scrape.transport.received_bytes.get())
         },
+    ),
+    unlabeled(
+        Counter,
+        "nodenomad_udp_dropped_total",
+        "Incoming datagrams that the kernel dropped, mostly because the socket's buffer was full (Linux only)",
+        "raise `net.core.rmem_max` to 4 MiB and restart the node; if drops continue, check for CPU starvation",
+        |scrape, out| udp_drops(scrape.udp_address).map_or(Ok(()), |drops| out.value(drops)),
     ),
     unlabeled(
         Gauge,

@@ -1,15 +1,21 @@
 //! Chooses a node's listen addresses and the address that it advertises.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::path::Path;
 use std::sync::Arc;
 
-use crate::running::Node;
+use crate::disk::Disk;
+use crate::http::ProbeServer;
+use crate::member::{read_file, write_file};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::{QuicTransport, Security};
 use nodenomad_net::transport::{Peer, Transport};
 
 use super::data_dir::{Initialised, NodeFile};
 use super::{ServerOptions, StartError};
+
+/// The file with the local address of the HTTP port. Unlike `node.json`, it is written as soon as that port is open.
+pub const HTTP_ADDRESS_FILE: &str = "http-address";
 
 impl ServerOptions {
     /// The address at which other nodes reach this one.
@@ -93,20 +99,25 @@ fn with_port(address: &str, port: u16) -> String {
     format!("{}:{port}", address.rsplit_once(':').map_or(address, |(host, _)| host))
 }
 
-/// Starts the HTTP endpoints and returns their address. Port 0 becomes the port of the last run, or a free
-/// port.
-pub(super) async fn serve_http(
-    node: &Node,
+/// Opens the HTTP port, and records its address in the data directory. Port 0 becomes the port of the last run, or a
+/// free port.
+pub(super) async fn bind_http(
     options: &ServerOptions,
-    listen: SocketAddr,
+    disk: &dyn Disk,
     last: Option<&NodeFile>,
-) -> Result<SocketAddr, StartError> {
-    let wanted = options.http_listen.unwrap_or_else(|| match options.listen.port() {
-        0 => options.listen,
-        _ => listen,
-    });
+) -> Result<ProbeServer, StartError> {
+    let wanted = options.http_listen.unwrap_or(options.listen);
     let last_port = last.and_then(|last| last.http.rsplit_once(':')?.1.parse::<u16>().ok());
     let previous = last_port.filter(|_| wanted.port() == 0).map(|port| SocketAddr::new(wanted.ip(), port));
     let address = previous.filter(|address| TcpListener::bind(address).is_ok()).unwrap_or(wanted);
-    node.serve_http(address).await.map_err(|error| StartError::Listen { address, source: error.into() })
+    let server = ProbeServer::bind(address, Exec::Threads, options.readiness.clone()).await;
+    let server = server.map_err(|error| StartError::Listen { address, source: error.into() })?;
+    let (path, text) = (Path::new(HTTP_ADDRESS_FILE), format!("{}\n", server.address()));
+    // A node must be able to start on a full disk, so it writes the file only if necessary, and can do without it.
+    let is_current =
+        read_file(disk, path).is_ok_and(|known| known.is_some_and(|known| known == text.as_bytes()));
+    if !is_current && let Err(error) = write_file(disk, path, text.as_bytes()) {
+        tracing::warn!(%error, "cannot write {HTTP_ADDRESS_FILE}; nomad health needs --http to find this node");
+    }
+    Ok(server)
 }

@@ -68,7 +68,8 @@ impl Node {
         self.wait_until_ready(lines);
     }
 
-    fn spawn(&mut self, args: &[&str]) -> Lines<BufReader<ChildStdout>> {
+    /// Starts the process without waiting until it is ready. The caller must keep its output open.
+    pub fn spawn(&mut self, args: &[&str]) -> Lines<BufReader<ChildStdout>> {
         assert!(self.child.is_none(), "the node is already running");
         let log =
             std::fs::File::options().create(true).append(true).open(self.dir.with_extension("log")).unwrap();
@@ -110,10 +111,13 @@ impl Node {
 
     /// Sends SIGTERM, waits, and returns the exit code.
     pub fn terminate(&mut self) -> Option<i32> {
-        let mut child = self.child.take().unwrap();
-        let pid = child.id().to_string();
-        assert!(Command::new("kill").args(["-TERM", &pid]).status().unwrap().success());
-        child.wait().unwrap().code()
+        self.request_stop();
+        self.child.take().unwrap().wait().unwrap().code()
+    }
+
+    /// Sends SIGTERM.
+    pub fn request_stop(&self) {
+        assert!(Command::new("kill").args(["-TERM", &self.pid().to_string()]).status().unwrap().success());
     }
 
     /// Waits for the process to exit by itself, and returns its exit code. Returns `None` if it keeps

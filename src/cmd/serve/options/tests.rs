@@ -75,6 +75,26 @@ fn invalid_options_are_usage_errors() {
 }
 
 #[test]
+fn shutdown_delay_is_a_duration_that_may_be_zero() {
+    let delay = |args, file| resolve(args, file).map(|config| config.shutdown_delay.as_secs());
+    assert_eq!(delay("--data /d", "").unwrap(), 0);
+    assert_eq!(delay("--data /d", "shutdown-delay = '5s'").unwrap(), 5);
+    assert_eq!(delay("--data /d --shutdown-delay 0", "shutdown-delay = '5s'").unwrap(), 0);
+    assert_eq!(delay("--data /d --shutdown-delay 5", "").unwrap_err().exit, Exit::Usage);
+}
+
+/// A container is configured through its environment.
+#[test]
+fn every_setting_has_a_variable_named_after_it() {
+    let command = <Serve as clap::Args>::augment_args(clap::Command::new("serve"));
+    // A variable would make this one-time confirmation permanent.
+    for arg in command.get_arguments().filter(|arg| arg.get_long() != Some("new-cluster")) {
+        let name = format!("NODENOMAD_{}", arg.get_long().unwrap().to_uppercase().replace('-', "_"));
+        assert_eq!(arg.get_env(), Some(name.as_ref()));
+    }
+}
+
+#[test]
 fn weight_and_zone_length_are_bounded() {
     let is_valid = |flag: String| resolve(&format!("--data /d {flag}"), "").is_ok();
     assert!(is_valid(format!("--weight {WEIGHT_MAX}")));

@@ -476,6 +476,16 @@ impl Replica {
         (group, status)
     }
 
+    /// Returns an index that covers every entry that was committed before the call. Returns `None` if no leader with
+    /// a quorum responds in time.
+    pub async fn confirmed_commit_index(&self) -> Option<u64> {
+        let leadership = self.group.leadership();
+        if leadership.replica == Some(self.id) {
+            return tokio::time::timeout(READ_INDEX_TIMEOUT, self.group.read_index()).await.ok()?.ok();
+        }
+        self.request_read_index().await
+    }
+
     /// Requests a read index from the shard's leader. Returns `None` if the request fails.
     async fn request_read_index(&self) -> Option<u64> {
         let leader = self.group.leadership();

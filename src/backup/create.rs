@@ -9,6 +9,8 @@
 //! -> check that all chunks exist -> write the manifest
 //! ```
 //!
+//! A partial backup does the same for the keys with one prefix, in its own series ([`Repository::series`]).
+//!
 //! The state at T does not depend on the shard layout, so shards can split, merge and migrate during a
 //! backup. Progress is saved periodically as an unfinished manifest, from which the next backup resumes. If
 //! the cluster prunes the history at T despite the hold ([`super::history_hold`]), the backup resumes in the
@@ -48,8 +50,9 @@ use tokio::time::{Instant, timeout};
 use super::chunk::ChunkWriter;
 use super::error::{BackupError, Damage};
 use super::history_hold::HistoryHoldGuard;
-use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX};
+use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX, covered_bounds};
 use super::plan::{PlannedRange, plan_ranges};
+use super::prefix::KeyPrefix;
 use super::repository::{BackupState, Repository};
 use nodenomad_client::{Client, Error, Snapshot, StoredRow};
 use nodenomad_model::checksum::Checksum;
@@ -102,6 +105,7 @@ pub struct BackupProgress {
 struct RunningBackup {
     job: BackupJob,
     cluster: String,
+    prefix: Option<KeyPrefix>,
     /// The cluster version guaranteed complete scans before the first scan began.
     reliable_scan: bool,
     /// The cluster version guarantees that every node computes checksums.
@@ -123,8 +127,27 @@ struct ChunkBuilder {
 }
 
 impl BackupJob {
-    /// Creates a backup, and returns its manifest.
-    pub async fn run(&self, mut report: impl FnMut(&BackupProgress)) -> Result<Manifest, BackupError> {
+    /// Creates a backup of all keys, and returns its manifest.
+    pub async fn run(&self, report: impl FnMut(&BackupProgress)) -> Result<Manifest, BackupError> {
+        self.run_for(None, report).await
+    }
+
+    /// Like [`BackupJob::run`], but with a prefix it creates a partial backup.
+    pub async fn run_for(
+        &self,
+        prefix: Option<KeyPrefix>,
+        report: impl FnMut(&BackupProgress),
+    ) -> Result<Manifest, BackupError> {
+        let job = BackupJob { repository: self.repository.series(prefix.as_ref()), ..self.clone() };
+        job.run_in_series(prefix, report).await
+    }
+
+    async fn run_in_series(
+        &self,
+        prefix: Option<KeyPrefix>,
+        mut report: impl FnMut(&BackupProgress),
+    ) -> Result<Manifest, BackupError> {
+        let bounds = covered_bounds(prefix.as_ref());
         let map = self.client.newest_map().await?;
         // The nodes run the scans. The cluster version never falls, so one check covers the whole backup.
         let version = self.client.cluster_version().await?;
@@ -135,6 +158,7 @@ impl BackupJob {
         let running = Arc::new(RunningBackup {
             job: self.clone(),
             cluster: map.cluster_id.clone(),
+            prefix,
             reliable_scan,
             verifies: version.is_some_and(|version| version >= CHECKSUMS_SINCE),
             started: Instant::now(),
@@ -150,7 +174,7 @@ impl BackupJob {
         let mut restarts = 0;
         loop {
             let at = self.client.fresh_snapshot().await?.at();
-            let work = plan_ranges(&known, &boundaries, std::mem::take(&mut merge_small));
+            let work = plan_ranges(bounds.clone(), &known, &boundaries, std::mem::take(&mut merge_small));
             running.written.lock().clear();
             let mut done = Vec::new();
             match running.copy_all(work, at, &known, &mut done, &mut report).await {
@@ -289,6 +313,7 @@ impl RunningBackup {
             recovered: false,
             reliable_scan: self.reliable_scan,
             manual: self.job.manual,
+            prefix: self.prefix.clone(),
             began_at_ms: ended_at_ms.saturating_sub(self.started.elapsed().as_millis() as u64),
             ended_at_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),

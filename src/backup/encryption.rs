@@ -18,6 +18,8 @@ use nodenomad_net::identity::Secrets;
 
 /// The key derivation context for file keys. It must not be used for anything else.
 const CONTEXT: &str = "NodeNomad 2026-12-24 backup file";
+/// The key derivation context for the folder names of partial backups.
+const PREFIX_CONTEXT: &str = "NodeNomad 2026-12-26 backup prefix";
 /// The Argon2id parameters: 19 MiB, two passes and one lane, as for user passwords.
 const WRAP_MEMORY_KIB: u32 = 19_456;
 const WRAP_ROUNDS: u32 = 2;
@@ -52,6 +54,11 @@ impl RepositoryKey {
         let mut material = self.0.to_vec();
         material.extend_from_slice(name.as_bytes());
         FileKey::new(&blake3::derive_key(CONTEXT, &material))
+    }
+
+    /// Hashes the prefix of a partial backup, so that the result reveals nothing without this key.
+    pub fn hash_prefix(&self, prefix: &[u8]) -> [u8; 32] {
+        blake3::derive_key(PREFIX_CONTEXT, &[&self.0[..], prefix].concat())
     }
 
     /// Encrypts this key with a user's secret. Takes 19 MiB of memory and tens of milliseconds.

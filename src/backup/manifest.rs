@@ -6,7 +6,8 @@
 //!             "tiles": [{"id": "...", "bytes": 99, "blake3": "..."}, ...]}, ...]}
 //! ```
 //!
-//! The parts are adjacent and cover all user keys. A manifest with a gap is rejected ([`Manifest::check`]).
+//! The parts are adjacent and cover all user keys, or in a partial backup all keys with its prefix. A manifest with a
+//! gap is rejected ([`Manifest::check`]).
 //! Keys are in the cluster's internal encoding, in base64. Timestamps are strings, because many JSON parsers
 //! cannot represent 64-bit integers.
 //!
@@ -24,6 +25,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::prefix::KeyPrefix;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 
@@ -56,6 +58,9 @@ pub struct Manifest {
     /// A user requested this backup, so the retention of a schedule never removes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub manual: bool,
+    /// The backup is partial: it has only the keys with this prefix.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<KeyPrefix>,
     pub began_at_ms: u64,
     pub ended_at_ms: u64,
     /// The version of the program that created the backup.
@@ -100,12 +105,19 @@ pub enum ManifestError {
     Gap { from: Key },
     #[error("the backup was interrupted and is incomplete")]
     Incomplete,
+    #[error("the manifest is in the folder for backups of other keys")]
+    WrongSeries,
 }
 
 /// The start and end of the user key space, across all databases.
 pub fn user_key_bounds() -> (Key, Key) {
     let last = Database::new(Database::COUNT - 1).expect("the last database number is valid");
     (Key::FIRST_USER, last.range().end.expect("a database's range is bounded"))
+}
+
+/// The start and end of the keys that a backup with this prefix, or a full backup, covers.
+pub fn covered_bounds(prefix: Option<&KeyPrefix>) -> (Key, Key) {
+    prefix.map_or_else(user_key_bounds, KeyPrefix::bounds)
 }
 
 impl Manifest {
@@ -125,9 +137,9 @@ impl Manifest {
         serde_json::to_vec(self).expect("all JSON object keys are strings")
     }
 
-    /// Checks that the parts cover all keys and have the same timestamp.
+    /// Checks that the parts cover all keys of the backup, and have the same timestamp.
     pub fn check(&self) -> Result<(), ManifestError> {
-        let (mut from, end) = user_key_bounds();
+        let (mut from, end) = covered_bounds(self.prefix.as_ref());
         for part in &self.parts {
             if part.start != from || part.end <= part.start {
                 return Err(ManifestError::Gap { from });
@@ -233,6 +245,7 @@ mod tests {
             recovered: false,
             reliable_scan: true,
             manual: false,
+            prefix: None,
             began_at_ms: 1,
             ended_at_ms: 2,
             program: "0".into(),
@@ -258,6 +271,20 @@ mod tests {
             Manifest::from_json(unmarked.as_bytes()),
             Ok(Manifest { reliable_scan: false, ..manifest() })
         );
+    }
+
+    #[test]
+    fn partial_manifest_covers_exactly_its_prefix() {
+        let prefix = KeyPrefix::new(b"m\xff").unwrap();
+        let (start, end) = prefix.bounds();
+        let partial =
+            Manifest { prefix: Some(prefix), parts: vec![part(&start, &end, u64::MAX)], ..manifest() };
+        assert_eq!(partial.check(), Ok(()));
+        assert_eq!(Manifest::from_json(&partial.to_json()).as_ref(), Ok(&partial));
+        // This is how a release that does not know the field would read it.
+        assert!(Manifest { prefix: None, ..partial.clone() }.check().is_err());
+        assert!(Manifest { parts: manifest().parts, ..partial }.check().is_err());
+        assert!(KeyPrefix::new(b"").is_err() && KeyPrefix::new(b"_/nodes").is_err());
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! merged, so that deletions do not leave many tiny files. Ranges that no backup covers yet are split at
 //! shard boundaries, so that they can be read in parallel.
 
-use super::manifest::{BackupPart, user_key_bounds};
+use super::manifest::BackupPart;
 use nodenomad_model::key::{Key, KeyRange};
 
 /// Adjacent parts are merged while their total size is at most this.
@@ -18,16 +18,20 @@ pub struct PlannedRange {
     pub previous: Option<BackupPart>,
 }
 
-/// Returns adjacent ranges that cover all keys. `parts` are the sorted parts of the previous backup, which
-/// may have gaps. `boundaries` are the sorted start keys of the shards. `merge_small` merges small adjacent
-/// parts.
-pub fn plan_ranges(parts: &[BackupPart], boundaries: &[Key], merge_small: bool) -> Vec<PlannedRange> {
-    let (mut from, end) = user_key_bounds();
+/// Returns adjacent ranges that cover the keys between `from` and `end`. `parts` are the sorted parts of the previous
+/// backup, which may have gaps. `boundaries` are the sorted start keys of the shards. `merge_small` merges small
+/// adjacent parts.
+pub fn plan_ranges(
+    (mut from, end): (Key, Key),
+    parts: &[BackupPart],
+    boundaries: &[Key],
+    merge_small: bool,
+) -> Vec<PlannedRange> {
     let mut ranges = Vec::new();
     let groups = if merge_small { group_small_parts(parts) } else { parts.chunks(1).collect() };
     for group in groups {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { continue };
-        // Ignore a part that overlaps an earlier part or extends past the user keys.
+        // Ignore a part that overlaps an earlier part or extends past the keys to back up.
         if first.start < from || last.end > end {
             continue;
         }
@@ -73,6 +77,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    use crate::manifest::user_key_bounds;
     use nodenomad_model::time::Timestamp;
 
     fn key(number: u8) -> Key {
@@ -90,7 +95,7 @@ mod tests {
                                           boundaries in prop::collection::btree_set(0..24_u8, 0..5), merge_small in any::<bool>()) {
             let mut parts: Vec<BackupPart> = parts.into_iter().map(part).collect();
             parts.sort_by(|a, b| a.start.cmp(&b.start));
-            let ranges = plan_ranges(&parts, &boundaries.into_iter().map(key).collect::<Vec<_>>(), merge_small);
+            let ranges = plan_ranges(user_key_bounds(), &parts, &boundaries.into_iter().map(key).collect::<Vec<_>>(), merge_small);
             let (mut from, end) = user_key_bounds();
             for PlannedRange { range, previous } in ranges {
                 prop_assert_eq!(&range.start, &from);
@@ -105,7 +110,7 @@ mod tests {
     #[test]
     fn small_adjacent_parts_are_merged() {
         let parts = [(0, 1, 1), (1, 1, 2), (2, 1, 30), (3, 1, 1), (5, 1, 1)].map(part);
-        let ranges = plan_ranges(&parts, &[key(4)], true);
+        let ranges = plan_ranges(user_key_bounds(), &parts, &[key(4)], true);
         let known: Vec<bool> = ranges.iter().map(|planned| planned.previous.is_some()).collect();
         // The start of the key space, two merged parts, a large part, a small part, a gap, a small part, the
         // rest.

@@ -141,6 +141,7 @@ impl RecoveryPlan {
             // This program scans the replicas itself, whichever release wrote them.
             reliable_scan: true,
             manual: true,
+            prefix: None,
             began_at_ms: now_ms,
             ended_at_ms: now_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),

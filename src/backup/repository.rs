@@ -11,6 +11,7 @@
 //! CLUSTER/damaged/ID            an empty file: a check found this chunk damaged
 //! CLUSTER/log/HOUR/NAME         all changes of a few seconds (log/segment.rs)
 //! CLUSTER/log/last-change       how far the log must reach
+//! CLUSTER/partial/NAME/         the partial backups of one prefix, laid out like CLUSTER/ (repository/series.rs)
 //! ```
 //!
 //! Files with rows are immutable, and a manifest is written only after all its chunks. Each cluster writes
@@ -18,6 +19,8 @@
 //! backups.
 //!
 //! Reads are verified against what was written. [`super::retention`] decides which backups are kept.
+
+mod series;
 
 use std::collections::BTreeSet;
 
@@ -39,7 +42,8 @@ const FORMAT_FILES: [&str; 2] = ["FORMAT.md", "nomad-backup-format.md"];
 /// How [`FORMAT_DESCRIPTION`] begins in every release.
 const FORMAT_START: &str = "# How to read this folder\n\nIt holds backups of NodeNomad clusters";
 
-/// The backups in one location, which can belong to several clusters. Cheap to clone.
+/// The backups in one location, which can belong to several clusters. It shows only the full backups, unless it came
+/// from [`Repository::series`] or a similar method. Cheap to clone.
 #[derive(Clone)]
 pub struct Repository {
     pub location: Location,
@@ -47,6 +51,8 @@ pub struct Repository {
     secrets: Secrets,
     /// False only for temporary files ([`Repository::scratch`]).
     has_head: bool,
+    /// The name of the series, unless it is that of the full backups.
+    partial: Option<String>,
 }
 
 /// Identifies a manifest file.
@@ -83,18 +89,6 @@ impl ManifestRef {
     pub fn at_ms(&self) -> u64 {
         self.id.split('-').next().and_then(|ms| ms.parse().ok()).unwrap_or(0)
     }
-
-    fn file(&self) -> String {
-        format!("{}/{}/{}.json", self.cluster, self.state.folder(), self.id)
-    }
-
-    fn parse(file: &str) -> Option<ManifestRef> {
-        let (cluster, rest) = file.split_once('/')?;
-        let (folder, name) = rest.split_once('/')?;
-        let state = BackupState::ALL.into_iter().find(|state| state.folder() == folder)?;
-        let id = name.strip_suffix(".json")?;
-        Some(ManifestRef { id: id.to_owned(), cluster: cluster.to_owned(), state })
-    }
 }
 
 impl Repository {
@@ -105,13 +99,13 @@ impl Repository {
         secret: Option<&[u8]>,
         secrets: Secrets,
     ) -> Result<Option<Repository>, BackupError> {
-        let mut repository = Repository { location, key: None, secrets, has_head: true };
+        let mut repository = Repository { location, key: None, secrets, has_head: true, partial: None };
         match head::read(&repository.location).await? {
             Some(head) if head.encrypted => {
                 repository.key = Some(head::unwrap_key(&repository.location, secret).await?);
             }
             Some(_) => {}
-            None if repository.list(None).await?.is_empty() => return Ok(None),
+            None if repository.list_all_series().await?.is_empty() => return Ok(None),
             None => return Err(BackupError::HeadMissing { location: repository.name() }),
         }
         Ok(Some(repository))
@@ -143,7 +137,7 @@ impl Repository {
         secrets: Secrets,
     ) -> Result<Repository, BackupError> {
         let key = head::create(&location, secret, &secrets).await?;
-        let repository = Repository { location, key, secrets, has_head: true };
+        let repository = Repository { location, key, secrets, has_head: true, partial: None };
         repository.write_format_description().await?;
         Ok(repository)
     }
@@ -161,10 +155,10 @@ impl Repository {
             Err(BackupError::KeyMissing { .. }) if secret.is_none() => None,
             key => Some(key?),
         };
-        let repository = Repository { location, key, secrets, has_head: true };
+        let repository = Repository { location, key, secrets, has_head: true, partial: None };
         let mut error = BackupError::NoRepository { location: repository.name() };
-        for entry in repository.list(None).await?.iter().rev() {
-            match repository.read_manifest(entry).await {
+        for (series, entry) in repository.list_all_series().await?.iter().rev() {
+            match series.read_manifest(entry).await {
                 Ok(_) => {
                     head::write(&repository.location, repository.is_encrypted()).await?;
                     return Ok(repository);
@@ -213,14 +207,13 @@ impl Repository {
             Some(cluster) => vec![cluster.to_owned()],
             None => self.location.folders("").await?,
         };
-        let mut files = Vec::new();
+        let mut entries = Vec::new();
         for cluster in clusters {
             for state in BackupState::ALL {
-                files.extend(self.location.list(&format!("{cluster}/{}", state.folder())).await?);
+                entries
+                    .extend(self.manifest_files(&cluster, state).await?.into_iter().map(|(entry, _)| entry));
             }
         }
-        let mut entries: Vec<ManifestRef> =
-            files.iter().filter_map(|file| ManifestRef::parse(&file.name)).collect();
         entries.sort();
         Ok(entries)
     }
@@ -266,19 +259,27 @@ impl Repository {
     /// A repository for temporary chunks. They are encrypted with a key that exists only in this process's
     /// memory.
     pub fn scratch(location: Location, secrets: Secrets) -> Repository {
-        Repository { location, key: Some(RepositoryKey::generate(&secrets)), secrets, has_head: false }
+        Repository {
+            location,
+            key: Some(RepositoryKey::generate(&secrets)),
+            secrets,
+            has_head: false,
+            partial: None,
+        }
     }
 
     pub async fn read_manifest(&self, entry: &ManifestRef) -> Result<Manifest, BackupError> {
-        let file = entry.file();
+        let file = self.manifest_path(entry);
         let stored = self.location.get(&file).await?;
-        let plaintext = match self.file_key(&manifest_key_name(entry)) {
+        let plaintext = match self.manifest_key(entry) {
             None => stored.to_vec(),
             Some(key) => {
                 key.decrypt(0, stored.to_vec()).map_err(|_| BackupError::damaged(&file, Damage::Content))?
             }
         };
-        Manifest::from_json(&plaintext).map_err(|error| BackupError::damaged(file, error))
+        Manifest::from_json(&plaintext)
+            .and_then(|manifest| self.check_series(manifest))
+            .map_err(|error| BackupError::damaged(file, error))
     }
 
     /// Writes a manifest. Its ID must never have been used before.
@@ -288,25 +289,25 @@ impl Repository {
         state: BackupState,
     ) -> Result<ManifestRef, BackupError> {
         let entry = ManifestRef { id: manifest.id.clone(), cluster: manifest.cluster.clone(), state };
-        let content = match self.file_key(&manifest_key_name(&entry)) {
+        let content = match self.manifest_key(&entry) {
             None => manifest.to_json(),
             Some(key) => key.encrypt(0, manifest.to_json()),
         };
-        self.put(&entry.file(), content.into()).await?;
+        self.put(&self.manifest_path(&entry), content.into()).await?;
         Ok(entry)
     }
 
     /// Marks a complete backup as expired by moving its manifest. The content stays unchanged, so the file's
     /// key never encrypts different data.
     pub async fn expire(&self, entry: &ManifestRef) -> Result<(), BackupError> {
-        let content = self.location.get(&entry.file()).await?;
+        let content = self.location.get(&self.manifest_path(entry)).await?;
         let expired = ManifestRef { state: BackupState::Expired, ..entry.clone() };
-        self.put(&expired.file(), content).await?;
+        self.put(&self.manifest_path(&expired), content).await?;
         self.remove_manifest(entry).await
     }
 
     pub async fn remove_manifest(&self, entry: &ManifestRef) -> Result<(), BackupError> {
-        Ok(self.location.remove(&entry.file()).await?)
+        Ok(self.location.remove(&self.manifest_path(entry)).await?)
     }
 
     /// Lists a cluster's manifests in one state, each with the time at which it entered that state.
@@ -315,17 +316,18 @@ impl Repository {
         cluster: &str,
         state: BackupState,
     ) -> Result<Vec<(ManifestRef, u64)>, BackupError> {
-        let files = self.location.list(&format!("{cluster}/{}", state.folder())).await?;
-        Ok(files
-            .iter()
-            .filter_map(|file| Some((ManifestRef::parse(&file.name)?, file.changed_at_ms)))
-            .collect())
+        let folder = format!("{}/{}", self.folder(cluster), state.folder());
+        let parse = |file: &FileInfo| {
+            let id = file.name.strip_prefix(&folder)?.strip_prefix('/')?.strip_suffix(".json")?;
+            Some((ManifestRef { id: id.to_owned(), cluster: cluster.to_owned(), state }, file.changed_at_ms))
+        };
+        Ok(self.location.list(&folder).await?.iter().filter_map(parse).collect())
     }
 
     /// Generates a unique chunk ID, and derives the chunk's encryption key.
     pub fn new_chunk(&self, cluster: &str) -> (String, Option<FileKey>) {
         let id = HEXLOWER.encode(&self.secrets.generate::<16>());
-        let key = self.file_key(&chunk_path(cluster, &id));
+        let key = self.file_key(&self.chunk_path(cluster, &id));
         (id, key)
     }
 
@@ -336,13 +338,13 @@ impl Repository {
         content: Bytes,
     ) -> Result<ChunkRef, BackupError> {
         let (bytes, blake3) = (content.len() as u64, blake3::hash(&content).to_string());
-        self.put(&chunk_path(cluster, &id), content).await?;
+        self.put(&self.chunk_path(cluster, &id), content).await?;
         Ok(ChunkRef { id, bytes, blake3 })
     }
 
     /// Reads a chunk, and verifies its length and hash.
     pub async fn read_chunk(&self, cluster: &str, chunk: &ChunkRef) -> Result<ChunkReader, BackupError> {
-        let file = chunk_path(cluster, &chunk.id);
+        let file = self.chunk_path(cluster, &chunk.id);
         let content = match self.location.get(&file).await {
             Err(LocationError::NotFound { .. }) => return Err(BackupError::damaged(file, Damage::Missing)),
             content => content?,
@@ -356,7 +358,7 @@ impl Repository {
 
     /// Lists the stored chunks of a cluster. Each entry's name is the chunk ID.
     pub async fn list_chunks(&self, cluster: &str) -> Result<Vec<FileInfo>, BackupError> {
-        let mut files = self.location.list(&format!("{cluster}/tiles")).await?;
+        let mut files = self.location.list(&format!("{}/tiles", self.folder(cluster))).await?;
         files.retain_mut(|file| match file.name.rsplit_once('/') {
             Some((_, id)) => {
                 file.name = id.to_owned();
@@ -368,18 +370,18 @@ impl Repository {
     }
 
     pub async fn remove_chunk(&self, cluster: &str, id: &str) -> Result<(), BackupError> {
-        self.location.remove(&chunk_path(cluster, id)).await?;
+        self.location.remove(&self.chunk_path(cluster, id)).await?;
         self.set_damaged(cluster, id, false).await
     }
 
     /// The IDs of the chunks that a check found damaged.
     pub async fn damaged_chunks(&self, cluster: &str) -> Result<BTreeSet<String>, BackupError> {
-        let files = self.location.list(&format!("{cluster}/damaged")).await?;
+        let files = self.location.list(&format!("{}/damaged", self.folder(cluster))).await?;
         Ok(files.iter().filter_map(|file| Some(file.name.rsplit_once('/')?.1.to_owned())).collect())
     }
 
     pub async fn set_damaged(&self, cluster: &str, id: &str, is_damaged: bool) -> Result<(), BackupError> {
-        let name = format!("{cluster}/damaged/{id}");
+        let name = format!("{}/damaged/{id}", self.folder(cluster));
         if is_damaged { self.put(&name, Bytes::new()).await } else { Ok(self.location.remove(&name).await?) }
     }
 
@@ -397,17 +399,20 @@ impl Repository {
     pub fn file_key(&self, file: &str) -> Option<FileKey> {
         self.key.as_ref().map(|key| key.derive_file_key(file))
     }
-}
 
-/// The name from which a manifest's key is derived. An expired manifest keeps its original key, like its
-/// content.
-fn manifest_key_name(entry: &ManifestRef) -> String {
-    let state = if entry.state == BackupState::Expired { BackupState::Complete } else { entry.state };
-    ManifestRef { state, ..entry.clone() }.file()
-}
+    /// The key of a manifest. An expired manifest keeps its original key, like its content.
+    fn manifest_key(&self, entry: &ManifestRef) -> Option<FileKey> {
+        let state = if entry.state == BackupState::Expired { BackupState::Complete } else { entry.state };
+        self.file_key(&self.manifest_path(&ManifestRef { state, ..entry.clone() }))
+    }
 
-fn chunk_path(cluster: &str, id: &str) -> String {
-    format!("{cluster}/tiles/{}/{id}", id.get(..2).unwrap_or("00"))
+    fn manifest_path(&self, entry: &ManifestRef) -> String {
+        format!("{}/{}/{}.json", self.folder(&entry.cluster), entry.state.folder(), entry.id)
+    }
+
+    fn chunk_path(&self, cluster: &str, id: &str) -> String {
+        format!("{}/tiles/{}/{id}", self.folder(cluster), id.get(..2).unwrap_or("00"))
+    }
 }
 
 #[cfg(test)]

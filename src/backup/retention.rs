@@ -8,7 +8,7 @@
 //!
 //! Regardless of the rule, the newest backup is kept, and so is every backup that is needed to restore a time
 //! in the log. If a manifest cannot be read, nothing is removed, because the chunks that it needs are
-//! unknown. The files of other clusters in the location are not touched.
+//! unknown. The files of other clusters and of other series ([`Repository::series`]) are not touched.
 
 use std::collections::BTreeSet;
 
@@ -247,6 +247,7 @@ mod tests {
             recovered: false,
             reliable_scan: true,
             manual,
+            prefix: None,
             began_at_ms: 0,
             ended_at_ms: 0,
             program: String::new(),

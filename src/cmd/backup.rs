@@ -7,20 +7,23 @@ pub mod schedule;
 pub mod log;
 mod check;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 
 use clap::Subcommand;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::input::key_args::KeyArgs;
 use crate::output::exit::Exit;
-use crate::output::failure::CommandResult;
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_backup::log::point::RestorePoint;
+use nodenomad_backup::prefix::KeyPrefix;
 use nodenomad_backup::repository::BackupState;
 use nodenomad_backup::retention::{self, Retention, RetentionRule};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
@@ -30,7 +33,7 @@ use nodenomad_net::wire::backup_request::Body;
 
 use args::{BackupSelector, LocationArgs};
 use failures::{OrBackupFailure, no_backups};
-use report::{BackupDetails, BackupSummary, warn_if_unreliable, warn_may_lack_keys};
+use report::{BackupDetails, BackupSummary, describe_prefix, warn_if_unreliable, warn_may_lack_keys};
 use schedule::Schedule;
 
 /// Create and manage backups in a folder or bucket
@@ -47,6 +50,9 @@ pub enum Backup {
     /// the first backup, only changes are written, but each backup can be restored on
     /// its own. Run the same command to resume an interrupted backup.
     ///
+    /// With --prefix, the backup is partial. It does not count as a backup of the
+    /// cluster, and never replaces a backup of all keys.
+    ///
     /// To encrypt backups, pass --key-file when you create the first one. Keep a copy
     /// of the key file elsewhere: the backups cannot be read without it.
     ///
@@ -56,6 +62,11 @@ pub enum Backup {
     Now {
         #[command(flatten)]
         opening: LocationArgs,
+        /// Back up only the keys with this prefix; "" selects all keys
+        #[arg(long, value_name = "P")]
+        prefix: Option<OsString>,
+        #[command(flatten)]
+        naming: KeyArgs,
         /// Write all data, without reusing files of earlier backups
         #[arg(long)]
         full: bool,
@@ -95,6 +106,9 @@ pub enum Backup {
     /// and 12 months that have one. The newest backup and the backups that the log
     /// needs are always kept. The others expire and can no longer be restored. Run the
     /// command again a day later to free their space.
+    ///
+    /// The rule applies separately to the backups of all keys and to the partial
+    /// backups of each prefix.
     #[command(verbatim_doc_comment)]
     Keep {
         #[command(flatten)]
@@ -115,12 +129,18 @@ fn parse_rule(text: &str) -> Result<RetentionRule, String> {
         .ok_or_else(|| "expected a rule such as 24h,7d,4w,12m; each unit is optional".to_owned())
 }
 
+fn parse_prefix(name: &[u8]) -> Result<KeyPrefix, Failure> {
+    KeyPrefix::new(name).map_err(|error| Failure::usage("invalid prefix").caused_by(&error))
+}
+
 impl Backup {
     pub async fn run(self, global: &Global) -> CommandResult {
         crate::output::log::start_for_command(&global.ui(), global.verbose)?;
         match self {
-            Backup::Now { opening, full, limit, plain } => {
-                create_backup(global, &opening, full, limit, plain).await
+            Backup::Now { opening, prefix, naming, full, limit, plain } => {
+                let prefix = prefix.filter(|prefix| !prefix.is_empty());
+                let prefix = prefix.map(|prefix| parse_prefix(&naming.key(&prefix)?)).transpose()?;
+                create_backup(global, &opening, prefix, full, limit, plain).await
             }
             Backup::Ls { opening } => list(global, &opening).await,
             Backup::Show { opening, which } => {
@@ -146,6 +166,7 @@ impl Backup {
 async fn create_backup(
     global: &Global,
     opening: &LocationArgs,
+    prefix: Option<KeyPrefix>,
     full: bool,
     limit: Option<u64>,
     plain: bool,
@@ -160,7 +181,7 @@ async fn create_backup(
     let location = job.repository.location.name().to_owned();
     let reporter = RunReporter::start(&client, exec, Rng::system().number(), RunKind::Backup, &location);
     let result = job
-        .run(|at| {
+        .run_for(prefix, |at| {
             reporter.set_progress(at.bytes, at.total_bytes, 0);
             let begin = || Progress::start(&ui, "copying", Unit::Bytes, at.total_bytes);
             progress.get_or_insert_with(begin).set_position(at.bytes);
@@ -172,11 +193,19 @@ async fn create_backup(
     let duration_ms = begin.elapsed().as_millis() as u64;
     reporter.finish(result.as_ref().err().map(|error| error.reason())).await;
     let manifest = result.or_backup_failure(|| format!("cannot create a backup in {location}"))?;
-    // The backup is valid even if the user is not allowed to record it in the cluster metadata.
-    if let Err(error) =
-        send_backup_request(&client, Body::Done(job.repository.completion_report(&manifest).await)).await
+    // A record of a partial backup would postpone the schedule, and hide that the other keys have no recent backup. The
+    // backup is valid even if the user is not allowed to record it in the cluster metadata.
+    if manifest.prefix.is_none()
+        && let Err(error) =
+            send_backup_request(&client, Body::Done(job.repository.completion_report(&manifest).await)).await
     {
         tracing::debug!(%error, "cannot record the backup in the cluster metadata");
+    }
+    if let Some(prefix) = manifest.prefix.as_ref().filter(|_| manifest.rows() == 0) {
+        ui.warn(&format!(
+            "the backup is empty: no key starts with {}; * is not a wildcard",
+            describe_prefix(prefix)
+        ));
     }
     warn_if_unreliable(&ui, &manifest);
     let details = BackupDetails::new(&job.repository, &manifest);
@@ -195,27 +224,36 @@ async fn create_backup(
 async fn list(global: &Global, opening: &LocationArgs) -> CommandResult {
     let repository = opening.open().await?;
     let context = || format!("cannot list the backups in {}", opening.place);
-    let (mut lines, mut damaged_chunks) = (Vec::new(), BTreeMap::new());
-    for entry in repository.list(None).await.or_backup_failure(context)? {
-        if entry.state == BackupState::Expired {
-            continue;
+    let (mut lines, mut clusters) = (Vec::new(), BTreeSet::new());
+    for series in repository.all_series().await.or_backup_failure(context)? {
+        let mut damaged_chunks = BTreeMap::new();
+        for entry in series.list(None).await.or_backup_failure(context)? {
+            if entry.state == BackupState::Expired {
+                continue;
+            }
+            if !damaged_chunks.contains_key(&entry.cluster) {
+                let chunks = series.damaged_chunks(&entry.cluster).await.or_backup_failure(context)?;
+                damaged_chunks.insert(entry.cluster.clone(), chunks);
+            }
+            let manifest = series.read_manifest(&entry).await;
+            let is_damaged =
+                manifest.as_ref().is_ok_and(|manifest| manifest.needs_any(&damaged_chunks[&entry.cluster]));
+            let line = BackupSummary::new(&entry, manifest);
+            lines.push(if is_damaged { line.damaged() } else { line });
         }
-        if !damaged_chunks.contains_key(&entry.cluster) {
-            let chunks = repository.damaged_chunks(&entry.cluster).await.or_backup_failure(context)?;
-            damaged_chunks.insert(entry.cluster.clone(), chunks);
-        }
-        let manifest = repository.read_manifest(&entry).await;
-        let is_damaged =
-            manifest.as_ref().is_ok_and(|manifest| manifest.needs_any(&damaged_chunks[&entry.cluster]));
-        let line = BackupSummary::new(&entry, manifest);
-        lines.push(if is_damaged { line.damaged() } else { line });
+        clusters.extend(damaged_chunks.into_keys());
     }
-    // Without the last column, the table fits into 80 characters.
-    let header = ["ID", "TIME", ">ROWS", ">SIZE", "STATE", "CLUSTER"];
-    let columns = header.len() - usize::from(damaged_chunks.len() < 2);
-    let row =
-        |line: &BackupSummary| line.row().into_iter().chain([line.cluster.clone()]).take(columns).collect();
-    global.ui().list(&lines, &header[..columns], row, |line| line.id.clone())?;
+    lines.sort_by(|one, other| one.id.cmp(&other.id));
+    // Without the last two columns, the table fits into 80 characters.
+    let (has_clusters, has_prefixes) = (clusters.len() > 1, lines.iter().any(|line| line.prefix.is_some()));
+    let mut header = vec!["ID", "TIME", ">ROWS", ">SIZE", "STATE"];
+    header.extend(has_clusters.then_some("CLUSTER").into_iter().chain(has_prefixes.then_some("PREFIX")));
+    let row = |line: &BackupSummary| {
+        let cluster = has_clusters.then(|| line.cluster.clone());
+        let prefix = has_prefixes.then(|| line.prefix.clone().unwrap_or_default());
+        line.row().into_iter().chain(cluster).chain(prefix).collect()
+    };
+    global.ui().list(&lines, &header, row, |line| line.id.clone())?;
     let unreliable = lines.iter().filter(|line| line.may_lack_keys);
     warn_may_lack_keys(&global.ui(), &unreliable.map(|line| line.id.as_str()).collect::<Vec<_>>());
     Ok(Exit::Done)
@@ -246,18 +284,20 @@ async fn prune(global: &Global, opening: &LocationArgs, rule: RetentionRule, dry
     let ui = global.ui();
     let repository = opening.open().await?;
     let context = || format!("cannot prune the backups in {}", opening.place);
-    let all = repository.list(None).await.or_backup_failure(context)?;
-    let mut clusters: Vec<String> = all.into_iter().map(|entry| entry.cluster).collect();
-    clusters.sort();
-    clusters.dedup();
-    if clusters.is_empty() {
+    let mut pruned = Vec::new();
+    for series in repository.all_series().await.or_backup_failure(context)? {
+        let all = series.list(None).await.or_backup_failure(context)?;
+        let clusters: BTreeSet<String> = all.into_iter().map(|entry| entry.cluster).collect();
+        pruned.extend(clusters.into_iter().map(|cluster| (series.clone(), cluster)));
+    }
+    if pruned.is_empty() {
         return Err(no_backups(&opening.place));
     }
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now_ms = now.map_or(0, |since| since.as_millis() as u64);
     let mut total = PruneOutput { dry_run, kept: 0, forgotten: 0, files_removed: 0, bytes_removed: 0 };
-    for cluster in clusters {
-        let removed = retention::prune(&repository, &cluster, Retention::Requested(rule), now_ms, dry_run)
+    for (series, cluster) in pruned {
+        let removed = retention::prune(&series, &cluster, Retention::Requested(rule), now_ms, dry_run)
             .await
             .or_backup_failure(context)?;
         total.kept += removed.kept;

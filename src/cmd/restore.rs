@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::backup::args::{BackupSelector, KeyFileArgs, LocationArgs};
 use crate::backup::failures::OrBackupFailure;
-use crate::backup::report::{describe_range, warn_if_unreliable};
+use crate::backup::report::{describe_prefix, describe_range, warn_if_unreliable};
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::config;
@@ -56,6 +56,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 ///
 /// If the location has a backup log (see nomad backup log), the restore continues
 /// to the end of the log, or to exactly the time given by --at.
+///
+/// With --prefix, a partial backup that has all those keys is used if it is newer.
 ///
 /// With --from history, keys that were changed or deleted after that time get their
 /// old values back, keys that were created after it are removed, and unchanged keys
@@ -150,8 +152,13 @@ impl Restore {
 
     async fn restore_backup(&self, global: &Global, location_args: &LocationArgs) -> CommandResult {
         let mapping = self.key_mapping()?;
-        let (repository, point) = self.which.restore_point(location_args).await?;
+        let prefix: &[u8] = match &mapping {
+            KeyMapping::All => &[],
+            KeyMapping::Prefix { from, .. } => from,
+        };
+        let (repository, point) = self.which.restore_point(location_args, prefix).await?;
         let manifest = &point.manifest;
+        let mapping = limit_to_backup(&global.ui(), mapping, manifest)?;
         let context = || format!("cannot restore the backup {}", manifest.id);
         let checked = manifest.check().map_err(|error| BackupError::damaged(&manifest.id, error));
         checked.or_backup_failure(context)?;
@@ -272,6 +279,27 @@ impl Restore {
         })?;
         Ok((restored, duration_ms))
     }
+}
+
+/// Limits a restore of all keys to those of a partial backup. Rejects a prefix of which the backup may lack keys.
+fn limit_to_backup(ui: &Ui, mapping: KeyMapping, manifest: &Manifest) -> Result<KeyMapping, Failure> {
+    let Some(prefix) = &manifest.prefix else { return Ok(mapping) };
+    let shown = describe_prefix(prefix);
+    let partial = format!("the backup {} has only the keys that start with {shown}", manifest.id);
+    let mapping = match mapping {
+        KeyMapping::All => {
+            let name = Bytes::copy_from_slice(prefix.name());
+            KeyMapping::Prefix { from: name.clone(), to: name }
+        }
+        KeyMapping::Prefix { from, .. } if !from.starts_with(prefix.name()) => {
+            return Err(Failure::usage(format!("cannot restore the prefix {}", escape::short(&from, 60)))
+                .because(partial)
+                .hint(format!("--prefix {shown}, or another backup")));
+        }
+        within => within,
+    };
+    ui.note(&partial);
+    Ok(mapping)
 }
 
 /// Counts the keys that a restore would write and, if the cluster can be read, those that exist there.

@@ -29,6 +29,7 @@ mod hostile;
 mod idle_cost;
 mod membership_mistakes;
 mod migration_crashes;
+mod partial_backup;
 mod probes;
 mod read_backup;
 mod redis;

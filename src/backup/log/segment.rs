@@ -113,10 +113,15 @@ impl LogStore {
         LogStore { repository: repository.clone(), cluster: cluster.to_owned() }
     }
 
+    /// The log belongs to the full backups. In a series of partial backups, this folder stays empty.
+    fn folder(&self) -> String {
+        format!("{}/log", self.repository.folder(&self.cluster))
+    }
+
     /// The path of a file in the repository.
     pub fn path(&self, LogFile { after, segment_id, number, rows, upto }: &LogFile) -> String {
         let end = upto.map_or(String::new(), |upto| format!("-{}", upto.0));
-        format!("{}/log/{}/{}-{segment_id}-{number}-{rows}{end}", self.cluster, after.ms() / HOUR_MS, after.0)
+        format!("{}/{}/{}-{segment_id}-{number}-{rows}{end}", self.folder(), after.ms() / HOUR_MS, after.0)
     }
 
     /// The segments that overlap the interval from `after` to `upto`, ordered by start time.
@@ -162,12 +167,12 @@ impl LogStore {
     }
 
     async fn hours(&self) -> Result<BTreeSet<u64>, BackupError> {
-        let names = self.repository.location.folders(&format!("{}/log", self.cluster)).await?;
+        let names = self.repository.location.folders(&self.folder()).await?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     async fn files_in_hour(&self, hour: u64) -> Result<Vec<(LogFile, u64)>, BackupError> {
-        let listed = self.repository.location.list(&format!("{}/log/{hour}", self.cluster)).await?;
+        let listed = self.repository.location.list(&format!("{}/{hour}", self.folder())).await?;
         let parse_own = |name: &str| LogFile::parse(name).filter(|file| self.path(file) == name);
         Ok(listed.iter().filter_map(|listed| Some((parse_own(&listed.name)?, listed.bytes))).collect())
     }
@@ -199,7 +204,7 @@ impl LogStore {
     }
 
     fn last_change_path(&self) -> String {
-        format!("{}/log/last-change", self.cluster)
+        format!("{}/last-change", self.folder())
     }
 
     pub async fn get(self, file: LogFile, exec: Exec) -> Result<Vec<StoredRow>, BackupError> {
@@ -243,7 +248,7 @@ impl LogStore {
         }
         let is_past = |hour: &u64| !dry_run && *hour < at.ms().saturating_sub(SPAN_MAX_MS) / HOUR_MS;
         for hour in self.hours().await?.into_iter().take_while(is_past) {
-            self.repository.location.remove_empty(&format!("{}/log/{hour}", self.cluster)).await?;
+            self.repository.location.remove_empty(&format!("{}/{hour}", self.folder())).await?;
         }
         Ok((count, bytes))
     }

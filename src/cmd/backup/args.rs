@@ -179,70 +179,98 @@ impl BackupSelector {
         self.at.map(|when| when.at(Timestamp::from_ms(now_ms())))
     }
 
-    /// Selects the backup and the log segments up to the requested time. A backup that is selected by ID is
-    /// used without the log.
+    /// Selects the backup and the log segments up to the requested time, for a restore of the keys that start with
+    /// `prefix`. A partial backup is selected if it has all those keys, and is newer than what the full backups and
+    /// their log can restore. A backup that is selected by ID is used without the log.
     pub async fn restore_point(
         &self,
         location_args: &LocationArgs,
+        prefix: &[u8],
     ) -> Result<(Repository, RestorePoint), Failure> {
-        let at = self.resolve_time();
-        let (repository, manifest) =
-            BackupSelector { at: at.map(TimeArg::At), ..self.clone() }.find(location_args).await?;
-        let point = match self.id {
-            Some(_) => RestorePoint::from_backup(manifest),
-            None => RestorePoint::resolve(&repository, manifest, at)
-                .await
-                .or_backup_failure(|| "cannot restore to the requested time".to_owned())?,
+        let (at, context) = (self.resolve_time(), || format!("cannot use {}", location_args.place));
+        let all = self.matching(location_args).await?;
+        if self.id.is_some() {
+            let (series, manifest) = newest(&all, at).await.or_backup_failure(context)?;
+            return Ok((series, RestorePoint::from_backup(manifest)));
+        }
+        let (mut partial, full): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|(series, _)| series.is_partial());
+        let has_partial = !partial.is_empty();
+        partial.retain(|(series, _)| series.covers(prefix));
+        if has_partial && partial.is_empty() && full.is_empty() {
+            return Err(Failure::new(Exit::No, context())
+                .because("it has only partial backups, and none of them contains all the requested keys")
+                .hint("add --prefix P or --backup ID; nomad backup ls LOCATION lists both"));
+        }
+        let partial = match newest(&partial, at).await {
+            Err(BackupError::NotFound(_)) if !full.is_empty() => None,
+            found => Some(found.or_backup_failure(context)?),
         };
-        Ok((repository, point))
+        let partial = partial.map(|(series, manifest)| (series, RestorePoint::from_backup(manifest)));
+        let (series, manifest) = match (newest(&full, at).await, &partial) {
+            (Err(BackupError::NotFound(_)), Some(partial)) => return Ok(partial.clone()),
+            (found, _) => found.or_backup_failure(context)?,
+        };
+        let point = RestorePoint::resolve(&series, manifest, at)
+            .await
+            .or_backup_failure(|| "cannot restore to the requested time".to_owned())?;
+        Ok(partial.filter(|(_, partial)| partial.at > point.at).unwrap_or((series, point)))
     }
 
-    /// Finds the selected backup.
+    /// Finds the selected backup. Without an ID, a partial backup is selected only if there is no full one.
     pub async fn find(&self, location_args: &LocationArgs) -> Result<(Repository, Manifest), Failure> {
+        let mut all = self.matching(location_args).await?;
+        if all.iter().any(|(series, _)| !series.is_partial()) {
+            all.retain(|(series, _)| !series.is_partial());
+        }
+        newest(&all, self.resolve_time())
+            .await
+            .or_backup_failure(|| format!("cannot use {}", location_args.place))
+    }
+
+    /// The complete backups that match `--backup` and `--cluster`, oldest first. They belong to one cluster.
+    async fn matching(
+        &self,
+        location_args: &LocationArgs,
+    ) -> Result<Vec<(Repository, ManifestRef)>, Failure> {
         let repository = location_args.open().await?;
         let context = || format!("cannot use {}", location_args.place);
-        let mut all = repository.list(None).await.or_backup_failure(context)?;
-        all.retain(|entry| {
+        let mut all = repository.list_all_series().await.or_backup_failure(context)?;
+        all.retain(|(_, entry)| {
             entry.state == BackupState::Complete
                 && self.cluster.as_ref().is_none_or(|prefix| entry.cluster.starts_with(prefix))
                 && self.id.as_ref().is_none_or(|id| entry.id == *id)
         });
-        let clusters: BTreeSet<&str> = all.iter().map(|entry| entry.cluster.as_str()).collect();
+        let clusters: BTreeSet<&str> = all.iter().map(|(_, entry)| entry.cluster.as_str()).collect();
         if clusters.len() > 1 {
             let flags: Vec<String> = clusters.iter().map(|id| format!("--cluster {id}")).collect();
             return Err(Failure::new(Exit::No, context())
                 .because(format!("it contains backups of {} clusters", clusters.len()))
                 .hint(format!("add {}", flags.join(" or "))));
         }
-        let last = all.last().ok_or_else(|| BackupError::NotFound("no matching backup exists".to_owned()));
-        let manifest = self
-            .newest(&repository, &all, last.or_backup_failure(context)?)
-            .await
-            .or_backup_failure(context)?;
-        Ok((repository, manifest))
+        Ok(all)
     }
+}
 
-    /// The newest backup that is not newer than `--at`.
-    async fn newest(
-        &self,
-        repository: &Repository,
-        all: &[ManifestRef],
-        last: &ManifestRef,
-    ) -> Result<Manifest, BackupError> {
-        let Some(at) = self.resolve_time() else { return repository.read_manifest(last).await };
-        let mut later = None;
-        for entry in all.iter().rev() {
-            let manifest = repository.read_manifest(entry).await?;
-            if manifest.at <= at {
-                return Ok(manifest);
-            }
-            later = Some(manifest.at);
+/// The newest of these backups that is not newer than `at`, and its series.
+async fn newest(
+    all: &[(Repository, ManifestRef)],
+    at: Option<Timestamp>,
+) -> Result<(Repository, Manifest), BackupError> {
+    let mut later = None;
+    for (series, entry) in all.iter().rev() {
+        let manifest = series.read_manifest(entry).await?;
+        if at.is_none_or(|at| manifest.at <= at) {
+            return Ok((series.clone(), manifest));
         }
-        let oldest =
-            later.map_or(String::new(), |at| format!("; the oldest is from {}", format::datetime(at.ms())));
-        Err(BackupError::NotFound(format!(
-            "no backup is from {} or earlier{oldest}",
-            format::datetime(at.ms())
-        )))
+        later = Some(manifest.at);
     }
+    Err(BackupError::NotFound(match at.zip(later) {
+        None => "no matching backup exists".to_owned(),
+        Some((at, oldest)) => format!(
+            "no backup is from {} or earlier; the oldest is from {}",
+            format::datetime(at.ms()),
+            format::datetime(oldest.ms())
+        ),
+    }))
 }

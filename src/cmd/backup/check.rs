@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::backup::args::{BackupSelector, KeyFileArgs, LocationArgs};
 use crate::backup::failures::OrBackupFailure;
-use crate::backup::report::{describe_range, warn_if_unreliable};
+use crate::backup::report::{describe_prefix, describe_range, warn_if_unreliable};
 use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
@@ -103,6 +103,7 @@ pub async fn run(global: &Global, check: &Check) -> CommandResult {
     let files = manifest.chunks().count();
     warn_if_unreliable(&ui, &manifest);
     let (ok, may_lack_keys) = (damaged_files.is_empty(), !manifest.reliable_scan);
+    let prefix = manifest.prefix.as_ref().map(|prefix| format!(" --prefix {}", describe_prefix(prefix)));
     let report = CheckReport {
         id: manifest.id,
         ok,
@@ -116,7 +117,7 @@ pub async fn run(global: &Global, check: &Check) -> CommandResult {
     if report.ok {
         return Ok(Exit::Done);
     }
-    ui.note(&format!("try: nomad backup now {} --full", opening.place));
+    ui.note(&format!("try: nomad backup now {} --full{}", opening.place, prefix.unwrap_or_default()));
     Ok(Exit::Damaged)
 }
 

@@ -6,6 +6,7 @@ use crate::output::ui::Ui;
 use crate::output::{format, table};
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::manifest::{BackupPart, Manifest, user_key_bounds};
+use nodenomad_backup::prefix::KeyPrefix;
 use nodenomad_backup::repository::{BackupState, ManifestRef, Repository};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
@@ -25,6 +26,9 @@ pub struct BackupSummary {
     written_bytes: u64,
     /// The manifest is readable and lacks the mark [`Manifest::reliable_scan`].
     pub may_lack_keys: bool,
+    /// The prefix of a partial backup, in the form that `--escaped` accepts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
 }
 
 /// The details of one backup.
@@ -47,6 +51,8 @@ impl BackupSummary {
     pub fn new(entry: &ManifestRef, manifest: Result<Manifest, BackupError>) -> BackupSummary {
         let state = match (&manifest, entry.state) {
             (Err(_), _) => "damaged",
+            // A script that looks for the newest whole backup must not find a partial one.
+            (Ok(Manifest { prefix: Some(_), .. }), BackupState::Complete) => "partial",
             (Ok(_), BackupState::Complete) => "whole",
             (Ok(_), BackupState::Unfinished) => "unfinished",
             (Ok(_), BackupState::Expired) => "forgotten",
@@ -64,6 +70,7 @@ impl BackupSummary {
             bytes: manifest.as_ref().map_or(0, Manifest::bytes),
             written_bytes: manifest.as_ref().map_or(0, |manifest| manifest.written_bytes),
             may_lack_keys: manifest.as_ref().is_some_and(|manifest| !manifest.reliable_scan),
+            prefix: manifest.and_then(|manifest| manifest.prefix).map(|prefix| escape::cell(prefix.name())),
         }
     }
 
@@ -105,7 +112,7 @@ impl BackupDetails {
 
     pub fn page(&self) -> String {
         let size = |bytes| format::size(bytes);
-        table::pairs(&[
+        let mut rows = vec![
             ("id", self.line.id.clone()),
             ("time", format::datetime(self.line.time_ms)),
             (
@@ -121,7 +128,9 @@ impl BackupDetails {
             ("encrypted", if self.encrypted { "yes" } else { "no" }.to_owned()),
             ("duration", format::format_duration(self.duration_ms)),
             ("created by", format!("nomad {}", self.program)),
-        ])
+        ];
+        rows.extend(self.line.prefix.clone().map(|prefix| ("prefix", prefix)));
+        table::pairs(&rows)
     }
 }
 
@@ -144,6 +153,11 @@ pub fn warn_may_lack_keys(ui: &Ui, ids: &[&str]) {
          0.3.0 or later at cluster version 3 or higher is known to be complete. Upgrade every node, run \
          `nomad upgrade finish`, then make a new backup."
     ));
+}
+
+/// Describes the prefix of a partial backup, for messages.
+pub fn describe_prefix(prefix: &KeyPrefix) -> String {
+    escape::short(prefix.name(), 60)
 }
 
 /// Describes the key range of a part, for messages.

@@ -8,10 +8,10 @@
 //! ## Invariants and what guards each
 //!
 //! - A partial backup never replaces a full backup or shortens its log, and the reverse: guarded by
-//!   `process::partial_backup::retention_and_increments_stay_within_a_series`,
-//!   `process::partial_backup::the_log_and_the_schedule_ignore_partial_backups`.
+//!   `partial_backup::retention_and_increments_stay_within_a_series`,
+//!   `partial_backup::the_log_and_the_schedule_ignore_partial_backups`.
 //! - A manifest in the folder of another series counts as damaged: guarded by the error in `check_series`,
-//!   `process::partial_backup::retention_and_increments_stay_within_a_series`.
+//!   `partial_backup::retention_and_increments_stay_within_a_series`.
 
 use std::collections::BTreeSet;
 

@@ -172,6 +172,12 @@ impl Controller {
     /// the key hash of this node, the only member. The call can be repeated, and generates a new key each
     /// time.
     pub async fn init_access(&self, own_key: &[u8; 32]) -> Result<Identity, AdminError> {
+        // After a crash, the node leads before it has applied its log, which holds the CA and the cluster version.
+        let meta = self.metadata.replica()?;
+        if !matches!(meta.rounds.join().await, Some(Ok(_))) {
+            return Err(AdminError::Busy("this node does not lead the meta shard".to_owned()));
+        }
+        self.sync_view().await?;
         loop {
             match self.try_init_access(own_key).await {
                 // Other tasks of this node change the metadata concurrently.

@@ -168,6 +168,7 @@ impl Client {
             | admin_request::Body::WhyGet(_) => RetryKind::Read,
             // These requests are idempotent.
             admin_request::Body::Backup(_)
+            | admin_request::Body::SecretRotate(_)
             | admin_request::Body::ScriptLoad(_)
             | admin_request::Body::ScriptFlush(_) => RetryKind::Read,
             admin_request::Body::TokenNew(_)

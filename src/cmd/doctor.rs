@@ -130,6 +130,11 @@ async fn cluster(client: &Client) -> Vec<Finding> {
                 Finding::new(Severity::Bad, format!("{node} cannot be reached at {address}: {error}"), hint)
             }
             Ok(status) => {
+                findings.extend(status.nodes.iter().flat_map(|own| &own.peer_problems).map(|problem| {
+                    let hint =
+                        "correct --peers or the secret file, or wipe the nodes of the unwanted cluster";
+                    Finding::new(Severity::Warning, format!("{node} reports: {problem}"), hint)
+                }));
                 findings.extend(
                     status
                         .nodes

@@ -1,4 +1,6 @@
-//! `nomad token`: manages the join tokens with which new nodes authenticate.
+//! `nomad token`: manages the join tokens and the shared secret with which new nodes authenticate.
+
+mod secret;
 
 use std::time::Duration;
 
@@ -36,6 +38,11 @@ pub enum Token {
         /// Token ID, as shown by `token ls`
         id: String,
     },
+    /// Print a new secret file for `nomad serve --peers`, or rotate a cluster's secret
+    ///
+    /// Without --rotate, this needs no cluster. The file allows its nodes to found a cluster within one day, and to
+    /// join that cluster at any time. Protect it like an administrator's credential.
+    Secret(secret::Secret),
 }
 
 #[derive(Serialize)]
@@ -58,9 +65,10 @@ struct TokenView {
 impl Token {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let client = session::connect(global).await?;
         match self {
+            Token::Secret(secret) => return secret.run(global).await,
             Token::New { ttl, uses } => {
+                let client = session::connect(global).await?;
                 let ttl_ms = ttl.as_millis() as u64;
                 let body = Body::TokenNew(TokenNew { ttl_ms, uses });
                 let token = session::admin(&client, body, || "cannot create a token".to_owned()).await?.token;
@@ -79,6 +87,7 @@ impl Token {
                 ui.show(&new, page, || new.token.clone())?;
             }
             Token::Ls => {
+                let client = session::connect(global).await?;
                 let body = Body::TokenList(TokenList {});
                 let listed = session::admin(&client, body, || "cannot list the tokens".to_owned()).await?;
                 let tokens: Vec<TokenView> = listed.tokens.into_iter().map(view).collect();
@@ -87,6 +96,7 @@ impl Token {
                 })?;
             }
             Token::Revoke { id } => {
+                let client = session::connect(global).await?;
                 let body = Body::TokenRevoke(TokenRevoke { id: id.clone() });
                 session::admin(&client, body, || format!("cannot revoke the token {id}")).await?;
                 ui.note(&format!("the token {id} can no longer be used"));

@@ -254,6 +254,7 @@ impl ShardMap {
             Some(
                 SystemKey::Next(_)
                 | SystemKey::SealedCa
+                | SystemKey::Formation
                 | SystemKey::Token(_)
                 | SystemKey::Migration(_)
                 | SystemKey::Access

@@ -13,6 +13,7 @@
 //! | cluster metadata | [`system`] defines its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
 //! | target placement of replicas | [`ring`] and [`assign`] |
 //! | scheduling decisions | [`placement`] for replicas, [`leadership`] for leaders, [`sizing`] for splits and merges; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
+//! | founding and joining a cluster with a shared secret | [`formation`] |
 //! | crash-safe execution of those decisions | [`job`] |
 //! | memory budgets of a node | [`memory`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`] |
@@ -61,6 +62,7 @@ pub mod placement;
 pub mod leadership;
 pub mod sizing;
 pub mod membership;
+pub mod formation;
 pub mod forecast;
 pub mod job;
 pub mod state;

@@ -26,6 +26,7 @@
 //! | `_/scripts/<digest>` | a Lua script that was loaded through the Redis gateway, as text |
 //! | `_/sealed/ca` | the CA's private key; reads never return it |
 //! | `_/sealed/credentials/<id>` | `CredentialRecord`: a credential of a user or node; reads never return it |
+//! | `_/sealed/formation` | `FormationRecord`: the shared secret's public key and the members' names; reads never return it |
 //! | `_/shards/<shard>` | `ShardRecord` |
 //! | `_/tokens/<id>` | `TokenRecord`: a join token |
 //! | `_/users/<name>` | `UserRecord` |
@@ -68,6 +69,7 @@ const SCRIPTS: &str = "_/scripts/";
 const SEALED: &str = "_/sealed/";
 const SEALED_CA: &str = "_/sealed/ca";
 const CREDENTIALS: &str = "_/sealed/credentials/";
+const FORMATION: &str = "_/sealed/formation";
 const SHARDS: &str = "_/shards/";
 const TOKENS: &str = "_/tokens/";
 const USERS: &str = "_/users/";
@@ -93,6 +95,8 @@ pub enum SystemKey {
     Config(String),
     /// The most recent changes of settings.
     ConfigHistory,
+    /// The state of automatic cluster formation.
+    Formation,
     /// The hold on MVCC history with this name.
     Hold(String),
     /// The most recent completed backup.
@@ -196,6 +200,7 @@ impl SystemKey {
             SystemKey::Retired(replica) => numbered(RETIRED, replica.0),
             SystemKey::Role(name) => format!("{ROLES}{name}"),
             SystemKey::Script(digest) => format!("{SCRIPTS}{digest}"),
+            SystemKey::Formation => FORMATION.to_owned(),
             SystemKey::SealedCa => SEALED_CA.to_owned(),
             SystemKey::Credential(id) => format!("{CREDENTIALS}{id}"),
             SystemKey::Shard(shard) => numbered(SHARDS, shard.0),
@@ -220,6 +225,7 @@ impl SystemKey {
             LAST_RESTORE => Some(SystemKey::LastRestore),
             CLUSTER_ID => Some(SystemKey::ClusterId),
             CLUSTER_VERSION => Some(SystemKey::ClusterVersion),
+            FORMATION => Some(SystemKey::Formation),
             SEALED_CA => Some(SystemKey::SealedCa),
             _ if name.starts_with(CONFIG) => text(CONFIG).map(SystemKey::Config),
             _ if name.starts_with(NEXT) => Counter::from_name(&name[NEXT.len()..]).map(SystemKey::Next),
@@ -341,6 +347,7 @@ mod tests {
             SystemKey::Node(NodeId(id)),
             SystemKey::Retired(ReplicaId(id)),
             SystemKey::SealedCa,
+            SystemKey::Formation,
             SystemKey::Shard(ShardId(id)),
             SystemKey::Token(name.to_owned()),
             SystemKey::Hold(name.to_owned()),

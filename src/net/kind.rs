@@ -36,6 +36,8 @@ pub const VOTE_CHECK: u16 = 24;
 pub const MESSAGE: u16 = 25;
 /// A snapshot transfer: a stream of `SnapshotOffer` and then `SnapshotChunk`s, answered with `SnapshotReply`.
 pub const SNAPSHOT: u16 = 32;
+/// Founds or joins a cluster with a shared secret: `FormationRequest`, answered with `FormationReply`.
+pub const FORMATION: u16 = 40;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
@@ -101,6 +103,7 @@ pub const RULES: &[Rule] = &[
     rule(VOTE_CHECK, "VOTE_CHECK", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(MESSAGE, "MESSAGE", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(SNAPSHOT, "SNAPSHOT", RpcShape::Stream, AllowedCallers::Members, &[Class::Bulk]),
+    rule(FORMATION, "FORMATION", RpcShape::Call, AllowedCallers::Anybody, &[Class::Join]),
 ];
 
 const fn rule(
@@ -199,6 +202,9 @@ mod tests {
             "Call MESSAGE on Control by node n1",
             "Call MESSAGE on Append by node n1",
             "Stream SNAPSHOT on Bulk by node n1",
+            "Call FORMATION on Join by node n1",
+            "Call FORMATION on Join by client ann",
+            "Call FORMATION on Join by a stranger",
         ];
         assert_eq!(allowed, expected);
     }

@@ -13,6 +13,7 @@
 //! | failure handling | [`stall`] detects a hung disk; [`quorum`] detects an isolated leader; [`handover`] transfers leadership |
 //! | idle shards | [`node_heartbeat`]: idle Raft groups sleep, and node heartbeats replace their heartbeats |
 //! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader |
+//! | becoming a member | [`enrollment`] initializes a directory; [`formation`] finds or founds a cluster from a list of peers |
 //! | cross-shard features | [`txn`]: transactions; [`change_feed`]: watches; [`pubsub`]: publish/subscribe |
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
 //! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events |
@@ -38,6 +39,7 @@ pub use nodenomad_store as store;
 pub use nodenomad_wal as wal;
 
 pub mod redis_metrics;
+pub mod readiness;
 pub mod http_metrics;
 pub mod request_metrics;
 pub mod disk_space;
@@ -48,6 +50,8 @@ pub mod stall;
 pub mod quorum;
 pub mod node_heartbeat;
 pub mod meta;
+pub mod enrollment;
+pub mod formation;
 pub mod handover;
 pub mod flusher;
 pub mod txn;

@@ -20,6 +20,7 @@ use nodenomad_net::transport::{Address, Transport};
 
 use super::clock::Clock;
 use super::disk::Disk;
+use super::formation::options::FormationDeps;
 use super::handover;
 use super::http::HttpPort;
 use super::incarnation::IncarnationError;
@@ -55,6 +56,8 @@ pub struct NodeDeps {
     pub secrets: Secrets,
     /// The cluster's CA. Set only while bootstrapping a secure cluster.
     pub authority: Option<AuthorityRecord>,
+    /// Set if the node runs with a list of founders.
+    pub formation: Option<FormationDeps>,
     pub wal: WalOptions,
     pub store: StoreOptions,
     pub budgets: Budgets,

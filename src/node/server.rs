@@ -2,12 +2,13 @@
 //!
 //! [`data_dir`] manages the state that persists across restarts, including bootstrapping and joining.
 //! `addresses` chooses the listen and advertised addresses, `certificate` renews the node's certificate, and
-//! `revocation` detects when that certificate is revoked.
+//! `revocation` detects when that certificate is revoked. `peers` forms a cluster from a list of founders.
 
 pub mod data_dir;
 mod certificate;
 mod addresses;
 mod revocation;
+mod peers;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -25,10 +26,15 @@ use nodenomad_net::wire::{AdminRequest, TokenNew, admin_request};
 
 use super::disk::Disk;
 use super::disk::real::RealDisk;
+pub use super::enrollment::IDENTITY_FILE;
+use super::enrollment::{InitError, Initialised};
+use super::formation::candidate::FormationError;
+use super::formation::options::FormationOptions;
 use super::heap;
 use super::history::recorder::Recorder;
 use super::meta::join::{self, JoinError};
 use super::process::{self, memory_bytes};
+use super::readiness::Readiness;
 use super::running::{Node, NodeDeps, NodeError};
 pub use super::running::{NodeHandle, StopReason};
 use super::store::{CacheBudget, FeedBudget, MemoryBudget, StoreOptions};
@@ -36,8 +42,8 @@ use super::wal::WalOptions;
 use super::wall_clock::SystemWallClock;
 use addresses::{bind, choose_listen_address, serve_http};
 use certificate::CertificateRenewer;
-pub use data_dir::{IDENTITY_FILE, NodeFile};
-use data_dir::{Initialised, initialise};
+pub use data_dir::NodeFile;
+use data_dir::initialise;
 
 /// How long startup waits for the cluster before reporting the node as ready anyway.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -57,6 +63,8 @@ pub enum InitMode {
     Bootstrap { split_at: Vec<Vec<u8>> },
     /// Join the cluster that one of these addresses belongs to. The token is only needed to become a member.
     Join { addresses: Vec<Address>, token: String },
+    /// Join the cluster of these founders, or found it with them. A member keeps polling them.
+    Peers(FormationOptions),
 }
 
 /// The configuration of a node.
@@ -111,6 +119,8 @@ pub enum StartError {
     Listen { address: SocketAddr, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("cannot join the cluster")]
     Join(#[from] JoinError),
+    #[error(transparent)]
+    Formation(FormationError),
     #[error("an insecure cluster can listen only on a loopback address, not on {address}")]
     InsecureAddress { address: SocketAddr },
     #[error(transparent)]
@@ -121,6 +131,15 @@ pub enum StartError {
     FirstToken(String),
     #[error("the node stopped before it was ready")]
     Stopped(StopReason),
+}
+
+impl StartError {
+    fn from_init(options: &ServerOptions, error: InitError) -> StartError {
+        match error {
+            InitError::Identity(error) => StartError::Identity(error),
+            InitError::Disk(source) => StartError::Directory { dir: options.data_dir.clone(), source },
+        }
+    }
 }
 
 /// A running member.
@@ -149,11 +168,17 @@ impl Server {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(options.data_dir.clone()).map_err(directory)?);
         let last = NodeFile::read(&disk);
         let listen = choose_listen_address(options.listen, last.as_ref().map(|last| last.quic.as_str()))?;
-        let ready = initialise(&options, &disk, listen).await?;
+        let formation = peers::formation_deps(&options, &Readiness::default())?;
+        let ready = match formation.clone() {
+            Some(formation) => peers::initialise(&options, formation, &disk, listen).await?,
+            None => initialise(&options, &disk, listen).await?,
+        };
         let (transport, listen) = bind(&ready, listen, options.listen)?;
         let advertise = options.advertised(listen);
 
-        let node = Node::start(node_deps(&options, &ready, &disk, transport.clone(), &advertise)).await?;
+        let deps =
+            NodeDeps { formation, ..node_deps(&options, &ready, &disk, transport.clone(), &advertise) };
+        let node = Node::start(deps).await?;
         node.until_stopped(history_recorder(&node).run());
         if let Some(identity) = &ready.identity {
             // The certificate may have expired while the node was down. Until it is renewed, peers reject
@@ -166,6 +191,9 @@ impl Server {
         }
         if let (InitMode::Join { addresses, .. }, false) = (&options.start, ready.fresh) {
             node.discover_members(addresses.clone());
+        }
+        if let InitMode::Peers(formation) = &options.start {
+            node.discover_members(formation.founders.iter().cloned().map(Address).collect());
         }
         let http = serve_http(&node, &options, listen, last.as_ref()).await?;
         let http = options.advertised_http(&advertise, http);
@@ -185,7 +213,14 @@ impl Server {
             return Err(directory(error));
         }
         if info.admin.is_some() {
-            data_dir::remove_authority_file(&disk).map_err(directory)?;
+            node.requests.formation.finish_founding().map_err(directory)?;
+        }
+        // The other founders can join only now. If they do not, the agent reports why the cluster stays closed.
+        let serving = tokio::time::timeout(READY_TIMEOUT, node.requests.formation.wait_until_serving());
+        tokio::select! {
+            biased;
+            _ = node.stopped() => {}
+            _ = serving => {}
         }
         NodeFile::from_ready_info(&info).write(&disk).map_err(directory)?;
         Ok(Server { node, info })
@@ -239,6 +274,7 @@ fn node_deps(
         ca_fingerprint: pinned.unwrap_or_else(|| NO_FINGERPRINT.to_owned()),
         secrets: Secrets::System,
         authority: ready.authority.clone(),
+        formation: None,
         wal: WalOptions { cache_bytes: budgets.log_cache as usize, ..WalOptions::default() },
         store: StoreOptions {
             cache: CacheBudget::new(budgets.page_cache),
@@ -292,7 +328,9 @@ async fn announce(
         _ => None,
     };
     let bootstrapped = ready.fresh && ready.member.bootstrap.is_some();
-    let join_token = match bootstrapped {
+    // Founders that share a secret need no token, and a token in a log would outlive a rotation of the secret.
+    let has_secret = ready.member.bootstrap.as_ref().is_some_and(|bootstrap| bootstrap.founding.is_some());
+    let join_token = match bootstrapped && !has_secret {
         true => Some(first_token(node).await?),
         false => None,
     };

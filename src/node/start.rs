@@ -38,6 +38,7 @@ use super::clock::Clock;
 use super::disk_space::DiskSpace;
 use super::file_space;
 use super::flusher::{FlushMetrics, Flusher};
+use super::formation::agent::{AgentDeps, FormationAgent};
 use super::handover;
 use super::handshake::NodeHandshake;
 use super::history::HistoryReader;
@@ -102,7 +103,7 @@ impl Node {
         let (stop, stopping) = watch::channel(false);
         let view = ClusterView::follow(opened.shards.clone(), deps.exec, stop.subscribe());
         let membership = Arc::new(MembershipStore::new(deps.disk.clone(), deps.member.clone()));
-        let requests = Arc::new(prepare_requests(&deps, &opened, &view, &membership)?);
+        let requests = Arc::new(prepare_requests(&deps, &opened, &view, &membership, stop.subscribe())?);
 
         let (shards, exec, served) = (opened.shards.clone(), deps.exec, Arc::<ServeCounts>::default());
         let peers = opened.peers.clone();
@@ -248,6 +249,7 @@ fn prepare_requests(
     opened: &OpenedNode,
     view: &ClusterView,
     membership: &Arc<MembershipStore>,
+    stop: watch::Receiver<bool>,
 ) -> Result<NodeRequestHandler, NodeError> {
     let OpenedNode { clock, wal, shards, records, peers, handshake, .. } = opened;
     let disk_space = DiskSpace::new(deps.disk.clone(), wal.clone(), deps.exec, opened.settings.clone())
@@ -286,7 +288,17 @@ fn prepare_requests(
     let keys = TrustedKeys::new(view.clone(), clock.clone());
     deps.transport.believe_only(keys.watch());
     deps.exec.spawn(keys.clone().follow());
-    let addresses = AddressBook::new(deps.advertise.clone(), membership.clone(), peers.clone(), keys);
+    let addresses =
+        Arc::new(AddressBook::new(deps.advertise.clone(), membership.clone(), peers.clone(), keys));
+    let formation = AgentDeps {
+        node: deps.member.node,
+        advertise: deps.advertise.clone(),
+        disk: deps.disk.clone(),
+        exec: deps.exec,
+        admission: admission(deps, opened, view),
+        addresses: addresses.clone(),
+        formation: deps.formation.clone(),
+    };
     Ok(NodeRequestHandler {
         shards: shards.clone(),
         clock: clock.clone(),
@@ -294,7 +306,8 @@ fn prepare_requests(
         exec: deps.exec,
         view: view.clone(),
         metadata: records.clone(),
-        addresses: Arc::new(addresses),
+        addresses,
+        formation: FormationAgent::start(formation, deps.authority.is_some(), stop),
         join_handler: admission(deps, opened, view),
         controller: Arc::new(controller(deps, opened, view, &reports)),
         reports,

@@ -106,8 +106,8 @@ fn every_rpc_kind_is_authorized_by_peer_and_connection_class() {
         }
         // Each of the two members is allowed 10 calls on two classes, appends and snapshots on the bulk
         // class, and a client request. The client is allowed a client request. All four peers may join,
-        // request a certificate and authenticate.
-        assert_eq!(answered, 2 * (10 * 2 + 2 + 1) + 1 + 3 * 4);
+        // request a certificate, authenticate and prove the secret.
+        assert_eq!(answered, 2 * (10 * 2 + 2 + 1) + 1 + 4 * 4);
         world.client("after").await.get(b"/a").await.unwrap();
     });
 }

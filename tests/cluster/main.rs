@@ -13,6 +13,7 @@ mod disk;
 mod expelled;
 mod faults;
 mod feed;
+mod formation;
 mod gateway;
 mod handover;
 mod hidden_keyspace;

@@ -148,8 +148,13 @@ impl Machine {
             Err(error) if error.kind() != ErrorKind::InvalidData => return Err(WalError::from(error).into()),
             loaded => loaded.unwrap().expect("a saved membership is never lost"),
         };
+        self.launch(Node::start(self.node_deps(member))).await
+    }
+
+    /// Returns the simulated dependencies of a node, which begins to listen at the machine's address.
+    pub fn node_deps(&self, member: Member) -> NodeDeps {
         let transport = self.net.transport(&self.address, Peer::Node(member.node));
-        let parts = NodeDeps {
+        NodeDeps {
             disk: self.disk(),
             transport: Arc::new(transport),
             exec: Exec::Inline { delay: DELAY, gate: Some(self.gate) },
@@ -162,17 +167,25 @@ impl Machine {
             ca_fingerprint: "0".repeat(64),
             secrets: Secrets::Simulated(self.rng.fork()),
             authority: None,
+            formation: None,
             wal: wal_options(),
             store: store_options(self.supports.get()),
             budgets: Budgets::of(16 << 30),
             release_memory: || MEMORY_RELEASES.set(MEMORY_RELEASES.get() + 1),
             // Real CPU usage does not depend on the seed.
             resource_usage: UsageSample::default,
-        };
+        }
+    }
+
+    /// Starts a process that runs `start`. Returns like [`Machine::try_start`].
+    pub async fn launch<E: 'static>(
+        &self,
+        start: impl Future<Output = Result<Node, E>> + 'static,
+    ) -> Result<bool, E> {
         assert!(!self.is_lost(), "a lost machine cannot restart");
         self.starts.set(self.starts.get() + 1);
         let set = LocalSet::new();
-        let starting = set.spawn_local(Node::start(parts));
+        let starting = set.spawn_local(start);
         let tasks: Tasks = Rc::new(RefCell::new(Some(set)));
         self.resume();
         drive(tasks.clone(), self.paused.clone());

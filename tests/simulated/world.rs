@@ -99,7 +99,8 @@ impl World {
         (0..self.count()).find(|n| self.machine(*n).id() == node).expect("every node has a machine")
     }
 
-    fn add_machine(&self) -> Rc<Machine> {
+    /// Adds a machine with an empty disk, without starting it.
+    pub fn add_machine(&self) -> Rc<Machine> {
         let n = self.count();
         let machine = Rc::new(Machine::new(&self.net, self.rng.fork(), n, self.now_ms()));
         // No two clocks agree.
@@ -133,7 +134,7 @@ impl World {
             insecure: true,
             seeds: Vec::new(),
             opened: false,
-            bootstrap: Some(Bootstrap { split_at }),
+            bootstrap: Some(Bootstrap { split_at, founding: None }),
         };
         member.save(&machine.disk()).unwrap();
         machine

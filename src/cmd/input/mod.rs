@@ -8,5 +8,6 @@ pub mod watch_args;
 pub mod lines;
 pub mod json_values;
 mod terminal_mode;
+pub mod secret_file;
 pub mod secret_input;
 pub mod keypress;

@@ -11,6 +11,7 @@
 
 mod settings_file;
 pub mod interfaces;
+pub mod peers;
 pub mod options;
 mod contexts;
 mod backups;

@@ -15,6 +15,7 @@ use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
 use crate::output::failure::Failure;
 use crate::output::log::LogFormat;
 use crate::serve::interfaces::Interface;
+use crate::serve::peers::PeerConfig;
 use crate::serve::settings_file;
 use nodenomad_http::HttpOptions;
 use nodenomad_model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
@@ -27,7 +28,10 @@ pub const ZONE_MAX_BYTES: usize = 64;
 
 /// Run one node of a cluster
 ///
-/// Create the cluster on the first node: `nomad serve --data DIR --bootstrap`. It prints the command to run
+/// Run the same command on every node: `nomad serve --data DIR --peers A,B,C --secret-file F`. The nodes form a
+/// cluster in any start order, and a node with an empty directory replaces its predecessor.
+///
+/// Or create the cluster on the first node: `nomad serve --data DIR --bootstrap`. It prints the command to run
 /// on the other nodes: `nomad serve --data DIR --join HOST:PORT --token T`. To restart a node on its existing
 /// directory, neither flag is needed; there, --join without a token only supplies addresses to try if all
 /// other nodes have moved. The new cluster's context is named `default`, or `default-2` and so on if another
@@ -36,7 +40,7 @@ pub const ZONE_MAX_BYTES: usize = 64;
 /// Flags override environment variables, which override the --config file, which overrides the defaults. The
 /// file is TOML, with the flag names as keys: `listen = "10.0.0.1:7300"`, `split-at = ["g", "t"]`,
 /// `bootstrap = true`. Paths in it are relative to the file, and `~` is the home directory. The choice
-/// between bootstrap and join comes from the highest-priority source that sets either one.
+/// between peers, bootstrap and join comes from the highest-priority source that sets one of them.
 ///
 /// When the node is ready, it writes DIR/node.json and prints one line. On SIGTERM it transfers leadership,
 /// drains requests and exits with code 0. A second signal stops it immediately.
@@ -47,11 +51,34 @@ pub struct Serve {
     #[arg(long, value_name = "DIR", env = "NODENOMAD_DATA", hide_env_values = true)]
     pub data: Option<PathBuf>,
 
+    /// The founders of the cluster; use the same list on every node, including those that are not on it
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        env = "NODENOMAD_PEERS",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    pub peers: Vec<String>,
+
+    /// With --peers: file with the shared secret, from `nomad token secret`
+    #[arg(long, value_name = "FILE", env = "NODENOMAD_SECRET_FILE", hide_env_values = true)]
+    pub secret_file: Option<PathBuf>,
+
+    /// With --peers: allow a list of one or two names to found a cluster
+    #[arg(long, env = "NODENOMAD_SINGLE_NODE", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    pub single_node: bool,
+
+    /// With --peers: belong only to the cluster with this ID, and never found one
+    #[arg(long, value_name = "ID", env = "NODENOMAD_CLUSTER", hide_env_values = true)]
+    pub cluster: Option<String>,
+
     /// Create a new cluster with this node as its first member
     #[arg(long, env = "NODENOMAD_BOOTSTRAP", hide_env_values = true, value_parser = FalseyValueParser::new())]
     pub bootstrap: bool,
 
-    /// With --bootstrap: proceed even if one of your contexts uses this address for another cluster
+    /// With --peers: found a cluster even after the deadline in the secret file. With --bootstrap: proceed even if
+    /// one of your contexts uses this address for another cluster
     #[arg(long)]
     pub new_cluster: bool,
 
@@ -70,7 +97,7 @@ pub struct Serve {
     pub token: Option<String>,
 
     /// UDP address for nodes and clients; port 0 picks a free port and reuses it on restart [default:
-    /// 127.0.0.1:7300]
+    /// 127.0.0.1:7300, or 0.0.0.0:7300 if --peers names another machine]
     #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_LISTEN", hide_env_values = true, value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
 
@@ -137,7 +164,7 @@ pub struct Serve {
     #[arg(long, value_name = "N", env = "NODENOMAD_WEIGHT", hide_env_values = true)]
     pub weight: Option<u32>,
 
-    /// With --bootstrap: keys at which to split the key space into the initial shards
+    /// With --bootstrap or --peers: keys at which to split the key space into the initial shards
     #[arg(
         long,
         value_name = "KEY",
@@ -173,6 +200,10 @@ pub struct Serve {
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 struct SettingsFile {
     data: Option<PathBuf>,
+    peers: Vec<String>,
+    secret_file: Option<PathBuf>,
+    single_node: bool,
+    cluster: Option<String>,
     bootstrap: bool,
     join: Vec<String>,
     token: Option<String>,
@@ -201,6 +232,7 @@ struct SettingsFile {
 pub enum StartMode {
     /// The directory must already belong to a cluster.
     Resume,
+    Peers(PeerConfig),
     Bootstrap,
     Join {
         members: Vec<String>,
@@ -228,7 +260,7 @@ pub struct ServeConfig {
     pub split_at: Vec<Vec<u8>>,
     pub insecure: bool,
     pub no_context: bool,
-    /// Whether a new cluster may use an address that a context has for another cluster.
+    /// Confirms a new cluster at an address that a context has for another cluster, or after the secret's deadline.
     pub new_cluster: bool,
     pub log_format: LogFormat,
     pub log_level: String,
@@ -241,26 +273,48 @@ impl Serve {
         if let Some(path) = &self.config {
             file = settings_file::read(path, &setting_names())?;
             let folder = path.parent().unwrap_or(Path::new(""));
-            for path in [&mut file.data, &mut file.tls_cert, &mut file.tls_key] {
+            for path in [&mut file.data, &mut file.secret_file, &mut file.tls_cert, &mut file.tls_key] {
                 *path = path.take().map(|path| settings_file::resolve_path(path, folder)).transpose()?;
             }
         }
         // Not every shell expands the `~` in `--data=~/n1`, and nothing expands it in an environment
         // variable.
         let data = self.data.map(|data| settings_file::resolve_path(data, Path::new(""))).transpose()?;
-        Serve { data, ..self }.merge_with(file)
+        let secret_file =
+            self.secret_file.map(|path| settings_file::resolve_path(path, Path::new(""))).transpose()?;
+        Serve { data, secret_file, ..self }.merge_with(file)
     }
 
     /// Merges these options with a file and the defaults, in that order of precedence.
     fn merge_with(self, file: SettingsFile) -> Result<ServeConfig, Failure> {
-        let has_start_mode = self.bootstrap || !self.join.is_empty();
-        let (bootstrap, join) =
-            if has_start_mode { (self.bootstrap, self.join) } else { (file.bootstrap, file.join) };
-        let start_mode = resolve_start_mode(bootstrap, join, self.token.or(file.token))?;
+        // Templates often set a variable to the empty string instead of omitting it.
+        let peers: Vec<String> = self.peers.into_iter().filter(|name| !name.is_empty()).collect();
+        let cluster = self.cluster.or(file.cluster).filter(|id| !id.is_empty());
+        let (peers, bootstrap, join) = match !peers.is_empty() || self.bootstrap || !self.join.is_empty() {
+            true => (peers, self.bootstrap, self.join),
+            false => (file.peers, file.bootstrap, file.join),
+        };
+        let start_mode =
+            match (peers.is_empty(), resolve_start_mode(bootstrap, join, self.token.or(file.token))?) {
+                (true, _) if cluster.is_some() => return Err(Failure::usage("--cluster requires --peers")),
+                (true, start_mode) => start_mode,
+                (false, StartMode::Resume) => {
+                    let (secret_file, single_node) =
+                        (self.secret_file.or(file.secret_file), self.single_node || file.single_node);
+                    StartMode::Peers(PeerConfig::new(&peers, secret_file, single_node, cluster)?)
+                }
+                (false, _) => {
+                    return Err(Failure::usage("--peers cannot be used with --bootstrap or --join")
+                        .hint("use only --peers, which founds or joins a cluster as needed"));
+                }
+            };
         let data = self.data.or(file.data).ok_or_else(|| {
             Failure::usage("no data directory was specified").hint("nomad serve --data DIR ...")
         })?;
-        let listen = self.listen.or(file.listen).unwrap_or(LISTEN_DEFAULT);
+        let listen = self.listen.or(file.listen).unwrap_or_else(|| match &start_mode {
+            StartMode::Peers(peers) => peers.default_listen(LISTEN_DEFAULT),
+            _ => LISTEN_DEFAULT,
+        });
         let mut split_at = if self.split_at.is_empty() { file.split_at } else { self.split_at };
         // The order of the split keys is irrelevant.
         split_at.sort();
@@ -296,6 +350,20 @@ impl Serve {
 
 impl ServeConfig {
     fn validate(&self) -> Result<(), Failure> {
+        if let StartMode::Peers(peers) = &self.start_mode {
+            if self.insecure {
+                return Err(Failure::usage(
+                    "--peers cannot be used with --insecure, which has no certificates",
+                )
+                .hint("remove --insecure, or use nomad up for a local cluster"));
+            }
+            if self.new_cluster && peers.cluster_id.is_some() {
+                return Err(Failure::usage(
+                    "--new-cluster cannot be used with --cluster, which forbids a new cluster",
+                )
+                .hint("remove one of the two options"));
+            }
+        }
         let ip = self.listen.ip();
         if self.insecure && !(ip.is_loopback() && self.http.ip().is_loopback()) {
             return Err(Failure::usage("an insecure node can listen only on loopback addresses")
@@ -340,8 +408,9 @@ impl ServeConfig {
         for key in &self.split_at {
             crate::output::format::validate_user_key(key)?;
         }
-        if !self.split_at.is_empty() && self.start_mode != StartMode::Bootstrap {
-            return Err(Failure::usage("--split-at requires --bootstrap")
+        if !self.split_at.is_empty() && !matches!(self.start_mode, StartMode::Bootstrap | StartMode::Peers(_))
+        {
+            return Err(Failure::usage("--split-at requires --bootstrap or --peers")
                 .because("the initial shards are created together with the cluster"));
         }
         Ok(())

@@ -27,6 +27,7 @@ use nodenomad_gateway::operator_certificate::OperatorCertificate;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
 use nodenomad_node::disk::{is_newer_format, is_out_of_descriptors, is_out_of_space};
+use nodenomad_node::formation::candidate::FormationError;
 use nodenomad_node::incarnation::IncarnationError;
 use nodenomad_node::member;
 use nodenomad_node::meta::join::JoinError;
@@ -144,7 +145,7 @@ async fn start(
         );
         Ok(())
     };
-    let started = Server::start_and_persist(server_options(config), before_ready).await;
+    let started = Server::start_and_persist(server_options(config)?, before_ready).await;
     let server = started.map_err(|error| start_failure(config, &error))?;
     Ok((server, host.expect("a node that has started has run the callback")))
 }
@@ -259,11 +260,12 @@ fn check_directory(config: &ServeConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-fn server_options(config: &ServeConfig) -> ServerOptions {
-    ServerOptions {
+fn server_options(config: &ServeConfig) -> Result<ServerOptions, Failure> {
+    Ok(ServerOptions {
         data_dir: config.data.clone(),
         start: match &config.start_mode {
             StartMode::Resume => InitMode::Resume,
+            StartMode::Peers(peers) => InitMode::Peers(peers.open(config.new_cluster, &config.split_at)?),
             StartMode::Bootstrap => InitMode::Bootstrap { split_at: config.split_at.clone() },
             StartMode::Join { members, token } => InitMode::Join {
                 addresses: members.iter().cloned().map(Address).collect(),
@@ -277,7 +279,7 @@ fn server_options(config: &ServeConfig) -> ServerOptions {
         weight: config.weight,
         insecure: config.insecure,
         memory_bytes: config.memory_bytes,
-    }
+    })
 }
 
 fn start_failure(config: &ServeConfig, error: &StartError) -> Failure {
@@ -344,6 +346,10 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
         StartError::Join(JoinError::Unreachable { .. }) => {
             (Exit::Unreachable, "pass the addresses of running nodes to --join")
         }
+        StartError::Formation(FormationError::OtherCluster { .. }) => {
+            (Exit::Usage, "mount the data directory of that cluster, or correct --cluster")
+        }
+        StartError::Formation(_) => (Exit::Damaged, DAMAGED),
         StartError::InsecureAddress { .. } => (Exit::Usage, "rerun with --listen 127.0.0.1:7300"),
         StartError::Node(NodeError::Bootstrap(_)) => (Exit::Unreachable, RETRY),
         StartError::Node(NodeError::Wal(WalError::Lost(_))) => (Exit::Damaged, LOST),

@@ -85,7 +85,7 @@ pub fn after_change(error: Error) -> Error {
 /// Whether the caller has the permissions for a request. This only selects the status; the node authorizes.
 fn is_permitted(call: &Call, body: &Body) -> bool {
     let verb = match body {
-        Body::Access(_) | Body::TokenNew(_) | Body::TokenRevoke(_) => Verb::Access,
+        Body::Access(_) | Body::TokenNew(_) | Body::TokenRevoke(_) | Body::SecretRotate(_) => Verb::Access,
         Body::ConfigSet(_) => Verb::Config,
         Body::MigrationList(_) | Body::PlanGet(_) | Body::PlanList(_) | Body::WhyGet(_) => Verb::Monitor,
         Body::TokenList(_) | Body::Backup(_) => Verb::Monitor,

@@ -44,6 +44,7 @@ pub mod name;
 pub mod pem;
 pub mod secrets;
 pub mod token;
+pub mod cluster_secret;
 pub mod user_token;
 pub mod password;
 pub mod certificate;

@@ -172,6 +172,12 @@ pub trait Connection: Send + Sync + 'static {
         None
     }
 
+    /// Returns a value that both ends of this connection share, and that no other connection has. For QUIC, it is
+    /// exported from the TLS session (RFC 8446, section 7.5).
+    fn channel_binding(&self) -> Option<[u8; 32]> {
+        None
+    }
+
     /// Returns the socket address of the other side.
     fn remote_addr(&self) -> SocketAddr;
 

@@ -11,7 +11,8 @@
 //! | `JoinOnly` | nothing | a member whose chain leads to the CA with the pinned fingerprint |
 //! | `Insecure` | a throwaway certificate with its claimed identity | any claimed identity, on loopback addresses only |
 //!
-//! The peer of a connection that `connect` or `accept` returns is authenticated, and each refusal is logged
+//! A node that forms a cluster with a shared secret uses [`QuicTransport::bind_anonymous`] instead. On all other
+//! transports, the peer of a connection that `connect` or `accept` returns is authenticated, and each refusal is logged
 //! once. Until a peer is authenticated, it gets small flow control windows and few streams. Handshakes and
 //! connections are limited in total and per address (`limiter`). A member that restarts with the same key
 //! sends stateless resets for the connections of its previous process, so that peers notice the restart
@@ -176,7 +177,16 @@ impl QuicTransport {
         {
             return Err(BindError::NotLoopback(address));
         }
-        let tls = tls::Tls::new(&security)?;
+        QuicTransport::bind_with(listen, tls::Tls::new(&security)?, exec)
+    }
+
+    /// Binds a socket for [`Class::Join`] connections between nodes that have no CA in common. Unlike all other
+    /// transports, this one authenticates no peer: the caller must do so with [`Connection::channel_binding`].
+    pub fn bind_anonymous(listen: Option<SocketAddr>, exec: Exec) -> Result<QuicTransport, BindError> {
+        QuicTransport::bind_with(listen, tls::Tls::anonymous()?, exec)
+    }
+
+    fn bind_with(listen: Option<SocketAddr>, tls: tls::Tls, exec: Exec) -> Result<QuicTransport, BindError> {
         let server = match (listen, tls.server) {
             (None, _) => None,
             (Some(_), None) => return Err(BindError::CannotListen),

@@ -119,6 +119,17 @@ impl SimNet {
         SimTransport { net: self.clone(), address: address.to_owned(), incarnation, local_addr }
     }
 
+    /// Makes `name` resolve to these addresses. Without any address, resolving the name fails.
+    pub fn set_name(&self, name: &str, addresses: &[&str]) {
+        self.0.lock().names.insert(name.to_owned(), addresses.iter().map(|one| one.to_string()).collect());
+    }
+
+    /// Assigns an address to a trust domain, which stands for a CA and its registered keys. Between addresses of
+    /// different domains, only join connections succeed.
+    pub fn set_trust_domain(&self, address: &str, domain: &str) {
+        self.0.lock().domains.insert(address.to_owned(), domain.to_owned());
+    }
+
     /// Blocks or unblocks both directions between two addresses.
     pub fn partition(&self, a: &str, b: &str, blocked: bool) {
         let mut world = self.0.lock();
@@ -180,10 +191,16 @@ impl Transport for SimTransport {
         class: Class,
         expect: Option<NodeId>,
     ) -> BoxFuture<'static, Result<Arc<dyn Connection>, ConnectError>> {
+        let resolved = self.net.0.lock().names.get(&to.0).map(|addresses| addresses.first().cloned());
+        let Some(target) = resolved.unwrap_or_else(|| Some(to.0.clone())) else {
+            let error =
+                ConnectError::Resolve { address: to.0.clone(), source: io::ErrorKind::NotFound.into() };
+            return Box::pin(async { Err(error) });
+        };
         let dial = DialRequest {
             from: self.address.clone(),
             incarnation: self.incarnation,
-            to: to.0.clone(),
+            to: target,
             class,
             expect,
         };
@@ -205,6 +222,14 @@ impl Transport for SimTransport {
                 sleep(Duration::from_millis(RETRY_MS)).await;
             }
         })
+    }
+
+    fn places(&self, address: &Address) -> BoxFuture<'static, Vec<Address>> {
+        let places = match self.net.0.lock().names.get(&address.0) {
+            Some(found) if found.len() > 1 => found.iter().cloned().map(Address).collect(),
+            _ => vec![address.clone()],
+        };
+        Box::pin(async { places })
     }
 
     fn accept(&self) -> BoxFuture<'_, Option<Arc<dyn Connection>>> {
@@ -244,6 +269,10 @@ impl Connection for SimConnection {
 
     fn class(&self) -> Class {
         self.class
+    }
+
+    fn channel_binding(&self) -> Option<[u8; 32]> {
+        Some(*blake3::hash(&self.handle.link.to_le_bytes()).as_bytes())
     }
 
     fn remote_addr(&self) -> SocketAddr {

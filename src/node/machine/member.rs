@@ -64,6 +64,22 @@ pub struct Seed {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bootstrap {
     pub split_at: Vec<Vec<u8>>,
+    /// Set if a list of founders has agreed to create the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub founding: Option<FoundingTerms>,
+}
+
+/// What the founders of a cluster have agreed on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundingTerms {
+    /// The initial cluster version.
+    pub version: u32,
+    /// The number of founders.
+    pub founders: u32,
+    /// The public key of the shared secret.
+    pub secret_key: Vec<u8>,
+    /// The stable name of the first node.
+    pub name: String,
 }
 
 impl Member {

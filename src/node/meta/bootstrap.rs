@@ -25,7 +25,8 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::version::{ClusterVersion, VersionRange};
 use nodenomad_model::wire::{
-    AuthorityRecord, NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord, VersionRecord,
+    AuthorityRecord, FormationRecord, MemberName, NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord,
+    VersionRecord,
 };
 use nodenomad_net::rng::Rng;
 
@@ -114,7 +115,18 @@ fn initial_metadata(
         .put(&SystemKey::Node(FIRST_NODE), own.encode_to_vec(), None);
     // A new cluster starts at the highest version that this binary supports. A missing record means the first
     // version.
-    let version = VersionRange::from_wire(own.versions).highest;
+    let mut version = VersionRange::from_wire(own.versions).highest;
+    if let Some(terms) = member.bootstrap.as_ref().and_then(|bootstrap| bootstrap.founding.as_ref()) {
+        // The other founders may run an older release.
+        version = ClusterVersion(terms.version);
+        let record = FormationRecord {
+            founders: terms.founders,
+            secret_key: terms.secret_key.clone().into(),
+            names: vec![MemberName { node: FIRST_NODE.0, name: terms.name.clone() }],
+            ..FormationRecord::default()
+        };
+        change = change.put(&SystemKey::Formation, record.encode_to_vec(), None);
+    }
     if version > ClusterVersion::FIRST {
         let record = VersionRecord { version: version.0, held: false };
         change = change.put(&SystemKey::ClusterVersion, record.encode_to_vec(), None);

@@ -55,7 +55,7 @@ use super::metadata::{MetaError, MetadataBatch, MetadataStore};
 use super::view::ClusterView;
 
 /// Maximum number of attempts for a conflicting metadata change, before the joining node is told to retry.
-const ATTEMPTS_MAX: usize = 16;
+pub(super) const ATTEMPTS_MAX: usize = 16;
 /// Maximum length of each text field in a join request, in bytes.
 pub const NAME_MAX_BYTES: usize = 256;
 /// Largest certificate signing request, in bytes.
@@ -80,11 +80,13 @@ pub struct JoinHandler {
 
 /// Why a join request failed. Every cause except `Meta` is permanent.
 #[derive(Debug, thiserror::Error)]
-enum JoinRefusal {
+pub(super) enum JoinRefusal {
     #[error("the request is malformed: {0}")]
     Malformed(&'static str),
     #[error(transparent)]
     Token(#[from] token::TokenError),
+    #[error("{0}")]
+    Secret(&'static str),
     #[error("the certificate request cannot be signed: {0}")]
     Sign(String),
     #[error(
@@ -157,21 +159,40 @@ impl JoinHandler {
                 (node, known.meta_replica)
             }
             Accepted::Fresh { node, record } => {
-                let own = self.node_record(request, node, replica);
-                let change = change.put(&name, record.encode_to_vec(), stored.map(|(_, stamp)| stamp)).put(
-                    &SystemKey::Node(node),
-                    own.encode_to_vec(),
-                    None,
-                );
-                let change = self.with_key(request, node, change)?;
-                let supported = VersionRange::from_wire(request.versions);
-                let change = self.metadata.with_supported(change, supported)?;
-                let change = change.map_err(|version| JoinRefusal::Version { version, supported })?;
-                self.metadata.commit(change).await?;
+                let change = change.put(&name, record.encode_to_vec(), stored.map(|(_, stamp)| stamp));
+                self.commit_member(request, node, ReplicaId(replica), change).await?;
                 tracing::info!(%node, address = request.quic, token = request.token_id, "a node has joined");
                 (node, ReplicaId(replica))
             }
         };
+        self.admitted(request, node, meta_replica)
+    }
+
+    /// Commits `change` together with the record and the key of a new member.
+    pub(super) async fn commit_member(
+        &self,
+        request: &JoinRequest,
+        node: NodeId,
+        meta_replica: ReplicaId,
+        change: MetadataBatch,
+    ) -> Result<(), JoinRefusal> {
+        let own = self.node_record(request, node, meta_replica.0);
+        let change =
+            self.with_key(request, node, change.put(&SystemKey::Node(node), own.encode_to_vec(), None))?;
+        let supported = VersionRange::from_wire(request.versions);
+        let change = self.metadata.with_supported(change, supported)?;
+        let change = change.map_err(|version| JoinRefusal::Version { version, supported })?;
+        self.metadata.commit(change).await?;
+        Ok(())
+    }
+
+    /// Returns the response for a node whose admission is committed.
+    pub(super) fn admitted(
+        &self,
+        request: &JoinRequest,
+        node: NodeId,
+        meta_replica: ReplicaId,
+    ) -> Result<JoinReply, JoinRefusal> {
         let (certificate_der, ca_der) = self.sign(request, node)?;
         Ok(JoinReply {
             node: node.0,
@@ -203,7 +224,7 @@ impl JoinHandler {
     /// cluster the hash of the request's CSR bytes, which are unique to each joining node. The address is
     /// never used, because a node that lost its disk returns at the same address and must not get its old
     /// IDs.
-    fn key_hash(&self, request: &JoinRequest) -> Result<[u8; 32], JoinRefusal> {
+    pub(super) fn key_hash(&self, request: &JoinRequest) -> Result<[u8; 32], JoinRefusal> {
         match self.insecure {
             true => Ok(*blake3::hash(&request.csr_der).as_bytes()),
             false => request_key_hash(&request.csr_der).map_err(|error| JoinRefusal::Sign(error.to_string())),
@@ -239,6 +260,15 @@ impl JoinHandler {
 }
 
 fn validate(request: &JoinRequest) -> Result<(), JoinRefusal> {
+    validate_node(request)?;
+    if !is_name(&request.token_id) {
+        return Err(JoinRefusal::Malformed("the token ID is invalid"));
+    }
+    Ok(())
+}
+
+/// Checks the parts of a request that do not depend on a token.
+pub(super) fn validate_node(request: &JoinRequest) -> Result<(), JoinRefusal> {
     let names = [&request.token_id, &request.quic, &request.http, &request.zone];
     if names.iter().any(|name| name.len() > NAME_MAX_BYTES) || request.secret.len() > NAME_MAX_BYTES {
         return Err(JoinRefusal::Malformed("a field is too long"));
@@ -246,16 +276,13 @@ fn validate(request: &JoinRequest) -> Result<(), JoinRefusal> {
     if request.csr_der.is_empty() || request.csr_der.len() > CSR_MAX_BYTES {
         return Err(JoinRefusal::Malformed("the certificate request is missing or too long"));
     }
-    if !is_name(&request.token_id) {
-        return Err(JoinRefusal::Malformed("the token ID is invalid"));
-    }
     if request.quic.is_empty() {
         return Err(JoinRefusal::Malformed("the node's address is missing"));
     }
     Ok(())
 }
 
-fn refused(reason: impl ToString, retry: bool) -> JoinReply {
+pub(crate) fn refused(reason: impl ToString, retry: bool) -> JoinReply {
     JoinReply { refused: reason.to_string(), retry, ..JoinReply::default() }
 }
 

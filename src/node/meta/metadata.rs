@@ -17,8 +17,8 @@ use nodenomad_model::system::{Counter, Listing, SystemKey, take_ids};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ClusterVersion, UpgradeStage, VersionRange, upgrade_stage};
 use nodenomad_model::wire::{
-    Check, Condition, Delete, JobRecord, Membership, NodeRecord, Operation, Put, ShardRecord, VersionRecord,
-    Write, condition, operation, outcome,
+    Check, Condition, Delete, FormationRecord, JobRecord, Membership, NodeRecord, Operation, Put,
+    ShardRecord, VersionRecord, Write, condition, operation, outcome,
 };
 use nodenomad_net::fault::{Bug, planted};
 
@@ -129,6 +129,13 @@ impl MetadataStore {
     pub fn read(&self, key: &SystemKey) -> Result<Option<(Bytes, Timestamp)>, MetaError> {
         let version = self.replica()?.store.get(&key.key(), None)?;
         Ok(version.and_then(|version| Some((version.value?, version.stamp))))
+    }
+
+    /// Returns the state of cluster formation and its timestamp, if the cluster has a shared secret.
+    pub fn formation(&self) -> Result<Option<(FormationRecord, Timestamp)>, MetaError> {
+        let Some((stored, stamp)) = self.read(&SystemKey::Formation)? else { return Ok(None) };
+        let damaged = |_| MetaError::Damaged("the state of cluster formation".to_owned());
+        Ok(Some((FormationRecord::decode(stored).map_err(damaged)?, stamp)))
     }
 
     /// Adds a new job to `change`, on the condition that its shard is still as in `map`, from which the job

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | every node | follows the metadata ([`view`]), opens and removes its replicas accordingly ([`agent`]), creates its child replicas after a split ([`split_children`]), reports its status to the meta leader ([`reports`]), and tracks the other members' addresses ([`addresses`]) and public keys ([`trusted_keys`]) |
 //! | the first node | creates the cluster ([`bootstrap`]) |
-//! | the meta leader | admits new nodes ([`join`]), and runs the [`controller`], which does all other cluster-wide work |
+//! | the meta leader | admits new nodes ([`join`], [`secret_join`]), and runs the [`controller`], which does all other cluster-wide work |
 //!
 //! [`metadata`] changes the metadata records with compare-and-set.
 //!
@@ -23,6 +23,7 @@ pub mod trusted_keys;
 pub mod addresses;
 pub mod reports;
 pub mod join;
+pub mod secret_join;
 pub mod agent;
 pub mod split_children;
 pub mod controller;

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message;
 use tokio::sync::watch;
 
 use crate::replica::Replica;
@@ -23,6 +24,7 @@ use nodenomad_model::map::ShardMap;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::FormationRecord;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 
@@ -40,6 +42,8 @@ pub struct ClusterMetadata {
     pub settings: Settings,
     pub access: Directory,
     pub backups: Backups,
+    /// `None` if the cluster has no shared secret.
+    pub formation: Option<Arc<FormationRecord>>,
 }
 
 /// A handle to this node's latest snapshot of the cluster metadata. Cheap to clone; clones share their state.
@@ -156,6 +160,12 @@ impl ClusterMetadata {
             }
             if let Err(error) = self.backups.set(&system, value) {
                 tracing::error!(?key, %error, "cannot parse a backup record");
+            }
+            if system == SystemKey::Formation {
+                match value.map(FormationRecord::decode).transpose() {
+                    Ok(record) => self.formation = record.map(Arc::new),
+                    Err(error) => tracing::error!(%error, "cannot parse the state of cluster formation"),
+                }
             }
         }
     }

@@ -129,6 +129,7 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
     Some(match req.body.as_ref()? {
         Body::TokenNew(_) => "create a join token".to_owned(),
         Body::TokenRevoke(token) => format!("revoke the token {}", token.id),
+        Body::SecretRotate(_) => "rotate the shared secret".to_owned(),
         Body::ConfigSet(ConfigSet { name, reset: false, .. }) => format!("set {name}"),
         Body::ConfigSet(ConfigSet { name, reset: true, .. }) => format!("reset {name}"),
         Body::NodeOrder(order) => describe_node_action(*order)?,

@@ -230,6 +230,7 @@ impl NodeRequestHandler {
             let own = wire::NodeStatus {
                 transactions: self.transactions.problems(),
                 clients: self.recent_clients.unknown(&self.view.current().access),
+                peer_problems: self.formation.peer_problems(),
                 ..self.reports.own_status()
             };
             return Ok(reply::Body::Status(wire::StatusReply { nodes: vec![own], now }));

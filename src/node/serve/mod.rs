@@ -9,7 +9,7 @@
 //! | client | clients and members | the requests of `proto/client.proto` |
 //! | control, append | members | Raft messages, status reports, placement steps |
 //! | bulk | members | snapshots |
-//! | join | any peer with a token, a password or a registered key | one request to join or to get a certificate |
+//! | join | any peer with a token, the secret, a password or a registered key | one request to join or to get a certificate |
 //!
 //! The table [`kind::RULES`] says which kind of peer can send which kind of request, and `permissions`
 //! authorizes each client request. [`request_limiter`] limits the total of client requests in progress on the
@@ -22,6 +22,7 @@ pub mod request_limiter;
 mod peers;
 mod range_move_wait;
 mod failures;
+mod formation;
 mod reads;
 mod writes;
 mod clients;
@@ -67,6 +68,7 @@ use super::authentication::Authenticator;
 use super::clock::{Clock, TimeReport};
 use super::disk::Disk;
 use super::disk_space::DiskSpace;
+use super::formation::agent::FormationAgent;
 use super::handshake::NodeHandshake;
 use super::history::HistoryReader;
 use super::meta::addresses::AddressBook;
@@ -95,6 +97,7 @@ pub struct NodeRequestHandler {
     pub reports: NodeReports,
     pub addresses: Arc<AddressBook>,
     pub join_handler: JoinHandler,
+    pub formation: Arc<FormationAgent>,
     pub controller: Arc<Controller>,
     pub counts: Arc<RequestMetrics>,
     pub limiter: Arc<RequestLimiter>,
@@ -179,6 +182,7 @@ impl NodeRequestHandler {
         match kind {
             kind::CLIENT_REQUEST => self.encode_reply(self.serve_client(from, body).await),
             kind::JOIN => encode(&Box::pin(self.join(from, body)).await),
+            kind::FORMATION => encode(&Box::pin(self.serve_formation(from, body)).await),
             kind::CERTIFICATE => encode(&self.certificate(body)),
             kind::LOGIN => encode(&Box::pin(self.login(from, body)).await),
             kind::APPEND => encode(&Box::pin(self.append(body)).await),

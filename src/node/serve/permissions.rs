@@ -46,6 +46,7 @@ impl NodeRequestHandler {
         if let Some(reason) = self.outdated.get() {
             return Err(failure(FailureCode::FailureNotLeader, reason));
         }
+        self.check_formation(body)?;
         if !matches!(caller, Peer::Node(_))
             && matches!(body, request::Body::Admin(AdminRequest { on_behalf_of: Some(_), .. }))
         {
@@ -215,7 +216,7 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
     let Some(body) = &admin.body else { return Ok(()) };
     let verb = match body {
         // Admitting a node gives that node access to everything.
-        Body::TokenNew(_) | Body::TokenRevoke(_) => Verb::Access,
+        Body::TokenNew(_) | Body::TokenRevoke(_) | Body::SecretRotate(_) => Verb::Access,
         Body::ConfigSet(_) => Verb::Config,
         Body::NodeOrder(_)
         | Body::MigrationBegin(_)

@@ -3,12 +3,13 @@
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 
+use crate::enrollment::Initialised;
 use crate::running::Node;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::{QuicTransport, Security};
 use nodenomad_net::transport::{Peer, Transport};
 
-use super::data_dir::{Initialised, NodeFile};
+use super::data_dir::NodeFile;
 use super::{ServerOptions, StartError};
 
 impl ServerOptions {

@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::disk::Disk;
+use crate::enrollment::save_identity;
 use crate::meta::authority;
 use crate::meta::metadata::MetaError;
 use crate::running::Node;
@@ -29,8 +30,6 @@ use nodenomad_net::renewal::{self, RenewalError};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::{BindError, QuicTransport};
 use nodenomad_net::transport::{Address, Transport};
-
-use super::data_dir::save_identity;
 
 /// The maximum interval between checks, because the machine's clock may be adjusted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -136,6 +136,15 @@ impl Node {
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
     }
 
+    /// Empties the data directory of a stopped node, except for a `node.json` that makes it listen at `address`.
+    pub fn wipe(&self, address: &str) {
+        assert!(self.child.is_none(), "the node is running");
+        let _ = std::fs::remove_dir_all(&self.dir);
+        std::fs::create_dir(&self.dir).unwrap();
+        let file = serde_json::json!({"node_id": 0, "pid": 0, "quic": address, "http": "", "cluster_id": ""});
+        std::fs::write(self.dir.join("node.json"), file.to_string()).unwrap();
+    }
+
     /// Restarts the process on its data directory.
     pub fn restart(&mut self) {
         self.start(&[]);
@@ -283,6 +292,15 @@ impl Cluster {
         let client = cluster.client().await;
         cluster.wait_until_replicated(&client, count).await;
         (cluster, client)
+    }
+
+    /// Chooses a free port for the first start of every node, by writing its `node.json`. Returns the addresses.
+    pub fn choose_ports(&self) -> Vec<String> {
+        let sockets: Vec<_> = self.nodes.iter().map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
+        let addresses: Vec<_> =
+            sockets.iter().map(|socket| socket.local_addr().unwrap().to_string()).collect();
+        self.nodes.iter().zip(&addresses).for_each(|(node, address)| node.wipe(address));
+        addresses
     }
 
     /// Gives every node new ports for its next start by rewriting its `node.json`. All nodes must be stopped.

@@ -1,6 +1,8 @@
 //! Limits on join tokens and joining nodes.
 
 use nodenomad::cmd::serve::options::ZONE_MAX_BYTES;
+use nodenomad::model::formation::decision::FOUNDERS_MAX;
+use nodenomad::model::formation::secret::REVOKED_MAX;
 use nodenomad::model::map::WEIGHT_MAX;
 use nodenomad::model::token;
 use nodenomad::net::identity;
@@ -25,6 +27,18 @@ pub fn rows() -> Vec<Row> {
             ),
             "rejected",
             "cluster::access::impersonation_and_invalid_joins_are_rejected",
+        ),
+        (
+            "names in `--peers`",
+            FOUNDERS_MAX.to_string(),
+            "the node refuses to start",
+            "cmd::serve::options::list_of_founders_is_bounded",
+        ),
+        (
+            "revoked secrets that cannot be registered again",
+            REVOKED_MAX.to_string(),
+            "the oldest is forgotten",
+            "model::formation::tests::revocation_ends_both_secrets",
         ),
         (
             "weight of a node; length of its zone's name",

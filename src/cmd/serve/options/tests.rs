@@ -56,6 +56,30 @@ fn start_mode_comes_from_a_single_source() {
 }
 
 #[test]
+fn peers_come_from_flags_or_the_file() {
+    let file =
+        "data = '/d'\npeers = ['b:1', 'a:1', 'b:1']\nsecret-file = '/s'\nsingle-node = true\ncluster = 'c'";
+    let config = resolve("", file).unwrap();
+    let founders = vec!["a:1".to_owned(), "b:1".to_owned()];
+    let peers =
+        PeerConfig { founders, secret_file: "/s".into(), single_node: true, cluster_id: Some("c".into()) };
+    assert_eq!(config.start_mode, StartMode::Peers(peers));
+    assert!(config.listen.ip().is_unspecified(), "the other machines must reach this one");
+    assert_eq!(resolve("--peers localhost:1,127.0.0.1:2", file).unwrap().listen, LISTEN_DEFAULT);
+    assert_eq!(resolve("--bootstrap --cluster=", file).unwrap().start_mode, StartMode::Bootstrap);
+}
+
+#[test]
+fn list_of_founders_is_bounded() {
+    use nodenomad_model::formation::decision::FOUNDERS_MAX;
+    let with = |count: usize| {
+        let names: Vec<String> = (0..count).map(|n| format!("n{n}:1")).collect();
+        resolve(&format!("--data /d --secret-file /s --peers {}", names.join(",")), "")
+    };
+    assert!(with(FOUNDERS_MAX).is_ok() && with(FOUNDERS_MAX + 1).is_err());
+}
+
+#[test]
 fn invalid_options_are_usage_errors() {
     let invalid = [
         "",
@@ -67,6 +91,12 @@ fn invalid_options_are_usage_errors() {
         "--data /d --weight 0",
         "--data /d --zone a/b",
         "--data /d --split-at m",
+        "--data /d --peers a:1",
+        "--data /d --peers a --secret-file /s",
+        "--data /d --peers a:1 --secret-file /s --bootstrap",
+        "--data /d --peers localhost:1 --secret-file /s --insecure",
+        "--data /d --peers a:1 --secret-file /s --cluster c --new-cluster",
+        "--data /d --bootstrap --cluster c",
     ];
     for args in invalid {
         assert_eq!(resolve(args, "").unwrap_err().exit, Exit::Usage, "{args}");

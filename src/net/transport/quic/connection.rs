@@ -42,6 +42,12 @@ impl Connection for QuicConnection {
         self.key_hash
     }
 
+    fn channel_binding(&self) -> Option<[u8; 32]> {
+        let mut binding = [0; 32];
+        self.connection.export_keying_material(&mut binding, b"EXPORTER-Channel-Binding", b"").ok()?;
+        Some(binding)
+    }
+
     fn remote_addr(&self) -> SocketAddr {
         let address = self.connection.remote_address();
         SocketAddr::new(address.ip().to_canonical(), address.port())

@@ -104,6 +104,27 @@ async fn members_and_clients_authenticate_each_other() {
     dialed.closed().await;
 }
 
+#[tokio::test]
+async fn anonymous_transport_has_only_join_connections_each_with_its_own_binding() {
+    let empty = QuicTransport::bind_anonymous(Some(loopback()), Exec::Threads).unwrap();
+    let (caller, server) = (QuicTransport::bind_anonymous(None, Exec::Threads).unwrap(), Server::new());
+    let mut bindings = Vec::new();
+    for to in [&empty, &empty, &server.transport] {
+        let dialed = dial(&caller, to, Class::Join).await.unwrap();
+        let accepted = to.accept().await.unwrap();
+        assert_eq!(
+            (accepted.peer(), accepted.channel_binding()),
+            (&Peer::Stranger, dialed.channel_binding())
+        );
+        let binding = dialed.channel_binding().unwrap();
+        assert!(!bindings.contains(&binding));
+        bindings.push(binding);
+    }
+    refused(dial(&caller, &server.transport, Class::Control).await);
+    refused(dial(&server.transport, &empty, Class::Control).await);
+    refused(dial(&dialer(Security::Insecure { claim: Peer::Node(NodeId(1)) }), &empty, Class::Control).await);
+}
+
 /// This happens if `localhost` also resolves to `::1` and the server listens only on 127.0.0.1.
 #[tokio::test]
 async fn unresponsive_address_does_not_delay_the_others() {

@@ -12,8 +12,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{NoClientAuth, ParsedCertificate};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
 };
@@ -21,6 +21,7 @@ use rustls::{
 use super::{BindError, Class, Peer, Security, endpoint};
 use crate::identity::{self, Authority, Identity, IdentityError, Trust};
 use crate::tls::{self, chain, key, provider};
+use nodenomad_model::id::NodeId;
 
 /// The ALPN protocol of each class. Its version number is increased for incompatible protocol changes.
 const PROTOCOLS: [(Class, &[u8]); 5] = [
@@ -33,6 +34,8 @@ const PROTOCOLS: [(Class, &[u8]); 5] = [
 
 /// The cluster ID in the certificates of insecure mode.
 const INSECURE_CLUSTER: &str = "insecure";
+/// The cluster ID in the certificate of a node that does not belong to a cluster yet.
+const ANONYMOUS_CLUSTER: &str = "anonymous";
 
 pub(super) struct Tls {
     pub(super) server: Option<QuicServerConfig>,
@@ -91,6 +94,23 @@ impl Tls {
         })?;
         let dialer = Arc::new(Dialer { configs, loopback_only: false, cluster_id: None });
         Ok(Tls { server: None, dialer, reset_seed: None })
+    }
+
+    /// Creates a configuration that presents a throwaway certificate, and opens and admits only join connections.
+    pub(super) fn anonymous() -> Result<Tls, BindError> {
+        let provider = provider();
+        let identity = Authority::create(ANONYMOUS_CLUSTER, now_ms())?.issue_node(NodeId(0), now_ms())?;
+        let chain = chain(&identity, &Trust::default());
+        // Without a client certificate, every peer is unauthenticated and is refused the other classes.
+        let server = tls::server_for(&provider, Arc::new(NoClientAuth), &chain, &identity)?;
+        let any_server: Arc<dyn ServerCertVerifier> =
+            Arc::new(ServerVerifier { policy: ServerPolicy::AcceptAny, provider: Arc::clone(&provider) });
+        let configs = clients_for(PROTOCOLS.iter().filter(|(class, _)| *class == Class::Join), |_| {
+            let client = client_builder(&provider)?.dangerous();
+            Ok(client.with_custom_certificate_verifier(Arc::clone(&any_server)).with_no_client_auth())
+        })?;
+        let dialer = Arc::new(Dialer { configs, loopback_only: false, cluster_id: None });
+        Ok(Tls { server: Some(quic_server_config(server)?), dialer, reset_seed: None })
     }
 
     fn insecure(claim: &Peer) -> Result<Tls, BindError> {
@@ -194,7 +214,7 @@ fn clients_for<'a>(
 enum ServerPolicy {
     /// A member certificate whose chain leads to the CA with this fingerprint.
     PinnedCa { fingerprint: String },
-    /// Any certificate. Only for insecure mode.
+    /// Any certificate. Only for insecure mode, and for peers that authenticate with a shared secret afterwards.
     AcceptAny,
 }
 

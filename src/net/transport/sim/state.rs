@@ -20,6 +20,10 @@ pub(super) struct NetworkState {
     pub(super) links: BTreeMap<u64, Link>,
     /// A digest of all data that has been written.
     pub(super) written: IoDigest,
+    /// The addresses of each host name.
+    pub(super) names: BTreeMap<String, Vec<String>>,
+    /// The trust domain of each address that has one.
+    pub(super) domains: BTreeMap<String, String>,
     begin: Instant,
     rng: Rng,
     next: u64,
@@ -51,6 +55,8 @@ impl NetworkState {
             latency_us: (50, 500),
             links: BTreeMap::new(),
             written: IoDigest::default(),
+            names: BTreeMap::new(),
+            domains: BTreeMap::new(),
             begin: Instant::now(),
             rng,
             next: 0,
@@ -161,6 +167,10 @@ impl NetworkState {
             }
             (Peer::Node(_), _) => {}
             (peer, _) => return Err(refuse(format!("the peer is {peer}, not a member"))),
+        }
+        let domains = self.domains.get(&dial.from).zip(self.domains.get(&dial.to));
+        if dial.class != Class::Join && domains.is_some_and(|(own, other)| own != other) {
+            return Err(refuse("the peer belongs to another trust domain".to_owned()));
         }
         if !dial.class.admits(&from.peer) {
             return Err(refuse(format!("{} is not allowed to open {:?} connections", from.peer, dial.class)));

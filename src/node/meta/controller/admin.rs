@@ -91,6 +91,7 @@ impl Controller {
             let response = match &body {
                 Body::TokenNew(new) => self.token_new(new).await,
                 Body::TokenRevoke(revoke) => self.token_revoke(&revoke.id).await,
+                Body::SecretRotate(rotate) => self.secret_rotate(&rotate.public_key).await,
                 Body::TokenList(_) => self.tokens(),
                 Body::ConfigSet(set) => self.config_set(set, user).await,
                 Body::ConfigGet(_) => self.config_get(),

@@ -21,6 +21,7 @@ use crate::meta::authority;
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use nodenomad_model::access::directory::{CredentialOwner, first_user, key_id, key_record, redact};
 use nodenomad_model::access::{ADMIN, Directory};
+use nodenomad_model::formation::secret;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::membership::{self, MembershipAction};
 use nodenomad_model::system::SystemKey;
@@ -111,6 +112,13 @@ impl Controller {
         };
         let ids = with_derived(&edit.before, ids);
         let revoked = ids.iter().filter_map(|id| edit.before.credential(id).map(redact)).collect();
+        let revokes_node =
+            ids.iter().any(|id| edit.before.credential(id).is_some_and(|known| known.node != 0));
+        if revokes_node && let Some((mut record, _)) = self.metadata.formation()? {
+            // The node's machine has the secret, with which it could join again.
+            secret::revoke(&mut record);
+            edit = edit.put(&SystemKey::Formation, &record)?;
+        }
         for id in ids {
             edit = edit.delete(&SystemKey::Credential(id))?;
         }

@@ -17,6 +17,7 @@
 //! | run operators' migrations and plans | [`migrations`], [`plans`] | `job::migration`, `job::plan` |
 //! | split and merge shards automatically | [`sizing`] | `sizing` |
 //! | balance shard leadership across nodes | [`leadership`] | `leadership` |
+//! | open a new cluster, and remove members that were replaced | [`formation`] | `formation` |
 //! | raise the cluster version | [`upgrade`] | `version` |
 //! | manage users and their roles, certificates, tokens and passwords | [`access`], [`credentials`], [`logins`] | `access` |
 //! | rotate the certificate authority | [`rotation`] | |
@@ -43,6 +44,7 @@ pub mod settings;
 pub mod scripts;
 pub mod backups;
 pub mod nodes;
+pub mod formation;
 pub mod map_repair;
 pub mod placement;
 pub mod migrations;
@@ -185,8 +187,9 @@ impl Controller {
         self.balance_leaders(&round).await;
         self.split_and_merge(&round).await;
         let has_plan = self.drive_plan(&round).await?;
-        let has_started = self.place_replicas(&round, has_plan).await?;
-        let is_idle = !has_started && !has_plan && cluster.map.jobs().next().is_none();
+        let is_forming = self.advance_formation(&round).await?;
+        let has_started = self.place_replicas(&round, has_plan || is_forming).await?;
+        let is_idle = !has_started && !has_plan && !is_forming && cluster.map.jobs().next().is_none();
         Ok(match (has_follow_up, is_idle) {
             (true, _) => FOLLOW_UP_DELAY,
             (false, true) => IDLE_INTERVAL,

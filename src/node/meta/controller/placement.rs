@@ -25,7 +25,7 @@ pub(super) struct RebalanceCache(Mutex<Option<(Timestamp, Instant)>>);
 
 impl Controller {
     /// Starts the next placement jobs, and returns false if there are none. `has_plan` is true while an
-    /// operator's plan is running.
+    /// operator's plan is running, or the cluster is opening or replacing a member.
     pub(super) async fn place_replicas(
         &self,
         round: &ControllerRound<'_>,

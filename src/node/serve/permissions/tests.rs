@@ -121,6 +121,7 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("audit", Body::Audit(wire::AuditRequest::default())),
         ("token new", admin(Admin::TokenNew(Default::default()))),
         ("token revoke", admin(Admin::TokenRevoke(Default::default()))),
+        ("secret rotate", admin(Admin::SecretRotate(Default::default()))),
         ("token list", admin(Admin::TokenList(Default::default()))),
         ("config set", admin(Admin::ConfigSet(Default::default()))),
         ("config get", admin(Admin::ConfigGet(Default::default()))),
@@ -236,6 +237,7 @@ history: admin operator backup monitor
 audit: admin
 token new: admin
 token revoke: admin
+secret rotate: admin
 token list: admin operator backup monitor
 config set: admin operator
 config get: admin operator backup monitor

@@ -47,6 +47,7 @@ async fn with_handler(test: impl AsyncFnOnce(&NodeRequestHandler)) {
         ca_fingerprint: String::new(),
         secrets: Secrets::Simulated(rng.fork()),
         authority: None,
+        formation: None,
         wal: WalOptions { segment_bytes: 512 << 10, spare_segments: 1, ..WalOptions::default() },
         store: StoreOptions::new(MemoryBudget::new(1 << 20)),
         budgets: Budgets::of(16 << 30),

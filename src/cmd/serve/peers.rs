@@ -1,0 +1,78 @@
+//! Validates the options of automatic cluster formation, and opens the secret file.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
+use crate::input::secret_file;
+use crate::output::failure::Failure;
+use nodenomad_model::formation::decision::FOUNDERS_MAX;
+use nodenomad_node::formation::keyring::Keyring;
+use nodenomad_node::formation::options::FormationOptions;
+use nodenomad_node::meta::join::NAME_MAX_BYTES;
+
+/// The validated options of a node with `--peers`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerConfig {
+    /// Sorted and without duplicates, so that the order of the list does not matter.
+    pub founders: Vec<String>,
+    pub secret_file: PathBuf,
+    pub single_node: bool,
+    pub cluster_id: Option<String>,
+}
+
+impl PeerConfig {
+    pub fn new(
+        peers: &[String],
+        secret_file: Option<PathBuf>,
+        single_node: bool,
+        cluster_id: Option<String>,
+    ) -> Result<PeerConfig, Failure> {
+        let mut founders: Vec<String> = peers.iter().map(|name| name.trim().to_owned()).collect();
+        founders.sort();
+        founders.dedup();
+        if let Some(invalid) = founders.iter().find(|name| !is_endpoint(name) || name.len() > NAME_MAX_BYTES)
+        {
+            return Err(
+                Failure::usage(invalid_endpoint_message(invalid)).hint("--peers a:7300,b:7300,c:7300")
+            );
+        }
+        if founders.len() > FOUNDERS_MAX {
+            return Err(Failure::usage(format!("--peers has more than {FOUNDERS_MAX} names"))
+                .because("the list names only the founders; any other node joins through them")
+                .hint("list three or five nodes, and use that list on all nodes"));
+        }
+        let secret_file = secret_file.ok_or_else(|| {
+            Failure::usage("--peers requires --secret-file")
+                .because("the nodes authenticate each other with a shared secret")
+                .hint("create the file once with nomad token secret > FILE, and copy it to every node")
+        })?;
+        Ok(PeerConfig { founders, secret_file, single_node, cluster_id })
+    }
+
+    /// Returns `default`, but on all interfaces if a founder is on another machine.
+    pub fn default_listen(&self, default: SocketAddr) -> SocketAddr {
+        let is_local = |name: &String| {
+            name.starts_with("localhost:") || name.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_loopback())
+        };
+        match self.founders.iter().all(is_local) {
+            true => default,
+            false => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), default.port()),
+        }
+    }
+
+    /// Reads the secret file, and returns the node's options.
+    pub fn open(&self, new_cluster: bool, split_at: &[Vec<u8>]) -> Result<FormationOptions, Failure> {
+        let path = self.secret_file.clone();
+        let keyring =
+            Keyring::new(secret_file::read(&path)?, Box::new(move || secret_file::read(&path).ok()));
+        Ok(FormationOptions {
+            founders: self.founders.clone(),
+            keyring,
+            single_node: self.single_node,
+            new_cluster,
+            cluster_id: self.cluster_id.clone(),
+            split_at: split_at.to_vec(),
+        })
+    }
+}

@@ -1,0 +1,84 @@
+//! Opens a new cluster, removes members that have been replaced, and rotates the shared secret. The rules are in
+//! [`nodenomad_model::formation`].
+
+use prost::Message;
+
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use nodenomad_model::formation::lifecycle::{self, Step};
+use nodenomad_model::formation::secret;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::version::FORMATION_SINCE;
+use nodenomad_model::wire::FormationRecord;
+use nodenomad_net::wire::{AdminReply, NodeRequest, NodeRequestKind};
+
+use super::admin::AdminError;
+use super::{Controller, ControllerRound};
+
+impl Controller {
+    /// Takes the next step, if one is due. Returns true while the cluster is opening or replacing a member.
+    pub(super) async fn advance_formation(&self, round: &ControllerRound<'_>) -> Result<bool, MetaError> {
+        let cluster = round.cluster;
+        if !cluster.formation.as_deref().is_some_and(lifecycle::is_in_progress) {
+            return Ok(false);
+        }
+        let Some((mut record, read_at)) = self.metadata.formation()? else { return Ok(false) };
+        let now_ms = self.clock.wall_ms();
+        let reported = round.statuses.iter().map(|status| NodeId(status.node));
+        let reported =
+            reported.map(|node| (node, now_ms.saturating_sub(round.liveness.silent_ms(node)))).collect();
+        let step = lifecycle::next_step(&record, &cluster.map, &cluster.settings, round.liveness, &reported);
+        let event = match step {
+            None => return Ok(true),
+            Some(Step::Remove(old)) => {
+                self.remove_replaced(old).await;
+                return Ok(true);
+            }
+            Some(Step::Open) => {
+                record.open = true;
+                "the initial shards are replicated; the cluster is open to clients".to_owned()
+            }
+            Some(Step::Finish(old)) => {
+                record.replacements.retain(|pending| pending.old != old.0);
+                format!("the replacement of {old} is complete")
+            }
+            Some(Step::Cancel(old)) => {
+                record.replacements.retain(|pending| pending.old != old.0);
+                format!("{old} is not replaced, because it is alive or its replacement was removed")
+            }
+        };
+        let change =
+            MetadataBatch::default().put(&SystemKey::Formation, record.encode_to_vec(), Some(read_at));
+        self.metadata.commit(change).await?;
+        tracing::info!("{event}");
+        Ok(true)
+    }
+
+    async fn remove_replaced(&self, node: NodeId) {
+        let order = NodeRequestKind::NodeRemove.into();
+        match self.node_order(&NodeRequest { node: node.0, order, force: false, dry_run: false }, "").await {
+            Ok(_) => {
+                tracing::warn!(%node, "removed a silent member, because a new node has joined under its name")
+            }
+            Err(error) => tracing::debug!(%node, %error, "cannot remove a replaced member yet"),
+        }
+    }
+
+    /// Registers a new secret. This also gives a first secret to a cluster that was created without one.
+    pub(super) async fn secret_rotate(&self, public_key: &[u8]) -> Result<AdminReply, AdminError> {
+        if self.view.current().map.cluster_version() < FORMATION_SINCE {
+            return Err(AdminError::NotYet("a shared secret"));
+        }
+        // Repeated joins are recognized by registered keys, which an insecure cluster does not have.
+        self.authority()?;
+        let (record, read_at) = self.metadata.formation()?.unzip();
+        let mut record =
+            record.unwrap_or_else(|| FormationRecord { open: true, ..FormationRecord::default() });
+        secret::rotate(&mut record, public_key, self.clock.wall_ms())
+            .map_err(|error| AdminError::Invalid(error.to_string()))?;
+        let change = MetadataBatch::default().put(&SystemKey::Formation, record.encode_to_vec(), read_at);
+        self.metadata.commit(change).await?;
+        tracing::info!("registered a shared secret");
+        Ok(AdminReply::default())
+    }
+}

@@ -1,0 +1,44 @@
+//! Automatic cluster formation with real processes, QUIC and certificates. `tests/cluster/formation` has the failures.
+
+use std::process::Command;
+
+use crate::support::commands::{eventually, succeeds};
+use crate::support::{Cluster, NOMAD};
+
+#[tokio::test]
+async fn three_nodes_form_a_cluster_and_replace_a_wiped_disk() {
+    let mut cluster = Cluster::new(3);
+    let mut addresses = cluster.choose_ports();
+    // The first name in sorted order founds the cluster, and `Cluster` expects `admin.toml` on its first node.
+    addresses.sort();
+    cluster.nodes.iter().zip(&addresses).for_each(|(node, address)| node.wipe(address));
+    let secret = Command::new(NOMAD).args(["token", "secret"]).output().unwrap();
+    let file = cluster.dir().join("secret");
+    std::fs::write(&file, secret.stdout).unwrap();
+    let peers = addresses.join(",");
+    let args = ["--peers", &peers, "--secret-file", file.to_str().unwrap(), "--memory", "1GiB"];
+    cluster.restart_all_with(&args);
+    succeeds(&cluster, "kv put kept 1");
+    assert!(succeeds(&cluster, "token ls -o raw").text().is_empty(), "the founder creates no token");
+
+    // The replacement joins with a rotated secret, which the members read without a restart.
+    let rotated = succeeds(&cluster, "token secret --rotate");
+    assert_eq!(rotated.text().lines().count(), 1, "a rotated secret authorizes no new cluster");
+    std::fs::write(&file, rotated.out).unwrap();
+    let lost = cluster.nodes[1].id();
+    cluster.nodes[1].kill();
+    cluster.nodes[1].wipe(&addresses[1]);
+    cluster.restart_all_with(&args);
+    assert_eq!(cluster.nodes[1].id(), 4);
+    let complete = format!("the replacement of n{lost} is complete");
+    eventually(|| cluster.nodes.iter().any(|node| node.log().contains(&complete)));
+    let client = cluster.client().await;
+    cluster.wait_until_replicated(&client, 3).await;
+
+    // The new node is part of every quorum now.
+    cluster.nodes[2].kill();
+    assert_eq!(client.get(b"kept").await.unwrap().expect("the key was written").value, "1");
+    client.put(b"later", "2").await.unwrap();
+    let founders = cluster.nodes.iter().filter(|node| node.log().contains("founding a new, empty cluster"));
+    assert_eq!(founders.count(), 1);
+}

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use crate::disk::Disk;
 use crate::http::ProbeServer;
 use crate::member::{read_file, write_file};
+use crate::enrollment::Initialised;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::{QuicTransport, Security};
 use nodenomad_net::transport::{Peer, Transport};
 
-use super::data_dir::{Initialised, NodeFile};
+use super::data_dir::NodeFile;
 use super::{ServerOptions, StartError};
 
 /// The file with the local address of the HTTP port. Unlike `node.json`, it is written as soon as that port is open.

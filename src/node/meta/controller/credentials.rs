@@ -21,6 +21,7 @@ use crate::meta::authority;
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use nodenomad_model::access::directory::{CredentialOwner, first_user, key_id, key_record, redact};
 use nodenomad_model::access::{ADMIN, Directory};
+use nodenomad_model::formation::secret;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::membership::{self, MembershipAction};
 use nodenomad_model::system::SystemKey;
@@ -111,6 +112,13 @@ impl Controller {
         };
         let ids = with_derived(&edit.before, ids);
         let revoked = ids.iter().filter_map(|id| edit.before.credential(id).map(redact)).collect();
+        let revokes_node =
+            ids.iter().any(|id| edit.before.credential(id).is_some_and(|known| known.node != 0));
+        if revokes_node && let Some((mut record, _)) = self.metadata.formation()? {
+            // The node's machine has the secret, with which it could join again.
+            secret::revoke(&mut record);
+            edit = edit.put(&SystemKey::Formation, &record)?;
+        }
         for id in ids {
             edit = edit.delete(&SystemKey::Credential(id))?;
         }
@@ -172,6 +180,12 @@ impl Controller {
     /// the key hash of this node, the only member. The call can be repeated, and generates a new key each
     /// time.
     pub async fn init_access(&self, own_key: &[u8; 32]) -> Result<Identity, AdminError> {
+        // After a crash, the node leads before it has applied its log, which holds the CA and the cluster version.
+        let meta = self.metadata.replica()?;
+        if !matches!(meta.rounds.join().await, Some(Ok(_))) {
+            return Err(AdminError::Busy("this node does not lead the meta shard".to_owned()));
+        }
+        self.sync_view().await?;
         loop {
             match self.try_init_access(own_key).await {
                 // Other tasks of this node change the metadata concurrently.

@@ -4,6 +4,7 @@ mod splits;
 mod copies;
 mod crash;
 mod damage;
+mod encrypted;
 mod feeds;
 mod flushing;
 mod large_values;
@@ -145,7 +146,7 @@ fn open(disk: &RamDisk, dir: &str) -> Store {
 }
 
 fn try_open(disk: &RamDisk, dir: &str) -> Result<Store, StoreError> {
-    Store::create_or_open(Arc::new(disk.clone()), Path::new(dir), SHARD, Exec::Threads, options())
+    Store::create_or_open(encrypted::mount(disk), Path::new(dir), SHARD, Exec::Threads, options())
 }
 
 fn key(name: impl AsRef<[u8]>) -> Key {

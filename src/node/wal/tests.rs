@@ -1,5 +1,6 @@
 mod ballast;
 mod damage;
+mod encrypted;
 mod rolling;
 mod spares;
 
@@ -22,7 +23,7 @@ fn options() -> WalOptions {
 
 fn open(disk: &SimDisk) -> Result<Wal, WalError> {
     let exec = Exec::Inline { delay: Duration::from_micros(100), gate: None };
-    Wal::open(Arc::new(disk.clone()), Path::new("wal"), exec, options())
+    Wal::open(encrypted::mount(disk), Path::new("wal"), exec, options())
 }
 
 /// Runs `work` on a single-threaded runtime with paused time.

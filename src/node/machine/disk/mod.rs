@@ -2,7 +2,7 @@
 //!
 //! The write-ahead log and the shard files use only this interface. It has three implementations: real files
 //! ([`real`]), a copy-on-write overlay that leaves real files unmodified ([`overlay`]), and a simulated disk
-//! ([`sim`]) that loses unsynced data on a power cut.
+//! ([`sim`]) that loses unsynced data on a power cut. [`encrypted`] adds encryption to any of them.
 //!
 //! Durability assumptions: a write is durable once `sync_data` has returned without error. A directory change
 //! (creation, rename, removal) is durable once `sync_dir` on that directory has returned without error. After
@@ -22,6 +22,7 @@ mod removal;
 pub mod real;
 pub mod overlay;
 pub mod sim;
+pub mod encrypted;
 
 use std::io;
 use std::ops::Range;
@@ -104,6 +105,11 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Total capacity, in bytes.
     fn size_bytes(&self) -> io::Result<u64>;
+
+    /// The disk that holds `wal/`, if that is a separate one with its own free space.
+    fn log_disk(&self) -> Option<Arc<dyn Disk>> {
+        None
+    }
 }
 
 /// An open file. All access is positional, so the handle can be shared.

@@ -27,7 +27,7 @@ fn history() -> (Log, usize) {
 }
 
 #[tokio::test]
-async fn interrupted_flush_leaves_the_old_or_the_new_state() {
+pub(super) async fn interrupted_flush_leaves_the_old_or_the_new_state() {
     // Whatever reached the disk, replaying the log leads to the same state.
     let (log, half) = history();
     let reference = log.digest().await;
@@ -160,7 +160,7 @@ fn large_flush_that_panics_is_rolled_back() {
 }
 
 #[tokio::test]
-async fn interrupted_creation_leaves_a_valid_file_or_none() {
+pub(super) async fn interrupted_creation_leaves_a_valid_file_or_none() {
     let (log, _) = history();
     for changes in 0.. {
         let disk = RamDisk::default();
@@ -180,7 +180,7 @@ async fn interrupted_creation_leaves_a_valid_file_or_none() {
 }
 
 #[tokio::test]
-async fn interrupted_installation_leaves_the_old_or_the_new_file() {
+pub(super) async fn interrupted_installation_leaves_the_old_or_the_new_file() {
     // A crash while a copy is installed must leave the old state or the new one, never a mixture.
     let (log, half) = history();
     let reference = log.digest().await;

@@ -9,7 +9,7 @@ const SMALL: u64 = LARGE / 16;
 fn open_large(disk: &SimDisk) -> Result<Wal, WalError> {
     let exec = Exec::Inline { delay: Duration::from_micros(100), gate: None };
     let options = WalOptions { segment_bytes: LARGE, ..options() };
-    Wal::open(Arc::new(disk.clone()), Path::new("wal"), exec, options)
+    Wal::open(encrypted::mount(disk), Path::new("wal"), exec, options)
 }
 
 fn names(disk: &SimDisk, prefix: &str) -> Vec<String> {
@@ -129,7 +129,7 @@ fn ballast_needs_free_space_and_ignores_incomplete_files() {
 
 /// After a power cut at any point while ballast is created or used, the log opens with all its data.
 #[test]
-fn log_survives_a_power_cut_while_ballast_is_created_or_used() {
+pub(super) fn log_survives_a_power_cut_while_ballast_is_created_or_used() {
     for seed in 0..64 {
         simulate(async move {
             let rng = Rng::from_seed(seed);

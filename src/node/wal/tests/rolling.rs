@@ -8,7 +8,7 @@ const OLD: u64 = 40;
 /// Until the purge record is durable, a crash restores the purged entries, so their segment must not have
 /// been overwritten.
 #[test]
-fn purge_frees_no_segment_until_it_is_durable() {
+pub(super) fn purge_frees_no_segment_until_it_is_durable() {
     let (mut purged, mut intact) = (0, 0);
     for ops in 0..30 {
         let disk = SimDisk::new();

@@ -1,0 +1,51 @@
+//! Runs the store's power-cut tests over the encrypted disk.
+
+use std::cell::Cell;
+
+use super::*;
+use crate::file::ShardFile;
+use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::rng::Rng;
+
+thread_local! {
+    /// Set by the tests in this file, each of which has its own thread.
+    static IS_ENCRYPTED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The disk as the stores of the current test see it.
+pub fn mount(disk: &RamDisk) -> Arc<dyn Disk> {
+    let disk = Arc::new(disk.clone());
+    let keyring = Keyring::new(vec![WrappingKey::generate(&Secrets::Simulated(Rng::from_seed(1)))]);
+    if IS_ENCRYPTED.get() {
+        Arc::new(EncryptedDisk::new(disk, Arc::new(keyring), Secrets::System))
+    } else {
+        disk
+    }
+}
+
+fn with_encryption(test: fn()) {
+    IS_ENCRYPTED.set(true);
+    let (disk, mut magic) = (RamDisk::default(), [0; 7]);
+    ShardFile::create(&*mount(&disk), Path::new("s"), FILE_NAME, SHARD).unwrap();
+    disk.open(&Path::new("s").join(FILE_NAME), false).unwrap().read_at(0, &mut magic).unwrap();
+    assert_eq!(&magic, b"NNCRYPT");
+    test();
+    IS_ENCRYPTED.set(false);
+}
+
+#[test]
+fn power_cut_during_a_flush() {
+    with_encryption(crash::interrupted_flush_leaves_the_old_or_the_new_state);
+}
+
+#[test]
+fn power_cut_during_creation() {
+    with_encryption(crash::interrupted_creation_leaves_a_valid_file_or_none);
+}
+
+#[test]
+fn power_cut_during_installation() {
+    with_encryption(crash::interrupted_installation_leaves_the_old_or_the_new_file);
+}

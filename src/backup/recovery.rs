@@ -18,7 +18,6 @@
 //! user agrees.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use super::chunk::ChunkWriter;
 use super::error::BackupError;
@@ -309,18 +308,6 @@ fn resolve_locks(survivors: &[SalvagedReplica]) -> (BTreeMap<Key, Option<Version
         }
     }
     (unapplied, undecided)
-}
-
-/// Opens the data directories of stopped nodes.
-pub fn open_all(
-    dirs: &[std::path::PathBuf],
-) -> Result<Vec<OfflineNode>, (std::path::PathBuf, Option<SalvageError>)> {
-    let open = |dir: &std::path::PathBuf| match OfflineNode::open(Path::new(dir)) {
-        Ok(Some(node)) => Ok(node),
-        Ok(None) => Err((dir.clone(), None)),
-        Err(error) => Err((dir.clone(), Some(error))),
-    };
-    dirs.iter().map(open).collect()
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use crate::cluster::context_file::Context;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::path_arg::path_parser;
+use crate::input::unlock_keys::UnlockKeyArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
@@ -62,6 +63,8 @@ pub enum Access {
         /// Context file to write [default: rescue.toml]
         #[arg(long, value_name = "FILE", value_parser = path_parser())]
         file: Option<PathBuf>,
+        #[command(flatten)]
+        keys: UnlockKeyArgs,
     },
 }
 
@@ -78,8 +81,8 @@ fn parse_verb(text: &str) -> Result<Verb, String> {
 
 impl Access {
     pub async fn run(self, global: &Global) -> CommandResult {
-        if let Access::Rescue { data, file } = self {
-            return rescue::rescue(global, &data, file).await;
+        if let Access::Rescue { data, file, keys } = self {
+            return rescue::rescue(global, &data, file, &keys.read().await?).await;
         }
         let ui = global.ui();
         let client = session::connect(global).await?;

@@ -17,6 +17,7 @@ use crate::context::ContextCommand;
 use crate::debug::Debug;
 use crate::demo::Demo;
 use crate::doctor::Doctor;
+use crate::encryption::Encryption;
 use crate::help::Help;
 use crate::kv::Kv;
 use crate::lock::Lock;
@@ -112,6 +113,8 @@ pub enum Command {
     Access(Access),
     #[command(subcommand)]
     Cert(Cert),
+    #[command(subcommand)]
+    Encryption(Encryption),
     Audit(Audit),
     Login(Login),
     #[command(subcommand)]
@@ -169,6 +172,7 @@ impl Command {
             Command::Role(role) => role.run(global).await,
             Command::Access(access) => access.run(global).await,
             Command::Cert(cert) => cert.run(global).await,
+            Command::Encryption(encryption) => encryption.run(global).await,
             Command::Audit(audit) => audit.run(global).await,
             Command::Login(login) => login.run(global).await,
             Command::Redis(redis) => redis.run(global).await,
@@ -176,7 +180,7 @@ impl Command {
             Command::Config(config) => config.run(global).await,
             Command::Upgrade(upgrade) => upgrade.run(global).await,
             Command::Meta(meta) => meta.run(global).await,
-            Command::Debug(debug) => debug.run(global),
+            Command::Debug(debug) => debug.run(global).await,
             Command::Completions(completions) => completions.run(global),
             Command::Man(man) => man.run(global, command()),
             Command::Version(version) => version.run(global),

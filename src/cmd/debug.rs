@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde::Serialize;
 
+use crate::cluster::data_dir::{self, OfflineArgs};
 use crate::cluster::global::Global;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
@@ -29,18 +30,24 @@ pub enum Debug {
         /// The node's data directory
         #[arg(value_parser = path_parser())]
         dir: PathBuf,
+        #[command(flatten)]
+        access: OfflineArgs,
     },
     /// Verify each replica's data file and show its contents
     Store {
         /// The node's data directory
         #[arg(value_parser = path_parser())]
         dir: PathBuf,
+        #[command(flatten)]
+        access: OfflineArgs,
     },
     /// Check replicas against the log and show what startup would do
     Shard {
         /// The node's data directory
         #[arg(value_parser = path_parser())]
         dir: PathBuf,
+        #[command(flatten)]
+        access: OfflineArgs,
     },
 }
 
@@ -89,17 +96,17 @@ const DAMAGED_REPLICA_OUTCOME: &str =
     "at startup it is set aside and rebuilt from its peers; without peers the node does not start";
 
 impl Debug {
-    pub fn run(self, global: &Global) -> CommandResult {
+    pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         let sound = match &self {
-            Debug::Wal { dir } => {
-                let report = wal(&inspect(dir)?, dir)?;
+            Debug::Wal { dir, access } => {
+                let report = wal(&inspect(dir, access, true).await?, dir)?;
                 let view = wal_view(&report);
                 ui.show(&view, || wal_page(&view, ui.columns()), || state_name(view.damage.is_empty()))?;
                 view.damage.is_empty() && view.groups.iter().all(|group| !group.damaged)
             }
-            Debug::Store { dir } => {
-                let views = replicas(&inspect(dir)?, dir, None)?;
+            Debug::Store { dir, access } => {
+                let views = replicas(&inspect(dir, access, false).await?, dir, None)?;
                 let header = [">SHARD", ">REPLICA", "STATE", ">APPLIED", ">KEYS", "FILE", "PROBLEM"];
                 let row = |view: &ReplicaView| {
                     let [shard, replica] = [view.shard, view.replica].map(|id| id.to_string());
@@ -110,8 +117,8 @@ impl Debug {
                 ui.list(&views, &header, row, |view| format!("{} {}", view.file, view.state))?;
                 views.iter().all(|view| view.what.is_empty())
             }
-            Debug::Shard { dir } => {
-                let inspection = inspect(dir)?;
+            Debug::Shard { dir, access } => {
+                let inspection = inspect(dir, access, true).await?;
                 let report = wal(&inspection, dir)?;
                 let views = replicas(&inspection, dir, Some(&report))?;
                 let header =
@@ -140,14 +147,15 @@ impl Debug {
     }
 }
 
-fn inspect(dir: &Path) -> Result<Inspection, Failure> {
+async fn inspect(dir: &Path, access: &OfflineArgs, needs_log: bool) -> Result<Inspection, Failure> {
     let failed = || Failure::usage(format!("{} is not a node's data directory", dir.display()));
     if !dir.join("member.json").exists() {
         return Err(failed()
             .because("it has no member.json")
             .hint("pass the directory that was given to nomad serve --data"));
     }
-    Inspection::open(dir).map_err(|error| failed().caused_by(&error))
+    let disk = data_dir::open(dir, &access.keys.read().await?, needs_log.then_some(&access.wal_dirs[..]))?;
+    Inspection::open(disk).map_err(|error| failed().caused_by(&error))
 }
 
 fn wal(inspection: &Inspection, dir: &Path) -> Result<WalReport, Failure> {

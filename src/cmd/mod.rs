@@ -42,6 +42,7 @@ pub mod access;
 pub mod user;
 pub mod role;
 pub mod cert;
+pub mod encryption;
 pub mod redis;
 pub mod audit;
 pub mod login;

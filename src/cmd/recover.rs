@@ -1,6 +1,6 @@
 //! `nomad recover`: disaster recovery after the permanent loss of a quorum.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -8,16 +8,17 @@ use serde::Serialize;
 use crate::backup::args::LocationArgs;
 use crate::backup::failures::OrBackupFailure;
 use crate::backup::report::describe_boundary;
+use crate::cluster::data_dir::{self, OfflineArgs};
 use crate::cluster::global::Global;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::progress::{Progress, Unit};
 use crate::output::{format, log};
-use nodenomad_backup::recovery::{RecoveredRange, RecoveryPlan, open_all};
+use nodenomad_backup::recovery::{RecoveredRange, RecoveryPlan};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::now_ms;
-use nodenomad_node::salvage::SalvageError;
+use nodenomad_node::salvage::{OfflineNode, SalvageError};
 
 /// Salvage the data of a cluster that permanently lost its quorum
 ///
@@ -53,6 +54,8 @@ pub struct SurvivorDirs {
     /// Data directory of a stopped surviving node, or a copy of it; repeat for each node
     #[arg(long = "data", value_name = "DIR", required = true, value_parser = path_parser())]
     dirs: Vec<PathBuf>,
+    #[command(flatten)]
+    access: OfflineArgs,
 }
 
 /// A key range and its recovery source, prepared for output.
@@ -88,7 +91,7 @@ impl Recover {
 
 impl SurvivorDirs {
     async fn read(&self) -> Result<RecoveryPlan, Failure> {
-        let nodes = open_all(&self.dirs).map_err(|(dir, error)| {
+        let unusable = |dir: &Path, error: Option<SalvageError>| {
             if let Some(error @ SalvageError::NodeRunning) = &error {
                 return Failure::usage(format!("cannot read {} now", dir.display())).caused_by(error).hint(
                     "stop all surviving nodes first; or run nomad status to check that the quorum is \
@@ -101,10 +104,14 @@ impl SurvivorDirs {
                 Some(error) => failure.caused_by(&error),
                 None => failure.because("it has no member.json"),
             }
-        })?;
-        let is_other_cluster = |other: &&nodenomad_node::salvage::OfflineNode| {
-            other.member.cluster_id != nodes[0].member.cluster_id
         };
+        let (keys, mut nodes) = (self.access.keys.read().await?, Vec::new());
+        for dir in &self.dirs {
+            let disk = data_dir::open(dir, &keys, Some(&self.access.wal_dirs))?;
+            let node = OfflineNode::open(dir, disk).map_err(|error| unusable(dir, Some(error)))?;
+            nodes.push(node.ok_or_else(|| unusable(dir, None))?);
+        }
+        let is_other_cluster = |other: &&OfflineNode| other.member.cluster_id != nodes[0].member.cluster_id;
         if let Some(other) = nodes.iter().find(is_other_cluster) {
             let (one, other) = (&nodes[0].member.cluster_id, &other.member.cluster_id);
             return Err(Failure::usage("these nodes belong to different clusters")

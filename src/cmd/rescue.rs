@@ -6,24 +6,22 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use serde::Serialize;
 
 use crate::cluster::context_file::{Context, ENDPOINTS_MAX, reserve};
+use crate::cluster::data_dir;
 use crate::cluster::global::{Global, TIMEOUT_DEFAULT};
 use crate::cluster::node_file::NodeFile;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::{format, table};
-use crate::private_file;
 use nodenomad_client::Client;
 use nodenomad_net::identity::{Identity, NodeKey, certificate_expiry_ms};
 use nodenomad_net::wire::{AccessRequest, AccessRescue, access_request, admin_request};
-use nodenomad_node::disk::Disk;
-use nodenomad_node::disk::overlay::OverlayDisk;
-use nodenomad_node::member::Member;
+use nodenomad_node::disk::encrypted::WrappingKey;
+use nodenomad_node::member::{Member, read_file};
 use nodenomad_node::server::IDENTITY_FILE;
 
 /// The name of the context, and the default name of its file.
@@ -38,9 +36,14 @@ struct RescueView {
 
 /// Uses the key of the node in `data` to obtain an administrator certificate, and saves it as a context in
 /// `file`.
-pub async fn rescue(global: &Global, data: &Path, file: Option<PathBuf>) -> CommandResult {
+pub async fn rescue(
+    global: &Global,
+    data: &Path,
+    file: Option<PathBuf>,
+    keys: &[WrappingKey],
+) -> CommandResult {
     let (ui, file) = (global.ui(), file.unwrap_or_else(|| PathBuf::from(format!("{NAME}.toml"))));
-    let node = node_context(data)?;
+    let node = node_context(data, keys)?;
     let client = session::connect_to(&node, global.timeout.unwrap_or(TIMEOUT_DEFAULT)).await;
     let client = client.map_err(|failure| {
         failure.hint(format!("start the node, then retry: nomad serve --data {}", data.display()))
@@ -67,10 +70,10 @@ pub async fn rescue(global: &Global, data: &Path, file: Option<PathBuf>) -> Comm
 }
 
 /// Builds a context from the node's own identity and the cluster addresses that it knows.
-fn node_context(data: &Path) -> Result<Context, Failure> {
+fn node_context(data: &Path, keys: &[WrappingKey]) -> Result<Context, Failure> {
     let what = || format!("cannot load the identity of the node in {}", data.display());
     let hint = "pass a running node's directory to --data, as a user who can read it";
-    let disk: Arc<dyn Disk> = Arc::new(OverlayDisk(data.to_owned()));
+    let disk = data_dir::open(data, keys, None)?;
     let member = match Member::load(&disk) {
         Ok(Some(member)) => member,
         Ok(None) => {
@@ -86,8 +89,9 @@ fn node_context(data: &Path) -> Result<Context, Failure> {
             .because("its cluster was started with --insecure, so every client already has full access")
             .hint("nomad -e HOST:PORT user ls, without a context"));
     }
-    let text = private_file::read(&data.join(IDENTITY_FILE)).or_fail(what)?;
-    let identity = Identity::from_pem(&text)
+    let pem =
+        read_file(&*disk, Path::new(IDENTITY_FILE)).and_then(|pem| pem.ok_or(ErrorKind::NotFound.into()));
+    let identity = Identity::from_pem(&String::from_utf8_lossy(&pem.or_fail(what)?))
         .map_err(|error| Failure::new(Exit::Damaged, what()).caused_by(&error).hint(hint))?;
     let own = NodeFile::read(data).map(|node| node.quic);
     let others = member.seeds.into_iter().map(|seed| seed.quic);

@@ -54,6 +54,9 @@
 //! Shard files do not shrink. Space freed by deletes is reused within the file, so a shard whose file has
 //! free space accepts growing writes although the disk is still full ([`super::file_space`]).
 //!
+//! If the log has its own disk, the reserve applies to both disks, the log's headroom to the log's disk, and the
+//! space for a flush to the data disk.
+//!
 //! Free space is polled. The data written between two polls, including that of other programs on the same
 //! disk, must be smaller than the reserve. If the log runs out of space anyway, the node stops, and uses its
 //! ballast when restarted. The node does not know how full other nodes' disks are, only which nodes have
@@ -99,6 +102,8 @@ pub struct DiskSpace {
     settings: watch::Receiver<Settings>,
     /// The result of the last poll.
     free_bytes: AtomicU64,
+    /// The same for the disk that holds the log.
+    log_free_bytes: AtomicU64,
     disk_bytes: u64,
     /// Reusable bytes inside each shard's file. Tracked only while the disk is full.
     reusable_bytes: RwLock<BTreeMap<ShardId, u64>>,
@@ -126,25 +131,32 @@ impl DiskSpace {
         settings: watch::Receiver<Settings>,
     ) -> io::Result<Arc<DiskSpace>> {
         let (free_bytes, disk_bytes) = (AtomicU64::new(disk.free_bytes()?), disk.size_bytes()?);
+        let log_free_bytes = AtomicU64::new(disk.log_disk().as_ref().unwrap_or(&disk).free_bytes()?);
         let reusable_bytes = RwLock::default();
-        Ok(Arc::new(DiskSpace { disk, wal, exec, settings, free_bytes, disk_bytes, reusable_bytes }))
+        Ok(Arc::new(DiskSpace {
+            disk,
+            wal,
+            exec,
+            settings,
+            free_bytes,
+            log_free_bytes,
+            disk_bytes,
+            reusable_bytes,
+        }))
     }
 
     /// Polls free space forever.
     pub async fn watch(self: Arc<DiskSpace>) {
         let mut was_full = false;
         loop {
-            match self.query_free_bytes().await {
-                Ok(free_bytes) => {
-                    self.free_bytes.store(free_bytes, Ordering::Relaxed);
-                    self.wal.set_free_bytes(free_bytes);
-                }
-                Err(error) => tracing::warn!(%error, "cannot read the free disk space"),
+            if let Err(error) = self.poll().await {
+                tracing::warn!(%error, "cannot read the free disk space");
             }
             let full = self.check();
             match full {
                 Err(full) if !was_full => {
-                    tracing::error!("the node is rejecting writes that add data: {full}")
+                    let disk = if self.log_free_bytes() < self.free_bytes() { "log" } else { "data" };
+                    tracing::error!(disk, "the node is rejecting writes that add data: {full}")
                 }
                 Ok(()) if was_full => tracing::info!("disk space is available again"),
                 _ => {}
@@ -153,6 +165,18 @@ impl DiskSpace {
             self.restore_ballast().await;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    async fn poll(&self) -> io::Result<()> {
+        let free_bytes = self.query_free_bytes().await?;
+        self.free_bytes.store(free_bytes, Ordering::Relaxed);
+        let log_free_bytes = match self.disk.log_disk() {
+            Some(disk) => self.exec.blocking(move || disk.free_bytes()).await?,
+            None => free_bytes,
+        };
+        self.log_free_bytes.store(log_free_bytes, Ordering::Relaxed);
+        self.wal.set_free_bytes(log_free_bytes);
+        Ok(())
     }
 
     /// Recreates missing ballast as far as space allows. Writes one piece per poll, so that log writes wait
@@ -169,6 +193,20 @@ impl DiskSpace {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
+    /// Free bytes on the disk that holds the log, at the last poll.
+    pub fn log_free_bytes(&self) -> u64 {
+        self.log_free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The free bytes that limit new data: those of the data disk, unless the log's disk is nearly full and has
+    /// fewer. A small log disk does not otherwise limit how much the node can store.
+    pub fn usable_bytes(&self) -> u64 {
+        match has_spare_space(self.log_free_bytes(), self.reserve_bytes()) {
+            true => self.free_bytes(),
+            false => self.free_bytes().min(self.log_free_bytes()),
+        }
+    }
+
     /// The size of the disk at startup, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         self.disk_bytes
@@ -181,7 +219,7 @@ impl DiskSpace {
 
     /// Fails if free space is below the reserve.
     pub fn check(&self) -> Result<(), DiskFull> {
-        let (free_bytes, reserve_bytes) = (self.free_bytes(), self.reserve_bytes());
+        let (free_bytes, reserve_bytes) = (self.usable_bytes(), self.reserve_bytes());
         match free_bytes < reserve_bytes {
             true => Err(DiskFull { free_bytes, reserve_bytes }),
             false => Ok(()),
@@ -204,7 +242,7 @@ impl DiskSpace {
 
     /// Whether this node can take over work from full nodes.
     pub fn has_spare_space(&self) -> bool {
-        has_spare_space(self.free_bytes(), self.reserve_bytes())
+        has_spare_space(self.usable_bytes(), self.reserve_bytes())
     }
 
     /// Whether a memtable of this size can be flushed. Queries the disk now, and returns true if the query
@@ -274,6 +312,16 @@ mod tests {
         assert!(admits(1) && !admits(2) && !admits(3));
         disk_space.free_bytes.store(FLUSH_MARGIN_BYTES - 1, Ordering::Relaxed);
         assert!(!admits(1), "there is no space for the flush");
+    }
+
+    #[tokio::test]
+    async fn reserve_also_applies_to_the_disk_of_the_log() {
+        let disk_space = disk_space(1 << 30);
+        disk_space.log_free_bytes.store(125 << 20, Ordering::Relaxed);
+        assert_eq!((disk_space.check(), disk_space.usable_bytes()), (Ok(()), 1 << 30));
+        disk_space.log_free_bytes.store(99 << 20, Ordering::Relaxed);
+        assert_eq!(disk_space.check().unwrap_err().free_bytes, 99 << 20);
+        assert!(!disk_space.has_spare_space() && disk_space.fits_flush(100 << 20).await);
     }
 
     #[tokio::test]

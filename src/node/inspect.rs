@@ -6,10 +6,11 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
 
-use super::disk::overlay::OverlayDisk;
+use super::disk::Disk;
 use super::replica::directory;
 use super::shards::{damage_reason, list_replicas};
 use super::store::{self, DurableState, FILE_NAME, StoreError};
@@ -17,7 +18,7 @@ use super::wal::{self, GroupId, GroupState, WalError, WalReport};
 
 /// A data directory opened for inspection.
 pub struct Inspection {
-    disk: OverlayDisk,
+    disk: Arc<dyn Disk>,
     replicas: Vec<(ShardId, ReplicaId)>,
 }
 
@@ -34,28 +35,27 @@ pub struct FileReport {
 }
 
 impl Inspection {
-    /// Opens a data directory and lists its replicas.
-    pub fn open(dir: &Path) -> io::Result<Inspection> {
-        let disk = OverlayDisk(dir.to_owned());
-        let replicas = list_replicas(&disk)?;
+    /// Lists the replicas of a data directory, which [`super::storage::open_read_only`] has opened.
+    pub fn open(disk: Arc<dyn Disk>) -> io::Result<Inspection> {
+        let replicas = list_replicas(&*disk)?;
         Ok(Inspection { disk, replicas })
     }
 
     /// Reads and checks the whole log.
     pub fn wal(&self) -> Result<WalReport, WalError> {
         let known: Vec<GroupId> = self.replicas.iter().map(|(_, replica)| GroupId(replica.0)).collect();
-        wal::inspect(&self.disk, Path::new("wal"), &known)
+        wal::inspect(&*self.disk, Path::new("wal"), &known)
     }
 
     /// Reads and checks every replica's file, except incomplete files that the next start recreates.
     pub fn files(&self) -> impl Iterator<Item = io::Result<FileReport>> {
         let is_half_made =
-            |dir: &Path| store::is_incomplete_child(&self.disk, dir).is_ok_and(|is_half_made| is_half_made);
+            |dir: &Path| store::is_incomplete_child(&*self.disk, dir).is_ok_and(|is_half_made| is_half_made);
         let complete = self.replicas.iter().filter(move |(shard, id)| !is_half_made(&directory(*shard, *id)));
         complete.map(|(shard, replica)| {
             let path = directory(*shard, *replica).join(FILE_NAME);
-            let contents = store::inspect(&self.disk, &path, *shard);
-            let set_aside = damage_reason(&self.disk, *shard, *replica)?;
+            let contents = store::inspect(&*self.disk, &path, *shard);
+            let set_aside = damage_reason(&*self.disk, *shard, *replica)?;
             Ok(FileReport { shard: *shard, replica: *replica, path, set_aside, contents })
         })
     }

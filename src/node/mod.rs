@@ -5,7 +5,7 @@
 //!
 //! | subject | modules |
 //! |---|---|
-//! | the machine | [`disk`], [`wall_clock`], [`process`], [`heap`]; [`clock`] issues timestamps |
+//! | the machine | [`disk`], [`wall_clock`], [`process`], [`heap`]; [`clock`] issues timestamps; [`storage`] adds encryption and a separate log directory |
 //! | node identity | [`member`], [`versions`]; [`incarnation`] and [`handshake`] prevent a node with a rolled-back disk from voting |
 //! | durable storage | [`wal`], one write-ahead log for all shards; [`store`], a memtable and a file per shard |
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
@@ -32,7 +32,7 @@
 
 #![forbid(unsafe_code)]
 
-pub use nodenomad_machine::{clock, disk, heap, histogram, member, process, versions, wall_clock};
+pub use nodenomad_machine::{clock, disk, heap, histogram, member, process, storage, versions, wall_clock};
 pub use nodenomad_replication::{raft, replica, shards};
 pub use nodenomad_store as store;
 pub use nodenomad_wal as wal;

@@ -23,7 +23,6 @@ use nodenomad_model::wire::{self, entry::Kind};
 use nodenomad_net::exec::Exec;
 
 use super::disk::Disk;
-use super::disk::overlay::OverlayDisk;
 use super::disk::real::is_in_use;
 use super::member::Member;
 use super::raft::state_machine::to_committed;
@@ -88,9 +87,9 @@ pub enum SalvageError {
 }
 
 impl OfflineNode {
-    /// Opens a data directory and reads its log. Returns `None` if `dir` is not a data directory.
-    pub fn open(dir: &Path) -> Result<Option<OfflineNode>, SalvageError> {
-        let disk: Arc<dyn Disk> = Arc::new(OverlayDisk(dir.to_owned()));
+    /// Reads the log of the data directory `dir`, which [`super::storage::open_read_only`] has opened as
+    /// `disk`. Returns `None` if `dir` is not a data directory.
+    pub fn open(dir: &Path, disk: Arc<dyn Disk>) -> Result<Option<OfflineNode>, SalvageError> {
         let Some(member) = Member::load(&disk)? else { return Ok(None) };
         if is_in_use(dir)? {
             return Err(SalvageError::NodeRunning);

@@ -24,13 +24,13 @@ use nodenomad_net::transport::{Address, Transport};
 use nodenomad_net::wire::{AdminRequest, TokenNew, admin_request};
 
 use super::disk::Disk;
-use super::disk::real::RealDisk;
 use super::heap;
 use super::history::recorder::Recorder;
 use super::meta::join::{self, JoinError};
 use super::process::{self, memory_bytes};
 use super::running::{Node, NodeDeps, NodeError};
 pub use super::running::{NodeHandle, StopReason};
+use super::storage::{Encryption, Storage, StorageError, StorageOptions};
 use super::store::{CacheBudget, FeedBudget, MemoryBudget, StoreOptions};
 use super::wal::WalOptions;
 use super::wall_clock::SystemWallClock;
@@ -63,6 +63,7 @@ pub enum InitMode {
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
     pub data_dir: PathBuf,
+    pub storage: StorageOptions,
     pub start: InitMode,
     /// The UDP address for members and clients. Port 0 selects a free port, which is reused at the next
     /// start.
@@ -103,6 +104,8 @@ pub enum StartError {
     NotInitialised { dir: PathBuf },
     #[error("cannot use {} as a data directory", dir.display())]
     Directory { dir: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Storage(StorageError),
     #[error("the token is malformed")]
     Token(#[source] IdentityError),
     #[error("cannot use the node's identity")]
@@ -127,6 +130,7 @@ pub enum StartError {
 pub struct Server {
     node: Node,
     info: ReadyInfo,
+    encryption: Option<Arc<Encryption>>,
 }
 
 impl Server {
@@ -146,7 +150,7 @@ impl Server {
             return Err(StartError::InsecureAddress { address: options.listen });
         }
         let directory = |source| StartError::Directory { dir: options.data_dir.clone(), source };
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(options.data_dir.clone()).map_err(directory)?);
+        let Storage { disk, encryption } = open_storage(&options)?;
         let last = NodeFile::read(&disk);
         let listen = choose_listen_address(options.listen, last.as_ref().map(|last| last.quic.as_str()))?;
         let ready = initialise(&options, &disk, listen).await?;
@@ -188,7 +192,12 @@ impl Server {
             data_dir::remove_authority_file(&disk).map_err(directory)?;
         }
         NodeFile::from_ready_info(&info).write(&disk).map_err(directory)?;
-        Ok(Server { node, info })
+        Ok(Server { node, info, encryption })
+    }
+
+    /// The keys of the node's files, if they are encrypted.
+    pub fn encryption(&self) -> Option<Arc<Encryption>> {
+        self.encryption.clone()
     }
 
     /// The members as this node knows them.
@@ -214,6 +223,13 @@ impl Server {
     pub async fn shutdown(&self) {
         self.node.shutdown().await;
     }
+}
+
+fn open_storage(options: &ServerOptions) -> Result<Storage, StartError> {
+    Storage::open(&options.data_dir, &options.storage).map_err(|error| match error {
+        StorageError::Io(source) => StartError::Directory { dir: options.data_dir.clone(), source },
+        refusal => StartError::Storage(refusal),
+    })
 }
 
 /// Builds the production dependencies of a node.

@@ -166,7 +166,9 @@ async fn open_log(deps: &mut NodeDeps, stopper: &Stopper) -> Result<Wal, NodeErr
     let sole = replica::list_sole_voter_markers(&*deps.disk).map_err(WalError::from)?;
     deps.wal.sole = sole.iter().map(|(_, replica)| GroupId(replica.0)).collect();
     deps.wal.known = listed.iter().chain(&sole).map(|(_, replica)| GroupId(replica.0)).collect();
-    let (disk, exec, options) = (deps.disk.clone(), deps.exec, deps.wal.clone());
+    // The log watches the free space of the disk that it is given.
+    let disk = deps.disk.log_disk().unwrap_or_else(|| deps.disk.clone());
+    let (exec, options) = (deps.exec, deps.wal.clone());
     Ok(deps.exec.blocking(move || Wal::open(disk, Path::new("wal"), exec, options)).await?)
 }
 

@@ -31,6 +31,7 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
     let (directory, loopback) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], 0)));
     let options = ServerOptions {
         data_dir: directory.path().to_owned(),
+        storage: Default::default(),
         start: InitMode::Bootstrap { split_at: Vec::new() },
         listen: loopback,
         http_listen: None,

@@ -21,6 +21,7 @@ mod cli_top;
 mod cli_txn;
 mod documentation;
 mod durability;
+mod encryption;
 mod full_disk;
 mod gateway_interface;
 mod gateway_tls;

@@ -2,6 +2,7 @@
 
 pub mod context_file;
 pub mod node_file;
+pub mod data_dir;
 pub mod global;
 pub mod session;
 pub mod gateways;

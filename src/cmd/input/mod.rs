@@ -9,4 +9,5 @@ pub mod lines;
 pub mod json_values;
 mod terminal_mode;
 pub mod secret_input;
+pub mod unlock_keys;
 pub mod keypress;

@@ -162,6 +162,7 @@ mod tests {
         let options = ServerOptions {
             memory_bytes: None,
             data_dir: data.to_owned(),
+            storage: Default::default(),
             start: InitMode::Bootstrap { split_at: Vec::new() },
             listen: "127.0.0.1:0".parse().unwrap(),
             http_listen: None,

@@ -12,6 +12,8 @@ use clap::builder::FalseyValueParser;
 use serde::Deserialize;
 
 use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
+use crate::input::path_arg::{expand_tilde, path_parser};
+use crate::input::unlock_keys::{KeySource, UnlockKeyArgs};
 use crate::output::failure::Failure;
 use crate::output::log::LogFormat;
 use crate::serve::interfaces::Interface;
@@ -125,6 +127,13 @@ pub struct Serve {
     #[arg(long, value_name = "FILE", env = "NODENOMAD_TLS_KEY", hide_env_values = true)]
     pub tls_key: Option<PathBuf>,
 
+    /// Separate directory for the write-ahead log, on its own disk; an existing log is moved there
+    #[arg(long, value_name = "DIR", env = "NODENOMAD_WAL_DIR", hide_env_values = true, value_parser = path_parser())]
+    pub wal_dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub keys: UnlockKeyArgs,
+
     /// Memory limit of the node, such as 2GiB [default: the container's limit, or the machine's memory]
     #[arg(long, value_name = "SIZE", env = "NODENOMAD_MEMORY", hide_env_values = true)]
     pub memory: Option<String>,
@@ -186,6 +195,9 @@ struct SettingsFile {
     redis_user: Option<String>,
     tls_cert: Option<PathBuf>,
     tls_key: Option<PathBuf>,
+    wal_dir: Option<PathBuf>,
+    encryption_key_file: Option<PathBuf>,
+    encryption_key_command: Option<String>,
     memory: Option<String>,
     zone: Option<String>,
     weight: Option<u32>,
@@ -222,6 +234,8 @@ pub struct ServeConfig {
     pub redis_user: Option<String>,
     /// The paths of the gateways' certificate and private key.
     pub tls: Option<(PathBuf, PathBuf)>,
+    pub wal_dir: Option<PathBuf>,
+    pub key_source: Option<KeySource>,
     pub memory_bytes: Option<u64>,
     pub zone: String,
     pub weight: u32,
@@ -244,6 +258,9 @@ impl Serve {
             for path in [&mut file.data, &mut file.tls_cert, &mut file.tls_key] {
                 *path = path.take().map(|path| settings_file::resolve_path(path, folder)).transpose()?;
             }
+            for path in [&mut file.wal_dir, &mut file.encryption_key_file] {
+                *path = path.take().map(|path| folder.join(expand_tilde(&path)));
+            }
         }
         // Not every shell expands the `~` in `--data=~/n1`, and nothing expands it in an environment
         // variable.
@@ -265,6 +282,10 @@ impl Serve {
         // The order of the split keys is irrelevant.
         split_at.sort();
         split_at.dedup();
+        let keys_in_file = UnlockKeyArgs {
+            encryption_key_file: file.encryption_key_file,
+            encryption_key_command: file.encryption_key_command,
+        };
         let config = ServeConfig {
             data,
             start_mode,
@@ -279,6 +300,11 @@ impl Serve {
             redis: self.redis.or(file.redis),
             redis_user: self.redis_user.or(file.redis_user),
             tls: tls_files(self.tls_cert.or(file.tls_cert), self.tls_key.or(file.tls_key))?,
+            wal_dir: self.wal_dir.or(file.wal_dir),
+            key_source: self
+                .keys
+                .source()?
+                .map_or_else(|| keys_in_file.source(), |source| Ok(Some(source)))?,
             memory_bytes: self.memory.or(file.memory).as_deref().map(memory_limit).transpose()?,
             zone: self.zone.or(file.zone).unwrap_or_default(),
             weight: self.weight.or(file.weight).unwrap_or(WEIGHT_DEFAULT),

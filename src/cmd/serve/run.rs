@@ -13,8 +13,10 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::cluster::context_file::{Context, Contexts};
+use crate::cluster::data_dir;
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::encryption::serve_rotations;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::log;
@@ -26,6 +28,7 @@ use nodenomad_gateway::Host;
 use nodenomad_gateway::operator_certificate::OperatorCertificate;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
+use nodenomad_node::disk::encrypted::WrappingKey;
 use nodenomad_node::disk::{is_newer_format, is_out_of_descriptors, is_out_of_space};
 use nodenomad_node::incarnation::IncarnationError;
 use nodenomad_node::member;
@@ -34,6 +37,7 @@ use nodenomad_node::process;
 use nodenomad_node::replica::ReplicaError;
 use nodenomad_node::running::NodeError;
 use nodenomad_node::server::{InitMode, ReadyInfo, Server, ServerOptions, StartError, StopReason};
+use nodenomad_node::storage::{self, StorageOptions};
 use nodenomad_node::wal::WalError;
 
 /// How often context files are compared with the current membership.
@@ -135,6 +139,7 @@ async fn start(
     config: &ServeConfig,
     certificate: Option<Arc<OperatorCertificate>>,
 ) -> Result<(Server, Host), Failure> {
+    let keys = unlock_keys(config).await?;
     let mut host = None;
     let before_ready = |ready: &ReadyInfo, node| {
         contexts::store_admin_context(&config.data, ready)?;
@@ -144,9 +149,24 @@ async fn start(
         );
         Ok(())
     };
-    let started = Server::start_and_persist(server_options(config), before_ready).await;
+    let started = Server::start_and_persist(server_options(config, &keys), before_ready).await;
     let server = started.map_err(|error| start_failure(config, &error))?;
+    if let (Some(encryption), Some(source), Some(first)) =
+        (server.encryption(), &config.key_source, keys.first())
+    {
+        let rotations = serve_rotations(config.data.clone(), encryption, source.clone(), first.clone());
+        server.handle().until_stopped(rotations);
+    }
     Ok((server, host.expect("a node that has started has run the callback")))
+}
+
+/// Reads the unlock keys, if a source is configured. A failure names the key that the directory needs.
+async fn unlock_keys(config: &ServeConfig) -> Result<Vec<WrappingKey>, Failure> {
+    let Some(source) = &config.key_source else { return Ok(Vec::new()) };
+    source.read().await.map_err(|failure| match storage::read_key_file(&config.data) {
+        Ok(Some(file)) => failure.because(format!("{} needs key {}", config.data.display(), file.unlock_key)),
+        _ => failure,
+    })
 }
 
 /// Returns when a stop signal arrives. Fails if the node stops by itself.
@@ -259,9 +279,10 @@ fn check_directory(config: &ServeConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-fn server_options(config: &ServeConfig) -> ServerOptions {
+fn server_options(config: &ServeConfig, keys: &[WrappingKey]) -> ServerOptions {
     ServerOptions {
         data_dir: config.data.clone(),
+        storage: StorageOptions { wal_dir: config.wal_dir.clone(), keys: keys.to_vec() },
         start: match &config.start_mode {
             StartMode::Resume => InitMode::Resume,
             StartMode::Bootstrap => InitMode::Bootstrap { split_at: config.split_at.clone() },
@@ -283,6 +304,9 @@ fn server_options(config: &ServeConfig) -> ServerOptions {
 fn start_failure(config: &ServeConfig, error: &StartError) -> Failure {
     match error {
         StartError::Stopped(stopped) => return stop_failure(stopped),
+        StartError::Storage(refused) => {
+            return data_dir::refusal(format!("cannot start the node in {}", config.data.display()), refused);
+        }
         StartError::Node(NodeError::Incarnation(IncarnationError::Outdated(why))) => {
             return stop_failure(&StopReason::Outdated(why.clone()));
         }
@@ -327,6 +351,7 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
             }
             _ => (Exit::Usage, "stop the other process that uses the directory, or use another --data"),
         },
+        StartError::Storage(_) => (Exit::Usage, RETRY),
         StartError::Token(_) => {
             (Exit::Usage, "pass the complete token, as printed by nomad token new -o raw")
         }

@@ -4,6 +4,10 @@
 //! `member.json` is written last, and atomically. A directory without it is uninitialized regardless of its
 //! other contents, so initialization can be retried.
 //!
+//! If the directory is encrypted or has a separate log ([`super::storage`]), `member.json` holds only the format
+//! version 2, which releases without these options refuse. The membership is then in the file `membership`,
+//! which can be encrypted.
+//!
 //! ## Invariants and what guards each
 //!
 //! - A saved membership is intact after a power cut: guarded by
@@ -29,7 +33,11 @@ use super::versions::UnsupportedVersion;
 pub const FILE: &str = "member.json";
 /// The file's format version, which is stored in the file only from version 2 on. A program that does not
 /// support the version leaves the file unchanged.
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 2;
+/// The file that holds the membership in format version 2.
+const INDIRECT_FILE: &str = "membership";
+/// The file whose presence selects format version 2.
+pub(crate) const STORAGE_FILE: &str = "storage.json";
 /// Maximum size of a file that [`read_file`] reads, in bytes.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
@@ -69,26 +77,42 @@ pub struct Bootstrap {
 impl Member {
     /// Loads the directory's membership, if it has one.
     pub fn load(disk: &Arc<dyn Disk>) -> io::Result<Option<Member>> {
-        #[derive(Deserialize)]
-        struct FormatHeader {
-            #[serde(default)]
-            form: u32,
-        }
-        let Some(bytes) = read_file(&**disk, Path::new(FILE))? else { return Ok(None) };
-        let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-        // Check the format version first, because a newer version may have different fields.
-        let FormatHeader { form } = serde_json::from_slice(&bytes).map_err(invalid)?;
-        if form > FORMAT_VERSION {
-            return Err(newer_format_error());
-        }
+        let Some(is_indirect) = is_indirect(&**disk)? else { return Ok(None) };
+        let name = if is_indirect { INDIRECT_FILE } else { FILE };
+        let bytes = read_file(&**disk, Path::new(name))?;
+        let bytes = bytes.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, name))?;
         serde_json::from_slice(&bytes).map(Some).map_err(invalid)
     }
 
     /// Durably writes the membership to the directory.
     pub fn save(&self, disk: &Arc<dyn Disk>) -> io::Result<()> {
         let bytes = serde_json::to_vec_pretty(self).expect("a membership can be serialized as JSON");
-        write_file(&**disk, Path::new(FILE), &bytes)
+        if !disk.exists(Path::new(STORAGE_FILE))? {
+            return write_file(&**disk, Path::new(FILE), &bytes);
+        }
+        write_file(&**disk, Path::new(INDIRECT_FILE), &bytes)?;
+        match is_indirect(&**disk)? {
+            Some(true) => Ok(()),
+            _ => write_file(&**disk, Path::new(FILE), b"{\"form\": 2}\n"),
+        }
     }
+}
+
+/// Whether `member.json` has format version 2. Returns `None` if the file does not exist.
+pub(crate) fn is_indirect(disk: &dyn Disk) -> io::Result<Option<bool>> {
+    #[derive(Deserialize)]
+    struct FormatHeader {
+        #[serde(default)]
+        form: u32,
+    }
+    let Some(bytes) = read_file(disk, Path::new(FILE))? else { return Ok(None) };
+    // Read only the format version, because a newer version may have different fields.
+    let FormatHeader { form } = serde_json::from_slice(&bytes).map_err(invalid)?;
+    if form > FORMAT_VERSION { Err(newer_format_error()) } else { Ok(Some(form == 2)) }
+}
+
+fn invalid(error: serde_json::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 /// Why a running node stopped.
@@ -174,7 +198,7 @@ mod tests {
     #[test]
     fn newer_format_is_not_reported_as_corruption() {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
-        write_file(&*disk, Path::new(FILE), br#"{"form": 2, "cluster": {"id": "c"}}"#).unwrap();
+        write_file(&*disk, Path::new(FILE), br#"{"form": 3, "cluster": {"id": "c"}}"#).unwrap();
         assert!(is_newer_format(&Member::load(&disk).unwrap_err()));
     }
 

@@ -5,6 +5,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | files, real or simulated | [`disk`] |
+//! | encryption at rest, and a separate directory for the log | [`storage`] |
 //! | time | [`wall_clock`], real or simulated; [`clock`], the hybrid logical clock |
 //! | resource usage | [`process`], [`heap`], [`histogram`] |
 //! | the data directory's identity and the cluster version | [`member`], [`versions`] |
@@ -18,4 +19,5 @@ pub mod clock;
 pub mod disk;
 pub mod versions;
 pub mod member;
+pub mod storage;
 pub mod heap;

@@ -14,6 +14,13 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     unlabeled(
         Gauge,
+        "nodenomad_wal_disk_free_bytes",
+        "Free bytes on the disk that holds the write-ahead log, which is the data disk without `--wal-dir`",
+        "below the reserve, the node rejects writes that add data",
+        |scrape, out| out.value(scrape.requests.disk_space.log_free_bytes()),
+    ),
+    unlabeled(
+        Gauge,
         "nodenomad_disk_reserve_bytes",
         "Bytes of disk space reserved for deletes and restarts",
         "configured by the setting `disk_reserve_bytes`",

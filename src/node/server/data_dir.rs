@@ -7,6 +7,7 @@
 //! authority.bin  only during a bootstrap: the CA's key, until it is stored in the meta shard
 //! joining.bin    only while joining: the node's key and certificate signing request
 //! node.json      the addresses of the running (or last) process
+//! storage.json   only with encryption or a separate log directory: see `storage`
 //! wal/           the write-ahead log
 //! replicas/      one directory per replica
 //! sole/          one marker file per replica that is its shard's only voter, and so holds the only copy

@@ -2,7 +2,7 @@
 
 use nodenomad::client::{TRIES_MAX, TRIES_WITHIN};
 use nodenomad::cmd::cluster::context_file;
-use nodenomad::cmd::input::{lines, secret_input};
+use nodenomad::cmd::input::{lines, secret_input, unlock_keys};
 use nodenomad::cmd::kv::batch;
 use nodenomad::cmd::{backup, bench, console, private_file, txn, up};
 use nodenomad::model::script;
@@ -23,6 +23,18 @@ pub fn rows() -> Vec<Row> {
             bytes(lines::LINE_MAX_BYTES),
             "rejected; the error gives the line number",
             "cmd::input::lines::overlong_line_is_rejected_with_its_number",
+        ),
+        (
+            "size of an encryption key file, or of a key command's output",
+            bytes(unlock_keys::SOURCE_MAX_BYTES),
+            "rejected",
+            "cmd::input::unlock_keys::only_keys_are_accepted_and_errors_do_not_quote_them",
+        ),
+        (
+            "duration of an encryption key command",
+            duration(unlock_keys::COMMAND_TIMEOUT),
+            "the command is killed, and the start or the rotation fails",
+            "cmd::input::unlock_keys::command_must_succeed_in_time",
         ),
         (
             "size of a context file",

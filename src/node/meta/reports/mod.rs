@@ -189,7 +189,7 @@ impl NodeReports {
             state: if leaving { NodeCondition::Leaving } else { NodeCondition::Up }.to_string(),
             quic: sources.quic.clone(),
             http: self.own.http.lock().clone(),
-            free_bytes: sources.disk_space.free_bytes(),
+            free_bytes: sources.disk_space.usable_bytes(),
             reserve_bytes: sources.disk_space.reserve_bytes(),
             latency_counts: sources.requests.latency_counts(),
             write_latency_counts: sources.requests.write_latency_counts(),

@@ -1,0 +1,196 @@
+//! `nomad encryption`: creates, shows and rotates the keys of encryption at rest.
+//!
+//! A rotation is requested through two files in the data directory, so it needs neither a quorum nor a
+//! credential, and no key crosses the network. The command creates `rotate.request`. The node rotates, writes
+//! `rotate.result`, which is empty or holds an error, and then removes the request.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde::Serialize;
+
+use crate::cluster::global::Global;
+use crate::input::path_arg::path_parser;
+use crate::input::unlock_keys::KeySource;
+use crate::output::exit::Exit;
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::table;
+use crate::private_file;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::Secrets;
+use nodenomad_node::disk::encrypted::WrappingKey;
+use nodenomad_node::disk::real::is_in_use;
+use nodenomad_node::{member, storage};
+
+const REQUEST_FILE: &str = "rotate.request";
+const RESULT_FILE: &str = "rotate.result";
+/// How often the node looks for a request, and the command for the result.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the command waits for the node, unless `--timeout` is given.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Create, show and rotate the keys of encryption at rest
+///
+/// A node encrypts its files if it is first started with a key: from --encryption-key-file, from the output of
+/// --encryption-key-command, or from the variable NODENOMAD_ENCRYPTION_KEY. A key is one line with 32 bytes in
+/// hexadecimal or base64. The source can list several keys. Any of them unlocks the data directory, and the
+/// node switches to the first. A key file must not be accessible to all users.
+#[derive(Debug, Subcommand)]
+pub enum Encryption {
+    /// Print a new random key
+    NewKey,
+    /// Show which key a data directory needs
+    Status {
+        /// Data directory of a node on this machine
+        #[arg(long, value_name = "DIR", env = "NODENOMAD_DATA", hide_env_values = true, value_parser = path_parser())]
+        data: PathBuf,
+    },
+    /// Make a running node read its key source again and rotate its keys
+    ///
+    /// First add the new key as the first line of the node's key source. The node switches to that key, and
+    /// replaces its internal node key. After this command has succeeded, remove the old key from the source.
+    Rotate {
+        /// Data directory of a node on this machine
+        #[arg(long, value_name = "DIR", env = "NODENOMAD_DATA", hide_env_values = true, value_parser = path_parser())]
+        data: PathBuf,
+    },
+}
+
+#[derive(Serialize)]
+struct StatusView {
+    encrypted: bool,
+    unlock_key: Option<String>,
+    node_keys: Vec<String>,
+}
+
+impl Encryption {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let ui = global.ui();
+        let view = match self {
+            Encryption::NewKey => {
+                ui.line(&WrappingKey::generate(&Secrets::System).to_text())?;
+                return Ok(Exit::Done);
+            }
+            Encryption::Status { data } => status(&data)?,
+            Encryption::Rotate { data } => {
+                request_rotation(&data, global.timeout.unwrap_or(ROTATION_TIMEOUT)).await?;
+                status(&data).map_err(Failure::after_changes)?
+            }
+        };
+        let page = || match (&view.unlock_key, &view.node_keys[..]) {
+            (Some(unlock), [node, older @ ..]) => table::pairs(&[
+                ("unlock key", unlock.clone()),
+                ("node key", node.clone()),
+                ("rotation", if older.is_empty() { "none in progress" } else { "unfinished" }.to_owned()),
+            ]),
+            _ => "not encrypted".to_owned(),
+        };
+        ui.show(&view, page, || view.unlock_key.clone().unwrap_or_default())?;
+        Ok(if view.encrypted { Exit::Done } else { Exit::No })
+    }
+}
+
+fn status(data: &Path) -> Result<StatusView, Failure> {
+    match storage::read_key_file(data).or_fail(|| format!("cannot read the node in {}", data.display()))? {
+        Some(file) => Ok(StatusView {
+            encrypted: true,
+            unlock_key: Some(file.unlock_key),
+            node_keys: file.node_keys.into_iter().map(|key| key.id).collect(),
+        }),
+        None if data.join(member::FILE).exists() => {
+            Ok(StatusView { encrypted: false, unlock_key: None, node_keys: Vec::new() })
+        }
+        None => Err(Failure::usage(format!("{} is not a node's data directory", data.display()))
+            .hint("pass the directory that was given to nomad serve --data")),
+    }
+}
+
+async fn request_rotation(data: &Path, timeout: Duration) -> Result<(), Failure> {
+    let what = || format!("cannot rotate the keys of the node in {}", data.display());
+    if !status(data)?.encrypted {
+        return Err(Failure::usage(what()).because("it is not encrypted").hint("nomad encryption --help"));
+    }
+    if !is_in_use(data).or_fail(what)? {
+        return Err(Failure::new(Exit::Unreachable, what()).because("the node is not running").hint(
+            "start it with the new key before the old one in its key source; it then rotates by itself",
+        ));
+    }
+    let request = data.join(REQUEST_FILE);
+    if !private_file::reserve(&request).or_fail(what)? {
+        return Err(Failure::new(Exit::Conflict, what())
+            .because("an earlier rotation has not finished")
+            .hint("retry in a few seconds"));
+    }
+    let unknown = |why: &str| {
+        Failure::new(Exit::Unknown, what())
+            .because(why)
+            .hint("keep both keys in the key source, and retry; nomad encryption status shows the key in use")
+    };
+    let deadline = tokio::time::Instant::now() + timeout;
+    while request.exists() {
+        if tokio::time::Instant::now() >= deadline || !is_in_use(data).unwrap_or(true) {
+            return Err(unknown("the node has stopped, or has not finished in time"));
+        }
+        tokio::time::sleep(POLL_INTERVAL / 5).await;
+    }
+    match std::fs::read_to_string(data.join(RESULT_FILE)) {
+        Ok(error) if error.is_empty() => Ok(()),
+        Ok(error) => Err(unknown(&error)),
+        Err(_) => Err(unknown("the node could not store the result; see its log")),
+    }
+}
+
+/// The node's side. Rotates at once if the directory does not use `first_key` yet or a rotation was
+/// interrupted, and then whenever a rotation is requested.
+pub async fn serve_rotations(
+    data: PathBuf,
+    keys: Arc<storage::Encryption>,
+    source: KeySource,
+    first_key: WrappingKey,
+) {
+    if keys.needs_rotation(&first_key) {
+        log_result(&rotate(&keys, first_key).await);
+    }
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (request, result_file) = (data.join(REQUEST_FILE), data.join(RESULT_FILE));
+        // A hung disk must not block a thread that serves requests.
+        let path = request.clone();
+        if !Exec::Threads.blocking(move || path.exists()).await {
+            continue;
+        }
+        let result = match source.read().await {
+            Ok(mut given) => rotate(&keys, given.swap_remove(0)).await,
+            Err(failure) => Err(format!("{}: {}", failure.error, failure.because.join(": "))),
+        };
+        log_result(&result);
+        let respond = move || {
+            // If the result cannot be written, the command must find none instead of an earlier one.
+            let _ = std::fs::remove_file(&result_file);
+            let _ = private_file::write(&result_file, result.err().unwrap_or_default().as_bytes());
+            std::fs::remove_file(&request)
+        };
+        if let Err(error) = Exec::Threads.blocking(respond).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return tracing::error!(%error, "cannot remove {REQUEST_FILE}; no more rotations until a restart");
+        }
+    }
+}
+
+async fn rotate(keys: &Arc<storage::Encryption>, unlock: WrappingKey) -> Result<(), String> {
+    tracing::info!(unlock_key = %unlock.id(), "rotating the encryption keys");
+    let keys = keys.clone();
+    Exec::Threads.blocking(move || keys.rotate(&unlock)).await.map_err(|error| error.to_string())
+}
+
+fn log_result(result: &Result<(), String>) {
+    match result {
+        Ok(()) => tracing::info!("rotated the encryption keys"),
+        Err(error) => {
+            tracing::error!(error, "cannot rotate the encryption keys; keep the old and the new key")
+        }
+    }
+}

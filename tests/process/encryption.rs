@@ -1,0 +1,209 @@
+//! Encryption at rest and a separate log directory, with real processes and files.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::support::commands::{eventually, fails, succeeds};
+use crate::support::writers::{Writers, verify};
+use crate::support::{Cluster, NOMAD};
+use nodenomad::cmd::private_file;
+use nodenomad::node::disk::encrypted::WrappingKey;
+
+const MARKER: &str = "marker-7f3a9c";
+const KEY_FILE: &str = "NODENOMAD_ENCRYPTION_KEY_FILE";
+const WAL_DIR: &str = "NODENOMAD_WAL_DIR";
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn key(n: u8) -> String {
+    format!("{n:02x}").repeat(32)
+}
+
+fn key_id(n: u8) -> String {
+    WrappingKey::parse(&key(n)).unwrap().id().to_string()
+}
+
+/// Writes a file with these keys, and returns its path.
+fn key_file(cluster: &Cluster, name: &str, keys: &[u8]) -> String {
+    let (path, lines) = (cluster.dir().join(name), keys.iter().map(|n| key(*n) + "\n"));
+    private_file::write(&path, lines.collect::<String>().as_bytes()).unwrap();
+    path.display().to_string()
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+fn digests(dir: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
+    files(dir).into_iter().map(|path| (path.clone(), blake3::hash(&fs::read(path).unwrap()))).collect()
+}
+
+/// The files below `dir` that contain `text`, one per line.
+fn files_with(dir: &Path, text: &str) -> String {
+    let mut grep = std::process::Command::new("grep");
+    let output = grep.env("LC_ALL", "C").args(["-rlF", text]).arg(dir).output().unwrap();
+    assert!(output.stderr.is_empty(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Runs `nomad serve` with these options, asserts that it exits with `code`, and returns its error.
+fn refused_start(cluster: &Cluster, options: &str, code: i32) -> String {
+    let mut serve = assert_cmd::Command::new(NOMAD);
+    serve.args(["serve", "--listen", "127.0.0.1:0", "--no-context", "--data"]).arg(&cluster.nodes[0].dir);
+    let assert = serve.args(options.split_whitespace()).timeout(LIMIT).assert().code(code);
+    String::from_utf8_lossy(&assert.get_output().stderr).into_owned()
+}
+
+/// The fourth node has no key, which shows that the search would find the marker.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn marker_appears_in_no_file_after_flushes_and_migrations() {
+    let mut cluster = Cluster::new(4);
+    let (file, log) = (key_file(&cluster, "key", &[1]), cluster.dir().join("n2-log"));
+    cluster.nodes[0].env = vec![(KEY_FILE, file.clone())];
+    cluster.nodes[1].env = vec![
+        ("NODENOMAD_ENCRYPTION_KEY_COMMAND", format!("cat {file}")),
+        (WAL_DIR, log.display().to_string()),
+    ];
+    cluster.nodes[2].env = vec![("NODENOMAD_ENCRYPTION_KEY", key(3))];
+    let settings = [("replicas", "1"), ("rebalance", "0"), ("merge_after_ms", "0")];
+    cluster.start_all_with_settings(&format!("{MARKER}/z"), &settings);
+    let (client, value) = (cluster.client().await, MARKER.repeat(50));
+    for node in [2, 3, 4, 1, 2] {
+        for n in 0..20 {
+            client.put(format!("{MARKER}/{node}/{n}").as_bytes(), value.clone().into_bytes()).await.unwrap();
+        }
+        if node == 4 {
+            succeeds(&cluster, &format!("shard split 1 --at {MARKER}/3"));
+        }
+        succeeds(&cluster, &format!("migrate --shard 1 --to {node}"));
+    }
+    succeeds(&cluster, "migrate --shard 2 --to 4");
+    client.put(format!("{MARKER}/z").as_bytes(), value.clone().into_bytes()).await.unwrap();
+    assert!(succeeds(&cluster, "audit -o json").text().contains("split"));
+    // A killed node keeps its log and temporary files, and a clean shutdown flushes.
+    cluster.nodes[2].kill();
+    for n in [3, 1, 0] {
+        assert_eq!(cluster.nodes[n].terminate(), Some(0));
+    }
+    let control = files_with(&cluster.nodes[3].dir, MARKER);
+    assert!(control.contains("shard.redb") && control.contains(".seg"), "{control}");
+    for dir in cluster.nodes[..3].iter().map(|node| &node.dir).chain([&log]) {
+        assert_eq!(files_with(dir, MARKER), "");
+        assert_eq!(
+            files_with(dir, "PRIVATE KEY").replace(cluster.context().to_str().unwrap(), "").trim(),
+            ""
+        );
+        assert_eq!(files_with(dir, &key(1)), "");
+    }
+    assert!(!cluster.logs().contains(&key(1)) && !cluster.logs().contains(&key(3)));
+    cluster.restart_all();
+    assert_eq!(succeeds(&cluster, &format!("kv get {MARKER}/2/7")).text(), value);
+}
+
+#[test]
+fn wrong_key_changes_nothing_and_offline_commands_take_the_key() {
+    let mut cluster = Cluster::new(1);
+    let (right, wrong) = (key_file(&cluster, "right", &[1]), key_file(&cluster, "wrong", &[2]));
+    let (dir, log) = (cluster.nodes[0].dir.clone(), cluster.dir().join("log"));
+    let (data, wal_dir) = (dir.display(), format!("--wal-dir {}", log.display()));
+    cluster.nodes[0].env = vec![(KEY_FILE, right.clone()), (WAL_DIR, log.display().to_string())];
+    cluster.restart_all_with(&["--bootstrap"]);
+    succeeds(&cluster, "kv put k v");
+    let rescue = format!("access rescue --data {data} --file {}/rescue.toml", cluster.dir().display());
+    fails(&cluster, &rescue, 4);
+    succeeds(&cluster, &format!("{rescue} --encryption-key-file {right}"));
+    cluster.nodes[0].kill();
+
+    let before = (digests(&dir), digests(&log));
+    let error = refused_start(&cluster, &format!("{wal_dir} --encryption-key-file {wrong}"), 4);
+    assert!(error.contains(&key_id(1)) && error.contains(&key_id(2)), "{error}");
+    for source in ["", "--encryption-key-command false", "--encryption-key-file /nonexistent"] {
+        let error = refused_start(&cluster, &format!("{wal_dir} {source}"), 4);
+        assert!(error.contains(&key_id(1)), "{error}");
+    }
+    for command in [format!("debug shard {data}"), format!("recover plan --data {data}")] {
+        let error = fails(&cluster, &format!("{command} --encryption-key-file {wrong}"), 4).err;
+        assert!(error.contains(&key_id(1)) && error.contains(&key_id(2)), "{error}");
+        succeeds(&cluster, &format!("{command} --encryption-key-file {right}"));
+    }
+    assert_eq!((digests(&dir), digests(&log)), before);
+    cluster.nodes[0].restart();
+    assert_eq!(succeeds(&cluster, "kv get k").text(), "v");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_is_rotated_under_load() {
+    let mut cluster = Cluster::new(1);
+    let data = cluster.nodes[0].dir.display().to_string();
+    let (status, rotate) =
+        (format!("encryption status --data {data} -o json"), format!("encryption rotate --data {data}"));
+    cluster.nodes[0].env = vec![(KEY_FILE, key_file(&cluster, "key", &[1]))];
+    cluster.start_all("g,t");
+    let writers = Writers::start(&cluster.client().await, 8);
+    for new in [2, 3] {
+        writers.wait_for(100, LIMIT).await;
+        let before = succeeds(&cluster, &status).json();
+        key_file(&cluster, "key", &[new, new - 1]);
+        succeeds(&cluster, &rotate);
+        let after = succeeds(&cluster, &status).json();
+        assert_eq!(
+            (&after["unlock_key"], after["node_keys"].as_array().unwrap().len()),
+            (&key_id(new).into(), 1)
+        );
+        assert_ne!(after["node_keys"], before["node_keys"]);
+    }
+    key_file(&cluster, "key", &[]);
+    assert!(fails(&cluster, &rotate, 6).err.contains("holds no key"));
+    writers.wait_for(100, LIMIT).await;
+    let records = writers.stop().await;
+    assert!(records.iter().all(|record| record.failed + record.unknown == 0));
+    cluster.nodes[0].kill();
+    fails(&cluster, &rotate, 3);
+
+    refused_start(&cluster, &format!("--encryption-key-file {}", key_file(&cluster, "key", &[1, 2])), 4);
+    // A node also rotates at startup.
+    key_file(&cluster, "key", &[4, 3]);
+    cluster.nodes[0].restart();
+    eventually(|| succeeds(&cluster, &status).json()["unlock_key"] == key_id(4));
+    cluster.nodes[0].kill();
+    key_file(&cluster, "key", &[4]);
+    cluster.nodes[0].restart();
+    assert!(verify(&cluster.client().await, &records).await > 0);
+}
+
+#[test]
+fn log_moves_to_its_own_directory_and_no_other_is_accepted() {
+    let mut cluster = Cluster::single();
+    succeeds(&cluster, "kv put only-in-the-log v");
+    cluster.nodes[0].kill();
+    let (dir, log, moved) =
+        (cluster.nodes[0].dir.clone(), cluster.dir().join("log"), cluster.dir().join("moved"));
+    let wal_dir = |dir: &Path| format!("--wal-dir {}", dir.display());
+    assert!(refused_start(&cluster, &wal_dir(&dir.join("log")), 2).contains("contain one another"));
+    let with_key = format!("--encryption-key-file {}", key_file(&cluster, "key", &[1]));
+    assert!(refused_start(&cluster, &with_key, 2).contains("not encrypted"));
+
+    cluster.restart_all_with(&["--wal-dir", log.to_str().unwrap()]);
+    assert_eq!(succeeds(&cluster, "kv get only-in-the-log").text(), "v");
+    assert!(!dir.join("wal").exists() && log.join("wal/newest").exists());
+    assert!(cluster.nodes[0].metric("nodenomad_wal_disk_free_bytes") > 0.0);
+    cluster.nodes[0].kill();
+
+    fs::rename(&log, &moved).unwrap();
+    let before = digests(&dir);
+    assert!(refused_start(&cluster, "", 2).contains("--wal-dir"));
+    assert!(refused_start(&cluster, &wal_dir(&log), 2).contains("missing or empty") && !log.exists());
+    fs::create_dir(&log).unwrap();
+    assert!(
+        refused_start(&cluster, &wal_dir(&log), 2).contains("missing or empty") && files(&log).is_empty()
+    );
+    fs::write(log.join("log.json"), r#"{"form": 1, "id": "another"}"#).unwrap();
+    assert!(refused_start(&cluster, &wal_dir(&log), 2).contains("not the write-ahead log of"));
+    fails(&cluster, &format!("debug wal {}", dir.display()), 2);
+    succeeds(&cluster, &format!("debug wal {} {}", dir.display(), wal_dir(&moved)));
+    assert_eq!(digests(&dir), before);
+    cluster.restart_all_with(&["--wal-dir", moved.to_str().unwrap()]);
+    assert_eq!(succeeds(&cluster, "kv get only-in-the-log").text(), "v");
+}

@@ -10,4 +10,5 @@ pub mod json_values;
 mod terminal_mode;
 pub mod secret_file;
 pub mod secret_input;
+pub mod unlock_keys;
 pub mod keypress;

@@ -23,6 +23,7 @@ use super::map::{ClusterMap, Route};
 use super::pool::Pool;
 use super::retry::AttemptError;
 use super::session::Session;
+use nodenomad_model::admission::{CallerId, TrafficClass};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
@@ -31,7 +32,7 @@ use nodenomad_net::kind;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::transport::{Address, Transport};
-use nodenomad_net::wire::{MapReply, MapRequest, Reply, Request, reply, request};
+use nodenomad_net::wire::{MapReply, MapRequest, Reply, Request, RequestContext, reply, request};
 
 /// Default timeout of an operation, in milliseconds.
 pub const TIMEOUT_DEFAULT_MS: u64 = 10_000;
@@ -93,6 +94,8 @@ pub(super) struct Cluster {
     delegation: Option<Arc<Delegation>>,
     /// Replaces the session's identity for the one write that this client makes.
     pub(super) write_id: Option<CallerWriteId>,
+    /// Sent with every request.
+    pub(super) context: RequestContext,
 }
 
 impl Deref for Cluster {
@@ -169,12 +172,15 @@ impl Cluster {
             watch_permits: Semaphore::new(PENDING_WATCHES_MAX),
             renewing_transport: OnceLock::new(),
         };
-        Cluster { shared: Arc::new(shared), timeout: options.timeout, delegation: None, write_id: None }
+        let (shared, context) = (Arc::new(shared), RequestContext::default());
+        Cluster { shared, timeout: options.timeout, delegation: None, write_id: None, context }
     }
 
     pub(super) fn delegate(&self, delegation: Delegation) -> Cluster {
         assert!(self.delegation.is_none(), "a restricted client cannot replace its restriction");
+        let CallerId { user, connection, .. } = delegation.authorizer.caller_id();
         Cluster {
+            context: RequestContext { user, connection, ..self.context },
             shared: Arc::clone(&self.shared),
             timeout: delegation.timeout,
             delegation: Some(Arc::new(delegation)),
@@ -183,7 +189,18 @@ impl Cluster {
     }
 
     pub(super) fn for_request(&self, timeout: Duration, write_id: Option<CallerWriteId>) -> Cluster {
-        Cluster { shared: Arc::clone(&self.shared), timeout, delegation: self.delegation.clone(), write_id }
+        Cluster { timeout, write_id, ..self.with_context(self.context) }
+    }
+
+    pub(super) fn with_context(&self, context: RequestContext) -> Cluster {
+        let (shared, delegation) = (Arc::clone(&self.shared), self.delegation.clone());
+        Cluster { shared, timeout: self.timeout, delegation, write_id: self.write_id, context }
+    }
+
+    /// Distinguishes this client from the others that share its connections.
+    pub(super) fn caller_id(&self) -> CallerId {
+        let own = CallerId { class: self.context.class_or(TrafficClass::Member), ..CallerId::default() };
+        self.context.gateway_caller().unwrap_or(own)
     }
 
     /// The time limit of a write. `bytes` returns its size.
@@ -267,7 +284,8 @@ impl Cluster {
             waited_ms: waited.as_millis() as u64,
         };
         if let Some(local_node) = self.local_node.as_ref().filter(|local_node| local_node.node == node) {
-            let reply = timeout_at(end, local_node.member.answer(self.build_request(body, within))).await;
+            let request = self.build_request(body, within);
+            let reply = timeout_at(end, local_node.member.answer_in_context(request, self.context)).await;
             return match reply {
                 Ok(reply) => self.handle_reply(node, reply),
                 Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),
@@ -281,9 +299,13 @@ impl Cluster {
             Ok(Err(cause)) => return Err(self.mark_suspect(node, AttemptError::Unsent(cause))),
             Err(_) => return Err(self.mark_suspect(node, AttemptError::Unsent(no_response(connect_within)))),
         };
+        let turns = self.pool.turns(node);
+        let Ok(_turn) = timeout_at(end, turns.acquire(self.caller_id(), end)).await else {
+            return Err(AttemptError::Unsent(Cause::Call { node, source: CallError::Busy }));
+        };
         let left = end.saturating_duration_since(Instant::now());
-        let request = self.build_request(body, left);
-        match timeout_at(end, caller.call(kind::CLIENT_REQUEST, request.encode_to_vec().into())).await {
+        let request = self.encode(self.build_request(body, left));
+        match timeout_at(end, caller.call(kind::CLIENT_REQUEST, request)).await {
             Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),
             Ok(Err(source @ CallError::Lost(_))) => {
                 Err(self.mark_suspect(node, AttemptError::Lost(Cause::Call { node, source })))
@@ -304,6 +326,13 @@ impl Cluster {
         let (id, map_version) = (self.rng.number(), self.map.load().version);
         tracing::trace!(client = %self.name, request = id, timeout_ms = timeout_ms, "sending request");
         Request { id, timeout_ms, map_version, body: Some(body) }
+    }
+
+    fn encode(&self, request: Request) -> bytes::Bytes {
+        let mut encoded = Vec::with_capacity(request.encoded_len() + self.context.encoded_len());
+        let written = request.encode(&mut encoded).and_then(|()| self.context.encode(&mut encoded));
+        written.expect("a vector grows as needed");
+        encoded.into()
     }
 
     fn decode_reply(&self, node: NodeId, response: bytes::Bytes) -> Result<reply::Body, AttemptError> {

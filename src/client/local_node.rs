@@ -8,15 +8,21 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
+use nodenomad_model::admission::CallerId;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wire::Identity;
-use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, request};
+use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, RequestContext, request};
 
 /// Serves requests with the same semantics as over the network: a write that was already proposed continues
 /// even if the caller stops waiting.
 pub trait RequestHandler: Send + Sync + 'static {
     /// Executes a request and returns the response.
     fn answer(&self, request: Request) -> BoxFuture<'static, Reply>;
+
+    /// Like [`RequestHandler::answer`], with the request's caller, priority and trace.
+    fn answer_in_context(&self, request: Request, _context: RequestContext) -> BoxFuture<'static, Reply> {
+        self.answer(request)
+    }
 }
 
 /// The node that runs in the client's process.
@@ -36,6 +42,11 @@ pub trait Authorizer: Send + Sync + 'static {
     /// The caller, as the meta leader should name it in its records of an admin request.
     fn on_behalf_of(&self) -> Option<OnBehalfOf> {
         None
+    }
+
+    /// The caller, as admission control tells it from the gateway's other callers.
+    fn caller_id(&self) -> CallerId {
+        CallerId::default()
     }
 }
 

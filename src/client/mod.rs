@@ -166,6 +166,7 @@ mod watch;
 mod versions;
 mod checksum;
 mod admin;
+mod diagnostics;
 #[doc(hidden)]
 pub mod private_file;
 pub mod context;
@@ -179,6 +180,7 @@ pub use error::{Cause, Error, ErrorOutcome, Trouble};
 pub use kv::Meter;
 pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptions, Value};
 pub use map::ClusterMap;
+pub use nodenomad_model::trace_parent::TraceParent;
 pub use nodenomad_model::txn::{ParseTransactionNameError, TransactionName};
 pub use range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
 pub use session::IN_FLIGHT_MAX;

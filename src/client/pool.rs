@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use super::error::Cause;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::Exec;
-use nodenomad_net::rpc::Caller;
+use nodenomad_net::fair_semaphore::FairSemaphore;
+use nodenomad_net::rpc::{Caller, ServeLimits};
 use nodenomad_net::transport::{Address, Class, Peer, Transport};
 
 /// The connections of one client.
@@ -26,8 +27,20 @@ pub(super) struct Pool {
     slots: Mutex<BTreeMap<NodeId, Arc<Slot>>>,
 }
 
+/// The turns for calls to one member. The member stops reading a connection that has this many calls in progress.
+/// Further calls would wait in the transport, where a gateway's callers cannot take turns, and where the member cannot
+/// see that their time has run out.
+struct CallTurns(Arc<FairSemaphore>);
+
+impl Default for CallTurns {
+    fn default() -> CallTurns {
+        CallTurns(FairSemaphore::new(ServeLimits::for_class(Class::Client).calls_in_flight))
+    }
+}
+
 #[derive(Default)]
 struct Slot {
+    turns: CallTurns,
     ready: Mutex<Option<Caller>>,
     suspect: AtomicBool,
     last_response_at: Mutex<Option<Instant>>,
@@ -72,6 +85,11 @@ impl Pool {
                 Err(cause)
             }
         }
+    }
+
+    /// The semaphore that limits the calls in progress to a member.
+    pub(super) fn turns(&self, node: NodeId) -> Arc<FairSemaphore> {
+        Arc::clone(&self.slots.lock().entry(node).or_default().turns.0)
     }
 
     /// Resolves an endpoint to its addresses.

@@ -16,12 +16,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
+use nodenomad_model::admission::CallerId;
 use nodenomad_model::dedup::WINDOW_MAX;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Identity;
+use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 
 /// Writes that one client may have in progress for one shard.
 pub const IN_FLIGHT_MAX: usize = WINDOW_MAX as usize / 2;
@@ -35,7 +37,7 @@ pub(super) struct Session {
 
 /// The writes that began for one shard.
 struct Lane {
-    slots: Arc<Semaphore>,
+    slots: Arc<FairSemaphore>,
     window: Arc<Mutex<Window>>,
 }
 
@@ -50,7 +52,7 @@ struct Window {
 pub(super) struct Ticket {
     window: Arc<Mutex<Window>>,
     identity: Identity,
-    _slot: OwnedSemaphorePermit,
+    _slot: Permit,
 }
 
 impl Session {
@@ -73,10 +75,11 @@ impl Session {
         self.seen.fetch_max(stamp.0, Ordering::SeqCst);
     }
 
-    /// Waits for a slot of the shard, and returns a new identity.
-    pub(super) async fn begin(&self, shard: ShardId) -> Ticket {
+    /// Waits for a slot of the shard, and returns a new identity. The callers of a gateway take turns. `deadline` only
+    /// affects the order of the waiting writes.
+    pub(super) async fn begin(&self, shard: ShardId, caller: CallerId, deadline: Instant) -> Ticket {
         let slots = self.with_lane(shard, |lane| Arc::clone(&lane.slots));
-        let slot = slots.acquire_owned().await.expect("this semaphore is never closed");
+        let slot = slots.acquire(caller, deadline).await;
         self.with_lane(shard, |lane| {
             loop {
                 let identity = lane.window.lock().next_identity(self.seen());
@@ -96,7 +99,7 @@ impl Session {
     }
 
     fn with_lane<T>(&self, shard: ShardId, action: impl FnOnce(&mut Lane) -> T) -> T {
-        let new = || Lane { slots: Arc::new(Semaphore::new(IN_FLIGHT_MAX)), window: self.new_window() };
+        let new = || Lane { slots: FairSemaphore::new(IN_FLIGHT_MAX), window: self.new_window() };
         action(self.lanes.lock().entry(shard).or_insert_with(new))
     }
 
@@ -140,7 +143,7 @@ mod tests {
     use futures_util::FutureExt;
 
     fn begin(session: &Session, shard: u64) -> Option<Ticket> {
-        session.begin(ShardId(shard)).now_or_never()
+        session.begin(ShardId(shard), CallerId::default(), Instant::now()).now_or_never()
     }
 
     #[test]

@@ -85,7 +85,8 @@ impl Cluster {
         }
         self.refresh_timestamp_if_idle(retry).await;
         let shard = self.map().route(key).map_or(ShardId::META, |route| route.shard);
-        let begun = timeout_at(retry.deadline(), self.session.begin(shard)).await;
+        let begin = self.session.begin(shard, self.caller_id(), retry.deadline());
+        let begun = timeout_at(retry.deadline(), begin).await;
         let ticket = begun.map_err(|_| retry.timed_out_locally(Cause::WindowFull))?;
         Ok((ticket.identity(), Some(ticket)))
     }

@@ -154,7 +154,14 @@ async fn create_backup(
     let repository = opening.open_or_create(plain).await?;
     let client = session::connect(global).await?;
     let exec = Exec::Threads;
-    let job = BackupJob { client: client.clone(), repository, exec, full, manual: true, bytes_per_s: limit };
+    let job = BackupJob {
+        client: client.in_background(),
+        repository,
+        exec,
+        full,
+        manual: true,
+        bytes_per_s: limit,
+    };
     let begin = tokio::time::Instant::now();
     let mut progress: Option<Progress> = None;
     let location = job.repository.location.name().to_owned();

@@ -176,7 +176,7 @@ impl Command {
             Command::Config(config) => config.run(global).await,
             Command::Upgrade(upgrade) => upgrade.run(global).await,
             Command::Meta(meta) => meta.run(global).await,
-            Command::Debug(debug) => debug.run(global),
+            Command::Debug(debug) => debug.run(global).await,
             Command::Completions(completions) => completions.run(global),
             Command::Man(man) => man.run(global, command()),
             Command::Version(version) => version.run(global),

@@ -1,7 +1,11 @@
-//! `nomad debug`: offline inspection of a node's files.
+//! `nomad debug`: diagnostics of a running node, and offline inspection of a node's files.
 //!
-//! Guarantees: it writes nothing and takes no lock, so it is safe on files that must be preserved. It detects
+//! Guarantees: inspection writes nothing and takes no lock, so it is safe on files that must be preserved. It detects
 //! the same damage that node startup would. Does not repair anything.
+
+mod flame_graph;
+mod profile;
+mod slow;
 
 use std::path::{Path, PathBuf};
 
@@ -17,13 +21,15 @@ use nodenomad_model::id::ReplicaId;
 use nodenomad_node::inspect::{FileReport, Inspection, log_mismatch};
 use nodenomad_node::wal::{GroupState, WalDamage, WalReport};
 
-/// Inspect and verify the files of a stopped node
+/// Find slow requests, profile a node, or verify its files
 ///
-/// Reads a node's data directory, or a copy of it, and verifies every checksum. Changes nothing. Exits with
-/// code 0 if the files are intact and 7 if damage was found. On a running node, data that is still being
-/// written can be misreported as damaged.
+/// `slow` and `profile` ask running nodes. The other commands read a node's data directory, or a copy of it, and
+/// verify every checksum. They change nothing, and exit with code 0 if the files are intact and 7 if damage was
+/// found. On a running node, data that is still being written can be misreported as damaged.
 #[derive(Debug, Subcommand)]
 pub enum Debug {
+    Slow(slow::Slow),
+    Profile(profile::Profile),
     /// Check the write-ahead log and show which replicas lost data
     Wal {
         /// The node's data directory
@@ -89,16 +95,18 @@ const DAMAGED_REPLICA_OUTCOME: &str =
     "at startup it is set aside and rebuilt from its peers; without peers the node does not start";
 
 impl Debug {
-    pub fn run(self, global: &Global) -> CommandResult {
+    pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let sound = match &self {
-            Debug::Wal { dir } => {
+        let sound = match self {
+            Debug::Slow(slow) => return slow.run(global).await,
+            Debug::Profile(profile) => return profile.run(global).await,
+            Debug::Wal { ref dir } => {
                 let report = wal(&inspect(dir)?, dir)?;
                 let view = wal_view(&report);
                 ui.show(&view, || wal_page(&view, ui.columns()), || state_name(view.damage.is_empty()))?;
                 view.damage.is_empty() && view.groups.iter().all(|group| !group.damaged)
             }
-            Debug::Store { dir } => {
+            Debug::Store { ref dir } => {
                 let views = replicas(&inspect(dir)?, dir, None)?;
                 let header = [">SHARD", ">REPLICA", "STATE", ">APPLIED", ">KEYS", "FILE", "PROBLEM"];
                 let row = |view: &ReplicaView| {
@@ -110,7 +118,7 @@ impl Debug {
                 ui.list(&views, &header, row, |view| format!("{} {}", view.file, view.state))?;
                 views.iter().all(|view| view.what.is_empty())
             }
-            Debug::Shard { dir } => {
+            Debug::Shard { ref dir } => {
                 let inspection = inspect(dir)?;
                 let report = wal(&inspection, dir)?;
                 let views = replicas(&inspection, dir, Some(&report))?;

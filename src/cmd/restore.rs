@@ -313,7 +313,8 @@ async fn readable_target(global: &Global, mapping: &KeyMapping) -> Result<Snapsh
 async fn connect_for_restore(global: &Global) -> Result<Client, Failure> {
     session::connect(global).await?;
     let target = global.target()?;
-    session::connect_to(&target.context, global.timeout.unwrap_or(target.timeout.max(WRITE_TIMEOUT))).await
+    let timeout = global.timeout.unwrap_or(target.timeout.max(WRITE_TIMEOUT));
+    Ok(session::connect_to(&target.context, timeout).await?.in_background())
 }
 
 /// A temporary folder for log data that does not fit into memory. It is created on demand and removed on

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use nodenomad_client::Client;
 use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_model::access::Verb;
+use nodenomad_model::admission::{CallerId, TrafficClass, address_id, user_id};
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_net::wire::{Failure, ListenersReply, OnBehalfOf, request};
@@ -45,6 +46,11 @@ impl Authorizer for NodeAuthorizer {
 
     fn on_behalf_of(&self) -> Option<OnBehalfOf> {
         Some(self.1.on_behalf_of())
+    }
+
+    fn caller_id(&self) -> CallerId {
+        let user = user_id(self.1.name().unwrap_or_default());
+        CallerId { class: TrafficClass::Client, user, connection: address_id(self.1.address) }
     }
 }
 

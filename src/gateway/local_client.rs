@@ -10,7 +10,7 @@ use nodenomad_client::{Client, Options};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
-use nodenomad_net::wire::{Reply, Request};
+use nodenomad_net::wire::{Reply, Request, RequestContext};
 use nodenomad_node::serve::NodeRequestHandler;
 use nodenomad_node::server::NodeHandle;
 
@@ -21,7 +21,11 @@ struct LocalMember(NodeId, Arc<NodeRequestHandler>);
 
 impl RequestHandler for LocalMember {
     fn answer(&self, request: Request) -> BoxFuture<'static, Reply> {
-        Box::pin(Arc::clone(&self.1).serve_in_process(self.0, request))
+        self.answer_in_context(request, RequestContext::default())
+    }
+
+    fn answer_in_context(&self, request: Request, context: RequestContext) -> BoxFuture<'static, Reply> {
+        Box::pin(Arc::clone(&self.1).serve_in_process(self.0, request, context))
     }
 }
 

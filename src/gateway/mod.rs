@@ -33,6 +33,8 @@
 //! - A protocol crate has no access to the node: guarded by `rules::workspace::a_protocol_crate_cannot_reach_the_node`.
 
 #![forbid(unsafe_code)]
+// The future of a request nests deeply, and the compiler recurses to compute its layout.
+#![recursion_limit = "256"]
 
 pub mod memory;
 pub mod local_client;

@@ -163,7 +163,7 @@ impl PageCollector<'_> {
     }
 
     async fn remove(&self, garbage: &DeadGeneration, until: Timestamp) {
-        if let Err(error) = remove((self.client)().await, garbage, until).await {
+        if let Err(error) = remove(&(self.client)().await.in_background(), garbage, until).await {
             tracing::debug!(%error, "cannot remove the pages of a deleted collection; the next scan will remove them");
         }
     }

@@ -32,6 +32,8 @@ pub struct Settings {
     pub replicas: u64,
     /// How long MVCC history remains readable.
     pub retention_ms: u64,
+    /// Requests that take longer than this are recorded in the slow-request log; 0 disables that.
+    pub slow_ms: u64,
     /// Maximum size of a value.
     pub value_max_bytes: u64,
     /// How long a node can be unresponsive before its replicas are rebuilt on other nodes.
@@ -281,6 +283,14 @@ pub const TABLE: &[Setting] = &[
         field: |all| &mut all.silent_after_ms,
     },
     Setting {
+        name: "slow_ms",
+        default: 100,
+        unit: Unit::Milliseconds,
+        allowed: Allowed::Between(0, MINUTE_MS),
+        doc: "requests that take longer are recorded in the slow-request log; 0: only traced requests are",
+        field: |all| &mut all.slow_ms,
+    },
+    Setting {
         name: "split_bytes",
         default: 768 * MIB,
         unit: Unit::Bytes,
@@ -437,6 +447,7 @@ impl Default for Settings {
         let mut all = Settings {
             replicas: 0,
             retention_ms: 0,
+            slow_ms: 0,
             value_max_bytes: 0,
             silent_after_ms: 0,
             memtable_bytes: 0,

@@ -16,6 +16,7 @@
 //! | crash-safe execution of those decisions | [`job`] |
 //! | memory budgets of a node | [`memory`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`] |
+//! | latency and overload of requests | [`stages`], [`trace_parent`], [`admission`] |
 //! | records of past operation | [`load_history`], [`timeline`], [`setting_history`], [`backup_runs`] |
 //! | transaction scripts and name patterns | [`script`], [`glob`] |
 //! | encoding of text files | [`text`] |
@@ -66,6 +67,9 @@ pub mod job;
 pub mod state;
 pub mod why;
 pub mod latency;
+pub mod stages;
+pub mod trace_parent;
+pub mod admission;
 pub mod load_history;
 pub mod timeline;
 pub mod text;

@@ -95,7 +95,10 @@ pub mod transport;
 pub mod rpc;
 pub mod peers;
 pub mod wire;
+mod request_context;
 pub mod kind;
+#[doc(hidden)]
+pub mod fair_semaphore;
 pub mod renewal;
 #[doc(hidden)]
 pub mod listener;

@@ -15,7 +15,7 @@
 //! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader |
 //! | cross-shard features | [`txn`]: transactions; [`change_feed`]: watches; [`pubsub`]: publish/subscribe |
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
-//! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events |
+//! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events, and [`slow_log`] slow requests |
 //! | the node as a whole | [`start`], [`running`]; [`server`] runs a node on real hardware; [`inspect`] checks the files of a stopped node |
 //!
 //! ## The path of a write
@@ -31,8 +31,10 @@
 //! It does not print, read environment variables or depend on the working directory.
 
 #![forbid(unsafe_code)]
+// The future of a request nests deeply, and the compiler recurses to compute its layout.
+#![recursion_limit = "256"]
 
-pub use nodenomad_machine::{clock, disk, heap, histogram, member, process, versions, wall_clock};
+pub use nodenomad_machine::{clock, disk, heap, histogram, member, process, profiler, versions, wall_clock};
 pub use nodenomad_replication::{raft, replica, shards};
 pub use nodenomad_store as store;
 pub use nodenomad_wal as wal;
@@ -40,6 +42,7 @@ pub use nodenomad_wal as wal;
 pub mod redis_metrics;
 pub mod http_metrics;
 pub mod request_metrics;
+pub mod slow_log;
 pub mod disk_space;
 pub mod file_space;
 pub mod incarnation;

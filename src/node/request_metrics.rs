@@ -54,7 +54,7 @@ pub fn operation(body: &request::Body) -> usize {
         request::Body::Status(_) => 4,
         request::Body::Digest(_) => 5,
         request::Body::Admin(_) => 6,
-        request::Body::Monitor(_) | request::Body::History(_) => 7,
+        request::Body::Monitor(_) | request::Body::History(_) | request::Body::Debug(_) => 7,
         request::Body::Fresh(_) => 8,
         request::Body::Commit(_) => 9,
         request::Body::Outcome(_) => 10,

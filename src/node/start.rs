@@ -64,7 +64,7 @@ use super::replica::{self, ProposalSlots, ReplicaMetrics, ReplicaParts, VoteChec
 use super::request_metrics::RequestMetrics;
 use super::running::{Node, NodeDeps, NodeError, StopReason};
 use super::serve::request_limiter::RequestLimiter;
-use super::serve::{NodeRequestHandler, NodeService, RANGE_MOVE_WAITERS_MAX, WATCHERS_MAX};
+use super::serve::{Admission, NodeRequestHandler, NodeService, RANGE_MOVE_WAITERS_MAX, WATCHERS_MAX};
 use super::shards::{self, Shards};
 use super::stall;
 use super::txn::{TransactionDeps, TxnCoordinator};
@@ -300,6 +300,8 @@ fn prepare_requests(
         reports,
         counts,
         limiter: Arc::new(RequestLimiter::new(&deps.budgets)),
+        admission: Admission::new(deps.exec),
+        slow_log: Arc::default(),
         outdated: OnceLock::new(),
         restarted_at: opened
             .incarnations

@@ -19,6 +19,7 @@ mod cli_mistakes;
 mod cli_migrate;
 mod cli_top;
 mod cli_txn;
+mod diagnostics;
 mod documentation;
 mod durability;
 mod full_disk;
@@ -29,6 +30,8 @@ mod hostile;
 mod idle_cost;
 mod membership_mistakes;
 mod migration_crashes;
+#[cfg(target_os = "linux")]
+mod overload;
 mod read_backup;
 mod redis;
 mod redis_types;

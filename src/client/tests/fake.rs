@@ -325,6 +325,7 @@ impl ClusterState {
             | request::Body::Versions(_)
             | request::Body::Checksum(_)
             | request::Body::History(_)
+            | request::Body::Debug(_)
             | request::Body::Audit(_) => {
                 return reply::Body::Failure(failure(FailureCode::FailureNotYet));
             }
@@ -378,6 +379,7 @@ impl ClusterState {
             | request::Body::Versions(_)
             | request::Body::Checksum(_)
             | request::Body::History(_)
+            | request::Body::Debug(_)
             | request::Body::Audit(_) => unreachable!("answered above"),
         }
     }

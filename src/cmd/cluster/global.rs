@@ -62,6 +62,10 @@ pub struct Global {
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
 
+    /// Record this command's reads and writes for `debug slow`
+    #[arg(long, global = true)]
+    pub trace: bool,
+
     /// When to use color; NO_COLOR is respected
     #[arg(
         long,

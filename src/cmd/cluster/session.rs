@@ -5,16 +5,18 @@
 //! Retries are left to the client library.
 
 use std::path::Path;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::cluster::context_file::{Context, refresh_endpoints};
 use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_client::{Client, ContextError};
+use nodenomad_client::{Client, ContextError, TraceParent};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::identity::Identity;
+use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::BindError;
 use nodenomad_net::wire::{AdminReply, MapReply, StatusReply, admin_request};
 
@@ -28,7 +30,18 @@ pub async fn connect(global: &Global) -> Result<Client, Failure> {
     if let Some(file) = &target.file {
         update_context_file(file, &target.context, &client).await;
     }
-    Ok(client)
+    Ok(if global.trace { client.with_trace(trace(global)) } else { client })
+}
+
+/// The one trace of this process, which is announced when it is first used.
+fn trace(global: &Global) -> TraceParent {
+    static TRACE: OnceLock<TraceParent> = OnceLock::new();
+    *TRACE.get_or_init(|| {
+        let rng = Rng::system();
+        let trace_id = (u128::from(rng.number()) << 64) | u128::from(rng.number().max(1));
+        global.ui().note(&format!("to see the trace: nomad debug slow --trace-id {trace_id:032x}"));
+        TraceParent { trace_id, span_id: 0, sampled: true }
+    })
 }
 
 /// Connects to the cluster of a context.

@@ -18,7 +18,7 @@ struct NodeBackupEnv(NodeHandle);
 
 impl BackupEnvironment for NodeBackupEnv {
     fn client(&self) -> BoxFuture<'_, Client> {
-        Box::pin(async { local_client::connect(&self.0, "backup", &Rng::system()).await })
+        Box::pin(async { local_client::connect(&self.0, "backup", &Rng::system()).await.in_background() })
     }
 
     fn open<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Result<Repository, BackupError>> {

@@ -14,6 +14,7 @@ pub mod interfaces;
 pub mod options;
 mod contexts;
 mod backups;
+pub mod otlp;
 pub mod run;
 
 pub use options::Serve;

@@ -66,6 +66,7 @@ impl Serve {
         };
         start_redis_gateway(&config, &server, &host).await?;
         backups::start(&server);
+        super::otlp::start(server.handle());
         let ready = server.ready_info();
         let contexts = announce(&ui, &config, ready)?;
         serve_until_signal(&server, &contexts, &mut signals).await?;

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::problem::{Code, Problem};
-use nodenomad_client::Client;
+use nodenomad_client::{Client, TraceParent};
 use nodenomad_gateway::memory::{Reservation, WAIT_MAX};
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
 
@@ -41,14 +41,22 @@ struct CallState {
     client: Client,
     timeout: Duration,
     request_id: String,
+    trace: Option<TraceParent>,
     body_memory: Reservation,
     memory: Reservation,
 }
 
 impl Call {
-    pub fn new(host: &Host, caller: Caller, via: Via, timeout: Duration, request_id: String) -> Call {
+    pub fn new(
+        host: &Host,
+        caller: Caller,
+        via: Via,
+        timeout: Duration,
+        request_id: String,
+        trace: Option<TraceParent>,
+    ) -> Call {
         Call(Arc::new(CallState {
-            client: caller.client(ReadPurpose::ForCaller).with_timeout(timeout),
+            client: traced(caller.client(ReadPurpose::ForCaller).with_timeout(timeout), trace),
             body_memory: host.request_memory().reservation(),
             memory: host.execution_memory().reservation(),
             host: host.clone(),
@@ -56,6 +64,7 @@ impl Call {
             via,
             timeout,
             request_id,
+            trace,
         }))
     }
 
@@ -75,6 +84,11 @@ impl Call {
     /// [`Client::with_timeout`] returns one with another limit.
     pub fn client(&self) -> &Client {
         &self.0.client
+    }
+
+    /// Like [`Call::client`], for reads that only serve to compute a write.
+    pub fn client_for_update(&self) -> Client {
+        traced(self.caller().client(ReadPurpose::ForUpdate).with_timeout(self.timeout()), self.0.trace)
     }
 
     /// The time limit of each operation of this request.
@@ -100,6 +114,10 @@ impl Call {
     pub async fn reserve(&self, bytes: usize) -> Result<(), Problem> {
         Ok(self.0.memory.grow(bytes, Instant::now() + WAIT_MAX).await?)
     }
+}
+
+fn traced(client: Client, trace: Option<TraceParent>) -> Client {
+    trace.map(|trace| client.with_trace(trace)).unwrap_or(client)
 }
 
 /// The result of authentication, which the server stores in the request's extensions.

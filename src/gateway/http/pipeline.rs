@@ -22,6 +22,7 @@ use super::{respond, routes};
 use nodenomad_api::call::{Authentication, TIMEOUT_DEFAULT, TIMEOUT_MAX, Via};
 use nodenomad_api::grpc::CONTENT_TYPE_GRPC;
 use nodenomad_api::{Call, Code, Problem};
+use nodenomad_client::TraceParent;
 use nodenomad_gateway::Host;
 
 /// The maximum length of a request ID that the gateway adopts from a client.
@@ -142,8 +143,11 @@ impl Gateway {
         }
         if let Some(caller) = caller {
             let timeout = timeout(&request.headers)?;
-            let call = caller
-                .map(|(caller, via)| Call::new(&self.host, caller, via, timeout, request_id.to_owned()));
+            let trace =
+                request.headers.get("traceparent").and_then(|it| TraceParent::parse(it.to_str().ok()?));
+            let call = caller.map(|(caller, via)| {
+                Call::new(&self.host, caller, via, timeout, request_id.to_owned(), trace)
+            });
             exchange.call = call.as_ref().ok().cloned();
             request.extensions.insert(Authentication(call));
         }

@@ -6,12 +6,13 @@
 //! |---|---|
 //! | files, real or simulated | [`disk`] |
 //! | time | [`wall_clock`], real or simulated; [`clock`], the hybrid logical clock |
-//! | resource usage | [`process`], [`heap`], [`histogram`] |
+//! | resource usage | [`process`], [`heap`], [`histogram`], [`profiler`] |
 //! | the data directory's identity and the cluster version | [`member`], [`versions`] |
 //!
 //! All of a node's `unsafe` code is in this crate: system calls and calls to the allocator.
 
 pub mod process;
+pub mod profiler;
 pub mod histogram;
 pub mod wall_clock;
 pub mod clock;

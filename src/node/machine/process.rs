@@ -91,6 +91,11 @@ fn cgroup_memory_limit(root: &Path, groups: &str) -> Option<u64> {
     limits.min()
 }
 
+/// Opens the file that this process runs, even if an upgrade has since replaced it. Works only on Linux.
+pub fn open_executable() -> std::io::Result<impl std::io::Read + std::io::Seek> {
+    fs::File::open("/proc/self/exe")
+}
+
 /// Raises the soft limit on open files to the hard limit, and returns the resulting limit.
 pub fn raise_open_file_limit() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);

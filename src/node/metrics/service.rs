@@ -57,6 +57,38 @@ pub(super) const METRICS: &[Metric] = &[
         },
     ),
     unlabeled(
+        Gauge,
+        "nodenomad_admission_waiting",
+        "Client requests that wait for their turn",
+        "above 0 for long: clients send more than a shard can serve; `nomad top` shows which shard",
+        |scrape, out| out.value(scrape.requests.admission.waiting()),
+    ),
+    labeled(
+        Counter,
+        ("nodenomad_admission_refused_total", "reason"),
+        "Client requests that admission control refused, by reason; they changed nothing",
+        "`deadline`: the request could not have finished within its timeout; `share`: the caller had too many \
+         requests waiting; reduce the load, split the shard or add nodes",
+        |scrape, out| {
+            out.with_label("deadline", scrape.requests.admission.refused_late.get())?;
+            out.with_label("share", scrape.requests.admission.refused_share.get())
+        },
+    ),
+    unlabeled(
+        Counter,
+        "nodenomad_slow_requests_total",
+        "Reads and writes that took longer than the setting `slow_ms`",
+        "`nomad debug slow` shows in which stage they spent their time",
+        |scrape, out| out.value(scrape.requests.slow_log.slow.get()),
+    ),
+    unlabeled(
+        Counter,
+        "nodenomad_traces_dropped_total",
+        "Slow or traced requests whose spans did not reach the OpenTelemetry collector",
+        "the collector is unreachable or too slow; the node's log has the error",
+        |scrape, out| out.value(scrape.requests.slow_log.not_exported.get()),
+    ),
+    unlabeled(
         Counter,
         "nodenomad_audit_lost_total",
         "Lines of the audit log that could not be written",

@@ -115,6 +115,7 @@ fn describe_request(req: &request::Body) -> String {
         | Body::History(_)
         | Body::Outcome(_) => "read the cluster status",
         Body::Audit(_) => "read the audit log",
+        Body::Debug(_) => "read the slow-request log or start a CPU profile",
         Body::Admin(req) => {
             return describe_change(req).unwrap_or_else(|| "read the cluster metadata".to_owned());
         }

@@ -1,6 +1,7 @@
 //! Client request handling: dispatch, timeouts, and the requests about the cluster itself (shard map, status
 //! and admin).
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,9 +19,12 @@ use nodenomad_model::key::Key;
 use nodenomad_model::map::Shard;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
 use nodenomad_net::transport::{Connection, Peer};
-use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, reply, request};
+use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestContext, reply, request};
+use nodenomad_replication::stages::{self, Timeline};
 
 use super::NodeRequestHandler;
+use super::admission::caller_of;
+use super::diagnostics::Summary;
 use super::failures::{HandlerResult, failure, not_leader};
 use super::range_move_wait::is_redirect;
 
@@ -33,7 +37,12 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 impl NodeRequestHandler {
     /// Serves one client request.
     pub(super) async fn serve_client(&self, from: &dyn Connection, body: Bytes) -> Reply {
-        self.admit_and_serve(from, body.len(), || Request::decode(body)).await
+        let bytes = body.len();
+        let decode = move || {
+            let context = RequestContext::decode(&body[..])?;
+            Ok((Request::decode(body)?, context))
+        };
+        self.admit_and_serve(from, bytes, decode).await
     }
 
     /// Serves a client request if the node has capacity for it. `decode` is called only after the request was
@@ -42,7 +51,7 @@ impl NodeRequestHandler {
         &self,
         from: &dyn Connection,
         bytes: usize,
-        decode: impl FnOnce() -> Result<Request, prost::DecodeError>,
+        decode: impl FnOnce() -> Result<(Request, RequestContext), prost::DecodeError>,
     ) -> Reply {
         let _permit = match self.limiter.try_acquire(bytes) {
             Ok(permit) => permit,
@@ -51,7 +60,7 @@ impl NodeRequestHandler {
                 return self.reply(Err(failure(FailureCode::FailureBusy, full)));
             }
         };
-        let Ok(request) = decode() else {
+        let Ok((request, context)) = decode() else {
             self.counts.undecodable.inc();
             return self.reply(Err(failure(FailureCode::FailureInvalid, "the request cannot be decoded")));
         };
@@ -72,10 +81,16 @@ impl NodeRequestHandler {
         }
         let (operation, start) = (operation(&body), Instant::now());
         self.wait_for_split_child(shard, timeout).await;
-        let remaining = timeout.saturating_sub(start.elapsed());
-        let result =
-            tokio::time::timeout(remaining, self.serve(from, id, body)).instrument(span.clone()).await;
-        let result = result.unwrap_or_else(|_| match proposes {
+        let (summary, gate) = (Summary::of(id, shard, bytes, &body), self.gate(&body));
+        let (result, timeline) = {
+            let (caller, serve) = (|| caller_of(from, &context), move || self.serve(from, id, body));
+            let recorded = pin!(stages::record(
+                Timeline::new(start),
+                self.serve_in_turn(gate, caller, start + timeout, serve).instrument(span.clone())
+            ));
+            stages::finish(recorded).await
+        };
+        let result = result.unwrap_or_else(|| match proposes {
             true => Err(failure(
                 FailureCode::FailureUnknown,
                 "the request timed out while the change was in progress",
@@ -99,7 +114,11 @@ impl NodeRequestHandler {
         if let Err(failure) = &result {
             span.in_scope(|| tracing::debug!(code = failure.code().as_str_name(), failure.message, "failed"));
         }
-        self.counts.record_request(operation, start.elapsed(), &result);
+        let end = Instant::now();
+        self.counts.record_request(operation, end - start, &result);
+        if let Some(summary) = summary {
+            self.record_if_slow((from, &context), summary, (timeline, end), &result);
+        }
         self.reply(result)
     }
 
@@ -174,6 +193,7 @@ impl NodeRequestHandler {
             request::Body::Changes(req) => Box::pin(self.watch(from, id, req)).await,
             request::Body::Versions(req) => Box::pin(self.versions(req)).await,
             request::Body::Checksum(req) => Box::pin(self.checksum(req)).await,
+            request::Body::Debug(req) => Box::pin(self.debug(from, id, req)).await,
             request::Body::Audit(req) => {
                 let lines = Box::pin(self.audit.last(req.limit as usize)).await;
                 Ok(reply::Body::Audit(wire::AuditReply { lines }))
@@ -308,6 +328,7 @@ fn shard_of(body: &request::Body) -> ShardId {
         | request::Body::Monitor(_)
         | request::Body::History(_)
         | request::Body::Audit(_)
+        | request::Body::Debug(_)
         | request::Body::Fresh(_)
         | request::Body::Commit(_)
         | request::Body::Outcome(_) => ShardId::META,

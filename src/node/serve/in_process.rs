@@ -10,7 +10,7 @@ use prost::Message;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
-use nodenomad_net::wire::{Reply, Request};
+use nodenomad_net::wire::{Reply, Request, RequestContext};
 
 use super::NodeRequestHandler;
 
@@ -19,9 +19,14 @@ struct InProcessConnection(Peer);
 
 impl NodeRequestHandler {
     /// Serves a request that this node has made itself.
-    pub async fn serve_in_process(self: Arc<NodeRequestHandler>, node: NodeId, request: Request) -> Reply {
+    pub async fn serve_in_process(
+        self: Arc<NodeRequestHandler>,
+        node: NodeId,
+        request: Request,
+        context: RequestContext,
+    ) -> Reply {
         let bytes = request.encoded_len();
-        self.admit_and_serve(&InProcessConnection(Peer::Node(node)), bytes, || Ok(request)).await
+        self.admit_and_serve(&InProcessConnection(Peer::Node(node)), bytes, || Ok((request, context))).await
     }
 }
 

@@ -13,7 +13,7 @@
 //!
 //! The table [`kind::RULES`] says which kind of peer can send which kind of request, and `permissions`
 //! authorizes each client request. [`request_limiter`] limits the total of client requests in progress on the
-//! node.
+//! node, and [`Admission`] decides in which order they run.
 //!
 //! This module relies on [`nodenomad_net::rpc`] to bound the size of frames. All decoded input is untrusted
 //! until it has been validated.
@@ -24,8 +24,10 @@ mod range_move_wait;
 mod failures;
 mod reads;
 mod writes;
-mod clients;
+mod admission;
 mod permissions;
+mod diagnostics;
+mod clients;
 mod auditing;
 mod gateway_auth;
 mod refused_connections;
@@ -36,7 +38,9 @@ mod transactions;
 mod feed;
 mod in_process;
 
+pub use admission::Admission;
 pub use clients::TIMEOUT_MAX;
+pub use diagnostics::PROFILE_MAX;
 pub use feed::WATCHERS_MAX;
 pub use gateway_auth::{GatewayCaller, GatewayCredential, ReadPurpose};
 pub use permissions::RequiredPermission;
@@ -80,6 +84,7 @@ use super::pubsub::PubSub;
 use super::recent_clients::RecentClients;
 use super::request_metrics::{RequestMetrics, code_name};
 use super::shards::Shards;
+use super::slow_log::SlowLog;
 use super::store::MemoryBudget;
 use super::txn::TxnCoordinator;
 use request_limiter::RequestLimiter;
@@ -98,6 +103,8 @@ pub struct NodeRequestHandler {
     pub controller: Arc<Controller>,
     pub counts: Arc<RequestMetrics>,
     pub limiter: Arc<RequestLimiter>,
+    pub admission: Admission,
+    pub slow_log: Arc<SlowLog>,
     /// Why this node refuses all clients, once it has found that its data directory is an outdated copy.
     pub outdated: OnceLock<String>,
     /// When the node started to serve, unless this is the first start of its data directory.

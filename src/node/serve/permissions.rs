@@ -17,7 +17,7 @@ use nodenomad_model::wire::{Operation, Transaction, operation, read_set_entry};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AdminRequest, AuthorityRequestKind, BackupRunReport, Failure, FailureCode, PasswordSet, Secret,
-    access_request, admin_request, backup_request, request,
+    access_request, admin_request, backup_request, debug_request, request,
 };
 
 use super::NodeRequestHandler;
@@ -206,6 +206,10 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
             check(RequiredPermission::Cluster(Verb::Monitor))
         }
         Body::Audit(_) => check(RequiredPermission::Cluster(Verb::Access)),
+        Body::Debug(req) => check(RequiredPermission::Cluster(match req.query {
+            Some(debug_request::Query::Profile(_)) => Verb::Operate,
+            Some(debug_request::Query::Slow(_)) | None => Verb::Monitor,
+        })),
         Body::Admin(admin) => admin_permissions(admin, check),
     }
 }

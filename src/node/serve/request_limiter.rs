@@ -1,4 +1,4 @@
-//! Admission control: node-wide limits on the client requests in progress.
+//! Node-wide limits on the client requests in progress.
 //!
 //! Each connection has its own limits ([`nodenomad_net::rpc::ServeLimits`]), but a thousand connections
 //! together could still exhaust memory. Beyond the limits here, a request is refused immediately, before it
@@ -7,7 +7,7 @@
 //!
 //! Responses also count while they wait for a client that requested a lot of data and reads slowly.
 //!
-//! A request's share is released when its [`RequestPermit`] is dropped. Requests are never queued.
+//! A request's share is released when its [`RequestPermit`] is dropped. Requests do not wait here.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

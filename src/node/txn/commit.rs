@@ -3,6 +3,7 @@
 //! A commit continues even if its client stops waiting. If the coordinator crashes, the requests that
 //! encounter its locks resolve them ([`super::lock_resolver`]).
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -20,6 +21,7 @@ use nodenomad_model::wire::{
 };
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::CommitRequest;
+use nodenomad_replication::stages;
 
 use super::TxnCoordinator;
 use super::lock_resolver;
@@ -105,8 +107,7 @@ impl TxnCoordinator {
             has_branches: !txn.conditions.is_empty(),
             otherwise: false,
         };
-        // Run in a separate task, so that the commit finishes even if the caller is cancelled.
-        let task = self.deps.exec.spawn(async move {
+        let run = move || async move {
             let _permit = permit;
             if request.again && !planted(Bug::RepeatCarriedOut) {
                 return commit.client_response(commit.abort().await?);
@@ -119,8 +120,16 @@ impl TxnCoordinator {
             };
             coordinator.traces.record_outcome(id, &result);
             result
+        };
+        // Run in a separate task, so that the commit finishes even if the caller is cancelled.
+        let timeline = stages::current();
+        let task = self.deps.exec.spawn(async move {
+            let recorded = pin!(stages::record(timeline, run()));
+            stages::finish(recorded).await
         });
-        task.await.unwrap_or_else(|error| Err(CommitError::Unknown(error.to_string())))
+        let (result, continued) = task.await.map_err(|error| CommitError::Unknown(error.to_string()))?;
+        stages::update(|timeline| *timeline = continued);
+        result
     }
 }
 

@@ -7,6 +7,7 @@
 mod data;
 mod client;
 mod node;
+mod requests;
 mod memory;
 mod connections;
 mod streams;
@@ -69,6 +70,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Data", data::rows()),
         ("Client library", client::rows()),
         ("Node", node::rows()),
+        ("Admission control and diagnostics", requests::rows()),
         ("Node memory, at memory limits of 1, 4 and 32 GiB (`nomad serve --memory`)", memory::rows()),
         ("Connections per node (QUIC)", connections::rows()),
         ("Per connection", streams::rows()),

@@ -25,7 +25,6 @@ use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, condition::Test, operation::Kind};
 use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
-use nodenomad_gateway::ReadPurpose;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -138,7 +137,7 @@ fn client_for(call: &Call, request: &proto::TxnRequest) -> Client {
     let is_blind =
         |operation: &proto::Operation| matches!(operation.kind, Some(Kind::Put(_) | Kind::Delete(_)));
     match request.conditions.is_empty() && request.reads.is_empty() && request.then.iter().all(is_blind) {
-        true => call.caller().client(ReadPurpose::ForUpdate).with_timeout(call.timeout()),
+        true => call.client_for_update(),
         false => call.client().clone(),
     }
 }

@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::stages::EntryTracker;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::state::ReplicaState;
 use nodenomad_model::wire;
@@ -234,6 +235,11 @@ impl Group {
 
     pub fn replica(&self) -> ReplicaId {
         self.replica
+    }
+
+    /// The progress of the proposer's entry in flight.
+    pub fn entry_tracker(&self) -> &EntryTracker {
+        self.log.entry_tracker()
     }
 
     /// Makes this replica the first and only voter of a new group. Does nothing if the group is already

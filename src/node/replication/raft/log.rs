@@ -13,6 +13,7 @@ use futures_util::stream::{Stream, StreamExt, iter, unfold};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
+use crate::stages::EntryTracker;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_wal::{AppendPermit, GroupLog, GroupState, LogPoint, LogRecord, NoHeadroom, WalError};
 
@@ -30,11 +31,15 @@ pub const APPEND_MAX_BYTES: usize = 512 << 10;
 
 /// The Raft log of one replica. Clones are cheap and share state.
 #[derive(Clone)]
-pub struct RaftLog(GroupLog, Arc<RaftMetricSet>, OutgoingTransfers);
+pub struct RaftLog(GroupLog, Arc<RaftMetricSet>, OutgoingTransfers, EntryTracker);
 
 impl RaftLog {
     pub fn new(group: GroupLog, counts: Arc<RaftMetricSet>, sending: OutgoingTransfers) -> RaftLog {
-        RaftLog(group, counts, sending)
+        RaftLog(group, counts, sending, EntryTracker::default())
+    }
+
+    pub fn entry_tracker(&self) -> &EntryTracker {
+        &self.3
     }
 
     /// Reserves disk space for appending `bytes`.
@@ -175,7 +180,13 @@ impl RaftLogStorage<Types> for RaftLog {
             .into_iter()
             .map(|entry| LogRecord { point: point(&entry.log_id), bytes: encode_entry(&entry) })
             .collect();
-        self.0.append(records, Box::new(|result| callback.io_completed(result))).await.map_err(to_io)
+        let index = records.last().map_or(0, |record| record.point.index);
+        let tracker = self.3.appended(index).then(|| self.3.clone());
+        let done = move |result| {
+            tracker.iter().for_each(|tracker| tracker.synced(index));
+            callback.io_completed(result);
+        };
+        self.0.append(records, Box::new(done)).await.map_err(to_io)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {

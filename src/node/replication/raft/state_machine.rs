@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
+use crate::stages::EntryTracker;
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
@@ -67,6 +68,7 @@ pub struct StateMachine {
     clock: Clock,
     applied: watch::Sender<Applied>,
     waiting: Arc<ApplyWait>,
+    tracker: EntryTracker,
     /// Released when openraft drops the state machine, after which nothing more is applied.
     _apply_lock: Option<OwnedMutexGuard<()>>,
 }
@@ -91,7 +93,8 @@ pub struct LastFlushSnapshot(Store);
 
 impl StateMachine {
     pub fn new(store: Store, clock: Clock, applied: watch::Sender<Applied>) -> StateMachine {
-        let machine = StateMachine { store, clock, applied, waiting: Arc::default(), _apply_lock: None };
+        let (waiting, tracker) = Default::default();
+        let machine = StateMachine { store, clock, applied, waiting, tracker, _apply_lock: None };
         machine.publish();
         machine
     }
@@ -99,6 +102,11 @@ impl StateMachine {
     /// Makes the state machine hold `apply_lock` for its lifetime, and report its waits to `waiting`.
     pub fn with_apply_lock(self, apply_lock: OwnedMutexGuard<()>, waiting: Arc<ApplyWait>) -> StateMachine {
         StateMachine { _apply_lock: Some(apply_lock), waiting, ..self }
+    }
+
+    /// Makes the state machine report commits to `tracker`.
+    pub fn with_tracker(self, tracker: EntryTracker) -> StateMachine {
+        StateMachine { tracker, ..self }
     }
 
     /// Waits until the next entries may be applied. This backpressure bounds the memory of a replica whose
@@ -211,6 +219,9 @@ impl RaftStateMachine<Types> for StateMachine {
     {
         let mut chunks = entries.ready_chunks(knob(Knob::ApplyEntries, APPLY_MAX_ENTRIES));
         while let Some(chunk) = chunks.next().await {
+            if let Some(Ok((last, _))) = chunk.last() {
+                self.tracker.committed(last.log_id.index);
+            }
             self.wait().await;
             let entries: Vec<_> = chunk.into_iter().collect::<io::Result<_>>()?;
             let mut entries = entries.into_iter().peekable();

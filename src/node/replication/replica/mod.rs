@@ -65,6 +65,7 @@ use nodenomad_net::peers::Peers;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire;
 
+use super::gate::AdmissionGate;
 use super::raft::group::{Group, GroupStatus, ProposeError, WakeSignal};
 use super::raft::heartbeat::HeartbeatInterval;
 use super::raft::log::RaftLog;
@@ -132,6 +133,9 @@ pub struct Replica {
     pub proposer: Proposer,
     pub rounds: ReadRounds,
     pub counts: ShardMetrics,
+    /// Admission control of the clients' reads and writes.
+    pub read_gate: AdmissionGate,
+    pub write_gate: AdmissionGate,
     key_sample: KeySample,
     split_point: SplitPointSearch,
     /// Held while a snapshot is being received, so that only one is received at a time.
@@ -300,6 +304,8 @@ impl Replica {
             proposer,
             rounds,
             counts: ShardMetrics::default(),
+            read_gate: AdmissionGate::default(),
+            write_gate: AdmissionGate::default(),
             key_sample: KeySample::default(),
             split_point: SplitPointSearch::default(),
             receiving: tokio::sync::Mutex::new(()),

@@ -30,13 +30,16 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use crate::raft::group::{ConfirmError, Group, ProposeError};
 use crate::raft::types::decode_entry;
+use crate::stages::{self, EntryTimes};
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::backup::Holds;
 use nodenomad_model::config::Settings;
 use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
+use nodenomad_model::stages::Milestone;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ClusterVersion, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
@@ -77,21 +80,21 @@ pub enum WriteError {
 enum Job {
     Write {
         write: Write,
-        responder: oneshot::Sender<Result<Outcome, WriteError>>,
+        responder: WriteResponder,
     },
     Step {
         step: Box<Step>,
-        responder: oneshot::Sender<Result<Outcome, WriteError>>,
+        responder: WriteResponder,
     },
     /// Commits a ceiling at or above this timestamp.
     Reserve {
         ceiling: Timestamp,
-        responder: oneshot::Sender<Result<(), WriteError>>,
+        responder: Responder,
     },
     /// A command that gets an entry of its own, without writes.
     Command {
         kind: Box<wire::entry::Kind>,
-        responder: oneshot::Sender<Result<(), WriteError>>,
+        responder: Responder,
     },
 }
 
@@ -185,18 +188,31 @@ impl Proposer {
         let _ = in_flight.wait_for(|lowest| lowest.is_none_or(|lowest| lowest > at)).await;
     }
 
-    async fn submit<T>(
-        &self,
-        job: impl FnOnce(oneshot::Sender<Result<T, WriteError>>) -> Job,
-    ) -> Result<T, WriteError> {
+    async fn submit<T>(&self, job: impl FnOnce(JobResponder<T>) -> Job) -> Result<T, WriteError> {
         let (responder, receiver) = oneshot::channel();
-        self.jobs.try_send(job(responder)).map_err(|_| WriteError::Busy)?;
-        receiver.await.unwrap_or(Err(WriteError::Propose(ProposeError::Unknown)))
+        stages::update(|timeline| timeline.reach(Milestone::Queued, Instant::now()));
+        self.jobs.try_send(job(JobResponder(responder))).map_err(|_| WriteError::Busy)?;
+        let (result, entry) = receiver.await.map_err(|_| ProposeError::Unknown)?;
+        entry.into_iter().for_each(|entry| stages::update(|timeline| timeline.add_entry(entry)));
+        result
     }
 }
 
-type WriteResponder = oneshot::Sender<Result<Outcome, WriteError>>;
-type Responder = oneshot::Sender<Result<(), WriteError>>;
+/// Returns the result of a job, with the times of its entry if it got one.
+struct JobResponder<T>(oneshot::Sender<(Result<T, WriteError>, Option<EntryTimes>)>);
+type WriteResponder = JobResponder<Outcome>;
+type Responder = JobResponder<()>;
+
+impl<T> JobResponder<T> {
+    fn send(self, result: Result<T, WriteError>) {
+        self.send_timed(result, None);
+    }
+
+    fn send_timed(self, result: Result<T, WriteError>, entry: Option<EntryTimes>) {
+        // The caller may have stopped waiting.
+        let _ = self.0.send((result, entry));
+    }
+}
 
 /// The contents of the next entry.
 #[derive(Default)]
@@ -235,7 +251,7 @@ impl Worker {
             }
             match led {
                 Ok(term) => self.propose(term, pending).await,
-                Err(rejected) => pending.reject(&rejected),
+                Err(rejected) => pending.reject(&rejected, None),
             }
         }
     }
@@ -252,7 +268,7 @@ impl Worker {
         for (kind, responder) in std::mem::take(&mut pending.commands) {
             let entry = wire::Entry { rules: self.version(&kind).0, kind: Some(kind) };
             let done = self.group.propose(term, entry.encode_to_vec().into()).await;
-            let _ = responder.send(done.map(|_| ()).map_err(WriteError::from));
+            responder.send(done.map(|_| ()).map_err(WriteError::from));
         }
         pending.reject_future_timestamps(&self.clock);
         if pending.len() == 0 && pending.reserves.is_empty() {
@@ -262,9 +278,11 @@ impl Worker {
         // precedes the timestamp or sees the entry in flight.
         self.in_flight.send_replace(Some(Timestamp::ZERO));
         let entry = self.entry(&mut pending);
+        self.group.entry_tracker().begin(self.group.shard());
         let proposed = self.group.propose(term, entry).await;
+        let times = self.group.entry_tracker().end(proposed.is_ok());
         self.in_flight.send_replace(None);
-        pending.respond(proposed);
+        pending.respond(proposed, times);
     }
 
     /// Returns the term in which this replica is the leader, once all entries of earlier terms are applied.
@@ -399,7 +417,7 @@ impl PendingBatch {
                 Ok(()) => n += 1,
                 Err(error) => {
                     self.writes.remove(n);
-                    let _ = self.responders.remove(n).send(Err(error.into()));
+                    self.responders.remove(n).send(Err(error.into()));
                 }
             }
         }
@@ -409,36 +427,36 @@ impl PendingBatch {
                 Ok(()) => n += 1,
                 Err(error) => {
                     self.steps.remove(n);
-                    let _ = self.step_responders.remove(n).send(Err(error.into()));
+                    self.step_responders.remove(n).send(Err(error.into()));
                 }
             }
         }
     }
 
-    fn reject(self, rejected: &WriteError) {
+    fn reject(self, rejected: &WriteError, times: Option<EntryTimes>) {
         for responder in self.responders.into_iter().chain(self.step_responders) {
-            let _ = responder.send(Err(rejected.clone()));
+            responder.send_timed(Err(rejected.clone()), times);
         }
         for responder in
             self.reserves.into_iter().chain(self.commands.into_iter().map(|(_, responder)| responder))
         {
-            let _ = responder.send(Err(rejected.clone()));
+            responder.send_timed(Err(rejected.clone()), times);
         }
     }
 
-    fn respond(self, proposed: Result<Vec<Outcome>, ProposeError>) {
+    fn respond(self, proposed: Result<Vec<Outcome>, ProposeError>, times: Option<EntryTimes>) {
         match proposed {
-            Err(error) => self.reject(&error.into()),
+            Err(error) => self.reject(&error.into(), times),
             Ok(outcomes) => {
                 let expected = self.responders.len() + self.step_responders.len();
                 assert_eq!(outcomes.len(), expected, "every write of an entry has one outcome");
                 for (responder, outcome) in
                     self.responders.into_iter().chain(self.step_responders).zip(outcomes)
                 {
-                    let _ = responder.send(Ok(outcome));
+                    responder.send_timed(Ok(outcome), times);
                 }
                 for responder in self.reserves {
-                    let _ = responder.send(Ok(()));
+                    responder.send_timed(Ok(()), times);
                 }
             }
         }

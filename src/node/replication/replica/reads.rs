@@ -41,6 +41,7 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 use crate::raft::group::{ConfirmError, ConfirmedLeadership};
+use crate::stages::{self, Timeline};
 use nodenomad_model::evaluate::{LockHolder, ShardState};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
@@ -188,6 +189,7 @@ impl Replica {
             (None, Consistency::Session) => self.catch_up_with(request.seen).await?,
             (None, Consistency::Stale) => {}
         }
+        stages::update(Timeline::confirm);
         self.store.ensure_open().await;
         Ok(())
     }

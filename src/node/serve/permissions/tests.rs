@@ -69,6 +69,7 @@ fn requests() -> Vec<(&'static str, request::Body)> {
     let range = |start: Bytes, end: Bytes| Body::Range(wire::Range { start, end, ..Default::default() });
     let span = Span { start: key("app/"), end: key("app0") };
     let dependency = ReadSetEntry { what: Some(read_set_entry::What::Span(span)), ..ReadSetEntry::default() };
+    let debug = |query| Body::Debug(wire::DebugRequest { query: Some(query) });
     let gateway_certificate = wire::AuthorityRequest { order: AuthorityRequestKind::AuthorityGateway.into() };
     vec![
         ("get", Body::Get(wire::Get { key: key("app/x"), ..Default::default() })),
@@ -119,6 +120,8 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("monitor", Body::Monitor(wire::MonitorRequest::default())),
         ("history", Body::History(wire::HistoryRequest::default())),
         ("audit", Body::Audit(wire::AuditRequest::default())),
+        ("slow", debug(wire::debug_request::Query::Slow(Default::default()))),
+        ("profile", debug(wire::debug_request::Query::Profile(Default::default()))),
         ("token new", admin(Admin::TokenNew(Default::default()))),
         ("token revoke", admin(Admin::TokenRevoke(Default::default()))),
         ("token list", admin(Admin::TokenList(Default::default()))),
@@ -234,6 +237,8 @@ digest: admin operator backup monitor
 monitor: admin operator backup monitor
 history: admin operator backup monitor
 audit: admin
+slow: admin operator backup monitor
+profile: admin operator
 token new: admin
 token revoke: admin
 token list: admin operator backup monitor

@@ -122,6 +122,7 @@ impl CoreParts {
         let apply_lock = self.apply_lock.clone().lock_owned().await;
         let machine = StateMachine::new(network.store.clone(), network.clock.clone(), applied);
         let machine = machine.with_apply_lock(apply_lock, self.waiting.clone());
+        let machine = machine.with_tracker(log.entry_tracker().clone());
         let raft = Raft::new(replica.0, Arc::new(config), network.clone(), log.clone(), machine).await?;
         let metrics = raft.metrics();
         Ok((Arc::new(raft), metrics))

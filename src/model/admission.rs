@@ -1,0 +1,238 @@
+//! # Admission control: a concurrency limit, fair queuing, and load shedding by deadline
+//!
+//! A node executes only a limited number of requests of one kind at a time. Further requests wait in a
+//! [`FairQueue`], where one caller cannot delay the others, instead of in the first-come-first-served queues of the
+//! log and the runtime. [`ServiceEstimate`] measures how long an admitted request takes, adapts the limit, and decides
+//! whether a new request can still meet its deadline. A request that cannot is refused before it costs anything.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A waiting request is passed by at most one request of each other user, and of each other connection of its own
+//!   user, per turn: guarded by `fair_queue::tests::users_take_turns_and_so_do_their_connections`.
+//! - No traffic class starves: guarded by `fair_queue::tests::classes_share_the_turns_by_weight`.
+//! - A wrong estimate corrects itself, because a few requests are always admitted: guarded by
+//!   `tests::a_few_requests_are_always_admitted`.
+//! - One user cannot take all the space for waiting requests: guarded by
+//!   `tests::a_half_full_queue_keeps_its_space_for_light_callers`.
+//!
+//! All times are in microseconds. This module neither waits nor reads a clock.
+
+mod fair_queue;
+
+pub use fair_queue::{CallerId, FairQueue, Position, TrafficClass, address_id, user_id};
+
+/// The lowest limit on concurrent requests. Group commit needs about this many writes to reach its throughput.
+pub const CONCURRENCY_MIN: usize = 256;
+/// The limit can grow to this multiple of its minimum.
+pub const CONCURRENCY_GROWTH_MAX: usize = 8;
+/// The maximum number of requests that wait on one node. It leaves half of the node's capacity for requests that
+/// run, including those that never wait, such as status queries.
+pub const WAITING_MAX: usize = 8192;
+/// Once half of [`WAITING_MAX`] is used, one connection can have this many requests in a queue.
+pub const LIGHT_WAITING_MAX: usize = 8;
+/// With fewer requests than this in progress, a new one is always admitted, and its latency counts as unloaded.
+const UNLOADED_BELOW: usize = 8;
+/// The limit grows while latency is at most this multiple of the unloaded latency. A write under load waits for the
+/// log entry in flight and then for its own, so a factor of 2 is normal.
+const LATENCY_FACTOR_MAX: u64 = 3;
+/// The shortest time after which a running request stops counting against the limit.
+const LEASE_MIN_US: u64 = 250_000;
+
+/// What a new request finds.
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    /// The number of requests that are running.
+    pub running: usize,
+    /// Where the request would wait. `None` if it can start now.
+    pub position: Option<Position>,
+}
+
+/// Why a request is not admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Overload {
+    /// The request would end after its deadline.
+    #[error("the node is overloaded: the request would take about {} ms, which exceeds its timeout", .needed_us.div_ceil(1000))]
+    Deadline {
+        /// The estimated time to wait and to execute.
+        needed_us: u64,
+    },
+    /// The queue has no space for this caller.
+    #[error("the node is overloaded: too many requests are waiting, and this caller has used its share")]
+    Share,
+}
+
+/// The measured latency of one kind of request, and the concurrency limit that follows from it.
+#[derive(Clone, Copy, Debug)]
+pub struct ServiceEstimate {
+    limit: usize,
+    limit_min: usize,
+    /// The moving average of the time from admission to response.
+    service_us: Option<u64>,
+    /// The same for requests that had the shard almost to themselves.
+    unloaded_us: Option<u64>,
+    /// Samples since the limit was last reviewed, and whether any of them ran at the limit.
+    samples: usize,
+    was_saturated: bool,
+}
+
+impl ServiceEstimate {
+    /// Starts without measurements, at the lowest limit.
+    pub fn new(limit_min: usize) -> ServiceEstimate {
+        let (service_us, unloaded_us) = (None, None);
+        ServiceEstimate {
+            limit: limit_min,
+            limit_min,
+            service_us,
+            unloaded_us,
+            samples: 0,
+            was_saturated: false,
+        }
+    }
+
+    /// How many requests can run at a time.
+    pub fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// The expected time from admission to response.
+    pub fn service_us(&self) -> u64 {
+        self.service_us.unwrap_or(0)
+    }
+
+    /// How long before its deadline a waiting request must start. The margin covers the variance of the latency.
+    pub fn start_margin_us(&self) -> u64 {
+        2 * self.service_us()
+    }
+
+    /// How long a running request counts against the limit. A request that takes longer is waiting for something
+    /// else, such as a lock or another shard, and must not keep unrelated requests out.
+    pub fn lease_us(&self) -> u64 {
+        LEASE_MIN_US.max(4 * self.service_us())
+    }
+
+    /// Decides whether a request that has `left_us` until its deadline can start or wait. `node_waiting` counts the
+    /// requests in all queues of the node.
+    ///
+    /// # Errors
+    /// The reason for refusing the request.
+    pub fn check(&self, load: Load, node_waiting: usize, left_us: u64) -> Result<(), Overload> {
+        let service_us = self.service_us();
+        let needed_us = match load.position {
+            None if load.running < UNLOADED_BELOW => 0,
+            None => service_us + service_us / 4,
+            Some(position) if !has_space(position, node_waiting) => return Err(Overload::Share),
+            // By Little's law, `limit` requests end in each service time.
+            Some(position) => position.turns as u64 * service_us / self.limit as u64 + self.start_margin_us(),
+        };
+        if needed_us > left_us { Err(Overload::Deadline { needed_us }) } else { Ok(()) }
+    }
+
+    /// Records the latency of a request that found `running` others when it started.
+    ///
+    /// The limit is reviewed once per `limit` samples. It grows while more concurrency costs little latency, as on a
+    /// long link, and shrinks when the requests only wait for each other.
+    pub fn record(&mut self, took_us: u64, running: usize) {
+        let service_us = average(&mut self.service_us, took_us, 16);
+        if running < UNLOADED_BELOW {
+            average(&mut self.unloaded_us, took_us, 4);
+        }
+        self.was_saturated |= running + 1 >= self.limit;
+        self.samples += 1;
+        if self.samples < self.limit {
+            return;
+        }
+        if service_us > LATENCY_FACTOR_MAX * self.unloaded_us.unwrap_or(0) {
+            self.limit = (self.limit - self.limit / 8).max(self.limit_min);
+        } else if self.was_saturated {
+            self.limit = (self.limit + self.limit / 4).min(self.limit_min * CONCURRENCY_GROWTH_MAX);
+        }
+        (self.samples, self.was_saturated) = (0, false);
+    }
+}
+
+/// Updates an exponential moving average. A sample counts as at most about twice the average, so that a few requests
+/// that waited for a lock do not cause others to be refused.
+fn average(average: &mut Option<u64>, sample_us: u64, weight: u64) -> u64 {
+    let updated = |old: u64| (old * (weight - 1) + sample_us.min(2 * old + 1000)) / weight;
+    *average.insert(average.map_or(sample_us, updated))
+}
+
+/// Every caller can wait until the node's queues are half full. The other half is kept for light callers.
+fn has_space(position: Position, node_waiting: usize) -> bool {
+    let is_light = position.of_connection < LIGHT_WAITING_MAX && position.of_user < WAITING_MAX / 4 * 3;
+    node_waiting < WAITING_MAX / 2 || (is_light && node_waiting < WAITING_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: u64 = 1000;
+    const LIMIT: usize = CONCURRENCY_MIN;
+
+    fn measured(service_us: u64) -> ServiceEstimate {
+        let mut estimate = ServiceEstimate::new(LIMIT);
+        estimate.record(service_us, 0);
+        estimate
+    }
+
+    fn waiting(turns: usize, of_user: usize, of_connection: usize) -> Load {
+        Load { running: LIMIT, position: Some(Position { turns, of_user, of_connection }) }
+    }
+
+    #[test]
+    fn a_request_is_refused_if_its_wait_and_execution_exceed_its_deadline() {
+        let (estimate, behind) = (measured(10 * MS), waiting(10 * LIMIT, 0, 0));
+        assert_eq!(estimate.check(behind, 0, 120 * MS), Ok(()));
+        assert_eq!(estimate.check(behind, 0, 119 * MS), Err(Overload::Deadline { needed_us: 120 * MS }));
+        assert_eq!(estimate.check(waiting(2, 0, 0), 0, 21 * MS), Ok(()), "a light caller's turn comes early");
+        let busy = Load { running: LIMIT - 1, position: None };
+        assert!(estimate.check(busy, 0, 13 * MS).is_ok() && estimate.check(busy, 0, 10 * MS).is_err());
+    }
+
+    #[test]
+    fn a_few_requests_are_always_admitted() {
+        let mut estimate = measured(5000 * MS);
+        let load = |running| Load { running, position: None };
+        assert!(estimate.check(load(UNLOADED_BELOW), 0, 100 * MS).is_err());
+        for _ in 0..100 {
+            assert_eq!(estimate.check(load(UNLOADED_BELOW - 1), 0, 0), Ok(()));
+            estimate.record(MS, 0);
+        }
+        assert_eq!(estimate.check(load(UNLOADED_BELOW), 0, 100 * MS), Ok(()));
+    }
+
+    #[test]
+    fn a_half_full_queue_keeps_its_space_for_light_callers() {
+        let check = |load, node_waiting| measured(MS).check(load, node_waiting, u64::MAX);
+        let (half, heavy) = (WAITING_MAX / 2, waiting(1, LIGHT_WAITING_MAX, LIGHT_WAITING_MAX));
+        assert_eq!(check(heavy, half - 1), Ok(()));
+        assert_eq!(check(heavy, half), Err(Overload::Share));
+        assert_eq!(check(waiting(1, half, 0), half), Ok(()), "another connection of the same user");
+        assert_eq!(check(waiting(1, WAITING_MAX - 2, 0), WAITING_MAX - 2), Err(Overload::Share));
+        assert_eq!(check(waiting(1, 0, 0), WAITING_MAX - 1), Ok(()));
+        assert_eq!(check(waiting(1, 0, 0), WAITING_MAX), Err(Overload::Share));
+    }
+
+    #[test]
+    fn the_limit_grows_on_a_long_link_and_shrinks_on_a_busy_processor() {
+        let mut estimate = measured(80 * MS);
+        (0..20_000).for_each(|_| estimate.record(160 * MS, LIMIT / 2));
+        assert_eq!(estimate.limit(), LIMIT, "a limit that is not reached does not grow");
+        (0..20_000).for_each(|_| estimate.record(160 * MS, estimate.limit() - 1));
+        assert_eq!(estimate.limit(), LIMIT * CONCURRENCY_GROWTH_MAX);
+        // Each concurrent request now adds half a millisecond.
+        (0..50_000).for_each(|_| estimate.record(estimate.limit() as u64 * MS / 2, estimate.limit() - 1));
+        assert!((400..=600).contains(&estimate.limit()), "{estimate:?}");
+        (0..20_000).for_each(|_| estimate.record(1000 * MS, estimate.limit() - 1));
+        assert_eq!(estimate.limit(), LIMIT);
+    }
+
+    #[test]
+    fn a_few_blocked_requests_hardly_change_the_estimate() {
+        let mut estimate = measured(10 * MS);
+        (0..1000).for_each(|n| estimate.record(if n % 10 == 0 { 2000 * MS } else { 10 * MS }, 100));
+        assert!(estimate.service_us() < 13 * MS, "{estimate:?}");
+        assert_eq!(estimate.lease_us(), LEASE_MIN_US);
+    }
+}

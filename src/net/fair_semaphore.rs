@@ -1,0 +1,176 @@
+//! A semaphore whose waiters take turns by caller, in the order of [`FairQueue`].
+//!
+//! Taking a free permit costs one lock and no allocation. The semaphore does not bound the number of waiters; the
+//! check that is passed to [`FairSemaphore::request`] can.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A permit is never lost, even if its waiter is cancelled just as the permit is granted: guarded by
+//!   `tests::cancelled_waiters_pass_their_permits_on`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use nodenomad_model::admission::{CallerId, FairQueue, Load};
+
+pub struct FairSemaphore(Mutex<State>);
+
+/// Requests wait only while `running` is at least `limit`.
+struct State {
+    limit: usize,
+    running: usize,
+    queue: FairQueue<Waiter>,
+}
+
+struct Waiter {
+    /// Receives the number of other permits that are in use.
+    granted: oneshot::Sender<usize>,
+    stale_at: Option<Instant>,
+}
+
+/// A permit, or a place in the queue for one. Dropping it gives up either.
+pub struct Permit {
+    semaphore: Arc<FairSemaphore>,
+    waiting: Option<(CallerId, u64, oneshot::Receiver<usize>)>,
+    others_running: usize,
+}
+
+impl FairSemaphore {
+    pub fn new(limit: usize) -> Arc<FairSemaphore> {
+        Arc::new(FairSemaphore(Mutex::new(State { limit, running: 0, queue: FairQueue::default() })))
+    }
+
+    /// Takes a free permit or joins the queue, unless `check` refuses. `caller` is called only if no permit is free.
+    /// From `stale_at` on, newer requests of the same caller go first.
+    pub fn request<E>(
+        self: &Arc<Self>,
+        caller: impl FnOnce() -> CallerId,
+        stale_at: Option<Instant>,
+        check: impl FnOnce(Load) -> Result<(), E>,
+    ) -> Result<Permit, E> {
+        let mut state = self.0.lock();
+        let running = state.running;
+        let waiting = if running < state.limit {
+            check(Load { running, position: None })?;
+            state.running += 1;
+            None
+        } else {
+            let caller = caller();
+            check(Load { running, position: Some(state.queue.position(caller)) })?;
+            let (granted, receiver) = oneshot::channel();
+            Some((caller, state.queue.push(caller, Waiter { granted, stale_at }), receiver))
+        };
+        Ok(Permit { semaphore: Arc::clone(self), waiting, others_running: running })
+    }
+
+    /// Waits for a permit. Once half of the time until `deadline` has passed, newer requests of the same caller go
+    /// first. The caller enforces the deadline.
+    pub async fn acquire(self: &Arc<Self>, caller: CallerId, deadline: Instant) -> Permit {
+        let now = Instant::now();
+        let stale_at = now + deadline.saturating_duration_since(now) / 2;
+        let Ok(mut permit) = self.request(|| caller, Some(stale_at), |_| Ok::<(), Infallible>(()));
+        permit.granted().await;
+        permit
+    }
+
+    /// Changes the number of permits. Permits that are in use stay valid.
+    pub fn set_limit(&self, limit: usize) {
+        let mut state = self.0.lock();
+        state.limit = limit;
+        state.grant();
+    }
+}
+
+impl State {
+    fn grant(&mut self) {
+        let is_stale = |waiter: &Waiter| waiter.stale_at.is_some_and(|at| at <= Instant::now());
+        while self.running < self.limit
+            && let Some(waiter) = self.queue.pop(is_stale)
+        {
+            // A permit leaves the queue before it drops its receiver, so this cannot fail.
+            let _ = waiter.granted.send(self.running);
+            self.running += 1;
+        }
+    }
+}
+
+impl Permit {
+    /// Whether [`Permit::granted`] must be awaited before the permit is used.
+    pub fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    /// Waits for this request's turn. Can be cancelled and called again.
+    pub async fn granted(&mut self) {
+        if let Some((_, _, receiver)) = &mut self.waiting {
+            self.others_running = receiver.await.expect("a waiter leaves the queue only with a permit");
+            self.waiting = None;
+        }
+    }
+
+    /// How many other permits were in use when this one was granted.
+    pub fn others_running(&self) -> usize {
+        self.others_running
+    }
+
+    pub fn semaphore(&self) -> &FairSemaphore {
+        &self.semaphore
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut state = self.semaphore.0.lock();
+        let dequeued =
+            self.waiting.as_ref().and_then(|(caller, ticket, _)| state.queue.remove(*caller, *ticket));
+        if dequeued.is_none() {
+            state.running -= 1;
+            state.grant();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn request(semaphore: &Arc<FairSemaphore>, user: u64) -> Permit {
+        semaphore.request(|| CallerId { user, ..CallerId::default() }, None, |_| Ok::<(), ()>(())).unwrap()
+    }
+
+    fn is_granted(permit: &mut Permit) -> bool {
+        permit.granted().now_or_never().is_some()
+    }
+
+    #[test]
+    fn cancelled_waiters_pass_their_permits_on() {
+        let semaphore = FairSemaphore::new(1);
+        let [first, unaware, queued, mut last] = [1, 2, 3, 4].map(|user| request(&semaphore, user));
+        drop((queued, first));
+        assert!(!is_granted(&mut last));
+        drop(unaware);
+        assert!(is_granted(&mut last));
+        drop(last);
+        assert!(semaphore.request(CallerId::default, None, |_| Err(())).is_err());
+        assert!(!request(&semaphore, 5).is_waiting(), "a refused request takes no permit");
+    }
+
+    #[test]
+    fn a_changed_limit_applies_to_the_waiters() {
+        let semaphore = FairSemaphore::new(1);
+        let [first, mut second, mut third] = [1, 2, 3].map(|user| request(&semaphore, user));
+        semaphore.set_limit(2);
+        assert!(is_granted(&mut second) && !is_granted(&mut third));
+        semaphore.set_limit(1);
+        drop(first);
+        assert!(!is_granted(&mut third));
+        drop(second);
+        assert!(is_granted(&mut third));
+    }
+}

@@ -1,0 +1,109 @@
+//! A concurrency limit with a fair queue for one kind of request. It applies the rules of
+//! [`nodenomad_model::admission`].
+//!
+//! Each replica has one gate for reads and one for writes, so a shard that is overloaded or has lost its quorum keeps
+//! no request of another shard waiting. A request that a gate refuses has changed nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use nodenomad_model::admission::{CONCURRENCY_MIN, CallerId, Overload, ServiceEstimate};
+use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
+
+/// Clones are cheap and share state.
+#[derive(Clone)]
+pub struct AdmissionGate {
+    slots: Arc<FairSemaphore>,
+    estimate: Arc<Mutex<ServiceEstimate>>,
+}
+
+/// The right to execute one request. Dropping it admits the next request.
+pub struct Slot {
+    permit: Permit,
+    estimate: Arc<Mutex<ServiceEstimate>>,
+    pub admitted: Instant,
+    /// When the holder must drop the slot, even if its request continues.
+    pub expires: Instant,
+}
+
+/// Counts a waiting request until it is dropped.
+struct WaitingGuard<'a>(&'a AtomicUsize);
+
+impl Default for AdmissionGate {
+    fn default() -> AdmissionGate {
+        AdmissionGate::new(CONCURRENCY_MIN)
+    }
+}
+
+impl AdmissionGate {
+    pub fn new(limit_min: usize) -> AdmissionGate {
+        let estimate = Arc::new(Mutex::new(ServiceEstimate::new(limit_min)));
+        AdmissionGate { slots: FairSemaphore::new(limit_min), estimate }
+    }
+
+    /// Waits for a request's turn. `node_waiting` counts the waiting requests of all gates of the node.
+    ///
+    /// # Errors
+    /// At once, if the request is not expected to meet its deadline or the queue has no space for its caller. Later,
+    /// if the wait takes longer than expected and leaves too little time.
+    pub async fn admit(
+        self,
+        caller: impl FnOnce() -> CallerId,
+        node_waiting: &AtomicUsize,
+        deadline: Instant,
+    ) -> Result<Slot, Overload> {
+        let AdmissionGate { slots, estimate } = self;
+        let (known, mut now) = (*estimate.lock(), Instant::now());
+        let left_us = deadline.saturating_duration_since(now).as_micros() as u64;
+        let check = |load| known.check(load, node_waiting.load(Ordering::Relaxed), left_us);
+        let mut permit = slots.request(caller, None, check)?;
+        if permit.is_waiting() {
+            let _guard = WaitingGuard::new(node_waiting);
+            let latest_start = now + Duration::from_micros(left_us.saturating_sub(known.start_margin_us()));
+            let too_late = Overload::Deadline { needed_us: left_us + known.service_us() };
+            timeout_at(latest_start, permit.granted()).await.map_err(|_| too_late)?;
+            now = Instant::now();
+        }
+        Ok(Slot { permit, estimate, admitted: now, expires: now + Duration::from_micros(known.lease_us()) })
+    }
+}
+
+impl Slot {
+    /// Releases the slot of a request that has succeeded, and records its latency. A failure such as a redirect
+    /// says nothing about the time that requests need, so its slot is only dropped.
+    pub fn complete(self) {
+        self.record(|_| 0);
+    }
+
+    /// Releases the slot of a request that is still running. Its latency is at least the time so far.
+    pub fn abandon(self) {
+        self.record(ServiceEstimate::service_us);
+    }
+
+    fn record(self, at_least_us: fn(&ServiceEstimate) -> u64) {
+        let took_us = self.admitted.elapsed().as_micros() as u64;
+        let mut estimate = self.estimate.lock();
+        let (limit, took_us) = (estimate.limit(), took_us.max(at_least_us(&estimate)));
+        estimate.record(took_us, self.permit.others_running());
+        if estimate.limit() != limit {
+            self.permit.semaphore().set_limit(estimate.limit());
+        }
+    }
+}
+
+impl WaitingGuard<'_> {
+    fn new(count: &AtomicUsize) -> WaitingGuard<'_> {
+        count.fetch_add(1, Ordering::Relaxed);
+        WaitingGuard(count)
+    }
+}
+
+impl Drop for WaitingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}

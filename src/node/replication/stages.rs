@@ -1,0 +1,153 @@
+//! Collects the [`Milestones`] of a request while it runs, without allocation.
+//!
+//! The request's [`Timeline`] is a task-local value of its future, so the code on its path needs no extra argument.
+//! Outside [`record`], as for a node's internal writes, marking a milestone does nothing.
+//!
+//! All writes of a log entry share its milestones. An [`EntryTracker`] takes those times once per entry, and the
+//! proposer returns them with each write's outcome. A shard has one such entry in flight at a time.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::task::futures::TaskLocalFuture;
+use tokio::time::Instant;
+
+use nodenomad_model::id::ShardId;
+use nodenomad_model::stages::{Milestone, Milestones};
+
+tokio::task_local! {
+    static TIMELINE: Cell<Timeline>;
+}
+
+/// The progress of one request.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeline {
+    pub received: Instant,
+    pub milestones: Milestones,
+    /// The shard and the index of the log entry that carried the request.
+    pub entry: Option<(ShardId, u64)>,
+}
+
+/// The progress of one log entry on its leader.
+#[derive(Clone, Copy, Debug)]
+pub struct EntryTimes {
+    shard: ShardId,
+    /// 0 until the entry is appended.
+    index: u64,
+    proposed: Instant,
+    synced: Option<Instant>,
+    committed: Option<Instant>,
+    applied: Option<Instant>,
+}
+
+/// The times of the entry that a replica's proposer has in flight. Clones share state.
+#[derive(Clone, Default)]
+pub struct EntryTracker(Arc<Mutex<Option<EntryTimes>>>);
+
+/// A future whose milestones are recorded.
+pub type Recorded<F> = TaskLocalFuture<Cell<Timeline>, F>;
+
+/// Continues `timeline` with the milestones that `work` reaches.
+pub fn record<F: Future>(timeline: Timeline, work: F) -> Recorded<F> {
+    TIMELINE.scope(Cell::new(timeline), work)
+}
+
+/// Awaits a recorded future, and returns its result and its timeline.
+pub async fn finish<F: Future>(mut work: Pin<&mut Recorded<F>>) -> (F::Output, Timeline) {
+    let output = work.as_mut().await;
+    (output, work.take_value().expect("a timeline is taken only once").get())
+}
+
+/// The timeline of the current request, for a task that continues the request.
+pub fn current() -> Timeline {
+    TIMELINE.try_with(Cell::get).unwrap_or_else(|_| Timeline::new(Instant::now()))
+}
+
+/// Changes the timeline of the current request, if there is one.
+pub fn update(change: impl FnOnce(&mut Timeline)) {
+    let _ = TIMELINE.try_with(|cell| {
+        let mut timeline = cell.get();
+        change(&mut timeline);
+        cell.set(timeline);
+    });
+}
+
+impl Timeline {
+    pub fn new(received: Instant) -> Timeline {
+        Timeline { received, milestones: Milestones::default(), entry: None }
+    }
+
+    pub fn reach(&mut self, milestone: Milestone, at: Instant) {
+        self.milestones.reach(milestone, at.saturating_duration_since(self.received));
+    }
+
+    /// Records that a read can proceed. Only the first key of a request counts.
+    pub fn confirm(&mut self) {
+        if self.milestones.last().0 == Milestone::Admitted {
+            self.reach(Milestone::Confirmed, Instant::now());
+        }
+    }
+
+    /// Adds the milestones of the entry that carried the request.
+    pub fn add_entry(&mut self, entry: EntryTimes) {
+        self.entry = Some((entry.shard, entry.index));
+        self.reach(Milestone::Proposed, entry.proposed);
+        for (milestone, at) in [
+            (Milestone::Synced, entry.synced),
+            (Milestone::Committed, entry.committed),
+            (Milestone::Applied, entry.applied),
+        ] {
+            at.into_iter().for_each(|at| self.reach(milestone, at));
+        }
+    }
+
+    /// Completes the timeline of a write that timed out without an outcome. An entry takes the whole queue unless it
+    /// is full, so the write is assumed to be in the entry in flight if that was proposed after the write was queued.
+    pub fn add_entry_in_flight(&mut self, tracker: &EntryTracker) {
+        let (last, after) = self.milestones.last();
+        let in_flight = *tracker.0.lock();
+        if let Some(entry) = in_flight
+            && last == Milestone::Queued
+            && entry.proposed >= self.received + after
+        {
+            self.add_entry(entry);
+        }
+    }
+}
+
+impl EntryTracker {
+    /// Starts to track the entry that is about to be proposed.
+    pub fn begin(&self, shard: ShardId) {
+        let proposed = Instant::now();
+        *self.0.lock() =
+            Some(EntryTimes { shard, index: 0, proposed, synced: None, committed: None, applied: None });
+    }
+
+    /// Notes the index of a proposal that is being appended to the log. Returns false if no entry is tracked, as on
+    /// a follower.
+    pub fn appended(&self, index: u64) -> bool {
+        self.0.lock().as_mut().map(|entry| entry.index = index).is_some()
+    }
+
+    /// Notes that the entry at `index` is on the local disk. After its commit, that delays no request.
+    pub fn synced(&self, index: u64) {
+        if let Some(entry) = self.0.lock().as_mut().filter(|it| it.index == index && it.committed.is_none()) {
+            entry.synced = Some(Instant::now());
+        }
+    }
+
+    /// Notes that the log is committed up to `index`.
+    pub fn committed(&self, index: u64) {
+        if let Some(entry) = self.0.lock().as_mut().filter(|entry| (1..=index).contains(&entry.index)) {
+            entry.committed.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Ends the tracking, and returns the entry's times.
+    pub fn end(&self, is_applied: bool) -> Option<EntryTimes> {
+        let entry = self.0.lock().take()?;
+        Some(EntryTimes { applied: is_applied.then(Instant::now), ..entry })
+    }
+}

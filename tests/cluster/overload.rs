@@ -1,0 +1,165 @@
+//! Admission control under open-loop load.
+//!
+//! The simulation has no CPU time, so a shard's capacity is fixed in another way: a log entry takes one round trip of
+//! 100 ms and holds at most 64 writes. `tests/process/overload.rs` overloads real processors.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use nodenomad_client::Client;
+use nodenomad_gateway::{Host, ReadPurpose};
+use nodenomad_model::wire::Write;
+use nodenomad_net::fault::{Armed, Knob, arm, disarm};
+use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::{FailureCode, Request, RequestContext, WriteRequest, reply, request};
+use nodenomad_simulation::{World, for_seeds, wire_client};
+use tokio::task::spawn_local;
+use tokio::time::{Instant, interval, sleep};
+
+const ONE_WAY: Duration = Duration::from_millis(50);
+const ENTRY_WRITES: usize = 64;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Ends the capacity limit when dropped.
+struct Capacity;
+
+impl Drop for Capacity {
+    fn drop(&mut self) {
+        disarm();
+    }
+}
+
+/// Starts three nodes with a fixed capacity. The first leads all shards.
+async fn start(world: &World) -> (Client, Capacity) {
+    let client = world.start_cluster(3).await;
+    world.transfer_all_leaders(&client, 0).await;
+    arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::ProposalWrites, ENTRY_WRITES));
+    world.net.set_latency(ONE_WAY, ONE_WAY);
+    sleep(2 * SECOND).await;
+    (client, Capacity)
+}
+
+async fn put(client: &Client, n: usize) -> bool {
+    client.put(format!("/{}", n % 50).as_bytes(), "v").await.is_ok()
+}
+
+/// The longest latency of sequential puts over `duration`. All must succeed.
+async fn slowest_put(client: &Client, duration: Duration) -> Duration {
+    let (end, mut slowest) = (Instant::now() + duration, Duration::ZERO);
+    while Instant::now() < end {
+        let begin = Instant::now();
+        client.put(b"/light", "v").await.unwrap();
+        slowest = slowest.max(begin.elapsed());
+    }
+    slowest
+}
+
+/// Starts `per_s` puts per second for `duration`, whether or not earlier ones have ended. Returns how many succeeded
+/// per second in the second half.
+async fn open_loop(client: &Client, per_s: usize, duration: Duration) -> usize {
+    let (succeeded, mut ticks) = (Rc::new(Cell::new(0)), interval(SECOND / 100));
+    let (total_ticks, mut first_half) = (duration.as_secs() * 100, 0);
+    for tick in 0..total_ticks {
+        ticks.tick().await;
+        if tick == total_ticks / 2 {
+            first_half = succeeded.get();
+        }
+        for n in 0..per_s / 100 {
+            let (client, succeeded) = (client.clone(), succeeded.clone());
+            spawn_local(async move {
+                let has_succeeded = put(&client, n).await;
+                succeeded.set(succeeded.get() + usize::from(has_succeeded));
+            });
+        }
+    }
+    (succeeded.get() - first_half) * 2 / duration.as_secs() as usize
+}
+
+#[test]
+fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
+    for_seeds("ten_times_the_load_keeps_throughput_and_a_light_clients_latency", [1], |world| async move {
+        let (light, _capacity) = start(&world).await;
+        // Both clients are the same user, so only their connections tell them apart.
+        let heavy = world.client("whole").await.with_timeout(2 * SECOND);
+        assert!(put(&light, 0).await && put(&heavy, 0).await);
+        let idle = slowest_put(&light, 2 * SECOND).await;
+        let peak = open_loop(&heavy, 700, 4 * SECOND).await;
+        assert!((550..700).contains(&peak), "the capacity is about 640 puts per second, not {peak}");
+        sleep(2 * SECOND).await;
+
+        let (goodput, loaded) =
+            tokio::join!(biased; open_loop(&heavy, 10 * peak, 6 * SECOND), slowest_put(&light, 6 * SECOND));
+        println!(
+            "{peak} puts/s at the peak and {goodput} overloaded; the light client's {idle:?} became {loaded:?}"
+        );
+        assert!(goodput >= peak * 8 / 10 && loaded <= 5 * idle);
+
+        sleep(3 * SECOND).await;
+        assert_eq!(world.machine(0).node().requests.admission.waiting(), 0);
+        assert!(slowest_put(&heavy, SECOND).await <= 2 * idle, "the cluster has recovered");
+    });
+}
+
+#[test]
+fn a_request_that_cannot_meet_its_deadline_is_refused_at_once() {
+    for_seeds("a_request_that_cannot_meet_its_deadline_is_refused_at_once", [1], |world| async move {
+        let (client, _capacity) = start(&world).await;
+        let map = client.newest_map().await.unwrap();
+        let route = map.route(&wire_client::key("/0")).unwrap();
+        let send = async |key: &str, timeout_ms| {
+            let write =
+                Write { operations: vec![wire_client::put(key, "v")], epoch: route.epoch, identity: None };
+            let body = Some(request::Body::Write(WriteRequest { shard: route.shard.0, write: Some(write) }));
+            let (request, begin) = (Request { timeout_ms, body, ..Request::default() }, Instant::now());
+            let served = world.machine(0).spawn(|node| {
+                node.requests.clone().serve_in_process(node.member.node, request, RequestContext::default())
+            });
+            (served.await.unwrap().body.unwrap(), begin.elapsed())
+        };
+        let probes = async {
+            sleep(SECOND).await;
+            let (refusal, waited) = send("/refused", 300).await;
+            let reply::Body::Failure(failure) = refusal else { panic!("{refusal:?}") };
+            assert_eq!(waited, Duration::ZERO);
+            assert!(failure.code() == FailureCode::FailureBusy && failure.message.contains("overloaded"));
+            assert!(matches!(send("/patient", 2000).await.0, reply::Body::Write(_)));
+        };
+        let (written, ()) = tokio::join!(biased; join_all((0..1500).map(|n| put(&client, n))), probes);
+        assert!(written.iter().all(|ok| *ok), "requests with enough time only wait");
+        assert!(world.machine(0).node().requests.admission.refused_late.get() > 0);
+        assert!(
+            client.get(b"/refused").await.unwrap().is_none()
+                && client.get(b"/patient").await.unwrap().is_some()
+        );
+    });
+}
+
+/// The heavy caller has more writes than the gateway's client sends to one shard or over one connection.
+#[test]
+fn callers_of_one_gateway_take_turns() {
+    for_seeds("callers_of_one_gateway_take_turns", [1], |world| async move {
+        let _cluster = start(&world).await;
+        // The first gateway reaches the leader in its own process, and the second over the network.
+        for n in [0, 1] {
+            let (address, rng) = (world.machine(n).address.clone(), world.rng.fork());
+            let measured = world.machine(n).spawn(|node| async move {
+                let host = Host::start(node.handle(address), None, rng);
+                let connect = async |port: u16| {
+                    let address = SocketAddr::from(([127, 0, 0, 1], port));
+                    host.anonymous(address, address, None).await.client(ReadPurpose::ForCaller).clone()
+                };
+                let (heavy, light) = (connect(1).await, connect(2).await);
+                assert!(put(&light, 0).await);
+                let idle = slowest_put(&light, SECOND).await;
+                let flood = join_all((0..3000).map(|n| put(&heavy, n)));
+                (idle, tokio::join!(biased; flood, slowest_put(&light, 2 * SECOND)).1)
+            });
+            let (idle, loaded) = measured.await.unwrap();
+            println!("gateway {n}: the light caller's {idle:?} became {loaded:?}");
+            assert!(loaded < SECOND * 3 / 2, "the shard needs more than 4 s for the flood");
+        }
+    });
+}

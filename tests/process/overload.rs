@@ -1,0 +1,149 @@
+//! Overloads three real nodes that share one processor, with an open-loop load of ten times their peak throughput.
+//!
+//! Run it on a quiet Linux machine with `cargo test --release --test process overload:: -- --ignored --nocapture`. It
+//! needs `taskset` and two processors, and takes about a minute. The targets, for puts and for gets, are:
+//!
+//! - The requests that succeed within their timeout are at least 80% of the peak throughput.
+//! - The p99 latency of a client that sends one request at a time is at most 5 times its value on the idle cluster.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use nodenomad::client::Client;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::support::{Cluster, LOAD_LOCK};
+
+const MEASUREMENT: Duration = Duration::from_secs(5);
+/// The timeout of the heavy client. The load also runs this long before a measurement, so that the queues are full.
+const TIMEOUT: Duration = Duration::from_secs(1);
+const KEYS: u64 = 1000;
+
+#[derive(Clone, Copy, Debug)]
+enum Operation {
+    Put,
+    Get,
+}
+
+impl Operation {
+    async fn run(self, client: &Client, n: u64) -> bool {
+        let key = (n % KEYS).to_string();
+        match self {
+            Operation::Put => client.put(key.as_bytes(), &[7u8; 1024][..]).await.is_ok(),
+            Operation::Get => client.get(key.as_bytes()).await.is_ok(),
+        }
+    }
+}
+
+fn pin(pid: u32, processors: &str) {
+    let pinned =
+        Command::new("taskset").args(["-a", "-p", "-c", processors, &pid.to_string()]).output().unwrap();
+    assert!(pinned.status.success(), "{pinned:?}");
+}
+
+fn runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+/// The throughput of `clients` that each send one request at a time.
+async fn closed_loop(client: &Client, operation: Operation, clients: u64) -> f64 {
+    let begin = Instant::now();
+    let tasks = (0..clients).map(|first| {
+        let client = client.clone();
+        tokio::spawn(async move {
+            let mut succeeded = 0;
+            while begin.elapsed() < MEASUREMENT {
+                succeeded += u64::from(operation.run(&client, first + succeeded).await);
+            }
+            succeeded
+        })
+    });
+    let succeeded: u64 = join_all(tasks).await.into_iter().map(Result::unwrap).sum();
+    succeeded as f64 / begin.elapsed().as_secs_f64()
+}
+
+/// Starts requests on a fixed schedule. Returns the rates at which they were started and succeeded.
+async fn open_loop(client: &Client, operation: Operation, per_s: f64) -> (f64, f64) {
+    let (succeeded, begin, mut started) = (Arc::new(AtomicU64::new(0)), Instant::now(), 0);
+    while begin.elapsed() < TIMEOUT + MEASUREMENT {
+        // A generator that has fallen behind still lets its tasks run.
+        let due = ((begin.elapsed().as_secs_f64() * per_s) as u64).min(started + (per_s / 100.0) as u64);
+        for n in started..due {
+            let (client, succeeded) = (client.clone(), succeeded.clone());
+            tokio::spawn(async move {
+                if operation.run(&client, n).await && begin.elapsed() >= TIMEOUT {
+                    succeeded.fetch_add(1, Relaxed);
+                }
+            });
+        }
+        started = due;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let elapsed = begin.elapsed();
+    (
+        started as f64 / elapsed.as_secs_f64(),
+        succeeded.load(Relaxed) as f64 / (elapsed - TIMEOUT).as_secs_f64(),
+    )
+}
+
+/// The p99 latency of a new client on its own runtime, where it does not wait for the load generator's tasks.
+fn light_p99(cluster: &Cluster, operation: Operation) -> Duration {
+    runtime().block_on(async {
+        let (client, mut latencies) = (cluster.client().await, Vec::new());
+        assert!(operation.run(&client, 0).await);
+        let end = Instant::now() + MEASUREMENT;
+        while Instant::now() < end {
+            let begin = Instant::now();
+            assert!(operation.run(&client, 0).await, "the light client never fails");
+            latencies.push(begin.elapsed());
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        latencies.sort_unstable();
+        latencies[latencies.len() * 99 / 100]
+    })
+}
+
+#[test]
+#[ignore = "needs an optimized build and a quiet machine"]
+fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
+    let _alone = LOAD_LOCK.blocking_lock();
+    let processors = std::thread::available_parallelism().unwrap().get();
+    assert!(processors >= 2, "the nodes and the load need separate processors");
+    let (mut cluster, load) = (Cluster::new(3), runtime());
+    cluster.nodes.iter_mut().for_each(|node| node.env.push(("TOKIO_WORKER_THREADS", "1".to_owned())));
+    cluster.start_all_with_settings("", &[("split_per_s", "0"), ("balance_leaders", "0")]);
+    let client = load.block_on(cluster.client());
+    load.block_on(cluster.wait_until_replicated(&client, 3));
+    cluster.nodes.iter().for_each(|node| pin(node.pid(), "0"));
+    pin(std::process::id(), &format!("1-{}", processors - 1));
+
+    let mut missed = Vec::new();
+    for operation in [Operation::Put, Operation::Get] {
+        let idle = light_p99(&cluster, operation);
+        let peaks = [256, 1024].map(|clients| load.block_on(closed_loop(&client, operation, clients)));
+        let (peak, heavy) = (peaks[0].max(peaks[1]), client.with_timeout(TIMEOUT));
+        let ((offered, goodput), loaded) = std::thread::scope(|scope| {
+            let generator = scope.spawn(|| load.block_on(open_loop(&heavy, operation, 10.0 * peak)));
+            std::thread::sleep(TIMEOUT);
+            let loaded = light_p99(&cluster, operation);
+            (generator.join().unwrap(), loaded)
+        });
+        println!(
+            "{operation:?}: peak {peak:.0}/s, offered {offered:.0}/s, succeeded {goodput:.0}/s; p99 of the light \
+             client {idle:.1?} idle, {loaded:.1?} overloaded"
+        );
+        let targets = [
+            ("load", offered >= 9.0 * peak),
+            ("throughput", goodput >= 0.8 * peak),
+            ("p99", loaded <= 5 * idle),
+        ];
+        missed
+            .extend(targets.into_iter().filter(|(_, is_met)| !is_met).map(|(target, _)| (operation, target)));
+        load.block_on(async { tokio::time::sleep(3 * TIMEOUT).await });
+    }
+    pin(std::process::id(), &format!("0-{}", processors - 1));
+    assert!(missed.is_empty(), "missed targets (`load` means that the generator was too slow): {missed:?}");
+}

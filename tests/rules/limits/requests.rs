@@ -1,0 +1,46 @@
+//! Limits of admission control and of a node's diagnostics.
+
+use nodenomad::model::admission::{CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_WAITING_MAX, WAITING_MAX};
+use nodenomad::node::{profiler, serve, slow_log};
+
+use super::{NO_TEST, Row, duration};
+
+pub fn rows() -> Vec<Row> {
+    vec![
+        (
+            "running reads, and running writes, per shard; running commits per processor",
+            format!("{CONCURRENCY_MIN} to {}, by latency", CONCURRENCY_MIN * CONCURRENCY_GROWTH_MAX),
+            "further requests wait for their turn, or get a busy error if they would miss their deadline",
+            "cluster::overload::a_request_that_cannot_meet_its_deadline_is_refused_at_once",
+        ),
+        (
+            "requests waiting for their turn per node; per connection and queue once half of those are waiting",
+            format!("{WAITING_MAX}; {LIGHT_WAITING_MAX}"),
+            "busy error; the client retries",
+            "model::admission::tests::a_half_full_queue_keeps_its_space_for_light_callers",
+        ),
+        (
+            "slow requests that a node keeps; writes to its log per second; queues for the trace exporter",
+            format!(
+                "{}; {}; {}",
+                slow_log::RECORDS_MAX,
+                slow_log::LINES_PER_SECOND_MAX,
+                slow_log::EXPORT_QUEUE_MAX
+            ),
+            "the oldest is dropped; the line is skipped; the trace is dropped",
+            "cluster::slow_requests::fast_requests_are_recorded_only_if_traced_and_the_log_is_bounded",
+        ),
+        (
+            "CPU profiles in progress per node; duration of one",
+            format!("1; {}", duration(serve::PROFILE_MAX)),
+            "the request is rejected",
+            "process::diagnostics::a_node_under_load_takes_one_profile_at_a_time",
+        ),
+        (
+            "stack frames in one CPU profile",
+            profiler::FRAMES_MAX.to_string(),
+            "later samples are only counted",
+            NO_TEST,
+        ),
+    ]
+}

@@ -203,6 +203,18 @@ impl Cluster {
         self.context.gateway_caller().unwrap_or(own)
     }
 
+    /// Each shard of a caller has its own turn, so that a slow shard's backlog does not delay the others.
+    fn turn_of(&self, body: &request::Body) -> CallerId {
+        let shard = match body {
+            request::Body::Get(get) => get.shard,
+            request::Body::Range(range) => range.shard,
+            request::Body::Write(write) => write.shard,
+            _ => ShardId::META.0,
+        };
+        let caller = self.caller_id();
+        CallerId { connection: caller.connection ^ shard, ..caller }
+    }
+
     /// The time limit of a write. `bytes` returns its size.
     pub(super) fn write_timeout(&self, bytes: impl FnOnce() -> usize) -> Duration {
         let extension = self.delegation.as_ref().map(|it| it.timeout_per_mib * (bytes() >> 20) as u32);
@@ -300,7 +312,7 @@ impl Cluster {
             Err(_) => return Err(self.mark_suspect(node, AttemptError::Unsent(no_response(connect_within)))),
         };
         let turns = self.pool.turns(node);
-        let Ok(_turn) = timeout_at(end, turns.acquire(self.caller_id(), end)).await else {
+        let Ok(_turn) = timeout_at(end, turns.acquire(self.turn_of(&body), end)).await else {
             return Err(AttemptError::Unsent(Cause::Call { node, source: CallError::Busy }));
         };
         let left = end.saturating_duration_since(Instant::now());

@@ -340,11 +340,12 @@ async fn writes_in_progress_are_bounded() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let (at_once, begin) = (fake.take_requests().len(), tokio::time::Instant::now());
         client.put(b"k1", "v").await.unwrap();
-        assert!(begin.elapsed() < Duration::from_millis(1_100), "another shard's write does not queue");
+        assert!(begin.elapsed() < Duration::from_millis(1_600), "another shard's write gets the next turn");
         at_once
     };
     let (results, at_once) = tokio::join!(writes, observe);
-    assert_eq!(at_once, IN_FLIGHT_MAX);
+    let member_reads = nodenomad_net::rpc::ServeLimits::for_class(nodenomad_net::transport::Class::Client);
+    assert_eq!(at_once, member_reads.calls_in_flight, "a member would not read more from one connection");
     assert!(results.iter().all(Result::is_ok));
 }
 

@@ -1,6 +1,8 @@
 //! Limits on the client library.
 
 use nodenomad::client::{IN_FLIGHT_MAX, PENDING_WATCHES_MAX, RANGE_MAX_BYTES};
+use nodenomad::net::rpc::ServeLimits;
+use nodenomad::net::transport::Class;
 
 use super::{NO_TEST, Row, bytes};
 
@@ -10,6 +12,12 @@ pub fn rows() -> Vec<Row> {
             "writes in progress per client and shard",
             IN_FLIGHT_MAX.to_string(),
             "further writes wait until their timeout",
+            "client::session::writes_in_progress_are_bounded_per_shard",
+        ),
+        (
+            "requests in progress per client and node",
+            ServeLimits::for_class(Class::Client).calls_in_flight.to_string(),
+            "further requests wait until their timeout; shards and a gateway's callers take turns",
             "client::tests::writes::writes_in_progress_are_bounded",
         ),
         (

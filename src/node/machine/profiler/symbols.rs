@@ -41,7 +41,7 @@ impl Symbols {
         let (table, names) = (content(table)?, content(strings)?);
         // SAFETY: the call takes and returns only integers.
         let load_bias = (unsafe { libc::getauxval(libc::AT_ENTRY) } as usize).wrapping_sub(entry);
-        let is_function = |symbol: &&[u8]| symbol[4] & 0xf == STT_FUNC && field(symbol, 16..24) > 0;
+        let is_function = |symbol: &&[u8]| symbol[4] & 0xf == STT_FUNC && field(symbol, 8..16) != 0;
         let function = |symbol: &[u8]| {
             let start = field(symbol, 8..16).wrapping_add(load_bias);
             (start..start + field(symbol, 16..24), field(symbol, 0..4))
@@ -49,6 +49,12 @@ impl Symbols {
         let mut functions: Vec<_> =
             table.chunks_exact(SYMBOL_BYTES).filter(is_function).map(function).collect();
         functions.sort_unstable_by_key(|(addresses, _)| addresses.start);
+        // Functions in assembly, such as musl's `memcpy`, can have no size. They end where the next one starts.
+        for next in 1..functions.len() {
+            if functions[next - 1].0.is_empty() {
+                functions[next - 1].0.end = functions[next].0.start;
+            }
+        }
         if functions.is_empty() { Err(stripped()) } else { Ok(Symbols { functions, names }) }
     }
 

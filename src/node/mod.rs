@@ -16,7 +16,7 @@
 //! | becoming a member | [`enrollment`] initializes a directory; [`formation`] finds or founds a cluster from a list of peers |
 //! | cross-shard features | [`txn`]: transactions; [`change_feed`]: watches; [`pubsub`]: publish/subscribe |
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
-//! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events |
+//! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events, and [`slow_log`] slow requests |
 //! | readiness | [`readiness`] collects the reasons why a node is not ready; [`catch_up`] is the rule after a start |
 //! | the node as a whole | [`start`], [`running`]; [`server`] runs a node on real hardware; [`inspect`] checks the files of a stopped node |
 //!
@@ -33,8 +33,10 @@
 //! It does not print, read environment variables or depend on the working directory.
 
 #![forbid(unsafe_code)]
+// The future of a request nests deeply, and the compiler recurses to compute its layout.
+#![recursion_limit = "256"]
 
-pub use nodenomad_machine::{clock, disk, heap, histogram, member, process, storage, versions, wall_clock};
+pub use nodenomad_machine::{clock, disk, heap, histogram, member, process, profiler, storage, versions, wall_clock};
 pub use nodenomad_replication::{raft, replica, shards};
 pub use nodenomad_store as store;
 pub use nodenomad_wal as wal;
@@ -43,6 +45,7 @@ pub mod redis_metrics;
 pub mod readiness;
 pub mod http_metrics;
 pub mod request_metrics;
+pub mod slow_log;
 pub mod disk_space;
 pub mod file_space;
 pub mod incarnation;

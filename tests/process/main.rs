@@ -19,6 +19,7 @@ mod cli_mistakes;
 mod cli_migrate;
 mod cli_top;
 mod cli_txn;
+mod diagnostics;
 mod documentation;
 mod durability;
 mod encryption;
@@ -33,6 +34,8 @@ mod membership_mistakes;
 mod migration_crashes;
 mod partial_backup;
 mod probes;
+#[cfg(target_os = "linux")]
+mod overload;
 mod read_backup;
 mod redis;
 mod redis_types;

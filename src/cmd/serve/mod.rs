@@ -17,6 +17,7 @@ pub mod options;
 mod contexts;
 mod backups;
 pub mod systemd;
+pub mod otlp;
 pub mod run;
 
 pub use options::Serve;

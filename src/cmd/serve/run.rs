@@ -77,6 +77,7 @@ impl Serve {
         };
         start_redis_gateway(&config, &server, &host).await?;
         backups::start(&server);
+        super::otlp::start(server.handle());
         drop(starting);
         let ready = server.ready_info();
         let contexts = announce(&ui, &config, ready)?;

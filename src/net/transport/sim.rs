@@ -24,6 +24,7 @@
 //! does not limit streams, and does not lose or duplicate individual bytes, because QUIC hides such faults.
 
 mod link;
+mod topology;
 mod state;
 mod pipe;
 
@@ -153,6 +154,21 @@ impl SimNet {
         self.0.lock().latency_us = (min.as_micros() as u64, max.as_micros() as u64);
     }
 
+    /// Puts `address` in a region. Addresses without a region are close to all others.
+    pub fn set_region(&self, address: &str, region: &str) {
+        self.0.lock().topology.regions.insert(address.to_owned(), region.to_owned());
+    }
+
+    /// Sets the round-trip time between any two regions, which is added to the random latency.
+    pub fn set_region_round_trip(&self, round_trip: Duration) {
+        self.0.lock().topology.region_delay = round_trip / 2;
+    }
+
+    /// Limits the rate at which `address` receives data. Further data queues, in the order of sending.
+    pub fn limit_inbound(&self, address: &str, bytes_per_s: u64) {
+        self.0.lock().topology.limit_inbound(address, bytes_per_s);
+    }
+
     /// Returns a digest of all data that has been written to the network.
     pub fn written(&self) -> IoDigest {
         self.0.lock().written
@@ -191,7 +207,8 @@ impl Transport for SimTransport {
         Box::pin(async move {
             let deadline = Instant::now() + Duration::from_millis(CONNECT_TIMEOUT_MS);
             loop {
-                let round_trip = net.0.lock().latency() * 2;
+                let distance = net.0.lock().topology.delay(&dial.from, &dial.to);
+                let round_trip = (net.0.lock().latency() + distance) * 2;
                 sleep(round_trip).await;
                 let dialed = net.0.lock().dial(&dial)?;
                 if let Some(link) = dialed {

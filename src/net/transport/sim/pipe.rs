@@ -5,7 +5,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Instant;
 
 use super::{EndHandle, ShuffledTimer};
 
@@ -61,7 +60,7 @@ impl AsyncWrite for SimWriter {
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut world = self.handle.net.0.lock();
-        let arrives = Instant::now() + world.latency();
+        let arrives = world.arrival(&self.handle, 0);
         world.link(&self.handle).finish(self.handle.end, self.stream, arrives);
         Poll::Ready(Ok(()))
     }
@@ -76,7 +75,7 @@ impl Drop for SimReader {
 impl Drop for SimWriter {
     fn drop(&mut self) {
         let mut world = self.handle.net.0.lock();
-        let arrives = Instant::now() + world.latency();
+        let arrives = world.arrival(&self.handle, 0);
         world.link(&self.handle).drop_writer(self.handle.end, self.stream, arrives);
     }
 }

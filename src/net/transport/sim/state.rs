@@ -11,12 +11,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::link::{End, Link};
+use super::topology::Topology;
 use super::{
     ACCEPT_QUEUE_MAX, Class, ConnectError, EndHandle, IDLE, IoDigest, NodeId, Peer, Rng, YIELDS_LIMIT,
 };
 
 pub(super) struct NetworkState {
     pub(super) latency_us: (u64, u64),
+    pub(super) topology: Topology,
     pub(super) links: BTreeMap<u64, Link>,
     /// A digest of all data that has been written.
     pub(super) written: IoDigest,
@@ -49,6 +51,7 @@ impl NetworkState {
     pub(super) fn new(rng: Rng) -> NetworkState {
         NetworkState {
             latency_us: (50, 500),
+            topology: Topology::default(),
             links: BTreeMap::new(),
             written: IoDigest::default(),
             begin: Instant::now(),
@@ -213,6 +216,12 @@ impl NetworkState {
         self.link(handle).poll_opened(handle.end, open, cx)
     }
 
+    /// Returns when `bytes` bytes that are sent now reach the other end.
+    pub(super) fn arrival(&self, handle: &EndHandle, bytes: usize) -> Instant {
+        let [from, to] = [handle.end, 1 - handle.end].map(|end| &self.links[&handle.link].ends[end].address);
+        self.topology.received_at(to, bytes) + self.topology.delay(from, to) + self.latency()
+    }
+
     /// Writes a prefix of `bytes` to a stream, and returns its length.
     pub(super) fn poll_write(
         &mut self,
@@ -221,9 +230,10 @@ impl NetworkState {
         bytes: &[u8],
         cx: &Context<'_>,
     ) -> Result<io::Result<usize>, Option<Instant>> {
-        let arrives = Instant::now() + self.latency();
+        let arrives = self.arrival(handle, bytes.len());
         let written = self.link(handle).poll_write(handle.end, stream, bytes, arrives, cx);
         if let Ok(Ok(count)) = written {
+            self.topology.occupy(&self.links[&handle.link].ends[1 - handle.end].address, count);
             let time = arrives.saturating_duration_since(self.begin).as_nanos() as u64;
             self.written.record(&[handle.link, handle.end as u64, stream, time], &bytes[..count]);
         }

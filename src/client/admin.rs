@@ -21,8 +21,8 @@ use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
     ConfigSet, DigestReply, DigestRequest, FailureCode, HistoryReply, HistoryRequest, MapRequest,
-    MonitorReply, MonitorRequest, StatusReply, StatusRequest, access_request, admin_request, history_request,
-    reply, request,
+    MonitorReply, MonitorRequest, RequestOrigin, StatusReply, StatusRequest, access_request, admin_request,
+    history_request, reply, request,
 };
 
 impl Client {
@@ -65,6 +65,12 @@ impl Client {
     /// Returns all members and their addresses, ordered by node ID.
     pub fn members(&self) -> Vec<(NodeId, Address)> {
         self.map().members().map(|(node, member)| (node, member.address.clone())).collect()
+    }
+
+    /// Names the region in which this client and its clones run, as in `nomad serve --region`. The cluster moves the
+    /// leader of a shard to the region that sends most of its requests. A name that no member has is ignored.
+    pub fn set_region(&self, region: &str) {
+        self.0.origin.store(Some(Arc::new(RequestOrigin { region: region.to_owned() })));
     }
 
     /// Returns the last known leader of a shard.

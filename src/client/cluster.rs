@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -31,7 +31,7 @@ use nodenomad_net::kind;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::transport::{Address, Transport};
-use nodenomad_net::wire::{MapReply, MapRequest, Reply, Request, reply, request};
+use nodenomad_net::wire::{MapReply, MapRequest, Reply, Request, RequestOrigin, reply, request};
 
 /// Default timeout of an operation, in milliseconds.
 pub const TIMEOUT_DEFAULT_MS: u64 = 10_000;
@@ -119,6 +119,8 @@ pub(super) struct SharedState {
     fetches: AtomicU64,
     last_response_at: Mutex<Instant>,
     rotation: AtomicUsize,
+    /// The client's region, if it knows it.
+    pub(super) origin: ArcSwapOption<RequestOrigin>,
     /// Permits for pending watch requests.
     pub(super) watch_permits: Semaphore,
     /// The transport that renews the client's certificate, if the client has one.
@@ -166,6 +168,7 @@ impl Cluster {
             fetches: AtomicU64::new(0),
             last_response_at: Mutex::new(Instant::now()),
             rotation: AtomicUsize::new(0),
+            origin: ArcSwapOption::empty(),
             watch_permits: Semaphore::new(PENDING_WATCHES_MAX),
             renewing_transport: OnceLock::new(),
         };
@@ -282,8 +285,8 @@ impl Cluster {
             Err(_) => return Err(self.mark_suspect(node, AttemptError::Unsent(no_response(connect_within)))),
         };
         let left = end.saturating_duration_since(Instant::now());
-        let request = self.build_request(body, left);
-        match timeout_at(end, caller.call(kind::CLIENT_REQUEST, request.encode_to_vec().into())).await {
+        let request = self.encode_request(&self.build_request(body, left));
+        match timeout_at(end, caller.call(kind::CLIENT_REQUEST, request)).await {
             Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),
             Ok(Err(source @ CallError::Lost(_))) => {
                 Err(self.mark_suspect(node, AttemptError::Lost(Cause::Call { node, source })))
@@ -304,6 +307,14 @@ impl Cluster {
         let (id, map_version) = (self.rng.number(), self.map.load().version);
         tracing::trace!(client = %self.name, request = id, timeout_ms = timeout_ms, "sending request");
         Request { id, timeout_ms, map_version, body: Some(body) }
+    }
+
+    fn encode_request(&self, request: &Request) -> bytes::Bytes {
+        let origin = self.origin.load().as_ref().map(|origin| origin.encode_to_vec()).unwrap_or_default();
+        let mut encoded = Vec::with_capacity(request.encoded_len() + origin.len());
+        request.encode(&mut encoded).expect("a vector grows as needed");
+        encoded.extend(origin);
+        encoded.into()
     }
 
     fn decode_reply(&self, node: NodeId, response: bytes::Bytes) -> Result<reply::Body, AttemptError> {

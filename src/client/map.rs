@@ -35,7 +35,7 @@ pub struct Member {
     pub address: Address,
     /// The address of the member's HTTP listener.
     pub http: String,
-    /// The member's failure zone.
+    /// The member's failure zone, or `REGION/ZONE` if it has a region. See [`nodenomad_model::locality`].
     pub zone: String,
     /// The member's weight, which determines its relative share of the replicas.
     pub weight: u32,

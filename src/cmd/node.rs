@@ -92,6 +92,9 @@ impl Node {
     }
 }
 
+/// The position of the region in a list, which has that column only if a node has a region.
+const REGION_COLUMN: usize = 2;
+
 /// Fetches the display views of all members.
 async fn nodes(client: &Client) -> Result<Vec<NodeView>, Failure> {
     let (status, map) = (session::status(client).await?, session::map(client).await?);
@@ -99,8 +102,13 @@ async fn nodes(client: &Client) -> Result<Vec<NodeView>, Failure> {
 }
 
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
-    let header = ["ID", "ADDR", "ZONE", "STATE", ">LEADERS", ">REPLICAS", ">SIZE", "VERSION"];
-    ui.list(&nodes(client).await?, &header, row, |node| node.id.to_string())?;
+    let nodes = nodes(client).await?;
+    let has_regions = nodes.iter().any(|node| node.region.is_some());
+    let mut header = vec!["ID", "ADDR", "ZONE", "STATE", ">LEADERS", ">REPLICAS", ">SIZE", "VERSION"];
+    if has_regions {
+        header.insert(REGION_COLUMN, "REGION");
+    }
+    ui.list(&nodes, &header, |node| row(node, has_regions), |node| node.id.to_string())?;
     Ok(Exit::Done)
 }
 
@@ -182,8 +190,8 @@ pub async fn request(
     response.map(|_| ()).map_err(|failure| failure.hint(refused_node_hint(node, kind)))
 }
 
-fn row(node: &NodeView) -> Vec<String> {
-    vec![
+fn row(node: &NodeView, has_regions: bool) -> Vec<String> {
+    let mut cells = vec![
         NodeId(node.id).to_string(),
         node.addr.clone(),
         zone(node),
@@ -192,7 +200,11 @@ fn row(node: &NodeView) -> Vec<String> {
         node.replicas.to_string(),
         format::size(node.bytes),
         node.version.clone(),
-    ]
+    ];
+    if has_regions {
+        cells.insert(REGION_COLUMN, node.region.clone().unwrap_or_else(|| "-".to_owned()));
+    }
+    cells
 }
 
 fn page(node: &NodeView) -> String {
@@ -201,10 +213,10 @@ fn page(node: &NodeView) -> String {
             [redis.connections, redis.commands, redis.errors].map(format::count);
         format!("{}, {connections} connections; {commands} commands, {errors} errors", redis.addr)
     });
-    let mut rows = vec![
-        ("node", NodeId(node.id).to_string()),
-        ("addr", node.addr.clone()),
-        ("http", node.http.clone()),
+    let mut rows =
+        vec![("node", NodeId(node.id).to_string()), ("addr", node.addr.clone()), ("http", node.http.clone())];
+    rows.extend(node.region.clone().map(|region| ("region", region)));
+    rows.extend([
         ("zone", zone(node)),
         ("weight", node.weight.to_string()),
         ("state", node.state.to_string()),
@@ -223,7 +235,7 @@ fn page(node: &NodeView) -> String {
             "disk",
             format!("{} free, {} reserved", format::size(node.free_bytes), format::size(node.reserve_bytes)),
         ),
-    ];
+    ]);
     rows.extend(redis.map(|redis| ("redis", redis)));
     table::pairs(&rows)
 }

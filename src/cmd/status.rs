@@ -77,6 +77,11 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
         ("under-replicated", format::count(health.under_replicated)),
         ("map", format!("version {}", health.map_epoch)),
     ];
+    for region in &health.regions {
+        let (name, up, nodes, leaders) =
+            (region.display_name(), region.nodes_up, region.nodes, region.leaders);
+        rows.push(("region", format!("{name}: {up} of {nodes} nodes up, leads {leaders} of the shards")));
+    }
     if let Some(left_ms) = health.certificate_left_ms {
         rows.push(("certificates", format!("valid for at least {}", short_duration(left_ms))));
     }
@@ -119,6 +124,7 @@ mod tests {
             leaderless: 0,
             under_replicated: 0,
             map_epoch: 1,
+            regions: Vec::new(),
             full_disks: Vec::new(),
             certificate_left_ms: None,
             redis: Vec::new(),

@@ -3,7 +3,8 @@
 //! A node's *share* is the number of replicas that it should hold according to its weight. Zones constrain
 //! shares: if there are enough zones, each zone holds at most one replica of a shard, so the nodes of a small
 //! zone must hold more than their weights imply. Shares are computed by water-filling: the excess that a full
-//! zone or node cannot take is distributed among the others.
+//! zone or node cannot take is distributed among the others. Regions ([`super::locality`]) constrain shares in the
+//! same way and take precedence; "the zone constraint" includes them.
 //!
 //! A replica stays on its node unless the node is gone, the node is more than 10% above its share, or the
 //! replica violates the zone constraint. A missing replica is assigned to the first node in ring order that
@@ -15,10 +16,13 @@
 //!
 //! All replicas count equally; their size and load are ignored.
 
+mod domains;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::id::NodeId;
 use super::ring::Ring;
+use domains::Domains;
 
 /// Maximum number of balancing passes over all nodes. Each pass corrects the imbalance left by earlier
 /// passes; one is almost always enough.
@@ -31,7 +35,7 @@ const ROUNDING: f64 = 1e-6;
 pub struct CandidateNode {
     /// The node's ID.
     pub node: NodeId,
-    /// The node's failure zone; empty if it has none.
+    /// The label of the node's region and zone; empty if it has neither.
     pub zone: String,
     /// The node's relative capacity. See `map::Node::weight`.
     pub weight: u32,
@@ -64,12 +68,10 @@ pub struct Balance {
     ring: Ring,
     /// Sorted by node ID, the same order as in the ring.
     sites: Vec<CandidateNode>,
-    /// The zone index of each entry of `sites`.
-    zones: Vec<usize>,
+    domains: Domains,
     shares: Vec<Share>,
     loads: Vec<u64>,
     replicas: usize,
-    zone_max: usize,
 }
 
 impl Balance {
@@ -79,19 +81,12 @@ impl Balance {
         let sites: BTreeMap<NodeId, CandidateNode> =
             sites.into_iter().map(|site| (site.node, site)).collect();
         let sites: Vec<CandidateNode> = sites.into_values().collect();
-        let mut names: Vec<&str> = sites.iter().map(|site| site.zone.as_str()).collect();
-        names.sort_unstable();
-        names.dedup();
-        let zone = |site: &CandidateNode| {
-            names.binary_search(&site.zone.as_str()).expect("all zone names were collected above")
-        };
-        let zones: Vec<usize> = sites.iter().map(zone).collect();
         let replicas = replicas.min(sites.len());
-        let zone_max = zone_max(&zones, names.len(), replicas);
-        let shares = shares(&sites, &zones, names.len(), shards, replicas, zone_max);
+        let domains = Domains::new(&sites, replicas);
+        let shares = domains.divide(&sites, shards, replicas).into_iter().map(with_watermarks).collect();
         let ring = Ring::new(sites.iter().map(|site| (site.node, site.weight)));
         let loads = vec![0; sites.len()];
-        Balance { ring, sites, zones, shares, loads, replicas, zone_max }
+        Balance { ring, sites, domains, shares, loads, replicas }
     }
 
     /// Returns the number of replicas that each shard should have.
@@ -101,7 +96,12 @@ impl Balance {
 
     /// Returns the maximum number of replicas of one shard in a single zone.
     pub fn zone_max(&self) -> usize {
-        self.zone_max
+        self.domains.zone_max
+    }
+
+    /// Returns the maximum number of replicas of one shard in a single region.
+    pub fn region_max(&self) -> usize {
+        self.domains.region_max.min(self.replicas)
     }
 
     /// Returns the share of `node`, or `None` if it is not eligible to hold replicas.
@@ -138,9 +138,8 @@ impl Balance {
     /// node of the most crowded zone.
     pub fn crowded(&self, nodes: &[NodeId]) -> Option<NodeId> {
         let sites: Vec<usize> = nodes.iter().filter_map(|node| self.index(*node)).collect();
-        let zone_count = |site: &usize| self.in_zone(&sites, self.zones[*site]);
-        let over = sites.iter().filter(|site| zone_count(site) > self.zone_max);
-        let worst = over.max_by(|a, b| zone_count(a).cmp(&zone_count(b)).then(self.fullness(**a, **b)));
+        let over = sites.iter().filter(|site| self.domains.is_crowded(&sites, **site));
+        let worst = over.max_by(|a, b| self.crowding(&sites, **a, **b));
         worst.map(|site| self.sites[*site].node)
     }
 
@@ -148,9 +147,7 @@ impl Balance {
     /// zone.
     pub fn fullest(&self, nodes: &[NodeId]) -> Option<NodeId> {
         let sites: Vec<usize> = nodes.iter().filter_map(|node| self.index(*node)).collect();
-        let zone_count = |site: usize| self.in_zone(&sites, self.zones[site]);
-        let worst =
-            sites.iter().max_by(|a, b| zone_count(**a).cmp(&zone_count(**b)).then(self.fullness(**a, **b)));
+        let worst = sites.iter().max_by(|a, b| self.crowding(&sites, **a, **b));
         worst.map(|site| self.sites[*site].node)
     }
 
@@ -166,13 +163,11 @@ impl Balance {
         let mut best: Option<(usize, usize)> = None;
         for node in self.ring.candidates(position).filter(|node| !nodes.contains(node) && allowed(*node)) {
             let site = self.index(node).expect("the ring contains only candidate nodes");
-            let zone_count = self.in_zone(&held, self.zones[site]);
-            let tier = match zone_count < self.zone_max {
-                true if self.loads[site] < self.shares[site].low => return Some(node),
-                true if self.has_capacity(site, false) => 1,
-                true if self.has_capacity(site, true) => 2,
-                true => FULL,
-                false => FULL + zone_count,
+            let tier = match self.domains.violation(&held, site) {
+                0 if self.loads[site] < self.shares[site].low => return Some(node),
+                0 if self.has_capacity(site, false) => 1,
+                0 if self.has_capacity(site, true) => 2,
+                violation => FULL + violation,
             };
             // Within a tier the first node in ring order wins. Only among full nodes does the emptiest win.
             let better = |(other_tier, other): (usize, usize)| {
@@ -190,8 +185,9 @@ impl Balance {
         self.sites.binary_search_by_key(&node, |site| site.node).ok()
     }
 
-    fn in_zone(&self, sites: &[usize], zone: usize) -> usize {
-        sites.iter().filter(|site| self.zones[**site] == zone).count()
+    /// Compares two of the nodes in `held`: by the replicas in their regions, then in their zones, then by fullness.
+    fn crowding(&self, held: &[usize], a: usize, b: usize) -> std::cmp::Ordering {
+        self.domains.neighbors(held, a).cmp(&self.domains.neighbors(held, b)).then(self.fullness(a, b))
     }
 
     /// Compares the loads of two nodes, each relative to its own share.
@@ -220,8 +216,7 @@ impl Balance {
 
     /// Returns true if `to` can replace `from` in a shard whose replicas are on `nodes`.
     fn can_replace(&self, nodes: &[usize], from: usize, to: usize) -> bool {
-        let same_zone = self.zones[from] == self.zones[to];
-        !nodes.contains(&to) && (same_zone || self.in_zone(nodes, self.zones[to]) < self.zone_max)
+        !nodes.contains(&to) && self.domains.allows_move(nodes, from, to)
     }
 
     fn replace(&mut self, nodes: &mut [usize], from: usize, to: usize) {
@@ -432,45 +427,11 @@ pub fn count_new_replicas(before: &[ShardPlacement], after: &[Vec<NodeId>]) -> u
     before.iter().zip(after).map(new).sum()
 }
 
-/// Returns the smallest per-zone limit on the replicas of a shard that still allows all replicas to be
-/// placed.
-fn zone_max(zones: &[usize], count: usize, replicas: usize) -> usize {
-    let sizes: Vec<usize> = (0..count).map(|zone| zones.iter().filter(|z| **z == zone).count()).collect();
-    let capacity = |most: usize| sizes.iter().map(|size| most.min(*size)).sum::<usize>();
-    (1..=replicas).find(|most| capacity(*most) >= replicas).unwrap_or(1)
-}
-
-fn shares(
-    sites: &[CandidateNode],
-    zones: &[usize],
-    count: usize,
-    shards: usize,
-    replicas: usize,
-    zone_max: usize,
-) -> Vec<Share> {
-    let of_zone = |zone: usize| (0..sites.len()).filter(move |site| zones[*site] == zone);
-    let weight = |site: usize| f64::from(sites[site].weight.max(1));
-    let zone_parts: Vec<(f64, f64)> = (0..count)
-        .map(|zone| {
-            let most = zone_max.min(of_zone(zone).count()) * shards;
-            (of_zone(zone).map(weight).sum(), most as f64)
-        })
-        .collect();
-    let by_zone = water_fill((shards * replicas) as f64, &zone_parts);
-    let mut exact = vec![0.0; sites.len()];
-    for (zone, total) in by_zone.into_iter().enumerate() {
-        let parts: Vec<(f64, f64)> = of_zone(zone).map(|site| (weight(site), shards as f64)).collect();
-        for (site, share) in of_zone(zone).zip(water_fill(total, &parts)) {
-            exact[site] = share;
-        }
-    }
-    let mark = |exact: f64| {
-        // If 10% is less than one replica, use the integers just below and just above the share.
-        let (below, above) = ((exact - ROUNDING).ceil() - 1.0, (exact + ROUNDING).floor() + 1.0);
-        let low = (exact * 0.9 - ROUNDING).ceil().min(below).max(0.0) as u64;
-        Share { exact, low, high: (exact * 1.1 + ROUNDING).floor().max(above) as u64 }
-    };
-    exact.into_iter().map(mark).collect()
+fn with_watermarks(exact: f64) -> Share {
+    // If 10% is less than one replica, use the integers just below and just above the share.
+    let (below, above) = ((exact - ROUNDING).ceil() - 1.0, (exact + ROUNDING).floor() + 1.0);
+    let low = (exact * 0.9 - ROUNDING).ceil().min(below).max(0.0) as u64;
+    Share { exact, low, high: (exact * 1.1 + ROUNDING).floor().max(above) as u64 }
 }
 
 /// Divides `total` in proportion to weight among buckets of limited capacity. Each bucket is (weight,

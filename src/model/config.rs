@@ -58,6 +58,12 @@ pub struct Settings {
     pub migration_keep_p99_ms: u64,
     /// 1 if leaders are balanced automatically, otherwise 0.
     pub balance_leaders: u64,
+    /// How long a region must dominate a shard's requests before the leader moves there; 0 disables this.
+    pub follow_workload_after_ms: u64,
+    /// Percentage of a shard's requests from which a region dominates them.
+    pub follow_workload_percent: u64,
+    /// A leader follows the workload only to a node whose round-trip time is longer than this.
+    pub follow_workload_round_trip_ms: u64,
     /// Size of live data at which a shard is split; 0 disables splitting by size.
     pub split_bytes: u64,
     /// Request rate at which a hot shard is split; 0 disables splitting by load.
@@ -170,6 +176,30 @@ pub const TABLE: &[Setting] = &[
         doc: "disk space each node keeps free; below it only reads and deletes are accepted, and restarts \
              still work",
         field: |all| &mut all.disk_reserve_bytes,
+    },
+    Setting {
+        name: "follow_workload_after_ms",
+        default: 10 * MINUTE_MS,
+        unit: Unit::Milliseconds,
+        allowed: Allowed::ZeroOrBetween(10_000, DAY_MS),
+        doc: "how long a region must send most of a shard's requests before the leader moves there; 0: never",
+        field: |all| &mut all.follow_workload_after_ms,
+    },
+    Setting {
+        name: "follow_workload_percent",
+        default: 67,
+        unit: Unit::Count,
+        allowed: Allowed::Between(55, 99),
+        doc: "percentage of a shard's requests that a region must send for the leader to move there",
+        field: |all| &mut all.follow_workload_percent,
+    },
+    Setting {
+        name: "follow_workload_round_trip_ms",
+        default: 10,
+        unit: Unit::Milliseconds,
+        allowed: Allowed::Between(0, 1_000),
+        doc: "a leader follows the requests only to a region whose round-trip time is longer than this",
+        field: |all| &mut all.follow_workload_round_trip_ms,
     },
     Setting {
         name: "heartbeat_ms",
@@ -450,6 +480,9 @@ impl Default for Settings {
             rebalance: 0,
             migration_keep_p99_ms: 0,
             balance_leaders: 0,
+            follow_workload_after_ms: 0,
+            follow_workload_percent: 0,
+            follow_workload_round_trip_ms: 0,
             split_bytes: 0,
             split_per_s: 0,
             merge_after_ms: 0,

@@ -167,8 +167,17 @@ pub fn plan_transfers(
     shard_loads: &[ShardLoad],
     batch_max: usize,
 ) -> Vec<LeaderTransfer> {
+    choose_transfers(map, shard_loads, possible_transfers(map, liveness, shard_loads), batch_max)
+}
+
+/// Like [`plan_transfers`], but chooses only among `possible`.
+pub(super) fn choose_transfers(
+    map: &ShardMap,
+    shard_loads: &[ShardLoad],
+    mut possible: Vec<(&ShardLoad, LeaderTransfer)>,
+    batch_max: usize,
+) -> Vec<LeaderTransfer> {
     let mut loads = NodeLoads::new(map, shard_loads);
-    let mut possible = possible_transfers(map, liveness, shard_loads);
     if let Some((_, transfer)) = best(&possible, |shard_load, to| loads.load_gain(shard_load, to)) {
         return vec![transfer];
     }
@@ -185,8 +194,8 @@ pub fn plan_transfers(
     all
 }
 
-/// Returns all transfers that are currently possible.
-fn possible_transfers<'a>(
+/// Returns all transfers that are currently possible. Those of one shard are adjacent.
+pub(super) fn possible_transfers<'a>(
     map: &ShardMap,
     liveness: &Liveness,
     shard_loads: &'a [ShardLoad],

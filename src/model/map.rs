@@ -23,6 +23,7 @@ use prost::Message;
 use super::config::{ConfigError, Settings};
 use super::id::{NodeId, PlanId, ReplicaId, ShardId};
 use super::key::{Key, KeyError, KeyRange};
+use super::locality::Locality;
 use super::system::SystemKey;
 use super::time::Timestamp;
 use super::version::{ClusterVersion, UpgradeStage, VersionRange, upgrade_stage};
@@ -63,7 +64,7 @@ pub struct Node {
     pub quic: String,
     /// The HTTP address, as `HOST:PORT`.
     pub http: String,
-    /// The failure domain. All nodes without a zone share the unnamed zone.
+    /// The failure domain, as the label of a [`Locality`]. All nodes without a zone share the unnamed zone.
     pub zone: String,
     /// The node's share of the replicas, in percent of an ordinary node's share; from 1 to [`WEIGHT_MAX`].
     pub weight: u32,
@@ -335,6 +336,11 @@ impl ShardMap {
     /// Returns the node with this ID, even if it has left.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id)
+    }
+
+    /// Returns the region of a node. It is empty if the node has none or is unknown.
+    pub fn region(&self, id: NodeId) -> &str {
+        self.node(id).map_or("", |node| Locality::parse(&node.zone).region)
     }
 
     /// Returns all nodes, sorted by ID, including those that have left.

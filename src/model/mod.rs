@@ -11,8 +11,8 @@
 //! | the replicated state machine of a shard | [`evaluate`]; [`dedup`] for idempotent retries, [`txn`] for transactions, [`retention`] for MVCC garbage collection |
 //! | time and node identity despite faulty machines | [`cluster_time`], [`incarnation`] |
 //! | cluster metadata | [`system`] defines its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
-//! | target placement of replicas | [`ring`] and [`assign`] |
-//! | scheduling decisions | [`placement`] for replicas, [`leadership`] for leaders, [`sizing`] for splits and merges; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
+//! | target placement of replicas | [`ring`] and [`assign`]; [`locality`] names regions and zones |
+//! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
 //! | crash-safe execution of those decisions | [`job`] |
 //! | memory budgets of a node | [`memory`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`] |
@@ -49,6 +49,7 @@ pub mod memory;
 pub mod evaluate;
 pub mod system;
 pub mod config;
+pub mod locality;
 pub mod map;
 pub mod token;
 pub mod access;
@@ -59,6 +60,7 @@ pub mod ring;
 pub mod assign;
 pub mod placement;
 pub mod leadership;
+pub mod workload;
 pub mod sizing;
 pub mod membership;
 pub mod forecast;

@@ -7,8 +7,8 @@
 //! - *User shards* have `replicas` replicas, or one on every node if there are fewer nodes. The number of
 //!   voters is 1, 3 or 5, so a cluster that has grown to two nodes has one voter and one learner. `assign`
 //!   chooses the nodes.
-//! - *The meta shard* has a replica on every member. One, three or five of them vote, in different zones if
-//!   possible, and the others are learners. A member never loses its meta replica.
+//! - *The meta shard* has a replica on every member. One, three or five of them vote, in different regions and
+//!   zones if possible, and the others are learners. A member never loses its meta replica.
 //! - *An unresponsive node* has its replicas replaced after `silent_after_ms`, if another node can take them.
 //!   Otherwise they stay, because the node may return and fewer voters would not be safer. The replicas of a
 //!   node that has left are replaced immediately.
@@ -39,6 +39,8 @@
 //! - The replicas of an unresponsive node are not dropped unless another node can take them: guarded by
 //!   `tests::replicas_are_kept_if_there_is_no_spare_node`,
 //!   `tests::unresponsive_node_is_replaced_after_the_timeout`.
+//! - With three regions, no region holds two of a user shard's three voters: guarded by
+//!   `model::placement::tests::regions::any_three_regions_survive_the_loss_of_one`.
 //! - Concurrent copying stays within the limits, and never targets an unresponsive node: guarded by
 //!   `tests::running_jobs_count_toward_the_limits`, `tests::nothing_is_copied_to_an_unresponsive_node`.
 
@@ -54,6 +56,7 @@ pub use rebalance::{is_uneven, rebalance};
 use super::assign::{Balance, CandidateNode};
 use super::config::Settings;
 use super::id::{NodeId, ReplicaId, ShardId};
+use super::locality::Locality;
 use super::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
 use super::version::TWO_VOTERS_SINCE;
 use super::wire::{Direction, JobPhase, JobRecord, ReplicaRecord, ReplicaRole};
@@ -598,8 +601,8 @@ impl<'a> Planner<'a> {
         if keeps_two { 2 } else { largest_odd(available) }
     }
 
-    /// Chooses `count` voters among the existing replicas and an optional new one. It prefers as many zones
-    /// as possible, and then the current voters.
+    /// Chooses `count` voters among the existing replicas and an optional new one. It prefers as many regions
+    /// as possible, then as many zones, and then the current voters.
     fn choose_voters(
         &self,
         from: &[&Replica],
@@ -611,15 +614,18 @@ impl<'a> Planner<'a> {
         let mut left: Vec<(&str, bool, Option<ReplicaId>)> = known.collect();
         left.extend(add.map(|node| (zone(node), true, None)));
         let mut zone_counts: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut region_counts: BTreeMap<&str, usize> = BTreeMap::new();
         let mut chosen = Vec::new();
         for _ in 0..count.min(left.len()) {
             // The new replica sorts after otherwise equal replicas, because its ID will be the highest.
             let order = |(zone, learner, id): &(&str, bool, Option<ReplicaId>)| {
-                (zone_counts.get(zone).copied().unwrap_or(0), *learner, id.is_none(), *id)
+                let in_region = region_counts.get(Locality::parse(zone).region).copied().unwrap_or(0);
+                (in_region, zone_counts.get(zone).copied().unwrap_or(0), *learner, id.is_none(), *id)
             };
             let best = (0..left.len()).min_by_key(|i| order(&left[*i])).expect("a candidate remains");
             let (zone, _, id) = left.swap_remove(best);
             *zone_counts.entry(zone).or_default() += 1;
+            *region_counts.entry(Locality::parse(zone).region).or_default() += 1;
             chosen.push(id);
         }
         (chosen.iter().flatten().copied().collect(), chosen.contains(&None))

@@ -26,6 +26,7 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.net.AccessReply.token")
         .boxed(".nodenomad.net.AdminReply.config")
         .boxed(".nodenomad.net.AdminRequest.on_behalf_of")
+        .boxed(".nodenomad.net.NodeStatus.region")
         .extern_path(".nodenomad.model", "::nodenomad_model::wire")
         .compile_fds(files)
 }

@@ -39,6 +39,7 @@ pub use nodenomad_wal as wal;
 
 pub mod redis_metrics;
 pub mod http_metrics;
+pub mod request_origins;
 pub mod request_metrics;
 pub mod disk_space;
 pub mod file_space;

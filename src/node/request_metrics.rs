@@ -7,6 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use crate::histogram::Histogram;
 use crate::http_metrics::HttpMetrics;
 use crate::redis_metrics::RedisMetrics;
+use crate::request_origins::RequestOrigins;
 use nodenomad_net::kind::RULES;
 use nodenomad_net::wire::{Failure, FailureCode, reply, request};
 
@@ -31,6 +32,7 @@ pub struct RequestMetrics {
     failures: [Counter; CODES],
     /// In the order of [`RULES`].
     calls: [Counter; RULES.len()],
+    pub origins: RequestOrigins,
     /// Calls and streams that their sender is not allowed to make.
     pub forbidden: Counter,
     /// Requests and messages that cannot be decoded or lack required fields.
@@ -125,6 +127,7 @@ impl Default for RequestMetrics {
             seconds: std::array::from_fn(|_| Histogram::for_seconds()),
             failures: Default::default(),
             calls: Default::default(),
+            origins: RequestOrigins::default(),
             forbidden: Counter::default(),
             undecodable: Counter::default(),
             joins_refused: Counter::default(),

@@ -48,6 +48,7 @@ pub struct NodeDeps {
     pub member: Member,
     /// The address at which other nodes reach this one: HOST:PORT.
     pub advertise: String,
+    /// The label of a [`nodenomad_model::locality::Locality`].
     pub zone: String,
     pub weight: u32,
     /// The fingerprint of the cluster's CA, which join tokens pin. Empty on an insecure cluster.

@@ -71,6 +71,7 @@ pub struct ServerOptions {
     pub http_listen: Option<SocketAddr>,
     /// HOST or HOST:PORT at which other nodes reach this one. Defaults to the listen address.
     pub advertise: Option<String>,
+    /// The label of a [`nodenomad_model::locality::Locality`].
     pub zone: String,
     /// The node's relative capacity. 100 is an ordinary node.
     pub weight: u32,

@@ -265,6 +265,7 @@ fn prepare_requests(
     let reports = NodeReports::new(ReportSources {
         node: deps.member.node,
         quic: deps.advertise.clone(),
+        zone: deps.zone.clone(),
         clock: clock.clone(),
         shards: shards.clone(),
         wal: wal.clone(),

@@ -81,7 +81,7 @@ pub const NODES: &[Column] = &[
 /// Compares two nodes by the column with this index.
 pub fn compare_nodes(a: &NodeRow, b: &NodeRow, column: usize) -> Ordering {
     let order = match column {
-        1 => a.view.zone.cmp(&b.view.zone),
+        1 => a.view.locality().cmp(&b.view.locality()),
         2 => a.state.cmp(&b.state),
         3 => a.view.uptime_ms.cmp(&b.view.uptime_ms),
         4 => a.cpu_permille.cmp(&b.cpu_permille),

@@ -3,17 +3,21 @@
 //! This module is pure and sends no requests. The last report of a silent node is never shown as current. The
 //! field names are part of the stable `-o json` output.
 
+pub mod regions;
+
 use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
 
 use nodenomad_model::key::Key;
+use nodenomad_model::locality::Locality;
 use nodenomad_model::map::NodeState;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
 use nodenomad_net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
 
 use super::escape;
+use regions::{RegionView, regions};
 
 /// A node that has not reported for longer than this is shown as silent.
 pub const SILENT_AFTER_MS: u64 = 3_000;
@@ -60,6 +64,8 @@ pub struct NodeView {
     pub id: u64,
     pub addr: String,
     pub http: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
     pub zone: String,
     pub state: NodeCondition,
     pub leaders: u64,
@@ -102,6 +108,9 @@ pub struct Health {
     pub leaderless: u64,
     pub under_replicated: u64,
     pub map_epoch: u64,
+    /// Empty if no node has a region.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub regions: Vec<RegionView>,
     /// Nodes whose disks are full. They reject writes that add data.
     pub full_disks: Vec<u64>,
     /// Time until the first node certificate expires, in milliseconds.
@@ -188,6 +197,7 @@ impl<'a> Cluster<'a> {
             leaderless,
             under_replicated,
             map_epoch: self.map.version,
+            regions: regions(nodes, shards),
             full_disks: nodes.iter().filter(|node| node.is_full()).map(|node| node.id).collect(),
             certificate_left_ms: self.certificate_left_ms(),
             redis: nodes
@@ -276,11 +286,13 @@ impl<'a> Cluster<'a> {
             _ => NodeCondition::Silent,
         };
         let stored = status.map_or(0, |status| status.replicas.iter().map(|replica| replica.bytes).sum());
+        let Locality { region, zone } = Locality::parse(&record.zone);
         NodeView {
             id: record.node,
             addr: record.quic.clone(),
             http: record.http.clone(),
-            zone: record.zone.clone(),
+            region: (!region.is_empty()).then(|| region.to_owned()),
+            zone: zone.to_owned(),
             state,
             leaders: counts.leaders.get(&record.node).copied().unwrap_or(0),
             replicas: counts.replicas.get(&record.node).copied().unwrap_or(0),
@@ -334,6 +346,11 @@ impl ReplicaCounts {
 }
 
 impl NodeView {
+    /// The zone, or `REGION/ZONE` if the node has a region.
+    pub fn locality(&self) -> String {
+        Locality { region: self.region.as_deref().unwrap_or_default(), zone: &self.zone }.to_string()
+    }
+
     /// Whether the node is serving requests.
     pub fn is_up(&self) -> bool {
         matches!(self.state, NodeCondition::Up | NodeCondition::Draining)

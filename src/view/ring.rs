@@ -49,7 +49,7 @@ impl RingView {
         let percent = |part: u64, whole: u64| (part * 1_000 / whole.max(1)) as f64 / 10.0;
         let shares = nodes.iter().map(|node| NodeShare {
             node: node.id,
-            zone: node.zone.clone(),
+            zone: node.locality(),
             weight: node.weight,
             replicas: replicas_on(node.id),
             leaders: shards.iter().filter(|shard| shard.leader == Some(node.id)).count() as u64,

@@ -12,6 +12,7 @@ use nodenomad_model::wire::{PlanRecord, ShardRecord};
 use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, ShardLoad};
 
 use super::backups;
+use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
 use super::migration::MigrationView;
@@ -74,6 +75,8 @@ pub enum Topic {
     /// The shards whose [`ShardRow::status`] is this text.
     Shards(String),
     Backups,
+    /// The shards that depend on the region with this name.
+    Region(String),
 }
 
 #[derive(Clone, Debug)]
@@ -132,6 +135,7 @@ impl ViewModel {
         let shards = shards(map, response, views, &migrations, health.nodes);
         let nodes = nodes(response, node_views, &shards);
         let mut messages = cluster_messages(&health, &nodes, &shards);
+        messages.extend(single_points_of_failure(&health.regions, response.replicas).map(region_message));
         let of_backups =
             response.backups.iter().flat_map(|known| backups::health_messages(known, response.now_ms));
         messages.extend(of_backups.map(|(state, text, hint)| HealthMessage {
@@ -390,6 +394,19 @@ pub fn certificate_severity(left_ms: u64, life_ms: u64) -> Severity {
         0..CERTIFICATE_CRITICAL_MS => Severity::Bad,
         CERTIFICATE_CRITICAL_MS..CERTIFICATE_WARNING_MS => Severity::Warning,
         _ => Severity::Good,
+    }
+}
+
+fn region_message(region: &RegionView) -> HealthMessage {
+    let (name, count) = (region.display_name(), region.dependent_shards);
+    HealthMessage {
+        state: Severity::Warning,
+        text: format!(
+            "{count} shard{} would stop if region {name} failed",
+            if count == 1 { "" } else { "s" }
+        ),
+        hint: "wait for rebalancing, or add a node to another region: nomad token new".to_owned(),
+        topic: Topic::Region(region.name.clone()),
     }
 }
 

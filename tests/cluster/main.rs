@@ -28,6 +28,7 @@ mod migration;
 mod model;
 mod node;
 mod quorum;
+mod regions;
 mod scale;
 mod sole_voter;
 mod split;

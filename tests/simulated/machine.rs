@@ -57,6 +57,8 @@ pub struct Machine {
     lost: Cell<bool>,
     /// The cluster versions that the machine's binary supports. A change takes effect at the next start.
     pub supports: Cell<VersionRange>,
+    /// The label of the node's region and zone. A change takes effect at the next start.
+    pub zone: RefCell<String>,
 }
 
 /// Whether a process is paused (as by SIGSTOP), and the waker that resumes it.
@@ -110,6 +112,7 @@ impl Machine {
             starts: Cell::new(0),
             lost: Cell::new(false),
             supports: Cell::new(SUPPORTED),
+            zone: RefCell::default(),
         }
     }
 
@@ -128,6 +131,7 @@ impl Machine {
             starts: Cell::new(0),
             lost: Cell::new(false),
             supports: self.supports.clone(),
+            zone: self.zone.clone(),
         }
     }
 
@@ -157,7 +161,7 @@ impl Machine {
             rng: self.rng.fork(),
             member,
             advertise: self.address.clone(),
-            zone: String::new(),
+            zone: self.zone.borrow().clone(),
             weight: 100,
             ca_fingerprint: "0".repeat(64),
             secrets: Secrets::Simulated(self.rng.fork()),

@@ -45,6 +45,8 @@ pub struct World {
     pub clock_freeze: Rc<ClockFreeze>,
     /// The cluster versions that the binaries on new machines support.
     pub supports: Cell<VersionRange>,
+    /// The label of the region and zone of new machines.
+    pub zone: RefCell<String>,
     clients: Cell<u64>,
 }
 
@@ -59,6 +61,7 @@ impl World {
             promised: Rc::default(),
             clock_freeze: Rc::default(),
             supports: Cell::new(SUPPORTED),
+            zone: RefCell::default(),
             clients: Cell::new(0),
         }
     }
@@ -105,6 +108,7 @@ impl World {
         // No two clocks agree.
         machine.wall.set_offset_ms(self.rng.between(0, 100) as i64 - 50);
         machine.supports.set(self.supports.get());
+        machine.zone.replace(self.zone.borrow().clone());
         self.machines.borrow_mut().push(machine.clone());
         machine
     }
@@ -184,6 +188,7 @@ impl World {
             secret: bytes::Bytes::copy_from_slice(token.secret()),
             csr_der: bytes::Bytes::copy_from_slice(request.as_bytes()),
             quic: address.to_owned(),
+            zone: self.zone.borrow().clone(),
             weight: 100,
             versions: self.supports.get().to_wire(),
             ..JoinRequest::default()

@@ -36,7 +36,13 @@ pub async fn connect_to(context: &Context, timeout: Duration) -> Result<Client, 
     let what = || format!("cannot reach the cluster at {}", context.endpoints.join(", "));
     match tokio::time::timeout(timeout + GRACE, context.connect(Some(timeout))).await {
         Ok(Err(ContextError::Connect(error))) => Err(error).or_fail(what),
-        Ok(connected) => connected.map_err(|error| context_failure(context, &error)),
+        Ok(Err(error)) => Err(context_failure(context, &error)),
+        Ok(Ok(client)) => {
+            if let Ok(region) = std::env::var("NODENOMAD_REGION") {
+                client.set_region(&region);
+            }
+            Ok(client)
+        }
         Err(_) => Err(Failure::new(Exit::Unreachable, what())
             .because(format!("no node responded within {}", humantime::format_duration(timeout)))),
     }

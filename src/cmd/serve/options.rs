@@ -17,13 +17,14 @@ use crate::output::log::LogFormat;
 use crate::serve::interfaces::Interface;
 use crate::serve::settings_file;
 use nodenomad_http::HttpOptions;
+use nodenomad_model::locality;
 use nodenomad_model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
 use nodenomad_model::memory::LIMIT_MIN_BYTES;
 
 /// The default for `--listen`.
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7300);
-/// The maximum length of a zone name, in bytes.
-pub const ZONE_MAX_BYTES: usize = 64;
+/// The maximum length of a zone or region name, in bytes.
+pub const ZONE_MAX_BYTES: usize = locality::NAME_MAX_BYTES;
 
 /// Run one node of a cluster
 ///
@@ -129,6 +130,10 @@ pub struct Serve {
     #[arg(long, value_name = "SIZE", env = "NODENOMAD_MEMORY", hide_env_values = true)]
     pub memory: Option<String>,
 
+    /// Region of the node, such as a data center; replicas are spread across regions, and then across zones
+    #[arg(long, value_name = "NAME", env = "NODENOMAD_REGION", hide_env_values = true)]
+    pub region: Option<String>,
+
     /// Failure domain of the node, such as a rack; replicas are spread across zones
     #[arg(long, value_name = "NAME", env = "NODENOMAD_ZONE", hide_env_values = true)]
     pub zone: Option<String>,
@@ -187,6 +192,7 @@ struct SettingsFile {
     tls_cert: Option<PathBuf>,
     tls_key: Option<PathBuf>,
     memory: Option<String>,
+    region: Option<String>,
     zone: Option<String>,
     weight: Option<u32>,
     split_at: Vec<String>,
@@ -223,6 +229,7 @@ pub struct ServeConfig {
     /// The paths of the gateways' certificate and private key.
     pub tls: Option<(PathBuf, PathBuf)>,
     pub memory_bytes: Option<u64>,
+    pub region: String,
     pub zone: String,
     pub weight: u32,
     pub split_at: Vec<Vec<u8>>,
@@ -280,6 +287,7 @@ impl Serve {
             redis_user: self.redis_user.or(file.redis_user),
             tls: tls_files(self.tls_cert.or(file.tls_cert), self.tls_key.or(file.tls_key))?,
             memory_bytes: self.memory.or(file.memory).as_deref().map(memory_limit).transpose()?,
+            region: self.region.or(file.region).unwrap_or_default(),
             zone: self.zone.or(file.zone).unwrap_or_default(),
             weight: self.weight.or(file.weight).unwrap_or(WEIGHT_DEFAULT),
             split_at: split_at.into_iter().map(String::into_bytes).collect(),
@@ -332,9 +340,9 @@ impl ServeConfig {
                 "the weight must be between 1 and {WEIGHT_MAX}; the default is {WEIGHT_DEFAULT}"
             )));
         }
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-        if self.zone.len() > ZONE_MAX_BYTES || !self.zone.chars().all(is_allowed) {
-            return Err(Failure::usage("invalid zone name")
+        let names = [("region", &self.region), ("zone", &self.zone)];
+        if let Some((kind, _)) = names.iter().find(|(_, name)| !locality::is_valid_name(name)) {
+            return Err(Failure::usage(format!("invalid {kind} name"))
                 .because(format!("a name has at most {ZONE_MAX_BYTES} characters from A-Z a-z 0-9 . _ -")));
         }
         for key in &self.split_at {

@@ -24,6 +24,7 @@ use crate::serve::options::{Serve, ServeConfig, StartMode, advertise_address};
 use crate::serve::{backups, contexts, interfaces};
 use nodenomad_gateway::Host;
 use nodenomad_gateway::operator_certificate::OperatorCertificate;
+use nodenomad_model::locality::Locality;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
 use nodenomad_node::disk::{is_newer_format, is_out_of_descriptors, is_out_of_space};
@@ -273,7 +274,7 @@ fn server_options(config: &ServeConfig) -> ServerOptions {
         listen: config.listen,
         http_listen: Some(config.http),
         advertise: config.advertise.clone(),
-        zone: config.zone.clone(),
+        zone: Locality { region: &config.region, zone: &config.zone }.to_string(),
         weight: config.weight,
         insecure: config.insecure,
         memory_bytes: config.memory_bytes,

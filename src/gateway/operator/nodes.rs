@@ -25,6 +25,8 @@ pub struct Node {
     pub addr: String,
     /// The address of the HTTP port.
     pub http: String,
+    /// Null if the node has no region.
+    pub region: Option<String>,
     pub zone: String,
     /// `up`, `draining`, `silent` or `leaving`.
     pub state: &'static str,
@@ -217,6 +219,7 @@ impl From<&NodeRow> for Node {
             id: NodeName(view.id),
             addr: view.addr,
             http: view.http,
+            region: view.region,
             zone: view.zone,
             state: view.state.word(),
             severity: row.state.into(),

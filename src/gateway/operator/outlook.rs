@@ -127,6 +127,7 @@ impl Outlook {
                 let shards: Vec<&ShardRow> = model.shards.iter().filter(|it| it.status == *status).collect();
                 shard_problem(model, &shards, plain(format!("shards/{}", status.replace(' ', "-"))))
             }
+            Topic::Region(name) => plain(format!("regions/{name}")),
             // The schedule and the log can fail at the same time, and their commands tell them apart.
             Topic::Backups | Topic::Summary => plain(message.hint.replace("nomad ", "").replace(' ', "/")),
         }

@@ -216,10 +216,12 @@ pub enum MigrationRefusal {
         /// The target node's free disk space, excluding its reserve.
         free_bytes: u64,
     },
-    /// The move would put two replicas in one zone when they could be in separate zones.
+    /// The move would put two replicas in one region or zone when they could be apart.
     #[error(
-        "{node} is in zone `{zone}` with {other}, which has a replica of {shard}; replicas should be in \
-         separate zones"
+        "{node} is in {kind} `{name}` with {other}, which has a replica of {shard}; replicas should be in \
+         separate {kind}s",
+        kind = if zone.ends_with('/') { "region" } else { "zone" },
+        name = zone.trim_end_matches('/')
     )]
     Together {
         /// The shard whose replica was to be moved.
@@ -228,7 +230,7 @@ pub enum MigrationRefusal {
         node: NodeId,
         /// The node in the same zone that already has a replica.
         other: NodeId,
-        /// The zone that both nodes are in.
+        /// The zone that both nodes are in, or their region followed by `/`.
         zone: String,
     },
     /// The new set of voters would have no live majority.
@@ -441,8 +443,8 @@ fn check_target_node(map: &ShardMap, liveness: &Liveness, to: NodeId) -> Result<
     }
 }
 
-/// Checks that after the move the replicas are spread across zones as far as possible, or at least no worse
-/// than before.
+/// Checks that after the move the replicas are spread across regions and zones as far as possible, or at
+/// least no worse than before.
 fn check_zone_spread(
     map: &ShardMap,
     settings: &Settings,
@@ -456,7 +458,20 @@ fn check_zone_spread(
     }
     let remaining: Vec<NodeId> =
         shard.replicas.iter().map(|replica| replica.node).filter(|node| *node != from).collect();
-    let is_broken = zones(map, settings).crowded(&[&remaining[..], &[to]].concat()).is_some();
+    let (balance, region) = (zones(map, settings), map.region(to));
+    let in_region: Vec<NodeId> =
+        remaining.iter().copied().filter(|node| map.region(*node) == region).collect();
+    if let Some(&other) = in_region.get(balance.region_max().saturating_sub(1))
+        && map.region(from) != region
+    {
+        return Err(MigrationRefusal::Together {
+            shard: shard.id,
+            node: to,
+            other,
+            zone: format!("{region}/"),
+        });
+    }
+    let is_broken = balance.crowded(&[&remaining[..], &[to]].concat()).is_some();
     match remaining.into_iter().find(|other| zone(*other) == zone(to)).filter(|_| is_broken) {
         Some(other) => {
             Err(MigrationRefusal::Together { shard: shard.id, node: to, other, zone: zone(to).to_owned() })

@@ -1,5 +1,5 @@
 //! Replica rebalancing: migrations that bring every node within 10% of its share and spread replicas across
-//! zones.
+//! regions and zones.
 //!
 //! [`super::super::assign`] computes the target placement, and this module turns it into a few migrations at
 //! a time. Calling it again after each migration converges to a state where every node is within its
@@ -79,10 +79,12 @@ fn nodes_after(map: &ShardMap, shard: &Shard) -> Vec<NodeId> {
 
 impl Planner<'_> {
     /// Returns the first move from a shard's current placement toward `wanted`. One job moves one replica.
-    fn next_move(&self, shard: &Shard, wanted: &[NodeId]) -> Option<Proposal> {
-        let out = shard.replicas.iter().find(|replica| !wanted.contains(&replica.node))?;
+    pub(super) fn next_move(&self, shard: &Shard, wanted: &[NodeId]) -> Option<Proposal> {
         let fits = |node: &NodeId| self.can_receive(shard, *node) && !self.is_busy(*node);
         let add = wanted.iter().copied().find(fits)?;
+        // If several replicas have to move, the wrong pair would put two in one region until the next move.
+        let leaving = shard.replicas.iter().filter(|replica| !wanted.contains(&replica.node));
+        let out = leaving.min_by_key(|replica| self.map.region(replica.node) != self.map.region(add))?;
         let is_responsive = |replica: &Replica| self.liveness.silent_ms(replica.node) <= TARGET_SILENT_MAX_MS;
         if !shard.replicas.iter().all(is_responsive) {
             return None;

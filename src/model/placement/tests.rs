@@ -1,5 +1,6 @@
 pub mod cluster;
 mod rebalancing;
+mod regions;
 
 use proptest::prelude::*;
 

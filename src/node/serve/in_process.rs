@@ -20,6 +20,7 @@ struct InProcessConnection(Peer);
 impl NodeRequestHandler {
     /// Serves a request that this node has made itself.
     pub async fn serve_in_process(self: Arc<NodeRequestHandler>, node: NodeId, request: Request) -> Reply {
+        self.sample_own_origin(&request);
         let bytes = request.encoded_len();
         self.admit_and_serve(&InProcessConnection(Peer::Node(node)), bytes, || Ok(request)).await
     }

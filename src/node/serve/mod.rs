@@ -26,6 +26,7 @@ mod reads;
 mod writes;
 mod clients;
 mod permissions;
+mod origins;
 mod auditing;
 mod gateway_auth;
 mod refused_connections;
@@ -177,7 +178,10 @@ impl NodeRequestHandler {
         // completes. All other handlers are boxed, because otherwise every future would be as large as the
         // largest of them (6 KiB).
         match kind {
-            kind::CLIENT_REQUEST => self.encode_reply(self.serve_client(from, body).await),
+            kind::CLIENT_REQUEST => {
+                self.sample_encoded_origin(caller, &body);
+                self.encode_reply(self.serve_client(from, body).await)
+            }
             kind::JOIN => encode(&Box::pin(self.join(from, body)).await),
             kind::CERTIFICATE => encode(&self.certificate(body)),
             kind::LOGIN => encode(&Box::pin(self.login(from, body)).await),

@@ -36,7 +36,7 @@ impl App {
         let filter = self.filter.to_lowercase();
         let matches_filter = |node: &&NodeRow| {
             let view = &node.view;
-            contains(&filter, [&NodeId(view.id).to_string(), &view.zone, view.state.word(), &view.addr])
+            contains(&filter, [&NodeId(view.id).to_string(), &view.locality(), view.state.word(), &view.addr])
         };
         let mut rows: Vec<&NodeRow> = model.nodes.iter().filter(matches_filter).collect();
         let sorting = self.nodes.1;

@@ -33,7 +33,7 @@ fn row(node: &NodeRow) -> Vec<Span<'static>> {
     let disk = node.disk_used.map_or_else(dash, |percent| format!("{} {percent:>3}%", bar(percent, 100, 7)));
     vec![
         plain(NodeId(view.id).to_string()),
-        plain(if view.zone.is_empty() { dash() } else { view.zone.clone() }),
+        plain(Some(view.locality()).filter(|label| !label.is_empty()).unwrap_or_else(dash)),
         state(node.state, view.state.word()),
         plain(humanize::short_duration(view.uptime_ms)),
         plain(format!("{}%", node.cpu_permille.div_ceil(10))),

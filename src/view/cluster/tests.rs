@@ -136,3 +136,20 @@ fn bounds_that_are_not_text_are_base64() {
     assert_eq!(bound(b"\x20\x01\xff"), Some((Some("_/hidden/01ff".into()), None)));
     assert_eq!(bound(b""), None);
 }
+
+#[test]
+fn regions_are_listed_with_the_shards_that_depend_on_them() {
+    let (mut map, status) = cluster();
+    assert_eq!(Cluster::new(&map, &status).health(3).regions, []);
+    map.nodes.iter_mut().zip(["us/a", "us/b", "eu/"]).for_each(|(node, label)| node.zone = label.to_owned());
+    let first = Cluster::new(&map, &status).nodes().remove(0);
+    assert_eq!((first.region.as_deref(), first.zone.as_str()), (Some("us"), "a"));
+    let two = Cluster::new(&map, &status).health(3).regions;
+    let figures: Vec<_> =
+        two.iter().map(|it| (it.name.as_str(), it.nodes, it.leaders, it.dependent_shards)).collect();
+    assert_eq!(figures, [("eu", 1, 0, 0), ("us", 2, 2, 2)]);
+    assert_eq!(regions::single_points_of_failure(&two, 3).count(), 0, "two regions cannot do better");
+    map.nodes.push(NodeRecord { node: 4, zone: "ap/".to_owned(), ..NodeRecord::default() });
+    let three = Cluster::new(&map, &status).health(3).regions;
+    assert!(regions::single_points_of_failure(&three, 3).map(|it| it.name.as_str()).eq(["us"]));
+}

@@ -66,6 +66,7 @@ fn invalid_options_are_usage_errors() {
         "--data /d --advertise here",
         "--data /d --weight 0",
         "--data /d --zone a/b",
+        "--data /d --region a/b",
         "--data /d --split-at m",
     ];
     for args in invalid {

@@ -61,6 +61,14 @@ const MIGRATION_LEVELS = { running: 'busy', paused: 'warn', waiting: 'warn', don
 /** @param {Level} level */
 export const severity = (level) => ['good', 'idle', 'busy', 'warn', 'bad'].indexOf(level);
 
+/**
+ * Capacity advice that is not urgent is a note, not an operation in progress.
+ * @param {Json} problem
+ * @returns {Level}
+ */
+const problemLevel = ({ id, severity }) =>
+  severity === 'busy' && id.startsWith('capacity/') ? 'idle' : (LEVELS[severity] ?? 'warn');
+
 /** @param {Json} node */
 function toNode(node) {
   const up = node.state !== 'silent' && node.state !== 'unknown';
@@ -71,7 +79,7 @@ function toNode(node) {
     up,
     level: LEVELS[node.severity] ?? 'idle',
     state: String(node.state),
-    zone: String(node.zone),
+    zone: [node.region, node.zone].filter(Boolean).join('/'),
     http: String(node.http ?? ''),
     disk: node.disk_used_percent === null ? null : node.disk_used_percent / 100,
     cpu: current(node.cpu_permille / 1000),
@@ -130,7 +138,7 @@ function toMigration(migration) {
 /** @param {Json} problem */
 const toProblem = (problem) => ({
   id: String(problem.id),
-  level: LEVELS[problem.severity] ?? 'warn',
+  level: problemLevel(problem),
   text: String(problem.text),
   sinceMs: /** @type {number | null} */ (problem.since_ms),
   forecast: /** @type {string | null} */ (problem.forecast),

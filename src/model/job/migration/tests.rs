@@ -237,6 +237,21 @@ fn sharing_a_zone_requires_force() {
 }
 
 #[test]
+fn sharing_a_region_requires_force() {
+    let mut map = map(3, None);
+    for (node, zone) in [(1, "us/a"), (2, "eu/a"), (3, "ap/a"), (6, "us/b")] {
+        let (state, zone) = ("member".to_owned(), zone.to_owned());
+        let record = NodeRecord { node, state, zone, weight: 100, ..NodeRecord::default() };
+        map.set(&SystemKey::Node(NodeId(node)).key(), Some(&record.encode_to_vec()), Timestamp(2)).unwrap();
+    }
+    let healthy = Liveness::default();
+    let refusal = try_begin(&map, &healthy, request(3, 6)).unwrap_err().to_string();
+    assert!(refusal.starts_with("n6 is in region `us` with n1") && refusal.ends_with("regions"), "{refusal}");
+    assert!(try_begin(&map, &healthy, MoveRequest { force: true, ..request(3, 6) }).is_ok());
+    assert!(try_begin(&map, &healthy, request(1, 6)).is_ok(), "within its region");
+}
+
+#[test]
 fn drain_migration_is_cancelled_only_with_the_drain() {
     let mut map = map(4, None);
     let mut job = moving();

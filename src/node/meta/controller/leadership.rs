@@ -1,4 +1,5 @@
-//! Leadership transfers, either requested by an operator or made to balance the load of leaders across nodes.
+//! Leadership transfers, either requested by an operator or made to balance the load of leaders across nodes
+//! and to move leaders to the regions that send their requests.
 //!
 //! Nothing is persisted: each shard elects its own leader, and a failed transfer changes nothing. A new meta
 //! leader starts without state, and waits until it knows the load of each leader before it balances.
@@ -12,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::{LeaderReport, leaders};
+use crate::meta::reports::regions;
 use crate::meta::reports::traffic::TrafficStats;
 use crate::replica::LEADER_TRANSFER_TIMEOUT;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
@@ -20,6 +22,7 @@ use nodenomad_model::leadership::{
 };
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::TARGET_SILENT_MAX_MS;
+use nodenomad_model::workload::Preferences;
 use nodenomad_net::wire::{self, AdminReply, LeadReply, PlacementReply, PlacementStep, placement_step::Step};
 
 use super::admin::AdminError;
@@ -121,8 +124,7 @@ impl Controller {
         let leader_nodes = leaders.iter().map(|(shard, seen)| (*shard, seen.leader)).collect();
         let Some(due) = self.state.balancer.due(round.term, leader_nodes) else { return };
         let loads = self.leader_loads(round, &leaders, &due.pinned);
-        let transfers =
-            leadership::plan_transfers(&round.cluster.map, round.liveness, &loads, due.transfers_max);
+        let transfers = self.state.balancer.plan(round, &loads, due.transfers_max);
         self.state.balancer.record_requested(&transfers);
         join_all(transfers.into_iter().map(|transfer| self.request_transfer(transfer))).await;
     }
@@ -130,7 +132,7 @@ impl Controller {
     async fn request_transfer(&self, LeaderTransfer { shard, from, to, heir: target }: LeaderTransfer) {
         // The next status reports show whether the transfer succeeded.
         let _ = self.placement_client.send_to_leader(from, transfer_step(shard, target)).await;
-        tracing::info!(%shard, %from, %to, "transferring leadership to a less loaded node");
+        tracing::info!(%shard, %from, %to, "transferring leadership to a less loaded node, or closer to the clients");
     }
 
     fn leader_loads(
@@ -173,6 +175,8 @@ struct BalancerState {
     requested: BTreeMap<ShardId, NodeId>,
     /// True if one of the most recently requested transfers failed.
     last_failed: bool,
+    /// The preferred regions in this term, and the origin of their clock.
+    preferences: Option<(Preferences, Instant)>,
 }
 
 /// The limits for a balancing pass that is due.
@@ -198,6 +202,22 @@ impl LeaderBalancer {
         state.requested = transfers.iter().map(|transfer| (transfer.shard, transfer.to)).collect();
     }
 
+    /// Observes where requests come from, and returns the transfers of this pass.
+    fn plan(
+        &self,
+        round: &ControllerRound<'_>,
+        loads: &[ShardLoad],
+        batch_max: usize,
+    ) -> Vec<LeaderTransfer> {
+        let (map, settings, mut state) = (&round.cluster.map, &round.cluster.settings, self.0.lock());
+        let (preferences, origin) =
+            state.preferences.get_or_insert_with(|| (Preferences::default(), Instant::now()));
+        let rates = regions::request_rates(round.statuses, round.liveness);
+        preferences.observe(map, settings, loads, &rates, origin.elapsed().as_millis() as u64);
+        let network = (round.liveness, &regions::round_trips(round.statuses));
+        preferences.plan_transfers(map, settings, network, loads, batch_max)
+    }
+
     /// Returns the limits for a balancing pass, or `None` if no pass is due.
     pub fn due(&self, term: u64, leaders: BTreeMap<ShardId, NodeId>) -> Option<BalancePass> {
         let mut state = self.0.lock();
@@ -206,6 +226,8 @@ impl LeaderBalancer {
             return None;
         }
         state.term = term;
+        // What this node saw in an earlier term is not an uninterrupted observation.
+        state.preferences.take_if(|_| is_new);
         state.last = Some(Instant::now());
         let before = std::mem::replace(&mut state.leaders, leaders);
         state.transferred_at.retain(|_, at| at.elapsed() < Duration::from_millis(TRANSFER_COOLDOWN_MS));

@@ -18,7 +18,7 @@ use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 use super::Controller;
 
 impl Controller {
-    /// Updates the record of every node that reports addresses other than the recorded ones.
+    /// Updates the record of every node that reports other addresses, or that was restarted in another region.
     pub(super) async fn repair_nodes(
         &self,
         cluster: &ClusterMetadata,
@@ -26,7 +26,9 @@ impl Controller {
     ) -> Result<(), MetaError> {
         for status in statuses.iter().filter(|status| !status.quic.is_empty()) {
             let Some(node) = cluster.map.node(NodeId(status.node)) else { continue };
-            if node.quic == status.quic && node.http == status.http {
+            let label = status.region.as_ref().map(|region| &region.label).filter(|label| !label.is_empty());
+            let zone = label.unwrap_or(&node.zone);
+            if node.quic == status.quic && node.http == status.http && node.zone == *zone {
                 continue;
             }
             let name = SystemKey::Node(node.id);
@@ -35,6 +37,7 @@ impl Controller {
                 NodeRecord::decode(stored).map_err(|_| MetaError::Damaged(node.id.to_string()))?;
             record.quic = status.quic.clone();
             record.http = status.http.clone();
+            record.zone = zone.clone();
             let change = MetadataBatch::default().put(&name, record.encode_to_vec(), Some(stamp));
             self.metadata.commit(change).await?;
         }

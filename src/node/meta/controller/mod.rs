@@ -16,7 +16,7 @@
 //! | execute jobs: membership changes, splits and merges | [`jobs`], [`membership_changes`], [`splits`], [`merges`] | `job` |
 //! | run operators' migrations and plans | [`migrations`], [`plans`] | `job::migration`, `job::plan` |
 //! | split and merge shards automatically | [`sizing`] | `sizing` |
-//! | balance shard leadership across nodes | [`leadership`] | `leadership` |
+//! | balance shard leadership across nodes | [`leadership`] | `leadership`, `workload` |
 //! | raise the cluster version | [`upgrade`] | `version` |
 //! | manage users and their roles, certificates, tokens and passwords | [`access`], [`credentials`], [`logins`] | `access` |
 //! | rotate the certificate authority | [`rotation`] | |

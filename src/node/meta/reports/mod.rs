@@ -8,6 +8,7 @@
 //! and latencies ([`traffic`]), and recent activity ([`history`]).
 
 pub mod leaders;
+pub mod regions;
 pub mod traffic;
 pub mod history;
 
@@ -32,6 +33,7 @@ use crate::request_metrics::RequestMetrics;
 use crate::shards::Shards;
 use crate::wal::Wal;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::locality::Locality;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::Liveness;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
@@ -67,6 +69,8 @@ pub struct NodeReports {
 pub struct ReportSources {
     pub node: NodeId,
     pub quic: String,
+    /// The label of the region and zone with which the node was started.
+    pub zone: String,
     pub clock: Clock,
     pub shards: Shards,
     pub wal: Wal,
@@ -208,10 +212,18 @@ impl NodeReports {
             key_hash: self.own.key_hash.lock().clone(),
             authorities: self.own.authorities.lock().clone(),
             redis: sources.requests.redis.status(),
+            region: self.region_status(),
             // These fields are filled in only for status requests sent directly to this node.
             transactions: None,
             clients: Vec::new(),
         }
+    }
+
+    fn region_status(&self) -> Option<Box<wire::RegionStatus>> {
+        let ReportSources { zone, requests, .. } = &self.own.sources;
+        let label = if Locality::parse(zone).region.is_empty() { String::new() } else { zone.clone() };
+        let status = wire::RegionStatus { label, rates: requests.origins.rates() };
+        (status != wire::RegionStatus::default()).then(|| Box::new(status))
     }
 
     /// Records a report that this node received as the leader of the meta shard in `term`.

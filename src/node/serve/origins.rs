@@ -1,0 +1,85 @@
+//! Attributes a sample of client requests to regions ([`crate::request_origins`]).
+//!
+//! A request from a gateway comes from the region of the gateway's node, and a native client names its own region.
+//! Only authorized requests that a leader serves are counted, and only on nodes that have a region.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use prost::Message;
+
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::Key;
+use nodenomad_model::map::ShardMap;
+use nodenomad_net::transport::Peer;
+use nodenomad_net::wire::{Request, RequestOrigin, request::Body};
+
+use super::NodeRequestHandler;
+
+/// Larger requests are not counted, because a sampled request is decoded before it is admitted.
+const SAMPLED_MAX_BYTES: usize = 256 << 10;
+/// A commit counts for the shards of this many of its keys.
+const COMMIT_KEYS_MAX: usize = 16;
+
+impl NodeRequestHandler {
+    /// Counts a request that arrived over the network.
+    pub(super) fn sample_encoded_origin(&self, from: &Peer, encoded: &Bytes) {
+        if encoded.len() <= SAMPLED_MAX_BYTES
+            && self.samples_origin()
+            && let Ok(request) = Request::decode(encoded.clone())
+        {
+            self.record_origin(
+                from,
+                &RequestOrigin::decode(encoded.clone()).unwrap_or_default().region,
+                &request,
+            );
+        }
+    }
+
+    /// Counts a request of one of this node's own gateways.
+    pub(super) fn sample_own_origin(&self, request: &Request) {
+        if self.samples_origin() && request.encoded_len() <= SAMPLED_MAX_BYTES {
+            self.record_origin(&Peer::Node(self.reports.node()), "", request);
+        }
+    }
+
+    fn samples_origin(&self) -> bool {
+        self.counts.origins.is_sampled() && !self.view.current().map.region(self.reports.node()).is_empty()
+    }
+
+    fn record_origin(&self, from: &Peer, named: &str, request: &Request) {
+        let Some(body) = request.body.as_ref().filter(|body| self.check_request(from, body).is_ok()) else {
+            return;
+        };
+        let map = &self.view.current().map;
+        let region = match from {
+            Peer::Node(node) => map.region(*node),
+            _ if map.members().any(|node| map.region(node.id) == named) => named,
+            _ => "",
+        };
+        for shard in self.served_shards(map, body) {
+            self.counts.origins.record(shard, region);
+        }
+    }
+
+    /// The shards whose leaders serve a request.
+    fn served_shards(&self, map: &ShardMap, body: &Body) -> BTreeSet<ShardId> {
+        let shard = ShardId(match body {
+            Body::Get(get) => get.shard,
+            Body::Range(range) => range.shard,
+            Body::Write(write) => write.shard,
+            Body::Commit(commit) => {
+                let keys = commit.transaction.iter().flat_map(|txn| &txn.then).take(COMMIT_KEYS_MAX);
+                let keys = keys.filter_map(|operation| Key::from_internal(operation.key.clone()).ok());
+                return keys.filter_map(|key| Some(map.shard_of(&key)?.id)).collect();
+            }
+            _ => return BTreeSet::new(),
+        });
+        self.shards
+            .get(shard)
+            .filter(|replica| replica.group.leadership().here)
+            .map(|_| shard)
+            .into_iter()
+            .collect()
+    }
+}

@@ -1,7 +1,7 @@
 //! `nomad doctor`: runs health checks and reports the findings, most severe first, each with a hint.
 //!
 //! It checks this machine (resource limits, socket buffers, disk), the context, connectivity to every member,
-//! and the cluster's own status. Guarantees: every check runs even if another fails. It changes nothing,
+//! the cluster's own status, and its capacity. Guarantees: every check runs even if another fails. It changes nothing,
 //! except that it creates and removes one small file and, like all commands, refreshes the context. Does not
 //! repair anything.
 
@@ -34,6 +34,7 @@ use nodenomad_tui::escape;
 use nodenomad_tui::humanize;
 use nodenomad_tui::theme::Severity;
 use nodenomad_tui::view_model::{self, ViewModel};
+use nodenomad_view::capacity;
 
 /// A member that takes longer than this to respond is reported as slow.
 const SLOW_RESPONSE: Duration = Duration::from_millis(200);
@@ -167,7 +168,11 @@ async fn cluster(client: &Client) -> Vec<Finding> {
         Ok(mut reply) => {
             let map = reply.map.take().unwrap_or(MapReply::default());
             findings.extend(clock(reply.now_ms));
-            let remarks = ViewModel::new(&map, &reply).messages.into_iter();
+            let model = ViewModel::new(&map, &reply);
+            let (trends, hot_spots) =
+                tokio::join!(capacity::trends(client, &model), capacity::hot_spots(client, &model, |_| true));
+            let forecasts = capacity::forecasts(&model, &trends);
+            let remarks = model.messages.into_iter().chain(forecasts).chain(hot_spots);
             findings.extend(remarks.map(|remark| Finding::new(remark.state, remark.text, remark.hint)));
         }
     }

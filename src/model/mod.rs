@@ -15,7 +15,7 @@
 //! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
 //! | crash-safe execution of those decisions | [`job`] |
 //! | memory budgets of a node | [`memory`] |
-//! | status reports and diagnostics | [`state`], [`why`], [`latency`] |
+//! | status reports and diagnostics | [`state`], [`why`], [`latency`], [`capacity`] |
 //! | records of past operation | [`load_history`], [`timeline`], [`setting_history`], [`backup_runs`] |
 //! | transaction scripts and name patterns | [`script`], [`glob`] |
 //! | encoding of text files | [`text`] |
@@ -69,6 +69,7 @@ pub mod state;
 pub mod why;
 pub mod latency;
 pub mod load_history;
+pub mod capacity;
 pub mod timeline;
 pub mod text;
 pub mod script;

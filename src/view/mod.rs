@@ -30,3 +30,4 @@ pub mod ring;
 pub mod probe;
 pub mod upgrade;
 pub mod advice;
+pub mod capacity;

@@ -77,6 +77,11 @@ pub enum Topic {
     Backups,
     /// The shards that depend on the region with this name.
     Region(String),
+    /// The disk that fills first.
+    DiskGrowth(NodeId),
+    /// The number of nodes to add.
+    NodeCount,
+    HotShard(ShardId),
 }
 
 #[derive(Clone, Debug)]

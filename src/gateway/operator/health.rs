@@ -46,7 +46,7 @@ pub struct ClusterHealth {
     pub bytes: u64,
     /// The estimated number of user keys.
     pub keys: u64,
-    /// The current problems, worst first.
+    /// The current problems, worst first. Those whose `id` starts with `capacity/` are capacity advice.
     pub problems: Vec<HealthProblem>,
     /// Health messages that need no action.
     pub notes: Vec<String>,
@@ -100,7 +100,8 @@ pub async fn summarize(call: &Call, state: &OperatorState, seen: &Observation) -
     {
         rebuild_after_ms = Some(settings.silent_after_ms);
     }
-    let problems = state.outlook.lock().problems(seen, rebuild_after_ms);
+    let advice = if quorum { state.capacity.advise(call, model).await } else { Vec::new() };
+    let problems = state.outlook.lock().problems(seen, &advice, rebuild_after_ms);
     let is_note = |message: &&HealthMessage| {
         Severity::from(message.state) == Severity::Good && (quorum || message.topic != Topic::Summary)
     };

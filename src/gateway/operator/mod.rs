@@ -25,6 +25,7 @@ mod observer;
 #[cfg(test)]
 mod fixture;
 mod outlook;
+mod capacity;
 mod cursor;
 mod state;
 mod health;

@@ -57,15 +57,22 @@ pub struct Outlook {
 
 impl Outlook {
     /// Returns the problems, worst first. `rebuild_after_ms` is the setting `silent_after_ms`, if it is known.
-    pub fn problems(&mut self, seen: &Observation, rebuild_after_ms: Option<u64>) -> Vec<HealthProblem> {
+    pub fn problems(
+        &mut self,
+        seen: &Observation,
+        advice: &[HealthMessage],
+        rebuild_after_ms: Option<u64>,
+    ) -> Vec<HealthProblem> {
         let model = &seen.model;
         self.track_disks(model);
         let is_problem = |message: &&HealthMessage| {
             Severity::from(message.state) > Severity::Good && message.topic != Topic::Summary
         };
-        let messages = model.messages.iter().filter(is_problem);
+        let mut messages: Vec<&HealthMessage> =
+            model.messages.iter().chain(advice).filter(is_problem).collect();
+        messages.sort_by_key(|message| std::cmp::Reverse(message.state));
         let mut problems: Vec<HealthProblem> = (seen.outage.iter().map(|cause| outage(model, cause)))
-            .chain(messages.map(|message| self.problem(model, message, rebuild_after_ms)))
+            .chain(messages.into_iter().map(|message| self.problem(model, message, rebuild_after_ms)))
             .collect();
         let is_continuous = model.now_ms.saturating_sub(self.observed_ms) <= GAP_MAX_MS;
         for problem in &mut problems {
@@ -128,6 +135,13 @@ impl Outlook {
                 shard_problem(model, &shards, plain(format!("shards/{}", status.replace(' ', "-"))))
             }
             Topic::Region(name) => plain(format!("regions/{name}")),
+            Topic::DiskGrowth(id) => {
+                HealthProblem { nodes: vec![NodeName(id.0)], ..plain("capacity/disk".to_owned()) }
+            }
+            Topic::NodeCount => plain("capacity/nodes".to_owned()),
+            Topic::HotShard(id) => {
+                HealthProblem { shards: vec![ShardName(id.0)], ..plain(format!("capacity/{id}")) }
+            }
             // The schedule and the log can fail at the same time, and their commands tell them apart.
             Topic::Backups | Topic::Summary => plain(message.hint.replace("nomad ", "").replace(' ', "/")),
         }
@@ -220,7 +234,7 @@ mod tests {
     #[test]
     fn silent_node_has_a_start_time_and_a_forecast() {
         let silent = |nodes| cluster(nodes, 2, |response| response.nodes[1].silent_ms = 7_000);
-        let problems = Outlook::default().problems(&silent(4), Some(307_000));
+        let problems = Outlook::default().problems(&silent(4), &[], Some(307_000));
         assert_eq!((problems[0].id.as_str(), problems[0].since_ms), ("n2/down", Some(NOW_MS - 7_000)));
         assert_eq!(problems[0].forecast.as_deref(), Some("its replicas are rebuilt on other nodes in 5m"));
         assert_eq!(
@@ -228,7 +242,7 @@ mod tests {
             (&[NodeName(2)][..], Some(NOW_MS - 7_000))
         );
         assert_eq!(problems[1].forecast.as_deref(), Some("one more failure makes these keys unavailable"));
-        let without_spare = Outlook::default().problems(&silent(3), Some(307_000));
+        let without_spare = Outlook::default().problems(&silent(3), &[], Some(307_000));
         assert!(without_spare[0].forecast.as_ref().unwrap().contains("a node is added"));
     }
 
@@ -241,11 +255,11 @@ mod tests {
             })
         };
         let mut outlook = Outlook::default();
-        assert_eq!(outlook.problems(&at(0, 10), None)[0].since_ms, None);
-        assert!(outlook.problems(&at(1_000, 20), None).is_empty());
-        assert_eq!(outlook.problems(&at(2_000, 12), None)[0].since_ms, Some(NOW_MS + 2_000));
-        assert_eq!(outlook.problems(&at(3_000, 11), None)[0].since_ms, Some(NOW_MS + 2_000));
-        let later = outlook.problems(&at(601_000, 10), None).remove(0);
+        assert_eq!(outlook.problems(&at(0, 10), &[], None)[0].since_ms, None);
+        assert!(outlook.problems(&at(1_000, 20), &[], None).is_empty());
+        assert_eq!(outlook.problems(&at(2_000, 12), &[], None)[0].since_ms, Some(NOW_MS + 2_000));
+        assert_eq!(outlook.problems(&at(3_000, 11), &[], None)[0].since_ms, Some(NOW_MS + 2_000));
+        let later = outlook.problems(&at(601_000, 10), &[], None).remove(0);
         assert_eq!(later.since_ms, None, "the problem may have ended during the pause");
         assert_eq!(later.forecast.unwrap(), "at the rate of the last 10m, the disk is full in 10m");
     }

@@ -6,6 +6,7 @@ use axum::Extension;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::capacity::CapacityAdvisor;
 use super::cursor::TableVersions;
 use super::observer::Observer;
 use super::outlook::Outlook;
@@ -16,6 +17,7 @@ pub const PASSWORD_HASHES_MAX: usize = 2;
 pub struct OperatorState {
     pub observer: Observer,
     pub outlook: Mutex<Outlook>,
+    pub capacity: CapacityAdvisor,
     pub shard_tables: Mutex<TableVersions>,
     pub password_hashes: Arc<Semaphore>,
 }
@@ -25,6 +27,7 @@ impl Default for OperatorState {
         OperatorState {
             observer: Observer::default(),
             outlook: Mutex::default(),
+            capacity: CapacityAdvisor::default(),
             shard_tables: Mutex::default(),
             password_hashes: Arc::new(Semaphore::new(PASSWORD_HASHES_MAX)),
         }

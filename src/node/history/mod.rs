@@ -74,6 +74,8 @@ impl HistoryReader {
                     reply.points = files::read_load(&*disk, shard, window, resolution, steps)?;
                 }
                 Query::Events(query) => reply.events = files::read_events(&*disk, &query, now_ms)?,
+                // Hot keys are not stored. The request handler takes them from the replica.
+                Query::HotKeys(_) => {}
             }
             Ok(reply)
         };

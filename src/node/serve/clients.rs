@@ -167,7 +167,7 @@ impl NodeRequestHandler {
             request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
             request::Body::Admin(admin) => Box::pin(self.serve_admin(from, id, admin)).await,
             request::Body::Monitor(req) => self.monitor(&req).await,
-            request::Body::History(req) => Box::pin(self.read_history(req)).await,
+            request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,
             request::Body::Fresh(req) => Box::pin(self.snapshot_time(req)).await,
             request::Body::Commit(commit) => Box::pin(self.commit(commit)).await,
             request::Body::Outcome(req) => Box::pin(self.outcome(req)).await,

@@ -5,13 +5,17 @@
 //! The handler does not confirm that this node is still the leader. The data can be as old as a status
 //! report, and the response includes its age.
 //!
-//! Also serves requests for this node's own history, which need no leader.
+//! Also serves requests for this node's own history and hot keys, which need no leader.
 
 use bytes::Bytes;
 
 use crate::history::HistoryError;
+use nodenomad_model::capacity;
+use nodenomad_model::key::Key;
+use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    BackupReply, FailureCode, HistoryRequest, MonitorReply, MonitorRequest, ReplicaStatus, reply,
+    BackupReply, FailureCode, Get, HistoryReply, HistoryRequest, HotKey, MonitorReply, MonitorRequest,
+    ReplicaStatus, history_request::Query, reply, request,
 };
 
 use super::NodeRequestHandler;
@@ -26,6 +30,7 @@ impl NodeRequestHandler {
         nodes.iter_mut().flat_map(|node| &mut node.replicas).for_each(strip_details);
         nodes.iter_mut().for_each(|node| node.latency_counts.clear());
         nodes.iter_mut().for_each(|node| node.write_latency_counts.clear());
+        nodes.iter_mut().for_each(|node| node.region = None);
         // Sample and event numbers from another term are not comparable.
         let (moment, event) = if request.term == term { (request.moment, request.event) } else { (0, 0) };
         let (moments, events) = self.reports.history(term, |history| history.since(moment, event));
@@ -55,12 +60,26 @@ impl NodeRequestHandler {
         }))
     }
 
-    pub(super) async fn read_history(&self, request: HistoryRequest) -> HandlerResult {
+    pub(super) async fn read_history(&self, caller: &Peer, request: HistoryRequest) -> HandlerResult {
+        if let Some(Query::HotKeys(shard)) = request.query {
+            let hot_keys = self.readable_hot_keys(caller, &self.shard(shard)?.requested_keys());
+            return Ok(reply::Body::History(HistoryReply { hot_keys, ..HistoryReply::default() }));
+        }
         let history = self.history.read(request, self.clock.peek().ms()).await;
         history.map(reply::Body::History).map_err(|error| match error {
             HistoryError::Query(_) | HistoryError::Empty => failure(FailureCode::FailureInvalid, error),
             HistoryError::Disk(_) => failure(FailureCode::FailureInternal, error),
         })
+    }
+
+    /// The `monitor` permission is enough to learn that a shard is hot, but not the names of its keys.
+    pub(super) fn readable_hot_keys(&self, caller: &Peer, sample: &[Key]) -> Vec<HotKey> {
+        let is_readable = |key: &Key| {
+            let get = Get { key: key.to_bytes(), ..Get::default() };
+            self.check_request(caller, &request::Body::Get(get)).is_ok()
+        };
+        let readable = capacity::hot_keys(sample).into_iter().filter(|(key, _)| is_readable(key));
+        readable.map(|(key, permille)| HotKey { key: key.to_bytes(), permille }).collect()
     }
 }
 

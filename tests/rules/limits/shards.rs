@@ -1,9 +1,10 @@
 //! Limits on the number and size of shards, and on merges.
 
+use nodenomad::model::capacity;
 use nodenomad::model::job::merge;
 use nodenomad::model::sizing;
 use nodenomad::node::raft::snapshot;
-use nodenomad::node::shards;
+use nodenomad::node::{request_origins, shards};
 
 use super::{NO_TEST, Row, bytes, ms};
 
@@ -14,6 +15,18 @@ pub fn rows() -> Vec<Row> {
             sizing::SHARDS_MAX.to_string(),
             "shards are no longer split automatically",
             NO_TEST,
+        ),
+        (
+            "pairs of shard and region whose requests a node counts",
+            request_origins::ORIGINS_MAX.to_string(),
+            "further requests do not attract leaders",
+            "node::request_origins::number_of_origins_is_bounded",
+        ),
+        (
+            "hot shards in capacity advice, and hot keys of each",
+            capacity::HOT_MAX.to_string(),
+            "only the hottest are named",
+            "model::capacity::hot_keys_are_the_few_with_a_large_share",
         ),
         (
             "replicas per node",

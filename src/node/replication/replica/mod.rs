@@ -436,6 +436,13 @@ impl Replica {
         self.store.is_damaged() || self.log.is_damaged()
     }
 
+    /// A sample of the recently requested keys that the shard still owns.
+    pub fn requested_keys(&self) -> Vec<Key> {
+        let (range, mut sample) = (self.store.state(|state| state.range.clone()), self.key_sample.keys());
+        sample.retain(|key| range.as_ref().is_some_and(|range| range.contains(key)));
+        sample
+    }
+
     /// The status that the node reports for this replica.
     pub fn status(&self) -> (GroupStatus, wire::ReplicaStatus) {
         let group = self.group.status();

@@ -178,9 +178,7 @@ impl Replica {
     /// Returns the key that divides the recent requests in half, if there is one.
     fn load_split_point(&self) -> Option<Key> {
         let range = self.store.state(|state| state.range.clone())?;
-        let mut sample = self.key_sample.keys();
-        sample.retain(|key| range.contains(key));
-        sizing::load_split_key(&sample).filter(|key| *key > range.start)
+        sizing::load_split_key(&self.requested_keys()).filter(|key| *key > range.start)
     }
 
     async fn placement_step(&self, step: wire::PlacementStep) -> Result<(), MembershipError> {

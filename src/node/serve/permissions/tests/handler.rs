@@ -96,6 +96,19 @@ async fn user_is_limited_to_their_roles_once_permissions_are_enforced() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hot_key_is_named_only_to_users_who_may_read_it() {
+    with_handler(async |handler| {
+        set_record(handler, reader_record("ann")).await;
+        set_record(handler, enforcement_record()).await;
+        let sample = vec![Key::from_name(b"app/x").unwrap(); 200];
+        let hot = wire::HotKey { key: key("app/x"), permille: 1000 };
+        assert_eq!(handler.readable_hot_keys(&ann(), &sample), [hot]);
+        assert_eq!(handler.readable_hot_keys(&Peer::Client("bob".into()), &sample), []);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn current_password_replaces_the_permission_only_for_the_callers_own_password() {
     with_handler(async |handler| {
         set_record(handler, reader_record("ann")).await;

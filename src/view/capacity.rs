@@ -1,0 +1,217 @@
+//! Capacity advice: collects the nodes' histories and hot keys, and turns the results of
+//! [`nodenomad_model::capacity`] into health messages.
+//!
+//! Advice is best effort. A node that does not respond in time, or that keeps no history, has no forecast.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use nodenomad_client::Client;
+use nodenomad_model::capacity::{
+    self, CPU_TARGET_PERCENT, DISK_TARGET_PERCENT, DiskGrowth, NodeUsage, Resource,
+};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_model::load_history::{NODE_RESOLUTIONS, Window};
+use nodenomad_model::state::NodeCondition;
+use nodenomad_net::wire::{LoadQuery, history_request::Query};
+
+use super::severity::Severity;
+use super::view_model::{HealthMessage, NodeRow, Topic, ViewModel};
+use super::{escape, humanize};
+
+/// How long a node has to respond.
+const NODE_TIMEOUT: Duration = Duration::from_millis(700);
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+/// A disk that fills within this time needs attention.
+const URGENT_MS: u64 = 7 * DAY_MS;
+
+/// What the history of one node shows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Trend {
+    /// The disk's growth in the last hour, which detects a sudden change, and in the last day.
+    growth: [Option<DiskGrowth>; 2],
+    busy_processors: f64,
+}
+
+/// The trend of each node. Trends change slowly, so they can be reused for a while.
+pub type Trends = BTreeMap<u64, Trend>;
+
+/// Reads the history of each node that is up.
+pub async fn trends(client: &Client, model: &ViewModel) -> Trends {
+    let up = model.nodes.iter().filter(|node| node.view.is_up());
+    join_all(up.map(|node| trend(client, node.view.id, model.now_ms))).await.into_iter().collect()
+}
+
+async fn trend(client: &Client, node: u64, now_ms: u64) -> (u64, Trend) {
+    let read = |span_ms, points| async move {
+        let Window { start_ms, step_ms, points } =
+            Window::covering(NODE_RESOLUTIONS, now_ms, now_ms, span_ms, points);
+        let query = Query::Load(LoadQuery { shard: None, start_ms, step_ms, points });
+        let points = client.node_history(NodeId(node), query, NODE_TIMEOUT).await.unwrap_or_default().points;
+        (DiskGrowth::of(&points, step_ms), capacity::busy_processors(&points))
+    };
+    let ((hour, busy_processors), (day, _)) = tokio::join!(read(HOUR_MS, 60), read(DAY_MS, 72));
+    (node, Trend { growth: [hour, day], busy_processors })
+}
+
+/// Says which disk fills first, and how many nodes to add.
+pub fn forecasts(model: &ViewModel, trends: &Trends) -> Vec<HealthMessage> {
+    let serving = model.nodes.iter().filter(|node| node.view.state == NodeCondition::Up);
+    let usage: Vec<(NodeId, NodeUsage)> =
+        serving.map(|node| (NodeId(node.view.id), usage(node, trends))).collect();
+    let nodes: Vec<NodeUsage> = usage.iter().map(|(_, usage)| *usage).collect();
+    let to_add = capacity::nodes_to_add(&nodes, model.replicas, model.health.regions.len() as u64);
+    let to_add = to_add.map(|(count, resource)| {
+        let goal = match resource {
+            Resource::Disk => format!("the data below {DISK_TARGET_PERCENT}% of the available disk space"),
+            Resource::Processors => format!("processor use below {CPU_TARGET_PERCENT}%"),
+        };
+        HealthMessage {
+            state: Severity::Busy,
+            text: format!("add {count} node{} to keep {goal}", if count == 1 { "" } else { "s" }),
+            hint: "nomad token new".to_owned(),
+            topic: Topic::NodeCount,
+        }
+    });
+    first_full_disk(&usage).into_iter().chain(to_add).collect()
+}
+
+fn usage(node: &NodeRow, trends: &Trends) -> NodeUsage {
+    let trend = trends.get(&node.view.id).copied().unwrap_or_default();
+    let spare_bytes = node.view.free_bytes.saturating_sub(node.view.reserve_bytes);
+    // Prefer the growth that fills the disk first, and otherwise the longer history.
+    let fills_in = |growth: &DiskGrowth| growth.full_in_ms(spare_bytes).unwrap_or(u64::MAX);
+    NodeUsage {
+        data_bytes: node.view.bytes,
+        spare_bytes,
+        growth: trend.growth.into_iter().rev().flatten().min_by_key(fills_in),
+        busy_processors: trend.busy_processors,
+        processors: node.processors,
+    }
+}
+
+fn first_full_disk(usage: &[(NodeId, NodeUsage)]) -> Option<HealthMessage> {
+    // A disk that is already full has its own message.
+    let filling = usage.iter().filter(|(_, usage)| usage.spare_bytes > 0).filter_map(|(node, usage)| {
+        let growth = usage.growth?;
+        Some((growth.full_in_ms(usage.spare_bytes)?, *node, growth))
+    });
+    let (left_ms, node, growth) = filling.clone().min_by_key(|(left_ms, ..)| *left_ms)?;
+    let others = match filling.count() - 1 {
+        0 => String::new(),
+        1 => "; 1 other disk is filling too".to_owned(),
+        others => format!("; {others} other disks are filling too"),
+    };
+    let text = format!(
+        "{node}: disk full in about {}, at the {} per hour of the last {}{others}",
+        humanize::short_duration(left_ms),
+        humanize::size((growth.bytes_per_ms * HOUR_MS as f64) as u64),
+        humanize::short_duration(growth.observed_ms),
+    );
+    let state = if left_ms < URGENT_MS { Severity::Warning } else { Severity::Busy };
+    Some(HealthMessage {
+        state,
+        text,
+        hint: format!("nomad why node {node}"),
+        topic: Topic::DiskGrowth(node),
+    })
+}
+
+/// Names the hot shards and their hot keys. A node returns only the keys that the connection's user is allowed to
+/// read. A gateway connects as a node, so it must check its caller's permission in `is_readable`.
+pub async fn hot_spots(
+    client: &Client,
+    model: &ViewModel,
+    is_readable: impl Fn(&Key) -> bool,
+) -> Vec<HealthMessage> {
+    let users = model.shards.iter().filter(|shard| shard.view.id != ShardId::META.0);
+    let loads: Vec<(ShardId, u64)> =
+        users.map(|shard| (ShardId(shard.view.id), shard.operations_per_s)).collect();
+    let total: u64 = loads.iter().map(|(_, per_s)| per_s).sum();
+    let hot = capacity::hot_shards(&loads, model.health.nodes_up);
+    let keys = join_all(hot.iter().map(|(shard, _)| hot_keys(client, model, *shard))).await;
+    let message = |((shard, per_s), mut keys): ((ShardId, u64), Vec<(Key, u32)>)| {
+        keys.retain(|(key, _)| is_readable(key));
+        hot_shard(shard, per_s, total, &keys)
+    };
+    hot.into_iter().zip(keys).map(message).collect()
+}
+
+async fn hot_keys(client: &Client, model: &ViewModel, shard: ShardId) -> Vec<(Key, u32)> {
+    let Some(leader) = model.shard(shard.0).and_then(|shard| shard.view.leader) else { return Vec::new() };
+    let reply = client.node_history(NodeId(leader), Query::HotKeys(shard.0), NODE_TIMEOUT).await;
+    let keys = reply.unwrap_or_default().hot_keys.into_iter();
+    keys.filter_map(|hot| Some((Key::from_internal(hot.key).ok()?, hot.permille))).collect()
+}
+
+fn hot_shard(shard: ShardId, per_s: u64, total: u64, keys: &[(Key, u32)]) -> HealthMessage {
+    let name = |(key, permille): &(Key, u32)| {
+        let database = key.database().map(|it| it.number()).filter(|number| *number > 0);
+        let database = database.map_or(String::new(), |number| format!(" in database {number}"));
+        format!("{}{database} ({}%)", escape::short(key.name(), 60), permille / 10)
+    };
+    let keys = match keys.iter().map(name).collect::<Vec<_>>() {
+        names if names.is_empty() => String::new(),
+        names => format!("; hot keys: {}", names.join(", ")),
+    };
+    let (rate, percent) = (humanize::count(per_s), per_s * 100 / total);
+    HealthMessage {
+        state: Severity::Busy,
+        text: format!("{shard} is hot: {rate} operations per second, {percent}% of the cluster's load{keys}"),
+        hint: format!("nomad why shard {shard}"),
+        topic: Topic::HotShard(shard),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::wire::NodeRecord;
+    use nodenomad_net::wire::{MapReply, MonitorReply, NodeStatus, ReplicaStatus};
+
+    const GIB: u64 = 1 << 30;
+
+    /// The advice for three nodes with 48 GiB of data and 48 GiB to spare, whose disks grow at the given GiB per hour.
+    fn advice(hour: [f64; 3], day: [f64; 3]) -> Vec<(Severity, String)> {
+        let status = |node| NodeStatus {
+            node,
+            state: "up".to_owned(),
+            free_bytes: 49 * GIB,
+            reserve_bytes: GIB,
+            replicas: vec![ReplicaStatus { bytes: 48 * GIB, ..ReplicaStatus::default() }],
+            ..NodeStatus::default()
+        };
+        let members = (1..=3).map(|node| NodeRecord { node, ..NodeRecord::default() });
+        let map = MapReply { nodes: members.collect(), ..MapReply::default() };
+        let reply =
+            MonitorReply { replicas: 3, nodes: (1..=3).map(status).collect(), ..MonitorReply::default() };
+        let growth = |gib: f64, observed_ms| {
+            (gib > 0.0).then_some(DiskGrowth { bytes_per_ms: gib * GIB as f64 / HOUR_MS as f64, observed_ms })
+        };
+        let trend = |n: usize| Trend {
+            growth: [growth(hour[n], HOUR_MS), growth(day[n], DAY_MS)],
+            ..Trend::default()
+        };
+        let trends = (0..3).map(|n| (n as u64 + 1, trend(n))).collect();
+        forecasts(&ViewModel::new(&map, &reply), &trends).into_iter().map(|it| (it.state, it.text)).collect()
+    }
+
+    #[test]
+    fn advice_names_the_first_full_disk_and_the_missing_nodes() {
+        assert_eq!(advice([0.0; 3], [0.01; 3]), []);
+        let [(state, disk), (_, nodes)] = advice([0.0; 3], [0.11, 0.13, 0.11]).try_into().unwrap();
+        assert!(
+            disk.starts_with("n2: disk full in about 15d") && disk.ends_with("2 other disks are filling too"),
+            "{disk}"
+        );
+        assert_eq!(nodes, "add 3 nodes to keep the data below 80% of the available disk space");
+        assert_eq!(state, Severity::Busy);
+        let (state, disk) = advice([0.0, 0.0, 9.0], [0.01; 3]).remove(0);
+        assert!(disk.starts_with("n3: disk full in about 5h") && disk.ends_with("last 60m"), "{disk}");
+        assert_eq!(state, Severity::Warning);
+    }
+}

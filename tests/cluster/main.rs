@@ -14,6 +14,7 @@ mod expelled;
 mod faults;
 mod feed;
 mod gateway;
+mod growth;
 mod handover;
 mod hidden_keyspace;
 mod idle;

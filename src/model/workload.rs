@@ -6,8 +6,8 @@
 //! region*, and a distant leader moves to a voter there.
 //!
 //! Two rules prevent flapping. The preference ends only when another region earns it, or when the region has sent less
-//! than half of the requests for the same period. And while it lasts, [`super::leadership`] does not balance the leader
-//! to a distant node in another region.
+//! than half of the requests for the same period and no other region dominates. And while it lasts,
+//! [`super::leadership`] does not balance the leader to a distant node in another region.
 //!
 //! The state is not stored. A new meta leader prefers a dominant region at once if the shard's leader is already
 //! there, which moves nothing and keeps the earlier decision.
@@ -89,7 +89,8 @@ impl Demand {
         {
             *confirmed_ms = now_ms;
         }
-        self.preferred.take_if(|(_, confirmed_ms)| has_lasted(*confirmed_ms));
+        // While a successor is waiting out its period, balancing would move the leader to a third region.
+        self.preferred.take_if(|(_, confirmed_ms)| has_lasted(*confirmed_ms) && self.dominant.is_none());
         if let Some((region, since_ms)) = &self.dominant
             && (has_lasted(*since_ms) || (self.preferred.is_none() && region == leader))
         {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use nodenomad_client::{Client, Options};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::locality::Locality;
+use nodenomad_model::placement::{Liveness, is_uneven};
 use nodenomad_net::transport::{Address, Peer};
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +20,7 @@ const SHARDS: [ShardId; 3] = [ShardId(1), ShardId(2), ShardId(3)];
 /// One key of each shard.
 const KEYS: [&[u8]; 3] = [b"a", b"k", b"x"];
 /// The setting `follow_workload_after_ms`.
-const FOLLOW_AFTER: Duration = Duration::from_secs(30);
+const FOLLOW_AFTER: Duration = Duration::from_secs(20);
 
 /// Starts one node for each label, and waits until every shard has a voter in each of three regions.
 async fn start(world: &World, labels: &[&str]) -> Client {
@@ -83,6 +84,11 @@ fn leaders(world: &World) -> [Option<usize>; 3] {
     SHARDS.map(|shard| world.leader_of(shard))
 }
 
+async fn change_meta_leader(world: &World) {
+    let next = (world.wait_for_leader(ShardId::META).await + 1) % 3;
+    world.transfer_leader(ShardId::META, next).await;
+}
+
 async fn write_time(client: &Client, key: &[u8]) -> Duration {
     client.put(key, "v").await.unwrap();
     let begin = Instant::now();
@@ -93,9 +99,15 @@ async fn write_time(client: &Client, key: &[u8]) -> Duration {
 #[test]
 fn three_regions_survive_the_loss_of_one() {
     for_seeds("three_regions_survive_the_loss_of_one", [1], |world| async move {
-        // The first three nodes are in two regions, so rebalancing has to spread the replicas.
         let labels = ["us/a", "us/b", "eu/a", "eu/b", "ap/a", "ap/b"];
         let client = start(&world, &labels).await;
+        // A shard whose migration fails is not rebalanced for an hour.
+        let is_settled = || async {
+            let cluster = world.machine(0).node().view.current();
+            cluster.map.jobs().next().is_none()
+                && !is_uneven(&cluster.map, &cluster.settings, &Liveness::default())
+        };
+        world.until("rebalancing has ended", LIMIT, is_settled).await;
         world.configure(&client, "silent_after_ms", "20s").await;
         let ledger = Ledger::new(world.now_ms());
         let (near, far) = (client_in(&world, "eu").await, client_in(&world, "ap").await);
@@ -138,7 +150,9 @@ fn leaders_follow_the_requests_without_flapping() {
         let distant = KEYS[leaders(&world).iter().position(|leader| *leader == Some(2)).unwrap()];
         assert!(write_time(&eu, distant).await >= 2 * ROUND_TRIP);
 
-        for sender in [&eu, &us, &eu, &us] {
+        // The meta leader would not move a leader again for a minute, and a new one has no such memory.
+        change_meta_leader(&world).await;
+        for sender in [&us, &eu, &us] {
             send(&[(sender, 0)], FOLLOW_AFTER / 2).await;
         }
         assert_eq!(world.terms(&SHARDS), terms, "short bursts move no leader");
@@ -147,18 +161,19 @@ fn leaders_follow_the_requests_without_flapping() {
         assert_eq!(leaders(&world), [Some(1); 3]);
         assert!(write_time(&eu, distant).await < ROUND_TRIP * 5 / 4, "only the quorum is a round trip away");
 
-        // Balancing by count would spread these leaders once their cooldown of a minute has ended.
         let terms = world.terms(&SHARDS);
+        change_meta_leader(&world).await;
         send(&[(&eu, 0), (&us, 2_000)], FOLLOW_AFTER).await;
-        let next = (world.wait_for_leader(ShardId::META).await + 1) % 3;
-        world.transfer_leader(ShardId::META, next).await;
-        send(&[(&eu, 0), (&us, 2_000)], 2 * FOLLOW_AFTER).await;
-        assert_eq!(world.terms(&SHARDS), terms, "the leaders stay, also under a new meta leader");
+        assert_eq!(world.terms(&SHARDS), terms, "balancing does not spread the leaders again");
 
         // A gateway names no region. Its requests count for the region of its node.
         let gateway = gateway_client(&world, 2).await;
         send(&[(&gateway, 0)], 2 * FOLLOW_AFTER).await;
         assert_eq!(leaders(&world), [Some(2); 3]);
+        assert!(
+            world.terms(&SHARDS).into_iter().eq(terms.iter().map(|term| term + 1)),
+            "each leader moves once"
+        );
     });
 }
 

@@ -82,8 +82,8 @@ fn leaders_move_to_the_preferred_region_and_stay() {
     assert_eq!(passes.run(5, &[("eu", 100.0)]), 0, "a new meta leader keeps the leaders in place");
     assert_eq!(passes.run(30, &[("eu", 55.0), ("us", 45.0)]), 0, "half of the requests keeps the preference");
     assert_eq!(passes.run(5, &[]), 0, "so does a pause");
-    passes.run(30, &[("ap", 100.0)]);
-    assert_eq!(passes.led_by(3), 6);
+    assert_eq!(passes.run(30, &[("eu", 100.0)]), 0);
+    assert_eq!((passes.run(30, &[("ap", 100.0)]), passes.led_by(3)), (6, 6), "each leader moves once");
     assert_eq!((passes.run(30, &[]), passes.led_by(3)), (4, 2), "idle shards are balanced by count again");
     assert!(passes.preferences.shards.is_empty());
 }

@@ -1,7 +1,8 @@
 //! Horizontal scaling: clusters of different sizes form, balance, serve at capacity and replace a lost node.
 //!
-//! Every node has the same capacity, which is the rate at which it receives bytes. Shards and writers grow in
-//! proportion to the nodes, and each writer chooses its keys uniformly. A cluster is compared with one of five nodes.
+//! Every node has the same capacity, which is the rate at which it receives bytes and flushes its small memtable
+//! budget. Shards and writers grow in proportion to the nodes, and each writer chooses its keys uniformly. A cluster is
+//! compared with one of five nodes.
 //!
 //! `cargo test --test cluster growth:: -- --ignored --nocapture` runs 20 and 100 nodes, and prints the figures.
 //! `NODENOMAD_TEST_NODES` selects another size.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -32,7 +32,7 @@ use nodenomad_net::kind;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::transport::{Address, Transport};
-use nodenomad_net::wire::{MapReply, MapRequest, Reply, Request, RequestContext, reply, request};
+use nodenomad_net::wire::{MapReply, MapRequest, Reply, Request, RequestContext, RequestOrigin, reply, request};
 
 /// Default timeout of an operation, in milliseconds.
 pub const TIMEOUT_DEFAULT_MS: u64 = 10_000;
@@ -122,6 +122,8 @@ pub(super) struct SharedState {
     fetches: AtomicU64,
     last_response_at: Mutex<Instant>,
     rotation: AtomicUsize,
+    /// The client's region, if it knows it.
+    pub(super) origin: ArcSwapOption<RequestOrigin>,
     /// Permits for pending watch requests.
     pub(super) watch_permits: Semaphore,
     /// The transport that renews the client's certificate, if the client has one.
@@ -169,6 +171,7 @@ impl Cluster {
             fetches: AtomicU64::new(0),
             last_response_at: Mutex::new(Instant::now()),
             rotation: AtomicUsize::new(0),
+            origin: ArcSwapOption::empty(),
             watch_permits: Semaphore::new(PENDING_WATCHES_MAX),
             renewing_transport: OnceLock::new(),
         };
@@ -340,9 +343,13 @@ impl Cluster {
         Request { id, timeout_ms, map_version, body: Some(body) }
     }
 
+    /// The context and the origin are extensions of the request, and are therefore appended to its encoding.
     fn encode(&self, request: Request) -> bytes::Bytes {
-        let mut encoded = Vec::with_capacity(request.encoded_len() + self.context.encoded_len());
+        let origin = self.origin.load();
+        let origin_bytes = origin.as_ref().map_or(0, |origin| origin.encoded_len());
+        let mut encoded = Vec::with_capacity(request.encoded_len() + self.context.encoded_len() + origin_bytes);
         let written = request.encode(&mut encoded).and_then(|()| self.context.encode(&mut encoded));
+        let written = written.and_then(|()| origin.as_ref().map_or(Ok(()), |origin| origin.encode(&mut encoded)));
         written.expect("a vector grows as needed");
         encoded.into()
     }

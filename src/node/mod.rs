@@ -44,6 +44,7 @@ pub use nodenomad_wal as wal;
 pub mod redis_metrics;
 pub mod readiness;
 pub mod http_metrics;
+pub mod request_origins;
 pub mod request_metrics;
 pub mod slow_log;
 pub mod disk_space;

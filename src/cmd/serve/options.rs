@@ -21,13 +21,14 @@ use crate::serve::interfaces::Interface;
 use crate::serve::peers::PeerConfig;
 use crate::serve::settings_file;
 use nodenomad_http::HttpOptions;
+use nodenomad_model::locality;
 use nodenomad_model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
 use nodenomad_model::memory::LIMIT_MIN_BYTES;
 
 /// The default for `--listen`.
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7300);
-/// The maximum length of a zone name, in bytes.
-pub const ZONE_MAX_BYTES: usize = 64;
+/// The maximum length of a zone or region name, in bytes.
+pub const ZONE_MAX_BYTES: usize = locality::NAME_MAX_BYTES;
 
 /// Run one node of a cluster
 ///
@@ -166,6 +167,10 @@ pub struct Serve {
     #[arg(long, value_name = "SIZE", env = "NODENOMAD_MEMORY", hide_env_values = true)]
     pub memory: Option<String>,
 
+    /// Region of the node, such as a data center; replicas are spread across regions, and then across zones
+    #[arg(long, value_name = "NAME", env = "NODENOMAD_REGION", hide_env_values = true)]
+    pub region: Option<String>,
+
     /// Failure domain of the node, such as a rack; replicas are spread across zones
     #[arg(long, value_name = "NAME", env = "NODENOMAD_ZONE", hide_env_values = true)]
     pub zone: Option<String>,
@@ -236,6 +241,7 @@ struct SettingsFile {
     encryption_key_file: Option<PathBuf>,
     encryption_key_command: Option<String>,
     memory: Option<String>,
+    region: Option<String>,
     zone: Option<String>,
     weight: Option<u32>,
     split_at: Vec<String>,
@@ -276,6 +282,7 @@ pub struct ServeConfig {
     pub wal_dir: Option<PathBuf>,
     pub key_source: Option<KeySource>,
     pub memory_bytes: Option<u64>,
+    pub region: String,
     pub zone: String,
     pub weight: u32,
     pub split_at: Vec<Vec<u8>>,
@@ -368,6 +375,7 @@ impl Serve {
                 .source()?
                 .map_or_else(|| keys_in_file.source(), |source| Ok(Some(source)))?,
             memory_bytes: self.memory.or(file.memory).as_deref().map(memory_limit).transpose()?,
+            region: self.region.or(file.region).unwrap_or_default(),
             zone: self.zone.or(file.zone).unwrap_or_default(),
             weight: self.weight.or(file.weight).unwrap_or(WEIGHT_DEFAULT),
             split_at: split_at.into_iter().map(String::into_bytes).collect(),
@@ -435,9 +443,9 @@ impl ServeConfig {
                 "the weight must be between 1 and {WEIGHT_MAX}; the default is {WEIGHT_DEFAULT}"
             )));
         }
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-        if self.zone.len() > ZONE_MAX_BYTES || !self.zone.chars().all(is_allowed) {
-            return Err(Failure::usage("invalid zone name")
+        let names = [("region", &self.region), ("zone", &self.zone)];
+        if let Some((kind, _)) = names.iter().find(|(_, name)| !locality::is_valid_name(name)) {
+            return Err(Failure::usage(format!("invalid {kind} name"))
                 .because(format!("a name has at most {ZONE_MAX_BYTES} characters from A-Z a-z 0-9 . _ -")));
         }
         for key in &self.split_at {

@@ -27,6 +27,7 @@ use crate::serve::systemd::Notifier;
 use crate::serve::{backups, contexts, interfaces};
 use nodenomad_gateway::Host;
 use nodenomad_gateway::operator_certificate::OperatorCertificate;
+use nodenomad_model::locality::Locality;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
 use nodenomad_node::disk::encrypted::WrappingKey;
@@ -323,7 +324,7 @@ fn server_options(config: &ServeConfig, keys: &[WrappingKey], readiness: Readine
         listen: config.listen,
         http_listen: Some(config.http),
         advertise: config.advertise.clone(),
-        zone: config.zone.clone(),
+        zone: Locality { region: &config.region, zone: &config.zone }.to_string(),
         weight: config.weight,
         insecure: config.insecure,
         memory_bytes: config.memory_bytes,

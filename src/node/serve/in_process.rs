@@ -25,6 +25,7 @@ impl NodeRequestHandler {
         request: Request,
         context: RequestContext,
     ) -> Reply {
+        self.sample_own_origin(&request);
         let bytes = request.encoded_len();
         self.admit_and_serve(&InProcessConnection(Peer::Node(node)), bytes, || Ok((request, context))).await
     }

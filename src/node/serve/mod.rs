@@ -27,6 +27,7 @@ mod reads;
 mod writes;
 mod admission;
 mod permissions;
+mod origins;
 mod diagnostics;
 mod clients;
 mod auditing;
@@ -187,7 +188,10 @@ impl NodeRequestHandler {
         // completes. All other handlers are boxed, because otherwise every future would be as large as the
         // largest of them (6 KiB).
         match kind {
-            kind::CLIENT_REQUEST => self.encode_reply(self.serve_client(from, body).await),
+            kind::CLIENT_REQUEST => {
+                self.sample_encoded_origin(caller, &body);
+                self.encode_reply(self.serve_client(from, body).await)
+            }
             kind::JOIN => encode(&Box::pin(self.join(from, body)).await),
             kind::FORMATION => encode(&Box::pin(self.serve_formation(from, body)).await),
             kind::CERTIFICATE => encode(&self.certificate(body)),

@@ -1,0 +1,89 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions: {}
+
+concurrency:
+  group: nightly
+
+defaults:
+  run:
+    shell: bash
+
+env:
+  RUSTUP_TOOLCHAIN: "1.95"
+
+jobs:
+  search:
+    name: Simulations with new seeds
+    runs-on: ubuntu-24.04
+    timeout-minutes: 340
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: .ci/search 15
+
+  advisories:
+    name: Security advisories
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      # Unlike .ci/lint, this step fails if the advisory database cannot be fetched.
+      - run: |
+          source .ci/steps.sh
+          tool cargo-deny 0.20.2
+          cargo deny check advisories
+      - run: npm audit --omit dev
+        if: ${{ !cancelled() }}
+        working-directory: sdk/typescript
+
+  upgrade:
+    name: Upgrade from the last release
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - name: Download the last release
+        id: previous
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          tag=$(gh release list --exclude-drafts --exclude-pre-releases --limit 1 --json tagName --jq '.[].tagName')
+          if [[ -z $tag ]]; then
+            echo '::warning::There is no release to upgrade from yet.'
+            exit
+          fi
+          mkdir -p target/previous
+          gh release download "$tag" --pattern '*-x86_64-unknown-linux-musl.tar.gz' --output target/previous.tar.gz
+          gh attestation verify target/previous.tar.gz --repo "$GITHUB_REPOSITORY"
+          tar --extract --file target/previous.tar.gz --directory target/previous --strip-components 1
+          echo "tag=$tag" >>"$GITHUB_OUTPUT"
+      - name: Upgrade and roll back under load
+        if: steps.previous.outputs.tag
+        run: |
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+          cargo build --locked --release
+          python3 -m venv target/python
+          target/python/bin/pip install pytest
+          sudo env NOMAD=target/release/nomad PREVIOUS_NOMAD=target/previous/nomad \
+            target/python/bin/pytest tests/deploy/test_upgrade.py

@@ -13,7 +13,7 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-LICENSE_FILE = re.compile(r"(licen[sc]e|copying|copyright|notice)([-.].*)?", re.IGNORECASE)
+LICENSE_FILE = re.compile(r"(licen[sc]e|copying|copyright|notice)([-._].*)?", re.IGNORECASE)
 # Installed with musl-tools.
 MUSL_LICENSE = Path("/usr/share/doc/musl/copyright")
 

@@ -84,7 +84,7 @@ def test_notices_cover_the_libraries_of_the_executable_only(tmp_path: Path) -> N
 
     crates = [crate("root", ("sys", None), ("tests", "dev")), crate("sys", ("src", "build"), ("bare", None))]
     crates += [crate("src"), crate("bare"), crate("tests")]
-    for file in ("root/LICENSE", "sys/LICENSE-MIT", "src/vendor/COPYING", "tests/LICENSE"):
+    for file in ("root/LICENSE", "sys/LICENSE_A2", "src/vendor/COPYING", "tests/LICENSE"):
         (tmp_path / file).parent.mkdir(exist_ok=True)
         (tmp_path / file).write_text(f"text of {file}")
     cargo = tmp_path / "cargo"
@@ -95,5 +95,5 @@ def test_notices_cover_the_libraries_of_the_executable_only(tmp_path: Path) -> N
 
     text = run(RELEASE / "notices.py", "aarch64-apple-darwin", env={"CARGO": str(cargo)}, cwd=ROOT)
     included = [line for line in text.splitlines() if line.startswith("text of")]
-    assert included == ["text of sys/LICENSE-MIT", "text of src/vendor/COPYING"]
+    assert included == ["text of sys/LICENSE_A2", "text of src/vendor/COPYING"]
     assert "bare 1.0.0\n\nLicensed under MIT." in text

@@ -1,0 +1,83 @@
+# docs/deploy/kubernetes.md explains how to install and operate the chart.
+
+# 1, or at least 3. Drain and remove a node before you lower this number.
+replicas: 3
+
+image:
+  repository: nodenomad
+  # Defaults to the chart's appVersion.
+  tag: ""
+
+# The memory request and limit of a node, at least 1Gi.
+memory: 2Gi
+# The CPU request of a node. There is no limit, because a throttled leader loses its leadership.
+cpu: 1
+
+# Kubernetes does not allow changes to `dataVolume` and `walVolume` after the installation.
+dataVolume:
+  size: 20Gi
+  # Defaults to the cluster's default class.
+  storageClass: ""
+
+# A second volume for the write-ahead log.
+walVolume:
+  enabled: false
+  size: 10Gi
+  storageClass: ""
+
+# A Secret whose entry `secret` holds the output of `nomad token secret`. Without it, `helm install` generates one.
+# `helm template` and Argo CD require it.
+existingSecret: ""
+
+# The cluster's ID from `nomad status`. Once it is set, the nodes never found another cluster.
+clusterId: ""
+
+encryption:
+  # A Secret whose entry `key` holds the key file for encryption at rest. The chart never generates a key.
+  existingSecret: ""
+
+gateways:
+  # Opens the Redis gateway on port 7379.
+  redis: false
+  # Host names under which HTTP clients reach the nodes, besides those of the Service.
+  hosts: []
+  # A Secret of type kubernetes.io/tls. Without it, the cluster's own CA issues the gateways' certificates.
+  tlsSecret: ""
+
+# The failure domain of all pods. By default each pod reads its machine's topology labels, which needs Kubernetes 1.35.
+zone: ""
+region: ""
+
+clusterDomain: cluster.local
+
+# Each list holds NetworkPolicy peers. An empty list admits no one. The nodes can always reach each other.
+networkPolicy:
+  enabled: true
+  # Admitted to all ports. The default is every pod in the release's namespace.
+  clients:
+    - podSelector: {}
+  # Admitted to the HTTP port.
+  monitoring:
+    - namespaceSelector:
+        matchLabels:
+          kubernetes.io/metadata.name: monitoring
+
+monitoring:
+  # Creates a ConfigMap with the label that Grafana's dashboard sidecar looks for.
+  dashboard: true
+  # Creates a PodMonitor and a PrometheusRule, which need the Prometheus Operator.
+  prometheusOperator: false
+
+# Changes to the generated objects. Maps are merged, and lists are appended to. A list item replaces the generated item
+# with the same `name`. `pod` is the pod template, and `container` is the node's container. For example:
+#
+#   merge:
+#     container:
+#       envFrom: [{secretRef: {name: s3-credentials}}]
+#     pod:
+#       spec:
+#         nodeSelector: {disk: nvme}
+#
+# The other keys are statefulSet, service, headlessService, podDisruptionBudget, networkPolicy, dashboard, podMonitor
+# and prometheusRule.
+merge: {}

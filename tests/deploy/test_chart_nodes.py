@@ -154,7 +154,7 @@ def test_encrypted_pods_with_a_log_volume_survive_an_update_and_a_full_restart(
     hosts: Network, tmp_path: Path, cluster_secret: dict[str, dict[str, str]]
 ) -> None:
     values: dict[str, Any] = {"walVolume": {"enabled": True}, "encryption": {"existingSecret": "disk-key"}}
-    key = {"disk-key": {"key": secrets.token_hex(32) + "\n"}}
+    key = {"disk-key": {"key": output(NOMAD, "encryption", "new-key")}}
     release = Release(hosts, tmp_path, cluster_secret | key, **values)
     start(release, 0, 1, 2)
     application = Application(hosts, release)

@@ -126,8 +126,8 @@ groups:
         labels: {severity: warn}
         annotations:
           summary: The p99 latency of `{{ $labels.operation }}` on {{ $labels.instance }} exceeds 150 ms
-          description: Check whether one shard is slow, or all of them.
-          runbook: nomad top --once --screen shards
+          description: The command shows the stage in which the latest slow requests spent their time.
+          runbook: nomad debug slow --lines 20
 
       - alert: NodeNomadDatagramsDropped
         expr: rate(nodenomad_udp_dropped_total{job=~"nodenomad.*"}[5m]) > 1

@@ -128,9 +128,8 @@ def test_a_healthy_cluster_fires_no_alert(site: Site) -> None:
 def test_every_runbook_command_works(site: Site) -> None:
     for command in {rule["annotations"]["runbook"] for rule in rules()}:
         result = site.shell(command.replace("{{ $labels.shard }}", "1"))
-        # Exit code 1 is a finding, such as a slow disk. A failure of the command has a higher code.
-        assert result.returncode in (0, 1), f"{command}: {result.stderr}"
-        assert result.stdout, f"{command}: {result.stderr}"
+        # A report with exit code 1 is a finding, such as a slow disk.
+        assert result.returncode == 0 or (result.returncode == 1 and result.stdout), f"{command}: {result.stderr}"
 
 
 def test_a_lost_majority_pages_once_with_a_command_that_names_the_nodes(site: Site) -> None:

@@ -17,10 +17,11 @@ from typing import Any
 import pytest
 
 from namespaces import Network, wait_until
-from pods import SERVICE, Pod, Release
+from pods import NAME, SERVICE, Pod, Release
 from programs import NOMAD, output
 
 ADMIN = ("--context", "/data/admin.toml")
+EXIT_REMOVED = 4
 # Bounds the load: each writer waits this many seconds between two writes.
 WRITERS, PAUSE = 3, 0.1
 
@@ -36,7 +37,7 @@ class Application:
         founder = release.pods[0]
         self._token = founder.exec(*ADMIN, "user", "token", "admin", "--output=raw").stdout.strip()
         authority = json.loads(founder.exec(*ADMIN, "cert", "ca", "--output=json").stdout)
-        self._trust = ssl.create_default_context(cadata=authority["certificate"] + authority["gateway_certificate"])
+        self.trust = ssl.create_default_context(cadata=authority["certificate"] + authority["gateway_certificate"])
         seeds = [f"{pod.host.names[1]}:{pod.port('quic')}" for pod in release.pods.values()]
         self._host.run([NOMAD, "login", *seeds, "--token=-", f"--ca={authority['fingerprint']}"], stdin=self._token)
 
@@ -52,7 +53,7 @@ class Application:
         with self._host.entered():
             stream = socket.create_connection((pod.host.address, pod.port("http")), timeout=5)
         with closing(HTTPConnection(SERVICE, pod.port("http"))) as connection:
-            connection.sock = self._trust.wrap_socket(stream, server_hostname=SERVICE)
+            connection.sock = self.trust.wrap_socket(stream, server_hostname=SERVICE)
             connection.request("PUT", f"/v1/kv?key={key}", value, {"Authorization": f"Bearer {self._token}"})
             if connection.getresponse().status >= 300:
                 return False
@@ -183,18 +184,41 @@ def test_encrypted_pods_with_a_log_volume_survive_an_update_and_a_full_restart(
     assert [path for path in files if b"marker-" in path.read_bytes()] == []
 
 
-def test_one_pod_grows_to_three(hosts: Network, tmp_path: Path, cluster_secret: dict[str, dict[str, str]]) -> None:
+def test_one_pod_grows_to_four_and_shrinks_to_three(
+    hosts: Network, tmp_path: Path, cluster_secret: dict[str, dict[str, str]]
+) -> None:
     release = Release(hosts, tmp_path, cluster_secret, replicas=1)
     start(release, 0)
     application = Application(hosts, release)
     assert application.put(release.pods[0])
 
-    release.upgrade(replicas=3)
-    start(release, 1, 2)
+    release.upgrade(replicas=4)
+    start(release, 1, 2, 3)
     # The list of founders has changed, so Kubernetes restarts the first pod.
     assert release.pods[0].process.stop() == 0
     release.remove(0)
     start(release, 0)
     application.wait_until_healthy()
+    [last] = [node["id"] for node in application.nomad("node", "ls") if node["addr"].startswith(f"{NAME}-3.")]
+
+    release.pods[0].exec(*ADMIN, "node", "drain", f"n{last}", "--wait")
+    release.pods[0].exec(*ADMIN, "node", "remove", f"n{last}", "--yes")
+    # Kubernetes restarts the pod until `replicas` is lowered, and it must not join again.
+    release.remove(3)
+    assert release.start(3).process.wait() == EXIT_REMOVED
+    application.wait_until_healthy()
     application.check_writes()
     assert len(application.members()) == 3
+
+
+def test_the_gateways_use_the_certificate_of_a_secret(
+    hosts: Network, tmp_path: Path, cluster_secret: dict[str, dict[str, str]]
+) -> None:
+    request = f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=DNS:{SERVICE}"
+    output(*request.split(), "-keyout", tmp_path / "tls.key", "-out", tmp_path / "tls.crt")
+    tls = {name: (tmp_path / name).read_text() for name in ("tls.crt", "tls.key")}
+    release = Release(hosts, tmp_path, cluster_secret | {"tls": tls}, replicas=1, gateways={"tlsSecret": "tls"})
+    start(release, 0)
+    application = Application(hosts, release)
+    application.trust = ssl.create_default_context(cadata=tls["tls.crt"])
+    assert application.put(release.pods[0])

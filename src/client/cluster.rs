@@ -32,7 +32,9 @@ use nodenomad_net::kind;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::transport::{Address, Transport};
-use nodenomad_net::wire::{MapReply, MapRequest, Reply, Request, RequestContext, RequestOrigin, reply, request};
+use nodenomad_net::wire::{
+    MapReply, MapRequest, Reply, Request, RequestContext, RequestOrigin, reply, request,
+};
 
 /// Default timeout of an operation, in milliseconds.
 pub const TIMEOUT_DEFAULT_MS: u64 = 10_000;
@@ -347,9 +349,11 @@ impl Cluster {
     fn encode(&self, request: Request) -> bytes::Bytes {
         let origin = self.origin.load();
         let origin_bytes = origin.as_ref().map_or(0, |origin| origin.encoded_len());
-        let mut encoded = Vec::with_capacity(request.encoded_len() + self.context.encoded_len() + origin_bytes);
+        let mut encoded =
+            Vec::with_capacity(request.encoded_len() + self.context.encoded_len() + origin_bytes);
         let written = request.encode(&mut encoded).and_then(|()| self.context.encode(&mut encoded));
-        let written = written.and_then(|()| origin.as_ref().map_or(Ok(()), |origin| origin.encode(&mut encoded)));
+        let written =
+            written.and_then(|()| origin.as_ref().map_or(Ok(()), |origin| origin.encode(&mut encoded)));
         written.expect("a vector grows as needed");
         encoded.into()
     }

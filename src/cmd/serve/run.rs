@@ -32,8 +32,8 @@ use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
 use nodenomad_node::disk::encrypted::WrappingKey;
 use nodenomad_node::disk::{is_newer_format, is_out_of_descriptors, is_out_of_space};
-use nodenomad_node::http::STARTING;
 use nodenomad_node::formation::candidate::FormationError;
+use nodenomad_node::http::STARTING;
 use nodenomad_node::incarnation::IncarnationError;
 use nodenomad_node::member;
 use nodenomad_node::meta::join::JoinError;
@@ -308,7 +308,11 @@ fn check_directory(config: &ServeConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-fn server_options(config: &ServeConfig, keys: &[WrappingKey], readiness: Readiness) -> Result<ServerOptions, Failure> {
+fn server_options(
+    config: &ServeConfig,
+    keys: &[WrappingKey],
+    readiness: Readiness,
+) -> Result<ServerOptions, Failure> {
     Ok(ServerOptions {
         data_dir: config.data.clone(),
         storage: StorageOptions { wal_dir: config.wal_dir.clone(), keys: keys.to_vec() },

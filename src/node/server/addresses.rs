@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::disk::Disk;
+use crate::enrollment::Initialised;
 use crate::http::ProbeServer;
 use crate::member::{read_file, write_file};
-use crate::enrollment::Initialised;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::{QuicTransport, Security};
 use nodenomad_net::transport::{Peer, Transport};

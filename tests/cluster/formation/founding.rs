@@ -252,8 +252,9 @@ fn clients_wait_until_the_cluster_opens() {
         // A gateway makes its requests as the node itself.
         let body = Some(request::Body::Write(WriteRequest::default()));
         let request = Request { body, timeout_ms: 1000, ..Request::default() };
-        let reply =
-            world.machine(A).spawn(|node| node.requests.clone().serve_in_process(node.member.node, request));
+        let reply = world.machine(A).spawn(|node| {
+            node.requests.clone().serve_in_process(node.member.node, request, Default::default())
+        });
         let reply = reply.await.unwrap().body;
         assert!(
             matches!(&reply, Some(reply::Body::Failure(it)) if it.message.starts_with("not ready")),

@@ -28,7 +28,7 @@ fn member() -> Member {
         insecure: false,
         seeds: Vec::new(),
         opened: true,
-        bootstrap: Some(Bootstrap { split_at: vec![b"secret".to_vec()] }),
+        bootstrap: Some(Bootstrap { split_at: vec![b"secret".to_vec()], founding: None }),
     }
 }
 

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use futures_util::FutureExt;
@@ -44,9 +43,6 @@ use nodenomad_node::meta::authority;
 use nodenomad_node::redis_metrics::RedisMetrics;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential};
 use nodenomad_node::server::NodeHandle;
-
-/// How long after a restart a node may still be applying the log of the meta shard.
-const REPLAY_TIME: Duration = Duration::from_secs(10);
 
 /// Shared by all gateways of one node. Cheap to clone.
 #[derive(Clone)]
@@ -290,10 +286,7 @@ impl Host {
 
     /// After a restart, the metadata is that of the last flush until the meta shard has a leader and has applied its log.
     fn may_lack_credentials(&self) -> bool {
-        let requests = &self.0.node.requests;
-        let has_leader =
-            || requests.metadata.replica().is_ok_and(|meta| meta.group.leadership().node.is_some());
-        requests.restarted_at.is_some_and(|at| at.elapsed() < REPLAY_TIME || !has_leader())
+        self.0.node.requests.metadata_caught_up.get().is_none()
     }
 
     /// Issues a login ticket ([`super::ticket`]) for a caller that has presented a password or token.

@@ -64,8 +64,8 @@ struct CatchUp {
     targets: BTreeMap<ReplicaId, u64>,
 }
 
-/// Keeps `hold` until the node has caught up.
-pub async fn run(own: NodeId, shards: Shards, view: ClusterView, hold: Hold) {
+/// Keeps `hold` until the node has caught up. Calls `on_metadata` as soon as the cluster metadata has.
+pub async fn run(own: NodeId, shards: Shards, view: ClusterView, hold: Hold, on_metadata: impl FnOnce()) {
     let mut catch_up = CatchUp { shards, hold, targets: BTreeMap::new() };
     catch_up.wait_for(|| vec![ShardId::META]).await;
     if let Some(meta) = catch_up.shards.get(ShardId::META) {
@@ -73,6 +73,7 @@ pub async fn run(own: NodeId, shards: Shards, view: ClusterView, hold: Hold) {
         // An error means that the node is shutting down.
         let _ = view.watch().wait_for(|cluster| cluster.map.version() >= applied).await;
     }
+    on_metadata();
     catch_up.wait_for(|| shards_with_vote(&view.current().map, own)).await;
 }
 

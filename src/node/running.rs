@@ -171,7 +171,9 @@ impl Node {
     /// Holds `readiness` until the node has caught up ([`catch_up`]). The receiver completes at that time.
     pub fn catch_up(&self, readiness: &Readiness) -> oneshot::Receiver<()> {
         let (own, hold) = (self.member.node, readiness.hold("catching up"));
-        let caught_up = catch_up::run(own, self.shards.clone(), self.view.clone(), hold);
+        let requests = self.requests.clone();
+        let on_metadata = move || _ = requests.metadata_caught_up.set(());
+        let caught_up = catch_up::run(own, self.shards.clone(), self.view.clone(), hold, on_metadata);
         let (sender, receiver) = oneshot::channel();
         self.until_stopped(async move {
             caught_up.await;

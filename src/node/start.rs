@@ -319,6 +319,7 @@ fn prepare_requests(
         admission: Admission::new(deps.exec),
         slow_log: Arc::default(),
         outdated: OnceLock::new(),
+        metadata_caught_up: OnceLock::new(),
         restarted_at: opened
             .incarnations
             .own()

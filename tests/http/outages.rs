@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::support::process::LOAD_LOCK;
 use crate::support::process::commands::succeeds;
-use crate::support::{Cluster, Http, eventually, set_password};
+use crate::support::{Cluster, Http, eventually, set_password, token};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_can_log_in_and_see_the_missing_nodes_without_a_quorum() {
@@ -84,4 +84,22 @@ async fn a_stuck_shard_does_not_stall_other_shards() {
 
     cluster.nodes[1].pause(false);
     assert_eq!(stuck.await.unwrap().ok()["value"], 1);
+}
+
+/// Such a node has only the credentials of its last flush. A client would not retry after status 401.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_restarts_without_a_quorum_does_not_call_a_token_invalid() {
+    let (mut cluster, _client) = Cluster::start_replicated(3, "").await;
+    let (valid, foreign) = (token(&cluster, "admin"), token(&Cluster::single(), "admin"));
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes[0].restart();
+    let whoami =
+        |cluster: &Cluster, token: &str| Http::anonymous(cluster, 0).with_token(token).get("/v1/whoami");
+    whoami(&cluster, &foreign).await.problem(503, "unavailable");
+    cluster.nodes[1].restart();
+    eventually("the node knows that the token is foreign", async || {
+        whoami(&cluster, &foreign).await.status == 401
+    })
+    .await;
+    whoami(&cluster, &valid).await.ok();
 }

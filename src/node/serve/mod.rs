@@ -113,6 +113,8 @@ pub struct NodeRequestHandler {
     pub outdated: OnceLock<String>,
     /// When the node started to serve, unless this is the first start of its data directory.
     pub restarted_at: Option<tokio::time::Instant>,
+    /// Set once [`Self::view`] has every change that was committed before this node started.
+    pub metadata_caught_up: std::sync::OnceLock<()>,
     /// Permits for requests that wait while their keys move to another shard.
     pub range_move_permits: Semaphore,
     /// Permits for watch requests that wait for changes.

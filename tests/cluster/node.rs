@@ -616,20 +616,3 @@ fn a_session_read_sees_what_its_client_has_seen() {
         }
     });
 }
-
-/// The records of this many shards exceed the limit of one write.
-#[test]
-fn bootstrap_creates_more_shards_than_one_write_can_record() {
-    for_seeds("bootstrap_creates_more_shards_than_one_write_can_record", 1..=1, |world| async move {
-        world.bootstrap_split_at((1..1100).map(|n| format!("k{n:04}").into_bytes()).collect()).await;
-        let client = world.client("first").await;
-        world
-            .until("the map has all shards", Duration::from_secs(9), || async {
-                client.refresh().await.is_ok_and(|map| map.shards().count() == 1101)
-            })
-            .await;
-        for key in ["a", "k0998", "k0999", "k1000", "z"] {
-            client.put(key.as_bytes(), "1").await.unwrap();
-        }
-    });
-}

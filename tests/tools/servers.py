@@ -1,13 +1,15 @@
 """Server processes that end with the test that started them."""
 
+import os
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-# Seconds. Only a failing test waits this long.
-TIMEOUT = 120
+IS_FULL_SCALE = bool(os.environ.get("NODENOMAD_FULL_SCALE"))
+# Seconds. Only a failing test waits this long. A node creates its first shards one by one.
+TIMEOUT = 600 if IS_FULL_SCALE else 120
 
 
 def wait_until(what: str, reached: Callable[[], bool]) -> None:

@@ -1,14 +1,13 @@
 """The requests of the console stay small and quick with many keys and many shards."""
 
-import os
 import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from cluster import Cluster
+from servers import IS_FULL_SCALE
 
-IS_FULL_SCALE = bool(os.environ.get("NODENOMAD_FULL_SCALE"))
 KEYS = 5_000_000 if IS_FULL_SCALE else 20_000
 SHARDS = 3_000 if IS_FULL_SCALE else 30
 # A scan of all keys at full scale takes far longer.

@@ -169,3 +169,35 @@ fn initial_metadata(
     batches.reverse();
     batches
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn many_shards_fit_into_writes_of_which_the_last_has_the_cluster_id() {
+        let member = Member {
+            cluster_id: "test".to_owned(),
+            node: FIRST_NODE,
+            meta_replica: FIRST_REPLICA,
+            insecure: true,
+            seeds: Vec::new(),
+            opened: false,
+            bootstrap: None,
+        };
+        for shards in [1, SHARDS_PER_BATCH - 1, SHARDS_PER_BATCH, 3000] {
+            let split_at = (1..shards).map(|n| format!("k{n:04}").into_bytes()).collect();
+            let ranges = initial_ranges(&Bootstrap { split_at, founding: None }).unwrap();
+            let batches = initial_metadata(&member, &ranges, &Rng::from_seed(1), NodeRecord::default(), None);
+            let keys: Vec<_> = batches.iter().map(MetadataBatch::keys).collect();
+            assert!(keys.iter().all(|batch| (1..=OPERATIONS_MAX).contains(&batch.len())));
+            assert!(keys.last().unwrap().contains(&SystemKey::ClusterId.key().to_bytes()));
+            let all: BTreeSet<_> = keys.concat().into_iter().collect();
+            assert!(
+                (0..=shards as u64).all(|id| all.contains(&SystemKey::Shard(ShardId(id)).key().to_bytes()))
+            );
+        }
+    }
+}

@@ -62,6 +62,11 @@ pub struct MetadataBatch(Vec<Operation>);
 pub struct MetadataStore(Shards);
 
 impl MetadataBatch {
+    #[cfg(test)]
+    pub(super) fn keys(&self) -> Vec<Bytes> {
+        self.0.iter().map(|operation| operation.key.clone()).collect()
+    }
+
     /// Sets a record, on the condition that its timestamp is still `expected`. With `None`, the record must
     /// not exist.
     pub fn put(

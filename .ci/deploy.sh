@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The setup that `.ci/kubernetes` and `.ci/monitoring` share. Source this file from the repository root.
+# The setup that `.ci/packages`, `.ci/kubernetes` and `.ci/monitoring` share. Source it from the repository root.
 
 # shellcheck source=/dev/null
 source .ci/steps.sh
@@ -20,26 +20,5 @@ PATH=$tools/deploy/bin:$PATH:/usr/sbin
 
 python_packages() {
     [[ -x $tools/deploy/bin/pip ]] || python3 -m venv "$tools/deploy"
-    "$tools/deploy/bin/pip" install --quiet --disable-pip-version-check pytest pyyaml types-pyyaml ruff==0.17.8 mypy==2.5.0
-}
-
-# Installs those of the named Debian packages that are missing.
-debian_packages() {
-    local package missing=()
-    for package; do
-        [[ $(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] ||
-            missing+=("$package")
-    done
-    ((${#missing[@]})) || return 0
-    local apt=(env DEBIAN_FRONTEND=noninteractive apt-get --quiet --quiet)
-    "${apt[@]}" update && "${apt[@]}" install --yes --no-install-recommends "${missing[@]}" >/dev/null && return
-    echo "cannot install ${missing[*]}" >&2
-    return 1
-}
-
-lint_python() {
-    local settings=(--no-cache --config tests/deploy/ruff.toml --config 'src = ["tests/deploy"]')
-    ruff format "${settings[@]}" --check "$@"
-    ruff check "${settings[@]}" "$@"
-    mypy --strict --cache-dir "$tools/deploy/mypy" "$@"
+    "$tools/deploy/bin/pip" install --quiet --disable-pip-version-check "$@"
 }

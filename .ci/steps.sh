@@ -20,6 +20,21 @@ finish() {
     printf '%s\n%6d s  total\n' "$step_times" "$SECONDS"
 }
 
+# Installs those of the named Debian packages that are missing.
+debian_packages() {
+    local package missing=()
+    for package; do
+        [[ $(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] ||
+            missing+=("$package")
+    done
+    ((${#missing[@]})) || return 0
+    local apt=(env DEBIAN_FRONTEND=noninteractive apt-get --quiet --quiet)
+    ((EUID == 0)) || apt=(sudo --non-interactive "${apt[@]}")
+    "${apt[@]}" update && "${apt[@]}" install --yes --no-install-recommends "${missing[@]}" >/dev/null && return
+    echo "cannot install ${missing[*]}" >&2
+    return 1
+}
+
 # Installs the Cargo subcommand $1 if it is missing. Prefers conda-forge, because building the tool takes minutes, and
 # otherwise builds version $2 without optimization.
 tool() {

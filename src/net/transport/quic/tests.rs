@@ -416,8 +416,12 @@ fn a_restarted_member_resets_the_connections_of_its_predecessor() {
     drop(first);
     runtime.block_on(async {
         let _second = QuicTransport::bind(Some(at), security, Exec::Threads).unwrap();
-        let mut pipe = dialed.open().await.unwrap();
         let chatter = async {
+            let mut pipe = match dialed.open().await {
+                Ok(pipe) => pipe,
+                // A late packet of the handshake has already provoked the reset.
+                Err(error) => return assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset),
+            };
             while pipe.writer.write_all(&[0; 64]).await.is_ok() {
                 tokio::task::yield_now().await;
             }

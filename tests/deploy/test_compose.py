@@ -183,7 +183,9 @@ def test_setup_creates_a_cluster_and_a_user(image: Image, network: Network, proj
         return client.run([*line, *route, *options]).stdout
 
     token = ("--header", f"Authorization: Bearer {saved['app.token'].strip()}")
-    request(1, "/v1/kv?key=/greeting", *token, "--request", "PUT", "--data-binary", "hello")
+    guide = (DEPLOY.parent / "docs/deploy/compose.md").read_text(encoding="utf-8").replace("\\\n", " ")
+    (example,) = [line for line in guide.splitlines() if line.startswith("curl ")]
+    client.run(["bash", "-c", f"cd {project} && {example} --fail-with-body --connect-to localhost:7301:n1:7300"])
     assert [request(node, "/v1/kv?key=/greeting", *token) for node in (2, 3)] == ["hello", "hello"]
     login = json.dumps({"user": "app", "password": saved["app.password"].strip()})
     request(2, "/v1/session", "--json", login)

@@ -13,6 +13,8 @@ from cluster import Cluster
 from servers import TIMEOUT
 
 TOOL = re.compile(r"(?:^|[|(;&] *)(?:grp)?curl ", re.MULTILINE)
+# Its request needs the Compose cluster, so tests/deploy/test_compose.py runs it.
+COMPOSE_PAGE = manual.ROOT / "docs/deploy/compose.md"
 
 # The functions make an error status fatal, and record the arguments and the output of each call. They refuse an example
 # that would reach anything but the test's node.
@@ -47,7 +49,8 @@ class Transcript:
 
 def examples() -> str:
     """The blocks of the HTTP page, which build on each other, and then the requests of all other pages."""
-    others = [block for page in manual.pages() if page != manual.HTTP_PAGE for block in manual.code_blocks(page)]
+    pages = [page for page in manual.pages() if page not in (manual.HTTP_PAGE, COMPOSE_PAGE)]
+    others = [block for page in pages for block in manual.code_blocks(page)]
     lines = [line.removeprefix("$ ") for block in others for line in block.replace("\\\n", " ").splitlines()]
     return "\n".join([*manual.code_blocks(manual.HTTP_PAGE, "sh"), *filter(TOOL.search, lines)])
 

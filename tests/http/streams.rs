@@ -14,7 +14,6 @@ use crate::support::process::LOAD_LOCK;
 use crate::support::{Http, TIMEOUT, eventually, memory_mib, single_with};
 use nodenomad::client::Client;
 use nodenomad::model::memory::{BYTES_PER_CONNECTION, Budgets};
-use nodenomad_http::sending::SEND_TIMEOUT;
 
 const REJECTED: &str = "nodenomad_rejected_total{reason=\"http\"} ";
 
@@ -112,8 +111,7 @@ async fn many_streams_take_bounded_memory_and_do_not_delay_a_shutdown() {
     let began = Instant::now();
     assert_eq!(cluster.nodes[0].terminate(), Some(0));
     println!("the shutdown took {:?}", began.elapsed());
-    // The target applies to the full run on an idle machine. Waiting for a blocked stream would take `SEND_TIMEOUT`.
-    assert!(began.elapsed() < if count >= 10_000 { Duration::from_secs(2) } else { SEND_TIMEOUT / 3 });
+    assert!(began.elapsed() < Duration::from_secs(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -38,7 +38,7 @@ pub const FOUNDERS: [usize; 3] = [A, B, C];
 /// Time allowed for forming a cluster or replacing a node.
 pub const LIMIT: Duration = Duration::from_secs(60);
 /// Long enough for nodes to found or join a cluster, and for all promises to expire.
-pub const PATIENCE: Duration = Duration::from_secs(25);
+pub const QUIET_TIME: Duration = Duration::from_secs(25);
 
 /// The command line and the secret file of one machine.
 #[derive(Clone)]
@@ -284,7 +284,7 @@ impl Fleet {
 
     /// Asserts that machines wait for this reason, and neither found nor join a cluster.
     pub async fn assert_waiting(&self, machines: &[usize], text: &str) {
-        sleep(PATIENCE).await;
+        sleep(QUIET_TIME).await;
         self.wait_for_reason(machines, text).await;
         assert!(machines.iter().all(|n| !self.has_file(*n, "member.json")), "{}", self.describe());
     }

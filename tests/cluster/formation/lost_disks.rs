@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use nodenomad_simulation::for_seeds;
 
-use super::fleet::{A, B, C, D, FOUNDERS, Fleet, PATIENCE, name};
+use super::fleet::{A, B, C, D, FOUNDERS, Fleet, QUIET_TIME, name};
 
 /// Asserts that, according to machine `n`, every shard has at least three voters and all its replicas are on members.
 fn assert_replicated(fleet: &Fleet, n: usize) {
@@ -72,7 +72,7 @@ fn silent_replacement_removes_no_member() {
         fleet.start(&[B]).await;
         fleet.as_soon_as(|| fleet.has_file(B, "member.json")).await;
         fleet.stop(&[B]);
-        sleep(Duration::from_millis(Settings::default().silent_after_ms) + PATIENCE).await;
+        sleep(Duration::from_millis(Settings::default().silent_after_ms) + QUIET_TIME).await;
         assert_eq!((fleet.members(A), fleet.fewest_voters.get()), (vec![1, 2, 3, 4], 3));
         // The replacement loses its disk too, and its own replacement takes over from both.
         fleet.wipe(&[B]);
@@ -100,7 +100,7 @@ fn reused_ip_address_replaces_no_member() {
         move_to(D, "10.0.9.2:7300");
         move_to(newcomer, "10.0.9.1:7300");
         fleet.form(&[newcomer]).await;
-        sleep(PATIENCE).await;
+        sleep(QUIET_TIME).await;
         fleet.start(&[D]).await;
         fleet.verify(&[A, B, C, D, newcomer]).await;
         assert_eq!(fleet.members(A), [1, 2, 3, 4, 5]);
@@ -150,7 +150,7 @@ fn snapshots_of_all_volumes_stay_intact() {
         sleep(Duration::from_secs(2)).await;
         let older = vec![(A, fleet.snapshot(A)), (B, fleet.snapshot(B))];
         fleet.write(&client).await;
-        sleep(PATIENCE).await;
+        sleep(QUIET_TIME).await;
         fleet.stop(&FOUNDERS);
         fleet.start(&[C]).await;
         for (n, disk) in older {

@@ -1,10 +1,15 @@
 //! Captures the log output of simulated nodes, so that tests can count messages.
 
 use std::io::{self, Write};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
-use tracing::subscriber::DefaultGuard;
+use tracing::Dispatch;
+use tracing::subscriber::{DefaultGuard, NoSubscriber};
+
+/// While only one subscriber exists, `tracing` asks the current thread's subscriber whether a new log statement is
+/// enabled, and caches the answer for all threads. A parallel test would then disable statements that a capture needs.
+static SECOND_SUBSCRIBER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
 
 /// Captures log lines from its creation until it is dropped.
 pub struct LogCapture {
@@ -29,6 +34,7 @@ impl Write for SharedBuffer {
 impl LogCapture {
     /// Starts capturing the lines that pass `filter`, which has `RUST_LOG` syntax.
     pub fn start(filter: &str) -> LogCapture {
+        LazyLock::force(&SECOND_SUBSCRIBER);
         let text = SharedBuffer::default();
         let writer = text.clone();
         let lines = tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false);

@@ -95,8 +95,9 @@ pub const UNAUTHENTICATED_MAX: usize = 16;
 const ACCEPT_QUEUE_MAX: usize = 64;
 /// The maximum number of addresses that are tried for one host name, which may resolve to all members.
 const ADDRESSES_MAX: usize = 16;
-/// How long `close` waits for the close notifications to reach the peers.
-const CLOSE_TIMEOUT_MS: u64 = 1_000;
+/// How long `close` waits for connections to drain. The close notifications are sent at once. Draining only repeats
+/// them, and takes three probe timeouts, which add up to seconds on a connection that was congested.
+const CLOSE_TIMEOUT_MS: u64 = 300;
 
 /// Application error codes of a closed connection.
 const CODE_NORMAL_CLOSE: u32 = 0;

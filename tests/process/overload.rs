@@ -1,4 +1,5 @@
-//! Overloads three real nodes that share one processor, with an open-loop load of ten times their peak throughput.
+//! Overloads three real nodes that share part of one processor, with an open-loop load of ten times their peak
+//! throughput. With a whole processor, the nodes would serve more than a tenth of what another one can generate.
 //!
 //! Run it on a quiet Linux machine with `cargo test --release --test process overload:: -- --ignored --nocapture`. It
 //! needs `taskset` and two processors, and takes about a minute. The targets for puts are:
@@ -10,7 +11,7 @@
 
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -23,7 +24,11 @@ const MEASUREMENT: Duration = Duration::from_secs(5);
 /// The timeout of the heavy client. The load also runs this long before a measurement, so that the queues are full.
 const TIMEOUT: Duration = Duration::from_secs(1);
 const KEYS: u64 = 1000;
-const STARTS_PER_ROUND_MAX: u64 = 256;
+/// QUIC sends about 20 datagrams each time that its task runs, so larger rounds would starve the connection.
+const STARTS_PER_ROUND_MAX: u64 = 64;
+/// The nodes together get `QUOTA` of processor time in each `PERIOD`.
+const QUOTA: Duration = Duration::from_micros(2500);
+const PERIOD: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug)]
 enum Operation {
@@ -45,6 +50,41 @@ fn pin(pid: u32, processors: &str) {
     let pinned =
         Command::new("taskset").args(["-a", "-p", "-c", processors, &pid.to_string()]).output().unwrap();
     assert!(pinned.status.success(), "{pinned:?}");
+}
+
+fn processor_time(pids: &[i32]) -> Duration {
+    let of_process = |&pid: &i32| {
+        let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+        // SAFETY: Both calls write only to the variables above.
+        assert!(unsafe {
+            libc::clock_getcpuclockid(pid, &mut clock) == 0 && libc::clock_gettime(clock, &mut time) == 0
+        });
+        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    };
+    pids.iter().map(of_process).sum()
+}
+
+/// Pauses the processes whenever they have used their quota, as `cpu.max` of a control group does. Unlike a control
+/// group, this needs no privileges.
+fn enforce_quota(pids: &[i32], is_done: &AtomicBool) {
+    // SAFETY: `kill` has no effect on this process's memory.
+    let signal = |signal| pids.iter().for_each(|&pid| assert_eq!(unsafe { libc::kill(pid, signal) }, 0));
+    let (mut allowed, mut period_end) = (processor_time(pids), Instant::now());
+    while !is_done.load(Relaxed) {
+        // Unused time expires, and an overrun is charged to the next period.
+        allowed = allowed.min(processor_time(pids)) + QUOTA;
+        period_end = period_end.max(Instant::now() - PERIOD) + PERIOD;
+        while let Some(left) = period_end.checked_duration_since(Instant::now()) {
+            match allowed.checked_sub(processor_time(pids)) {
+                Some(unused) => std::thread::sleep(unused.min(left)),
+                None => {
+                    signal(libc::SIGSTOP);
+                    std::thread::sleep(left);
+                    signal(libc::SIGCONT);
+                }
+            }
+        }
+    }
 }
 
 fn runtime() -> Runtime {
@@ -126,6 +166,12 @@ fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
     load.block_on(cluster.wait_until_replicated(&client, 3));
     cluster.nodes.iter().for_each(|node| pin(node.pid(), "0"));
     pin(std::process::id(), &format!("1-{}", processors - 1));
+    let (pids, is_done) =
+        (cluster.nodes.iter().map(|node| node.pid() as i32), Arc::new(AtomicBool::new(false)));
+    let quota = std::thread::spawn({
+        let (pids, is_done) = (pids.collect::<Vec<_>>(), is_done.clone());
+        move || enforce_quota(&pids, &is_done)
+    });
 
     let mut missed = Vec::new();
     for operation in [Operation::Put, Operation::Get] {
@@ -152,6 +198,8 @@ fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
         }
         load.block_on(async { tokio::time::sleep(3 * TIMEOUT).await });
     }
+    is_done.store(true, Relaxed);
+    quota.join().unwrap();
     pin(std::process::id(), &format!("0-{}", processors - 1));
     assert!(missed.is_empty(), "missed targets (`load` means that the generator was too slow): {missed:?}");
 }

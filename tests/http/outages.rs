@@ -25,6 +25,12 @@ async fn a_user_can_log_in_and_see_the_missing_nodes_without_a_quorum() {
     admin.put("/v1/kv?key=a").body("1").await.ok();
     let stale = admin.get("/v1/kv?key=a&consistency=stale");
     eventually("the local replica has the key", async || stale.clone().await.status == 200).await;
+    let gateway_count = async || {
+        let response: Result<proto::GatewaysResponse, _> =
+            admin.call("Kv/Gateways", &proto::GatewaysRequest {}).await;
+        response.unwrap().gateways.len()
+    };
+    eventually("all nodes have registered their gateways", async || gateway_count().await == 3).await;
 
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
@@ -40,9 +46,7 @@ async fn a_user_can_log_in_and_see_the_missing_nodes_without_a_quorum() {
     let up: Vec<_> = nodes.as_array().unwrap().iter().filter(|node| node["state"] == "up").collect();
     assert!(up.len() == 1 && up[0]["id"] == "n1", "{nodes}");
 
-    let gateways: proto::GatewaysResponse =
-        admin.call("Kv/Gateways", &proto::GatewaysRequest {}).await.unwrap();
-    assert_eq!(gateways.gateways.len(), 3);
+    assert_eq!(gateway_count().await, 3);
     assert_eq!(stale.await.expect(200).text(), "1");
     let refused = admin.get("/v1/kv?key=a").header("nomad-timeout-ms", "500").await;
     refused.problem(503, "unavailable");

@@ -402,7 +402,9 @@ impl Cluster {
                             && shard.replicas.len() == all
                             && !shard.replicas.iter().any(|replica| excluded.contains(&replica.replica))
                     });
-                    replicated && map.shards().count() > 1
+                    // A node registers its HTTP address with its first report, which can come after its replicas.
+                    let registered = map.members().all(|(_, member)| !member.http.is_empty());
+                    replicated && registered && map.shards().count() > 1
                 });
                 if settled {
                     return;

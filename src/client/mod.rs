@@ -79,7 +79,7 @@
 //!
 //! The client relies on a transport that authenticates the peer, on `CallError::NotSent` meaning that the
 //! request was not sent, and on servers reporting "nothing was changed" only when that is true. It stores
-//! nothing on disk, does not cache values, and does not depend on the command line.
+//! nothing on disk, caches values only in a [`Cache`], and does not depend on the command line.
 //!
 //! ## Idempotent writes
 //!
@@ -163,6 +163,7 @@ mod txn;
 #[doc(hidden)]
 pub mod forward;
 mod watch;
+mod cache;
 mod versions;
 mod checksum;
 mod admin;
@@ -173,6 +174,7 @@ pub mod context;
 pub mod login;
 
 pub use batch::{BatchOperation, BatchSummary, Batcher};
+pub use cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
 pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 pub use context::{Context, ContextError};
 pub use error::{Cause, Error, ErrorOutcome, Trouble};

@@ -8,7 +8,10 @@
 //! not restarted automatically.
 
 mod controls;
+mod janitor;
+mod temporary;
 
+use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
@@ -50,11 +53,16 @@ const TOKEN_TTL_MS: u64 = 5 * 60_000;
 ///
 /// REST, gRPC and the web console are at 127.0.0.1:7300 if that port is free. Every program on this machine can
 /// use them as the administrator, without a password.
+///
+/// With --temporary, the cluster is a disposable database for tests. It uses free ports, prints its addresses
+/// as NAME=VALUE lines (or as JSON with -o jsonl), and is deleted when this process or its parent ends. With a
+/// COMMAND, the addresses are in the command's environment, and nomad exits with the command's code:
+/// `nomad up --temporary -- cargo test`.
 #[derive(Debug, clap::Args)]
 pub struct Up {
-    /// Number of nodes
-    #[arg(short = 'n', long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=NODES_MAX))]
-    nodes: u64,
+    /// Number of nodes [default: 3, or 1 with --temporary]
+    #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=NODES_MAX))]
+    nodes: Option<u64>,
 
     /// Directory for the nodes' data [default: nodenomad/up in the user's data directory]
     #[arg(long, value_name = "DIR", value_parser = path_parser())]
@@ -67,11 +75,32 @@ pub struct Up {
     /// Do not create or update contexts in the user's configuration directory
     #[arg(long)]
     no_context: bool,
+
+    /// Run a disposable cluster for tests, which leaves no files, processes or contexts behind
+    #[arg(long, conflicts_with = "dir")]
+    temporary: bool,
+
+    /// With --temporary: run this command, then delete the cluster
+    #[arg(last = true, requires = "temporary", value_name = "COMMAND")]
+    command: Vec<OsString>,
+
+    /// Run the process that creates and deletes the directory of a temporary cluster
+    #[arg(long, hide = true)]
+    janitor: bool,
 }
 
 impl Up {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
+        if self.janitor {
+            return janitor::run(&ui);
+        }
+        for key in &self.split_at {
+            format::validate_user_key(key.as_bytes())?;
+        }
+        if self.temporary {
+            return temporary::run(&ui, self.nodes.unwrap_or(1), &self.split_at, &self.command).await;
+        }
         let dir = self.dir.map_or_else(default_dir, Ok)?;
         private_file::make_folder(&dir).or_fail(|| format!("cannot use {}", dir.display()))?;
         let dir = dir.canonicalize().or_fail(|| format!("cannot use {}", dir.display()))?;
@@ -79,10 +108,7 @@ impl Up {
         let mut interrupt = signal(SignalKind::interrupt()).or_fail(what)?;
         let mut terminate = signal(SignalKind::terminate()).or_fail(what)?;
         let mut nodes: Vec<LocalNode> =
-            (1..=node_count(&dir, self.nodes)).map(|n| new_node(&dir, n)).collect();
-        for key in &self.split_at {
-            format::validate_user_key(key.as_bytes())?;
-        }
+            (1..=node_count(&dir, self.nodes.unwrap_or(3))).map(|n| new_node(&dir, n)).collect();
         if !self.split_at.is_empty() && nodes.iter().any(LocalNode::has_started_before) {
             return Err(Failure::usage(format!("{} already contains a cluster", dir.display()))
                 .because("--split-at applies only when a cluster is created")
@@ -120,7 +146,7 @@ async fn supervise(
         true => nodes[0].set_http_port(HTTP_PORT),
         false => ui.note(&format!("port {HTTP_PORT} is in use, so HTTP uses another port")),
     }
-    let files = start(ui, dir, nodes, split_at, redis.is_some()).await?;
+    let files = start(ui, dir, nodes, split_at, redis).await?;
     let endpoints = files.iter().map(|file| file.quic.clone()).collect();
     let admin = Context::read(&admin_file(&nodes[0]))?;
     let context = Context { name: LOCAL.to_owned(), endpoints, directory: Some(dir.to_owned()), ..admin };
@@ -180,11 +206,14 @@ async fn start(
     dir: &Path,
     nodes: &mut [LocalNode],
     split_at: &[String],
-    with_redis: bool,
+    redis_port: Option<u16>,
 ) -> Result<Vec<NodeFile>, Failure> {
     let mut files = Vec::new();
-    let redis = format!("127.0.0.1:{REDIS_PORT}");
-    let redis_args: &[&str] = if with_redis { &["--redis", &redis, "--redis-user", ADMIN] } else { &[] };
+    let redis = redis_port.map(|port| format!("127.0.0.1:{port}"));
+    let redis_args: &[&str] = match &redis {
+        Some(redis) => &["--redis", redis, "--redis-user", ADMIN],
+        None => &[],
+    };
     let (old, new): (Vec<_>, Vec<_>) = nodes.iter_mut().partition(|node| node.has_started_before());
     let mut old = old;
     for (at, node) in old.iter_mut().enumerate() {

@@ -17,6 +17,7 @@ mod cli_demo;
 mod cli_login;
 mod cli_mistakes;
 mod cli_migrate;
+mod cli_temporary;
 mod cli_top;
 mod cli_txn;
 mod diagnostics;

@@ -38,6 +38,8 @@ pub struct LocalNode {
     http_port: u16,
     /// The user of HTTP clients that do not authenticate.
     http_user: Option<&'static str>,
+    /// The address of the Redis gateway, if the system chose its port.
+    redis: Option<String>,
     child: Option<Child>,
 }
 
@@ -51,6 +53,7 @@ impl LocalNode {
             name,
             http_port: 0,
             http_user: None,
+            redis: None,
             child: None,
         }
     }
@@ -75,6 +78,11 @@ impl LocalNode {
 
     pub fn log(&self) -> &Path {
         &self.log
+    }
+
+    /// The address of the Redis gateway of a node that was started with `--redis IP:0` and is ready.
+    pub fn redis_address(&self) -> Option<&str> {
+        self.redis.as_deref()
     }
 
     /// Whether the node has ever become ready.
@@ -116,18 +124,20 @@ impl LocalNode {
         let became_ready = tokio::time::timeout(READY_TIMEOUT, async {
             while let Ok(Some(line)) = lines.next_line().await {
                 if line.starts_with("ready:") {
-                    return true;
+                    return Some(line);
                 }
             }
-            false
+            None
         });
         match became_ready.await {
-            Ok(true) => {
+            Ok(Some(line)) => {
+                self.redis =
+                    line.split(' ').find_map(|field| field.strip_prefix("redis=")).map(str::to_owned);
                 // Keep draining the pipe. A full pipe would eventually block the node.
                 Exec::Threads.spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
                 self.file()
             }
-            Ok(false) => Err(self.failed("stopped before it was ready")),
+            Ok(None) => Err(self.failed("stopped before it was ready")),
             Err(_) => Err(self.failed("is not ready after one minute")),
         }
     }

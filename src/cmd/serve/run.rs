@@ -76,12 +76,12 @@ impl Serve {
             () = signals.next() => return Ok(Exit::Done),
             started = start(&config, certificate, readiness.clone()) => started?,
         };
-        start_redis_gateway(&config, &server, &host).await?;
+        let redis = start_redis_gateway(&config, &server, &host).await?;
         backups::start(&server);
         super::otlp::start(server.handle());
         drop(starting);
         let ready = server.ready_info();
-        let contexts = announce(&ui, &config, ready)?;
+        let contexts = announce(&ui, &config, ready, redis)?;
         serve_until_signal(&server, &contexts, &mut signals).await?;
         let _stopping = readiness.hold("the node is stopping");
         tokio::select! {
@@ -149,9 +149,13 @@ fn operator_certificate(config: &ServeConfig) -> Result<Option<Arc<OperatorCerti
     })
 }
 
-/// Starts the Redis gateway, if `--redis` was given.
-async fn start_redis_gateway(config: &ServeConfig, server: &Server, host: &Host) -> Result<(), Failure> {
-    let Some(listen) = config.redis else { return Ok(()) };
+/// Starts the Redis gateway, if `--redis` was given, and returns its address.
+async fn start_redis_gateway(
+    config: &ServeConfig,
+    server: &Server,
+    host: &Host,
+) -> Result<Option<SocketAddr>, Failure> {
+    let Some(listen) = config.redis else { return Ok(None) };
     let opened = nodenomad_redis::open(listen, config.redis_user.clone(), host).await;
     if let Err(error) = opened {
         server.shutdown().await;
@@ -159,7 +163,7 @@ async fn start_redis_gateway(config: &ServeConfig, server: &Server, host: &Host)
             .caused_by(&error)
             .hint("use another address for --redis, or omit it"));
     }
-    Ok(())
+    Ok(opened.ok())
 }
 
 /// Starts the node and its HTTP gateway, whose address `node.json` announces.
@@ -267,10 +271,19 @@ fn stop_failure(stopped: &StopReason) -> Failure {
 
 /// Prints the ready line and the join command, and saves the context. Returns the context files to keep up to
 /// date.
-fn announce(ui: &Ui, config: &ServeConfig, ready: &ReadyInfo) -> Result<Vec<PathBuf>, Failure> {
+fn announce(
+    ui: &Ui,
+    config: &ServeConfig,
+    ready: &ReadyInfo,
+    redis: Option<SocketAddr>,
+) -> Result<Vec<PathBuf>, Failure> {
     let (quic, http) = (ready.quic.to_string(), ready.http.to_string());
     let (node, cluster_id) = (ready.node, ready.cluster_id.clone());
-    let line = format!("ready: node {node} quic={quic} http={http} cluster={cluster_id}");
+    let mut line = format!("ready: node {node} quic={quic} http={http} cluster={cluster_id}");
+    // The caller cannot know a port that the system chose.
+    if let Some(redis) = redis.filter(|redis| Some(*redis) != config.redis) {
+        line += &format!(" redis={redis}");
+    }
     if config.insecure {
         ui.warn("this cluster is insecure: any client that can connect can read and write all data");
     }

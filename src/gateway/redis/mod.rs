@@ -98,14 +98,14 @@ pub struct RedisGateway {
     address: SocketAddr,
 }
 
-/// Starts the gateway. If the port is in use, keeps retrying in the background. Unauthenticated connections
-/// from localhost get the permissions of the user `guest`.
+/// Starts the gateway and returns its address. If the port is in use, keeps retrying in the background.
+/// Unauthenticated connections from localhost get the permissions of the user `guest`.
 ///
 /// # Errors
 ///
 /// If the address cannot be bound for another reason, or if the cluster is insecure and the address is not a
 /// loopback address.
-pub async fn open(listen: SocketAddr, guest: Option<String>, host: &Host) -> io::Result<()> {
+pub async fn open(listen: SocketAddr, guest: Option<String>, host: &Host) -> io::Result<SocketAddr> {
     if host.is_insecure() && !listen.ip().is_loopback() {
         let message =
             "an insecure cluster has no TLS, so the Redis gateway can listen only on a loopback address";
@@ -118,19 +118,19 @@ pub async fn open(listen: SocketAddr, guest: Option<String>, host: &Host) -> io:
         }
         bound => Some(bound?),
     };
+    let address = bound.as_ref().map_or(listen, |listener| listener.address().unwrap_or(listen));
     let task_host = host.clone();
     host.until_stopped(async move {
         let listener = match bound {
             Some(listener) => listener,
             None => wait_for_port(&task_host, listen).await,
         };
-        let address = listener.address().unwrap_or(listen);
         let gateway = RedisGateway::new(task_host, guest, address, Rng::system()).await;
         gateway.host.redis_counts().set_address(advertised_address(address, gateway.host.address()));
         tracing::info!(%address, "the Redis gateway is listening");
         tokio::join!(accept(&gateway, listener), gateway.run_background_tasks());
     });
-    Ok(())
+    Ok(address)
 }
 
 impl RedisGateway {

@@ -1,0 +1,184 @@
+//! `nomad up --temporary`: a disposable cluster for tests.
+//!
+//! The nodes are ordinary `nomad serve` processes on ports that the system chooses, so any number of clusters can
+//! run at once. The addresses are reported once all nodes are ready. The cluster ends on a signal, when the parent
+//! process dies, or when the command ends. Its data has no value then, so the nodes are killed, not drained.
+
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use futures_util::future::{join_all, select_all};
+use rustix::process::{Pid, getppid, kill_process};
+use serde::Serialize;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+use super::janitor::DisposableDir;
+use super::{admin_file, new_node, start};
+use crate::cluster::context_file::Context;
+use crate::cluster::local_node::{LocalNode, child_pid, die_with_parent};
+use crate::output::exit::Exit;
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::ui::{ColorChoice, Ui};
+
+/// The parent is polled, because Linux's parent-death signal also fires when only the spawning thread exits.
+const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the command may take to exit after SIGTERM, before it is killed.
+const COMMAND_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How a test program reaches the cluster. The field names are stable.
+#[derive(Serialize)]
+struct Addresses {
+    /// The path of the administrator's context.
+    context: String,
+    endpoints: Vec<String>,
+    http_url: String,
+    redis_url: String,
+}
+
+/// The events that end the cluster from outside.
+struct StopEvents {
+    signals: [Signal; 3],
+    parent: Option<Pid>,
+}
+
+pub async fn run(ui: &Ui, count: u64, split_at: &[String], command: &[OsString]) -> CommandResult {
+    let mut stop = StopEvents::listen()?;
+    let dir = DisposableDir::create().await?;
+    let mut nodes: Vec<LocalNode> = (1..=count).map(|number| new_node(dir.path(), number)).collect();
+    let mut child = None;
+    let ended = tokio::select! {
+        biased;
+        () = stop.next() => Ok(None),
+        status = serve(ui, dir.path(), &mut nodes, split_at, command, &mut child) => status.map(Some),
+    };
+    if let Some(child) = &mut child {
+        terminate(child).await;
+    }
+    join_all(nodes.iter_mut().map(LocalNode::kill)).await;
+    dir.remove().await?;
+    match ended? {
+        // Pass on the command's exit code unchanged, even if it has another meaning in `Exit`.
+        Some(status) => {
+            std::process::exit(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
+        }
+        None if command.is_empty() => Ok(Exit::Done),
+        None => Ok(Exit::Interrupted),
+    }
+}
+
+/// Starts the nodes and the command, and returns the command's exit status. Without a command, it can only fail.
+async fn serve(
+    ui: &Ui,
+    dir: &Path,
+    nodes: &mut [LocalNode],
+    split_at: &[String],
+    command: &[OsString],
+    child: &mut Option<Child>,
+) -> Result<ExitStatus, Failure> {
+    // The usual hint names a log file, which is about to be deleted.
+    let keep_logs = |failure: Failure| failure.hint("nomad up --dir DIR, which keeps the logs of the nodes");
+    let addresses = start_nodes(dir, nodes, split_at).await.map_err(keep_logs)?;
+    match command.split_first() {
+        Some((program, args)) => {
+            let mut command = Command::new(program);
+            // An inherited endpoint would override the context's endpoints.
+            command.args(args).env_remove("NODENOMAD_ENDPOINT").envs(addresses.variables());
+            die_with_parent(&mut command);
+            *child = Some(command.spawn().or_fail(|| format!("cannot run {}", program.to_string_lossy()))?);
+        }
+        None => {
+            let lines = || addresses.variables().map(|(name, value)| format!("{name}={value}")).join("\n");
+            ui.show(&addresses, lines, lines)?;
+            ui.note("The temporary cluster is ready. Ctrl-C stops it and deletes its data.");
+        }
+    }
+    let finished = async {
+        match child {
+            Some(child) => child.wait().await.or_fail(|| "cannot get the command's exit status".to_owned()),
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        biased;
+        status = finished => status,
+        failure = last_exit(ui, nodes) => Err(keep_logs(failure)),
+    }
+}
+
+async fn start_nodes(dir: &Path, nodes: &mut [LocalNode], split_at: &[String]) -> Result<Addresses, Failure> {
+    let quiet = Ui::new(None, ColorChoice::Auto, true, false);
+    let files = start(&quiet, dir, nodes, split_at, Some(0)).await?;
+    let endpoints: Vec<String> = files.iter().map(|file| file.quic.clone()).collect();
+    let path = dir.join("admin.toml");
+    Context { endpoints: endpoints.clone(), ..Context::read(&admin_file(&nodes[0]))? }.write(&path)?;
+    let redis = nodes[0].redis_address().ok_or_else(|| nodes[0].failed("has no Redis gateway"))?;
+    Ok(Addresses {
+        context: path.display().to_string(),
+        endpoints,
+        http_url: format!("http://{}", files[0].http),
+        redis_url: format!("redis://{redis}"),
+    })
+}
+
+/// Returns when no node is left. A test may kill the others on purpose.
+async fn last_exit(ui: &Ui, nodes: &mut [LocalNode]) -> Failure {
+    loop {
+        let (status, at, _) = select_all(nodes.iter_mut().map(|node| Box::pin(node.exited()))).await;
+        nodes[at].mark_exited();
+        if !nodes.iter().any(LocalNode::is_running) {
+            return nodes[at].failed(&format!("exited unexpectedly ({status})"));
+        }
+        ui.warn(&format!("node {} exited ({status})", nodes[at].name()));
+    }
+}
+
+/// Ends the command if it is still running, while it can still reach the cluster.
+async fn terminate(child: &mut Child) {
+    if let Some(pid) = child_pid(child) {
+        let _ = kill_process(pid, rustix::process::Signal::TERM);
+    }
+    if timeout(COMMAND_STOP_TIMEOUT, child.wait()).await.is_err() {
+        let _ = child.kill().await;
+    }
+}
+
+impl Addresses {
+    fn variables(&self) -> [(&'static str, &str); 3] {
+        [
+            ("NODENOMAD_CONTEXT", &self.context),
+            ("NODENOMAD_HTTP_URL", &self.http_url),
+            ("NODENOMAD_REDIS_URL", &self.redis_url),
+        ]
+    }
+}
+
+impl StopEvents {
+    fn listen() -> Result<StopEvents, Failure> {
+        let listen = |kind| signal(kind).or_fail(|| "cannot install signal handlers".to_owned());
+        let signals = [
+            listen(SignalKind::interrupt())?,
+            listen(SignalKind::terminate())?,
+            listen(SignalKind::hangup())?,
+        ];
+        Ok(StopEvents { signals, parent: getppid() })
+    }
+
+    async fn next(&mut self) {
+        let parent = self.parent;
+        let orphaned = async {
+            while getppid() == parent {
+                sleep(PARENT_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))) => {}
+            () = orphaned => {}
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! `nomad up --temporary`: the addresses that it reports, and what is left after each way of ending it.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::support::NOMAD;
+use crate::support::commands::eventually;
+
+/// Runs a shell line in which `$0` is the executable. All directories that it could write to are in `home`.
+fn shell(home: &TempDir, line: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", line, NOMAD]).stdout(Stdio::piped());
+    for name in ["TMPDIR", "HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME"] {
+        command.env(name, home.path());
+    }
+    command
+}
+
+fn entries(home: &TempDir) -> usize {
+    std::fs::read_dir(home.path()).unwrap().count()
+}
+
+/// Starts a cluster, and returns a Redis connection to it that has served a command.
+fn start(home: &TempDir, line: &str) -> (Child, TcpStream) {
+    let mut child = shell(home, line).spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    let addresses: Value = serde_json::from_str(&line).unwrap();
+    let address = addresses["redis_url"].as_str().unwrap().strip_prefix("redis://").unwrap();
+    let (mut redis, mut reply) = (TcpStream::connect(address).unwrap(), [0; 4]);
+    redis.write_all(b"INCR visits\r\n").unwrap();
+    redis.read_exact(&mut reply).unwrap();
+    assert_eq!(&reply, b":1\r\n");
+    (child, redis)
+}
+
+#[test]
+fn command_gets_a_database_and_its_exit_code_is_passed_on() {
+    let home = TempDir::new().unwrap();
+    let test = r#""$0" -q kv put k v >/dev/null && "$0" kv get k -o raw; exit 42"#;
+    let output =
+        shell(&home, &format!(r#"exec "$0" up --temporary -- sh -c '{test}' "$0""#)).output().unwrap();
+    assert_eq!((output.status.code(), output.stdout.trim_ascii()), (Some(42), &b"v"[..]), "{output:?}");
+    assert_eq!(entries(&home), 0);
+}
+
+#[test]
+fn nothing_is_left_after_the_process_or_its_parent_is_killed() {
+    let home = TempDir::new().unwrap();
+    let abandoned = home.path().join("nodenomad-temporary-0");
+    std::fs::create_dir(&abandoned).unwrap();
+    std::fs::write(abandoned.join("disposable"), "").unwrap();
+    let lines = [r#"exec "$0" up --temporary -o jsonl"#, r#""$0" up --temporary -o jsonl & wait"#];
+    let clusters = lines.map(|line| start(&home, line));
+    eventually(|| !abandoned.exists());
+    for (left, (mut child, mut redis)) in [1, 0].into_iter().zip(clusters) {
+        assert_eq!(entries(&home), left + 1, "the directory of a running cluster is kept");
+        child.kill().unwrap();
+        child.wait().unwrap();
+        eventually(|| entries(&home) == left);
+        assert!(!matches!(redis.read(&mut [0]), Ok(1)), "the node has closed its connections");
+    }
+}

@@ -24,6 +24,7 @@ use super::pool::Pool;
 use super::retry::AttemptError;
 use super::session::Session;
 use nodenomad_model::admission::{CallerId, TrafficClass};
+use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
@@ -228,6 +229,11 @@ impl Cluster {
 
     pub(super) fn map(&self) -> Arc<ClusterMap> {
         self.map.load_full()
+    }
+
+    pub(super) fn classes(&self) -> Classes {
+        let local = self.local_node.as_ref().and_then(|local| local.member.classes());
+        local.unwrap_or_else(|| self.map.load().classes().clone())
     }
 
     /// The gateway's caller for whom this client acts, if any.

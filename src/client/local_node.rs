@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use nodenomad_model::admission::CallerId;
+use nodenomad_model::class::Classes;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wire::Identity;
 use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, RequestContext, request};
@@ -22,6 +23,11 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// Like [`RequestHandler::answer`], with the request's caller, priority and trace.
     fn answer_in_context(&self, request: Request, _context: RequestContext) -> BoxFuture<'static, Reply> {
         self.answer(request)
+    }
+
+    /// The node's current data classes, which the client then prefers to those of its cached shard map.
+    fn classes(&self) -> Option<Classes> {
+        None
     }
 }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
@@ -23,6 +24,7 @@ pub struct ClusterMap {
     pub cluster_id: String,
     created_at_ms: Option<u64>,
     restored: Option<RestoreRecord>,
+    classes: Classes,
     members: BTreeMap<NodeId, Member>,
     by_start: BTreeMap<Key, Arc<Route>>,
     by_shard: BTreeMap<ShardId, Arc<Route>>,
@@ -83,6 +85,7 @@ impl ClusterMap {
             cluster_id: reply.cluster_id,
             created_at_ms,
             restored: reply.restored,
+            classes: Classes::from_wire(reply.classes.as_ref()),
             members: members.collect(),
             ..ClusterMap::default()
         };
@@ -111,6 +114,11 @@ impl ClusterMap {
     /// A watch that resumes from an earlier timestamp misses the changes that were made in that cluster.
     pub fn restored_at_ms(&self, keys: &KeyRange) -> Option<u64> {
         self.restored.as_ref()?.history_starts_ms(keys)
+    }
+
+    /// Returns the data classes of key prefixes.
+    pub fn classes(&self) -> &Classes {
+        &self.classes
     }
 
     /// Returns the shard that holds `key` according to this map.

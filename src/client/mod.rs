@@ -167,6 +167,7 @@ mod cache;
 mod versions;
 mod checksum;
 mod admin;
+mod class;
 mod diagnostics;
 #[doc(hidden)]
 pub mod private_file;

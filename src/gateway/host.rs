@@ -26,6 +26,7 @@ use super::ticket::{TICKET_LIFETIME, Ticket};
 use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::access::directory::key_id;
+use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::memory::Budgets;
@@ -173,6 +174,11 @@ impl Host {
 
     pub fn cluster_id(&self) -> &str {
         &self.0.node.cluster_id
+    }
+
+    /// The data classes in this node's copy of the cluster metadata.
+    pub fn classes(&self) -> Classes {
+        self.0.node.requests.view.classes()
     }
 
     pub fn rng(&self) -> &Rng {

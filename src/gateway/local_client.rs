@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 
 use nodenomad_client::local_node::{LocalNode, RequestHandler};
 use nodenomad_client::{Client, Options};
+use nodenomad_model::class::Classes;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
@@ -26,6 +27,10 @@ impl RequestHandler for LocalMember {
 
     fn answer_in_context(&self, request: Request, context: RequestContext) -> BoxFuture<'static, Reply> {
         Box::pin(Arc::clone(&self.1).serve_in_process(self.0, request, context))
+    }
+
+    fn classes(&self) -> Option<Classes> {
+        Some(self.1.view.classes())
     }
 }
 

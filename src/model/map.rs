@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use prost::Message;
 
+use super::class::{ClassError, Classes, PrefixClass};
 use super::config::{ConfigError, Settings};
 use super::id::{NodeId, PlanId, ReplicaId, ShardId};
 use super::key::{Key, KeyError, KeyRange};
@@ -28,7 +29,7 @@ use super::system::SystemKey;
 use super::time::Timestamp;
 use super::version::{ClusterVersion, UpgradeStage, VersionRange, upgrade_stage};
 use super::wire::{
-    JobRecord, NodeRecord, PlanRecord, ReplicaRecord, ReplicaRole, ShardRecord, VersionRecord,
+    ClassRecord, JobRecord, NodeRecord, PlanRecord, ReplicaRecord, ReplicaRole, ShardRecord, VersionRecord,
 };
 
 /// The weight of an ordinary node, and of a node whose record has no weight.
@@ -53,6 +54,7 @@ pub struct ShardMap {
     retired: Arc<BTreeSet<ReplicaId>>,
     config: BTreeMap<String, String>,
     cluster_version: VersionRecord,
+    classes: Classes,
 }
 
 /// A node that has joined the cluster.
@@ -148,6 +150,9 @@ pub enum RecordError {
     /// The record has an unknown replica role.
     #[error("a replica's role is unknown to this release")]
     Role,
+    /// The record has an invalid class.
+    #[error("the class is invalid: {0}")]
+    Class(#[from] ClassError),
 }
 
 /// The error for an invalid row of the meta shard. The map is unchanged.
@@ -203,12 +208,12 @@ impl ShardMap {
     ///
     /// Fails if the row is of a known kind and is invalid. The map is then unchanged.
     pub fn set(&mut self, key: &Key, value: Option<&[u8]>, stamp: Timestamp) -> Result<(), MapError> {
-        self.set_row(key, value).map_err(|source| MapError { key: key.clone(), source })?;
+        self.set_row(key, value, stamp).map_err(|source| MapError { key: key.clone(), source })?;
         self.raise_version(stamp);
         Ok(())
     }
 
-    fn set_row(&mut self, key: &Key, value: Option<&[u8]>) -> Result<(), RecordError> {
+    fn set_row(&mut self, key: &Key, value: Option<&[u8]>, stamp: Timestamp) -> Result<(), RecordError> {
         let text = || -> Result<String, RecordError> {
             let text = std::str::from_utf8(value.unwrap_or_default()).map_err(|_| RecordError::Text)?;
             Ok(text.to_owned())
@@ -248,6 +253,14 @@ impl ShardMap {
                 check_id_matches(plan.as_ref().is_none_or(|plan| plan.id == id.0))?;
                 set_or_remove(&mut self.plans, id, plan);
             }
+            Some(SystemKey::Class(prefix)) => match value.map(ClassRecord::decode).transpose()? {
+                Some(record) => {
+                    check_id_matches(record.prefix == prefix)?;
+                    self.classes.insert(PrefixClass::from_record(&record)?);
+                }
+                None => self.classes.remove(&prefix),
+            },
+            Some(SystemKey::ClassesVersion) => self.classes.set_version(stamp),
             Some(SystemKey::Retired(replica)) => {
                 let retired = Arc::make_mut(&mut self.retired);
                 _ = if value.is_some() { retired.insert(replica) } else { retired.remove(&replica) };
@@ -307,6 +320,16 @@ impl ShardMap {
     pub fn upgrade(&self) -> UpgradeStage {
         let members = self.members().map(|node| (node.id, node.versions));
         upgrade_stage(self.cluster_version(), self.cluster_version.held, members)
+    }
+
+    /// Returns the data classes of key prefixes.
+    pub fn classes(&self) -> &Classes {
+        &self.classes
+    }
+
+    /// Returns this map with other classes, to predict the effects of a change.
+    pub fn with_classes(&self, classes: Classes) -> ShardMap {
+        ShardMap { classes, ..self.clone() }
     }
 
     /// Returns the shard that owns `key`.

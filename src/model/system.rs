@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `_/cluster/id` | the cluster ID, as text |
 //! | `_/cluster/access` | `AccessRecord`: whether permissions are enforced |
+//! | `_/cluster/classes` | empty: its timestamp is that of the last change of a class |
 //! | `_/cluster/config/<name>` | a setting, as text |
 //! | `_/cluster/config_history` | `SettingHistory`: the most recent changes of settings |
 //! | `_/cluster/version` | `VersionRecord`: the cluster version |
@@ -16,6 +17,7 @@
 //! | `_/backups/restored` | `RestoreRecord` |
 //! | `_/backups/runs` | `BackupRuns` |
 //! | `_/backups/schedule` | `BackupSchedule` |
+//! | `_/classes/<prefix>` | `ClassRecord`: the data class of a key prefix |
 //! | `_/holds/<name>` | `HoldRecord`: protects history from garbage collection during a backup |
 //! | `_/jobs/<shard>` | `JobRecord`: the shard's placement change in progress (at most one) |
 //! | `_/migrations/<job>` | `MigrationRecord`: a finished migration |
@@ -39,6 +41,7 @@
 //! - Sealed records and secrets are never returned to clients: guarded by
 //!   `tests::sealed_keys_are_recognized`, `cluster::node::clients_cannot_read_cluster_secrets`.
 
+use bytes::Bytes;
 use data_encoding::HEXLOWER;
 
 use super::id::{MigrationId, NodeId, PlanId, ReplicaId, ShardId};
@@ -48,6 +51,8 @@ use super::key::{Key, KeyRange};
 pub const NAME_MAX_BYTES: usize = 64;
 
 const ACCESS: &str = "_/cluster/access";
+const CLASSES: &str = "_/classes/";
+const CLASSES_VERSION: &str = "_/cluster/classes";
 const CLUSTER_ID: &str = "_/cluster/id";
 const CLUSTER_VERSION: &str = "_/cluster/version";
 const CONFIG: &str = "_/cluster/config/";
@@ -87,6 +92,10 @@ pub enum SystemKey {
     BackupLog,
     /// The backups and restores that are running or have ended recently.
     BackupRuns,
+    /// The data class of this key prefix.
+    Class(Bytes),
+    /// The record that every change of a class rewrites.
+    ClassesVersion,
     /// The cluster ID.
     ClusterId,
     /// The cluster version.
@@ -189,6 +198,11 @@ impl SystemKey {
             SystemKey::LastBackup => LAST_BACKUP.to_owned(),
             SystemKey::LastRestore => LAST_RESTORE.to_owned(),
             SystemKey::Hold(name) => format!("{HOLDS}{name}"),
+            SystemKey::Class(prefix) => {
+                let name = [CLASSES.as_bytes(), prefix].concat();
+                return Key::from_name(&name).expect("the prefix of a class is shorter than a key");
+            }
+            SystemKey::ClassesVersion => CLASSES_VERSION.to_owned(),
             SystemKey::ClusterId => CLUSTER_ID.to_owned(),
             SystemKey::ClusterVersion => CLUSTER_VERSION.to_owned(),
             SystemKey::Config(name) => format!("{CONFIG}{name}"),
@@ -212,6 +226,10 @@ impl SystemKey {
 
     /// Parses a stored key. Returns `None` for user keys and for records that this release does not know.
     pub fn parse(key: &Key) -> Option<SystemKey> {
+        // A prefix can be any bytes, unlike the names in other keys.
+        if key.is_system() && key.name().starts_with(CLASSES.as_bytes()) {
+            return Some(SystemKey::Class(key.to_name().slice(CLASSES.len()..)));
+        }
         let name = std::str::from_utf8(key.name()).ok().filter(|_| key.is_system())?;
         let number = |prefix: &str| name.strip_prefix(prefix).and_then(parse_number);
         let text = |prefix: &str| name.strip_prefix(prefix).filter(|rest| is_name(rest)).map(str::to_owned);
@@ -223,6 +241,7 @@ impl SystemKey {
             CONFIG_HISTORY => Some(SystemKey::ConfigHistory),
             LAST_BACKUP => Some(SystemKey::LastBackup),
             LAST_RESTORE => Some(SystemKey::LastRestore),
+            CLASSES_VERSION => Some(SystemKey::ClassesVersion),
             CLUSTER_ID => Some(SystemKey::ClusterId),
             CLUSTER_VERSION => Some(SystemKey::ClusterVersion),
             FORMATION => Some(SystemKey::Formation),
@@ -335,6 +354,8 @@ mod tests {
 
     fn all(id: u64, name: &str) -> Vec<SystemKey> {
         vec![
+            SystemKey::Class([b"\xff/", name.as_bytes()].concat().into()),
+            SystemKey::ClassesVersion,
             SystemKey::ClusterId,
             SystemKey::ClusterVersion,
             SystemKey::Config(name.to_owned()),

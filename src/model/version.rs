@@ -90,6 +90,9 @@ pub const RESTORE_RECORD_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, the hidden keyspace exists ([`super::key::Key::is_hidden`]).
 pub const HIDDEN_KEYSPACE_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, key prefixes can have a data class ([`super::class`]).
+pub const CLASSES_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// From this version on, nodes can join with a shared secret ([`super::formation`]).
 pub const FORMATION_SINCE: ClusterVersion = ClusterVersion(3);
 

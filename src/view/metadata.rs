@@ -149,6 +149,7 @@ pub fn to_wire(client: &Client, map: &ClusterMap) -> MapReply {
         nodes: nodes.collect(),
         shards: shards.collect(),
         leaders: map.shards().filter_map(|route| leader(route.shard)).collect(),
+        classes: map.classes().to_wire(),
         ..MapReply::default()
     }
 }

@@ -17,6 +17,7 @@ use crate::shards::Shards;
 use crate::store::{RecentChanges, ScanOptions, StoreError};
 use nodenomad_model::access::Directory;
 use nodenomad_model::backup::Backups;
+use nodenomad_model::class::Classes;
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
@@ -79,6 +80,11 @@ impl ClusterView {
     /// Returns the latest snapshot.
     pub fn current(&self) -> Arc<ClusterMetadata> {
         self.0.borrow().clone()
+    }
+
+    /// Returns the data classes of the latest snapshot.
+    pub fn classes(&self) -> Classes {
+        self.0.borrow().map.classes().clone()
     }
 
     /// Subscribes to every change.

@@ -74,6 +74,9 @@ impl NodeRequestHandler {
         if let Err(refusal) = self.authorize_client(from, id, &body) {
             return self.reply(Err(refusal));
         }
+        if let Err(redirect) = self.check_classes_known(request.map_version, &body) {
+            return self.reply(Err(redirect));
+        }
         let (shard, proposes) = (shard_of(&body), is_change(&body));
         if proposes && self.delays_writes() {
             let reason = "the node has just restarted, and is checking that it is still the only member";
@@ -241,6 +244,7 @@ impl NodeRequestHandler {
             leaders: leaders.collect(),
             cluster_version: cluster.map.cluster_version().0,
             restored: cluster.backups.restored.clone(),
+            classes: cluster.map.classes().to_wire(),
         }
     }
 

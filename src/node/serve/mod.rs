@@ -23,6 +23,7 @@ mod peers;
 mod range_move_wait;
 mod failures;
 mod formation;
+mod classes;
 mod reads;
 mod writes;
 mod admission;

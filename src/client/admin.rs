@@ -165,8 +165,10 @@ impl Client {
         };
         let nature = match &body {
             admin_request::Body::Access(access) if is_read_only(access) => RetryKind::Read,
+            admin_request::Body::ClassChange(change) if change.dry_run => RetryKind::Read,
             admin_request::Body::TokenList(_)
             | admin_request::Body::ConfigGet(_)
+            | admin_request::Body::ClassProgress(_)
             | admin_request::Body::MetaGet(_)
             | admin_request::Body::MigrationList(_)
             | admin_request::Body::PlanGet(_)
@@ -180,6 +182,7 @@ impl Client {
             admin_request::Body::TokenNew(_)
             | admin_request::Body::TokenRevoke(_)
             | admin_request::Body::ConfigSet(_)
+            | admin_request::Body::ClassChange(_)
             | admin_request::Body::NodeOrder(_)
             | admin_request::Body::MigrationBegin(_)
             | admin_request::Body::MigrationOrder(_)

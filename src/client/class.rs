@@ -1,12 +1,102 @@
-//! Reads the data classes of key prefixes. [`nodenomad_model::class`] defines them.
+//! Reads and changes the data classes of key prefixes. [`nodenomad_model::class`] defines them.
 
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::error::{Cause, Error};
 use super::kv::Client;
 use nodenomad_model::class::Classes;
+use nodenomad_model::id::NodeId;
+use nodenomad_net::wire::{
+    AdminReply, ClassChange, ClassProgress, MapRequest, admin_request, reply, request,
+};
+
+/// Interval between the checks of a client that waits for a class.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a client waits for one node to learn of a change.
+const NODE_WAIT: Duration = Duration::from_secs(2);
+/// How long [`Client::set_class`] waits for the shards.
+const SHARDS_WAIT: Duration = Duration::from_secs(600);
 
 impl Client {
     /// Returns the data classes that this client knows, without a request. After a class changes, nodes make the client
     /// fetch the classes again during its next read or write.
     pub fn classes(&self) -> Classes {
         self.0.classes()
+    }
+
+    /// Gives a prefix a class, such as `session` with the options `["ttl=1h"]`, and waits until it is in force. Needs
+    /// the permission `config`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] with the reason if the class is refused. [`Error::Unknown`] if the class was stored but is
+    /// not in force after ten minutes; the cluster then continues by itself.
+    pub async fn set_class(&self, prefix: &[u8], class: &str, options: &[&str]) -> Result<(), Error> {
+        let change = ClassChange {
+            prefix: Bytes::copy_from_slice(prefix),
+            class: class.to_owned(),
+            options: options.iter().map(|option| (*option).to_owned()).collect(),
+            ..ClassChange::default()
+        };
+        self.change_class_and_wait(change).await.map(drop)
+    }
+
+    /// Removes the class of a prefix, so that its keys have the class of the next shorter prefix.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if the prefix has no class. Otherwise as for [`Client::set_class`].
+    pub async fn unset_class(&self, prefix: &[u8]) -> Result<(), Error> {
+        self.set_class(prefix, "", &[]).await
+    }
+
+    /// Sends a change, and waits until it is in force unless it is a dry run.
+    #[doc(hidden)]
+    pub async fn change_class_and_wait(&self, change: ClassChange) -> Result<AdminReply, Error> {
+        let reply = self.admin(admin_request::Body::ClassChange(change.clone())).await?;
+        if !change.dry_run {
+            let version = reply.class.as_ref().map_or(0, |class| class.map_version);
+            self.wait_for_class(&change, version).await?;
+        }
+        Ok(reply)
+    }
+
+    /// Returns the steps that remain before the class of a prefix is in force.
+    #[doc(hidden)]
+    pub async fn class_progress(&self, prefix: &Bytes) -> Result<Vec<String>, Error> {
+        let request = admin_request::Body::ClassProgress(ClassProgress { prefix: prefix.clone() });
+        Ok(self.admin(request).await?.class.unwrap_or_default().pending)
+    }
+
+    async fn wait_for_class(&self, change: &ClassChange, version: u64) -> Result<(), Error> {
+        // The record is stored, so no error may claim that nothing changed.
+        let unknown = |error: Error| Error::Unknown(error.cause().clone());
+        let start = Instant::now();
+        while let Some(step) = self.class_progress(&change.prefix).await.map_err(unknown)?.pop() {
+            if start.elapsed() > SHARDS_WAIT {
+                let (who, waited_ms) = (format!("the cluster ({step})"), SHARDS_WAIT.as_millis() as u64);
+                return Err(Error::Unknown(Cause::NoAnswer { who, waited_ms }));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        let map = self.newest_map().await.map_err(unknown)?;
+        let version = version.max(map.version);
+        join_all(map.members().map(|(node, _)| self.wait_for_node(node, version))).await;
+        Ok(())
+    }
+
+    /// Waits briefly until a node has this version of the shard map. A node that is down or cut off learns of the
+    /// change when it returns.
+    async fn wait_for_node(&self, node: NodeId, version: u64) {
+        let end = Instant::now() + NODE_WAIT;
+        let request = request::Body::Map(MapRequest { newest: false, databases: true, hidden_keys: true });
+        while Instant::now() < end {
+            match self.0.call(node, request.clone(), NODE_WAIT).await {
+                Ok(reply::Body::Map(map)) if map.version < version => sleep(POLL_INTERVAL).await,
+                _ => return,
+            }
+        }
     }
 }

@@ -126,7 +126,8 @@ pub fn shards_to_merge(map: &ShardMap, settings: &Settings, sizes: &[ShardSize])
     for two in by_start.windows(2) {
         let (left, right) = (two[0], two[1]);
         let touch = left.range.end.as_ref() == Some(&right.range.start);
-        if right.by_itself && touch && !paired.contains(&left.id) && fits(left, right) {
+        let is_removable = right.by_itself && map.classes().boundary_owner(&right.range.start).is_none();
+        if is_removable && touch && !paired.contains(&left.id) && fits(left, right) {
             paired.insert(right.id);
             pairs.push((left.id, right.id));
         }

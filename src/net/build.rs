@@ -24,6 +24,7 @@ fn main() -> Result<()> {
         // These fields are large and rarely set. Unboxed, they would enlarge every response.
         .boxed(".nodenomad.net.AccessReply.authority")
         .boxed(".nodenomad.net.AccessReply.token")
+        .boxed(".nodenomad.net.AdminReply.class")
         .boxed(".nodenomad.net.AdminReply.config")
         .boxed(".nodenomad.net.AdminRequest.on_behalf_of")
         .boxed(".nodenomad.net.NodeStatus.region")

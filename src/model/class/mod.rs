@@ -35,6 +35,7 @@
 mod options;
 mod parse;
 mod set;
+mod defaults;
 
 pub use options::{Class, Conflict, Evict, Placement, Preset, Reads, Storage, Tier, Writes};
 pub use parse::{ClassError, OPTIONS, OptionSpec};

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::key::Key;
 use crate::row::{Expiry, PendingVersion, RowKind, Version};
 use crate::time::Timestamp;
-use crate::version::{ABSOLUTE_EXPIRY_SINCE, CANONICAL_INCREMENT_SINCE, ClusterVersion};
+use crate::version::{ABSOLUTE_EXPIRY_SINCE, CANONICAL_INCREMENT_SINCE, CLASSES_SINCE, ClusterVersion};
 use crate::wire::{self, Operation, Outcome, Refusal, condition, operation, outcome};
 
 use super::{Rows, WriteError, to_row};
@@ -171,7 +171,11 @@ fn change(
             };
             result.number = old.checked_add(increment.by).ok_or(Refusal::Overflow)?;
             let value = Some(Bytes::from(result.number.to_string()));
-            let expiry = found.and_then(|version| version.expires_at).map_or(Expiry::Forever, Expiry::Until);
+            let expiry = match (found, increment.ttl_ms) {
+                (Some(found), _) => found.expires_at.map_or(Expiry::Forever, Expiry::Until),
+                (None, ms @ 1..) if version >= CLASSES_SINCE => Expiry::For { ms },
+                (None, _) => Expiry::Forever,
+            };
             Ok(Some(PendingVersion { value, life: expiry, kind: RowKind::Value }))
         }
     }

@@ -1,7 +1,7 @@
 //! Decides which requests go into the audit log ([`crate::audit`]), and how each is described.
 //!
-//! A description contains only the names of users, roles, nodes, shards and settings, and no other content of
-//! the request.
+//! A description contains only the names of users, roles, nodes, shards, settings and classes, and no other
+//! content of the request.
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,11 +9,12 @@ use prost::Message;
 use crate::audit::{AuditCaller, AuditOutcome};
 use crate::meta::controller::admin::AdminCaller;
 use crate::request_metrics::code_name;
+use nodenomad_model::class::{Class, PREFIX_MAX_BYTES};
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{
-    AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ConfigSet, Failure, FailureCode,
-    JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
+    AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
+    FailureCode, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
     NodeRequestKind, UpgradeRequestKind, access_request, admin_request, backup_request,
     credential_revoke::Whose, request,
 };
@@ -133,6 +134,7 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
         Body::SecretRotate(_) => "rotate the shared secret".to_owned(),
         Body::ConfigSet(ConfigSet { name, reset: false, .. }) => format!("set {name}"),
         Body::ConfigSet(ConfigSet { name, reset: true, .. }) => format!("reset {name}"),
+        Body::ClassChange(change) => describe_class_change(change)?,
         Body::NodeOrder(order) => describe_node_action(*order)?,
         Body::MigrationBegin(begin) => describe_migration(*begin),
         Body::MigrationOrder(order) => describe_migration_action(*order),
@@ -151,6 +153,7 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
         Body::Backup(req) => describe_backup(req)?,
         Body::TokenList(_)
         | Body::ConfigGet(_)
+        | Body::ClassProgress(_)
         | Body::MetaGet(_)
         | Body::MigrationList(_)
         | Body::PlanGet(_)
@@ -158,6 +161,16 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
         | Body::WhyGet(_)
         // Every gateway user can load a script, and doing so does not affect other users.
         | Body::ScriptLoad(_) => return None,
+    })
+}
+
+fn describe_class_change(change: &ClassChange) -> Option<String> {
+    let prefix = change.prefix[..change.prefix.len().min(PREFIX_MAX_BYTES)].escape_ascii();
+    let discard = if change.discard { " and discard its keys" } else { "" };
+    (!change.dry_run).then(|| match Class::parse(&change.class, &change.options) {
+        Ok(class) => format!("set the class of `{prefix}` to {class}{discard}"),
+        Err(_) if change.class.is_empty() => format!("remove the class of `{prefix}`{discard}"),
+        Err(_) => format!("set an invalid class for `{prefix}`"),
     })
 }
 

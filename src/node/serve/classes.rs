@@ -1,11 +1,19 @@
 //! Applies the data classes ([`nodenomad_model::class`]) to client requests.
 
+use nodenomad_model::wire::Operation;
 use nodenomad_net::wire::{Failure, FailureCode, request};
 
 use super::NodeRequestHandler;
 use super::failures::failure;
 
 impl NodeRequestHandler {
+    /// Fills in the default TTLs of operations that are about to be proposed.
+    pub(super) fn apply_classes(&self, operations: &mut [Operation]) -> Result<(), Failure> {
+        let classes = self.view.classes();
+        operations.iter_mut().for_each(|operation| classes.fill_default_ttl(operation));
+        Ok(())
+    }
+
     /// Redirects a read or write whose client has not seen the last change of a class, so that it fetches the shard
     /// map. `map_version` is 0 if the sender does not route with a map.
     pub(super) fn check_classes_known(&self, map_version: u64, body: &request::Body) -> Result<(), Failure> {

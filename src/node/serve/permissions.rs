@@ -10,14 +10,15 @@
 //! No user has a permission for hidden keys, even while permissions are not enforced.
 
 use nodenomad_model::access::{Directory, Permissions, Verb};
-use nodenomad_model::key::Key;
+use nodenomad_model::class::{Class, Evict, PrefixClass, Storage};
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::membership;
 use nodenomad_model::wire::{Operation, Transaction, operation, read_set_entry};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    AdminRequest, AuthorityRequestKind, BackupRunReport, Failure, FailureCode, PasswordSet, Secret,
-    access_request, admin_request, backup_request, debug_request, request,
+    AdminRequest, AuthorityRequestKind, BackupRunReport, ClassChange, Failure, FailureCode, PasswordSet,
+    Secret, access_request, admin_request, backup_request, debug_request, request,
 };
 
 use super::NodeRequestHandler;
@@ -221,7 +222,11 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
     let verb = match body {
         // Admitting a node gives that node access to everything.
         Body::TokenNew(_) | Body::TokenRevoke(_) | Body::SecretRotate(_) => Verb::Access,
-        Body::ConfigSet(_) => Verb::Config,
+        Body::ConfigSet(_) | Body::ClassProgress(_) => Verb::Config,
+        Body::ClassChange(change) => {
+            class_deletion_permission(change, check)?;
+            Verb::Config
+        }
         Body::NodeOrder(_)
         | Body::MigrationBegin(_)
         | Body::MigrationOrder(_)
@@ -293,6 +298,18 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
         },
     };
     check(RequiredPermission::Cluster(verb))
+}
+
+/// A class change that can delete existing keys also needs the permission to write them.
+fn class_deletion_permission(change: &ClassChange, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {
+    let evicts_disk_keys = Class::parse(&change.class, &change.options)
+        .is_ok_and(|class| class.storage != Storage::Memory && class.evict != Evict::No);
+    match PrefixClass::range_of(&change.prefix) {
+        Ok(KeyRange { start, end: Some(end) }) if change.discard || evicts_disk_keys => {
+            check(RequiredPermission::Range(Verb::Write, start.as_bytes(), end.as_bytes()))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn transaction_permissions(txn: &Transaction, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {

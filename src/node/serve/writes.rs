@@ -34,6 +34,7 @@ impl NodeRequestHandler {
             write.identity = None;
         }
         check(&write).map_err(invalid)?;
+        self.apply_classes(&mut write.operations)?;
         let bytes = write.encoded_len();
         if bytes > WRITE_MAX_BYTES {
             let message = format!("the write has {bytes} bytes; at most {WRITE_MAX_BYTES} are allowed");

@@ -167,7 +167,7 @@ fn delete(name: impl AsRef<[u8]>) -> Operation {
 }
 
 fn increment(name: impl AsRef<[u8]>) -> Operation {
-    operation(name, operation::Change::Increment(wire::Increment { by: 1, canonical: false }))
+    operation(name, operation::Change::Increment(wire::Increment { by: 1, canonical: false, ttl_ms: 0 }))
 }
 
 /// The newest live value of a key.

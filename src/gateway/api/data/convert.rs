@@ -65,7 +65,7 @@ pub fn operation(operation: &proto::Operation) -> Result<wire::Operation, Proble
             Change::Put(wire::Put { value, ttl_ms, ..Default::default() })
         }
         Kind::Delete(_) => Change::Delete(wire::Delete {}),
-        Kind::Incr(incr) => Change::Increment(wire::Increment { by: incr.by, canonical: false }),
+        Kind::Incr(incr) => Change::Increment(wire::Increment { by: incr.by, canonical: false, ttl_ms: 0 }),
     };
     Ok(wire::Operation { key: key(&operation.key)?.to_bytes(), condition: None, change: Some(change) })
 }

@@ -95,6 +95,8 @@ impl Controller {
                 Body::TokenList(_) => self.tokens(),
                 Body::ConfigSet(set) => self.config_set(set, user).await,
                 Body::ConfigGet(_) => self.config_get(),
+                Body::ClassChange(change) => Box::pin(self.class_change(change)).await,
+                Body::ClassProgress(progress) => self.class_progress(&progress.prefix),
                 Body::NodeOrder(order) => self.node_order(order, user).await,
                 Body::PlanGet(get) => self.plan_get(get),
                 Body::LeadSet(set) => self.lead_set(*set).await,

@@ -67,6 +67,12 @@ impl Controller {
                 format!("shards {left} and {right} are not adjacent, or one of them is the meta shard");
             return Err(AdminError::Invalid(message));
         }
+        if let Some(owner) = cluster.map.classes().boundary_owner(&right_shard.range.start) {
+            return Err(AdminError::Invalid(format!(
+                "the class of the prefix `{}` needs the boundary between shards {left} and {right}",
+                owner.prefix.escape_ascii()
+            )));
+        }
         for shard in [left_shard, right_shard] {
             check_replicas(shard, &liveness)?;
         }

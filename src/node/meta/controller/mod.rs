@@ -16,6 +16,7 @@
 //! | execute jobs: membership changes, splits and merges | [`jobs`], [`membership_changes`], [`splits`], [`merges`] | `job` |
 //! | run operators' migrations and plans | [`migrations`], [`plans`] | `job::migration`, `job::plan` |
 //! | split and merge shards automatically | [`sizing`] | `sizing` |
+//! | change data classes, and split shards at their prefixes | [`classes`] | `class` |
 //! | balance shard leadership across nodes | [`leadership`] | `leadership`, `workload` |
 //! | open a new cluster, and remove members that were replaced | [`formation`] | `formation` |
 //! | raise the cluster version | [`upgrade`] | `version` |
@@ -52,6 +53,7 @@ pub mod forecasts;
 pub mod plans;
 pub mod splits;
 pub mod merges;
+pub mod classes;
 pub mod membership_changes;
 pub mod jobs;
 pub mod sizing;
@@ -185,6 +187,7 @@ impl Controller {
         let has_follow_up = self.drive_jobs(&round, &leaders).await?;
         self.finalize_splits(&round).await?;
         self.balance_leaders(&round).await;
+        self.split_at_class_boundaries(&round).await;
         self.split_and_merge(&round).await;
         let has_plan = self.drive_plan(&round).await?;
         let is_forming = self.advance_formation(&round).await?;

@@ -218,6 +218,7 @@ impl NodeReports {
             authorities: self.own.authorities.lock().clone(),
             redis: sources.requests.redis.status(),
             region: self.region_status(),
+            classes: Vec::new(),
             // These fields are filled in only for status requests sent directly to this node.
             transactions: None,
             clients: Vec::new(),

@@ -101,7 +101,10 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("put", write(put())),
         ("delete", write(operation(operation::Change::Delete(Delete {})))),
         ("put if", write(Operation { condition: absent, ..put() })),
-        ("increment", write(operation(operation::Change::Increment(Increment { by: 1, canonical: false })))),
+        (
+            "increment",
+            write(operation(operation::Change::Increment(Increment { by: 1, canonical: false, ttl_ms: 0 }))),
+        ),
         ("commit of a put", commit(Transaction { then: vec![put()], ..Default::default() })),
         (
             "commit of a get",
@@ -128,6 +131,12 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("token list", admin(Admin::TokenList(Default::default()))),
         ("config set", admin(Admin::ConfigSet(Default::default()))),
         ("config get", admin(Admin::ConfigGet(Default::default()))),
+        ("class change", admin(Admin::ClassChange(Default::default()))),
+        (
+            "class discard",
+            admin(Admin::ClassChange(wire::ClassChange { discard: true, ..Default::default() })),
+        ),
+        ("class progress", admin(Admin::ClassProgress(Default::default()))),
         ("node order", admin(Admin::NodeOrder(Default::default()))),
         ("meta get", admin(Admin::MetaGet(Default::default()))),
         ("migration begin", admin(Admin::MigrationBegin(Default::default()))),
@@ -246,6 +255,9 @@ secret rotate: admin
 token list: admin operator backup monitor
 config set: admin operator
 config get: admin operator backup monitor
+class change: admin operator
+class discard: admin
+class progress: admin operator
 node order: admin operator
 meta get: admin operator backup monitor
 migration begin: admin operator

@@ -1,0 +1,175 @@
+//! Changes data classes ([`nodenomad_model::class`]), and splits shards at the ends of the prefixes that need their own.
+//!
+//! A change is validated against the current metadata and committed in one write, so a refusal changes nothing. The
+//! controller's rounds then bring the shards into line with the records, also after a change of the meta leader.
+//!
+//! | step | function |
+//! |---|---|
+//! | refuse a class that the cluster cannot satisfy | `check_class_change` |
+//! | write the record, and the records that must change with it | `class_batch` |
+//! | adapt the shards | `split_at_class_boundaries` |
+//! | report what remains to be done | `class_progress` |
+//!
+//! ## Invariants and what guards each
+//!
+//! - A refused class changes nothing: guarded by `cluster::classes::a_refused_class_changes_nothing`.
+//! - The ends of a prefix with its own shards become and stay shard boundaries: guarded by
+//!   `cluster::classes::boundaries_survive_merges_and_a_failover`.
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::view::ClusterMetadata;
+use nodenomad_model::class::{Class, ClassError, Classes, PrefixClass};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::map::{Shard, ShardMap};
+use nodenomad_model::placement::Liveness;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::version::CLASSES_SINCE;
+use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply};
+
+use super::admin::AdminError;
+use super::splits::{SplitPosition, check_replicas, planned_shards};
+use super::{Controller, ControllerRound};
+
+/// A valid change of one prefix's class that has not been committed yet.
+struct ProposedChange<'a> {
+    cluster: &'a ClusterMetadata,
+    prefix: &'a Bytes,
+    /// All keys that start with the prefix.
+    range: KeyRange,
+    /// All classes after the change.
+    after: Classes,
+}
+
+impl Controller {
+    pub(super) async fn class_change(&self, request: &ClassChange) -> Result<AdminReply, AdminError> {
+        let (cluster, liveness) = self.cluster_and_liveness()?;
+        let change = ProposedChange::new(&cluster, request)?;
+        self.check_class_change(&change, &liveness)?;
+        let mut reply = change.describe();
+        if !request.dry_run {
+            reply.map_version = self.metadata.commit(self.class_batch(&change)?).await?.0;
+            let prefix = request.prefix.escape_ascii();
+            tracing::info!(%prefix, class = request.class, options = ?request.options, "class changed");
+        }
+        Ok(class_reply(reply))
+    }
+
+    /// Refuses a change that the cluster cannot carry out.
+    fn check_class_change(&self, change: &ProposedChange<'_>, liveness: &Liveness) -> Result<(), AdminError> {
+        let map = &change.cluster.map;
+        for (_, shard) in missing_boundaries(map, &change.after, &change.range) {
+            check_replicas(shard, liveness).map_err(|reason| {
+                AdminError::Invalid(format!("the class needs its own shards, but {reason}"))
+            })?;
+        }
+        // A merge that has started would remove a boundary that the class relies on.
+        let merged = map.jobs().filter_map(|job| job.merge.as_ref());
+        let mut merged = merged.filter_map(|merge| map.shard(ShardId(merge.right)));
+        match merged.find(|right| change.after.boundary_owner(&right.range.start).is_some()) {
+            Some(right) => Err(AdminError::Busy(format!("shard {} is being merged", right.id))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the write that commits a change, on the condition that no class has changed since it was validated.
+    fn class_batch(&self, change: &ProposedChange<'_>) -> Result<MetadataBatch, AdminError> {
+        let stamp_of = |key: &SystemKey| Ok::<_, MetaError>(self.metadata.read(key)?.map(|(_, stamp)| stamp));
+        let version = stamp_of(&SystemKey::ClassesVersion)?;
+        if version.unwrap_or_default() != change.cluster.map.classes().version() {
+            return Err(MetaError::Conflict.into());
+        }
+        let batch = MetadataBatch::default().put(&SystemKey::ClassesVersion, Bytes::new(), version);
+        let key = SystemKey::Class(change.prefix.clone());
+        Ok(match (change.after.get(change.prefix), stamp_of(&key)?) {
+            (Some(class), stamp) => batch.put(&key, class.to_record().encode_to_vec(), stamp),
+            (None, stamp) => batch.delete(&key, stamp.ok_or(MetaError::Conflict)?),
+        })
+    }
+
+    pub(super) fn class_progress(&self, prefix: &[u8]) -> Result<AdminReply, AdminError> {
+        let (cluster, range) = (self.view.current(), PrefixClass::range_of(prefix).map_err(invalid)?);
+        let splits = missing_boundaries(&cluster.map, cluster.map.classes(), &range);
+        let splits = splits.map(|(key, shard)| {
+            format!("shard {} must be split at `{}`", shard.id, key.name().escape_ascii())
+        });
+        Ok(class_reply(ClassReply { pending: splits.collect(), ..ClassReply::default() }))
+    }
+
+    /// Starts a split at the first boundary that is missing and whose shard can be split now. The split counts as
+    /// automatic, so the shards are merged again once no class needs the boundary.
+    pub(super) async fn split_at_class_boundaries(&self, round: &ControllerRound<'_>) {
+        let map = &round.cluster.map;
+        if map.classes().is_empty() {
+            return;
+        }
+        let (all, planned) = (KeyRange::user(), planned_shards(map));
+        let missing: Vec<_> = missing_boundaries(map, map.classes(), &all).collect();
+        for (key, shard) in missing.into_iter().filter(|(_, shard)| !planned.contains(&shard.id)) {
+            if map.job(shard.id).is_some_and(|job| job.split.is_some()) {
+                return;
+            }
+            match Box::pin(self.start_split(shard.id, SplitPosition::At(key.to_bytes()), None)).await {
+                Ok(_) => return,
+                Err(error) => tracing::debug!(shard = %shard.id, %error, "cannot split a shard for a class"),
+            }
+        }
+    }
+}
+
+impl<'a> ProposedChange<'a> {
+    fn new(cluster: &'a ClusterMetadata, request: &'a ClassChange) -> Result<ProposedChange<'a>, AdminError> {
+        if cluster.map.cluster_version() < CLASSES_SINCE {
+            return Err(AdminError::NotYet("a data class"));
+        }
+        let prefix = &request.prefix;
+        let (range, mut after) =
+            (PrefixClass::range_of(prefix).map_err(invalid)?, cluster.map.classes().clone());
+        if !request.class.is_empty() {
+            let class = Class::parse(&request.class, &request.options).map_err(invalid)?;
+            after.insert(PrefixClass::new(prefix, class).map_err(invalid)?);
+        } else if after.get(prefix).is_some() {
+            after.remove(prefix);
+        } else {
+            return Err(AdminError::NotFound(format!("the prefix `{}` has no class", prefix.escape_ascii())));
+        }
+        after.check_limits().map_err(invalid)?;
+        Ok(ProposedChange { cluster, prefix, range, after })
+    }
+
+    fn describe(&self) -> ClassReply {
+        let (map, class) = (&self.cluster.map, self.after.get(self.prefix));
+        let warnings = class.map(|it| it.class.warnings()).unwrap_or_default();
+        ClassReply {
+            before: map.classes().get(self.prefix).map(|it| it.to_record()),
+            after: class.map(|it| it.to_record()),
+            warnings: warnings.into_iter().map(str::to_owned).collect(),
+            shards_added: missing_boundaries(map, &self.after, &self.range).count() as u32,
+            ..ClassReply::default()
+        }
+    }
+}
+
+/// Returns the boundaries in `range` or at its end at which no shard starts yet, each with the shard that contains it.
+fn missing_boundaries<'a>(
+    map: &'a ShardMap,
+    classes: &Classes,
+    range: &'a KeyRange,
+) -> impl Iterator<Item = (Key, &'a Shard)> + use<'a> {
+    let wanted = classes.boundaries().into_iter();
+    let wanted = wanted.filter(|key| range.contains(key) || range.end.as_ref() == Some(key));
+    wanted.filter_map(|key| {
+        map.shard_of(&key).filter(|shard| shard.range.start != key).map(|shard| (key, shard))
+    })
+}
+
+fn invalid(error: ClassError) -> AdminError {
+    AdminError::Invalid(error.to_string())
+}
+
+fn class_reply(reply: ClassReply) -> AdminReply {
+    AdminReply { class: Some(Box::new(reply)), ..AdminReply::default() }
+}

@@ -241,6 +241,11 @@ impl Cluster {
         self.delegation.as_ref()?.authorizer.on_behalf_of()
     }
 
+    /// The member in whose process this client runs.
+    pub(super) fn local_member(&self) -> Option<NodeId> {
+        self.local_node.as_ref().map(|local_node| local_node.node)
+    }
+
     pub(super) fn nearest_member(&self) -> Option<NodeId> {
         self.hints.lock().nearest_member
     }

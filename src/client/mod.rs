@@ -164,6 +164,7 @@ mod txn;
 pub mod forward;
 mod watch;
 mod cache;
+mod outbox;
 mod versions;
 mod checksum;
 mod admin;
@@ -185,6 +186,7 @@ pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptio
 pub use map::ClusterMap;
 pub use nodenomad_model::trace_parent::TraceParent;
 pub use nodenomad_model::txn::{ParseTransactionNameError, TransactionName};
+pub use outbox::Overlay;
 pub use range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
 pub use session::IN_FLIGHT_MAX;
 #[doc(hidden)]

@@ -46,6 +46,17 @@ impl NodeStatus {
     }
 }
 
+impl OutboxRequest {
+    /// Returns `true` if the request changes state, so that its outcome is unknown after a timeout.
+    pub fn is_change(&self) -> bool {
+        use outbox_request::Body;
+        !matches!(
+            self.body,
+            Some(Body::Read(_) | Body::Lanes(_) | Body::DeadLetters(_) | Body::FunctionGet(_))
+        )
+    }
+}
+
 impl MigrationStatus {
     /// Parses the `state` field.
     pub fn condition(&self) -> MigrationState {

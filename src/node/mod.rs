@@ -44,6 +44,7 @@ pub use nodenomad_store as store;
 pub use nodenomad_wal as wal;
 
 pub mod redis_metrics;
+pub mod outbox;
 pub mod readiness;
 pub mod http_metrics;
 pub mod request_origins;

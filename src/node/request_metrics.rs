@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::histogram::Histogram;
 use crate::http_metrics::HttpMetrics;
+use crate::outbox::OutboxLink;
 use crate::redis_metrics::RedisMetrics;
 use crate::request_origins::RequestOrigins;
 use nodenomad_net::kind::RULES;
@@ -44,6 +45,7 @@ pub struct RequestMetrics {
     /// The metrics of the Redis gateway.
     pub redis: RedisMetrics,
     pub http: HttpMetrics,
+    pub outbox: OutboxLink,
 }
 
 /// The index of a request's operation, as [`RequestMetrics::record_request`] expects it.
@@ -58,7 +60,7 @@ pub fn operation(body: &request::Body) -> usize {
         request::Body::Admin(_) => 6,
         request::Body::Monitor(_) | request::Body::History(_) | request::Body::Debug(_) => 7,
         request::Body::Fresh(_) => 8,
-        request::Body::Commit(_) => 9,
+        request::Body::Commit(_) | request::Body::Outbox(_) => 9,
         request::Body::Outcome(_) => 10,
         request::Body::Changes(_) | request::Body::Versions(_) => 11,
         request::Body::Audit(_) => 12,
@@ -134,6 +136,7 @@ impl Default for RequestMetrics {
             overload: Counter::default(),
             redis: RedisMetrics::default(),
             http: HttpMetrics::default(),
+            outbox: OutboxLink::default(),
         }
     }
 }

@@ -322,6 +322,7 @@ impl ClusterState {
             }
             // This cluster keeps no old versions. Watches are tested in the simulated cluster.
             request::Body::Changes(_)
+            | request::Body::Outbox(_)
             | request::Body::Versions(_)
             | request::Body::Checksum(_)
             | request::Body::History(_)
@@ -376,6 +377,7 @@ impl ClusterState {
             | request::Body::Commit(_)
             | request::Body::Outcome(_)
             | request::Body::Changes(_)
+            | request::Body::Outbox(_)
             | request::Body::Versions(_)
             | request::Body::Checksum(_)
             | request::Body::History(_)

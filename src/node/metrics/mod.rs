@@ -35,6 +35,7 @@
 mod metric;
 mod log;
 mod memory;
+mod outbox;
 mod consensus;
 mod replication;
 mod shard;
@@ -103,6 +104,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         shard::METRICS,
         consensus::METRICS,
         replication::METRICS,
+        outbox::METRICS,
         log::METRICS,
         memory::METRICS,
         machine::METRICS,

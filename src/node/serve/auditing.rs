@@ -108,6 +108,7 @@ fn describe_request(req: &request::Body) -> String {
         | Body::Checksum(_)
         | Body::Fresh(_) => "read keys",
         Body::Write(_) => "write keys",
+        Body::Outbox(_) => "use the outbox",
         Body::Commit(_) => "read and write keys in a transaction",
         Body::Map(_)
         | Body::Status(_)

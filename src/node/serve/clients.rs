@@ -152,6 +152,10 @@ impl NodeRequestHandler {
     pub(super) fn encode_reply(&self, reply: Reply) -> Bytes {
         let encoded = reply.encode_to_vec();
         // The result of a change must always be delivered.
+        if matches!(&reply.body, Some(reply::Body::Outbox(it)) if it.overlay.is_none() && it.dead_letters.is_empty())
+        {
+            return encoded.into();
+        }
         if matches!(reply.body, Some(reply::Body::Write(_) | reply::Body::Commit(_) | reply::Body::Admin(_)))
         {
             return encoded.into();
@@ -188,6 +192,7 @@ impl NodeRequestHandler {
             request::Body::Status(status) => self.status(status.cluster).await,
             request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
             request::Body::Admin(admin) => Box::pin(self.serve_admin(from, id, admin)).await,
+            request::Body::Outbox(req) => Box::pin(self.serve_outbox(from, id, *req)).await,
             request::Body::Monitor(req) => self.monitor(&req).await,
             request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,
             request::Body::Fresh(req) => Box::pin(self.snapshot_time(req)).await,
@@ -314,6 +319,9 @@ impl NodeRequestHandler {
 
 /// Returns true if the request changes state, so that its outcome is unknown after a timeout.
 fn is_change(body: &request::Body) -> bool {
+    if let request::Body::Outbox(request) = body {
+        return request.is_change();
+    }
     matches!(body, request::Body::Write(_) | request::Body::Commit(_) | request::Body::Admin(_))
 }
 
@@ -330,6 +338,7 @@ fn shard_of(body: &request::Body) -> ShardId {
         request::Body::Map(_)
         | request::Body::Status(_)
         | request::Body::Admin(_)
+        | request::Body::Outbox(_)
         | request::Body::Monitor(_)
         | request::Body::History(_)
         | request::Body::Audit(_)

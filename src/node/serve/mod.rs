@@ -28,6 +28,7 @@ mod reads;
 mod writes;
 mod admission;
 mod permissions;
+mod outbox;
 mod origins;
 mod diagnostics;
 mod clients;

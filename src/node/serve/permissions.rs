@@ -17,8 +17,8 @@ use nodenomad_model::membership;
 use nodenomad_model::wire::{Operation, Transaction, operation, read_set_entry};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    AdminRequest, AuthorityRequestKind, BackupRunReport, ClassChange, Failure, FailureCode, PasswordSet,
-    Secret, access_request, admin_request, backup_request, debug_request, request,
+    AdminRequest, AuthorityRequestKind, BackupRunReport, ClassChange, Failure, FailureCode, OutboxRequest,
+    PasswordSet, Secret, access_request, admin_request, backup_request, debug_request, request,
 };
 
 use super::NodeRequestHandler;
@@ -195,6 +195,7 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
         Body::Commit(commit) => {
             commit.transaction.as_ref().map_or(Ok(()), |txn| transaction_permissions(txn, check))
         }
+        Body::Outbox(req) => outbox_permissions(req, check),
         Body::Outcome(req) if req.why => check(RequiredPermission::Cluster(Verb::Monitor)),
         Body::Fresh(req) => {
             let mut hidden = req.over.iter().filter(|span| Key::is_hidden_bytes(&span.start));
@@ -214,6 +215,36 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
         })),
         Body::Admin(admin) => admin_permissions(admin, check),
     }
+}
+
+/// The outbox also checks the permission for the key of each dead letter.
+fn outbox_permissions(request: &OutboxRequest, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {
+    use nodenomad_net::wire::available_write::Change;
+    use nodenomad_net::wire::outbox_request::Body;
+    let verb = match &request.body {
+        None => return Ok(()),
+        Some(Body::Accept(accept)) => {
+            return accept.writes.iter().try_for_each(|write| {
+                check(RequiredPermission::Key(Verb::Write, &write.key))?;
+                match write.change {
+                    // The response contains the new value.
+                    Some(Change::Increment(_) | Change::Reset(_) | Change::MapIncrement(_)) => {
+                        key_read_permission(&write.key, check)
+                    }
+                    _ => Ok(()),
+                }
+            });
+        }
+        Some(Body::Read(key)) => return key_read_permission(key, check),
+        // A copy names the users of its writes, so it needs the permission that only members have.
+        Some(Body::Copy(_)) => {
+            return check(RequiredPermission::Key(Verb::Write, Key::FIRST_HIDDEN.as_bytes()));
+        }
+        Some(Body::Lanes(_) | Body::DeadLetters(_) | Body::FunctionGet(_)) => Verb::Monitor,
+        Some(Body::Apply(_) | Body::Discard(_) | Body::Skip(_)) => Verb::Operate,
+        Some(Body::FunctionSet(_)) => Verb::Config,
+    };
+    check(RequiredPermission::Cluster(verb))
 }
 
 fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {

@@ -138,7 +138,8 @@ impl NodeRequestHandler {
         for operation in lists.into_iter().flatten() {
             self.check_writable_key(&operation.key)?;
             let Some(operation::Change::Put(put)) = &operation.change else { continue };
-            if put.value.len() as u64 > limit {
+            // A dead letter of the outbox holds a whole value and its description.
+            if put.value.len() as u64 > limit && !Key::is_hidden_bytes(&operation.key) {
                 return Err(value_too_large(put.value.len(), limit));
             }
         }

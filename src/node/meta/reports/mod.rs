@@ -216,6 +216,7 @@ impl NodeReports {
             stamps_ahead_ms: sources.clock.ahead_ms(),
             key_hash: self.own.key_hash.lock().clone(),
             authorities: self.own.authorities.lock().clone(),
+            outbox: sources.requests.outbox.status().map(Box::new),
             redis: sources.requests.redis.status(),
             region: self.region_status(),
             classes: Vec::new(),
@@ -402,6 +403,7 @@ impl NodeReports {
             let leadership = meta.map(|meta| meta.group.leadership()).unwrap_or_default();
             if leadership.here {
                 self.record(leadership.term, self.own_status());
+                self.record_contact();
                 addresses.set_leader_found(true);
                 continue;
             }
@@ -443,7 +445,15 @@ impl NodeReports {
             self.own.meta_replacement.send_replace(Some(ReplicaId(reply.meta_replica)));
         }
         addresses.learn_from(leader, reply.members);
+        if reply.accepted {
+            self.record_contact();
+        }
         reply.accepted
+    }
+
+    fn record_contact(&self) {
+        let sources = &self.own.sources;
+        sources.requests.outbox.record_contact(sources.clock.agreed().ms());
     }
 }
 

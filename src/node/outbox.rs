@@ -1,0 +1,71 @@
+//! The node's link to its outbox of available writes.
+//!
+//! The outbox is a client of the cluster, so it lives in a crate above this one and registers itself here. The node
+//! passes it the requests that it has authorized, and reads its figures for status reports and metrics.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+
+use nodenomad_net::wire::{Failure, OutboxReply, OutboxStatus, outbox_request};
+
+/// What the node needs from its outbox.
+pub trait OutboxService: Send + Sync + 'static {
+    /// Serves a request. `user` is `None` if the caller needs no permissions.
+    fn serve(
+        self: Arc<Self>,
+        user: Option<String>,
+        request: outbox_request::Body,
+    ) -> BoxFuture<'static, Result<OutboxReply, Failure>>;
+
+    fn status(&self) -> OutboxStatus;
+}
+
+/// The registered outbox, and its counters.
+#[derive(Debug, Default)]
+pub struct OutboxLink {
+    /// Weak, because the outbox refers to the node.
+    service: Mutex<Option<Weak<dyn OutboxService>>>,
+    contact_ms: AtomicU64,
+    /// Writes that were committed while their client waited.
+    pub committed: Counter,
+    /// Writes that were acknowledged before their delivery.
+    pub accepted: Counter,
+    /// Requests that were refused because the outbox was full.
+    pub full: Counter,
+    /// Operations that this node has delivered.
+    pub delivered: Counter,
+    /// Delivered operations that met a write which they had not observed.
+    pub conflicts: Counter,
+    /// Dead letters that this node has written.
+    pub dead_letters: Counter,
+}
+
+impl OutboxLink {
+    pub fn register(&self, service: Weak<dyn OutboxService>) {
+        *self.service.lock() = Some(service);
+    }
+
+    /// The outbox, unless it has not started yet or has stopped.
+    pub fn service(&self) -> Option<Arc<dyn OutboxService>> {
+        self.service.lock().as_ref()?.upgrade()
+    }
+
+    /// The figures of the outbox, or `None` if it is empty.
+    pub fn status(&self) -> Option<OutboxStatus> {
+        Some(self.service()?.status()).filter(|status| status.pending + status.copies > 0)
+    }
+
+    /// Records that the node was in contact with a quorum at this cluster time.
+    pub fn record_contact(&self, at_ms: u64) {
+        self.contact_ms.store(at_ms, Ordering::Relaxed);
+    }
+
+    /// The time of the last contact with a quorum, or 0 if there was none since the node started.
+    pub fn contact_ms(&self) -> u64 {
+        self.contact_ms.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,71 @@
+//! Passes authorized requests to the node's outbox ([`crate::outbox`]), and audits the changes that operators make.
+
+use crate::audit::{AuditCaller, AuditOutcome};
+use crate::request_metrics::code_name;
+use nodenomad_model::access::Verb;
+use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
+use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_net::wire::outbox_request::Body;
+use nodenomad_net::wire::{FailureCode, OutboxRequest, reply};
+
+use super::NodeRequestHandler;
+use super::failures::{HandlerResult, failure, invalid};
+use super::permissions::{RequiredPermission, is_permitted};
+
+impl NodeRequestHandler {
+    pub(super) async fn serve_outbox(
+        &self,
+        from: &dyn Connection,
+        id: u64,
+        request: OutboxRequest,
+    ) -> HandlerResult {
+        if self.shards.versions().cluster() < HIDDEN_KEYSPACE_SINCE {
+            let message = format!("available writes require cluster version {HIDDEN_KEYSPACE_SINCE}");
+            return Err(failure(FailureCode::FailureNotYet, message));
+        }
+        let body = request.body.ok_or_else(|| invalid("an empty request"))?;
+        let (user, caller) = match (from.peer(), request.on_behalf_of) {
+            (Peer::Node(_), Some(caller)) => {
+                (Some(caller.user.clone()).filter(|user| !user.is_empty()), AuditCaller::from(&caller))
+            }
+            (_, Some(_)) => {
+                let message = "only a member can make a request on behalf of a user";
+                return Err(failure(FailureCode::FailureForbidden, message));
+            }
+            (Peer::Client(name), None) => (Some(name.clone()), AuditCaller::from_connection(from)),
+            (_, None) => (None, AuditCaller::from_connection(from)),
+        };
+        // This failure code makes the client try another node.
+        let absent = || failure(FailureCode::FailureNotLeader, "the outbox of this node is not running");
+        let outbox = self.counts.outbox.service().ok_or_else(absent)?;
+        let change = describe_change(&body);
+        let result = outbox.serve(user, body).await;
+        if let Some(change) = change {
+            let outcome = match &result {
+                Ok(_) => AuditOutcome::Done,
+                Err(failure) => AuditOutcome::Refused(code_name(failure.code())),
+            };
+            self.audit.record_limited(&caller, &change, &outcome, Some(id));
+        }
+        result.map(|reply| reply::Body::Outbox(Box::new(reply)))
+    }
+
+    /// Whether a user has a permission for a key now. The outbox asks when it delivers a write, which can be long
+    /// after the request was authorized.
+    pub fn user_is_permitted(&self, user: &str, verb: Verb, key: &[u8]) -> bool {
+        is_permitted(&self.view.current().access, Some(user), RequiredPermission::Key(verb, key))
+    }
+}
+
+fn describe_change(body: &Body) -> Option<String> {
+    match body {
+        Body::Apply(number) => Some(format!("apply dead letter {number}")),
+        Body::Discard(number) => Some(format!("drop dead letter {number}")),
+        Body::Skip(lane) => Some(format!("drop the lost writes of lane n{}/{}", lane.node, lane.number)),
+        Body::FunctionSet(function) => {
+            let name: String = function.name.chars().take(64).collect();
+            Some(format!("change merge function {name}"))
+        }
+        _ => None,
+    }
+}

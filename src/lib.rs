@@ -19,6 +19,7 @@
 //! | folder | contents |
 //! |---|---|
 //! | `model` | pure rules: how log entries change a shard, where replicas belong, and how they migrate |
+//! | `query` | pure expressions over JSON values: parser, evaluator and aggregates |
 //! | `net` | identities, transports (QUIC and simulated), RPC and messages |
 //! | `client` | the client library: routing, retries, reads, writes and transactions |
 //! | `node` | the server; `machine`, `wal`, `store` and `replication` inside it are crates of their own |

@@ -22,6 +22,7 @@ const LINES_WARNING: usize = 400;
 /// rank.
 const LAYERS: &[(&str, u8)] = &[
     ("model", 0),
+    ("query", 0),
     ("net", 1),
     ("client", 2),
     ("node", 2),
@@ -36,6 +37,7 @@ const LAYERS: &[(&str, u8)] = &[
 /// subfolders.
 const CRATES: &[(&str, &[&str])] = &[
     ("model", &["model"]),
+    ("query", &["query"]),
     ("net", &["net"]),
     ("client", &["client"]),
     ("node", &["node"]),

@@ -1,0 +1,197 @@
+//! A tree-walking evaluator. It borrows fields and constants, so a comparison allocates nothing.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use super::error::EvalError;
+use super::expr::{Case, Expr, Function};
+use super::functions::{self, WorkBudget};
+use super::operators;
+use super::value::Value;
+
+/// Maximum total size of the intermediate results of one expression on one row, in bytes.
+pub const WORK_MAX_BYTES: usize = 64 << 20;
+
+/// The row on which an expression is evaluated. Whatever a scope does not have is null.
+pub trait Scope {
+    /// The value of [`Expr::Field`].
+    fn field(&self, name: &str) -> Option<&Value> {
+        self.document()?.get(name)
+    }
+
+    /// The value of [`Expr::Slot`].
+    fn slot(&self, _slot: usize) -> Option<&Value> {
+        None
+    }
+
+    /// The value of [`Expr::Key`].
+    fn key(&self) -> Option<&Value> {
+        None
+    }
+
+    /// The value of [`Expr::Document`].
+    fn document(&self) -> Option<&Value> {
+        None
+    }
+}
+
+/// A key with its parsed value, as a scope.
+#[derive(Clone, Debug)]
+pub struct StoredValue {
+    /// The key.
+    pub key: Value,
+    /// The value.
+    pub document: Value,
+}
+
+impl StoredValue {
+    /// Parses a row.
+    pub fn parse(key: &[u8], value: &[u8]) -> Result<StoredValue, EvalError> {
+        Ok(StoredValue { key: Value::from_bytes(key), document: Value::from_stored(value)? })
+    }
+}
+
+impl Scope for StoredValue {
+    fn key(&self) -> Option<&Value> {
+        Some(&self.key)
+    }
+
+    fn document(&self) -> Option<&Value> {
+        Some(&self.document)
+    }
+}
+
+/// A document without a key.
+impl Scope for Value {
+    fn document(&self) -> Option<&Value> {
+        Some(self)
+    }
+}
+
+/// Variables by name.
+impl Scope for BTreeMap<String, Value> {
+    fn field(&self, name: &str) -> Option<&Value> {
+        self.get(name)
+    }
+}
+
+/// A row of slots.
+impl Scope for Vec<Value> {
+    fn slot(&self, slot: usize) -> Option<&Value> {
+        self.get(slot)
+    }
+}
+
+impl Expr {
+    /// Evaluates the expression on a row.
+    pub fn evaluate<'a>(&'a self, scope: &'a dyn Scope) -> Result<Cow<'a, Value>, EvalError> {
+        Evaluator { scope, budget: WorkBudget(WORK_MAX_BYTES) }.evaluate(self)
+    }
+
+    /// Returns whether the expression is true for a row. Null and values of other types are not true.
+    pub fn is_true(&self, scope: &dyn Scope) -> Result<bool, EvalError> {
+        Ok(self.evaluate(scope)?.as_bool() == Some(true))
+    }
+
+    /// Returns the value of an expression that does not depend on a row, unless its evaluation fails.
+    pub fn constant(&self) -> Option<Value> {
+        let has_slot = self.find(&|expr| matches!(expr, Expr::Slot(_))).is_some();
+        if has_slot || self.first_column().is_some() {
+            return None;
+        }
+        self.evaluate(&Value::Null).ok().map(Cow::into_owned)
+    }
+}
+
+struct Evaluator<'a> {
+    scope: &'a dyn Scope,
+    budget: WorkBudget,
+}
+
+fn or_null(value: Option<&Value>) -> Cow<'_, Value> {
+    value.map_or(Cow::Owned(Value::Null), Cow::Borrowed)
+}
+
+impl<'a> Evaluator<'a> {
+    fn evaluate(&mut self, expr: &'a Expr) -> Result<Cow<'a, Value>, EvalError> {
+        let computed = match expr {
+            Expr::Literal(value) => return Ok(Cow::Borrowed(value)),
+            Expr::Field(name) => return Ok(or_null(self.scope.field(name))),
+            Expr::Slot(slot) => return Ok(or_null(self.scope.slot(*slot))),
+            Expr::Key => return Ok(or_null(self.scope.key())),
+            Expr::Document => return Ok(or_null(self.scope.document())),
+            Expr::Case(case) => return self.case(case),
+            Expr::Call(Function::Coalesce, arguments) => return self.coalesce(arguments),
+            Expr::Aggregate(_) => return Err(EvalError::Aggregate),
+            // A scan replaces the tag by a slot, and nothing else has one.
+            Expr::Tag => Value::Null,
+            Expr::Member(object, name) => match self.evaluate(object)? {
+                Cow::Borrowed(object) => return Ok(or_null(object.get(name))),
+                Cow::Owned(object) => object.get(name).cloned().unwrap_or_default(),
+            },
+            Expr::List(items) => Value::List(items.iter().map(|e| self.copy(e)).collect::<Result<_, _>>()?),
+            Expr::Object(fields) => {
+                let fields = fields.iter().map(|(name, e)| self.copy(e).map(|value| (name.clone(), value)));
+                Value::Object(fields.collect::<Result<_, _>>()?)
+            }
+            Expr::And(terms) => self.connective(terms, false)?,
+            Expr::Or(terms) => self.connective(terms, true)?,
+            Expr::Unary(op, operand) => operators::unary(*op, &*self.evaluate(operand)?)?,
+            Expr::Binary(op, left, right) => {
+                operators::binary(*op, &*self.evaluate(left)?, &*self.evaluate(right)?)?
+            }
+            Expr::Call(function, arguments) => self.call(*function, arguments)?,
+        };
+        self.budget.spend(computed.size())?;
+        Ok(Cow::Owned(computed))
+    }
+
+    /// Evaluates an element of a list or an object, and pays for the copy before making it.
+    fn copy(&mut self, expr: &'a Expr) -> Result<Value, EvalError> {
+        let value = self.evaluate(expr)?;
+        self.budget.spend(value.size())?;
+        Ok(value.into_owned())
+    }
+
+    /// Evaluates AND or OR from left to right, up to the first term that equals `decisive`.
+    fn connective(&mut self, terms: &'a [Expr], decisive: bool) -> Result<Value, EvalError> {
+        let mut result = Value::Bool(!decisive);
+        for term in terms {
+            match self.evaluate(term)?.as_bool() {
+                Some(value) if value == decisive => return Ok(Value::Bool(decisive)),
+                Some(_) => {}
+                None => result = Value::Null,
+            }
+        }
+        Ok(result)
+    }
+
+    fn call(&mut self, function: Function, arguments: &'a [Expr]) -> Result<Value, EvalError> {
+        let values = arguments.iter().map(|e| self.evaluate(e)).collect::<Result<Vec<_>, _>>()?;
+        let values: Vec<&Value> = values.iter().map(|value| &**value).collect();
+        functions::call(function, &values, &mut self.budget)
+    }
+
+    fn coalesce(&mut self, arguments: &'a [Expr]) -> Result<Cow<'a, Value>, EvalError> {
+        for argument in arguments {
+            let value = self.evaluate(argument)?;
+            if !value.is_null() {
+                return Ok(value);
+            }
+        }
+        Ok(Cow::Owned(Value::Null))
+    }
+
+    fn case(&mut self, case: &'a Case) -> Result<Cow<'a, Value>, EvalError> {
+        let operand = match &case.operand {
+            Some(operand) => self.evaluate(operand)?,
+            None => Cow::Owned(Value::Bool(true)),
+        };
+        for (when, then) in &case.branches {
+            if !operand.is_null() && self.evaluate(when)? == operand {
+                return self.evaluate(then);
+            }
+        }
+        self.evaluate(&case.otherwise)
+    }
+}

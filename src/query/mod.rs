@@ -1,0 +1,58 @@
+//! # Expressions over JSON values
+//!
+//! The part that the query languages, schema migrations and the shards share: [`Value`], a lexer, a
+//! recursive-descent [`Parser`] for expressions, the evaluator, aggregates, and the [`Program`] that a shard runs
+//! over its rows. The crate does no I/O and knows no clauses such as `SELECT` or `MATCH`.
+//!
+//! ```
+//! use nodenomad_query::{Dialect, Parser, Value};
+//!
+//! let filter = Parser::parse_scalar("age > 25 AND city = 'Berlin'", Dialect::Sql)?;
+//! let person = Value::from_stored(br#"{"age": 30, "city": "Berlin"}"#)?;
+//! assert!(filter.is_true(&person)?);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! Stored values have no fixed type, so an operator that does not apply to its operands yields null. Only an
+//! overflow or an exceeded limit is an error.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A sum does not depend on the order of its terms, and subtracting a term restores the earlier sum exactly:
+//!   guarded by `query::tests::sums_are_exact_in_any_order`.
+//! - Extracting fields gives the same values as parsing the whole document, and accepts the same documents:
+//!   guarded by `query::tests::extraction_agrees_with_a_full_parse`.
+//! - No text or encoded program can overflow the stack or allocate without bound: guarded by
+//!   `query::tests::deep_and_large_expressions_are_refused`.
+
+#![warn(missing_docs)]
+#![forbid(unsafe_code)]
+
+mod error;
+mod value;
+pub mod json;
+mod expr;
+mod display;
+mod operators;
+mod functions;
+mod evaluate;
+mod sum;
+mod aggregate;
+pub mod codec;
+mod lexer;
+mod parser;
+mod grammar;
+mod program;
+
+pub use aggregate::{Accumulator, Grouping, Groups};
+pub use error::{DecodeError, EvalError, SyntaxError};
+pub use evaluate::{Scope, StoredValue, WORK_MAX_BYTES};
+pub use expr::{Aggregate, AggregateKind, BinaryOp, Case, Expr, Function, NESTING_MAX, UnaryOp};
+pub use grammar::Extension;
+pub use lexer::{Dialect, TEXT_MAX_BYTES, Token, TokenKind};
+pub use parser::{Parameters, Parser};
+pub use program::{Output, PageBuilder, PageData, Program, ScannedRow};
+pub use value::Value;
+
+#[cfg(test)]
+mod tests;

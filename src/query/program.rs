@@ -1,0 +1,250 @@
+//! The program that a shard runs over the rows of a scan, and the page of results that it returns.
+//!
+//! Before the first row, each column that the program uses is assigned a slot. For each row, one pass over the JSON
+//! text finds the fields of those slots, and only these fields are parsed. A program that uses no field does not
+//! look at the values at all.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::aggregate::{Grouping, Groups, evaluate_all};
+use super::codec::{Decoder, Encoder};
+use super::error::{DecodeError, EvalError};
+use super::expr::Expr;
+use super::json;
+use super::value::Value;
+
+const KEY_SLOT: usize = 0;
+const DOCUMENT_SLOT: usize = 1;
+const TAG_SLOT: usize = 2;
+const FIRST_FIELD_SLOT: usize = 3;
+
+/// A filter, and what to compute from the rows that pass it. Its expressions cannot contain slots or aggregates.
+#[derive(Clone, Debug)]
+pub struct Program {
+    /// Rows for which this is not true are skipped.
+    pub filter: Option<Expr>,
+    /// What is returned.
+    pub output: Output,
+}
+
+/// What a scan returns.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// For each row, its key and the values of these expressions.
+    Rows(Vec<Expr>),
+    /// Partial groups.
+    Groups(Grouping),
+}
+
+/// A row that passed the filter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScannedRow {
+    /// The tag of the range that contains the row.
+    pub tag: u64,
+    /// The key as the user wrote it. It shares the buffer of its page.
+    pub key: Bytes,
+    /// When the key expires, in milliseconds since 1970, or `None` if it does not expire.
+    pub expires_at_ms: Option<u64>,
+    /// The values of the program's expressions.
+    pub values: Vec<Value>,
+}
+
+/// The results in one page: rows or groups, depending on the program.
+#[derive(Clone, Debug, Default)]
+pub struct PageData {
+    /// The rows, in scan order.
+    pub rows: Vec<ScannedRow>,
+    /// The partial groups.
+    pub groups: Groups,
+}
+
+/// Runs a program over rows, and collects one page of results.
+#[derive(Debug)]
+pub struct PageBuilder {
+    /// The program, with slots in place of columns.
+    program: Program,
+    /// The slot of each field.
+    fields: BTreeMap<String, usize>,
+    uses_key: bool,
+    uses_document: bool,
+    slots: Vec<Value>,
+    rows: Encoder,
+    groups: Groups,
+    not_json: u64,
+}
+
+impl Program {
+    /// Returns the binary form.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Encoder::default();
+        out.optional(self.filter.as_ref());
+        match &self.output {
+            Output::Rows(columns) => out.tag(0).list(columns, Encoder::expr),
+            Output::Groups(grouping) => {
+                out.tag(1).list(&grouping.by, Encoder::expr).list(&grouping.aggregates, Encoder::aggregate)
+            }
+        };
+        out.0
+    }
+
+    /// Parses the binary form.
+    pub fn decode(bytes: &[u8]) -> Result<Program, DecodeError> {
+        let mut input = Decoder(bytes);
+        let filter = input.optional()?;
+        let output = match input.tag()? {
+            0 => Output::Rows(input.list(Decoder::expr)?),
+            1 => Output::Groups(Grouping {
+                by: input.list(Decoder::expr)?,
+                aggregates: input.list(Decoder::aggregate)?,
+            }),
+            _ => return Err(DecodeError("unknown output")),
+        };
+        input.finish().map(|()| Program { filter, output })
+    }
+
+    /// Parses a page that a [`PageBuilder`] built with this program.
+    pub fn decode_page(&self, page: &Bytes) -> Result<PageData, DecodeError> {
+        let (mut input, mut data) = (Decoder(page), PageData::default());
+        let values = |input: &mut Decoder<'_>, count: usize| -> Result<Vec<Value>, DecodeError> {
+            (0..count).map(|_| input.value()).collect()
+        };
+        while !input.0.is_empty() {
+            match &self.output {
+                Output::Rows(columns) => {
+                    let (tag, key) = (input.number()?, page.slice_ref(input.bytes()?));
+                    let expires_at_ms = Some(input.number()?).filter(|ms| *ms != 0);
+                    let values = values(&mut input, columns.len())?;
+                    data.rows.push(ScannedRow { tag, key, expires_at_ms, values });
+                }
+                Output::Groups(grouping) => {
+                    let keys = values(&mut input, grouping.by.len())?;
+                    let group = grouping.aggregates.iter().map(|_| input.accumulator());
+                    let group = group.collect::<Result<_, _>>()?;
+                    data.groups.insert(keys, group).map_err(|_| DecodeError("inconsistent groups"))?;
+                }
+            }
+        }
+        Ok(data)
+    }
+
+    fn exprs_mut(&mut self) -> Vec<&mut Expr> {
+        let outputs: Vec<&mut Expr> = match &mut self.output {
+            Output::Rows(columns) => columns.iter_mut().collect(),
+            Output::Groups(Grouping { by, aggregates }) => {
+                by.iter_mut().chain(aggregates.iter_mut().filter_map(|a| a.argument.as_mut())).collect()
+            }
+        };
+        self.filter.iter_mut().chain(outputs).collect()
+    }
+}
+
+impl PageBuilder {
+    /// Starts an empty page.
+    pub fn new(mut program: Program) -> PageBuilder {
+        let (mut fields, mut is_used) = (BTreeMap::new(), [false; FIRST_FIELD_SLOT]);
+        for expr in program.exprs_mut() {
+            expr.rewrite(&mut |expr| {
+                let slot = match expr {
+                    Expr::Key => KEY_SLOT,
+                    Expr::Document => DOCUMENT_SLOT,
+                    Expr::Tag => TAG_SLOT,
+                    Expr::Field(name) => {
+                        let next = FIRST_FIELD_SLOT + fields.len();
+                        return Some(Expr::Slot(*fields.entry(name.clone()).or_insert(next)));
+                    }
+                    _ => return None,
+                };
+                is_used[slot] = true;
+                Some(Expr::Slot(slot))
+            });
+        }
+        PageBuilder {
+            program,
+            slots: vec![Value::Null; FIRST_FIELD_SLOT + fields.len()],
+            fields,
+            uses_key: is_used[KEY_SLOT],
+            uses_document: is_used[DOCUMENT_SLOT],
+            rows: Encoder::default(),
+            groups: Groups::default(),
+            not_json: 0,
+        }
+    }
+
+    /// Runs the program on one row. Returns whether the row passed the filter.
+    pub fn add(
+        &mut self,
+        tag: u64,
+        key: &[u8],
+        value: &[u8],
+        expires_at_ms: Option<u64>,
+    ) -> Result<bool, EvalError> {
+        self.slots[TAG_SLOT] = Value::Int(tag as i64);
+        if self.uses_key {
+            self.slots[KEY_SLOT] = Value::from_bytes(key);
+        }
+        if self.uses_document {
+            self.slots[DOCUMENT_SLOT] = Value::from_stored(value)?;
+        }
+        if !self.fields.is_empty() {
+            self.extract_fields(value)?;
+        }
+        if let Some(filter) = &self.program.filter
+            && !filter.is_true(&self.slots)?
+        {
+            return Ok(false);
+        }
+        match &self.program.output {
+            Output::Rows(columns) => {
+                let values = evaluate_all(columns, &self.slots)?;
+                self.rows.number(tag).bytes(key).number(expires_at_ms.unwrap_or(0));
+                values.iter().fold(&mut self.rows, Encoder::value);
+            }
+            Output::Groups(grouping) => self.groups.add(grouping, &self.slots)?,
+        }
+        Ok(true)
+    }
+
+    fn extract_fields(&mut self, value: &[u8]) -> Result<(), EvalError> {
+        self.slots[FIRST_FIELD_SLOT..].fill(Value::Null);
+        let mut result = Ok(());
+        let is_json = json::for_each_field(value, |name, text| {
+            if let Some(slot) = self.fields.get(name) {
+                match json::parse_text(text) {
+                    Ok(value) => self.slots[*slot] = value.unwrap_or_default(),
+                    Err(error) => result = Err(error),
+                }
+            }
+        });
+        if !is_json {
+            self.slots[FIRST_FIELD_SLOT..].fill(Value::Null);
+            self.not_json += 1;
+        }
+        result
+    }
+
+    /// The approximate size of the results so far, in bytes.
+    pub fn size(&self) -> usize {
+        self.rows.0.len() + self.groups.size()
+    }
+
+    /// The number of groups so far.
+    pub fn groups(&self) -> usize {
+        self.groups.len()
+    }
+
+    /// The number of rows whose fields were needed but whose value was not JSON.
+    pub fn not_json(&self) -> u64 {
+        self.not_json
+    }
+
+    /// Returns the page, for [`Program::decode_page`].
+    pub fn finish(self) -> Bytes {
+        let mut out = self.rows;
+        for (keys, group) in self.groups.iter() {
+            group.iter().fold(keys.iter().fold(&mut out, Encoder::value), Encoder::accumulator);
+        }
+        out.0.into()
+    }
+}

@@ -1,0 +1,258 @@
+//! The dynamically typed values of expressions: the JSON types, with exact integers and with bytes.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::ser::{Serialize, SerializeMap, Serializer};
+
+/// 2^63, the smallest fraction above all integers.
+const INT_END: f64 = 9_223_372_036_854_775_808.0;
+
+/// A value.
+///
+/// `Ord` and `Eq` are the total order of sorting and grouping: null, booleans, numbers, text, bytes, lists,
+/// objects. Integers and fractions are ordered together, so `1` equals `1.0`. [`Value::compare`] is the partial
+/// order of the comparison operators.
+#[derive(Clone, Debug, Default)]
+pub enum Value {
+    /// JSON's null, and the value of a missing field.
+    #[default]
+    Null,
+    /// A boolean.
+    Bool(bool),
+    /// An integer.
+    Int(i64),
+    /// A finite fraction.
+    Float(f64),
+    /// Text, ordered by its UTF-8 bytes.
+    Text(String),
+    /// A key or a stored value that is not UTF-8. In JSON it is `{"base64": "..."}`.
+    Bytes(Vec<u8>),
+    /// A JSON array.
+    List(Vec<Value>),
+    /// A JSON object.
+    Object(BTreeMap<String, Value>),
+}
+
+impl Value {
+    /// Returns text if the bytes are UTF-8, and bytes otherwise.
+    pub fn from_bytes(bytes: &[u8]) -> Value {
+        str::from_utf8(bytes).map_or_else(|_| Value::Bytes(bytes.to_vec()), Value::from)
+    }
+
+    /// Returns true for null.
+    pub fn is_null(&self) -> bool {
+        matches!(self, Value::Null)
+    }
+
+    /// Returns the boolean, if this is one.
+    pub fn as_bool(&self) -> Option<bool> {
+        if let Value::Bool(value) = self { Some(*value) } else { None }
+    }
+
+    /// Returns the integer, if this is an integer or a fraction that equals one.
+    pub fn as_int(&self) -> Option<i64> {
+        match *self {
+            Value::Int(value) => Some(value),
+            Value::Float(value) if value.fract() == 0.0 && (-INT_END..INT_END).contains(&value) => {
+                Some(value as i64)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the nearest fraction, if this is a number.
+    pub fn as_float(&self) -> Option<f64> {
+        match *self {
+            Value::Int(value) => Some(value as f64),
+            Value::Float(value) => Some(value),
+            _ => None,
+        }
+    }
+
+    /// Returns the text, if this is text.
+    pub fn as_text(&self) -> Option<&str> {
+        if let Value::Text(text) = self { Some(text) } else { None }
+    }
+
+    /// Returns a field, if this is an object that has it.
+    pub fn get(&self, field: &str) -> Option<&Value> {
+        if let Value::Object(fields) = self { fields.get(field) } else { None }
+    }
+
+    /// The name of the type, as `typeof` returns it.
+    pub fn type_name(&self) -> &'static str {
+        match self {
+            Value::Null => "null",
+            Value::Bool(_) => "boolean",
+            Value::Int(_) => "integer",
+            Value::Float(_) => "real",
+            Value::Text(_) => "text",
+            Value::Bytes(_) => "bytes",
+            Value::List(_) => "array",
+            Value::Object(_) => "object",
+        }
+    }
+
+    /// Compares two values of one type. Returns `None` if the types differ or a value is null.
+    pub fn compare(&self, other: &Value) -> Option<Ordering> {
+        (self.rank() == other.rank() && !self.is_null()).then(|| self.cmp(other))
+    }
+
+    /// Estimates the bytes of memory that the value occupies.
+    pub fn size(&self) -> usize {
+        size_of::<Value>()
+            + match self {
+                Value::Text(text) => text.len(),
+                Value::Bytes(bytes) => bytes.len(),
+                Value::List(items) => items.iter().map(Value::size).sum(),
+                Value::Object(fields) => {
+                    fields.iter().map(|(name, value)| size_of::<String>() + name.len() + value.size()).sum()
+                }
+                _ => 0,
+            }
+    }
+
+    /// Replaces fractions by the integers that they equal, so that equal values have one representation.
+    pub fn normalize(&mut self) {
+        match self {
+            Value::Float(_) => {
+                if let Some(int) = self.as_int() {
+                    *self = Value::Int(int);
+                }
+            }
+            Value::List(items) => items.iter_mut().for_each(Value::normalize),
+            Value::Object(fields) => fields.values_mut().for_each(Value::normalize),
+            _ => {}
+        }
+    }
+
+    fn rank(&self) -> u8 {
+        match self {
+            Value::Null => 0,
+            Value::Bool(_) => 1,
+            Value::Int(_) | Value::Float(_) => 2,
+            Value::Text(_) => 3,
+            Value::Bytes(_) => 4,
+            Value::List(_) => 5,
+            Value::Object(_) => 6,
+        }
+    }
+}
+
+/// Compares without converting the integer, which would round it.
+fn compare_numbers(int: i64, float: f64) -> Ordering {
+    let whole = i128::from(int).cmp(&(float.trunc() as i128));
+    whole.then_with(|| 0.0.partial_cmp(&float.fract()).unwrap_or(Ordering::Equal))
+}
+
+impl Ord for Value {
+    fn cmp(&self, other: &Value) -> Ordering {
+        match (self, other) {
+            (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
+            (Value::Int(a), Value::Int(b)) => a.cmp(b),
+            (Value::Float(a), Value::Float(b)) => a.partial_cmp(b).unwrap_or_else(|| a.total_cmp(b)),
+            (Value::Int(a), Value::Float(b)) => compare_numbers(*a, *b),
+            (Value::Float(a), Value::Int(b)) => compare_numbers(*b, *a).reverse(),
+            (Value::Text(a), Value::Text(b)) => a.cmp(b),
+            (Value::Bytes(a), Value::Bytes(b)) => a.cmp(b),
+            (Value::List(a), Value::List(b)) => a.cmp(b),
+            (Value::Object(a), Value::Object(b)) => a.cmp(b),
+            _ => self.rank().cmp(&other.rank()),
+        }
+    }
+}
+
+impl PartialOrd for Value {
+    fn partial_cmp(&self, other: &Value) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Value {
+    fn eq(&self, other: &Value) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Value {}
+
+impl Serialize for Value {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Value::Null => serializer.serialize_unit(),
+            Value::Bool(value) => serializer.serialize_bool(*value),
+            Value::Int(value) => serializer.serialize_i64(*value),
+            Value::Float(value) => serializer.serialize_f64(*value),
+            Value::Text(text) => serializer.serialize_str(text),
+            Value::Bytes(bytes) => {
+                let mut map = serializer.serialize_map(Some(1))?;
+                map.serialize_entry("base64", &STANDARD.encode(bytes))?;
+                map.end()
+            }
+            Value::List(items) => serializer.collect_seq(items),
+            Value::Object(fields) => serializer.collect_map(fields),
+        }
+    }
+}
+
+/// Formats the value as compact JSON.
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&serde_json::to_string(self).map_err(|_| fmt::Error)?)
+    }
+}
+
+impl From<bool> for Value {
+    fn from(value: bool) -> Value {
+        Value::Bool(value)
+    }
+}
+
+impl From<i64> for Value {
+    fn from(value: i64) -> Value {
+        Value::Int(value)
+    }
+}
+
+/// JSON has no infinity and no NaN, so they become null.
+impl From<f64> for Value {
+    fn from(value: f64) -> Value {
+        if value.is_finite() { Value::Float(value) } else { Value::Null }
+    }
+}
+
+impl From<&str> for Value {
+    fn from(text: &str) -> Value {
+        Value::Text(text.to_owned())
+    }
+}
+
+impl From<String> for Value {
+    fn from(text: String) -> Value {
+        Value::Text(text)
+    }
+}
+
+impl<T: Into<Value>> From<Option<T>> for Value {
+    fn from(value: Option<T>) -> Value {
+        value.map_or(Value::Null, Into::into)
+    }
+}
+
+impl From<serde_json::Value> for Value {
+    fn from(json: serde_json::Value) -> Value {
+        use serde_json::Value as Json;
+        match json {
+            Json::Null => Value::Null,
+            Json::Bool(value) => Value::Bool(value),
+            Json::Number(number) => number.as_i64().map_or_else(|| number.as_f64().into(), Value::Int),
+            Json::String(text) => Value::Text(text),
+            Json::Array(items) => Value::List(items.into_iter().map(Value::from).collect()),
+            Json::Object(fields) => Value::Object(fields.into_iter().map(|(k, v)| (k, v.into())).collect()),
+        }
+    }
+}

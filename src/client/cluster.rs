@@ -27,6 +27,7 @@ use nodenomad_model::admission::{CallerId, TrafficClass};
 use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::FenceMark;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
@@ -99,6 +100,8 @@ pub(super) struct Cluster {
     pub(super) write_id: Option<CallerWriteId>,
     /// Sent with every request.
     pub(super) context: RequestContext,
+    /// The component whose guarded keys this client writes.
+    pub(super) claim: Option<Box<FenceMark>>,
 }
 
 impl Deref for Cluster {
@@ -179,7 +182,7 @@ impl Cluster {
             renewing_transport: OnceLock::new(),
         };
         let (shared, context) = (Arc::new(shared), RequestContext::default());
-        Cluster { shared, timeout: options.timeout, delegation: None, write_id: None, context }
+        Cluster { shared, timeout: options.timeout, delegation: None, write_id: None, context, claim: None }
     }
 
     pub(super) fn delegate(&self, delegation: Delegation) -> Cluster {
@@ -191,6 +194,7 @@ impl Cluster {
             timeout: delegation.timeout,
             delegation: Some(Arc::new(delegation)),
             write_id: None,
+            claim: None,
         }
     }
 
@@ -200,7 +204,14 @@ impl Cluster {
 
     pub(super) fn with_context(&self, context: RequestContext) -> Cluster {
         let (shared, delegation) = (Arc::clone(&self.shared), self.delegation.clone());
-        Cluster { shared, timeout: self.timeout, delegation, write_id: self.write_id, context }
+        Cluster {
+            shared,
+            timeout: self.timeout,
+            delegation,
+            write_id: self.write_id,
+            context,
+            claim: self.claim.clone(),
+        }
     }
 
     /// Distinguishes this client from the others that share its connections.

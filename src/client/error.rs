@@ -316,6 +316,7 @@ fn refusal_message(reason: Refusal) -> &'static str {
         Refusal::StaleStamp => "the shard has advanced past the write's timestamp",
         Refusal::Invalid => "the write is malformed",
         Refusal::TooMany => "the shard has too many transactions",
+        Refusal::Fenced => "the write was checked against an outdated schema",
     }
 }
 

@@ -157,6 +157,7 @@ mod cluster;
 mod routing;
 mod write;
 mod kv;
+mod claim;
 mod batch;
 mod range;
 mod txn;

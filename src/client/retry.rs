@@ -279,7 +279,7 @@ impl Retry {
             Refusal::WrongEpoch | Refusal::OutOfBounds => {
                 Ok(RetryAction::RefreshMap { at_least: 0, pause: !self.redirect() })
             }
-            Refusal::StaleStamp | Refusal::TooMany => Ok(RetryAction::SameMember),
+            Refusal::StaleStamp | Refusal::TooMany | Refusal::Fenced => Ok(RetryAction::SameMember),
             // No attempt was evaluated, so no outcome was evicted. Only the identity's timestamp was too old.
             Refusal::Forgotten if !self.in_doubt => Ok(RetryAction::NewIdentity),
             // An awaited write is never superseded (see the crate documentation). If it happens anyway, the

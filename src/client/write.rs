@@ -110,7 +110,12 @@ impl Cluster {
             _ => operations.iter().take_while(inside).count(),
         };
         let operations = operations[..count].to_vec();
-        let write = Write { identity: Some(identity), epoch: self.epoch(route), operations };
+        let write = Write {
+            identity: Some(identity),
+            epoch: self.epoch(route),
+            operations,
+            fence: self.claim.clone(),
+        };
         request::Body::Write(WriteRequest { shard: route.shard.0, write: Some(write) })
     }
 

@@ -99,7 +99,7 @@ fn sample_write() -> stored::Write {
     let increment = operation::Change::Increment(stored::Increment { by: -3, canonical: false, ttl_ms: 0 });
     let identity = stored::Identity { client: 7, sequence: 1, first_seen: 0, lowest_awaited: 1 };
     let operations = vec![operation(b"/a", operation::Change::Put(put)), operation(b"/n", increment)];
-    stored::Write { identity: Some(identity), epoch: 0, operations }
+    stored::Write { identity: Some(identity), epoch: 0, operations, ..Default::default() }
 }
 
 fn request_samples() -> Vec<Vec<u8>> {

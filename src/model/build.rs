@@ -15,6 +15,8 @@ fn main() -> Result<()> {
         .skip_debug(SECRET)
         // These fields are large and rarely set. Unboxed, they would enlarge every message of their type.
         .boxed(".nodenomad.model.Result.found")
+        .boxed(".nodenomad.model.Write.fence")
+        .boxed(".nodenomad.model.Transaction.fence")
         .boxed(".nodenomad.model.Outcome.kind.locked")
         .boxed(".nodenomad.model.JobRecord.split")
         .boxed(".nodenomad.model.JobRecord.merge")

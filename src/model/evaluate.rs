@@ -31,6 +31,7 @@
 //!   `node::store::tests::versions::digest_does_not_depend_on_flush_timing`,
 //!   `cluster::faults::full_power_cut_loses_no_write`.
 
+mod fencing;
 mod merging;
 mod operations;
 mod steps;
@@ -40,6 +41,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::dedup::{DedupTable, DedupVerdict};
+use super::fence::{ShardFence, number_of};
 use super::id::{NodeId, ReplicaId, ShardId};
 use super::key::{Key, KeyRange};
 use super::row::Version;
@@ -90,6 +92,8 @@ pub struct ShardState {
     pub version: ClusterVersion,
     /// The locks and recent outcomes of transactions.
     pub txns: TxnTable,
+    /// The number of the newest write rules that the shard has seen.
+    pub fence: ShardFence,
 }
 
 /// The child shard of a split that is not finalized yet.
@@ -185,6 +189,7 @@ impl ShardState {
             taking: None,
             version: ClusterVersion::FIRST,
             txns: TxnTable::default(),
+            fence: ShardFence::default(),
         }
     }
 
@@ -212,6 +217,7 @@ impl ShardState {
             taking: stored.taking.map(|taking| MergeIngest::from_wire(*taking)).transpose()?.map(Arc::new),
             version: ClusterVersion::from_wire(stored.version),
             txns: TxnTable::from_wire(stored.transactions)?,
+            fence: ShardFence::from_wire(stored.fence),
         })
     }
 
@@ -242,6 +248,7 @@ impl ShardState {
             taking: self.taking.as_ref().map(|taking| Box::new(taking.to_wire())),
             version: self.version.to_wire(),
             transactions: self.txns.to_wire(),
+            fence: self.fence.to_wire(),
         }
     }
 
@@ -398,6 +405,7 @@ impl ShardState {
         }
         let outcome = match self.rejection_reason(&write, stamp) {
             Some(reason) => self.refusal(reason),
+            None if !self.fence.admit(number_of(&write.fence), stamp) => self.refusal(Refusal::Fenced),
             None => match self.lock_conflict(&write.operations) {
                 Some(locked) => locked,
                 None => self.evaluate(&write.operations, stamp, rows).map_err(ApplyError::Rows)?,

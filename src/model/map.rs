@@ -268,6 +268,7 @@ impl ShardMap {
             Some(
                 SystemKey::Next(_)
                 | SystemKey::SealedCa
+                | SystemKey::Fence
                 | SystemKey::Formation
                 | SystemKey::Token(_)
                 | SystemKey::Migration(_)

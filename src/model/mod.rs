@@ -8,7 +8,7 @@
 //! |---|---|
 //! | stored data | [`id`], [`key`], [`time`], [`row`]; [`wire`] has the stored protobuf messages |
 //! | structured values | [`collection`]: hashes, lists, sets, sorted sets, streams |
-//! | the replicated state machine of a shard | [`evaluate`]; [`dedup`] for idempotent retries, [`txn`] for transactions, [`retention`] for MVCC garbage collection |
+//! | the replicated state machine of a shard | [`evaluate`]; [`dedup`] for idempotent retries, [`txn`] for transactions, [`fence`] for changes of the write rules, [`retention`] for MVCC garbage collection |
 //! | time and node identity despite faulty machines | [`cluster_time`], [`incarnation`] |
 //! | cluster metadata | [`system`] defines its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
 //! | options of key prefixes | [`class`] |
@@ -47,6 +47,7 @@ pub mod feed;
 pub mod version;
 pub mod dedup;
 pub mod txn;
+pub mod fence;
 pub mod retention;
 pub mod memory;
 pub mod evaluate;

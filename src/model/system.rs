@@ -18,6 +18,7 @@
 //! | `_/backups/runs` | `BackupRuns` |
 //! | `_/backups/schedule` | `BackupSchedule` |
 //! | `_/classes/<prefix>` | `ClassRecord`: the data class of a key prefix |
+//! | `_/fence` | `FenceRecord`: the number of the latest change of the write rules, and the guarded prefixes |
 //! | `_/holds/<name>` | `HoldRecord`: protects history from garbage collection during a backup |
 //! | `_/jobs/<shard>` | `JobRecord`: the shard's placement change in progress (at most one) |
 //! | `_/migrations/<job>` | `MigrationRecord`: a finished migration |
@@ -63,6 +64,7 @@ const LAST_RESTORE: &str = "_/backups/restored";
 const BACKUP_LOG: &str = "_/backups/log";
 const BACKUP_RUNS: &str = "_/backups/runs";
 const BACKUP_SCHEDULE: &str = "_/backups/schedule";
+const FENCE: &str = "_/fence";
 const HOLDS: &str = "_/holds/";
 const JOBS: &str = "_/jobs/";
 const MIGRATIONS: &str = "_/migrations/";
@@ -104,6 +106,8 @@ pub enum SystemKey {
     Config(String),
     /// The most recent changes of settings.
     ConfigHistory,
+    /// The state of the write fence.
+    Fence,
     /// The state of automatic cluster formation.
     Formation,
     /// The hold on MVCC history with this name.
@@ -214,6 +218,7 @@ impl SystemKey {
             SystemKey::Retired(replica) => numbered(RETIRED, replica.0),
             SystemKey::Role(name) => format!("{ROLES}{name}"),
             SystemKey::Script(digest) => format!("{SCRIPTS}{digest}"),
+            SystemKey::Fence => FENCE.to_owned(),
             SystemKey::Formation => FORMATION.to_owned(),
             SystemKey::SealedCa => SEALED_CA.to_owned(),
             SystemKey::Credential(id) => format!("{CREDENTIALS}{id}"),
@@ -244,6 +249,7 @@ impl SystemKey {
             CLASSES_VERSION => Some(SystemKey::ClassesVersion),
             CLUSTER_ID => Some(SystemKey::ClusterId),
             CLUSTER_VERSION => Some(SystemKey::ClusterVersion),
+            FENCE => Some(SystemKey::Fence),
             FORMATION => Some(SystemKey::Formation),
             SEALED_CA => Some(SystemKey::SealedCa),
             _ if name.starts_with(CONFIG) => text(CONFIG).map(SystemKey::Config),

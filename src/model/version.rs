@@ -93,6 +93,9 @@ pub const HIDDEN_KEYSPACE_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, key prefixes can have a data class ([`super::class`]).
 pub const CLASSES_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, writes are fenced ([`super::fence`]), so prefixes can have schemas and guards.
+pub const FENCE_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// From this version on, nodes can join with a shared secret ([`super::formation`]).
 pub const FORMATION_SINCE: ClusterVersion = ClusterVersion(3);
 

@@ -164,6 +164,10 @@ listed! {
         ScanSkipsMemtable,
         /// A shard leader takes a snapshot at the last timestamp that it has seen, however old that is.
         FrozenSnapshotClock,
+        /// Shards accept writes that were checked against outdated schemas.
+        FenceIgnored,
+        /// A schema change counts as in force although a transaction from before it still holds locks.
+        FenceSkipsLocks,
     }
 }
 

@@ -119,6 +119,7 @@ impl Node {
         follow_cluster(opened, &requests, membership, &stopper);
         exec.spawn(requests.controller.clone().run(stop.subscribe()));
         exec.spawn(requests.transactions.clone().run_lock_sweeper(stop.subscribe()));
+        exec.spawn(requests.transactions.clone().run_fence_driver(stop.subscribe()));
         let flushes = start_flusher(&deps, &requests, stopper);
         let metrics = Arc::new(Metrics::new(MetricSources {
             shards: shards.clone(),

@@ -48,7 +48,7 @@ fn write_of(value: &str, ttl_ms: u64, identity: Option<Identity>) -> Write {
         condition: None,
         change: Some(operation::Change::Put(put)),
     };
-    Write { identity, epoch: 0, operations: vec![operation] }
+    Write { identity, epoch: 0, operations: vec![operation], ..Default::default() }
 }
 
 /// A replica that was recreated under an ID that has already voted could vote twice and lose writes that it

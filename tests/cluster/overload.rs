@@ -110,8 +110,12 @@ fn a_request_that_cannot_meet_its_deadline_is_refused_at_once() {
         let map = client.newest_map().await.unwrap();
         let route = map.route(&wire_client::key("/0")).unwrap();
         let send = async |key: &str, timeout_ms| {
-            let write =
-                Write { operations: vec![wire_client::put(key, "v")], epoch: route.epoch, identity: None };
+            let write = Write {
+                operations: vec![wire_client::put(key, "v")],
+                epoch: route.epoch,
+                identity: None,
+                ..Default::default()
+            };
             let body = Some(request::Body::Write(WriteRequest { shard: route.shard.0, write: Some(write) }));
             let (request, begin) = (Request { timeout_ms, body, ..Request::default() }, Instant::now());
             let served = world.machine(0).spawn(|node| {

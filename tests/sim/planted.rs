@@ -83,8 +83,11 @@ pub struct BugPlan {
 /// These bugs need no faults. The reference model in `tests/cluster/model.rs` plants and detects them.
 const DETECTED_BY_MODEL: [Bug; 2] = [Bug::ScanSkipsMemtable, Bug::FrozenSnapshotClock];
 
+/// The event sequences in `tests/cluster/schema/fence.rs` plant and detect these bugs.
+const DETECTED_BY_FENCE_TESTS: [Bug; 2] = [Bug::FenceIgnored, Bug::FenceSkipsLocks];
+
 /// The plans for all other bugs.
-pub static PLANS: [BugPlan; Bug::ALL.len() - DETECTED_BY_MODEL.len()] = [
+pub static PLANS: [BugPlan; Bug::ALL.len() - DETECTED_BY_MODEL.len() - DETECTED_BY_FENCE_TESTS.len()] = [
     BugPlan {
         bug: Some(Bug::AckBeforeFsync),
         name: "ack-before-fsync",
@@ -553,7 +556,10 @@ fn passes_without_bug(plan: &BugPlan, options: &Options, from: u64) -> bool {
 /// Plants each bug with a seed that is known to show it. Returns false if one is not detected.
 pub fn quick(options: &Options) -> bool {
     let begin = Instant::now();
-    for bug in Bug::ALL.iter().filter(|bug| !DETECTED_BY_MODEL.contains(bug)) {
+    for bug in Bug::ALL
+        .iter()
+        .filter(|bug| !DETECTED_BY_MODEL.contains(bug) && !DETECTED_BY_FENCE_TESTS.contains(bug))
+    {
         assert!(PLANS.iter().any(|plan| plan.bug == Some(*bug)), "{bug:?} has no plan");
     }
     for plan in &PLANS {

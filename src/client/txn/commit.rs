@@ -231,6 +231,7 @@ impl Client {
 
 impl Cluster {
     async fn finalize(&self, retry: &mut Retry, transaction: Transaction) -> Result<FinalizedTxn, Error> {
+        let transaction = Transaction { fence: self.claim.clone(), ..transaction };
         let primary = primary_key(&transaction)?;
         let (mut identity, ticket) = self.identity(retry, &primary).await?;
         // The identity's timestamp must not be before the snapshot. The session does not observe the snapshot, because a

@@ -109,6 +109,7 @@ impl ShardState {
         // under any leader of this shard.
         self.highest_stamp = self.highest_stamp.max(rest.highest_stamp).max(rest.ceiling);
         self.watermark = self.watermark.max(rest.watermark);
+        self.fence.absorb(rest.fence, self.highest_stamp);
         self.repeats.merge(&rest.repeats);
         self.txns.absorb(rest.txns.clone());
     }

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::dedup::DedupVerdict;
+use crate::fence::number_of;
 use crate::key::{Key, KeyError, KeyRange};
 use crate::row::PendingVersion;
 use crate::time::Timestamp;
@@ -41,6 +42,7 @@ struct ValidatedPart {
     conditions: Vec<Operation>,
     then: Vec<Operation>,
     otherwise: Vec<Operation>,
+    fence_number: u64,
 }
 
 impl ValidatedPart {
@@ -61,6 +63,7 @@ impl ValidatedPart {
             conditions: part.conditions,
             then: part.then,
             otherwise: part.otherwise,
+            fence_number: number_of(&part.fence),
         })
     }
 
@@ -138,6 +141,7 @@ impl ShardState {
             step::Kind::Decide(decide) => self.apply_decide(&identity, decide, stamp, rows),
             step::Kind::Abort(abort) => Ok(self.apply_abort(id, &abort.home, rows)),
             step::Kind::Resolve(resolve) => Ok(self.apply_resolve(id, resolve.committed_at, stamp, rows)),
+            step::Kind::RaiseFence(raise) => Ok(self.apply_raise_fence(raise, stamp)),
             step::Kind::Close(close) => {
                 for id in &close.transactions {
                     self.txns.close(TxnId::from_wire(id));
@@ -183,6 +187,9 @@ impl ShardState {
         };
         if let Some(reason) = self.part_rejection_reason(&part, true) {
             return Ok(self.refusal(reason));
+        }
+        if !self.fence.admit(part.fence_number, stamp) {
+            return Ok(self.refusal(Refusal::Fenced));
         }
         let evaluated = match self.evaluate_part(&part, id, stamp, rows)? {
             Ok(evaluated) => evaluated,
@@ -251,6 +258,9 @@ impl ShardState {
             self.part_rejection_reason(&part, has_others).or((!is_primary).then_some(Refusal::OutOfBounds))
         {
             return Ok(self.refusal(reason));
+        }
+        if !self.fence.admit(part.fence_number, stamp) {
+            return Ok(self.refusal(Refusal::Fenced));
         }
         let is_late = decide.ends_at_ms != 0 && stamp.ms() >= decide.ends_at_ms;
         let evaluation = match is_late {

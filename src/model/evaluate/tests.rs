@@ -64,7 +64,7 @@ fn when(mut operation: Operation, kind: condition::Kind) -> Operation {
 }
 
 fn run(state: &mut ShardState, rows: &mut Table, stamp: u64, operations: Vec<Operation>) -> Outcome {
-    write(state, rows, stamp, Write { identity: None, epoch: 0, operations })
+    write(state, rows, stamp, Write { identity: None, epoch: 0, operations, ..Default::default() })
 }
 
 fn write(state: &mut ShardState, rows: &mut Table, stamp: u64, write: Write) -> Outcome {
@@ -128,12 +128,17 @@ fn expiry_is_evaluated_at_the_entry_timestamp() {
 fn duplicate_is_detected_before_the_epoch_check() {
     let (mut state, mut rows) = (shard(), Table::default());
     let identity = Identity { client: 9, sequence: 1, first_seen: 5, lowest_awaited: 1 };
-    let first = Write { identity: Some(identity), epoch: state.epoch, operations: vec![increment("n", 1)] };
+    let first = Write {
+        identity: Some(identity),
+        epoch: state.epoch,
+        operations: vec![increment("n", 1)],
+        ..Default::default()
+    };
     let response = write(&mut state, &mut rows, 10, first.clone());
     state.members_changed();
     state.members_changed();
     assert_eq!(write(&mut state, &mut rows, 20, first), response);
-    let other = Write { identity: None, epoch: 1, operations: vec![increment("n", 1)] };
+    let other = Write { identity: None, epoch: 1, operations: vec![increment("n", 1)], ..Default::default() };
     assert_eq!(refusal(&write(&mut state, &mut rows, 21, other)), Some(Refusal::WrongEpoch));
     assert_eq!(rows.0[&Key::from_name(b"n").unwrap()].value.as_deref(), Some(&b"1"[..]));
 }
@@ -162,7 +167,7 @@ fn absolute_expiry_applies_from_version_3() {
         let change = operation::Change::Put(wire::Put { ttl_ms: 500, expires_at_ms, ..Default::default() });
         let operation = wire::Operation { change: Some(change), ..put("a", "1") };
         let key = Key::from_internal(operation.key.clone()).unwrap();
-        let write = Write { identity: None, epoch: 0, operations: vec![operation] };
+        let write = Write { identity: None, epoch: 0, operations: vec![operation], ..Default::default() };
         let batch = wire::Batch { stamp: stamp.0, writes: vec![write], ..Default::default() };
         state.apply(wire::Entry { rules, kind: Some(wire::entry::Kind::Batch(batch)) }, &mut rows).unwrap();
         let written = rows.newest(&key).unwrap().unwrap();
@@ -177,7 +182,7 @@ fn shard_version_never_decreases() {
     state.version = ClusterVersion::FIRST;
     let supported = VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(2) };
     let mut put = |rules: u32, stamp: u64| {
-        let write = Write { identity: None, epoch: 0, operations: vec![put("a", "1")] };
+        let write = Write { identity: None, epoch: 0, operations: vec![put("a", "1")], ..Default::default() };
         let batch =
             wire::Batch { stamp, ceiling: 0, watermark: 0, writes: vec![write], ..Default::default() };
         let entry = wire::Entry { rules, kind: Some(wire::entry::Kind::Batch(batch)) };
@@ -223,7 +228,7 @@ fn shard_state_round_trips() {
         &mut state,
         &mut rows,
         10,
-        Write { identity: Some(identity), epoch: 0, operations: vec![put("a", "1")] },
+        Write { identity: Some(identity), epoch: 0, operations: vec![put("a", "1")], ..Default::default() },
     );
     state.members_changed();
     assert_eq!(ShardState::from_wire(state.to_wire()).unwrap(), state);
@@ -238,7 +243,8 @@ fn ceiling_watermark_and_highest_timestamp_never_decrease() {
     for (stamp, ceiling, watermark, name) in
         [(20, 90, 15, "a"), (30, 80, 10, "a"), (25, 70, 5, "a"), (40, 60, 4, "_/x")]
     {
-        let writes = vec![Write { identity: None, epoch: 0, operations: vec![put(name, "1")] }];
+        let writes =
+            vec![Write { identity: None, epoch: 0, operations: vec![put(name, "1")], ..Default::default() }];
         let batch = wire::Batch { stamp, ceiling, watermark, writes, ..Default::default() };
         let entry = wire::Entry { rules: RULES, kind: Some(wire::entry::Kind::Batch(batch)) };
         state.apply(entry, &mut rows).unwrap();
@@ -264,7 +270,12 @@ fn split_transfers_the_upper_range_exactly_once() {
     let (mut state, mut rows) = (shard(), Table::default());
     let identity = Identity { client: 1, sequence: 1, first_seen: 0, lowest_awaited: 1 };
     let operations = vec![put("p", "1")];
-    write(&mut state, &mut rows, 10, Write { identity: Some(identity), epoch: 0, operations });
+    write(
+        &mut state,
+        &mut rows,
+        10,
+        Write { identity: Some(identity), epoch: 0, operations, ..Default::default() },
+    );
     let before = state.clone();
     for useless in [split(1, "m"), split(0, "")] {
         let mut state = before.clone();

@@ -9,6 +9,7 @@ use prost::Message;
 use crate::replica::{Replica, WriteError};
 use crate::shards::Shards;
 use crate::store::StoreError;
+use nodenomad_model::fence::Fences;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::shard_record;
 use nodenomad_model::key::KeyRange;
@@ -143,6 +144,13 @@ impl MetadataStore {
         Ok(Some((FormationRecord::decode(stored).map_err(damaged)?, stamp)))
     }
 
+    /// Returns the state of the write fence, and its timestamp for a compare-and-set.
+    pub fn fences(&self) -> Result<(Fences, Option<Timestamp>), MetaError> {
+        let (stored, stamp) = self.read(&SystemKey::Fence)?.unzip();
+        let damaged = |_| MetaError::Damaged("the state of the write fence".to_owned());
+        Ok((Fences::decode(stored.as_deref()).map_err(damaged)?, stamp))
+    }
+
     /// Adds a new job to `change`, on the condition that its shard is still as in `map`, from which the job
     /// was planned.
     ///
@@ -255,7 +263,7 @@ impl MetadataStore {
 
     /// Commits a batch atomically.
     pub async fn commit(&self, change: MetadataBatch) -> Result<Timestamp, MetaError> {
-        let write = Write { identity: None, epoch: 0, operations: change.0 };
+        let write = Write { identity: None, epoch: 0, operations: change.0, ..Default::default() };
         let outcome = self.replica()?.write(write).await?;
         match outcome.kind {
             Some(outcome::Kind::Applied(_)) => Ok(Timestamp(outcome.stamp)),

@@ -19,6 +19,7 @@ use nodenomad_model::access::Directory;
 use nodenomad_model::backup::Backups;
 use nodenomad_model::class::Classes;
 use nodenomad_model::config::Settings;
+use nodenomad_model::fence::Fences;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::ShardMap;
@@ -43,6 +44,7 @@ pub struct ClusterMetadata {
     pub settings: Settings,
     pub access: Directory,
     pub backups: Backups,
+    pub fences: Fences,
     /// `None` if the cluster has no shared secret.
     pub formation: Option<Arc<FormationRecord>>,
 }
@@ -166,6 +168,12 @@ impl ClusterMetadata {
             }
             if let Err(error) = self.backups.set(&system, value) {
                 tracing::error!(?key, %error, "cannot parse a backup record");
+            }
+            if system == SystemKey::Fence {
+                match Fences::decode(value) {
+                    Ok(fences) => self.fences = fences,
+                    Err(error) => tracing::error!(%error, "cannot parse the state of the write fence"),
+                }
             }
             if system == SystemKey::Formation {
                 match value.map(FormationRecord::decode).transpose() {

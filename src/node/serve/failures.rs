@@ -6,6 +6,7 @@ use crate::meta::metadata::MetaError;
 use crate::raft::group::{ConfirmError, ProposeError};
 use crate::replica::{ReadError, WriteError};
 use crate::store::StoreError;
+use crate::txn::CommitError;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::ClockTooFarAhead;
 use nodenomad_net::wire::{Failure, FailureCode, reply};
@@ -29,6 +30,15 @@ pub(super) fn invalid(error: impl ToString) -> Failure {
 
 pub(super) fn value_too_large(bytes: usize, limit: u64) -> Failure {
     invalid(format!("the value has {bytes} bytes, but the setting value_max_bytes allows at most {limit}"))
+}
+
+pub(super) fn commit_failure(error: CommitError) -> Failure {
+    match error {
+        CommitError::NotDone(_) => failure(FailureCode::FailureBusy, error),
+        CommitError::Unknown(_) => failure(FailureCode::FailureUnknown, error),
+        CommitError::Full => failure(FailureCode::FailureFull, error),
+        CommitError::Rejected(_) | CommitError::Key(_) => invalid(error),
+    }
 }
 
 pub(super) fn not_leader(node: Option<NodeId>) -> Failure {

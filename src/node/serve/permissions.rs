@@ -14,7 +14,7 @@ use nodenomad_model::class::{Class, Evict, PrefixClass, Storage};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::membership;
-use nodenomad_model::wire::{Operation, Transaction, operation, read_set_entry};
+use nodenomad_model::wire::{Operation, Owner, Transaction, operation, read_set_entry};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AdminRequest, AuthorityRequestKind, BackupRunReport, ClassChange, Failure, FailureCode, OutboxRequest,
@@ -54,6 +54,14 @@ impl NodeRequestHandler {
             return Err(failure(
                 FailureCode::FailureForbidden,
                 "only a member can make a request on behalf of a user",
+            ));
+        }
+        if !matches!(caller, Peer::Node(_))
+            && matches!(claimed_owner(body), Some(Owner::Outbox | Owner::View))
+        {
+            return Err(failure(
+                FailureCode::FailureForbidden,
+                "only a member can write for an outbox or a view",
             ));
         }
         match caller {
@@ -245,6 +253,16 @@ fn outbox_permissions(request: &OutboxRequest, check: &mut PermissionCheck<'_>) 
         Some(Body::FunctionSet(_)) => Verb::Config,
     };
     check(RequiredPermission::Cluster(verb))
+}
+
+/// Returns the component on whose behalf a write or a commit claims to be made.
+fn claimed_owner(body: &request::Body) -> Option<Owner> {
+    let mark = match body {
+        request::Body::Write(request) => &request.write.as_ref()?.fence,
+        request::Body::Commit(request) => &request.transaction.as_ref()?.fence,
+        _ => return None,
+    };
+    mark.as_ref().map(|mark| mark.owner())
 }
 
 fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {

@@ -11,7 +11,6 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 
 use crate::replica::{ReadError, ReadRequest, Replica, WriteError};
-use crate::txn::CommitError;
 use nodenomad_model::evaluate::{LockHolder, check_operations};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
@@ -27,7 +26,7 @@ use nodenomad_net::wire::{
 };
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, clock_ahead_code, failure, invalid, value_too_large};
+use super::failures::{HandlerResult, clock_ahead_code, commit_failure, failure, invalid, value_too_large};
 
 /// How long a write waits for one transaction to release its locks.
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,12 +69,7 @@ impl NodeRequestHandler {
             tokio::time::sleep(delay).await;
         }
         let outcome = self.transactions.commit(request).await;
-        let outcome = outcome.map_err(|error| match error {
-            CommitError::NotDone(_) => failure(FailureCode::FailureBusy, error),
-            CommitError::Unknown(_) => failure(FailureCode::FailureUnknown, error),
-            CommitError::Full => failure(FailureCode::FailureFull, error),
-            CommitError::Key(error) => invalid(error),
-        })?;
+        let outcome = outcome.map_err(commit_failure)?;
         if fault(Point::LostAnswer) {
             return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
         }

@@ -8,16 +8,17 @@ use std::time::Duration;
 use prost::Message;
 
 use crate::disk_space::may_grow;
+use crate::txn::OUTDATED_RULES;
 use nodenomad_model::evaluate::check;
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
-use nodenomad_model::wire::{Operation, Outcome, Write, operation, outcome};
+use nodenomad_model::wire::{Operation, Outcome, Refusal, Write, operation, outcome};
 use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, failure, invalid, value_too_large};
+use super::failures::{HandlerResult, commit_failure, failure, invalid, value_too_large};
 
 /// Maximum encoded size of one write, including its keys, in bytes. A write must fit in a log record and in
 /// the frames that carry it to the other replicas.
@@ -52,6 +53,9 @@ impl NodeRequestHandler {
                 return Err(value_too_large(put.value.len(), limit));
             }
         }
+        if write.fence.is_some() || self.view.current().fences.number() != 0 {
+            Box::pin(self.admit_write(&mut write)).await?;
+        }
         let replica = self.shard(request.shard)?;
         // Check disk space only on the leader. A follower redirects the client, and the leader may have
         // space.
@@ -82,10 +86,23 @@ impl NodeRequestHandler {
             }
             outcome => outcome,
         };
+        if let Ok(Outcome { kind: Some(outcome::Kind::Refused(refused)), .. }) = &outcome
+            && refused.reason() == Refusal::Fenced
+        {
+            return Err(failure(FailureCode::FailureBusy, OUTDATED_RULES));
+        }
         if outcome.is_ok() && fault(Point::LostAnswer) {
             return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
         }
         Ok(reply::Body::Write(outcome.map_err(|rejected| self.write_failure(rejected))?))
+    }
+
+    /// Checks a write against the guards and schemas, and marks it with their number.
+    async fn admit_write(&self, write: &mut Write) -> Result<(), Failure> {
+        let rules = self.view.current();
+        let mark = self.transactions.admit(&rules, [&write.operations, &[]], write.fence.as_deref()).await;
+        write.fence = mark.map_err(commit_failure)?;
+        Ok(())
     }
 
     /// Checks that users are allowed to write this key. The key is in its stored form and has already been

@@ -515,6 +515,7 @@ pub(super) fn summary(state: &ShardState) -> ShardState {
         taking: state.taking.clone(),
         version: state.version,
         txns: TxnTable::default(),
+        fence: state.fence,
     }
 }
 

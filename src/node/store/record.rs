@@ -283,6 +283,7 @@ pub fn without_dedup_entries(state: &wire::ShardState) -> wire::ShardState {
         }),
         version: state.version,
         transactions: None,
+        fence: state.fence,
     }
 }
 

@@ -102,7 +102,7 @@ impl Log {
                 first_seen: stamp.0 - 1,
                 lowest_awaited: stamp.0.saturating_sub(20),
             };
-            wire::Write { identity: Some(identity), epoch: 0, operations }
+            wire::Write { identity: Some(identity), epoch: 0, operations, ..Default::default() }
         };
         let writes = writes.into_iter().enumerate().map(write).collect();
         let batch = wire::Batch {

@@ -24,6 +24,8 @@ use nodenomad_net::wire::CommitRequest;
 use nodenomad_replication::stages;
 
 use super::TxnCoordinator;
+use super::error::CommitError;
+use super::fence::OUTDATED_RULES;
 use super::lock_resolver;
 use super::parts::{PartitionedTxn, TxnPart, is_single_part, partition, primary_key};
 use super::route::RouteError;
@@ -44,29 +46,6 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for an updated shard map before retrying.
 const SHARD_MAP_BACKOFF: Duration = Duration::from_millis(20);
-
-/// Why a commit returned no outcome.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum CommitError {
-    #[error("nothing changed: {0}")]
-    NotDone(String),
-    #[error("the outcome of the transaction is unknown: {0}")]
-    Unknown(String),
-    #[error("the disk of the shard's leader is full")]
-    Full,
-    #[error(transparent)]
-    Key(#[from] nodenomad_model::key::KeyError),
-}
-
-impl From<RouteError> for CommitError {
-    fn from(error: RouteError) -> CommitError {
-        match error {
-            RouteError::NotExecuted(why) => CommitError::NotDone(why),
-            RouteError::Unknown(why) => CommitError::Unknown(why),
-            RouteError::Full => CommitError::Full,
-        }
-    }
-}
 
 /// The state of one commit in progress.
 struct Commit {
@@ -135,6 +114,8 @@ impl TxnCoordinator {
 
 impl Commit {
     async fn execute(mut self, mut txn: Transaction) -> Result<Outcome, CommitError> {
+        let rules = self.coordinator.deps.view.current();
+        txn.fence = self.coordinator.admit(&rules, [&txn.then, &txn.otherwise], txn.fence.as_deref()).await?;
         let mut locked = None;
         while Instant::now() < self.deadline {
             let cluster = self.coordinator.deps.view.current();
@@ -193,7 +174,7 @@ impl Commit {
             self.otherwise |= !condition_holds(operation.condition.as_ref(), found.as_ref());
         }
         let then = if self.otherwise { txn.otherwise } else { txn.then };
-        Ok(Transaction { snapshot: at.0, relies_on, then, ..Transaction::default() })
+        Ok(Transaction { snapshot: at.0, relies_on, then, fence: txn.fence, ..Transaction::default() })
     }
 
     /// Runs two-phase commit. Returns `None` if keys have moved to another shard. In that case the locks stay
@@ -306,6 +287,9 @@ impl Commit {
             Some(outcome::Kind::Ended(ended)) if ended.committed_at != 0 => {
                 let kept = wire::Applied { results_left_out: true, ..Default::default() };
                 Ok(applied(ended.committed_at, kept))
+            }
+            _ if refusal(&outcome) == Some(Refusal::Fenced) => {
+                Err(CommitError::NotDone(OUTDATED_RULES.to_owned()))
             }
             _ if refusal(&outcome) == Some(Refusal::TooMany) => {
                 Err(CommitError::NotDone("a shard has too many transactions in progress".to_owned()))

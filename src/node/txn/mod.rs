@@ -24,10 +24,14 @@ mod heartbeat;
 mod waiting_writers;
 mod lock_resolver;
 mod time;
+mod error;
+mod fence;
 mod commit;
 mod trace;
 
-pub use commit::{COMMIT_TIMEOUT, CommitError, IN_PROGRESS_MAX_KIB};
+pub use commit::{COMMIT_TIMEOUT, IN_PROGRESS_MAX_KIB};
+pub use error::CommitError;
+pub use fence::OUTDATED_RULES;
 pub use waiting_writers::WriterWaitGuard;
 
 use std::sync::Arc;

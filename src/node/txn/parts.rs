@@ -59,7 +59,7 @@ pub fn partition(
                 || part.bytes > 0 && part.bytes + bytes > knob(Knob::TransactionPartBytes, PART_MAX_BYTES)
         };
         if shard_parts.last().is_none_or(|(_, part)| is_full(part) && !planted(Bug::OnePartAShard)) {
-            let transaction = Transaction { snapshot: txn.snapshot, ..Transaction::default() };
+            let transaction = empty_part(txn);
             shard_parts.push((key, TxnPart { transaction, ..TxnPart::default() }));
         }
         let (_, part) = shard_parts.last_mut().expect("the shard has at least one part");
@@ -84,11 +84,13 @@ pub fn partition(
     }
     let Some(primary) = primary else { return Ok(None) };
     let last = parts.get_mut(&primary).and_then(Vec::pop).map(|(_, part)| part);
-    let last = last.unwrap_or_else(|| TxnPart {
-        transaction: Transaction { snapshot: txn.snapshot, ..Transaction::default() },
-        ..TxnPart::default()
-    });
+    let last = last.unwrap_or_else(|| TxnPart { transaction: empty_part(txn), ..TxnPart::default() });
     Ok(Some(PartitionedTxn { others: parts.into_values().flatten().collect(), last }))
+}
+
+/// Returns a part of `txn` without reads and operations.
+fn empty_part(txn: &Transaction) -> Transaction {
+    Transaction { snapshot: txn.snapshot, fence: txn.fence.clone(), ..Transaction::default() }
 }
 
 /// Whether the whole transaction belongs to one shard and fits in one log entry.

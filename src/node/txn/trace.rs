@@ -31,7 +31,7 @@ use nodenomad_net::wire::{
 };
 
 use super::TxnCoordinator;
-use super::commit::CommitError;
+use super::error::CommitError;
 
 /// Number of aborted transactions that a node remembers.
 const ABORTED_MAX: usize = 4096;
@@ -110,7 +110,9 @@ impl TxnTraces {
             },
             Err(CommitError::Unknown(_)) => return,
             Err(CommitError::NotDone(_)) => abort_with_cause(AbortCause::AbortUnreachable),
-            Err(CommitError::Full | CommitError::Key(_)) => abort_with_cause(AbortCause::AbortRefused),
+            Err(CommitError::Full | CommitError::Key(_) | CommitError::Rejected(_)) => {
+                abort_with_cause(AbortCause::AbortRefused)
+            }
         };
         self.record_abort(id, why);
     }

@@ -102,6 +102,9 @@ impl ClusterState {
         self.stamp += 1;
         let key = Key::from_internal(operation.key.clone()).unwrap();
         let shard = self.shards.values_mut().find(|shard| shard.holds(&key)).unwrap();
-        shard.apply(self.stamp, wire::Write { identity: None, epoch: 0, operations: vec![operation] })
+        shard.apply(
+            self.stamp,
+            wire::Write { identity: None, epoch: 0, operations: vec![operation], ..Default::default() },
+        )
     }
 }

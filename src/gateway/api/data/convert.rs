@@ -85,6 +85,7 @@ pub fn transaction(request: &proto::TxnRequest) -> Result<wire::Transaction, Pro
         conditions: request.conditions.iter().map(check).collect::<Result<_, _>>()?,
         then: request.then.iter().map(operation).collect::<Result<_, _>>()?,
         otherwise: request.otherwise.iter().map(operation).collect::<Result<_, _>>()?,
+        ..Default::default()
     };
     for list in [&transaction.conditions, &transaction.then, &transaction.otherwise] {
         let mut keys = std::collections::BTreeSet::new();

@@ -10,7 +10,8 @@ fn apply(state: &mut ShardState, kind: entry::Kind) {
 #[test]
 fn write_routed_before_a_membership_change_is_rejected() {
     let (mut state, mut rows) = (shard(), Table::default());
-    let routed_at = |epoch| Write { identity: None, epoch, operations: vec![put("a", "1")] };
+    let routed_at =
+        |epoch| Write { identity: None, epoch, operations: vec![put("a", "1")], ..Default::default() };
     state.members_changed();
     assert_eq!(refusal(&write(&mut state, &mut rows, 10, routed_at(1))), None);
     state.members_changed();
@@ -63,7 +64,8 @@ fn history_is_readable_at_the_watermark_but_not_below() {
 #[test]
 fn outdated_entry_returns_one_rejection_per_write_and_step() {
     let (mut state, mut rows) = (shard(), Table::default());
-    let writes = vec![Write { identity: None, epoch: 0, operations: vec![put("a", "1")] }; 3];
+    let writes =
+        vec![Write { identity: None, epoch: 0, operations: vec![put("a", "1")], ..Default::default() }; 3];
     let steps = vec![wire::Step::default(); 2];
     let batch = wire::Batch { stamp: 10, writes, steps, ..Default::default() };
     let outdated = wire::Entry { rules: RULES - 1, kind: Some(entry::Kind::Batch(batch)) };

@@ -21,7 +21,12 @@ impl Rows for Unreadable {
 
 /// Returns an entry with one write per operation.
 fn entry_of(rules: u32, operations: Vec<Operation>) -> wire::Entry {
-    let writes = operations.into_iter().map(|one| Write { identity: None, epoch: 0, operations: vec![one] });
+    let writes = operations.into_iter().map(|one| Write {
+        identity: None,
+        epoch: 0,
+        operations: vec![one],
+        ..Default::default()
+    });
     let batch = wire::Batch { stamp: 10, writes: writes.collect(), ..Default::default() };
     wire::Entry { rules, kind: Some(wire::entry::Kind::Batch(batch)) }
 }
@@ -30,7 +35,7 @@ fn entry_of(rules: u32, operations: Vec<Operation>) -> wire::Entry {
 fn write_may_have_exactly_the_maximum_number_of_operations() {
     let with_operations = |count: usize| {
         let operations = (0..count).map(|n| put(&format!("k{n}"), "1")).collect();
-        Write { identity: None, epoch: 0, operations }
+        Write { identity: None, epoch: 0, operations, ..Default::default() }
     };
     assert_eq!(check(&with_operations(OPERATIONS_MAX)), Ok(()));
     assert_eq!(check(&with_operations(OPERATIONS_MAX + 1)), Err(WriteError::Count));

@@ -75,7 +75,8 @@ impl TestShard {
             condition: None,
             change: Some(wire::operation::Change::Put(put)),
         };
-        let write = wire::Write { identity: None, epoch: 0, operations: vec![operation] };
+        let write =
+            wire::Write { identity: None, epoch: 0, operations: vec![operation], ..Default::default() };
         let batch = wire::Batch {
             stamp: self.stamp,
             ceiling: self.stamp + 3,

@@ -1,0 +1,57 @@
+//! Changes the write fence together with a record that affects which writes are valid. [`nodenomad_model::fence`]
+//! describes the protocol.
+
+use std::time::Duration;
+
+use crate::meta::metadata::MetadataBatch;
+use nodenomad_model::fence::{FenceError, Fences};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::version::FENCE_SINCE;
+use nodenomad_model::wire::Owner;
+
+use super::Controller;
+use super::admin::AdminError;
+
+/// How long a request waits for a change to come into force. The change continues afterwards.
+const IN_FORCE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Controller {
+    /// Extends `change` so that it also changes the rules of `prefix`, and guards the prefix for `owner`. `None` removes
+    /// the guard on exactly this prefix.
+    pub fn change_fence(
+        &self,
+        change: MetadataBatch,
+        prefix: &[u8],
+        owner: Option<Owner>,
+    ) -> Result<MetadataBatch, AdminError> {
+        Ok(self.edit_fences(change, |fences| fences.changed(prefix, owner))?.0)
+    }
+
+    /// Like [`Controller::change_fence`], for any edit. Also returns the new number.
+    pub fn edit_fences(
+        &self,
+        change: MetadataBatch,
+        edit: impl FnOnce(&Fences) -> Result<Fences, FenceError>,
+    ) -> Result<(MetadataBatch, u64), AdminError> {
+        if self.view.current().map.cluster_version() < FENCE_SINCE {
+            return Err(AdminError::NotYet("this change"));
+        }
+        let (fences, stamp) = self.metadata.fences()?;
+        let next = edit(&fences).map_err(|error| match error {
+            FenceError::TooManyPending => AdminError::Busy(error.to_string()),
+            _ => AdminError::Invalid(error.to_string()),
+        })?;
+        Ok((change.put(&SystemKey::Fence, next.encode(), stamp), next.number()))
+    }
+
+    /// Waits briefly until all committed changes of `prefix` are in force. Returns false if one is still pending, for
+    /// example because a shard has no leader.
+    pub async fn wait_until_in_force(&self, prefix: &[u8]) -> bool {
+        let mut views = self.view.watch();
+        let in_force = async {
+            self.sync_view().await.is_ok()
+                && views.wait_for(|cluster| cluster.fences.is_in_force(prefix)).await.is_ok()
+        };
+        tokio::time::timeout(IN_FORCE_TIMEOUT, in_force).await.unwrap_or(false)
+    }
+}

@@ -1,0 +1,140 @@
+//! The node's side of the write fence ([`nodenomad_model::fence`]): checks writes against the current rules, and brings
+//! changes of the rules into force while this node leads the meta shard.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
+use crate::meta::view::ClusterMetadata;
+use nodenomad_model::fence::prefix_range;
+use nodenomad_model::key::Key;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::{
+    FenceMark, Identity, Operation, PendingChange, RaiseFence, Refusal, Step, outcome, step,
+};
+use nodenomad_net::fault::{Bug, planted};
+
+use super::TxnCoordinator;
+use super::error::CommitError;
+use super::route::RouteError;
+
+/// Timeout for raising the number on one shard.
+const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay between attempts to bring a change into force. It doubles up to `BACKOFF_MAX`.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The message for a write that must be retried because this node's rules are outdated.
+pub const OUTDATED_RULES: &str = "this node has not received the latest schema change yet";
+
+impl TxnCoordinator {
+    /// Checks operations against the rules in `cluster`. Returns the mark to propose them with.
+    pub async fn admit(
+        &self,
+        cluster: &ClusterMetadata,
+        operations: [&[Operation]; 2],
+        claim: Option<&FenceMark>,
+    ) -> Result<Option<Box<FenceMark>>, CommitError> {
+        let (fences, claim) = (&cluster.fences, claim.copied().unwrap_or_default());
+        if claim.since > fences.number() {
+            return Err(CommitError::NotDone(OUTDATED_RULES.to_owned()));
+        }
+        if fences.number() == 0 {
+            return Ok(None);
+        }
+        fences.check_claim(&claim).map_err(|stale| CommitError::Rejected(stale.to_string()))?;
+        let refused = operations.into_iter().flatten().find_map(|operation| {
+            let reason = fences.check(operation, &claim).err()?.to_string();
+            Some((operation.key.clone(), reason))
+        });
+        match refused {
+            Some((key, reason)) => {
+                Err(Box::pin(self.reject(&Key::from_internal(key)?, cluster, reason)).await)
+            }
+            None => Ok(fences.mark().filter(|_| !planted(Bug::FenceIgnored))),
+        }
+    }
+
+    /// Rejects a write of `key`, unless the key's shard knows newer rules than `cluster`. Without this check, a lagging
+    /// node could reject a write that a completed change has made valid.
+    pub async fn reject(&self, key: &Key, cluster: &ClusterMetadata, reason: String) -> CommitError {
+        match self.raise_fence(key, cluster.fences.number()).await {
+            Ok(outcome::Kind::Resolved(_) | outcome::Kind::Locked(_)) => CommitError::Rejected(reason),
+            Ok(outcome::Kind::Refused(refused)) if refused.reason() == Refusal::Fenced => {
+                CommitError::NotDone(OUTDATED_RULES.to_owned())
+            }
+            Ok(_) => CommitError::NotDone("the key is moving to another shard".to_owned()),
+            Err(error) => CommitError::NotDone(error.to_string()),
+        }
+    }
+
+    async fn raise_fence(&self, key: &Key, number: u64) -> Result<outcome::Kind, RouteError> {
+        let number = if planted(Bug::FenceIgnored) { 0 } else { number };
+        let raise = step::Kind::RaiseFence(RaiseFence { number, key: key.to_bytes() });
+        let step = Step { identity: Some(Identity::default()), kind: Some(raise) };
+        let outcome = self.step(key, step, Instant::now() + RAISE_TIMEOUT).await?;
+        outcome.kind.ok_or_else(|| RouteError::Unknown("the outcome has no kind".to_owned()))
+    }
+
+    /// Brings pending changes into force until `stop` is set. The task sleeps while there are none.
+    pub async fn run_fence_driver(self, mut stop: watch::Receiver<bool>) {
+        let (metadata, mut views) = (MetadataStore::new(self.deps.shards.clone()), self.deps.view.watch());
+        let drive = async {
+            let (mut backoff, mut number) = (BACKOFF_MIN, 0);
+            while views.wait_for(|cluster| !cluster.fences.pending().is_empty()).await.is_ok() {
+                let latest = self.deps.view.current().fences.number();
+                if std::mem::replace(&mut number, latest) != latest {
+                    backoff = BACKOFF_MIN;
+                }
+                if metadata.leader_term().is_some()
+                    && let Err(error) = self.finish_changes(&metadata).await
+                {
+                    tracing::debug!(%error, "cannot record that a schema change is in force");
+                }
+                sleep(backoff).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => {}
+            () = drive => {}
+        }
+    }
+
+    async fn finish_changes(&self, metadata: &MetadataStore) -> Result<(), MetaError> {
+        let (fences, _) = metadata.fences()?;
+        let raised =
+            join_all(fences.pending().iter().map(|change| self.raise_prefix(change, fences.number())));
+        let changes = fences.pending().iter().zip(raised.await);
+        let done: Vec<_> =
+            changes.filter(|(_, is_done)| *is_done).map(|(change, _)| change.clone()).collect();
+        if !done.is_empty() {
+            let (latest, stamp) = metadata.fences()?;
+            let record = latest.with_in_force(&done).encode();
+            metadata.commit(MetadataBatch::default().put(&SystemKey::Fence, record, stamp)).await?;
+        }
+        Ok(())
+    }
+
+    /// Raises the number on every shard of a prefix, and returns true if none has an older lock. The walk follows the
+    /// bounds that the shards report, so a stale shard map cannot make it skip a shard.
+    async fn raise_prefix(&self, change: &PendingChange, number: u64) -> bool {
+        let Ok(range) = prefix_range(&change.prefix) else { return false };
+        let mut key = range.start.clone();
+        loop {
+            match self.raise_fence(&key, number).await {
+                Ok(outcome::Kind::Resolved(resolved)) => match Key::from_internal(resolved.end) {
+                    Ok(end) if range.contains(&end) => key = end,
+                    _ => return true,
+                },
+                Ok(outcome::Kind::Locked(_)) if planted(Bug::FenceSkipsLocks) => return true,
+                // An older lock is released by its coordinator, or else by the lock sweeper.
+                _ => return false,
+            }
+        }
+    }
+}

@@ -38,10 +38,12 @@ pub const MESSAGE: u16 = 25;
 pub const SNAPSHOT: u16 = 32;
 /// Founds or joins a cluster with a shared secret: `FormationRequest`, answered with `FormationReply`.
 pub const FORMATION: u16 = 40;
+/// [`APPEND`] between regions: an `Append` as an LZ4 block, after its length in four little-endian bytes.
+pub const COMPRESSED_APPEND: u16 = 41;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
-pub const ADDED: &[u16] = &[CERTIFICATE, LOGIN, VOTE_CHECK, MESSAGE];
+pub const ADDED: &[u16] = &[CERTIFICATE, LOGIN, VOTE_CHECK, MESSAGE, COMPRESSED_APPEND];
 
 /// Whether an RPC is a single call or a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,6 +106,13 @@ pub const RULES: &[Rule] = &[
     rule(MESSAGE, "MESSAGE", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(SNAPSHOT, "SNAPSHOT", RpcShape::Stream, AllowedCallers::Members, &[Class::Bulk]),
     rule(FORMATION, "FORMATION", RpcShape::Call, AllowedCallers::Anybody, &[Class::Join]),
+    rule(
+        COMPRESSED_APPEND,
+        "COMPRESSED_APPEND",
+        RpcShape::Call,
+        AllowedCallers::Members,
+        &[Class::Append, Class::Bulk],
+    ),
 ];
 
 const fn rule(
@@ -205,6 +214,8 @@ mod tests {
             "Call FORMATION on Join by node n1",
             "Call FORMATION on Join by client ann",
             "Call FORMATION on Join by a stranger",
+            "Call COMPRESSED_APPEND on Append by node n1",
+            "Call COMPRESSED_APPEND on Bulk by node n1",
         ];
         assert_eq!(allowed, expected);
     }

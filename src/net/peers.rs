@@ -79,6 +79,8 @@ struct State {
     slots: BTreeMap<(NodeId, Class), Arc<ConnectionSlot>>,
     /// Members that refused this node's key at the last attempt to connect.
     refusing: BTreeSet<NodeId>,
+    /// Members in other regions than this node's.
+    remote: BTreeSet<NodeId>,
 }
 
 /// Holds the connection to one member for one class, until the member's address changes.
@@ -129,6 +131,16 @@ impl Peers {
         });
     }
 
+    /// Sets the members that are in other regions than this node.
+    pub fn set_remote(&self, remote: BTreeSet<NodeId>) {
+        self.0.state.lock().remote = remote;
+    }
+
+    /// Returns true if `node` is known to be in another region.
+    pub fn is_remote(&self, node: NodeId) -> bool {
+        self.0.state.lock().remote.contains(&node)
+    }
+
     /// Sets the newest address of one member, and closes connections to that member at other addresses.
     pub fn set_address(&self, node: NodeId, address: Address) {
         self.change(|known| put_first(known.entry(node).or_default(), address));
@@ -149,7 +161,7 @@ impl Peers {
         let mut retired = Vec::new();
         {
             let mut state = self.0.state.lock();
-            let State { addresses, slots, refusing } = &mut *state;
+            let State { addresses, slots, refusing, .. } = &mut *state;
             change(addresses);
             refusing.retain(|node| addresses.contains_key(node));
             slots.retain(|(node, _), slot| {

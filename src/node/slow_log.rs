@@ -108,6 +108,7 @@ fn write_line(record: &SlowRequest, is_slow: bool, skipped: u64) {
         total_us = record.total_us,
         slowest = slowest.map(|stage| stage.name.as_str()),
         stages = stages.collect::<Vec<_>>().join(" "),
+        follower_fsync_us = (record.follower_fsync_us > 0).then_some(record.follower_fsync_us),
         trace_id = trace_id.map(|id| format!("{id:032x}")),
         skipped = (skipped > 0).then_some(skipped),
         "{} request",

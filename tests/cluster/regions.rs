@@ -200,3 +200,30 @@ fn restart_assigns_a_region_and_a_restart_without_one_keeps_it() {
         }
     });
 }
+
+/// The time of one put of 64 KiB that compress well, while the followers receive 128 KiB per second.
+async fn time_of_a_put_on_a_slow_link(world: &World, client: &Client) -> Duration {
+    world.configure(client, "balance_leaders", "0").await;
+    world.transfer_all_leaders(client, 0).await;
+    client.put(KEYS[0], "v").await.unwrap();
+    (1..world.count()).for_each(|n| world.net.limit_inbound(&world.machine(n).address, 128 << 10));
+    let (value, begin) = (b"nomad!!!".repeat(8 << 10), Instant::now());
+    client.put(KEYS[0], value.clone()).await.unwrap();
+    let took = begin.elapsed();
+    world.transfer_all_leaders(client, 1).await;
+    assert_eq!(client.get(KEYS[0]).await.unwrap().unwrap().value, value);
+    took
+}
+
+#[test]
+fn appends_are_compressed_only_between_regions() {
+    for_seeds("appends_are_compressed_between_regions", [1], |world| async move {
+        let took =
+            time_of_a_put_on_a_slow_link(&world, &start(&world, &["ap/1", "eu/1", "us/1"]).await).await;
+        assert!(took < 3 * ROUND_TRIP, "{took:?}");
+    });
+    for_seeds("appends_are_not_compressed_within_a_region", [1], |world| async move {
+        let took = time_of_a_put_on_a_slow_link(&world, &world.start_cluster(3).await).await;
+        assert!(took >= Duration::from_millis(500), "{took:?}");
+    });
+}

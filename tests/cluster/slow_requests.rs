@@ -62,6 +62,9 @@ fn the_log_names_the_stage_that_is_delayed() {
 
         with_hung_disks(&world, &[1, 2], put()).await.unwrap();
         assert_newest(&world, &client, ["write", "ok", "replicate"]).await;
+        let follower_fsync =
+            async || Duration::from_micros(records(&world, &client).await.pop().unwrap().follower_fsync_us);
+        assert!(follower_fsync().await > DELAY * 9 / 10);
 
         let behind_another = async {
             let second = async {
@@ -91,6 +94,9 @@ fn the_log_names_the_stage_that_is_delayed() {
         world.net.set_latency(Duration::from_millis(40), Duration::from_millis(40));
         client.get(b"/secret-key").await.unwrap();
         assert_newest(&world, &client, ["get", "ok", "confirm"]).await;
+        put().await.unwrap();
+        assert_newest(&world, &client, ["write", "ok", "replicate"]).await;
+        assert!(follower_fsync().await < Duration::from_millis(20), "the network is slow, not a disk");
         assert_eq!(lines.count("secret"), 0, "{}", lines.text());
     });
 }

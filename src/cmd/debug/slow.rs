@@ -57,6 +57,7 @@ struct RequestView {
     total_us: u64,
     slowest: String,
     stages: Vec<StageView>,
+    follower_fsync_us: Option<u64>,
     log_index: Option<u64>,
     trace_id: Option<String>,
     #[serde(skip)]
@@ -123,6 +124,7 @@ fn view((node, record): (NodeId, SlowRequest)) -> RequestView {
         total_us: record.total_us,
         slowest: slowest.unwrap_or_default(),
         stages: stages.collect(),
+        follower_fsync_us: Some(record.follower_fsync_us).filter(|us| *us != 0),
         log_index: Some(record.entry_index).filter(|index| *index != 0),
         trace_id: trace_id.map(|id| format!("{id:032x}")),
         short_key: key.map_or("-".to_owned(), |key| escape::short(key.name(), KEY_COLUMNS)),

@@ -25,6 +25,7 @@ use futures_util::future::join_all;
 
 use crate::member::{MembershipStore, Seed};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::locality::Locality;
 use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_net::peers::Peers;
 use nodenomad_net::transport::{self, Address, Class, ConnectError, Peer, Transport};
@@ -144,6 +145,9 @@ impl AddressBook {
         others().for_each(|node| _ = addresses.entry(node.id).or_insert_with(|| node.quic.clone()));
         self.peers.set_addresses(addresses.into_iter().map(|(node, quic)| (node, Address(quic))).collect());
         others().for_each(|node| self.peers.add_address(node.id, Address(node.quic.clone())));
+        let own_region = map.node(own).map(|node| Locality::parse(&node.zone).region);
+        let is_remote = |zone: &str| own_region.is_some_and(|own| own != Locality::parse(zone).region);
+        self.peers.set_remote(others().filter(|node| is_remote(&node.zone)).map(|node| node.id).collect());
         persisted
     }
 

@@ -28,6 +28,8 @@ pub struct Timeline {
     pub milestones: Milestones,
     /// The shard and the index of the log entry that carried the request.
     pub entry: Option<(ShardId, u64)>,
+    /// How long the last follower of the quorum took to make that entry durable. 0 if unknown.
+    pub follower_fsync_us: u32,
 }
 
 /// The progress of one log entry on its leader.
@@ -40,6 +42,7 @@ pub struct EntryTimes {
     synced: Option<Instant>,
     committed: Option<Instant>,
     applied: Option<Instant>,
+    follower_fsync_us: u32,
 }
 
 /// The times of the entry that a replica's proposer has in flight. Clones share state.
@@ -76,7 +79,7 @@ pub fn update(change: impl FnOnce(&mut Timeline)) {
 
 impl Timeline {
     pub fn new(received: Instant) -> Timeline {
-        Timeline { received, milestones: Milestones::default(), entry: None }
+        Timeline { received, milestones: Milestones::default(), entry: None, follower_fsync_us: 0 }
     }
 
     pub fn reach(&mut self, milestone: Milestone, at: Instant) {
@@ -93,6 +96,7 @@ impl Timeline {
     /// Adds the milestones of the entry that carried the request.
     pub fn add_entry(&mut self, entry: EntryTimes) {
         self.entry = Some((entry.shard, entry.index));
+        self.follower_fsync_us = entry.follower_fsync_us;
         self.reach(Milestone::Proposed, entry.proposed);
         for (milestone, at) in [
             (Milestone::Synced, entry.synced),
@@ -121,8 +125,15 @@ impl EntryTracker {
     /// Starts to track the entry that is about to be proposed.
     pub fn begin(&self, shard: ShardId) {
         let proposed = Instant::now();
-        *self.0.lock() =
-            Some(EntryTimes { shard, index: 0, proposed, synced: None, committed: None, applied: None });
+        *self.0.lock() = Some(EntryTimes {
+            shard,
+            index: 0,
+            proposed,
+            synced: None,
+            committed: None,
+            applied: None,
+            follower_fsync_us: 0,
+        });
     }
 
     /// Notes the index of a proposal that is being appended to the log. Returns false if no entry is tracked, as on
@@ -135,6 +146,16 @@ impl EntryTracker {
     pub fn synced(&self, index: u64) {
         if let Some(entry) = self.0.lock().as_mut().filter(|it| it.index == index && it.committed.is_none()) {
             entry.synced = Some(Instant::now());
+        }
+    }
+
+    /// Notes that a follower has made its log durable up to `index`, which took `took_us`. The last such response
+    /// before the commit completes the quorum.
+    pub fn follower_synced(&self, index: u64, took_us: u32) {
+        let is_awaited =
+            |entry: &&mut EntryTimes| (1..=index).contains(&entry.index) && entry.committed.is_none();
+        if let Some(entry) = self.0.lock().as_mut().filter(is_awaited).filter(|_| took_us > 0) {
+            entry.follower_fsync_us = took_us;
         }
     }
 

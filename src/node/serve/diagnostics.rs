@@ -100,6 +100,7 @@ impl NodeRequestHandler {
             key: key.map(loggable_key).unwrap_or_default(),
             stages: timeline.milestones.stages().map(stage).collect(),
             entry_index,
+            follower_fsync_us: timeline.follower_fsync_us.into(),
             trace_id: trace.map(|it| Bytes::copy_from_slice(&it.trace_id.to_be_bytes())).unwrap_or_default(),
             parent_span: trace.map_or(0, |trace| trace.span_id),
         };

@@ -200,7 +200,10 @@ impl NodeRequestHandler {
             kind::FORMATION => encode(&Box::pin(self.serve_formation(from, body)).await),
             kind::CERTIFICATE => encode(&self.certificate(body)),
             kind::LOGIN => encode(&Box::pin(self.login(from, body)).await),
-            kind::APPEND => encode(&Box::pin(self.append(body)).await),
+            kind::APPEND => Box::pin(self.append(Some(body))).await,
+            kind::COMPRESSED_APPEND => {
+                Box::pin(self.append(crate::raft::compression::decompress(&body))).await
+            }
             kind::BALLOT => encode(&Box::pin(self.vote_request(body)).await),
             kind::LEADER_TRANSFER => encode(&Box::pin(self.leader_transfer(body)).await),
             kind::READ_INDEX => encode(&Box::pin(self.read_index(body)).await),

@@ -57,9 +57,13 @@ impl NodeRequestHandler {
         self.replica(shard, replica)
     }
 
-    pub(super) async fn append(&self, body: Bytes) -> wire::AppendReply {
+    /// Returns an `AppendReply`, and an `AppendTiming` if entries were written. `body` is `None` if it was compressed
+    /// and is malformed.
+    pub(super) async fn append(&self, body: Option<Bytes>) -> Bytes {
         use wire::append_reply::Body;
-        let body = match self.try_append(body).await {
+        let message = body.and_then(|body| wire::Append::decode(body).ok());
+        let received = message.as_ref().filter(|message| !message.entries.is_empty()).map(|_| Instant::now());
+        let body = match self.try_append(message).await {
             Ok(AppendEntriesResponse::Success) => Body::Success(true),
             Ok(AppendEntriesResponse::PartialSuccess(up_to)) => {
                 Body::Partial(wire::PartialSuccess { up_to: up_to.as_ref().map(log_id_to_wire) })
@@ -68,14 +72,19 @@ impl NodeRequestHandler {
             Ok(AppendEntriesResponse::HigherVote(vote)) => Body::HigherVote(vote_to_wire(&vote)),
             Err(failure) => Body::Failure(failure),
         };
-        wire::AppendReply { body: Some(body) }
+        let took = received.filter(|_| matches!(body, Body::Success(_))).map(|received| received.elapsed());
+        let durable_us = took.map_or(0, |took| u32::try_from(took.as_micros()).unwrap_or(u32::MAX));
+        let (reply, timing) = (wire::AppendReply { body: Some(body) }, wire::AppendTiming { durable_us });
+        let mut response = Vec::with_capacity(reply.encoded_len() + timing.encoded_len());
+        reply.encode(&mut response).and(timing.encode(&mut response)).expect("a vector grows as needed");
+        response.into()
     }
 
     async fn try_append(
         &self,
-        body: Bytes,
+        message: Option<wire::Append>,
     ) -> Result<AppendEntriesResponse<crate::raft::types::Types>, Refused> {
-        let message = wire::Append::decode(body).map_err(|_| self.malformed("cannot be decoded"))?;
+        let message = message.ok_or_else(|| self.malformed("cannot be decoded"))?;
         let replica = self.wait_for_replica(message.shard, message.replica).await?;
         // The sender's clock is at or above every timestamp that it sends.
         let merged = self.clock.merge(Timestamp(message.clock));

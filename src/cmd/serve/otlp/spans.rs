@@ -36,7 +36,7 @@ impl SpanBuilder {
             if let Some(link) = self.exported.get(&id) {
                 request.links.push(link.clone());
             } else if record.entry_index != 0 {
-                let entry = entries.entry(id).or_insert_with(|| self.entry(id, &stages));
+                let entry = entries.entry(id).or_insert_with(|| self.entry(record, &stages));
                 entry.links.push(request.link());
                 request.links.push(entry.link());
             }
@@ -87,15 +87,16 @@ impl SpanBuilder {
         spans.collect()
     }
 
-    fn entry(&self, (shard, index): EntryId, stages: &[Span]) -> Span {
+    fn entry(&self, record: &SlowRequest, stages: &[Span]) -> Span {
         let shared = || stages.iter().filter(|stage| ENTRY_STAGES.contains(&stage.name.as_str()));
         let start = shared().map(|stage| stage.start_time_unix_nano).min().unwrap_or_default();
         let end = shared().map(|stage| stage.end_time_unix_nano).max().unwrap_or_default();
         Span {
             trace_id: self.new_id(2),
             attributes: vec![
-                KeyValue::number("nodenomad.shard", shard),
-                KeyValue::number("nodenomad.log.index", index),
+                KeyValue::number("nodenomad.shard", record.shard),
+                KeyValue::number("nodenomad.log.index", record.entry_index),
+                KeyValue::number("nodenomad.follower.fsync_us", record.follower_fsync_us),
             ],
             ..self.internal("raft entry", start, end)
         }

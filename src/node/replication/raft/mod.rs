@@ -115,5 +115,6 @@ pub mod commit_update;
 pub mod heartbeat;
 pub mod silence;
 pub mod backoff;
+pub mod compression;
 pub mod network;
 pub mod group;

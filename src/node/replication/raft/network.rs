@@ -23,6 +23,7 @@ use openraft::raft::{
 use prost::Message;
 use tokio::time::Instant;
 
+use crate::stages::EntryTracker;
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::fault::{Point, fault};
@@ -36,6 +37,7 @@ use nodenomad_store::Store;
 use super::backoff::AppendBackoff;
 use super::catch_up::{CatchUp, CopyPaused};
 use super::commit_update;
+use super::compression;
 use super::heartbeat::HeartbeatInterval;
 use super::metrics::RaftMetricSet;
 use super::pipeline::{Append, RequestEnds, Route, Router, RpcFailure, send_in_order};
@@ -76,6 +78,7 @@ pub struct Network {
     /// The highest commit index that this replica has ever sent to another. The receiver may already have
     /// served that entry to a client, even if this replica has not applied it yet.
     pub announced_commit: Arc<AtomicU64>,
+    pub tracker: EntryTracker,
 }
 
 /// A connection from one replica to another.
@@ -122,19 +125,31 @@ fn peer_failure(failure: wire::PeerFailure) -> RpcFailure {
     unreachable(format!("{}: {}", failure.code().as_str_name(), failure.message))
 }
 
-async fn call<R: Message + Default>(
+fn decode<R: Message + Default>(response: Bytes) -> Result<R, RpcFailure> {
+    R::decode(response).map_err(|error| RPCError::Network(NetworkError::from_string(error)))
+}
+
+async fn call(
     (peers, silence): (Peers, Arc<Silence>),
     node: NodeId,
     class: Class,
     kind: u16,
     body: Bytes,
     timeout: Duration,
-) -> Result<R, RpcFailure> {
+) -> Result<Bytes, RpcFailure> {
     if silence.is_active() {
         return Err(unreachable("this replica is silent"));
     }
     let answer = tokio::time::timeout(timeout, async {
         let rpc_client = peers.caller(node, class).await.map_err(unreachable)?;
+        let can_compress = kind == kind::APPEND
+            && class != Class::Control
+            && peers.is_remote(node)
+            && rpc_client.supports(kind::COMPRESSED_APPEND);
+        let (kind, body) = match can_compress.then(|| compression::compress(&body)).flatten() {
+            Some(compressed) => (kind::COMPRESSED_APPEND, compressed),
+            None => (kind, body),
+        };
         rpc_client.call(kind, body).await.map_err(|error| match error {
             CallError::NotSent(_) | CallError::Busy => unreachable(error),
             CallError::Lost(_) | CallError::TooLarge { .. } => {
@@ -142,9 +157,7 @@ async fn call<R: Message + Default>(
             }
         })
     });
-    let answer =
-        answer.await.map_err(|_| unreachable(format!("no response from {node} within {timeout:?}")))??;
-    R::decode(answer).map_err(|error| RPCError::Network(NetworkError::from_string(error)))
+    answer.await.map_err(|_| unreachable(format!("no response from {node} within {timeout:?}")))?
 }
 
 impl ReplicaConnection {
@@ -169,7 +182,7 @@ impl ReplicaConnection {
         body: Bytes,
         class: Class,
         timeout: Duration,
-    ) -> impl Future<Output = Result<wire::AppendReply, RpcFailure>> + Send + 'static {
+    ) -> impl Future<Output = Result<Bytes, RpcFailure>> + Send + 'static {
         call(self.network.transport(), self.node, class, kind::APPEND, body, timeout)
     }
 
@@ -187,9 +200,9 @@ impl ReplicaConnection {
             pre_vote,
         };
         let body = Bytes::from(message.encode_to_vec());
-        let reply: wire::BallotReply =
-            call(self.network.transport(), self.node, Class::Control, kind::BALLOT, body, VOTE_TIMEOUT)
-                .await?;
+        let sent =
+            call(self.network.transport(), self.node, Class::Control, kind::BALLOT, body, VOTE_TIMEOUT);
+        let reply: wire::BallotReply = decode(sent.await?)?;
         if let Some(failure) = reply.failure {
             return Err(peer_failure(failure));
         }
@@ -235,7 +248,7 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RpcFailure> {
-        append_response(self.append(self.encode(&request), self.class, option.hard_ttl()).await?)
+        append_response(decode(self.append(self.encode(&request), self.class, option.hard_ttl()).await?)?)
     }
 
     fn stream_append<'s, S>(
@@ -269,12 +282,19 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
             let (counts, backoff, replica) =
                 (connection.network.counts.clone(), connection.backoff.clone(), connection.replica);
             counts.append_entries.observe(entries);
+            let tracker = connection.network.tracker.clone();
             let answer = async move {
                 let begin = Instant::now();
                 let reply = match sent {
                     Ok(answer) => answer.await,
                     Err(CopyPaused) => Err(unreachable("copying to this replica is paused")),
                 };
+                let reply = reply.and_then(|body| {
+                    if let (Some(last), Ok(timing)) = (last, wire::AppendTiming::decode(&body[..])) {
+                        tracker.follower_synced(last.index, timing.durable_us);
+                    }
+                    decode::<wire::AppendReply>(body)
+                });
                 match &reply {
                     Ok(reply) if is_disk_full(reply) => backoff.record_rejection(),
                     Ok(_) => backoff.reset(),
@@ -365,16 +385,9 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
             heir: *request.to_node_id(),
         };
         let body = Bytes::from(message.encode_to_vec());
-        let reply: wire::LeaderTransferReply = call(
-            self.network.transport(),
-            self.node,
-            Class::Control,
-            kind::LEADER_TRANSFER,
-            body,
-            VOTE_TIMEOUT,
-        )
-        .await?;
-        match reply.failure {
+        let transport = self.network.transport();
+        let sent = call(transport, self.node, Class::Control, kind::LEADER_TRANSFER, body, VOTE_TIMEOUT);
+        match decode::<wire::LeaderTransferReply>(sent.await?)?.failure {
             None => Ok(Ok(())),
             Some(failure) => Err(peer_failure(failure)),
         }

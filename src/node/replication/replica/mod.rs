@@ -266,6 +266,7 @@ impl Replica {
         parts.clock.observe_write(newest_timestamp(&log).max(store.state(|state| state.highest_stamp)));
 
         let transfers = OutgoingTransfers::default();
+        let raft_log = RaftLog::new(log.clone(), parts.raft_counts.clone(), transfers.clone());
         let network = Network {
             shard,
             peers: parts.peers.clone(),
@@ -277,8 +278,8 @@ impl Replica {
             rate_limiter: parts.rate_limiter.clone(),
             heartbeat: parts.heartbeat.clone(),
             announced_commit: Arc::default(),
+            tracker: raft_log.entry_tracker().clone(),
         };
-        let raft_log = RaftLog::new(log.clone(), parts.raft_counts.clone(), transfers.clone());
         let group = Group::start(leads, id, network, raft_log, parts.exec, parts.wake_signal.clone()).await;
         let group = group.map_err(|error| match log.is_damaged() {
             true => WalError::Damaged { group: GroupId(id.0) }.into(),

@@ -2,8 +2,10 @@
 //!
 //! [`data_dir`] manages the state that persists across restarts, including bootstrapping and joining.
 //! `addresses` chooses the listen and advertised addresses, `certificate` renews the node's certificate, and
-//! `revocation` detects when that certificate is revoked. `peers` forms a cluster from a list of founders.
+//! `revocation` detects when that certificate is revoked. `peers` forms a cluster from a list of founders,
+//! and [`lan`] finds members without one.
 
+pub mod lan;
 pub mod data_dir;
 mod certificate;
 mod addresses;
@@ -48,6 +50,7 @@ use addresses::{bind, bind_http, choose_listen_address};
 use certificate::CertificateRenewer;
 pub use data_dir::NodeFile;
 use data_dir::initialise;
+use lan::{Announcement, Lan, LanError};
 
 /// How long startup waits for the cluster before reporting the node as ready anyway.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -79,6 +82,9 @@ pub struct ServerOptions {
     pub data_dir: PathBuf,
     pub storage: StorageOptions,
     pub start: InitMode,
+    /// Announces the node on the local network, and looks for the members there instead of at the addresses in
+    /// `start`.
+    pub lan: bool,
     /// The UDP address for members and clients. Port 0 selects a free port, which is reused at the next
     /// start.
     pub listen: SocketAddr,
@@ -133,6 +139,8 @@ pub enum StartError {
     Join(#[from] JoinError),
     #[error(transparent)]
     Formation(FormationError),
+    #[error(transparent)]
+    Lan(#[from] LanError),
     #[error("an insecure cluster can listen only on a loopback address, not on {address}")]
     InsecureAddress { address: SocketAddr },
     #[error(transparent)]
@@ -159,6 +167,7 @@ pub struct Server {
     node: Node,
     info: ReadyInfo,
     encryption: Option<Arc<Encryption>>,
+    lan: Option<Arc<Lan>>,
 }
 
 impl Server {
@@ -187,9 +196,10 @@ impl Server {
         });
         let probes = bind_http(&options, &*disk, last.as_ref()).await?;
         let formation = peers::formation_deps(&options, &options.readiness)?;
+        let lan = options.lan.then(|| Lan::open(listen.ip())).transpose()?.map(Arc::new);
         let ready = match formation.clone() {
-            Some(formation) => peers::initialise(&options, formation, &disk, listen).await?,
-            None => initialise(&options, &disk, listen).await?,
+            Some(formation) => peers::initialise(&options, formation, lan.clone(), &disk, listen).await?,
+            None => initialise(&options, lan.as_deref(), &disk, listen).await?,
         };
         let (transport, listen) = bind(&ready, listen, options.listen)?;
         let advertise = options.advertised(listen);
@@ -202,6 +212,13 @@ impl Server {
         let (http, caught_up) = (probes.address(), node.catch_up(&options.readiness));
         node.serve_http(probes);
         node.until_stopped(history_recorder(&node).run());
+        if let (Some(lan), Some(identity)) = (&lan, &ready.identity) {
+            let (cluster_id, ca_fingerprint) = (&ready.member.cluster_id, &fingerprint(&identity.ca_der));
+            let address = advertise.parse().unwrap_or(listen);
+            lan.announce(&Announcement { node: ready.member.node, cluster_id, ca_fingerprint, address })?;
+            let book = node.requests.addresses.clone();
+            node.until_stopped(lan.clone().search(cluster_id.clone(), book, transport.clone()));
+        }
         if let Some(identity) = &ready.identity {
             // The certificate may have expired while the node was down. Until it is renewed, peers reject
             // this node and retry.
@@ -244,7 +261,7 @@ impl Server {
             _ = serving => {}
         }
         NodeFile::from_ready_info(&info).write(&disk).map_err(directory)?;
-        Ok(Server { node, info, encryption })
+        Ok(Server { node, info, encryption, lan })
     }
 
     /// The keys of the node's files, if they are encrypted.
@@ -273,6 +290,9 @@ impl Server {
 
     /// Transfers leadership, drains requests in progress, flushes and closes the node.
     pub async fn shutdown(&self) {
+        if let Some(lan) = &self.lan {
+            lan.close();
+        }
         self.node.shutdown().await;
     }
 }

@@ -33,6 +33,7 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
         data_dir: directory.path().to_owned(),
         storage: Default::default(),
         start: InitMode::Bootstrap { split_at: Vec::new() },
+        lan: false,
         listen: loopback,
         http_listen: None,
         advertise: None,

@@ -164,6 +164,7 @@ mod tests {
             data_dir: data.to_owned(),
             storage: Default::default(),
             start: InitMode::Bootstrap { split_at: Vec::new() },
+            lan: false,
             listen: "127.0.0.1:0".parse().unwrap(),
             http_listen: None,
             advertise: None,

@@ -18,7 +18,7 @@ use crate::input::unlock_keys::{KeySource, UnlockKeyArgs};
 use crate::output::failure::Failure;
 use crate::output::log::LogFormat;
 use crate::serve::interfaces::Interface;
-use crate::serve::peers::PeerConfig;
+use crate::serve::peers::{LAN, PeerConfig};
 use crate::serve::settings_file;
 use nodenomad_http::HttpOptions;
 use nodenomad_model::locality;
@@ -55,7 +55,8 @@ pub struct Serve {
     #[arg(long, value_name = "DIR", env = "NODENOMAD_DATA", hide_env_values = true)]
     pub data: Option<PathBuf>,
 
-    /// The founders of the cluster; use the same list on every node, including those that are not on it
+    /// The founders of the cluster; use the same list on every node, including those that are not on it. `lan`
+    /// finds the members on the local network instead, and needs --bootstrap on the first node
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -101,7 +102,7 @@ pub struct Serve {
     pub token: Option<String>,
 
     /// UDP address for nodes and clients; port 0 picks a free port and reuses it on restart [default:
-    /// 127.0.0.1:7300, or 0.0.0.0:7300 if --peers names another machine]
+    /// 127.0.0.1:7300, or 0.0.0.0:7300 if --peers is `lan` or names another machine]
     #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_LISTEN", hide_env_values = true, value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
 
@@ -271,6 +272,8 @@ pub enum StartMode {
 pub struct ServeConfig {
     pub data: PathBuf,
     pub start_mode: StartMode,
+    /// `--peers lan` was given.
+    pub lan: bool,
     pub listen: SocketAddr,
     pub http: SocketAddr,
     pub http_options: HttpOptions,
@@ -326,24 +329,39 @@ impl Serve {
             true => (peers, self.bootstrap, self.join),
             false => (file.peers, file.bootstrap, file.join),
         };
-        let start_mode =
-            match (peers.is_empty(), resolve_start_mode(bootstrap, join, self.token.or(file.token))?) {
-                (true, _) if cluster.is_some() => return Err(Failure::usage("--cluster requires --peers")),
-                (true, start_mode) => start_mode,
-                (false, StartMode::Resume) => {
-                    let (secret_file, single_node) =
-                        (self.secret_file.or(file.secret_file), self.single_node || file.single_node);
-                    StartMode::Peers(PeerConfig::new(&peers, secret_file, single_node, cluster)?)
-                }
-                (false, _) => {
-                    return Err(Failure::usage("--peers cannot be used with --bootstrap or --join")
-                        .hint("use only --peers, which founds or joins a cluster as needed"));
-                }
-            };
+        let (lan, token, secret_file) =
+            (peers == [LAN], self.token.or(file.token), self.secret_file.or(file.secret_file));
+        let start_mode = match resolve_start_mode(bootstrap, join, token.clone())? {
+            StartMode::Join { .. } if !peers.is_empty() => {
+                return Err(Failure::usage("--peers cannot be used with --join")
+                    .hint("use only --peers, which finds the members of the cluster"));
+            }
+            _ if lan && secret_file.is_some() => {
+                StartMode::Peers(PeerConfig::new(&[], secret_file, true, cluster)?)
+            }
+            _ if cluster.is_some() && (lan || peers.is_empty()) => {
+                return Err(Failure::usage("--cluster requires --peers and --secret-file"));
+            }
+            StartMode::Resume if lan => {
+                token.map_or(StartMode::Resume, |token| StartMode::Join { members: Vec::new(), token })
+            }
+            start_mode if lan || peers.is_empty() => start_mode,
+            StartMode::Resume => {
+                let single_node = self.single_node || file.single_node;
+                StartMode::Peers(PeerConfig::new(&peers, secret_file, single_node, cluster)?)
+            }
+            _ => {
+                return Err(Failure::usage("a list of founders cannot be used with --bootstrap")
+                    .hint("use only --peers, which founds or joins a cluster as needed"));
+            }
+        };
+        // With a secret, --bootstrap authorizes a new cluster, but the node still prefers to join one.
+        let new_cluster = self.new_cluster || (bootstrap && matches!(start_mode, StartMode::Peers(_)));
         let data = self.data.or(file.data).ok_or_else(|| {
             Failure::usage("no data directory was specified").hint("nomad serve --data DIR ...")
         })?;
         let listen = self.listen.or(file.listen).unwrap_or_else(|| match &start_mode {
+            _ if lan => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), LISTEN_DEFAULT.port()),
             StartMode::Peers(peers) => peers.default_listen(LISTEN_DEFAULT),
             _ => LISTEN_DEFAULT,
         });
@@ -358,6 +376,7 @@ impl Serve {
         let config = ServeConfig {
             data,
             start_mode,
+            lan,
             listen,
             http: self.http.or(file.http).unwrap_or(listen),
             http_options: HttpOptions {
@@ -382,7 +401,7 @@ impl Serve {
             insecure: self.insecure || file.insecure,
             shutdown_delay: shutdown_delay(self.shutdown_delay.or(file.shutdown_delay))?,
             no_context: self.no_context || file.no_context,
-            new_cluster: self.new_cluster,
+            new_cluster,
             log_format: self.log_format.or(file.log_format).unwrap_or_default(),
             log_level: self.log_level.or(file.log_level).unwrap_or_else(|| "info".to_owned()),
         };
@@ -393,19 +412,16 @@ impl Serve {
 
 impl ServeConfig {
     fn validate(&self) -> Result<(), Failure> {
-        if let StartMode::Peers(peers) = &self.start_mode {
-            if self.insecure {
-                return Err(Failure::usage(
-                    "--peers cannot be used with --insecure, which has no certificates",
-                )
+        if self.insecure && (self.lan || matches!(self.start_mode, StartMode::Peers(_))) {
+            return Err(Failure::usage("--peers cannot be used with --insecure, which has no certificates")
                 .hint("remove --insecure, or use nomad up for a local cluster"));
-            }
-            if self.new_cluster && peers.cluster_id.is_some() {
-                return Err(Failure::usage(
-                    "--new-cluster cannot be used with --cluster, which forbids a new cluster",
-                )
+        }
+        if self.new_cluster
+            && matches!(&self.start_mode, StartMode::Peers(peers) if peers.cluster_id.is_some())
+        {
+            return Err(Failure::usage("--cluster cannot be used with --new-cluster or --bootstrap")
+                .because("--cluster forbids a new cluster")
                 .hint("remove one of the two options"));
-            }
         }
         let ip = self.listen.ip();
         if self.insecure && !(ip.is_loopback() && self.http.ip().is_loopback()) {

@@ -11,10 +11,13 @@ use nodenomad_node::formation::keyring::Keyring;
 use nodenomad_node::formation::options::FormationOptions;
 use nodenomad_node::meta::join::NAME_MAX_BYTES;
 
+/// The value of `--peers` that stands for the members on the local network.
+pub const LAN: &str = "lan";
+
 /// The validated options of a node with `--peers`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerConfig {
-    /// Sorted and without duplicates, so that the order of the list does not matter.
+    /// Sorted and without duplicates, so that the order of the list does not matter. Empty with `--peers lan`.
     pub founders: Vec<String>,
     pub secret_file: PathBuf,
     pub single_node: bool,
@@ -31,6 +34,10 @@ impl PeerConfig {
         let mut founders: Vec<String> = peers.iter().map(|name| name.trim().to_owned()).collect();
         founders.sort();
         founders.dedup();
+        if founders.iter().any(|name| name == LAN) {
+            return Err(Failure::usage("--peers cannot contain both `lan` and addresses")
+                .hint("use --peers lan alone, or only addresses"));
+        }
         if let Some(invalid) = founders.iter().find(|name| !is_endpoint(name) || name.len() > NAME_MAX_BYTES)
         {
             return Err(

@@ -291,7 +291,9 @@ fn announce(
     match &ready.join_token {
         Some(token) if !ui.is_quiet() => {
             ui.line("on the next machine:")?;
-            ui.line(&format!("  nomad serve --data DIR --join {} --token {token}", ready.quic))?;
+            let members =
+                if config.lan { "--peers lan".to_owned() } else { format!("--join {}", ready.quic) };
+            ui.line(&format!("  nomad serve --data DIR {members} --token {token}"))?;
         }
         _ => {}
     }
@@ -314,6 +316,13 @@ fn check_directory(config: &ServeConfig) -> Result<(), Failure> {
     private_file::make_folder(&config.data).or_fail(|| format!("cannot use {dir}"))?;
     let mut entries = std::fs::read_dir(&config.data).or_fail(|| format!("cannot use {dir}"))?;
     if config.start_mode == StartMode::Resume && entries.next().is_none() {
+        if config.lan {
+            return Err(Failure::usage("--peers lan needs a token or a secret to join a cluster")
+                .because(format!("{dir} does not belong to a cluster yet"))
+                .hint(
+                    "add --bootstrap on the first machine, and --token T or --secret-file F on the others",
+                ));
+        }
         return Err(Failure::usage(format!("there is no node in {dir}"))
             .because("the directory is empty, and neither --bootstrap nor --join was given")
             .hint(format!("nomad serve --data {dir} --bootstrap, or with --join HOST:PORT --token T")));
@@ -338,6 +347,7 @@ fn server_options(
                 token: token.clone(),
             },
         },
+        lan: config.lan,
         listen: config.listen,
         http_listen: Some(config.http),
         advertise: config.advertise.clone(),
@@ -417,6 +427,7 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
         StartError::Join(JoinError::Unreachable { .. }) => {
             (Exit::Unreachable, "pass the addresses of running nodes to --join")
         }
+        StartError::Lan(_) => (Exit::Usage, "list the nodes instead: --peers a:7300,b:7300,c:7300"),
         StartError::Formation(FormationError::OtherCluster { .. }) => {
             (Exit::Usage, "mount the data directory of that cluster, or correct --cluster")
         }

@@ -9,6 +9,8 @@
 //!   `model::formation::tests::only_empty_founders_found`.
 //! - Of founders with the same list, only one founds: guarded by
 //!   `model::formation::tests::only_the_first_founder_founds`.
+//! - A node without a list founds only on the operator's request: guarded by
+//!   `model::formation::tests::node_without_a_list_founds_only_on_request`.
 
 use std::collections::BTreeSet;
 
@@ -100,11 +102,12 @@ impl Probe {
 }
 
 /// Decides the next action of a node that has been listening for `listened_ms`. `probes` covers every name on the
-/// node's list, including its own.
+/// node's list, including its own, or else the addresses that are announced on its LAN.
 pub fn decide(own: &CandidateState, listened_ms: u64, probes: &[Probe]) -> Decision {
     let members: Vec<_> = probes.iter().filter_map(|probe| Some((probe, probe.member()?))).collect();
     let decision = match members.is_empty() {
         false => join_target(own, &members).map(Decision::Join),
+        true if own.founders.is_empty() => founding_alone(own, listened_ms, probes).map(Decision::Found),
         true => founding(own, listened_ms, probes).map(Decision::Found),
     };
     decision.unwrap_or_else(Decision::Wait)
@@ -203,6 +206,21 @@ fn founding(own: &CandidateState, listened_ms: u64, probes: &[Probe]) -> Result<
         Some((name, first)) if first.directory != own.directory => Err(WaitReason::Founder(name.to_string())),
         _ => Ok(Founding { version, directories: founders.iter().map(|(_, peer)| peer.directory).collect() }),
     }
+}
+
+/// Without a list, no set of nodes can testify that no cluster exists. The operator must say so, and every announced
+/// node must have shown that it belongs elsewhere.
+fn founding_alone(own: &CandidateState, listened_ms: u64, probes: &[Probe]) -> Result<Founding, WaitReason> {
+    let is_foreign = |probe: &Probe| probe.answer == Err(Silence::OtherSecret);
+    if !own.confirmed || own.joining || !own.expected_cluster.is_empty() || !probes.iter().all(is_foreign) {
+        let silences =
+            probes.iter().filter_map(|probe| Some(probe.answer.as_ref().err()?.describe(&probe.name)));
+        return Err(WaitReason::NoMemberOnLan(silences.map(|silence| format!("; {silence}")).collect()));
+    }
+    if listened_ms < LISTEN_MS {
+        return Err(WaitReason::NoMemberOnLan(String::new()));
+    }
+    Ok(Founding { version: VersionRange::from_wire(own.versions).highest, directories: vec![own.directory] })
 }
 
 /// Returns the name and state of every founder, if all of them are present, distinct and empty.

@@ -46,6 +46,9 @@ pub enum WaitReason {
     /// A name on the list stands for several machines.
     #[error("no member answers at {0}, and a name with several addresses cannot found a cluster")]
     SharedName(String),
+    /// A node without a list has found no cluster to join. The text describes the nodes that it has found.
+    #[error("no member on the LAN has this secret{0}; the first node of a new cluster needs --bootstrap")]
+    NoMemberOnLan(String),
     /// Some founders did not answer.
     #[error("{present} of {total} founders are present; {missing}")]
     Absent {

@@ -48,6 +48,24 @@ fn only_the_first_founder_founds() {
 }
 
 #[test]
+fn node_without_a_list_founds_only_on_request() {
+    let asked = CandidateState { founders: Vec::new(), confirmed: true, ..empty(0) };
+    let announced = |answer| poll(answer).split_off(2);
+    let founds = |own: &CandidateState, listened_ms, probes: &[Probe]| {
+        matches!(decide(own, listened_ms, probes), Decision::Found(_))
+    };
+    assert!(
+        founds(&asked, LISTEN_MS, &[]) && founds(&asked, LISTEN_MS, &announced(Err(Silence::OtherSecret)))
+    );
+    assert!(!founds(&asked, LISTEN_MS - 1, &[]));
+    assert!(!founds(&asked, LISTEN_MS, &announced(Err(Silence::NoAnswer))), "it may be a member");
+    assert!(!founds(&CandidateState { confirmed: false, ..asked.clone() }, LISTEN_MS, &[]));
+    assert!(!founds(&CandidateState { joining: true, ..asked.clone() }, LISTEN_MS, &[]));
+    let member = announced(Ok(Stage::Member(MemberState::default())));
+    assert!(matches!(decide(&asked, LISTEN_MS, &member), Decision::Join(_)));
+}
+
+#[test]
 fn only_empty_founders_found() {
     let candidate = |state| Ok(Stage::Candidate(state));
     let answers = [

@@ -29,7 +29,7 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::{FrameStream, ServeLimits, Service, serve};
-use nodenomad_net::transport::{Class, Connection, Transport};
+use nodenomad_net::transport::{Address, Class, Connection, Transport};
 use nodenomad_net::wire::{FormationReply, FormationRequest, JoinRequest, SecretJoin};
 
 use super::exchange::{self, PeerClient};
@@ -46,9 +46,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member that has polled this node counts as evidence of its cluster. Members poll more often.
 const CALLER_MEMORY: Duration = Duration::from_secs(60);
 
+/// Finds members of any cluster without a list of founders.
+pub trait Discovery: Send + Sync {
+    /// Returns addresses to poll. They are not authenticated.
+    fn members(&self) -> BoxFuture<'_, Vec<Address>>;
+}
+
 /// The dependencies and configuration of a node without a cluster.
 pub struct CandidateDeps {
     pub formation: FormationDeps,
+    /// Takes the place of the list of founders, which is then empty.
+    pub discovery: Option<Arc<dyn Discovery>>,
     pub disk: Arc<dyn Disk>,
     pub exec: Exec,
     pub wall_clock: Arc<dyn WallClock>,
@@ -215,8 +223,11 @@ impl Candidate {
 
     /// Polls the founders and decides. Later answers of this node report the decision.
     async fn poll(&self, client: &PeerClient, promise: &str) -> (Decision, Vec<Probe>) {
-        let founders = &self.deps.formation.options.founders;
-        let mut probes = client.poll(founders, Stage::Candidate(self.own_state()), promise).await;
+        let names = match &self.deps.discovery {
+            Some(discovery) => discovery.members().await.into_iter().map(|address| address.0).collect(),
+            None => self.deps.formation.options.founders.clone(),
+        };
+        let mut probes = client.poll(&names, Stage::Candidate(self.own_state()), promise).await;
         let mut state = self.state.lock();
         state.caller.take_if(|(_, at)| at.elapsed() >= CALLER_MEMORY);
         // A fresh answer is better than the remembered state of a caller.
@@ -245,10 +256,11 @@ impl Candidate {
     ) -> Attempt {
         let asked_at = Instant::now();
         let (decision, probes) = self.poll(client, cluster_id).await;
-        let is_agreed =
-            decision == Decision::Found(founding.clone()) && decision::is_promised(cluster_id, &probes);
         // The second half of the promises covers the writes below and differences between clock rates.
-        if !is_agreed || asked_at.elapsed() > PROMISE_DURATION / 2 {
+        let is_promised =
+            decision::is_promised(cluster_id, &probes) && asked_at.elapsed() <= PROMISE_DURATION / 2;
+        let is_alone = self.deps.discovery.is_some();
+        if decision != Decision::Found(founding.clone()) || !(is_promised || is_alone) {
             return Ok(Err(
                 "all founders are present, but not all have promised to wait for the new cluster".to_owned(),
             ));
@@ -264,11 +276,12 @@ impl Candidate {
         let bootstrap = Bootstrap { split_at: options.split_at.clone(), founding: Some(terms) };
         let ready =
             enrollment::found(&self.deps.disk, cluster_id, bootstrap, false, self.deps.wall_clock.now_ms())?;
-        tracing::warn!(
-            cluster = cluster_id,
-            founders = options.founders.join(","),
-            "founding a new, empty cluster, because the data directories of all founders are empty"
-        );
+        let reason = match is_alone {
+            true => "no member on the LAN has this secret",
+            false => "the data directories of all founders are empty",
+        };
+        let founders = options.founders.join(",");
+        tracing::warn!(cluster = cluster_id, founders, "founding a new, empty cluster, because {reason}");
         Ok(Ok(ready))
     }
 

@@ -10,7 +10,7 @@ use super::keyring::Keyring;
 /// What the operator has configured.
 #[derive(Clone, Debug)]
 pub struct FormationOptions {
-    /// The names of the founders, as HOST:PORT, sorted and without duplicates.
+    /// The names of the founders, as HOST:PORT, sorted and without duplicates. Empty with `--peers lan`.
     pub founders: Vec<String>,
     pub keyring: Keyring,
     /// Allows a list of one or two names to found a cluster.

@@ -183,29 +183,31 @@ fn by_node(seeds: Vec<Seed>) -> BTreeMap<NodeId, String> {
 /// Probes `seeds` to learn which members listen there, whenever this node cannot find the leader of the meta
 /// shard.
 pub async fn probe_seeds(addresses: Arc<AddressBook>, seeds: Vec<Address>, dialer: Arc<dyn Transport>) {
-    let (addresses, dialer) = (&addresses, &dialer);
     let mut is_first = true;
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
-        if !addresses.is_leader_missing.load(Ordering::Relaxed) {
-            continue;
+        if !addresses.is_leader_found() {
+            probe(&addresses, &seeds, &*dialer, std::mem::take(&mut is_first)).await;
         }
-        join_all(transport::resolve_all(&**dialer, &seeds).await.iter().map(|place| async move {
-            match dialer.connect(place, Class::Control, None).await {
-                Ok(connection) => {
-                    if let Peer::Node(node) = connection.peer() {
-                        addresses.learn(*node, &place.0);
-                    }
-                    connection.close("found");
-                }
-                Err(error @ (ConnectError::Identity { .. } | ConnectError::Refused { .. })) if is_first => {
-                    tracing::warn!(%place, %error, "the peer at this address is not a member of this cluster");
-                }
-                // The member may still be starting.
-                Err(error) => tracing::debug!(%place, %error, "no member responds at this address"),
-            }
-        }))
-        .await;
-        is_first = false;
     }
+}
+
+/// Connects to each of `seeds` once, and records the addresses at which members answer.
+pub async fn probe(addresses: &AddressBook, seeds: &[Address], dialer: &dyn Transport, warn_of_others: bool) {
+    join_all(transport::resolve_all(dialer, seeds).await.iter().map(|place| async move {
+        match dialer.connect(place, Class::Control, None).await {
+            Ok(connection) => {
+                if let Peer::Node(node) = connection.peer() {
+                    addresses.learn(*node, &place.0);
+                }
+                connection.close("found");
+            }
+            Err(error @ (ConnectError::Identity { .. } | ConnectError::Refused { .. })) if warn_of_others => {
+                tracing::warn!(%place, %error, "the peer at this address is not a member of this cluster");
+            }
+            // The member may still be starting.
+            Err(error) => tracing::debug!(%place, %error, "no member responds at this address"),
+        }
+    }))
+    .await;
 }

@@ -22,11 +22,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::disk::Disk;
 use crate::enrollment::{self, Initialised};
 use crate::member::{Bootstrap, read_file, write_file};
-use crate::meta::join;
+use crate::meta::join::{self, JoinError};
 use crate::wall_clock::{SystemWallClock, WallClock};
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_net::exec::Exec;
@@ -35,6 +36,7 @@ use nodenomad_net::transport::quic::{QuicTransport, Security};
 use nodenomad_net::transport::{Address, Peer, Transport};
 use nodenomad_net::wire::JoinRequest;
 
+use super::lan::{Filter, Lan};
 use super::{InitMode, ReadyInfo, ServerOptions, StartError};
 
 const NODE_FILE: &str = "node.json";
@@ -76,6 +78,7 @@ impl NodeFile {
 /// Loads the data directory. If it is not initialized yet, bootstraps or joins a cluster.
 pub(super) async fn initialise(
     options: &ServerOptions,
+    lan: Option<&Lan>,
     disk: &Arc<dyn Disk>,
     listen: SocketAddr,
 ) -> Result<Initialised, StartError> {
@@ -93,8 +96,28 @@ pub(super) async fn initialise(
             enrollment::found(disk, &cluster_id, bootstrap, options.insecure, SystemWallClock.now_ms())
                 .map_err(failed)
         }
-        InitMode::Join { addresses, token } => join_cluster(options, disk, listen, addresses, token).await,
+        InitMode::Join { addresses, token } => {
+            let token: JoinToken = token.trim().parse().map_err(StartError::Token)?;
+            let addresses = match lan {
+                Some(lan) => find_issuer(lan, &token).await?,
+                None => addresses.clone(),
+            };
+            join_cluster(options, disk, listen, &addresses, &token).await
+        }
     }
+}
+
+/// Returns the announced members of the cluster that has issued `token`.
+async fn find_issuer(lan: &Lan, token: &JoinToken) -> Result<Vec<Address>, JoinError> {
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    while Instant::now() < deadline {
+        let found = lan.lookup(Filter::CaFingerprint(&token.ca_fingerprint)).await;
+        if !found.is_empty() {
+            return Ok(found);
+        }
+    }
+    let last = "no member of the token's cluster announces itself there".to_owned();
+    Err(JoinError::Unreachable { addresses: vec!["the LAN".to_owned()], last })
 }
 
 async fn join_cluster(
@@ -102,10 +125,9 @@ async fn join_cluster(
     disk: &Arc<dyn Disk>,
     listen: SocketAddr,
     addresses: &[Address],
-    token: &str,
+    token: &JoinToken,
 ) -> Result<Initialised, StartError> {
     let directory = |source| StartError::Directory { dir: options.data_dir.clone(), source };
-    let token: JoinToken = token.trim().parse().map_err(StartError::Token)?;
     let joining = enrollment::begin_join(&**disk).map_err(|error| StartError::from_init(options, error))?;
     let security = match options.insecure {
         true => Security::Insecure { claim: Peer::Stranger },

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::disk::Disk;
 use crate::enrollment::Initialised;
-use crate::formation::candidate::{self, CandidateDeps, FormationError};
+use crate::formation::candidate::{self, CandidateDeps, Discovery, FormationError};
 use crate::formation::options::FormationDeps;
 use crate::readiness::Readiness;
 use crate::wall_clock::SystemWallClock;
@@ -18,6 +18,7 @@ use nodenomad_net::identity::Secrets;
 use nodenomad_net::transport::Transport;
 use nodenomad_net::transport::quic::QuicTransport;
 
+use super::lan::Lan;
 use super::{InitMode, ServerOptions, StartError};
 
 /// How long to wait until a closed transport has released its port.
@@ -41,6 +42,7 @@ pub(super) fn formation_deps(
 pub(super) async fn initialise(
     options: &ServerOptions,
     formation: FormationDeps,
+    lan: Option<Arc<Lan>>,
     disk: &Arc<dyn Disk>,
     listen: SocketAddr,
 ) -> Result<Initialised, StartError> {
@@ -53,6 +55,7 @@ pub(super) async fn initialise(
     }
     let deps = CandidateDeps {
         formation,
+        discovery: lan.map(|lan| lan as Arc<dyn Discovery>),
         disk: disk.clone(),
         exec: Exec::Threads,
         wall_clock: Arc::new(SystemWallClock),

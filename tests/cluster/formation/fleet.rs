@@ -167,6 +167,7 @@ impl Fleet {
                     Arc::new(net.transport(&machine.address, Peer::Node(NodeId(0))));
                 let deps = CandidateDeps {
                     formation: formation(listener.clone()),
+                    discovery: None,
                     disk,
                     exec: EXEC,
                     wall_clock: machine.wall.clone(),

@@ -70,6 +70,18 @@ fn peers_come_from_flags_or_the_file() {
 }
 
 #[test]
+fn peers_lan_works_with_a_token_or_a_secret() {
+    let lan = |flags: &str| resolve(&format!("--data /d --peers lan {flags}"), "").unwrap();
+    assert!(lan("").lan && lan("").listen.ip().is_unspecified());
+    assert_eq!(lan("").start_mode, StartMode::Resume);
+    assert_eq!(lan("--bootstrap").start_mode, StartMode::Bootstrap);
+    assert_eq!(lan("--token T").start_mode, StartMode::Join { members: Vec::new(), token: "T".into() });
+    let (joins, founds) = (lan("--secret-file /s"), lan("--secret-file /s --bootstrap"));
+    assert!(matches!(&joins.start_mode, StartMode::Peers(peers) if peers.founders.is_empty()));
+    assert!(joins.start_mode == founds.start_mode && founds.new_cluster && !joins.new_cluster);
+}
+
+#[test]
 fn list_of_founders_is_bounded() {
     use nodenomad_model::formation::decision::FOUNDERS_MAX;
     let with = |count: usize| {
@@ -93,6 +105,11 @@ fn invalid_options_are_usage_errors() {
         "--data /d --region a/b",
         "--data /d --split-at m",
         "--data /d --peers a:1",
+        "--data /d --peers lan,a:1 --secret-file /s",
+        "--data /d --peers lan --join a:1 --token T",
+        "--data /d --peers lan --insecure --listen 127.0.0.1:1",
+        "--data /d --peers lan --token T --cluster c",
+        "--data /d --peers lan --secret-file /s --bootstrap --cluster c",
         "--data /d --peers a --secret-file /s",
         "--data /d --peers a:1 --secret-file /s --bootstrap",
         "--data /d --peers localhost:1 --secret-file /s --insecure",

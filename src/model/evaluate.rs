@@ -35,6 +35,7 @@ mod fencing;
 mod merging;
 mod operations;
 mod steps;
+mod tiers;
 
 use std::sync::Arc;
 
@@ -45,6 +46,7 @@ use super::fence::{ShardFence, number_of};
 use super::id::{NodeId, ReplicaId, ShardId};
 use super::key::{Key, KeyRange};
 use super::row::Version;
+use super::tier::TierState;
 use super::time::Timestamp;
 use super::txn::{TxnId, TxnTable};
 use super::version::{ClusterVersion, SUPPORTED, VersionRange};
@@ -54,6 +56,8 @@ pub use merging::{MergeIngest, from_row, to_row};
 use operations::evaluate_operations;
 pub use operations::{check_operations, condition_holds};
 pub use steps::{TxnStatus, access_kind, committed_at, part_of};
+#[doc(hidden)]
+pub use {operations::EvaluationFailure, tiers::evaluate_unlogged};
 
 /// The newest evaluation rules that this program implements, identified by the highest cluster version that
 /// it supports.
@@ -86,6 +90,8 @@ pub struct ShardState {
     pub frozen_by: u64,
     /// Merge attempts up to and including this number are finished, and their entries have no effect.
     pub attempts_over: u64,
+    /// The storage tier.
+    pub tier: TierState,
     /// The progress of absorbing the right neighbour during a merge.
     pub taking: Option<Arc<MergeIngest>>,
     /// The cluster version whose rules are used to evaluate entries. It never decreases.
@@ -186,6 +192,7 @@ impl ShardState {
             birth: None,
             frozen_by: 0,
             attempts_over: 0,
+            tier: TierState::default(),
             taking: None,
             version: ClusterVersion::FIRST,
             txns: TxnTable::default(),
@@ -214,6 +221,7 @@ impl ShardState {
             birth: stored.birth.map(|birth| split_child_from_wire(*birth)).transpose()?.map(Box::new),
             frozen_by: stored.frozen_by,
             attempts_over: stored.attempts_over,
+            tier: TierState::from_wire(stored.tier)?,
             taking: stored.taking.map(|taking| MergeIngest::from_wire(*taking)).transpose()?.map(Arc::new),
             version: ClusterVersion::from_wire(stored.version),
             txns: TxnTable::from_wire(stored.transactions)?,
@@ -245,6 +253,7 @@ impl ShardState {
             }),
             frozen_by: self.frozen_by,
             attempts_over: self.attempts_over,
+            tier: self.tier.to_wire(),
             taking: self.taking.as_ref().map(|taking| Box::new(taking.to_wire())),
             version: self.version.to_wire(),
             transactions: self.txns.to_wire(),
@@ -288,6 +297,10 @@ impl ShardState {
             wire::entry::Kind::Ingest(ingest) => self.apply_ingest(ingest, rows).map(|()| Vec::new()),
             wire::entry::Kind::Freeze(freeze) => {
                 self.apply_freeze(freeze.attempt);
+                Ok(Vec::new())
+            }
+            wire::entry::Kind::SetTier(change) => {
+                self.apply_set_tier(change);
                 Ok(Vec::new())
             }
             wire::entry::Kind::TakeOver(take) => {
@@ -349,10 +362,12 @@ impl ShardState {
         let at = at.map(Key::from_internal).transpose().map_err(|_| ApplyError::Malformed)?;
         if let Some(at) = at.filter(|at| *at > range.start && range.contains(at)) {
             let end = range.end.replace(at.clone());
+            self.tier.record_split(&at);
             let child = ShardState {
                 shard: ShardId(split.child),
                 range: Some(KeyRange::new(at.clone(), end)),
                 epoch: split.epoch + 1,
+                tier: self.tier.clone(),
                 repeats: self.repeats.clone(),
                 birth: None,
                 taking: None,
@@ -427,6 +442,10 @@ impl ShardState {
         };
         if write.epoch != 0 && write.epoch != self.epoch {
             return Some(Refusal::WrongEpoch);
+        }
+        // The client retries after this refusal, and the leader then directs it to the right tier.
+        if !self.tier_accepts(&write.operations) {
+            return Some(Refusal::StaleStamp);
         }
         if stamp <= self.highest_stamp {
             return Some(Refusal::StaleStamp);

@@ -354,6 +354,11 @@ impl KeyRange {
         *key >= self.start && self.end.as_ref().is_none_or(|end| key < end)
     }
 
+    /// Like [`KeyRange::contains`], for a key in its stored form.
+    pub fn contains_stored(&self, key: &[u8]) -> bool {
+        key >= self.start.as_bytes() && self.end.as_ref().is_none_or(|end| key < end.as_bytes())
+    }
+
     /// Returns true if the range contains no key.
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)

@@ -11,7 +11,7 @@
 //! | the replicated state machine of a shard | [`evaluate`]; [`dedup`] for idempotent retries, [`txn`] for transactions, [`fence`] for changes of the write rules, [`retention`] for MVCC garbage collection |
 //! | time and node identity despite faulty machines | [`cluster_time`], [`incarnation`] |
 //! | cluster metadata | [`system`] defines its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
-//! | options of key prefixes | [`class`] |
+//! | options of key prefixes | [`class`]; [`tier`] is a shard's storage tier |
 //! | target placement of replicas | [`ring`] and [`assign`]; [`locality`] names regions and zones |
 //! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
@@ -50,6 +50,7 @@ pub mod txn;
 pub mod fence;
 pub mod retention;
 pub mod memory;
+pub mod tier;
 pub mod evaluate;
 pub mod system;
 pub mod config;

@@ -74,7 +74,12 @@ impl ShardState {
         };
         // Rows from a newer version than the entry's would be interpreted under the wrong rules.
         let is_later = ClusterVersion::from_wire(ingest.version) > self.version;
-        if ingest.attempt <= self.attempts_over || !follows || is_later {
+        // Neither shard can change its tier from now on. Without its last chunk, the merge times out.
+        let is_other_tier = ingest.rest.as_ref().is_some_and(|rest| {
+            let tier = rest.tier.as_ref().map(wire::TierState::tier).unwrap_or_default();
+            tier != self.tier.tier || tier == wire::ShardTier::Closing
+        });
+        if ingest.attempt <= self.attempts_over || !follows || is_later || is_other_tier {
             return Ok(());
         }
         let mut after = ingest.after;

@@ -29,7 +29,9 @@ pub struct Evaluation {
 
 /// Why a list of operations has no effect.
 pub enum EvaluationFailure {
+    /// A condition was false.
     Condition(wire::ConditionFailed),
+    /// An increment is not possible.
     Refused(Refusal),
 }
 

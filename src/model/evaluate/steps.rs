@@ -67,6 +67,12 @@ impl ValidatedPart {
         })
     }
 
+    /// Returns true if the part is only the remainder of a range read, which skips a shard of the memory tier.
+    fn only_scans(&self) -> bool {
+        [&self.conditions, &self.then, &self.otherwise].iter().all(|list| list.is_empty())
+            && self.relies_on.iter().all(|(on, _)| matches!(on, ReadDependency::Span(_)))
+    }
+
     fn is_within_range(&self, range: &KeyRange) -> bool {
         let is_within = |span: &KeyRange| span.is_empty() || span.intersection(range) == *span;
         let reads_in_range = self.relies_on.iter().all(|(on, _)| match on {
@@ -372,6 +378,10 @@ impl ShardState {
     fn part_rejection_reason(&self, part: &ValidatedPart, needs_table_entry: bool) -> Option<Refusal> {
         if !self.range.as_ref().is_some_and(|range| part.is_within_range(range)) {
             return Some(Refusal::OutOfBounds);
+        }
+        // The coordinator rolls the transaction back, and the client's retry gets the reason from the class.
+        if !(self.tier.is_disk() || self.tier.is_memory() && part.only_scans()) {
+            return Some(Refusal::TooMany);
         }
         (needs_table_entry && self.txns.is_full()).then_some(Refusal::TooMany)
     }

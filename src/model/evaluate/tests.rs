@@ -1,4 +1,5 @@
 mod lifecycle;
+mod tiers;
 mod writes;
 
 use std::collections::BTreeMap;

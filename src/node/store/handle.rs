@@ -512,6 +512,7 @@ pub(super) fn summary(state: &ShardState) -> ShardState {
         }),
         frozen_by: state.frozen_by,
         attempts_over: state.attempts_over,
+        tier: state.tier.clone(),
         taking: state.taking.clone(),
         version: state.version,
         txns: TxnTable::default(),

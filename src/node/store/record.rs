@@ -277,6 +277,7 @@ pub fn without_dedup_entries(state: &wire::ShardState) -> wire::ShardState {
         birth,
         frozen_by: state.frozen_by,
         attempts_over: state.attempts_over,
+        tier: state.tier.clone(),
         taking: state.taking.as_ref().map(|taking| {
             let rest = taking.rest.as_ref().map(|rest| Box::new(without_dedup_entries(rest)));
             Box::new(wire::IncomingMerge { rest, ..(**taking).clone() })

@@ -22,7 +22,7 @@
 //! | `query` | pure expressions over JSON values: parser, evaluator and aggregates |
 //! | `net` | identities, transports (QUIC and simulated), RPC and messages |
 //! | `client` | the client library: routing, retries, reads, writes and transactions |
-//! | `node` | the server; `machine`, `wal`, `store` and `replication` inside it are crates of their own |
+//! | `node` | the server; `machine`, `wal`, `store`, `memory_table` and `replication` inside it are crates of their own |
 //! | `view` | view models and their wording, for the command line, the monitor and the HTTP gateway |
 //! | `gateway` | the Redis protocol, REST, gRPC and the web console; the folders inside it are crates of their own |
 //! | `backup` | backup and restore |

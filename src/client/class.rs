@@ -55,10 +55,14 @@ impl Client {
     /// Sends a change, and waits until it is in force unless it is a dry run.
     #[doc(hidden)]
     pub async fn change_class_and_wait(&self, change: ClassChange) -> Result<AdminReply, Error> {
+        let involves_memory = self.check_tier_change(&change).await?;
         let reply = self.admin(admin_request::Body::ClassChange(change.clone())).await?;
         if !change.dry_run {
             let version = reply.class.as_ref().map_or(0, |class| class.map_version);
             self.wait_for_class(&change, version).await?;
+            if let Some(stored) = reply.class.as_ref().filter(|_| involves_memory) {
+                self.finish_tier_change(&change, stored).await?;
+            }
         }
         Ok(reply)
     }

@@ -123,6 +123,8 @@ pub(super) struct SharedState {
     pool: Pool,
     map: ArcSwap<ClusterMap>,
     hints: Mutex<RoutingHints>,
+    /// For each shard of the memory tier: the ID of its last known table, and a timestamp of that table.
+    pub(super) tables: Mutex<BTreeMap<ShardId, (u64, u64)>>,
     /// Held during a fetch of the shard map. `fetches` counts the completed fetches.
     fetch: tokio::sync::Mutex<()>,
     fetches: AtomicU64,
@@ -173,6 +175,7 @@ impl Cluster {
             pool: Pool::new(options.transport, options.exec),
             map: ArcSwap::default(),
             hints: Mutex::default(),
+            tables: Mutex::default(),
             fetch: tokio::sync::Mutex::default(),
             fetches: AtomicU64::new(0),
             last_response_at: Mutex::new(Instant::now()),
@@ -226,6 +229,7 @@ impl Cluster {
             request::Body::Get(get) => get.shard,
             request::Body::Range(range) => range.shard,
             request::Body::Write(write) => write.shard,
+            request::Body::Memory(request) => request.shard,
             _ => ShardId::META.0,
         };
         let caller = self.caller_id();

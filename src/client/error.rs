@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyError;
+use nodenomad_model::tier;
 use nodenomad_model::txn::TransactionName;
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::rpc::CallError;
@@ -40,8 +41,8 @@ pub enum Error {
     /// The request is invalid.
     #[error("invalid request; nothing was changed")]
     Invalid(#[source] Cause),
-    /// The shard's leader has too little disk space for writes that add data. Delete data, or add disk space.
-    #[error("not enough disk space; nothing was changed")]
+    /// The write adds data, but the disk of the shard's leader is full or the prefix has reached its class's `max`.
+    #[error("not enough space; nothing was changed")]
     Full(#[source] Cause),
     /// The shard, node or token does not exist.
     #[error("not found; nothing was changed")]
@@ -395,6 +396,16 @@ impl Cause {
     /// Whether a node refused the request because it runs a release that does not know this kind of request.
     pub fn is_older_release(&self) -> bool {
         matches!(self, Cause::Failure { code, message, .. } if is_unknown_request(*code, message))
+    }
+
+    /// Whether the request was refused because the memory tier does not support it.
+    pub fn is_memory_tier(&self) -> bool {
+        matches!(self, Cause::Failure { message, .. } if tier::is_unsupported(message))
+    }
+
+    /// Whether a write must be sent to the memory tier instead.
+    pub(super) fn is_logged_write_refused(&self) -> bool {
+        matches!(self, Cause::Failure { message, .. } if message == tier::LOGGED_WRITE_REFUSED)
     }
 
     /// Whether the peer that responded belongs to a different cluster than expected.

@@ -218,7 +218,7 @@ impl Client {
             let (shard, key, more) = (route.shard.0, first.to_bytes(), more.map(Key::to_bytes).collect());
             request::Body::Get(net::Get { shard, key, options, more, collections })
         };
-        let replica_choice = replica_choice(options);
+        let replica_choice = self.replica_choice(first, options);
         let response = self
             .0
             .call_shard(&mut retry, replica_choice, |map| map.route(first).cloned(), make_request)
@@ -297,6 +297,16 @@ impl Client {
         }
     }
 
+    /// Which replicas can serve a read of `key` with these options.
+    pub(super) fn replica_choice(&self, key: &Key, options: Option<net::ReadOptions>) -> ReplicaChoice {
+        match options.unwrap_or_default().consistency() {
+            net::Consistency::Session | net::Consistency::Stale if !self.is_in_memory(key) => {
+                ReplicaChoice::AnyReplica
+            }
+            _ => ReplicaChoice::Leader,
+        }
+    }
+
     pub(super) fn read_options(&self, options: &ReadOptions) -> net::ReadOptions {
         let (consistency, seen) = match options.consistency {
             Consistency::Linearizable => (net::Consistency::Linearizable, Timestamp::ZERO),
@@ -324,14 +334,6 @@ impl Expected {
             Expected::Stamp(stamp) => condition::Kind::Stamp(stamp.0),
         };
         wire::Condition { kind: Some(kind) }
-    }
-}
-
-/// Which replicas can serve a read with these options.
-pub(super) fn replica_choice(options: Option<net::ReadOptions>) -> ReplicaChoice {
-    match options.unwrap_or_default().consistency() {
-        net::Consistency::Linearizable => ReplicaChoice::Leader,
-        net::Consistency::Session | net::Consistency::Stale => ReplicaChoice::AnyReplica,
     }
 }
 

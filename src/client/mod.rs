@@ -160,6 +160,8 @@ mod kv;
 mod claim;
 mod batch;
 mod range;
+mod memory_tier;
+mod tier_change;
 mod txn;
 #[doc(hidden)]
 pub mod forward;
@@ -185,6 +187,8 @@ pub use error::{Cause, Error, ErrorOutcome, Trouble};
 pub use kv::Meter;
 pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptions, Value};
 pub use map::ClusterMap;
+#[doc(hidden)]
+pub use memory_tier::MemoryOutcome;
 pub use nodenomad_model::trace_parent::TraceParent;
 pub use nodenomad_model::txn::{ParseTransactionNameError, TransactionName};
 pub use outbox::Overlay;

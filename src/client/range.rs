@@ -240,8 +240,13 @@ impl RangeCursor {
                 })
             };
             let find = |map: &ClusterMap| self.find(map).cloned();
-            let response =
-                self.client.0.call_shard(&mut retry, kv::replica_choice(options), find, make_request).await?;
+            let start = find(&self.client.0.map()).map(|route| route.range.start.clone());
+            let choice = self.client.replica_choice(start.as_ref().unwrap_or(&self.remaining.start), options);
+            let response = self.client.0.call_shard(&mut retry, choice, find, make_request).await?;
+            // After the request, which has updated the client's classes. Backups copy whole shards, and skip these.
+            if self.query.options.at.is_some() && self.projection.which != net::Rows::All {
+                self.client.0.check_not_only_memory("transactions and snapshot reads", &self.query.range)?;
+            }
             let reply::Body::Range(page) = response.body else {
                 return Err(kv::unexpected_response(response.node));
             };

@@ -102,6 +102,8 @@ impl Client {
     /// of an earlier watch. With `None`, the watch delivers every write that starts after this call returns,
     /// and no write that was acknowledged before the call.
     ///
+    /// Keys of the memory tier are skipped ([`Client::memory_prefixes`]). A range that has no other keys is refused.
+    ///
     /// # Errors
     /// The same as for reads. The stream can also return [`Error::TooOld`].
     pub async fn watch(&self, range: KeyRange, after: Option<Timestamp>) -> Result<Watch, Error> {
@@ -113,6 +115,7 @@ impl Client {
         if after.is_none() {
             state.begin_now().await?;
         }
+        self.0.check_not_only_memory("watches", &state.range)?;
         Ok(state.into_watch())
     }
 
@@ -218,6 +221,10 @@ impl WatchState {
                 (Some(set), end) => return Ok(end.is_none_or(|end| set.stamp <= end).then_some(set)),
                 (None, Some(end)) if self.merger.delivered() >= end => return Ok(None),
                 (None, _) => {}
+            }
+            if self.end.is_none() {
+                // The class may have changed since the watch began.
+                self.client.0.check_not_only_memory("watches", &self.range)?;
             }
             let is_behind = self.poll_parts();
             let received = tokio::select! {

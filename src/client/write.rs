@@ -25,6 +25,9 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
 use nodenomad_net::wire::{WriteRequest, reply, request};
 
+/// How often a write follows a shard that is changing between the disk tier and the memory tier.
+const TIER_SWITCHES_MAX: u32 = 4;
+
 /// The outcome of a write.
 #[doc(hidden)]
 #[derive(Debug)]
@@ -40,12 +43,30 @@ impl Cluster {
     /// by key, and must contain each key only once.
     pub(super) async fn write(&self, operations: &[Operation]) -> Result<WriteOutcome, Error> {
         let first = Key::from_internal(operations[0].key.clone())?;
+        let (mut is_in_memory, mut switches) = (self.is_in_memory(&first), 0);
+        loop {
+            // Boxed, so that writes to the disk tier don't each carry this future.
+            if is_in_memory && let Some(written) = Box::pin(self.write_to_memory(operations)).await? {
+                return Ok(written);
+            }
+            match self.write_to_disk(&first, operations).await {
+                Err(Error::Invalid(cause))
+                    if cause.is_logged_write_refused() && switches < TIER_SWITCHES_MAX =>
+                {
+                    (is_in_memory, switches) = (true, switches + 1);
+                }
+                written => return written,
+            }
+        }
+    }
+
+    async fn write_to_disk(&self, first: &Key, operations: &[Operation]) -> Result<WriteOutcome, Error> {
         let mut retry = self.write_retry(|| operations.iter().map(Message::encoded_len).sum());
-        let (mut identity, mut ticket) = self.identity(&mut retry, &first).await?;
+        let (mut identity, mut ticket) = self.identity(&mut retry, first).await?;
         loop {
             let make_request = |route: &Route| self.write_request(identity, route, operations);
             let response = self
-                .call_shard(&mut retry, ReplicaChoice::Leader, |map| map.route(&first).cloned(), make_request)
+                .call_shard(&mut retry, ReplicaChoice::Leader, |map| map.route(first).cloned(), make_request)
                 .await?;
             let (shard, node) = (response.route.shard, response.node);
             let error = match self.interpret_write_outcome(response, operations.len())? {
@@ -61,7 +82,7 @@ impl Cluster {
             if needs_new_identity {
                 // No attempt was evaluated, so the write may continue under a new identity.
                 drop(ticket);
-                (identity, ticket) = self.identity(&mut retry, &first).await?;
+                (identity, ticket) = self.identity(&mut retry, first).await?;
             }
         }
     }

@@ -54,7 +54,7 @@ impl Range {
         let range = self.range()?;
         let client = session::connect(global).await?;
         let (limit, reverse, options) = (self.limit, self.reverse, self.reading.options(&ui, &client).await?);
-        let mut rows = client.range(RangeQuery { range, limit, reverse, options });
+        let mut rows = client.range(RangeQuery { range: range.clone(), limit, reverse, options });
         let mut printer = RowPrinter::new(&ui);
         while let Some(row) = rows.next().await {
             match row.or_fail(|| "cannot read the range".to_owned()) {
@@ -66,6 +66,9 @@ impl Range {
             }
         }
         printer.end()?;
+        if options.at.is_some() {
+            session::warn_of_memory_prefixes(&ui, &client, &range, "snapshots");
+        }
         Ok(Exit::Done)
     }
 

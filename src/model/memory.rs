@@ -2,6 +2,7 @@
 //!
 //! Every large queue, buffer and cache has a budget that is a share of the limit. The shares add up to about three
 //! quarters of it. The rest is for the program, for short-lived copies, and for memory that the allocator keeps.
+//! The memory tier has a further quarter, which is used only if a class has `storage=memory`.
 
 const MIB: u64 = 1 << 20;
 
@@ -23,6 +24,8 @@ pub struct Budgets {
     pub log_cache: u64,
     /// Recent changes, kept for watches.
     pub change_feeds: u64,
+    /// The tables of the memory tier.
+    pub memory_tier: u64,
     /// Native requests in progress.
     pub requests: u64,
     /// Large native responses that clients have not read.
@@ -52,6 +55,7 @@ impl Budgets {
             page_cache: storage,
             log_cache: share(64, 4, 64),
             change_feeds: share(64, 4, 128),
+            memory_tier: limit_bytes / 4,
             // The largest transaction must fit.
             requests: share(16, 96, 256),
             responses: share(32, 32, 256),

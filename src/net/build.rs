@@ -31,6 +31,7 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.net.Reply.body.outbox")
         .boxed(".nodenomad.net.Request.body.outbox")
         .boxed(".nodenomad.net.NodeStatus.region")
+        .boxed(".nodenomad.net.ReplicaStatus.memory")
         .extern_path(".nodenomad.model", "::nodenomad_model::wire")
         .compile_fds(files)
 }

@@ -160,6 +160,26 @@ listed! {
         LeadsAheadOfTime,
         /// History that exceeds its size budget is pruned sooner than the maximum duration of a commit.
         HistoryCutShort,
+        /// A replica serves its memory table again in a later term.
+        TableOutlivesTerm,
+        /// A memory table executes a write that names another table.
+        TableIdIgnored,
+        /// A memory table keeps serving after it was released to the next leader.
+        ReleasedTableServes,
+        /// A row that is evicted during a handover stays in the copy.
+        EvictionNotCopied,
+        /// A new leader adopts a copy of a memory table whose handover was cancelled.
+        UnreleasedCopyAdopted,
+        /// A leader that has released its memory table starts another one in the same term.
+        ReleaseForgotten,
+        /// A new leader adopts a copy of a memory table although another term has passed.
+        OldCopyAdopted,
+        /// A memory table is handed over without its deduplication table.
+        RetriesNotCopied,
+        /// A memory table keeps the rows whose keys a split has taken.
+        SplitKeepsRows,
+        /// A shard enters the memory tier although it has rows on disk.
+        TierChangeKeepsRows,
         /// A forward scan continues at the file's next key, and skips the memtable keys before it.
         ScanSkipsMemtable,
         /// A shard leader takes a snapshot at the last timestamp that it has seen, however old that is.

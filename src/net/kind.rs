@@ -36,6 +36,8 @@ pub const VOTE_CHECK: u16 = 24;
 pub const MESSAGE: u16 = 25;
 /// A snapshot transfer: a stream of `SnapshotOffer` and then `SnapshotChunk`s, answered with `SnapshotReply`.
 pub const SNAPSHOT: u16 = 32;
+/// The handover of a memory table: a stream of `TableOffer` and then `TableChunk`s, answered with empty frames.
+pub const MEMORY_TABLE: u16 = 120;
 /// Founds or joins a cluster with a shared secret: `FormationRequest`, answered with `FormationReply`.
 pub const FORMATION: u16 = 40;
 /// [`APPEND`] between regions: an `Append` as an LZ4 block, after its length in four little-endian bytes.
@@ -105,6 +107,7 @@ pub const RULES: &[Rule] = &[
     rule(VOTE_CHECK, "VOTE_CHECK", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(MESSAGE, "MESSAGE", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(SNAPSHOT, "SNAPSHOT", RpcShape::Stream, AllowedCallers::Members, &[Class::Bulk]),
+    rule(MEMORY_TABLE, "MEMORY_TABLE", RpcShape::Stream, AllowedCallers::Members, &[Class::Bulk]),
     rule(FORMATION, "FORMATION", RpcShape::Call, AllowedCallers::Anybody, &[Class::Join]),
     rule(
         COMPRESSED_APPEND,
@@ -211,6 +214,7 @@ mod tests {
             "Call MESSAGE on Control by node n1",
             "Call MESSAGE on Append by node n1",
             "Stream SNAPSHOT on Bulk by node n1",
+            "Stream MEMORY_TABLE on Bulk by node n1",
             "Call FORMATION on Join by node n1",
             "Call FORMATION on Join by client ann",
             "Call FORMATION on Join by a stranger",

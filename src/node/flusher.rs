@@ -131,7 +131,7 @@ impl Flusher {
         let (mut dirty, stagger) = (DirtyShards::default(), stagger_offset(self.node));
         let start = Instant::now();
         let (mut scanned, mut swept, mut trimmed, mut parked) = (start, start, start, start);
-        let mut held_bytes = 0;
+        let (mut held_bytes, mut table_peak_bytes) = (0, 0);
         let mut freed = FreedMemory { has_freed: false, checked_at: start, ingested_bytes: 0 };
         loop {
             let before = std::mem::replace(&mut held_bytes, self.memory.used_bytes());
@@ -170,6 +170,11 @@ impl Flusher {
                     Ok(false) => {} // continue after the next check
                     Err(error) => return error,
                 }
+            }
+            let table_bytes = self.shards.table_budget().used_bytes();
+            table_peak_bytes = table_bytes.max(table_peak_bytes);
+            if table_bytes < table_peak_bytes / 4 * 3 {
+                (freed.has_freed, table_peak_bytes) = (true, table_bytes);
             }
             if freed.should_release(self.ingested_bytes()) {
                 self.exec.low_priority(self.release_memory).await;
@@ -300,7 +305,7 @@ fn is_gone(error: &StoreError) -> bool {
     matches!(error, StoreError::Closed | StoreError::Damaged { .. })
 }
 
-/// Tracks whether flushes and sweeps have freed memory, and the write volume at the last check.
+/// Tracks whether flushes, sweeps or the memory tier have freed memory, and the write volume at the last check.
 struct FreedMemory {
     has_freed: bool,
     checked_at: Instant,

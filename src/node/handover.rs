@@ -11,7 +11,7 @@
 //! Nodes report spare disk space in their heartbeat responses. A node reports it only well above its reserve,
 //! and a full node transfers only after a delay, so leadership does not flap. Transfers are separated by a
 //! pause, because each is an election and clients must find the new leader. If no replica qualifies,
-//! leadership stays.
+//! leadership stays. Only a stopping node hands over the tables of the memory tier.
 //!
 //! ## Invariants and what guards each
 //!
@@ -90,10 +90,16 @@ async fn transfer(replica: &Replica, heartbeats: &NodeHeartbeats) {
             sleep(LIVENESS_POLL_INTERVAL).await;
         }
     };
+    let transferred = async {
+        match replica.memory.is_active() {
+            true => replica.memory.hand_over(to, LEADER_TRANSFER_TIMEOUT, true).await,
+            false => replica.group.transfer_leadership(to, LEADER_TRANSFER_TIMEOUT).await,
+        }
+    };
     tokio::select! {
         biased;
         () = cannot_succeed => {}
-        is_done = replica.group.transfer_leadership(to, LEADER_TRANSFER_TIMEOUT) => if !is_done {
+        is_done = transferred => if !is_done {
             tracing::warn!(shard = %replica.shard, "leadership transfer timed out; an election will follow");
         },
     }

@@ -1,13 +1,14 @@
 //! # The storage node
 //!
-//! One member of the cluster, and the only component that stores data. The folders `machine`, `wal`, `store`
-//! and `replication` are separate crates, which this crate re-exports. From the bottom up:
+//! One member of the cluster, and the only component that stores data. The folders `machine`, `wal`, `store`,
+//! `memory_table` and `replication` are separate crates, which this crate re-exports. From the bottom up:
 //!
 //! | subject | modules |
 //! |---|---|
 //! | the machine | [`disk`], [`wall_clock`], [`process`], [`heap`]; [`clock`] issues timestamps; [`storage`] adds encryption and a separate log directory |
 //! | node identity | [`member`], [`versions`]; [`incarnation`] and [`handshake`] prevent a node with a rolled-back disk from voting |
 //! | durable storage | [`wal`], one write-ahead log for all shards; [`store`], a memtable and a file per shard |
+//! | the memory tier | [`memory_table`] holds the rows of a shard; [`tier_change`] moves shards between the tiers |
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
 //! | memory and disk space | [`flusher`], [`file_space`], [`disk_space`] |
 //! | failure handling | [`stall`] detects a hung disk; [`quorum`] detects an isolated leader; [`handover`] transfers leadership |
@@ -39,6 +40,7 @@
 pub use nodenomad_machine::{
     clock, disk, heap, histogram, member, process, profiler, storage, versions, wall_clock,
 };
+pub use nodenomad_memory_table as memory_table;
 pub use nodenomad_replication::{raft, replica, shards};
 pub use nodenomad_store as store;
 pub use nodenomad_wal as wal;
@@ -61,6 +63,7 @@ pub mod meta;
 pub mod enrollment;
 pub mod formation;
 pub mod handover;
+pub mod tier_change;
 pub mod catch_up;
 pub mod flusher;
 pub mod txn;

@@ -43,6 +43,7 @@ use super::handshake::NodeHandshake;
 use super::history::HistoryReader;
 use super::incarnation::IncarnationTracker;
 use super::member::{Member, MembershipStore};
+use super::memory_table::TableBudget;
 use super::meta::addresses::AddressBook;
 use super::meta::agent;
 use super::meta::bootstrap;
@@ -67,6 +68,7 @@ use super::serve::request_limiter::RequestLimiter;
 use super::serve::{Admission, NodeRequestHandler, NodeService, RANGE_MOVE_WAITERS_MAX, WATCHERS_MAX};
 use super::shards::{self, Shards};
 use super::stall;
+use super::tier_change;
 use super::txn::{TransactionDeps, TxnCoordinator};
 use super::versions::VersionTracker;
 use super::wal::{FailureHook, GroupId, Wal, WalError};
@@ -207,6 +209,7 @@ async fn open_replicas(
         vote_checks: VoteChecks::new(peers.clone(), deps.exec, counts.clone()),
         counts,
         proposal_slots: ProposalSlots::new(deps.exec),
+        table_budget: TableBudget::new(deps.budgets.memory_tier),
     });
     shards.open_all().await?;
     let records = MetadataStore::new(shards.clone());
@@ -442,6 +445,7 @@ fn follow_cluster(
     let NodeRequestHandler { exec, view, reports, addresses, disk_space, .. } = requests;
     let own = reports.node();
     exec.spawn(agent::follow_addresses(view.clone(), addresses.clone(), settings_sender, holds_sender));
+    exec.spawn(tier_change::maintain(shards.clone(), view.clone()));
     exec.spawn(agent::watch_own_removal(view.clone(), own, handshake));
     exec.spawn(agent::follow_meta_replacement(reports.watch_meta_replacement(), shards.clone(), membership));
     exec.spawn(stop_with(agent::watch_damage(shards.clone()), stopper.clone()));

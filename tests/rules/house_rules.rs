@@ -44,6 +44,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("machine", &["node", "machine"]),
     ("wal", &["node", "wal"]),
     ("store", &["node", "store"]),
+    ("memory_table", &["node", "memory_table"]),
     ("replication", &["node", "replication"]),
     ("gateway", &["gateway"]),
     ("resp", &["gateway", "resp"]),

@@ -86,8 +86,23 @@ const DETECTED_BY_MODEL: [Bug; 2] = [Bug::ScanSkipsMemtable, Bug::FrozenSnapshot
 /// The event sequences in `tests/cluster/schema/fence.rs` plant and detect these bugs.
 const DETECTED_BY_FENCE_TESTS: [Bug; 2] = [Bug::FenceIgnored, Bug::FenceSkipsLocks];
 
+/// Each of these bugs has its own event sequence in `tests/cluster/memory_tier/sequences.rs`.
+const DETECTED_BY_MEMORY_TESTS: [Bug; 10] = [
+    Bug::TableOutlivesTerm,
+    Bug::TableIdIgnored,
+    Bug::ReleasedTableServes,
+    Bug::EvictionNotCopied,
+    Bug::UnreleasedCopyAdopted,
+    Bug::ReleaseForgotten,
+    Bug::OldCopyAdopted,
+    Bug::RetriesNotCopied,
+    Bug::SplitKeepsRows,
+    Bug::TierChangeKeepsRows,
+];
+
 /// The plans for all other bugs.
-pub static PLANS: [BugPlan; Bug::ALL.len() - DETECTED_BY_MODEL.len() - DETECTED_BY_FENCE_TESTS.len()] = [
+pub static PLANS: [BugPlan;
+    Bug::ALL.len() - DETECTED_BY_MODEL.len() - DETECTED_BY_FENCE_TESTS.len() - DETECTED_BY_MEMORY_TESTS.len()] = [
     BugPlan {
         bug: Some(Bug::AckBeforeFsync),
         name: "ack-before-fsync",
@@ -559,6 +574,7 @@ pub fn quick(options: &Options) -> bool {
     for bug in Bug::ALL
         .iter()
         .filter(|bug| !DETECTED_BY_MODEL.contains(bug) && !DETECTED_BY_FENCE_TESTS.contains(bug))
+        .filter(|bug| !DETECTED_BY_MEMORY_TESTS.contains(bug))
     {
         assert!(PLANS.iter().any(|plan| plan.bug == Some(*bug)), "{bug:?} has no plan");
     }

@@ -322,6 +322,8 @@ impl ClusterState {
             }
             // This cluster keeps no old versions. Watches are tested in the simulated cluster.
             request::Body::Changes(_)
+            | request::Body::Memory(_)
+            | request::Body::Tier(_)
             | request::Body::Outbox(_)
             | request::Body::Versions(_)
             | request::Body::Checksum(_)
@@ -377,6 +379,8 @@ impl ClusterState {
             | request::Body::Commit(_)
             | request::Body::Outcome(_)
             | request::Body::Changes(_)
+            | request::Body::Memory(_)
+            | request::Body::Tier(_)
             | request::Body::Outbox(_)
             | request::Body::Versions(_)
             | request::Body::Checksum(_)

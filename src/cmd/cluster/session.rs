@@ -12,7 +12,9 @@ use crate::cluster::context_file::{Context, refresh_endpoints};
 use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
+use crate::output::ui::Ui;
 use nodenomad_client::{Client, ContextError, TraceParent};
+use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::NodeState;
 use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::identity::Identity;
@@ -31,6 +33,16 @@ pub async fn connect(global: &Global) -> Result<Client, Failure> {
         update_context_file(file, &target.context, &client).await;
     }
     Ok(if global.trace { client.with_trace(trace(global)) } else { client })
+}
+
+/// Warns that `what`, such as "watches", skip the keys of `range` that are in the memory tier.
+pub fn warn_of_memory_prefixes(ui: &Ui, client: &Client, range: &KeyRange, what: &str) {
+    for prefix in client.memory_prefixes(range) {
+        ui.warn(&format!(
+            "{what} skip the keys under `{}`, whose class has storage=memory",
+            prefix.escape_ascii()
+        ));
+    }
 }
 
 /// The one trace of this process, which is announced when it is first used.

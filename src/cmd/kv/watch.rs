@@ -88,7 +88,8 @@ impl Watch {
                 }
             }
         }
-        let mut watch = client.watch(range, from).await.or_fail(what).map_err(with_history_hint)?;
+        let mut watch = client.watch(range.clone(), from).await.or_fail(what).map_err(with_history_hint)?;
+        session::warn_of_memory_prefixes(&ui, &client, &range, "watches");
         let mut printer = Printer::new(&ui);
         let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

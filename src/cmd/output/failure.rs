@@ -167,11 +167,17 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
         // After a write with an unknown outcome, checking that write comes first.
         client::Error::Forbidden(cause) if cause.is_refused_identity() => Some(LOGIN_HINT),
         client::Error::Invalid(cause) if cause.is_older_release() => Some(UPGRADE_HINT),
+        error if error.cause().is_memory_tier() => {
+            Some("use a key outside the prefix, or nomad class set PREFIX ephemeral storage=disk")
+        }
         error if error.cause().is_foreign() => Some(
             "-c with a context for that cluster (DIR/admin.toml on its first node), or -e with another \
                  endpoint",
         ),
         client::Error::NotFound(_) => Some("use a name that the `ls` subcommand lists"),
+        client::Error::Full(cause) if cause.to_string().contains("class") => {
+            Some("delete keys with nomad kv del, or raise max with nomad class set")
+        }
         client::Error::Full(_) => {
             Some("free disk space on that node, or delete keys with nomad kv del, which still works")
         }

@@ -36,6 +36,7 @@ mod metric;
 mod log;
 mod memory;
 mod outbox;
+mod memory_tier;
 mod consensus;
 mod replication;
 mod shard;
@@ -107,6 +108,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         outbox::METRICS,
         log::METRICS,
         memory::METRICS,
+        memory_tier::METRICS,
         machine::METRICS,
     ];
     parts.into_iter().flatten()

@@ -41,6 +41,7 @@ use super::replica::{
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::member::{read_file, write_file};
 use nodenomad_machine::versions::VersionTracker;
+use nodenomad_memory_table::TableBudget;
 use nodenomad_store::{FILE_NAME, is_incomplete_child, remove_incomplete_child};
 use nodenomad_wal::{GroupId, WalError};
 
@@ -308,6 +309,11 @@ impl Shards {
     /// The Raft metrics of this node.
     pub fn raft_metrics(&self) -> &RaftMetricSet {
         &self.parts.raft_counts
+    }
+
+    /// The memory budget and the counters of the memory tier.
+    pub fn table_budget(&self) -> &TableBudget {
+        &self.parts.table_budget
     }
 
     /// The node-wide replica metrics.

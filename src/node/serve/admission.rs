@@ -3,7 +3,7 @@
 //! | request | gate |
 //! |---|---|
 //! | write | the shard's gate for writes |
-//! | read or scan that needs the leader; checksum; versions | the shard's gate for reads |
+//! | read or scan that needs the leader; checksum; versions; memory tier | the shard's gate for reads |
 //! | commit | the node's gate for commits |
 //! | session or stale read | none, so that it cannot wait behind reads that need a quorum |
 //! | watch, snapshot timestamp, shard map, status, administration | none, so that an overloaded cluster can be managed |
@@ -74,6 +74,7 @@ impl NodeRequestHandler {
         let reads = |shard| self.shards.get(ShardId(shard)).map(|replica| replica.read_gate.clone());
         match body {
             request::Body::Write(write) => Some(self.shards.get(ShardId(write.shard))?.write_gate.clone()),
+            request::Body::Memory(req) => reads(req.shard),
             request::Body::Get(get) if needs_leader(get.options) => reads(get.shard),
             request::Body::Range(range) if needs_leader(range.options) => reads(range.shard),
             request::Body::Checksum(checksum) => reads(checksum.shard),

@@ -109,6 +109,8 @@ fn describe_request(req: &request::Body) -> String {
         | Body::Fresh(_) => "read keys",
         Body::Write(_) => "write keys",
         Body::Outbox(_) => "use the outbox",
+        Body::Memory(_) => "read or write keys",
+        Body::Tier(_) => "change the storage tier of a shard",
         Body::Commit(_) => "read and write keys in a transaction",
         Body::Map(_)
         | Body::Status(_)

@@ -17,8 +17,14 @@ impl NodeRequestHandler {
     /// Redirects a read or write whose client has not seen the last change of a class, so that it fetches the shard
     /// map. `map_version` is 0 if the sender does not route with a map.
     pub(super) fn check_classes_known(&self, map_version: u64, body: &request::Body) -> Result<(), Failure> {
-        let is_routed =
-            matches!(body, request::Body::Get(_) | request::Body::Range(_) | request::Body::Write(_));
+        let is_routed = matches!(
+            body,
+            request::Body::Get(_)
+                | request::Body::Range(_)
+                | request::Body::Write(_)
+                | request::Body::Memory(_)
+                | request::Body::Changes(_)
+        );
         if !is_routed || map_version == 0 || map_version >= self.view.classes().version().0 {
             return Ok(());
         }

@@ -160,10 +160,13 @@ impl NodeRequestHandler {
         {
             return encoded.into();
         }
+        // A request to the memory tier may have written, and its retry gets the same results.
+        let is_memory = matches!(reply.body, Some(reply::Body::Memory(_)));
+        let code = if is_memory { FailureCode::FailureUnknown } else { FailureCode::FailureBusy };
         drop(reply);
         self.limiter.track_response(encoded).unwrap_or_else(|full| {
             self.counts.overload.inc();
-            self.reply(Err(failure(FailureCode::FailureBusy, full))).encode_to_vec().into()
+            self.reply(Err(failure(code, full))).encode_to_vec().into()
         })
     }
 
@@ -188,6 +191,8 @@ impl NodeRequestHandler {
             request::Body::Get(get) => self.get(get).await,
             request::Body::Range(range) => Box::pin(self.range(range)).await,
             request::Body::Write(write) => self.write(write).await,
+            request::Body::Memory(req) => Box::pin(self.memory_request(req)).await,
+            request::Body::Tier(req) => Box::pin(self.change_tier(req)).await,
             request::Body::Map(map) => Box::pin(self.map(map)).await,
             request::Body::Status(status) => self.status(status.cluster).await,
             request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
@@ -331,6 +336,8 @@ fn shard_of(body: &request::Body) -> ShardId {
         request::Body::Get(get) => ShardId(get.shard),
         request::Body::Range(range) => ShardId(range.shard),
         request::Body::Write(write) => ShardId(write.shard),
+        request::Body::Memory(req) => ShardId(req.shard),
+        request::Body::Tier(req) => ShardId(req.shard),
         request::Body::Digest(digest) => ShardId(digest.shard),
         request::Body::Changes(req) => ShardId(req.shard),
         request::Body::Versions(req) => ShardId(req.shard),

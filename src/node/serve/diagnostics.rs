@@ -55,6 +55,7 @@ impl Summary {
             request::Body::Range(range) => ("range", Some(range.start.clone())),
             request::Body::Write(req) => ("write", req.write.as_ref().and_then(|it| first(&it.operations))),
             request::Body::Commit(req) => ("commit", req.transaction.as_ref().and_then(|it| first(&it.then))),
+            request::Body::Memory(req) => ("memory", first(&req.operations)),
             request::Body::Fresh(_) => ("snapshot", None),
             request::Body::Checksum(_) => ("checksum", None),
             request::Body::Versions(_) => ("versions", None),

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | client | clients and members | the requests of `proto/client.proto` |
 //! | control, append | members | Raft messages, status reports, placement steps |
-//! | bulk | members | snapshots |
+//! | bulk | members | snapshots, memory tables |
 //! | join | any peer with a token, the secret, a password or a registered key | one request to join or to get a certificate |
 //!
 //! The table [`kind::RULES`] says which kind of peer can send which kind of request, and `permissions`
@@ -23,6 +23,7 @@ mod peers;
 mod range_move_wait;
 mod failures;
 mod formation;
+mod memory_tier;
 mod classes;
 mod reads;
 mod writes;
@@ -165,6 +166,10 @@ impl Service for NodeService {
                 kind::SNAPSHOT if allowed => {
                     handler.counts.record_call(kind);
                     handler.snapshot(head, frames).await;
+                }
+                kind::MEMORY_TABLE if allowed => {
+                    handler.counts.record_call(kind);
+                    handler.receive_table(head, frames).await;
                 }
                 _ => handler.refuse(&from, kind),
             }

@@ -68,6 +68,7 @@ impl NodeRequestHandler {
             Body::Get(get) => get.shard,
             Body::Range(range) => range.shard,
             Body::Write(write) => write.shard,
+            Body::Memory(req) => req.shard,
             Body::Commit(commit) => {
                 let keys = commit.transaction.iter().flat_map(|txn| &txn.then).take(COMMIT_KEYS_MAX);
                 let keys = keys.filter_map(|operation| Key::from_internal(operation.key.clone()).ok());

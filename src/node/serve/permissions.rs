@@ -200,6 +200,15 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
             let operations = write.write.iter().flat_map(|write| &write.operations);
             operation_permissions(operations, check)
         }
+        Body::Memory(req) => operation_permissions(&req.operations, check),
+        Body::Tier(req) => {
+            check(RequiredPermission::Cluster(Verb::Config))?;
+            if req.discard {
+                check(RequiredPermission::Range(Verb::Write, &req.start, &req.end))
+            } else {
+                Ok(())
+            }
+        }
         Body::Commit(commit) => {
             commit.transaction.as_ref().map_or(Ok(()), |txn| transaction_permissions(txn, check))
         }

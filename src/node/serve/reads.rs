@@ -32,6 +32,11 @@ const PARALLEL_READS_MAX: usize = 64;
 impl NodeRequestHandler {
     /// Reads the first key, and as many of the additional keys as fit in a page.
     pub(super) async fn get(&self, get: wire::Get) -> HandlerResult {
+        if let Some(replica) = self.memory_replica(get.shard)
+            && let Some(found) = Box::pin(self.get_from_memory(&replica, &get)).await?
+        {
+            return Ok(reply::Body::Get(found));
+        }
         let (shard, options, collections) = (get.shard, get.options, get.collections);
         let get_one = |key: &Bytes| self.get_one(shard, key.clone(), options, collections);
         let first = get_one(&get.key).await?;
@@ -119,6 +124,13 @@ impl NodeRequestHandler {
         };
         let replica = self.shard(req.shard)?;
         let request = read_request(req.options);
+        // A scan at a timestamp reads the shard's file, and thus skips the keys of the memory tier.
+        if request.at.is_none()
+            && replica.memory.is_active()
+            && let Some(page) = self.range_from_memory(&replica, &page, !req.keys_only).await?
+        {
+            return Ok(reply::Body::Range(page));
+        }
         let found = match replica.range(page.clone(), request).await {
             Err(ReadError::Locked(_)) => {
                 let read = |request| replica.range(page.clone(), request).boxed();

@@ -60,6 +60,7 @@ impl NodeRequestHandler {
         let seen = Timestamp(identity.first_seen.max(txn.snapshot));
         self.clock.merge(seen).map_err(|ahead| failure(clock_ahead_code(ahead), ahead))?;
         self.check_transaction(txn)?;
+        self.check_transaction_on_disk(txn)?;
         self.apply_classes(&mut txn.then)?;
         self.apply_classes(&mut txn.otherwise)?;
         exclude_hidden_keys_from_ranges(txn);

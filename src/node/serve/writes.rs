@@ -57,6 +57,9 @@ impl NodeRequestHandler {
             Box::pin(self.admit_write(&mut write)).await?;
         }
         let replica = self.shard(request.shard)?;
+        if !replica.store.state(|state| state.tier.is_disk()) {
+            Box::pin(self.check_logged_write(&replica, &write)).await?;
+        }
         // Check disk space only on the leader. A follower redirects the client, and the leader may have
         // space.
         if may_grow(&write) && replica.group.leadership().here {

@@ -31,6 +31,7 @@ pub type MemoryFor = fn(&[u8]) -> usize;
 pub struct Scan {
     /// The keys that have not been read yet.
     pub range: KeyRange,
+    /// Zero for a range in the memory tier, which has no snapshots. Each page then has the latest rows.
     pub at: Timestamp,
     pub reverse: bool,
     pub keys_only: bool,
@@ -110,6 +111,7 @@ impl Scan {
     pub async fn begin(call: &Call, request: &proto::RangeRequest) -> Result<Scan, Problem> {
         let range = convert::range(request.range.as_ref())?;
         let at = match request.at {
+            0 if call.client().is_only_memory(&range) => Timestamp::ZERO,
             0 => snapshot(call, std::slice::from_ref(&range)).await?,
             at => Timestamp(at),
         };
@@ -154,7 +156,10 @@ impl Scan {
         loop {
             // One more row shows whether another page follows.
             let wanted = limit + 1 - (page.rows.len() + page.folders.len()) as u64;
-            let options = ReadOptions { at: Some(self.at), ..ReadOptions::default() };
+            let options = ReadOptions {
+                at: Some(self.at).filter(|at| *at != Timestamp::ZERO),
+                ..ReadOptions::default()
+            };
             let query =
                 RangeQuery { range: rest.clone(), limit: Some(wanted), reverse: self.reverse, options };
             let mut rows = if self.keys_only {

@@ -59,7 +59,8 @@ struct Change {
 /// transaction: `{"ts":TS,"changes":[{"change":"put","key":K,"value":V}]}`. The other kinds of change are `deleted`,
 /// `expired` and `collection`. A `settled` event comes first and then every 15 s; all changes up to its `ts` have been
 /// delivered. The `id` of both is the timestamp from which to resume. The stream ends with an `error` event, or without
-/// `follow`, with an `end` event. Status 410 means that the history after `from` has expired.
+/// `follow`, with an `end` event. Status 410 means that the history after `from` has expired. Keys of the memory tier
+/// are skipped, and the header `Nomad-Skipped` lists their prefixes.
 #[utoipa::path(
     get, path = "/v1/changes", tag = "Keys", operation_id = "watch_keys",
     params(
@@ -87,6 +88,7 @@ pub async fn changes(
     let (keys, after) =
         (convert::range(Some(&range))?, resumed.transpose()?.or(query.from).map_or(0, |ts| ts.0));
     let request = proto::ChangesRequest { range: Some(range), after, once: query.follow == Some(false) };
+    let skipped = super::headers::skipped(&call, &keys);
     let messages = match feed::open(call.clone(), request).await {
         Ok(messages) => messages,
         Err(problem) => return Err(with_fresh_timestamp(&call, keys, problem).await),
@@ -101,7 +103,7 @@ pub async fn changes(
     });
     // Without the second header, nginx buffers the events.
     let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
-    Ok((headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
+    Ok((headers, skipped, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
 }
 
 fn message_event(message: proto::ChangesResponse) -> Vec<u8> {

@@ -1,4 +1,4 @@
-//! Request headers for content negotiation, conditions and byte ranges (RFC 9110).
+//! Headers for content negotiation, conditions and byte ranges (RFC 9110), and for the prefixes that a read skips.
 
 use std::ops::Range;
 
@@ -6,9 +6,12 @@ use axum::http::header::{ACCEPT, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use nodenomad_api::proto::{Condition, condition::Test};
-use nodenomad_api::{Problem, Ts};
+use nodenomad_api::{Call, Problem, Ts};
+use nodenomad_model::key::KeyRange;
 
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Maximum number of prefixes in `Nomad-Skipped`. Proxies limit the size of headers.
+const SKIPPED_MAX: usize = 4;
 
 /// The part of a value that a request asks for.
 #[derive(Debug, PartialEq, Eq)]
@@ -16,6 +19,19 @@ pub enum ByteRange {
     All,
     Part(Range<usize>),
     Unsatisfiable,
+}
+
+/// The header that lists the first prefixes of the memory tier in `range`, percent-encoded, if there are any.
+pub fn skipped(call: &Call, range: &KeyRange) -> HeaderMap {
+    let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/-._~:".contains(byte) {
+        true => char::from(*byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    let prefixes = call.client().memory_prefixes(range);
+    let names: Vec<String> =
+        prefixes.iter().take(SKIPPED_MAX).map(|prefix| prefix.iter().map(encode).collect()).collect();
+    let value = HeaderValue::try_from(names.join(", ")).ok().filter(|_| !names.is_empty());
+    value.map(|value| (HeaderName::from_static("nomad-skipped"), value)).into_iter().collect()
 }
 
 /// Whether the client's first choice is this media type. Many libraries list JSON before `*/*` by default, so a

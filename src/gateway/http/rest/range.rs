@@ -62,7 +62,7 @@ pub struct RangeParameters {
 struct RangePage {
     rows: Vec<Row>,
     folders: Vec<Folder>,
-    /// The timestamp at which all pages are read.
+    /// The timestamp at which all pages are read, or 0 for a range in the memory tier.
     at: Ts,
     /// The value of `page` for the next page, or null after the last page.
     #[schema(required)]
@@ -84,7 +84,8 @@ struct Folder {
 ///
 /// Returns one page. All pages read the same snapshot; status 410 means that it has expired. With
 /// `Accept: application/x-ndjson`, returns all rows, one per line, and then `{"end":true,"rows":N,"at":TS}`. A stream
-/// without that line is incomplete. Keys that hold Redis collections are skipped.
+/// without that line is incomplete. Keys that hold Redis collections are skipped. The memory tier has no snapshots: a
+/// range inside it returns the latest rows, and a wider range skips it and sets the header `Nomad-Skipped`.
 #[utoipa::path(
     get, path = "/v1/range", tag = "Keys", operation_id = "list_keys",
     params(RangeParameters),
@@ -111,12 +112,13 @@ pub async fn range(
         scan.range = scan.range.intersection(&token.rest());
     }
     let (range, limit) = (scan.range.clone(), query.limit.map(NonZeroU64::get));
+    let skipped = (scan.at.0 != 0).then(|| headers::skipped(&call, &range));
     let response = match headers::accepts(&headers, JSON_LINES) {
         true => lines(&call, scan, limit.unwrap_or(u64::MAX)).await,
         false => page(&call, &scan, limit.unwrap_or(LIMIT_DEFAULT)).await,
     };
     match response {
-        Ok(response) => Ok(response),
+        Ok(response) => Ok((skipped, response).into_response()),
         Err(problem) => Err(with_fresh_timestamp(&call, range, problem).await),
     }
 }
@@ -188,8 +190,7 @@ impl PageToken {
             let (ts, rest) = bytes.split_first_chunk()?;
             let bound = Key::FIRST_USER.sibling(rest.strip_prefix(&[u8::from(reverse)])?);
             let bound = Key::from_internal(bound.to_bytes()).ok()?;
-            let ts =
-                Some(Ts(u64::from_be_bytes(*ts))).filter(|ts| ts.0 != 0 && at.is_none_or(|at| at == *ts))?;
+            let ts = Some(Ts(u64::from_be_bytes(*ts))).filter(|ts| at.is_none_or(|at| at == *ts))?;
             Some(PageToken { at: ts, reverse, bound })
         };
         parse().ok_or_else(|| {

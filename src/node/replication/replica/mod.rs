@@ -32,6 +32,8 @@ mod placement;
 mod reads;
 mod vote_check;
 mod read_rounds;
+mod memory_tier;
+mod table_handover;
 mod locks;
 mod change_feed;
 mod sole_voter;
@@ -77,11 +79,13 @@ use super::raft::transfers::OutgoingTransfers;
 use super::raft::types::Vote;
 use nodenomad_machine::clock::Clock;
 use nodenomad_machine::disk::Disk;
+use nodenomad_memory_table::TableBudget;
 use nodenomad_store::{Store, StoreError, StoreOptions};
 use nodenomad_wal::{GroupId, GroupLog, LogPoint, Wal, WalError};
 
 use cleanup::CleanupState;
 use key_sample::KeySample;
+pub use memory_tier::{DiscardProgress, MemoryTier};
 pub use metrics::{ReplicaMetrics, ShardMetrics};
 pub use placement::LEADER_TRANSFER_TIMEOUT;
 pub use proposal_slots::ProposalSlots;
@@ -95,6 +99,7 @@ pub use sole_voter::{is_sole_voter, list_markers as list_sole_voter_markers};
 pub use split_child::starts_at_split;
 pub(crate) use split_child::{ChildStatus, NewChild};
 use split_point::SplitPointSearch;
+pub use table_handover::{Handover, HandoverError, TABLE_COPY_TIME};
 pub use vote_check::{READERS_MAX, VOTE_CHECK_MAX_BYTES, VoteChecks};
 use write_pause::WritePause;
 
@@ -122,6 +127,7 @@ pub struct ReplicaParts {
     pub counts: Arc<ReplicaMetrics>,
     pub proposal_slots: ProposalSlots,
     pub vote_checks: VoteChecks,
+    pub table_budget: Arc<TableBudget>,
 }
 
 /// A running replica.
@@ -132,6 +138,7 @@ pub struct Replica {
     pub store: Store,
     pub proposer: Proposer,
     pub rounds: ReadRounds,
+    pub memory: Arc<MemoryTier>,
     pub counts: ShardMetrics,
     /// Admission control of the clients' reads and writes.
     pub read_gate: AdmissionGate,
@@ -296,6 +303,7 @@ impl Replica {
         );
         let rounds =
             ReadRounds::new(group.clone(), parts.exec, parts.counts.clone(), parts.vote_checks.clone());
+        let memory = MemoryTier::new(parts, group.clone(), store.clone(), rounds.clone());
         let (clock, peers) = (parts.clock.clone(), parts.peers.clone());
         Ok(Arc::new(Replica {
             shard,
@@ -304,6 +312,7 @@ impl Replica {
             store,
             proposer,
             rounds,
+            memory,
             counts: ShardMetrics::default(),
             read_gate: AdmissionGate::default(),
             write_gate: AdmissionGate::default(),
@@ -486,6 +495,7 @@ impl Replica {
             birth,
             birth_replicas,
             has_foreign: self.store.has_foreign_rows(),
+            memory: self.memory.status().map(Box::new),
         };
         (group, status)
     }

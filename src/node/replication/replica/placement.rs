@@ -177,7 +177,8 @@ impl Replica {
 
     /// Returns the key that divides the recent requests in half, if there is one.
     fn load_split_point(&self) -> Option<Key> {
-        let range = self.store.state(|state| state.range.clone())?;
+        // A split would lose half the keys of a memory shard.
+        let range = self.store.state(|state| state.range.clone().filter(|_| !state.tier.is_memory()))?;
         sizing::load_split_key(&self.requested_keys()).filter(|key| *key > range.start)
     }
 
@@ -187,6 +188,9 @@ impl Replica {
                 .map(|throttle| Throttle { replica: throttle.replica, bytes_per_s: throttle.bytes_per_s }),
         );
         let seen = step.seen_membership.as_ref();
+        if self.memory.is_active() && Box::pin(self.hand_over_before_leaving(step.step.as_ref())).await {
+            return Err(MembershipError::NotLeader { node: self.group.leadership().node });
+        }
         match step.step {
             // Adding a member again would append an entry that changes nothing.
             Some(Step::AddLearner(member)) if self.group.has_member(member.replica) => Ok(()),
@@ -229,15 +233,36 @@ impl Replica {
     /// Transfers leadership to another voter. Writes in progress wait for the transfer.
     async fn transfer_leadership(&self, target: ReplicaId) -> Result<(), MembershipError> {
         let _ = timeout(LOW_LATENCY_TIMEOUT, self.wait_for_low_latency(target)).await;
+        let timed_out = || MembershipError::Refused(format!("the leadership transfer to {target} timed out"));
+        if self.memory.is_active() {
+            let transferred = self.memory.hand_over(target, LEADER_TRANSFER_TIMEOUT, true).await;
+            self.group.next_leader(LEADER_TRANSFER_TIMEOUT).await;
+            return transferred.then_some(()).ok_or_else(timed_out);
+        }
         let _changing = self.write_pause.begin();
         let begin = Instant::now();
         let transferred = self.group.transfer_leadership(target, LEADER_TRANSFER_TIMEOUT).await;
         self.group.next_leader(LEADER_TRANSFER_TIMEOUT.saturating_sub(begin.elapsed())).await;
         self.write_pause.record_wait(begin);
-        match transferred {
-            true => Ok(()),
-            false => Err(MembershipError::Refused(format!("the leadership transfer to {target} timed out"))),
+        transferred.then_some(()).ok_or_else(timed_out)
+    }
+
+    /// If `step` takes this replica's vote or membership, hands the memory table and the leadership to a voter that
+    /// stays. Otherwise the table would be lost in the election that follows. Returns true if leadership has moved.
+    async fn hand_over_before_leaving(&self, step: Option<&Step>) -> bool {
+        let voters = match step {
+            Some(Step::ChangeVoters(set)) if !set.replicas.contains(&self.id.0) => set.replicas.clone(),
+            Some(Step::RemoveMember(replica)) if *replica == self.id.0 => {
+                self.group.members().membership().voter_ids().collect()
+            }
+            _ => return false,
+        };
+        for voter in voters.into_iter().filter(|voter| *voter != self.id.0) {
+            if self.memory.hand_over(ReplicaId(voter), LEADER_TRANSFER_TIMEOUT, false).await {
+                return true;
+            }
         }
+        false
     }
 
     /// Waits until an entry is committed and reaches `target` quickly, or until a commit fails.

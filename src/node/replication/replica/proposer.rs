@@ -41,7 +41,7 @@ use nodenomad_model::config::Settings;
 use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
 use nodenomad_model::stages::Milestone;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ClusterVersion, TRANSACTIONS_SINCE};
+use nodenomad_model::version::{CLASSES_SINCE, ClusterVersion, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
@@ -334,6 +334,7 @@ impl Worker {
         let required = match kind {
             wire::entry::Kind::Ingest(ingest) => ClusterVersion::from_wire(ingest.version),
             wire::entry::Kind::Batch(batch) if !batch.steps.is_empty() => TRANSACTIONS_SINCE,
+            wire::entry::Kind::SetTier(_) => CLASSES_SINCE,
             _ => ClusterVersion::FIRST,
         };
         self.store.state(|state| state.version).max(self.store.versions().cluster()).max(required)

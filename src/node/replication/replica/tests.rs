@@ -75,6 +75,7 @@ pub(crate) async fn single_replica() -> Arc<Replica> {
         raft_counts: Arc::default(),
         counts: Arc::default(),
         proposal_slots: ProposalSlots::new(EXEC),
+        table_budget: nodenomad_memory_table::TableBudget::new(1 << 20),
     };
     parts.disk.create_dir(Path::new("replicas")).unwrap();
     let replica = Replica::open(&parts, SHARD, ReplicaId(7)).await.unwrap();

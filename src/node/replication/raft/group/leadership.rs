@@ -26,8 +26,7 @@ impl Group {
             return false;
         }
         self.record_use();
-        self.transfers_in_progress.send_modify(|transfers| *transfers += 1);
-        let _guard = TransferGuard(self);
+        let _guard = self.begin_transfer();
         let Ok(core) = self.core().await else { return true }; // a stopped replica is not the leader
         if core.trigger().transfer_leader(to.0).await.is_err() {
             return true; // also stopped
@@ -44,9 +43,15 @@ impl Group {
         timeout(limit, stepped_down).await.is_ok()
     }
 
+    /// Makes redirected requests wait for the next leader until the result is dropped.
+    pub fn begin_transfer(&self) -> impl Send + use<'_> {
+        self.transfers_in_progress.send_modify(|transfers| *transfers += 1);
+        TransferGuard(self)
+    }
+
     /// Returns true if `replica` is a voter in the newest known membership. During a membership change it
     /// must be in the new voter set.
-    fn is_voter(&self, replica: ReplicaId) -> bool {
+    pub fn is_voter(&self, replica: ReplicaId) -> bool {
         self.core.with_metrics(|metrics| {
             let members = metrics.membership_config.membership();
             members.get_joint_config().last().is_some_and(|voters| voters.contains(&replica.0))

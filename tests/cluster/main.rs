@@ -24,6 +24,7 @@ mod jobs;
 mod key_counts;
 mod logs;
 mod many_shards;
+mod memory_tier;
 mod merge;
 mod messages;
 mod metrics;

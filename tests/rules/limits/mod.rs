@@ -9,6 +9,7 @@ mod client;
 mod node;
 mod requests;
 mod memory;
+mod memory_tier;
 mod connections;
 mod streams;
 mod http;
@@ -82,6 +83,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Redis gateway", redis::rows()),
         ("Lua scripts in the Redis gateway", lua::rows()),
         ("Shards", shards::rows()),
+        ("Memory tier", memory_tier::rows()),
         ("Migrations", migrations::rows()),
         ("Backups", backups::rows()),
         ("History of load, events and settings", history::rows()),

@@ -237,7 +237,7 @@ impl Client {
         let mut part = PartResult { keys, summary: BatchSummary::default(), failed: None };
         let mut left = operations.as_slice();
         while !left.is_empty() {
-            match self.0.write(left).await {
+            match self.write(left).await {
                 Ok(WriteOutcome::Applied { stamp, results }) => {
                     left = &left[results.len()..];
                     part.summary.applied += results.len() as u64;

@@ -28,7 +28,7 @@ impl Client {
     /// Applies one operation, with its condition.
     #[doc(hidden)]
     pub async fn forward_write(&self, operation: Operation) -> Result<WriteOutcome, Error> {
-        self.0.write(&[operation]).await
+        self.write(&[operation]).await
     }
 
     /// Commits a transaction. Does not retry after a conflict.

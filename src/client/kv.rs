@@ -249,7 +249,7 @@ impl Client {
     ) -> Result<Cas, Error> {
         let mut operation = put(self.1, key, value.into(), options.ttl)?;
         operation.condition = options.condition.clone().map(Expected::into_wire);
-        match self.0.write(&[operation]).await? {
+        match self.write(&[operation]).await? {
             WriteOutcome::Applied { stamp, .. } => Ok(Cas::Done { stamp }),
             WriteOutcome::ConditionFailed(failed) => Ok(Cas::Failed { found: current_value(failed) }),
         }
@@ -289,7 +289,7 @@ impl Client {
     }
 
     async fn apply_one(&self, operation: Operation) -> Result<wire::Result, Error> {
-        match self.0.write(&[operation]).await? {
+        match self.write(&[operation]).await? {
             WriteOutcome::Applied { mut results, .. } => Ok(results.swap_remove(0)),
             WriteOutcome::ConditionFailed(_) => {
                 Err(protocol_violation("an unconditional write failed its condition"))

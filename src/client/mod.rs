@@ -168,6 +168,8 @@ pub mod forward;
 mod watch;
 mod cache;
 mod outbox;
+mod available;
+pub mod types;
 mod versions;
 mod checksum;
 mod admin;
@@ -178,6 +180,7 @@ pub mod private_file;
 pub mod context;
 pub mod login;
 
+pub use available::WriteState;
 pub use batch::{BatchOperation, BatchSummary, Batcher};
 pub use cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
 pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};

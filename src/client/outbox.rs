@@ -39,11 +39,19 @@ impl Client {
     /// [`Error::Unknown`] if any of the writes may take effect. After every other error, none will.
     /// [`Error::Full`] if the outbox is full.
     pub async fn accept(&self, writes: Vec<AvailableWrite>) -> Result<Vec<AcceptResult>, Error> {
+        Ok(self.accept_at(writes).await?.1)
+    }
+
+    /// Like [`Client::accept`], and also returns the node that responded.
+    pub(super) async fn accept_at(
+        &self,
+        writes: Vec<AvailableWrite>,
+    ) -> Result<(NodeId, Vec<AcceptResult>), Error> {
         // The rest of the time is for the second copy and the response.
         let wait_ms = (self.0.timeout.as_millis() * 3 / 4).try_into().unwrap_or(u32::MAX);
         let count = writes.len();
         match self.call_outbox(Body::Accept(AcceptRequest { writes, wait_ms })).await? {
-            (_, reply) if reply.results.len() == count => Ok(reply.results),
+            (node, reply) if reply.results.len() == count => Ok((node, reply.results)),
             (node, _) => Err(unexpected_response(node)),
         }
     }

@@ -10,6 +10,7 @@ mod backup;
 mod balance;
 mod client_cache;
 mod clocks;
+mod data_types;
 mod disk;
 mod expelled;
 mod faults;

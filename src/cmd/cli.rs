@@ -10,6 +10,7 @@ use crate::backup::Backup;
 use crate::bench::Bench;
 use crate::cert::Cert;
 use crate::cluster::global::Global;
+use crate::collections;
 use crate::completions::Completions;
 use crate::config::Config;
 use crate::console::Console;
@@ -88,6 +89,12 @@ pub enum Command {
     Kv(Kv),
     Range(Range),
     #[command(subcommand)]
+    Set(collections::Set),
+    #[command(subcommand)]
+    Map(collections::Map),
+    #[command(subcommand)]
+    List(collections::List),
+    #[command(subcommand)]
     Txn(Txn),
     Shell(Shell),
     Lock(Lock),
@@ -158,6 +165,9 @@ impl Command {
             Command::Doctor(doctor) => doctor.run(global).await,
             Command::Kv(kv) => kv.run(global).await,
             Command::Range(range) => range.run(global).await,
+            Command::Set(set) => set.run(global).await,
+            Command::Map(map) => map.run(global).await,
+            Command::List(list) => list.run(global).await,
             Command::Txn(txn) => txn.run(global).await,
             Command::Shell(shell) => shell.run(global).await,
             Command::Lock(lock) => lock.run(global).await,

@@ -20,6 +20,7 @@ pub mod output;
 pub mod input;
 pub mod cluster;
 pub mod kv;
+pub mod collections;
 pub mod range;
 pub mod txn;
 pub mod shell;

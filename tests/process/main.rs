@@ -5,6 +5,7 @@
 
 mod support;
 
+mod available_writes;
 mod backup_mistakes;
 mod certificates;
 mod chaos;

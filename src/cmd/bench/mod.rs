@@ -10,6 +10,7 @@
 //! | `tally`, `report` | counts and histograms per client and in total; text and JSON output |
 //! | `ledger`, `verify` | a record of acknowledged writes; the check that none was lost |
 //! | `history` | a record of all requests and responses; the linearizability check |
+//! | `available` | committed and accepted writes on a prefix with `writes=available`; the check of its counters |
 //! | `load`, `status_line` | preloading of keys; the progress line shown during a run |
 //! | `options`, `run` | the command |
 //! | `redis` | the same benchmark over the Redis protocol |
@@ -31,6 +32,7 @@ pub mod pacer;
 pub mod tally;
 pub mod ledger;
 pub mod history;
+pub mod available;
 pub mod load;
 pub mod worker;
 pub mod transactions;

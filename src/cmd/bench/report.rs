@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
+use crate::bench::available::AvailableReport;
 use crate::bench::history::CheckResult;
 use crate::bench::tally::{OpStats, Tally};
 use crate::bench::verify::VerifyResult;
@@ -59,6 +60,9 @@ pub struct BenchReport {
     pub verified: Option<VerifyResult>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checked: Option<CheckResult>,
+    /// Present if the prefix has `writes=available`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub available: Option<AvailableReport>,
     /// The sum of all account balances after the transfers. It must be 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balance: Option<i64>,
@@ -128,6 +132,7 @@ impl BenchReport {
             not_begun: None,
             verified: None,
             checked: None,
+            available: None,
             balance: None,
             order: kinds.iter().map(|kind| kind.name()).collect(),
             latency_us: total.latency_us,
@@ -199,6 +204,7 @@ impl BenchReport {
             lines.push("no money was lost or created".to_owned());
         }
         lines.extend(self.verified.iter().flat_map(VerifyResult::summary_lines));
+        lines.extend(self.available.iter().flat_map(AvailableReport::summary_lines));
         lines.extend(self.checked.iter().flat_map(CheckResult::summary_lines));
         lines
     }

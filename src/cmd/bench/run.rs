@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::bench::available::AvailableWrites;
 use crate::bench::history::{CheckResult, History};
 use crate::bench::key_chooser::InsertFrontier;
 use crate::bench::keys::{KeyFamily, KeySpace};
@@ -76,7 +77,9 @@ impl Bench {
             return Ok(Exit::Done);
         }
         let (client, loaded, has_written) = (setup.clients[0].clone(), setup.loaded, setup.has_written);
-        let shared = Arc::new(self.run_state(&setup.keys, setup.values, loaded, setup.run));
+        let available = client.has_available_writes(&setup.keys.marker_key()).then(AvailableWrites::default);
+        let shared =
+            Arc::new(RunState { available, ..self.run_state(&setup.keys, setup.values, loaded, setup.run) });
         let rng = Rng::from_seed(self.seed);
         let workers = (0..self.clients).map(|writer| {
             let client = setup.clients[writer as usize % setup.clients.len()].clone();
@@ -190,6 +193,7 @@ impl Bench {
             scan_length: self.scan_length,
             ledger: self.has_ledger().then(Ledger::default),
             history: self.check.then(|| History::new(run)),
+            available: None,
             run,
             live: LiveCounters::default(),
             skewed: self.zipf.map(|theta| ExactZipfian::new(self.keys, theta)),
@@ -227,6 +231,20 @@ impl Bench {
         if self.workload.has(OpKind::Transfer) {
             match total_balance(client, &shared.keys).await {
                 Ok(balance) => report.balance = Some(balance),
+                Err(failure) => failed = Some(failure),
+            }
+        }
+        report.available = shared.available.as_ref().map(AvailableWrites::report);
+        if let Some(available) = shared.available.as_ref().filter(|_| self.check) {
+            match available.check(client, &shared.keys).await {
+                Ok(checked) => {
+                    failed = failed.or(checked.first_wrong.clone().map(|wrong| {
+                        Failure::new(Exit::Damaged, "a counter does not match its increments")
+                            .because(wrong)
+                            .hint("nomad outbox ls; leave the cluster unchanged for investigation")
+                    }));
+                    report.available = Some(checked);
+                }
                 Err(failure) => failed = Some(failure),
             }
         }

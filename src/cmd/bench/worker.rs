@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 
+use crate::bench::available::AvailableWrites;
 use crate::bench::history::{self, History};
 use crate::bench::key_chooser::{InsertFrontier, KeyChooser};
 use crate::bench::keys::{KeyFamily, KeySpace};
@@ -50,6 +51,8 @@ pub struct RunState {
     pub ledger: Option<Ledger>,
     /// Present in runs with `--check`.
     pub history: Option<History>,
+    /// Present if the prefix has `writes=available`.
+    pub available: Option<AvailableWrites>,
     pub run: u32,
     pub live: LiveCounters,
     /// The key distribution from `--zipf`, which overrides the workload's own.
@@ -188,6 +191,9 @@ impl Worker {
         let (value, origin) = self.next_value(key);
         let begin = self.now();
         let written = self.client.put(&self.name, value).await.map(|stamp| Cas::Done { stamp });
+        if let Some(available) = &self.shared.available {
+            available.record(None, written.as_ref().err());
+        }
         self.record_write(key, begin, &written, |value, _| Action::Put { value });
         self.finish_write(key, origin, written)
     }
@@ -220,6 +226,9 @@ impl Worker {
         self.shared.keys.write_name(KeyFamily::Numbers, number, &mut self.name);
         let begin = self.now();
         let result = self.client.incr(&self.name, 1).await;
+        if let Some(available) = &self.shared.available {
+            available.record(Some(number), result.as_ref().err());
+        }
         self.record_increment(number, begin, &result);
         match (result, &self.shared.ledger) {
             (Ok(sum), Some(ledger)) => ledger.record_increment(number, sum),

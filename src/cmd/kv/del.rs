@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
+use crate::kv::write_state::{ResultKind, SeenArg, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
 use nodenomad_tui::escape::{self, JsonKey};
@@ -21,6 +22,9 @@ pub struct Del {
 
     #[command(flatten)]
     naming: KeyArgs,
+
+    #[command(flatten)]
+    seen: SeenArg,
 }
 
 #[derive(Serialize)]
@@ -35,6 +39,12 @@ impl Del {
         let ui = global.ui();
         let key = self.naming.key(&self.key)?;
         let client = session::connect(global).await?;
+        let seen = self.seen.for_key(&client, &key)?;
+        if client.has_available_writes(&key) {
+            let state = client.register(&key).seen(seen).delete().await;
+            let state = state.or_fail(|| format!("cannot delete {}", escape::short(&key, 60)))?;
+            return report(&ui, &key, state, ResultKind::Existed);
+        }
         let existed =
             client.delete(&key).await.or_fail(|| format!("cannot delete {}", escape::short(&key, 60)))?;
         if ui.is_json() {

@@ -6,6 +6,7 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
 use crate::input::read_args::ReadArgs;
+use crate::kv::write_state::note_local_read;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, Ui};
@@ -36,6 +37,17 @@ pub struct Get {
 
     #[command(flatten)]
     reading: ReadArgs,
+
+    /// Read one node's replica and its undelivered writes, which needs no quorum and may be out of date
+    #[arg(long, conflicts_with_all = ["consistency", "at", "meta"])]
+    local: bool,
+}
+
+#[derive(serde::Serialize)]
+struct LocalRow {
+    #[serde(flatten)]
+    row: JsonRow,
+    pending_writes: Option<u64>,
 }
 
 impl Get {
@@ -43,6 +55,9 @@ impl Get {
         let ui = global.ui();
         let key = self.naming.key(&self.key)?;
         let client = session::connect(global).await?;
+        if self.local {
+            return get_local(&ui, &client, &key).await;
+        }
         let read = client.get_with(&key, &self.reading.options(&ui, &client).await?).await;
         match read.or_fail(|| format!("cannot read {}", escape::short(&key, 60)))? {
             Some(found) => {
@@ -59,6 +74,21 @@ impl Get {
             None => report_absent(&ui, &key),
         }
     }
+}
+
+async fn get_local(ui: &Ui, client: &nodenomad_client::Client, key: &[u8]) -> CommandResult {
+    let read = client.register(key).local().get().await;
+    let read = read.or_fail(|| format!("cannot read {}", escape::short(key, 60)))?;
+    note_local_read(ui, read.pending);
+    match read.value {
+        None => return report_absent(ui, key),
+        Some(found) if ui.is_json() => {
+            let row = JsonRow::new(key, &found.value, found.stamp, found.expires_at_ms);
+            ui.show(&LocalRow { row, pending_writes: read.pending }, String::new, String::new)?;
+        }
+        Some(found) => show(ui, key, &found, false, read.seen)?,
+    }
+    Ok(Exit::Done)
 }
 
 /// Reports that the key is absent.

@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
+use crate::kv::write_state::{ResultKind, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
 use nodenomad_tui::escape::{self, AsText, JsonKey};
@@ -14,6 +15,7 @@ use nodenomad_tui::escape::{self, AsText, JsonKey};
 /// Increment a counter and print its new value
 ///
 /// An absent key counts as 0. A value that is not a 64-bit decimal integer is left unchanged.
+/// With writes=available, an increment that is not committed in time prints `accepted` instead.
 #[derive(Debug, clap::Args)]
 pub struct Incr {
     /// Key to increment
@@ -40,6 +42,11 @@ impl Incr {
         let ui = global.ui();
         let key = self.naming.key(&self.key)?;
         let client = session::connect(global).await?;
+        if client.has_available_writes(&key) {
+            let state = client.counter(&key).add(self.by).await;
+            let state = state.or_fail(|| format!("cannot increment {}", escape::short(&key, 60)))?;
+            return report(&ui, &key, state, ResultKind::Number);
+        }
         let result = client.incr(&key, self.by).await;
         let number = result.or_fail(|| format!("cannot increment {}", escape::short(&key, 60)))?;
         let text = || number.to_string();

@@ -7,11 +7,13 @@
 //!
 //! These commands do not retry; the client library decides what is safe to retry.
 
+pub mod write_state;
 pub mod get;
 pub mod put;
 pub mod del;
 pub mod cas;
 pub mod incr;
+pub mod reset;
 pub mod batch;
 pub mod watch;
 
@@ -26,6 +28,7 @@ pub enum Kv {
     Del(del::Del),
     Cas(cas::Cas),
     Incr(incr::Incr),
+    Reset(reset::Reset),
     Batch(batch::Batch),
     Watch(watch::Watch),
 }
@@ -38,6 +41,7 @@ impl Kv {
             Kv::Del(del) => del.run(global).await,
             Kv::Cas(cas) => cas.run(global).await,
             Kv::Incr(incr) => incr.run(global).await,
+            Kv::Reset(reset) => reset.run(global).await,
             Kv::Batch(batch) => batch.run(global).await,
             Kv::Watch(watch) => watch.run(global).await,
         }

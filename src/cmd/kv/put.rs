@@ -13,9 +13,11 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
 use crate::input::path_arg::path_parser;
+use crate::kv::write_state::{ResultKind, SeenArg, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
+use nodenomad_client::types::Register;
 use nodenomad_client::{Cas, PutOptions};
 use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_model::time::Timestamp;
@@ -43,6 +45,9 @@ pub struct Put {
     /// Time to live, such as 30m or 12h. By default, the key never expires
     #[arg(long, value_parser = format::parse_duration)]
     ttl: Option<Duration>,
+
+    #[command(flatten)]
+    seen: SeenArg,
 }
 
 #[derive(Serialize)]
@@ -62,6 +67,13 @@ impl Put {
             None => value_from_arg(&self.value.unwrap_or_default())?,
         };
         let client = session::connect(global).await?;
+        let seen = self.seen.for_key(&client, &key)?;
+        if client.has_available_writes(&key) {
+            let register = self.ttl.into_iter().fold(client.register(&key).seen(seen), Register::ttl);
+            let state =
+                register.put(value).await.or_fail(|| format!("cannot write {}", escape::short(&key, 60)))?;
+            return report(&ui, &key, state, ResultKind::None);
+        }
         let written = client.put_with(&key, value, &PutOptions { ttl: self.ttl, condition: None }).await;
         let written = written.or_fail(|| format!("cannot write {}", escape::short(&key, 60)))?;
         let Cas::Done { stamp: ts } = written else {

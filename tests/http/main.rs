@@ -5,6 +5,7 @@
 mod support;
 
 mod access;
+mod available_writes;
 mod changes;
 mod grpc;
 mod idempotency;

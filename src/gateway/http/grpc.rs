@@ -72,14 +72,18 @@ where
 }
 
 async fn get(call: Call, request: proto::GetRequest) -> Result<proto::GetResponse, Problem> {
-    Ok(proto::GetResponse { row: read::get(&call, request, |value| 2 * value.len()).await? })
+    let (row, pending) = read::get_with_pending(&call, request, |value| 2 * value.len()).await?;
+    Ok(proto::GetResponse { row, pending_writes: pending.unwrap_or(0) })
 }
 
 async fn put(call: Call, request: proto::PutRequest) -> Result<proto::PutResponse, Problem> {
     let proto::PutRequest { key, value, ttl_ms, condition, id } = request;
     let operation = proto::Operation { key, kind: Some(Kind::Put(proto::PutOperation { value, ttl_ms })) };
     Ok(match write::write(&call, operation, condition, id).await? {
-        Written::Applied { ts, .. } => proto::PutResponse { done: true, ts, current: None },
+        Written::Applied { ts, .. } => proto::PutResponse { done: true, ts, ..Default::default() },
+        Written::Accepted { copies } => {
+            proto::PutResponse { done: true, accepted_copies: copies, ..Default::default() }
+        }
         failed => proto::PutResponse { current: failed.current(), ..Default::default() },
     })
 }
@@ -89,7 +93,10 @@ async fn delete(call: Call, request: proto::DeleteRequest) -> Result<proto::Dele
         proto::Operation { key: request.key, kind: Some(Kind::Delete(proto::DeleteOperation {})) };
     Ok(match write::write(&call, operation, request.condition, request.id).await? {
         Written::Applied { ts, result } => {
-            proto::DeleteResponse { done: true, ts, existed: result.existed, current: None }
+            proto::DeleteResponse { done: true, ts, existed: result.existed, ..Default::default() }
+        }
+        Written::Accepted { copies } => {
+            proto::DeleteResponse { done: true, accepted_copies: copies, ..Default::default() }
         }
         failed => proto::DeleteResponse { current: failed.current(), ..Default::default() },
     })
@@ -100,8 +107,13 @@ async fn incr(call: Call, request: proto::IncrRequest) -> Result<proto::IncrResp
         key: request.key,
         kind: Some(Kind::Incr(proto::IncrOperation { by: request.by })),
     };
-    let (ts, result) = write::write(&call, operation, None, request.id).await?.unconditional()?;
-    Ok(proto::IncrResponse { value: result.value, ts })
+    let (ts, result) = match write::write(&call, operation, None, request.id).await? {
+        Written::Accepted { copies } => {
+            return Ok(proto::IncrResponse { accepted_copies: copies, ..Default::default() });
+        }
+        written => written.unconditional()?,
+    };
+    Ok(proto::IncrResponse { value: result.value, ts, accepted_copies: 0 })
 }
 
 async fn txn(call: Call, request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {

@@ -56,6 +56,22 @@ pub struct Page {
     pub rest: Option<KeyRange>,
 }
 
+/// Like [`get`]. A stale read of a key with `writes=available` also sees this node's undelivered writes, and returns
+/// their number.
+pub async fn get_with_pending(
+    call: &Call,
+    request: proto::GetRequest,
+    memory_for: MemoryFor,
+) -> Result<(Option<proto::Row>, Option<u64>), Problem> {
+    let is_stale = request.consistency == i32::from(proto::Consistency::Stale) && request.at == 0;
+    if !is_stale || !call.client().has_available_writes(&request.key) {
+        return Ok((get(call, request, memory_for).await?, None));
+    }
+    let read = call.client().register(&request.key).local().get().await.or_problem("cannot read the key")?;
+    call.reserve(read.value.as_ref().map_or(0, |found| memory_for(&found.value))).await?;
+    Ok((read.value.map(|value| convert::row(request.key, value)), read.pending))
+}
+
 /// Reads one key.
 pub async fn get(
     call: &Call,

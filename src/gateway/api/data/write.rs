@@ -36,6 +36,10 @@ pub enum Written {
         ts: u64,
         result: proto::OperationResult,
     },
+    /// The write is durable in the outboxes of this many nodes, but is not committed yet.
+    Accepted {
+        copies: u32,
+    },
     /// The condition did not hold. This is the current row.
     ConditionFailed(Option<proto::Row>),
     /// The condition did not hold at the first attempt, and the row of that time is no longer known.
@@ -70,6 +74,10 @@ pub async fn write(
     let condition = condition.as_ref().map(convert::condition).transpose()?;
     let forwarded = wire::Operation { condition, ..convert::operation(&operation)? };
     let outcome = client_for(call, id)?.forward_write(forwarded).await;
+    // A caller with an ID is an SDK, whose methods cannot return a write without its result.
+    if let Some(copies) = outcome.as_ref().err().and_then(Error::accepted_copies).filter(|_| id.is_none()) {
+        return Ok(Written::Accepted { copies });
+    }
     match outcome.map_err(|error| write_problem("cannot write the key", &error, id))? {
         WriteOutcome::Applied { stamp, results } => {
             let result = results.into_iter().next().unwrap_or_default();

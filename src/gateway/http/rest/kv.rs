@@ -109,10 +109,22 @@ pub struct IncrementResult {
     ts: Ts,
 }
 
+/// A write to a prefix with `writes=available` that is durable, but not committed yet. Do not repeat it.
+#[derive(Serialize, ToSchema)]
+struct AcceptedResult {
+    /// Always `accepted`.
+    state: &'static str,
+    /// The number of nodes that store the write, 1 or 2.
+    copies: u32,
+}
+
 /// Read a key
 ///
 /// Returns the raw value, or the whole row with `Accept: application/json`. The headers `ETag` and `Nomad-Ts` hold the
 /// timestamp of the value, and `Nomad-Expires-At-Ms` its expiry time. `HEAD` returns only the headers.
+///
+/// A stale read of a prefix with `writes=available` includes the node's undelivered writes, and `Nomad-Pending-Writes`
+/// holds their number.
 #[utoipa::path(
     get, path = "/v1/kv", tag = "Keys", operation_id = "get_key",
     params(
@@ -138,13 +150,15 @@ pub async fn get(
     let (key, at) = (required("key", query.key, query.key_b64)?, query.at.map_or(0, |at| at.0));
     let as_json = headers::accepts(&headers, "application/json");
     let request = proto::GetRequest { key, at, consistency: consistency.into() };
-    let row = read::get(&call, request, if as_json { memory_for } else { |value| 2 * value.len() }).await?;
+    let (row, pending) =
+        read::get_with_pending(&call, request, if as_json { memory_for } else { |value| 2 * value.len() })
+            .await?;
     let row = row.ok_or_else(|| {
         Problem::new(Code::NotFound, "the key does not exist")
             .hint("GET /v1/range?keys_only=true lists the keys")
     })?;
     let (ts, expires_at_ms) = (row.ts, row.expires_at_ms);
-    let mut response = match (headers::is_unmodified(&headers, ts), as_json) {
+    let mut response = match (pending.unwrap_or(0) == 0 && headers::is_unmodified(&headers, ts), as_json) {
         (true, _) => StatusCode::NOT_MODIFIED.into_response(),
         (false, true) => Json(Row::from(row)).into_response(),
         (false, false) => raw_value(row, &headers),
@@ -153,6 +167,9 @@ pub async fn get(
     headers.insert(ETAG, entity_tag(ts));
     headers.insert("nomad-ts", ts.into());
     headers.insert(VARY, axum::http::header::ACCEPT.into());
+    if let Some(pending) = pending {
+        headers.insert("nomad-pending-writes", pending.into());
+    }
     if expires_at_ms != 0 {
         headers.insert("nomad-expires-at-ms", expires_at_ms.into());
     }
@@ -194,7 +211,10 @@ fn raw_value(row: proto::Row, request: &HeaderMap) -> Response {
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
     ),
     request_body(content = RawValue, content_type = "application/octet-stream", example = "hello"),
-    responses((status = 200, description = "The value is stored.", body = PutResult)),
+    responses(
+        (status = 200, description = "The value is stored.", body = PutResult),
+        (status = 202, description = "The write is accepted, but not committed yet.", body = AcceptedResult),
+    ),
 )]
 pub async fn put(
     call: Call,
@@ -204,8 +224,8 @@ pub async fn put(
     let (key, headers) = (required("key", query.key, query.key_b64)?, request.headers().clone());
     let value = read_body(request, BODY_MAX_BYTES).await?;
     let kind = Kind::Put(proto::PutOperation { value, ttl_ms: query.ttl_ms.map_or(0, NonZeroU64::get) });
-    let (ts, _) = apply(&call, proto::Operation { key, kind: Some(kind) }, &headers).await?;
-    Ok(([(ETAG, entity_tag(ts))], Json(PutResult { ts: Ts(ts) })).into_response())
+    let respond = |ts, _| ([(ETAG, entity_tag(ts))], Json(PutResult { ts: Ts(ts) })).into_response();
+    apply(&call, proto::Operation { key, kind: Some(kind) }, &headers, respond).await
 }
 
 /// Delete a key
@@ -218,16 +238,21 @@ pub async fn put(
         ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
     ),
-    responses((status = 200, description = "The key no longer exists.", body = DeleteResult)),
+    responses(
+        (status = 200, description = "The key no longer exists.", body = DeleteResult),
+        (status = 202, description = "The write is accepted, but not committed yet.", body = AcceptedResult),
+    ),
 )]
 pub async fn delete(
     call: Call,
     Query(query): Query<DeleteParameters>,
     headers: HeaderMap,
-) -> Result<Json<DeleteResult>, Problem> {
+) -> Result<Response, Problem> {
     let (key, kind) = (required("key", query.key, query.key_b64)?, Kind::Delete(proto::DeleteOperation {}));
-    let (ts, result) = apply(&call, proto::Operation { key, kind: Some(kind) }, &headers).await?;
-    Ok(Json(DeleteResult { existed: result.existed, ts: Ts(ts) }))
+    let respond = |ts, result: proto::OperationResult| {
+        Json(DeleteResult { existed: result.existed, ts: Ts(ts) }).into_response()
+    };
+    apply(&call, proto::Operation { key, kind: Some(kind) }, &headers, respond).await
 }
 
 /// Increment a key
@@ -237,16 +262,21 @@ pub async fn delete(
     post, path = "/v1/kv/incr", tag = "Keys", operation_id = "increment_key",
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),),
     request_body = Increment,
-    responses((status = 200, description = "The sum is stored.", body = IncrementResult)),
+    responses(
+        (status = 200, description = "The sum is stored.", body = IncrementResult),
+        (status = 202, description = "The write is accepted, but not committed yet.", body = AcceptedResult),
+    ),
 )]
 pub async fn incr(
     call: Call,
     _: Query<NoParameters>,
     headers: HeaderMap,
     Json(increment): Json<Increment>,
-) -> Result<Json<IncrementResult>, Problem> {
-    let (ts, result) = apply(&call, increment.into_operation()?, &headers).await?;
-    Ok(Json(IncrementResult { value: result.value, value_text: result.value.to_string(), ts: Ts(ts) }))
+) -> Result<Response, Problem> {
+    let respond = |ts, proto::OperationResult { value, .. }| {
+        Json(IncrementResult { value, value_text: value.to_string(), ts: Ts(ts) }).into_response()
+    };
+    apply(&call, increment.into_operation()?, &headers, respond).await
 }
 
 impl Increment {
@@ -256,19 +286,24 @@ impl Increment {
     }
 }
 
-/// Applies an operation under the condition and the idempotency key in `headers`.
+/// Applies an operation under the condition and the idempotency key in `headers`. `respond` gets the timestamp and
+/// the result of a committed write.
 async fn apply(
     call: &Call,
     operation: proto::Operation,
     headers: &HeaderMap,
-) -> Result<(u64, proto::OperationResult), Problem> {
+    respond: impl FnOnce(u64, proto::OperationResult) -> Response,
+) -> Result<Response, Problem> {
     let condition = headers::write_condition(headers)?;
     let written = match headers.get(IDEMPOTENCY_KEY) {
         Some(key) => Box::pin(idempotent::write(call, key.as_bytes(), operation, condition)).await?,
         None => write::write(call, operation, condition, None).await?,
     };
     match written {
-        Written::Applied { ts, result } => Ok((ts, result)),
+        Written::Applied { ts, result } => Ok(respond(ts, result)),
+        Written::Accepted { copies } => {
+            Ok((StatusCode::ACCEPTED, Json(AcceptedResult { state: "accepted", copies })).into_response())
+        }
         Written::ConditionFailed(current) => {
             Err(Problem::new(Code::ConditionFailed, "the condition does not hold")
                 .with("current", current.map(Row::from)))

@@ -130,7 +130,7 @@ impl Client {
 
 impl Cache {
     /// Returns a value that the key had at most [`Cache::max_staleness`] ago. Absent keys are cached too. A key
-    /// outside the prefix is always read from the cluster.
+    /// outside the prefix or in the memory tier is always read from the cluster.
     ///
     /// # Errors
     /// The same as for [`Client::get`], if the cache cannot serve the read.
@@ -156,7 +156,8 @@ impl Cache {
         };
         // A weaker read could return a value from before the changes that were already applied.
         let found = client.get_with(key, &ReadOptions::default()).await?;
-        if let Some(ticket) = ticket {
+        // The read may have revealed that the key is in the memory tier.
+        if let Some(ticket) = ticket.filter(|_| self.shared.covers(&stored)) {
             state.lock().entries.finish_read(&stored, ticket, found.as_ref());
         }
         Ok(found)
@@ -198,7 +199,7 @@ impl Cache {
 impl Shared {
     /// Whether the feed reports the changes of this key.
     fn covers(&self, key: &Key) -> bool {
-        self.range.contains(key)
+        self.range.contains(key) && !self.client.is_in_memory(key)
     }
 
     /// Keeps the entries current, and subscribes again whenever the feed cannot continue.
@@ -211,8 +212,10 @@ impl Shared {
             };
             tracing::debug!(?error, "emptying a client cache, because its feed cannot continue");
             self.state.lock().reset();
+            let mut delay = RETRY_DELAY;
             watch = loop {
-                sleep(RETRY_DELAY).await;
+                sleep(delay).await;
+                delay = (2 * delay).min(IDLE_AFTER / 4);
                 let began = Instant::now();
                 if let Ok(watch) = self.client.watch(self.range.clone(), None).await {
                     let mut state = self.state.lock();
@@ -265,7 +268,8 @@ impl Shared {
     async fn catch_up(&self) -> Result<(), Error> {
         let upto = self.client.fresh_snapshot_of(std::slice::from_ref(&self.range)).await?.at();
         let after = self.state.lock().position.expect("confirmations run only during a subscription");
-        let mut sets = self.client.watch_until(self.range.clone(), after, upto);
+        // Always ask every leader, which also makes the client fetch a changed class.
+        let mut sets = self.client.watch_until(self.range.clone(), after.min(upto.previous()), upto);
         while let Some(set) = sets.try_next().await? {
             self.state.lock().apply(set);
         }

@@ -189,3 +189,24 @@ fn cache_follows_writes_and_resumes_after_idle_time() {
         }
     });
 }
+
+#[test]
+fn keys_that_move_to_the_memory_tier_are_no_longer_cached() {
+    for_seeds("keys_that_move_to_the_memory_tier_are_no_longer_cached", [1], |world| async move {
+        // The shards exist already, so no split makes the reader fetch the classes.
+        let writer = world.start_cluster_split_at(3, vec![b"c/m/".to_vec(), b"c/m0".to_vec()]).await;
+        let reader = world.client("reader").await;
+        let cache = reader.cached_with(b"c/", 1 << 20, BOUND).await.unwrap();
+        assert_eq!(text(&cache, "c/m/k").await, None);
+        writer.set_class(b"c/m/", "ephemeral", &[]).await.unwrap();
+        for value in ["first", "second"] {
+            writer.put(b"c/m/k", value).await.unwrap();
+            sleep(BOUND).await;
+            assert_eq!(text(&cache, "c/m/k").await.unwrap(), value);
+        }
+        let hits = cache.stats().hits;
+        assert_eq!((text(&cache, "c/a").await, text(&cache, "c/a").await), (None, None));
+        assert_eq!(cache.stats().hits, hits + 1, "the rest of the prefix is still cached");
+        assert!(reader.cached(b"c/m/", 1 << 20).await.is_err());
+    });
+}

@@ -14,7 +14,7 @@ impl NodeRequestHandler {
         Ok(())
     }
 
-    /// Redirects a read or write whose client has not seen the last change of a class, so that it fetches the shard
+    /// Redirects a read, write or watch whose client has not seen the last change of a class, so that it fetches the shard
     /// map. `map_version` is 0 if the sender does not route with a map.
     pub(super) fn check_classes_known(&self, map_version: u64, body: &request::Body) -> Result<(), Failure> {
         let is_routed = matches!(

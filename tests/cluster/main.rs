@@ -35,6 +35,7 @@ mod node;
 mod overload;
 mod quorum;
 mod readiness;
+mod redis_classes;
 mod regions;
 mod scale;
 mod slow_requests;

@@ -81,6 +81,8 @@ pub struct Keyspace {
     /// For generations, and for commands that choose random elements.
     rng: Rng,
     cache: Option<Arc<PageCache>>,
+    /// Replaces the time of the snapshot, which is then never taken.
+    fixed_now_ms: Option<u64>,
 }
 
 impl StoredValue {
@@ -128,11 +130,22 @@ impl Keyspace {
             usage: TxnMemory::default(),
             rng,
             cache: None,
+            fixed_now_ms: None,
         }
     }
 
     pub fn with_cache(self, cache: &Arc<PageCache>) -> Keyspace {
         Keyspace { cache: Some(Arc::clone(cache)), ..self }
+    }
+
+    /// Lets commands on `key` run on a row that was read outside the transaction, which stays unused.
+    pub fn with_only_row(self, key: Key, row: Option<FoundRow>, now_ms: u64) -> Keyspace {
+        Keyspace { found: BTreeMap::from([(key, row)]), fixed_now_ms: Some(now_ms), ..self }
+    }
+
+    /// Removes and returns the buffered write of a key. `Some(None)` is a deletion.
+    pub fn take_write(&mut self, name: &Bytes) -> Option<Option<StoredValue>> {
+        self.written.remove(name)
     }
 
     pub fn database(&self) -> Database {
@@ -141,7 +154,10 @@ impl Keyspace {
 
     /// The current time for all commands of this transaction, in milliseconds since the Unix epoch.
     pub async fn now_ms(&self) -> Result<u64, Error> {
-        Ok(self.txn.snapshot_of(&self.ranges).await?.at().ms())
+        match self.fixed_now_ms {
+            Some(now_ms) => Ok(now_ms),
+            None => Ok(self.txn.snapshot_of(&self.ranges).await?.at().ms()),
+        }
     }
 
     /// Reads several keys in a batch, so that later accesses do not each need a round trip.

@@ -12,3 +12,6 @@ pub mod keys;
 pub mod fast_path;
 pub mod scan;
 pub mod dispatch;
+pub mod memory_tier;
+pub mod available;
+pub mod route;

@@ -18,12 +18,14 @@ use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::number::parse_integer;
 use crate::reply::Reply;
-use nodenomad_client::{Client, Error, ListedKey, RangeQuery, Txn};
+use nodenomad_client::{Client, Error, ListedKey, MemoryOutcome, RangeQuery, Txn};
 use nodenomad_gateway::memory::Reservation;
+use nodenomad_model::class::Writes;
 use nodenomad_model::collection::Kind;
 use nodenomad_model::glob;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::wire::{Delete, Operation, operation::Change};
 
 /// The maximum number of stored cursors. The oldest is evicted first.
 pub const CURSORS_MAX: usize = 16_384;
@@ -178,6 +180,13 @@ pub async fn count(client: &Client, range: KeyRange) -> Result<Reply, Error> {
 /// Deletes all keys in a range, one batch at a time. This is not atomic: other clients see the range empty
 /// gradually, and their concurrent writes may survive.
 pub async fn remove_all(client: &Client, range: KeyRange, memory: &Reservation) -> Result<Reply, Error> {
+    let classes = client.classes();
+    if let Some(span) = classes.spans_in(&range).find(|span| span.owner.class.writes == Writes::Available) {
+        let prefix = span.owner.prefix.escape_ascii();
+        return Ok(Reply::error(format!(
+            "ERR nothing was deleted, because the prefix `{prefix}` has writes=available; change its class first"
+        )));
+    }
     let mut remaining = range;
     loop {
         let query = RangeQuery { limit: Some(DELETE_BATCH_KEYS), ..RangeQuery::new(remaining.clone()) };
@@ -185,6 +194,16 @@ pub async fn remove_all(client: &Client, range: KeyRange, memory: &Reservation) 
         let keys: Vec<Key> = listed.iter().map(|item| remaining.start.sibling(&item.key)).collect();
         let Some(last) = keys.last() else { return Ok(Reply::OK) };
         remaining.start = last.successor();
+        let (in_memory, mut keys): (Vec<Key>, Vec<Key>) =
+            keys.into_iter().partition(|key| client.is_in_memory(key));
+        let change = Some(Change::Delete(Delete {}));
+        let delete = |key: &Key| Operation { key: key.to_bytes(), condition: None, change: change.clone() };
+        let deletes: Vec<Operation> = in_memory.iter().map(delete).collect();
+        for (key, outcome) in in_memory.into_iter().zip(client.memory_pipeline(&deletes).await) {
+            if matches!(outcome?, MemoryOutcome::OnDisk) {
+                keys.push(key);
+            }
+        }
         let keys = &keys;
         let work = |txn: Txn| async move { keys.iter().try_for_each(|key| txn.remove(key.clone())) };
         client.txn(work).await?;

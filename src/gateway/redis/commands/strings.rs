@@ -71,7 +71,7 @@ impl Expiry {
 }
 
 /// Parses a positive time and converts it to milliseconds.
-fn expire_time(text: &[u8], is_seconds: bool, command: &str) -> Result<u64, Reply> {
+pub fn expire_time(text: &[u8], is_seconds: bool, command: &str) -> Result<u64, Reply> {
     let time = parse_integer(text).ok_or_else(|| Reply::error(NOT_AN_INTEGER))?;
     let ms = time.checked_mul(if is_seconds { 1000 } else { 1 }).filter(|ms| *ms > 0);
     // Reject times in the far future, which overflow in Redis too.

@@ -11,6 +11,7 @@ pub(crate) mod server_commands;
 pub(crate) mod pubsub;
 pub(crate) mod blocked_client;
 pub(crate) mod script_txn;
+pub(crate) mod diversion;
 pub mod pipeline;
 pub(crate) mod output;
 pub(crate) mod transport;

@@ -1,7 +1,8 @@
 //! Batches of pipelined commands.
 //!
 //! If the commands ran one at a time, each write would wait for a quorum's disks. So commands on keys that
-//! arrive together run in one transaction, as in `MULTI`, and each gets its own reply.
+//! arrive together run in one transaction, as in `MULTI`, and each gets its own reply. Commands for the memory
+//! tier and for the outbox form their own batches, which need no transaction.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -10,7 +11,9 @@ use crate::cluster_errors::to_error_reply;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
+use crate::commands::route::Route;
 use crate::connection::session::{Response, Session};
+use crate::reply::Reply;
 use crate::txn::contention_queue::may_be_job_specific;
 use crate::txn::job::JobOutcome;
 use nodenomad_gateway::CommandKind;
@@ -23,11 +26,14 @@ pub const BATCH_MAX_BYTES: usize = 1 << 20;
 #[derive(Default)]
 pub struct Batch {
     pub commands: Vec<(Command, Vec<Bytes>)>,
+    /// The route of all these commands.
+    pub route: Route,
     bytes: usize,
 }
 
 impl Batch {
-    pub fn push(&mut self, command: Command, args: Vec<Bytes>) {
+    pub fn push(&mut self, command: Command, route: Route, args: Vec<Bytes>) {
+        self.route = route;
         self.bytes += args.iter().map(Bytes::len).sum::<usize>();
         self.commands.push((command, args));
     }
@@ -39,27 +45,26 @@ impl Batch {
 
 impl Session {
     /// Returns the command if it can join a batch, which requires that it is allowed and accesses only keys.
-    pub fn batchable(&self, args: &[Bytes]) -> Option<Command> {
+    pub fn batchable(&self, args: &[Bytes]) -> Option<(Command, Route)> {
         let is_plain = self.queue.is_none() && self.watched.is_empty();
         let entry = find(&args[0]).filter(|entry| is_plain && entry.accepts_arity(args.len()))?;
         let is_key_command = entry.access != KeyAccess::None
             && entry.command != Command::Watch
             && BlockingCommand::parse(entry, args).is_none();
-        (is_key_command && self.is_allowed(entry, args)).then_some(entry.command)
+        if !is_key_command || !self.is_allowed(entry, args) {
+            return None;
+        }
+        Some((entry.command, self.route(entry, args).ok().filter(|route| *route != Route::KeyByKey)?))
     }
 
-    /// Executes a batch in one transaction. Returns `None` if its commands must be executed one by one.
+    /// Executes a batch. Returns `None` if its commands must be executed one by one.
     pub async fn execute_batch(&self, batch: &Batch) -> Option<Vec<Response>> {
         let (started_at, [_, .., (_, last)]) = (Instant::now(), &batch.commands[..]) else { return None };
         self.connection.record_command(find(&last[0])?.name);
-        // The batch does not wait for memory, because single commands may need none.
-        let replies = match self.gateway.contention_queues.try_execute(self.job(batch.commands.clone())).await
-        {
-            Ok(JobOutcome::Done(replies)) => replies,
-            Err(error) if !may_be_job_specific(&error) => {
-                vec![Some(to_error_reply(&error)); batch.commands.len()]
-            }
-            Ok(JobOutcome::WatchFailed) | Err(_) => return None,
+        let replies = match batch.route {
+            Route::Memory => Box::pin(self.execute_in_memory(&batch.commands)).await,
+            Route::Outbox => Box::pin(self.send_to_outbox(&batch.commands)).await?,
+            Route::Ordinary | Route::KeyByKey => self.execute_in_transaction(batch).await?,
         };
         let kinds = batch
             .commands
@@ -68,10 +73,20 @@ impl Session {
         Some(
             replies
                 .into_iter()
-                .flatten()
                 .zip(kinds)
                 .map(|(reply, kind)| Response { reply, kind, started_at })
                 .collect(),
         )
+    }
+
+    async fn execute_in_transaction(&self, batch: &Batch) -> Option<Vec<Reply>> {
+        // The batch does not wait for memory, because single commands may need none.
+        match self.gateway.contention_queues.try_execute(self.job(batch.commands.clone())).await {
+            Ok(JobOutcome::Done(replies)) => Some(replies.into_iter().flatten().collect()),
+            Err(error) if !may_be_job_specific(&error) => {
+                Some(vec![to_error_reply(&error); batch.commands.len()])
+            }
+            Ok(JobOutcome::WatchFailed) | Err(_) => None,
+        }
     }
 }

@@ -84,8 +84,11 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
         // The large futures are boxed, so that idle connections don't each carry them.
         match conn.parser.next(&mut conn.input, sender) {
             Ok(Some(args)) => match session.batchable(&args) {
-                Some(command) => {
-                    conn.batch.push(command, args);
+                Some((command, route)) => {
+                    if route != conn.batch.route && !conn.batch.commands.is_empty() {
+                        Box::pin(conn.execute_batch(session, true)).await?;
+                    }
+                    conn.batch.push(command, route, args);
                     if conn.batch.is_full() {
                         Box::pin(conn.execute_batch(session, false)).await?;
                     }

@@ -17,6 +17,7 @@ use crate::command_table::{Command, CommandEntry};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::command_docs::full_name;
+use crate::commands::route::{Route, route};
 use crate::commands::scan::ScanArgs;
 use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
 use crate::commands::{fast_path, permissions, scan};
@@ -132,7 +133,16 @@ impl Session {
             Err(error_reply) => return (self.reject(error_reply), NextAction::Continue),
         };
         self.connection.record_command(full_name(entry, &args));
-        let reply = self.dispatch(entry, args).await;
+        let reply = match self.route(entry, &args) {
+            Ok(Route::Ordinary) => self.dispatch(entry, args).await,
+            Ok(route) => {
+                let watched = self.watched_among(entry, &args);
+                let reply = Box::pin(self.execute_diverted(route, entry, args)).await;
+                Box::pin(self.check_watched(watched)).await;
+                reply
+            }
+            Err(error_reply) => return (self.reject(error_reply), NextAction::Continue),
+        };
         if entry.command.changes_connection_state() {
             self.publish_state();
         }
@@ -240,6 +250,11 @@ impl Session {
             && permissions::is_allowed(&self.caller, self.database, entry, args)
     }
 
+    /// Where the data classes of its keys send a command, or the error if they do not support it.
+    pub(crate) fn route(&self, entry: &CommandEntry, args: &[Bytes]) -> Result<Route, Reply> {
+        route(&self.gateway.host.classes(), self.database, entry, args, self.queue.is_some())
+    }
+
     /// The error for a command whose keys are invalid or not permitted.
     pub(crate) fn key_error(&self, entry: &CommandEntry, args: &[Bytes]) -> Option<Reply> {
         permissions::rejection(&self.caller, self.database, entry, args)
@@ -322,7 +337,11 @@ impl Session {
     }
 
     /// Executes one command on keys.
-    async fn execute_key_command(&self, entry: &CommandEntry, args: Vec<Bytes>) -> Result<Reply, Error> {
+    pub(crate) async fn execute_key_command(
+        &self,
+        entry: &CommandEntry,
+        args: Vec<Bytes>,
+    ) -> Result<Reply, Error> {
         let (memory, all) = (&self.memory, self.database.range());
         let scan = match entry.command {
             Command::Scan => match ScanArgs::parse(&args[1..]) {
@@ -368,7 +387,11 @@ impl Session {
             (Command::Flushall, _) => {
                 for database in (0..Database::COUNT).filter_map(Database::new) {
                     let client = client.database(database);
-                    scan::remove_all(&client, database.range(), memory).await?;
+                    if let refused @ Reply::Error(_) =
+                        scan::remove_all(&client, database.range(), memory).await?
+                    {
+                        return Ok(refused);
+                    }
                 }
                 Ok(Reply::OK)
             }

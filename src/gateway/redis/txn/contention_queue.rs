@@ -29,6 +29,7 @@ use nodenomad_client::{Cause, Client, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_gateway::{ReadPurpose, page_gc};
 use nodenomad_model::key::Database;
+use nodenomad_model::wire::Owner;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 
@@ -261,7 +262,12 @@ impl ContentionQueues {
 fn client_for(jobs: &[Job]) -> Client {
     let reads =
         if jobs.iter().any(Job::reads_for_update) { ReadPurpose::ForUpdate } else { ReadPurpose::ForCaller };
-    jobs[0].caller.client(reads).database(jobs[0].database)
+    let client = jobs[0].caller.client(reads).database(jobs[0].database);
+    // A pop cannot be delivered late, so it is the one transaction that may write a prefix with `writes=available`.
+    match jobs.iter().all(|job| job.is_pop() && job.keys().any(|key| client.has_available_writes(key))) {
+        true => client.with_claim(Owner::Outbox, 0),
+        false => client,
+    }
 }
 
 /// Whether the error may be caused by a single job, so that the others might succeed alone. Nothing was

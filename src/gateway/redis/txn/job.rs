@@ -63,6 +63,14 @@ impl Job {
         self.scripts.is_some() || self.commands.iter().any(|(_, args)| is_update(args))
     }
 
+    /// Whether the job only pops elements of lists and sets.
+    pub fn is_pop(&self) -> bool {
+        use Command::{Blmpop, Blpop, Brpop, Lmpop, Lpop, Rpop, Spop};
+        self.commands
+            .iter()
+            .all(|(command, _)| matches!(command, Blmpop | Blpop | Brpop | Lmpop | Lpop | Rpop | Spop))
+    }
+
     /// The memory that the job needs regardless of the stored values: for lists of keys, and for messages.
     pub fn overhead_bytes(&self) -> usize {
         let messages = self.commands.iter().filter(|(command, _)| *command == Command::Publish);

@@ -28,6 +28,7 @@ use crate::man::Man;
 use crate::meta::Meta;
 use crate::migrate::Migrate;
 use crate::node::Node;
+use crate::outbox::Outbox;
 use crate::output::exit::DESCRIPTIONS;
 use crate::output::failure::CommandResult;
 use crate::range::Range;
@@ -98,6 +99,8 @@ pub enum Command {
     Txn(Txn),
     Shell(Shell),
     Lock(Lock),
+    #[command(subcommand)]
+    Outbox(Outbox),
     #[command(subcommand)]
     Backup(Backup),
     Restore(Box<Restore>),
@@ -172,6 +175,7 @@ impl Command {
             Command::Shell(shell) => shell.run(global).await,
             Command::Lock(lock) => lock.run(global).await,
             Command::Backup(backup) => backup.run(global).await,
+            Command::Outbox(outbox) => outbox.run(global).await,
             Command::Recover(recover) => recover.run(global).await,
             Command::Restore(restore) => restore.run(global).await,
             Command::Bench(bench) => bench.run(global).await,

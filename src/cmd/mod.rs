@@ -30,6 +30,7 @@ pub mod config;
 pub mod upgrade;
 pub mod backup;
 pub mod restore;
+pub mod outbox;
 pub mod recover;
 pub mod status;
 pub mod shard;

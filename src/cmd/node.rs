@@ -62,7 +62,7 @@ pub enum Node {
     Remove {
         /// Node ID, as shown by `node ls`
         id: NodeId,
-        /// Remove the node even if it still holds replicas
+        /// Remove the node even if it still holds replicas or undelivered writes
         #[arg(long)]
         force: bool,
         /// Only check whether the node can be removed
@@ -163,6 +163,12 @@ async fn remove(
     request(client, node, NodeRequestKind::NodeRemove, (force, true), "remove").await?;
     if let Some(warning) = lost_redundancy(client, node).await {
         ui.warn(&warning);
+    }
+    if let Ok(writes @ 1..) = drain::undelivered_writes(client, node).await {
+        ui.warn(&format!(
+            "{node} has undelivered writes ({writes}), which are lost unless a second node has them; to export them, \
+             run nomad outbox ls --data DIR on its machine"
+        ));
     }
     if dry_run {
         ui.note(&format!("{node} can be removed"));

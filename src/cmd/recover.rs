@@ -77,7 +77,7 @@ impl Recover {
         log::start_for_command(&global.ui(), global.verbose)?;
         match self {
             Recover::Plan(survivors) => {
-                let remains = survivors.read().await?;
+                let remains = survivors.read(global).await?;
                 show(global, &remains)?;
                 let is_complete = remains.ranges.iter().all(|piece| piece.source.is_some());
                 Ok(if is_complete { Exit::Done } else { Exit::No })
@@ -90,7 +90,7 @@ impl Recover {
 }
 
 impl SurvivorDirs {
-    async fn read(&self) -> Result<RecoveryPlan, Failure> {
+    async fn read(&self, global: &Global) -> Result<RecoveryPlan, Failure> {
         let unusable = |dir: &Path, error: Option<SalvageError>| {
             if let Some(error @ SalvageError::NodeRunning) = &error {
                 return Failure::usage(format!("cannot read {} now", dir.display())).caused_by(error).hint(
@@ -110,6 +110,7 @@ impl SurvivorDirs {
             let disk = data_dir::open(dir, &keys, Some(&self.access.wal_dirs))?;
             let node = OfflineNode::open(dir, disk).map_err(|error| unusable(dir, Some(error)))?;
             nodes.push(node.ok_or_else(|| unusable(dir, None))?);
+            crate::outbox::offline::warn_if_pending(&global.ui(), dir, &keys);
         }
         let is_other_cluster = |other: &&OfflineNode| other.member.cluster_id != nodes[0].member.cluster_id;
         if let Some(other) = nodes.iter().find(is_other_cluster) {
@@ -179,7 +180,7 @@ async fn apply(
     accept_missing: bool,
 ) -> CommandResult {
     let ui = global.ui();
-    let remains = survivors.read().await?;
+    let remains = survivors.read(global).await?;
     if let Some(piece) = remains.ranges.iter().find(|piece| piece.source.is_none() && !accept_missing) {
         let end = piece.range.end.as_ref().map(describe_boundary).unwrap_or_default();
         return Err(Failure::new(Exit::No, "some keys have no surviving replica")

@@ -94,6 +94,11 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
     if let Some((since_ms, upto_ms)) = health.backup_log_ms {
         rows.push(("backup log", format!("{} to {}", format::datetime(since_ms), format::datetime(upto_ms))));
     }
+    if let Some(outbox) = &health.outbox {
+        let (writes, size) = (format::count(outbox.writes), format::size(outbox.bytes));
+        let age = format::format_duration(outbox.oldest_ms / 1000 * 1000);
+        rows.push(("outbox", format!("{writes} undelivered, {size}, oldest {age} (nomad outbox ls)")));
+    }
     if !health.redis.is_empty() {
         rows.push(("redis", health.redis.join(", ")));
     }
@@ -125,6 +130,7 @@ mod tests {
             under_replicated: 0,
             map_epoch: 1,
             regions: Vec::new(),
+            outbox: None,
             full_disks: Vec::new(),
             certificate_left_ms: None,
             redis: Vec::new(),

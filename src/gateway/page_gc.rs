@@ -24,6 +24,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Owner;
 use nodenomad_node::replica::Replica;
 use nodenomad_node::server::NodeHandle;
 use nodenomad_node::store::{Deletion, ScanOptions};
@@ -163,7 +164,9 @@ impl PageCollector<'_> {
     }
 
     async fn remove(&self, garbage: &DeadGeneration, until: Timestamp) {
-        if let Err(error) = remove(&(self.client)().await.in_background(), garbage, until).await {
+        // The claim admits the removal under a prefix with available writes, and has no effect elsewhere.
+        let client = (self.client)().await.in_background().with_claim(Owner::Outbox, 0);
+        if let Err(error) = remove(&client, garbage, until).await {
             tracing::debug!(%error, "cannot remove the pages of a deleted collection; the next scan will remove them");
         }
     }

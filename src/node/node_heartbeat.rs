@@ -224,6 +224,17 @@ impl NodeHeartbeats {
                 .is_none_or(|peer| peer.responded_at.elapsed() < SILENT_AFTER)
     }
 
+    /// Whether a majority of the meta shard's voters, possibly including this node, has responded recently.
+    pub fn reaches_quorum(&self) -> bool {
+        let Some(meta) = self.0.shards.get(ShardId::META) else { return false };
+        let membership = meta.group.status().membership;
+        let voters = || membership.members.iter().filter(|member| membership.votes(member.replica));
+        let states = self.0.peer_states.lock();
+        let responds = |peer: &PeerState| peer.incarnation != 0 && peer.responded_at.elapsed() < SILENT_AFTER;
+        let is_reached = |node: &NodeId| *node == self.0.node || states.get(node).is_some_and(responds);
+        voters().map(|member| NodeId(member.node)).filter(is_reached).count() > voters().count() / 2
+    }
+
     /// Whether a node is alive and has enough disk space to take over work from full nodes.
     pub fn has_spare_space(&self, node: NodeId) -> bool {
         self.is_alive(node) && self.0.peer_states.lock().get(&node).is_some_and(|peer| peer.has_spare_space)

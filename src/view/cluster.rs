@@ -111,6 +111,9 @@ pub struct Health {
     /// Empty if no node has a region.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub regions: Vec<RegionView>,
+    /// The writes that nodes have accepted and not delivered. Absent if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outbox: Option<OutboxView>,
     /// Nodes whose disks are full. They reject writes that add data.
     pub full_disks: Vec<u64>,
     /// Time until the first node certificate expires, in milliseconds.
@@ -128,6 +131,15 @@ pub struct Health {
     /// The first and last time to which the backup log can restore.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_log_ms: Option<(u64, u64)>,
+}
+
+/// The outboxes of all nodes, according to their last reports.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct OutboxView {
+    /// A write with two copies counts twice.
+    pub writes: u64,
+    pub bytes: u64,
+    pub oldest_ms: u64,
 }
 
 /// The shard map and the nodes' reports, indexed for lookup.
@@ -199,6 +211,7 @@ impl<'a> Cluster<'a> {
             map_epoch: self.map.version,
             regions: regions(nodes, shards),
             full_disks: nodes.iter().filter(|node| node.is_full()).map(|node| node.id).collect(),
+            outbox: self.outbox(),
             certificate_left_ms: self.certificate_left_ms(),
             redis: nodes
                 .iter()
@@ -209,6 +222,15 @@ impl<'a> Cluster<'a> {
             backup_oldest_ms: None,
             backup_log_ms: None,
         }
+    }
+
+    fn outbox(&self) -> Option<OutboxView> {
+        let outboxes = || self.statuses.values().filter_map(|status| status.outbox.as_deref());
+        Some(OutboxView {
+            writes: outboxes().map(|outbox| outbox.pending + outbox.copies).sum(),
+            bytes: outboxes().map(|outbox| outbox.bytes).sum(),
+            oldest_ms: outboxes().map(|outbox| outbox.oldest_ms).max()?,
+        })
     }
 
     /// Time until the first certificate expires, measured by each node's own clock.

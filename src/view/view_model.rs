@@ -9,7 +9,7 @@ use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord};
-use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, ShardLoad};
+use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
 
 use super::backups;
 use super::cluster::regions::{RegionView, single_points_of_failure};
@@ -30,6 +30,8 @@ const CERTIFICATE_CRITICAL_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Round-trip time between nodes that triggers a warning, in microseconds. A leader waits up to
 /// [`HEARTBEAT_MAX_MS`] for a response, and the network must not use all of that time.
 const ROUND_TRIP_WARNING_US: u64 = HEARTBEAT_MAX_MS * 800;
+/// The age of an undelivered write that triggers a warning, in milliseconds.
+const OUTBOX_WARNING_MS: u64 = 10_000;
 /// Up to this many shards with the same problem are listed by ID. More are only counted.
 const NAMED_MAX: usize = 2;
 
@@ -72,6 +74,7 @@ pub enum Topic {
     Certificate(NodeId),
     RoundTrip(NodeId),
     Drain(NodeId),
+    Outbox(NodeId),
     /// The shards whose [`ShardRow::status`] is this text.
     Shards(String),
     Backups,
@@ -96,6 +99,8 @@ pub struct NodeRow {
     pub clock_ahead_ms: i64,
     /// Commands per second at the node's Redis gateway, or `None` if it has no gateway.
     pub redis_per_s: Option<u64>,
+    /// The node's undelivered writes. All figures are 0 if there are none.
+    pub outbox: OutboxStatus,
     pub certificate_left_ms: Option<u64>,
     /// The certificate's total lifetime, or 0 if unknown.
     pub certificate_life_ms: u64,
@@ -276,6 +281,7 @@ fn nodes(response: &MonitorReply, views: Vec<NodeView>, shards: &[ShardRow]) -> 
             redis_per_s: view.redis.as_ref().map(|_| load.redis_per_s),
             certificate_left_ms: (status.certificate_until_ms > 0)
                 .then(|| status.certificate_until_ms.saturating_sub(response.now_ms)),
+            outbox: status.outbox.as_deref().copied().unwrap_or_default(),
             certificate_life_ms: status.certificate_life_ms,
             links: links().collect(),
             farthest: links().filter(|(node, _)| up.contains(node)).max_by_key(|(_, us)| *us),
@@ -366,6 +372,15 @@ impl NodeRow {
                 ),
             }
         }
+        let OutboxStatus { pending, copies, oldest_ms, lost, .. } = self.outbox;
+        if lost > 0 {
+            let text = format!("{id}: corrupt writes block its outbox ({})", humanize::count(lost));
+            add_message(Topic::Outbox(id), Severity::Bad, text, "nomad outbox ls".to_owned());
+        } else if oldest_ms >= OUTBOX_WARNING_MS {
+            let (writes, age) = (humanize::count(pending + copies), humanize::short_duration(oldest_ms));
+            let text = format!("{id}: outbox undelivered for {age}, length {writes}");
+            add_message(Topic::Outbox(id), Severity::Warning, text, "nomad outbox ls".to_owned());
+        }
         if let Some((far, ms)) = self.too_far() {
             let text =
                 format!("{id}: round trip to {far} is {ms} ms; leaders wait at most {HEARTBEAT_MAX_MS} ms");
@@ -373,6 +388,12 @@ impl NodeRow {
         }
         if view.state == NodeCondition::Draining {
             match view.replicas {
+                0 if pending + copies > 0 => add_message(
+                    Topic::Drain(id),
+                    Severity::Busy,
+                    format!("{id} is draining its outbox"),
+                    "nomad outbox ls".to_owned(),
+                ),
                 0 => add_message(
                     Topic::Drain(id),
                     Severity::Busy,

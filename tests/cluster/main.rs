@@ -32,6 +32,7 @@ mod metrics;
 mod migration;
 mod model;
 mod node;
+mod outbox;
 mod overload;
 mod quorum;
 mod readiness;

@@ -30,8 +30,9 @@ const LAYERS: &[(&str, u8)] = &[
     ("gateway", 4),
     ("backup", 4),
     ("tui", 4),
-    ("cmd", 5),
-    ("main", 6),
+    ("outbox", 5),
+    ("cmd", 6),
+    ("main", 7),
 ];
 /// The crates, named without `nodenomad_`, and their folders under `src`. A folder is listed before its
 /// subfolders.
@@ -53,6 +54,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("api", &["gateway", "api"]),
     ("operator", &["gateway", "operator"]),
     ("http", &["gateway", "http"]),
+    ("outbox", &["outbox"]),
     ("backup", &["backup"]),
     ("view", &["view"]),
     ("tui", &["tui"]),

@@ -55,6 +55,10 @@ pub struct Machine {
     paused: Rc<Pause>,
     starts: Cell<u64>,
     lost: Cell<bool>,
+    /// Whether the node runs an outbox. A change takes effect at the next start.
+    pub has_outbox: Cell<bool>,
+    /// The memory limit from which the node derives its budgets. A change takes effect at the next start.
+    pub memory_bytes: Cell<u64>,
     /// The cluster versions that the machine's binary supports. A change takes effect at the next start.
     pub supports: Cell<VersionRange>,
     /// The label of the node's region and zone. A change takes effect at the next start.
@@ -111,6 +115,8 @@ impl Machine {
             paused: Rc::default(),
             starts: Cell::new(0),
             lost: Cell::new(false),
+            has_outbox: Cell::new(false),
+            memory_bytes: Cell::new(16 << 30),
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
         }
@@ -130,6 +136,8 @@ impl Machine {
             paused: Rc::default(),
             starts: Cell::new(0),
             lost: Cell::new(false),
+            has_outbox: self.has_outbox.clone(),
+            memory_bytes: self.memory_bytes.clone(),
             supports: self.supports.clone(),
             zone: self.zone.clone(),
         }
@@ -174,7 +182,7 @@ impl Machine {
             formation: None,
             wal: wal_options(),
             store: store_options(self.supports.get()),
-            budgets: Budgets::of(16 << 30),
+            budgets: Budgets::of(self.memory_bytes.get()),
             release_memory: || MEMORY_RELEASES.set(MEMORY_RELEASES.get() + 1),
             // Real CPU usage does not depend on the seed.
             resource_usage: UsageSample::default,
@@ -208,6 +216,10 @@ impl Machine {
             .as_mut()
             .expect("the process is alive, because its startup task succeeded")
             .node = Some(node);
+        if self.has_outbox.get() {
+            let (address, rng) = (self.address.clone(), self.rng.fork());
+            self.spawn(|node| async move { nodenomad_outbox::start(node.handle(address), rng) });
+        }
         Ok(true)
     }
 

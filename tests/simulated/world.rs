@@ -47,6 +47,8 @@ pub struct World {
     pub supports: Cell<VersionRange>,
     /// The label of the region and zone of new machines.
     pub zone: RefCell<String>,
+    /// Whether the nodes on new machines run an outbox.
+    pub outboxes: Cell<bool>,
     clients: Cell<u64>,
 }
 
@@ -62,6 +64,7 @@ impl World {
             clock_freeze: Rc::default(),
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
+            outboxes: Cell::new(false),
             clients: Cell::new(0),
         }
     }
@@ -109,6 +112,7 @@ impl World {
         // No two clocks agree.
         machine.wall.set_offset_ms(self.rng.between(0, 100) as i64 - 50);
         machine.supports.set(self.supports.get());
+        machine.has_outbox.set(self.outboxes.get());
         machine.zone.replace(self.zone.borrow().clone());
         self.machines.borrow_mut().push(machine.clone());
         machine

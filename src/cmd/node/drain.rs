@@ -21,14 +21,14 @@ use nodenomad_net::wire::MapReply;
 /// How often progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Shows progress until the node holds no user shard. Fails with [`Exit::No`] if the drain is canceled in the
-/// meantime.
+/// Shows progress until the node holds no user shard and its outbox is empty. Fails with [`Exit::No`] if the drain
+/// is canceled in the meantime.
 pub async fn watch(ui: &Ui, client: &Client, node: NodeId) -> CommandResult {
     let mut interrupt =
         signal(SignalKind::interrupt()).or_fail(|| "cannot install signal handlers".to_owned())?;
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let initial = user_replica_count(&session::map(client).await.map_err(Failure::after_changes)?, node);
-    let mut progress = DrainProgress::start(ui, initial);
+    let (mut progress, mut waits_for_outbox) = (DrainProgress::start(ui, initial), false);
     loop {
         tokio::select! {
             biased;
@@ -51,7 +51,7 @@ pub async fn watch(ui: &Ui, client: &Client, node: NodeId) -> CommandResult {
         let is_draining =
             map.nodes.iter().find(is_target).is_some_and(|known| known.state == NodeState::Draining.name());
         match remaining {
-            0 => {
+            0 if undelivered_writes(client, node).await.map_err(with_hint)? == 0 => {
                 progress.clear();
                 return Ok(Exit::Done);
             }
@@ -61,9 +61,20 @@ pub async fn watch(ui: &Ui, client: &Client, node: NodeId) -> CommandResult {
                     .because("the drain was canceled")
                     .hint(format!("nomad node drain {node} --wait")));
             }
+            0 if !std::mem::replace(&mut waits_for_outbox, true) => {
+                progress.clear();
+                ui.note(&format!("waiting for {node} to deliver its outbox; see nomad outbox ls"));
+            }
             _ => {}
         }
     }
+}
+
+/// Counts the writes in a node's outbox, according to its last report.
+pub async fn undelivered_writes(client: &Client, node: NodeId) -> Result<u64, Failure> {
+    let status = session::status(client).await?;
+    let outbox = status.nodes.iter().find(|status| status.node == node.0).and_then(|it| it.outbox.as_deref());
+    Ok(outbox.map_or(0, |outbox| outbox.pending + outbox.copies))
 }
 
 /// Counts the replicas of user shards on a node.

@@ -29,6 +29,7 @@ const TARGETS: &[(&str, &str)] = &[
     ("node::shards", "replication::shards"),
     ("node::store", "store"),
     ("node::wal", "wal"),
+    ("outbox", "outbox"),
     ("tui", "tui"),
 ];
 

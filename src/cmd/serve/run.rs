@@ -41,7 +41,9 @@ use nodenomad_node::process;
 use nodenomad_node::readiness::Readiness;
 use nodenomad_node::replica::ReplicaError;
 use nodenomad_node::running::NodeError;
-use nodenomad_node::server::{InitMode, ReadyInfo, Server, ServerOptions, StartError, StopReason};
+use nodenomad_node::server::{
+    InitMode, NodeHandle, ReadyInfo, Server, ServerOptions, StartError, StopReason,
+};
 use nodenomad_node::storage::{self, StorageOptions};
 use nodenomad_node::wal::WalError;
 
@@ -176,6 +178,7 @@ async fn start(
     let mut host = None;
     let before_ready = |ready: &ReadyInfo, node| {
         contexts::store_admin_context(&config.data, ready)?;
+        nodenomad_outbox::start(NodeHandle::clone(&node), Rng::system());
         nodenomad_http::open(
             host.insert(Host::start(node, certificate, Rng::system())),
             config.http_options.clone(),

@@ -121,6 +121,7 @@ impl Outlook {
                 ..of_node(id, "down", &|node| rebuild_forecast(model, node, rebuild_ms?))
             },
             Topic::Disk(id) => of_node(id, "disk", &|node| self.disk_forecast(node, model.now_ms)),
+            Topic::Outbox(id) => of_node(id, "outbox", &|_| None),
             Topic::Clock(id) => of_node(id, "clock", &|_| None),
             Topic::RoundTrip(id) => of_node(id, "round-trip", &|_| None),
             Topic::Certificate(id) => of_node(id, "certificate", &|_| {

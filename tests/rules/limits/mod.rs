@@ -19,6 +19,7 @@ mod joining;
 mod access;
 mod redis;
 mod lua;
+mod outbox;
 mod shards;
 mod migrations;
 mod backups;
@@ -82,6 +83,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Authentication and permissions", access::rows()),
         ("Redis gateway", redis::rows()),
         ("Lua scripts in the Redis gateway", lua::rows()),
+        ("Available writes", outbox::rows()),
         ("Shards", shards::rows()),
         ("Memory tier", memory_tier::rows()),
         ("Migrations", migrations::rows()),

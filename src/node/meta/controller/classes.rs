@@ -66,6 +66,7 @@ impl Controller {
                 AdminError::Invalid(format!("the class needs its own shards, but {reason}"))
             })?;
         }
+        self.guard_available_prefixes(MetadataBatch::default(), &change.after)?;
         // A merge that has started would remove a boundary that the class relies on.
         let merged = map.jobs().filter_map(|job| job.merge.as_ref());
         let mut merged = merged.filter_map(|merge| map.shard(ShardId(merge.right)));
@@ -83,6 +84,7 @@ impl Controller {
             return Err(MetaError::Conflict.into());
         }
         let batch = MetadataBatch::default().put(&SystemKey::ClassesVersion, Bytes::new(), version);
+        let batch = self.guard_available_prefixes(batch, &change.after)?;
         let key = SystemKey::Class(change.prefix.clone());
         Ok(match (change.after.get(change.prefix), stamp_of(&key)?) {
             (Some(class), stamp) => batch.put(&key, class.to_record().encode_to_vec(), stamp),
@@ -96,6 +98,9 @@ impl Controller {
         let splits = splits.map(|(key, shard)| {
             format!("shard {} must be split at `{}`", shard.id, key.name().escape_ascii())
         });
+        let unfenced = (!cluster.fences.is_in_force(prefix))
+            .then(|| "not every shard of the prefix has confirmed who may write it".to_owned());
+        let splits = splits.chain(unfenced);
         Ok(class_reply(ClassReply { pending: splits.collect(), ..ClassReply::default() }))
     }
 

@@ -55,6 +55,7 @@ pub mod forecasts;
 pub mod plans;
 pub mod splits;
 pub mod merges;
+pub mod available_writes;
 pub mod classes;
 pub mod membership_changes;
 pub mod jobs;

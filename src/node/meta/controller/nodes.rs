@@ -40,6 +40,9 @@ impl Controller {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let state =
             membership::next_state(&cluster.map, &cluster.settings, &liveness, node, order, request.force)?;
+        if order == MembershipAction::Remove && !request.force && record.state != state.name() {
+            self.check_outbox_is_empty(node)?;
+        }
         if record.state != state.name() && !request.dry_run {
             record.state = state.name().to_owned();
             record.last_action = self.attribution(user);

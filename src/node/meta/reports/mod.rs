@@ -453,7 +453,10 @@ impl NodeReports {
 
     fn record_contact(&self) {
         let sources = &self.own.sources;
-        sources.requests.outbox.record_contact(sources.clock.agreed().ms());
+        // A leader that has lost its quorum does not step down, and still accepts reports.
+        if sources.heartbeats.reaches_quorum() {
+            sources.requests.outbox.record_contact(sources.clock.agreed().ms());
+        }
     }
 }
 

@@ -21,6 +21,7 @@
 //! | `model` | pure rules: how log entries change a shard, where replicas belong, and how they migrate |
 //! | `query` | pure expressions over JSON values: parser, evaluator and aggregates |
 //! | `net` | identities, transports (QUIC and simulated), RPC and messages |
+//! | `schema` | pure rules of schemas: parsing, validation, evolution and index entries |
 //! | `client` | the client library: routing, retries, reads, writes and transactions |
 //! | `node` | the server; `machine`, `wal`, `store`, `memory_table` and `replication` inside it are crates of their own |
 //! | `view` | view models and their wording, for the command line, the monitor and the HTTP gateway |

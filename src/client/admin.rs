@@ -21,8 +21,8 @@ use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
     ConfigSet, DigestReply, DigestRequest, FailureCode, HistoryReply, HistoryRequest, MapRequest,
-    MonitorReply, MonitorRequest, RequestOrigin, StatusReply, StatusRequest, access_request, admin_request,
-    history_request, reply, request,
+    MonitorReply, MonitorRequest, RequestOrigin, SchemaRequest, StatusReply, StatusRequest, access_request,
+    admin_request, history_request, reply, request, schema_request,
 };
 
 impl Client {
@@ -174,6 +174,11 @@ impl Client {
             | admin_request::Body::PlanGet(_)
             | admin_request::Body::PlanList(_)
             | admin_request::Body::WhyGet(_) => RetryKind::Read,
+            admin_request::Body::Schema(SchemaRequest { body: Some(schema_request::Body::Get(_)) }) => {
+                RetryKind::Read
+            }
+            // A change of a schema is idempotent, but a timeout leaves its outcome unknown.
+            admin_request::Body::Schema(_) => RetryKind::Write,
             // These requests are idempotent.
             admin_request::Body::Backup(_)
             | admin_request::Body::SecretRotate(_)

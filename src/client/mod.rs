@@ -163,6 +163,7 @@ mod range;
 mod memory_tier;
 mod tier_change;
 mod txn;
+mod indexed_write;
 #[doc(hidden)]
 pub mod forward;
 mod watch;
@@ -173,6 +174,7 @@ pub mod types;
 mod versions;
 mod checksum;
 mod admin;
+pub mod schema;
 mod class;
 mod diagnostics;
 #[doc(hidden)]

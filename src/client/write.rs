@@ -24,6 +24,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
 use nodenomad_net::wire::{WriteRequest, reply, request};
+use nodenomad_schema::NEEDS_TRANSACTION;
 
 /// How often a write follows a shard that is changing between the disk tier and the memory tier.
 const TIER_SWITCHES_MAX: u32 = 4;
@@ -36,6 +37,11 @@ pub enum WriteOutcome {
     Applied { stamp: Timestamp, results: Vec<wire::Result> },
     /// The condition did not hold, and nothing was changed.
     ConditionFailed(wire::ConditionFailed),
+}
+
+/// Returns true if a node has refused a plain write because a key has an index.
+fn needs_transaction(error: &Error) -> bool {
+    matches!(error.cause(), Cause::Failure { message, .. } if message == NEEDS_TRANSACTION)
 }
 
 impl Cluster {
@@ -67,7 +73,11 @@ impl Cluster {
             let make_request = |route: &Route| self.write_request(identity, route, operations);
             let response = self
                 .call_shard(&mut retry, ReplicaChoice::Leader, |map| map.route(first).cloned(), make_request)
-                .await?;
+                .await;
+            if response.as_ref().is_err_and(needs_transaction) {
+                return Box::pin(self.write_as_transaction(&mut retry, (identity, ticket), operations)).await;
+            }
+            let response = response?;
             let (shard, node) = (response.route.shard, response.node);
             let error = match self.interpret_write_outcome(response, operations.len())? {
                 Ok(written) => return Ok(written),

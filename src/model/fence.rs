@@ -285,7 +285,10 @@ impl Fences {
 
     /// Checks that the guard on which a claim relies is unchanged.
     pub fn check_claim(&self, claim: &FenceMark) -> Result<(), GuardError> {
-        let is_claimed = |guard: &Guard| guard.owner == claim.owner && guard.since == claim.since;
+        // A graph can have indexes too.
+        let is_claimed = |guard: &Guard| {
+            guard.since == claim.since && (guard.owner == claim.owner || claim.owner() == Owner::Indexer)
+        };
         if claim.since == 0 || self.guards().any(is_claimed) { Ok(()) } else { Err(GuardError::StaleClaim) }
     }
 }

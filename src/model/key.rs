@@ -22,6 +22,7 @@
 //! | table | rest of the key |
 //! |---|---|
 //! | `01`: idempotency keys | 16 bytes of the hash of the user's name, and the 32-byte digest of the user's key |
+//! | `10`: index entries | see the module `index` of the crate `nodenomad-schema` |
 //!
 //! Older programs cannot parse hidden keys, so nodes remove them from the shard maps that those programs request.
 

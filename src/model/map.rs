@@ -269,6 +269,8 @@ impl ShardMap {
                 SystemKey::Next(_)
                 | SystemKey::SealedCa
                 | SystemKey::Fence
+                | SystemKey::Schema(_)
+                | SystemKey::SchemaVersion(..)
                 | SystemKey::Formation
                 | SystemKey::Token(_)
                 | SystemKey::Migration(_)

@@ -26,6 +26,8 @@
 //! | `_/plans/<plan>` | `PlanRecord`: a set of migrations that run together |
 //! | `_/retired/<replica>` | empty: marks the replica ID as permanently removed |
 //! | `_/roles/<name>` | `RoleRecord` |
+//! | `_/schema/<name>` | `SchemaRecord`: the current version of a schema |
+//! | `_/schema_versions/<name>/<version>` | `SchemaRecord`: an earlier version |
 //! | `_/scripts/<digest>` | a Lua script that was loaded through the Redis gateway, as text |
 //! | `_/sealed/ca` | the CA's private key; reads never return it |
 //! | `_/sealed/credentials/<id>` | `CredentialRecord`: a credential of a user or node; reads never return it |
@@ -72,6 +74,8 @@ const NODES: &str = "_/nodes/";
 const PLANS: &str = "_/plans/";
 const RETIRED: &str = "_/retired/";
 const ROLES: &str = "_/roles/";
+const SCHEMA: &str = "_/schema/";
+const SCHEMA_VERSIONS: &str = "_/schema_versions/";
 const SCRIPTS: &str = "_/scripts/";
 const SEALED: &str = "_/sealed/";
 const SEALED_CA: &str = "_/sealed/ca";
@@ -130,6 +134,10 @@ pub enum SystemKey {
     Retired(ReplicaId),
     /// The custom role with this name.
     Role(String),
+    /// The current version of the schema with this name.
+    Schema(String),
+    /// An earlier version of the schema with this name.
+    SchemaVersion(String, u64),
     /// The Lua script with this SHA-1 digest.
     Script(String),
     /// The private key of the cluster's certificate authority.
@@ -217,6 +225,10 @@ impl SystemKey {
             SystemKey::Plan(id) => numbered(PLANS, id.0),
             SystemKey::Retired(replica) => numbered(RETIRED, replica.0),
             SystemKey::Role(name) => format!("{ROLES}{name}"),
+            SystemKey::Schema(name) => format!("{SCHEMA}{name}"),
+            SystemKey::SchemaVersion(name, version) => {
+                numbered(&format!("{SCHEMA_VERSIONS}{name}/"), *version)
+            }
             SystemKey::Script(digest) => format!("{SCRIPTS}{digest}"),
             SystemKey::Fence => FENCE.to_owned(),
             SystemKey::Formation => FORMATION.to_owned(),
@@ -258,6 +270,11 @@ impl SystemKey {
             _ if name.starts_with(TOKENS) => text(TOKENS).map(SystemKey::Token),
             _ if name.starts_with(USERS) => text(USERS).map(SystemKey::User),
             _ if name.starts_with(ROLES) => text(ROLES).map(SystemKey::Role),
+            _ if name.starts_with(SCHEMA) => text(SCHEMA).map(SystemKey::Schema),
+            _ if name.starts_with(SCHEMA_VERSIONS) => {
+                let (schema, version) = name[SCHEMA_VERSIONS.len()..].split_once('/')?;
+                is_name(schema).then_some(SystemKey::SchemaVersion(schema.to_owned(), parse_number(version)?))
+            }
             _ if name.starts_with(SCRIPTS) => text(SCRIPTS).map(SystemKey::Script),
             _ if name.starts_with(CREDENTIALS) => text(CREDENTIALS).map(SystemKey::Credential),
             _ if name.starts_with(JOBS) => number(JOBS).map(|id| SystemKey::Job(ShardId(id))),

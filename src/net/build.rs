@@ -26,6 +26,7 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.net.AccessReply.token")
         .boxed(".nodenomad.net.AdminReply.class")
         .boxed(".nodenomad.net.AdminReply.config")
+        .boxed(".nodenomad.net.AdminReply.schema")
         .boxed(".nodenomad.net.AdminRequest.on_behalf_of")
         .boxed(".nodenomad.net.NodeStatus.outbox")
         .boxed(".nodenomad.net.Reply.body.outbox")

@@ -188,6 +188,8 @@ listed! {
         FenceIgnored,
         /// A schema change counts as in force although a transaction from before it still holds locks.
         FenceSkipsLocks,
+        /// A commit does not check that the entries of a unique index are unchanged since it read them.
+        UniqueEntryNotValidated,
     }
 }
 

@@ -240,6 +240,34 @@ impl Cluster {
         Ok(FinalizedTxn { identity, transaction, primary, _ticket: ticket })
     }
 
+    /// Commits a transaction without a read set, first under `first` and after each conflict under a new ID. Also returns
+    /// whether the outcome belongs to an attempt from before this call.
+    pub(crate) async fn commit_until_decided(
+        &self,
+        retry: &mut Retry,
+        first: (Identity, Option<Ticket>),
+        transaction: Transaction,
+    ) -> Result<(Committed, bool), Error> {
+        let (primary, (identity, _ticket)) = (primary_key(&transaction)?, first);
+        let transaction = Transaction { fence: self.claim.clone(), ..transaction };
+        let (mut finalized, mut is_earlier) =
+            (FinalizedTxn { identity, transaction, primary, _ticket }, retry.in_doubt());
+        loop {
+            match self.send(retry, &finalized).await {
+                Ok(CommitResult::Committed(committed)) => return Ok((committed, is_earlier)),
+                Ok(CommitResult::Aborted) => {}
+                Err(Error::Conflict(cause)) => retry.clear_doubt(cause),
+                Err(error) => return Err(error),
+            }
+            if self.write_id.is_some() {
+                return Err(retry.give_up());
+            }
+            finalized._ticket = None;
+            retry.back_off(&self.rng).await;
+            (finalized, is_earlier) = (self.finalize(retry, finalized.transaction).await?, false);
+        }
+    }
+
     /// Sends a transaction, or queries its outcome if it was sent before, until the outcome is known.
     async fn send(&self, retry: &mut Retry, finalized: &FinalizedTxn) -> Result<CommitResult, Error> {
         let sent = self.send_or_query(retry, finalized).await;

@@ -29,6 +29,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::FormationRecord;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
+use nodenomad_schema::Schemas;
 
 /// Interval between checks for a local replica of the meta shard, while there is none.
 const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -45,6 +46,7 @@ pub struct ClusterMetadata {
     pub access: Directory,
     pub backups: Backups,
     pub fences: Fences,
+    pub schemas: Schemas,
     /// `None` if the cluster has no shared secret.
     pub formation: Option<Arc<FormationRecord>>,
 }
@@ -168,6 +170,11 @@ impl ClusterMetadata {
             }
             if let Err(error) = self.backups.set(&system, value) {
                 tracing::error!(?key, %error, "cannot parse a backup record");
+            }
+            if let SystemKey::Schema(name) = &system
+                && let Err(error) = self.schemas.set(name, value)
+            {
+                tracing::error!(schema = name, %error, "cannot parse a schema");
             }
             if system == SystemKey::Fence {
                 match Fences::decode(value) {

@@ -15,9 +15,10 @@ use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
     FailureCode, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
-    NodeRequestKind, UpgradeRequestKind, access_request, admin_request, backup_request,
-    credential_revoke::Whose, request,
+    NodeRequestKind, SchemaRequest, UpgradeRequestKind, access_request, admin_request, backup_request,
+    credential_revoke::Whose, request, schema_request,
 };
+use nodenomad_schema::Schema;
 
 use super::NodeRequestHandler;
 use super::failures::HandlerResult;
@@ -152,6 +153,7 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
             UpgradeRequestKind::UpgradeUnspecified => "send an unspecified upgrade action".to_owned(),
         },
         Body::ScriptFlush(_) => "flush all scripts".to_owned(),
+        Body::Schema(req) => describe_schema(req)?,
         Body::Access(req) => describe_access(req)?,
         Body::Backup(req) => describe_backup(req)?,
         Body::TokenList(_)
@@ -175,6 +177,18 @@ fn describe_class_change(change: &ClassChange) -> Option<String> {
         Err(_) if change.class.is_empty() => format!("remove the class of `{prefix}`{discard}"),
         Err(_) => format!("set an invalid class for `{prefix}`"),
     })
+}
+
+fn describe_schema(req: &SchemaRequest) -> Option<String> {
+    match req.body.as_ref()? {
+        schema_request::Body::Apply(apply) => {
+            let name = Schema::parse(&apply.text)
+                .map_or("an invalid schema".to_owned(), |schema| format!("the schema {}", schema.name));
+            Some(format!("apply {name}"))
+        }
+        schema_request::Body::Drop(name) => Some(format!("drop the schema {name}")),
+        schema_request::Body::Get(_) | schema_request::Body::Progress(_) => None,
+    }
 }
 
 fn describe_backup(req: &BackupRequest) -> Option<String> {

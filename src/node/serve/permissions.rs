@@ -7,7 +7,8 @@
 //! holds all data. For a user's request, [`required_permissions`] lists the permissions that it needs, and
 //! [`nodenomad_model::access`] decides whether the user has them.
 //!
-//! No user has a permission for hidden keys, even while permissions are not enforced.
+//! No user has a permission for hidden keys, even while permissions are not enforced. Index entries are the exception:
+//! reading them is like reading all rows of their schema, and deleting them is a change of the configuration.
 
 use nodenomad_model::access::{Directory, Permissions, Verb};
 use nodenomad_model::class::{Class, Evict, PrefixClass, Storage};
@@ -19,7 +20,9 @@ use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AdminRequest, AuthorityRequestKind, BackupRunReport, ClassChange, Failure, FailureCode, OutboxRequest,
     PasswordSet, Secret, access_request, admin_request, backup_request, debug_request, request,
+    schema_request,
 };
+use nodenomad_schema::index;
 
 use super::NodeRequestHandler;
 use super::failures::failure;
@@ -187,6 +190,10 @@ pub(super) type PermissionCheck<'a> = dyn FnMut(RequiredPermission<'_>) -> Resul
 /// keys and reveals nothing about the cluster except routing information.
 pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {
     use request::Body;
+    if claimed_owner(body) == Some(Owner::Indexer) {
+        check(RequiredPermission::Cluster(Verb::Config))?;
+    }
+    let check: &mut PermissionCheck<'_> = &mut |permission| check_through_index(permission, check);
     match body {
         Body::Get(get) => {
             key_read_permission(&get.key, check)?;
@@ -264,6 +271,25 @@ fn outbox_permissions(request: &OutboxRequest, check: &mut PermissionCheck<'_>) 
     check(RequiredPermission::Cluster(verb))
 }
 
+/// Checks a permission. One for index entries is replaced by the permission that grants it.
+fn check_through_index(
+    permission: RequiredPermission<'_>,
+    check: &mut PermissionCheck<'_>,
+) -> Result<(), Failure> {
+    let (verb, rows) = match permission {
+        RequiredPermission::Key(verb, key) => (verb, index::described_rows(key, key)),
+        RequiredPermission::Range(verb, start, end) => (verb, index::described_rows(start, end)),
+        RequiredPermission::Cluster(verb) => (verb, None),
+    };
+    match (verb, rows) {
+        (Verb::Read, Some(rows)) => {
+            check(RequiredPermission::Range(verb, rows.start.as_bytes(), &rows.end_to_wire()))
+        }
+        (_, Some(_)) => check(RequiredPermission::Cluster(Verb::Config)),
+        (_, None) => check(permission),
+    }
+}
+
 /// Returns the component on whose behalf a write or a commit claims to be made.
 fn claimed_owner(body: &request::Body) -> Option<Owner> {
     let mark = match body {
@@ -303,6 +329,11 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
         | Body::PlanGet(_)
         | Body::PlanList(_)
         | Body::WhyGet(_) => Verb::Monitor,
+        Body::Schema(req) => match &req.body {
+            // The response has only the schemas whose keys the caller may use.
+            None | Some(schema_request::Body::Get(_)) => return Ok(()),
+            Some(_) => Verb::Config,
+        },
         Body::Backup(req) => match &req.body {
             None => return Ok(()),
             Some(backup_request::Body::Get(_)) => Verb::Monitor,

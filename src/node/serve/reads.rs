@@ -13,6 +13,7 @@ use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
+use nodenomad_schema::index::described_rows;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid};
@@ -103,7 +104,11 @@ impl NodeRequestHandler {
         let start = Key::from_internal(req.start).map_err(invalid)?;
         let end = Some(req.end).filter(|end| !end.is_empty()).map(Key::from_internal);
         let range = KeyRange::new(start, end.transpose().map_err(invalid)?);
-        if range.start.is_hidden() {
+        let is_index = range
+            .end
+            .as_ref()
+            .is_some_and(|end| described_rows(range.start.as_bytes(), end.as_bytes()).is_some());
+        if range.start.is_hidden() && !is_index {
             return Ok(reply::Body::Range(wire::RangeReply::default()));
         }
         if range.end.is_none() && !range.start.is_known_to_version_1() {
@@ -113,7 +118,7 @@ impl NodeRequestHandler {
         let max_rows = knob(Knob::ReplyRows, PAGE_MAX_ROWS);
         let max_bytes = if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES };
         let page = PageRequest {
-            range: range.within_keyspace().without_hidden(),
+            range: if is_index { range } else { range.within_keyspace().without_hidden() },
             limit: match req.limit as usize {
                 _ if fault(Point::SmallPage) => SMALL_PAGE_ROWS,
                 0 => max_rows,

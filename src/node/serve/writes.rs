@@ -10,12 +10,15 @@ use prost::Message;
 use crate::disk_space::may_grow;
 use crate::txn::OUTDATED_RULES;
 use nodenomad_model::evaluate::check;
+use nodenomad_model::fence::is_write;
+use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
 use nodenomad_model::wire::{Operation, Outcome, Refusal, Write, operation, outcome};
 use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
+use nodenomad_schema::NEEDS_TRANSACTION;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, commit_failure, failure, invalid, value_too_large};
@@ -54,7 +57,7 @@ impl NodeRequestHandler {
             }
         }
         if write.fence.is_some() || self.view.current().fences.number() != 0 {
-            Box::pin(self.admit_write(&mut write)).await?;
+            Box::pin(self.admit_write(ShardId(request.shard), &mut write)).await?;
         }
         let replica = self.shard(request.shard)?;
         if !replica.store.state(|state| state.tier.is_disk()) {
@@ -101,11 +104,23 @@ impl NodeRequestHandler {
     }
 
     /// Checks a write against the guards and schemas, and marks it with their number.
-    async fn admit_write(&self, write: &mut Write) -> Result<(), Failure> {
+    async fn admit_write(&self, shard: ShardId, write: &mut Write) -> Result<(), Failure> {
         let rules = self.view.current();
         let mark = self.transactions.admit(&rules, [&write.operations, &[]], write.fence.as_deref()).await;
         write.fence = mark.map_err(commit_failure)?;
-        Ok(())
+        let is_indexed =
+            |operation: &&Operation| is_write(operation) && rules.schemas.indexed(&operation.key).is_some();
+        let Some(indexed) = write.operations.iter().find(is_indexed) else { return Ok(()) };
+        // The client continues with a transaction, so the shard must refuse any delayed earlier attempt by now.
+        let is_fenced = self
+            .shards
+            .get(shard)
+            .is_some_and(|replica| replica.store.state(|state| state.fence.number) >= rules.fences.number());
+        if is_fenced {
+            return Err(invalid(NEEDS_TRANSACTION));
+        }
+        let key = Key::from_internal(indexed.key.clone()).map_err(invalid)?;
+        Err(commit_failure(self.transactions.reject(&key, &rules, NEEDS_TRANSACTION.to_owned()).await))
     }
 
     /// Checks that users are allowed to write this key. The key is in its stored form and has already been

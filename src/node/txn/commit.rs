@@ -16,7 +16,7 @@ use nodenomad_model::key::{Key, KeyError, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{COMMIT_LIMIT_MS, TxnId, UnresolvedParts};
 use nodenomad_model::wire::{
-    self, Identity, Operation, Outcome, ReadSetEntry, Refusal, Span, Step, Transaction, outcome,
+    self, Identity, Operation, Outcome, Owner, ReadSetEntry, Refusal, Span, Step, Transaction, outcome,
     read_set_entry, step,
 };
 use nodenomad_net::fault::{Bug, planted};
@@ -26,6 +26,7 @@ use nodenomad_replication::stages;
 use super::TxnCoordinator;
 use super::error::CommitError;
 use super::fence::OUTDATED_RULES;
+use super::indexing::{hide_index_entries, indexed_by};
 use super::lock_resolver;
 use super::parts::{PartitionedTxn, TxnPart, is_single_part, partition, primary_key};
 use super::route::RouteError;
@@ -78,6 +79,7 @@ impl TxnCoordinator {
         let permit = permit.map_err(|_| {
             CommitError::NotDone("this node has too many transactions in progress".to_owned())
         })?;
+        let (operations, first_key) = ([txn.then.len(), txn.otherwise.len()], primary.clone());
         let commit = Commit {
             coordinator: self.clone(),
             identity,
@@ -106,8 +108,11 @@ impl TxnCoordinator {
             let recorded = pin!(stages::record(timeline, run()));
             stages::finish(recorded).await
         });
-        let (result, continued) = task.await.map_err(|error| CommitError::Unknown(error.to_string()))?;
+        let (mut result, continued) = task.await.map_err(|error| CommitError::Unknown(error.to_string()))?;
         stages::update(|timeline| *timeline = continued);
+        if let Ok(outcome) = &mut result {
+            hide_index_entries(outcome, operations, &first_key);
+        }
         result
     }
 }
@@ -115,7 +120,18 @@ impl TxnCoordinator {
 impl Commit {
     async fn execute(mut self, mut txn: Transaction) -> Result<Outcome, CommitError> {
         let rules = self.coordinator.deps.view.current();
+        let is_backfill = txn.fence.as_ref().is_some_and(|claim| claim.owner() == Owner::Indexer);
         txn.fence = self.coordinator.admit(&rules, [&txn.then, &txn.otherwise], txn.fence.as_deref()).await?;
+        let is_indexed = |operation: &Operation| indexed_by(&rules.schemas, operation, is_backfill).is_some();
+        if txn.then.iter().chain(&txn.otherwise).any(is_indexed) {
+            if !txn.conditions.is_empty() {
+                txn = self.choose_branch(txn).await?;
+            }
+            let added = self.coordinator.add_index_entries(&rules, &mut txn, is_backfill, self.deadline);
+            if let Some(conflict) = Box::pin(added).await? {
+                return Ok(conflict);
+            }
+        }
         let mut locked = None;
         while Instant::now() < self.deadline {
             let cluster = self.coordinator.deps.view.current();

@@ -47,7 +47,8 @@ impl TxnCoordinator {
         }
         fences.check_claim(&claim).map_err(|stale| CommitError::Rejected(stale.to_string()))?;
         let refused = operations.into_iter().flatten().find_map(|operation| {
-            let reason = fences.check(operation, &claim).err()?.to_string();
+            let guarded = fences.check(operation, &claim).map_err(|error| error.to_string());
+            let reason = guarded.and_then(|()| cluster.schemas.validate(operation)).err()?;
             Some((operation.key.clone(), reason))
         });
         match refused {

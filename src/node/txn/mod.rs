@@ -26,12 +26,14 @@ mod lock_resolver;
 mod time;
 mod error;
 mod fence;
+mod indexing;
 mod commit;
 mod trace;
 
 pub use commit::{COMMIT_TIMEOUT, IN_PROGRESS_MAX_KIB};
 pub use error::CommitError;
 pub use fence::OUTDATED_RULES;
+pub use indexing::INDEX_CHANGES_MAX;
 pub use waiting_writers::WriterWaitGuard;
 
 use std::sync::Arc;

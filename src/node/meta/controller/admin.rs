@@ -111,6 +111,7 @@ impl Controller {
                 Body::MigrationOrder(order) => self.migration_order(order, user).await,
                 Body::MigrationList(_) => self.migration_list(),
                 Body::UpgradeOrder(order) => self.upgrade_order(*order).await,
+                Body::Schema(schema) => Box::pin(self.schemas(schema, user)).await,
                 Body::ScriptLoad(load) => self.script_load(&load.text).await,
                 Body::ScriptFlush(_) => self.script_flush().await,
                 Body::Backup(request_body) => self.backups(request_body, user).await,

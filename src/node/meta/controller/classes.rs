@@ -31,6 +31,7 @@ use nodenomad_model::version::CLASSES_SINCE;
 use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply};
 
 use super::admin::AdminError;
+use super::schemas::class_conflict;
 use super::splits::{SplitPosition, check_replicas, planned_shards};
 use super::{Controller, ControllerRound};
 
@@ -61,6 +62,13 @@ impl Controller {
     /// Refuses a change that the cluster cannot carry out.
     fn check_class_change(&self, change: &ProposedChange<'_>, liveness: &Liveness) -> Result<(), AdminError> {
         let map = &change.cluster.map;
+        for stored in change.cluster.schemas.overlaps(change.prefix) {
+            let conflict = change
+                .after
+                .spans_in(&stored.range())
+                .find_map(|span| class_conflict(stored, &span.owner.class));
+            conflict.map_or(Ok(()), |reason| Err(AdminError::Invalid(reason)))?;
+        }
         for (_, shard) in missing_boundaries(map, &change.after, &change.range) {
             check_replicas(shard, liveness).map_err(|reason| {
                 AdminError::Invalid(format!("the class needs its own shards, but {reason}"))

@@ -19,7 +19,7 @@
 //! | change data classes, and split shards at their prefixes | [`classes`] | `class` |
 //! | balance shard leadership across nodes | [`leadership`] | `leadership`, `workload` |
 //! | open a new cluster, and remove members that were replaced | [`formation`] | `formation` |
-//! | change the rules for writes | [`fences`] | `fence` |
+//! | change the rules for writes | [`fences`], [`schemas`] | `fence` |
 //! | raise the cluster version | [`upgrade`] | `version` |
 //! | manage users and their roles, certificates, tokens and passwords | [`access`], [`credentials`], [`logins`] | `access` |
 //! | rotate the certificate authority | [`rotation`] | |
@@ -42,6 +42,7 @@ pub mod placement_client;
 pub mod progress;
 pub mod admin;
 pub mod fences;
+pub mod schemas;
 pub mod tokens;
 pub mod settings;
 pub mod scripts;

@@ -1,0 +1,48 @@
+//! Schemas and secondary indexes: read them, change them online, check the data, and migrate it.
+//!
+//! ```no_run
+//! # mod nodenomad { pub use nodenomad_client as client; }
+//! # async fn run(client: nodenomad::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+//! let text = r#"{
+//!     "title": "person",
+//!     "x-prefix": "/person/",
+//!     "properties": {"email": {"type": "string", "x-unique": true}},
+//!     "required": ["email"]
+//! }"#;
+//! client.apply_schema(text).await?;
+//!
+//! client.put(b"/person/1", r#"{"email": "ada@example.com"}"#).await?;
+//! let duplicate = client.put(b"/person/2", r#"{"email": "ada@example.com"}"#).await;
+//! assert!(duplicate.is_err_and(|error| error.schema_violation().is_some()));
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The cluster validates writes and maintains indexes, so ordinary reads and writes need nothing from this module.
+//! Changing a schema needs the `config` permission and permission to read its prefix.
+//!
+//! ## Invariants and what guards each
+//!
+//! - Indexes equal the data and unique fields stay unique, despite crashes, splits and moves: guarded by
+//!   `cluster::schema::faults::indexes_equal_the_data_despite_faults`.
+//! - A migration changes each row once, however often it is interrupted: guarded by
+//!   `cluster::schema::changes::interrupted_migration_changes_each_row_once`.
+
+mod error;
+mod records;
+mod pages;
+mod check;
+mod backfill;
+mod apply;
+mod migrate;
+
+pub use apply::{AppliedSchema, ApplyOptions, SchemaPlan};
+pub use check::{CheckReport, EXAMPLES_MAX, Finding};
+pub use error::SchemaError;
+pub use migrate::{Migration, MigrationPreview, PREVIEW_ROWS, RowChange};
+pub use nodenomad_query::SyntaxError;
+pub use nodenomad_schema::{
+    Change, DefinitionError, EdgeType, GraphSchema, Impact, Index, Schema, Schemas, Shape, StoredSchema,
+    TEXT_MAX_BYTES, Violation, compare,
+};
+pub use pages::{OnProgress, Phase};

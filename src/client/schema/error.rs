@@ -1,0 +1,58 @@
+//! Errors of the operations on schemas.
+
+use crate::error::{Cause, Error};
+use nodenomad_schema::{Change, DefinitionError, VIOLATION};
+
+/// Why an operation on a schema failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum SchemaError {
+    /// A request failed. Repeating the operation continues where it stopped.
+    #[error(transparent)]
+    Request(#[from] Error),
+    /// The text is not a valid schema.
+    #[error(transparent)]
+    Definition(#[from] DefinitionError),
+    /// No schema has this name, or the user is not allowed to see it.
+    #[error("there is no schema named {0}")]
+    NotFound(String),
+    /// Another client has changed the schema. Nothing was changed.
+    #[error("the schema is at version {found}, not at version {expected}")]
+    Conflict {
+        /// The version that was to be replaced. 0 means none.
+        expected: u64,
+        /// The current version. 0 means none.
+        found: u64,
+        /// The differences between the current version and the text.
+        changes: Vec<Change>,
+    },
+    /// The change is stored and will come into force. Repeating the operation finishes it.
+    #[error("the change is stored, but a shard of the prefix has not confirmed it yet")]
+    NotInForce,
+    /// No version can make this change.
+    #[error("a schema cannot change in this way: {0}")]
+    Impossible(Change),
+    /// Existing rows do not match the schema.
+    #[error("{rows} existing {} not match the schema", if *rows == 1 { "row does" } else { "rows do" })]
+    Rows {
+        /// The number of rows that were found.
+        rows: u64,
+        /// Descriptions of the first few.
+        examples: Vec<String>,
+    },
+    /// A migration cannot rewrite a row. The rows before it are rewritten.
+    #[error("cannot migrate {}: {reason}", key.escape_ascii())]
+    Migration {
+        /// The row's key.
+        key: bytes::Bytes,
+        /// What is wrong with the row or its result.
+        reason: String,
+    },
+}
+
+impl Error {
+    /// If a write was refused because it breaks a schema, returns which rule it breaks.
+    pub fn schema_violation(&self) -> Option<&str> {
+        let Error::Invalid(Cause::Failure { message, .. }) = self else { return None };
+        message.strip_prefix(VIOLATION)
+    }
+}

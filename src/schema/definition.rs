@@ -1,0 +1,180 @@
+//! A parsed schema, and the rules that it gives each row under its prefix.
+
+use std::collections::BTreeMap;
+
+use nodenomad_query::{Value, json};
+
+use super::shape::{Shape, Violation, excerpt, printable};
+
+/// The field of a vertex that holds its label.
+pub(crate) const LABEL: &str = "label";
+/// Ends each name in the keys of a graph.
+const NAME_END: [u8; 2] = [0, 1];
+
+/// One version of a schema.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Schema {
+    /// The name: the `title` in lower case.
+    pub name: String,
+    /// The prefix of the keys in database 0 that the schema describes.
+    pub prefix: String,
+    /// What the keys hold.
+    pub layout: Layout,
+    /// The fields that have an index, in order.
+    pub indexes: Vec<IndexedField>,
+}
+
+/// What the keys of a schema hold.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Layout {
+    /// Each key holds a JSON object.
+    Rows(Shape),
+    /// The keys hold a property graph.
+    Graph(GraphSchema),
+}
+
+/// The labels and edge types of a graph.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct GraphSchema {
+    /// Whether labels and edge types that are not listed are allowed too.
+    pub open: bool,
+    /// The properties of each label.
+    pub vertices: BTreeMap<String, Shape>,
+    /// The edge types.
+    pub edges: BTreeMap<String, EdgeType>,
+}
+
+/// The constraints on the edges of one type.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct EdgeType {
+    /// The label of the source vertex. `None` allows any.
+    pub from: Option<String>,
+    /// The label of the target vertex. `None` allows any.
+    pub to: Option<String>,
+    /// The property by which the edges of a vertex are also sorted.
+    pub order_by: Option<String>,
+    /// The properties.
+    pub shape: Shape,
+}
+
+/// A top-level field with an index.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IndexedField {
+    /// The vertex label. Empty if the schema does not describe a graph.
+    pub label: String,
+    /// The field's name.
+    pub field: String,
+    /// Whether each value may occur in only one row.
+    pub is_unique: bool,
+}
+
+/// What a key under a schema's prefix holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowRole<'k> {
+    /// A plain row or a vertex, which nodes validate and index.
+    Document,
+    /// The outgoing half of an edge of this type, which the graph library validates.
+    Edge(&'k str),
+    /// Any other row of a graph.
+    Internal,
+}
+
+impl Schema {
+    /// Returns the labels and edge types, if the schema describes a graph.
+    pub fn graph(&self) -> Option<&GraphSchema> {
+        if let Layout::Graph(graph) = &self.layout { Some(graph) } else { None }
+    }
+
+    /// Returns the shape of the rows, or that of each vertex label. The label of plain rows is empty.
+    pub fn shapes(&self) -> Vec<(&str, &Shape)> {
+        match &self.layout {
+            Layout::Rows(shape) => vec![("", shape)],
+            Layout::Graph(graph) => graph.vertices.iter().map(|(label, shape)| (&label[..], shape)).collect(),
+        }
+    }
+
+    /// Classifies a key by its name. A vertex is `V` and an id, and an outgoing edge continues with `o` and its type.
+    pub fn role<'k>(&self, name: &'k [u8]) -> RowRole<'k> {
+        let Some(rest) = name.strip_prefix(self.prefix.as_bytes()) else { return RowRole::Internal };
+        if self.graph().is_none() {
+            return RowRole::Document;
+        }
+        match rest.strip_prefix(b"V").and_then(split_name) {
+            Some((_, [])) => RowRole::Document,
+            Some((_, [b'o', edge @ ..])) => {
+                let edge_type = split_name(edge).and_then(|(edge_type, _)| str::from_utf8(edge_type).ok());
+                edge_type.map_or(RowRole::Internal, RowRole::Edge)
+            }
+            _ => RowRole::Internal,
+        }
+    }
+
+    /// Returns the label under which a document is validated and indexed.
+    pub fn label_of<'v>(&self, document: &'v Value) -> &'v str {
+        self.graph().and(document.get(LABEL)).and_then(Value::as_text).unwrap_or_default()
+    }
+
+    /// Validates a plain row or a vertex.
+    pub fn validate(&self, document: &Value) -> Result<(), Violation> {
+        let graph = match &self.layout {
+            Layout::Rows(shape) => return shape.validate(document),
+            Layout::Graph(graph) => graph,
+        };
+        match (graph.vertices.get(self.label_of(document)), document.get(LABEL)) {
+            (Some(shape), _) => shape.validate(document),
+            (None, _) if graph.open => Ok(()),
+            (None, None) => Err(Violation::new("is required").inside(LABEL)),
+            (None, Some(label)) => {
+                Err(Violation::new(format!("is {}, which the schema does not list", excerpt(label)))
+                    .inside(LABEL))
+            }
+        }
+    }
+
+    /// Validates a stored row. The labels at the ends of an edge are not checked.
+    pub fn validate_row(&self, name: &[u8], stored: &[u8]) -> Result<(), Violation> {
+        match (self.role(name), self.graph()) {
+            (RowRole::Document, _) => self.validate(&Schema::parse_document(stored)?),
+            (RowRole::Edge(edge_type), Some(graph)) => match graph.edges.get(edge_type) {
+                Some(edge) if stored.is_empty() => edge.shape.validate(&Value::Object(BTreeMap::new())),
+                Some(edge) => edge.shape.validate(&Schema::parse_document(stored)?),
+                None if graph.open => Ok(()),
+                None => Err(Violation::new(format!(
+                    "is an edge of type `{}`, which the schema does not list",
+                    printable(edge_type)
+                ))),
+            },
+            _ => Ok(()),
+        }
+    }
+
+    /// Parses a stored value, which must be a JSON object.
+    pub fn parse_document(stored: &[u8]) -> Result<Value, Violation> {
+        match json::parse(stored) {
+            Ok(Some(document @ Value::Object(_))) => Ok(document),
+            Ok(Some(other)) => {
+                Err(Violation::new(format!("must be a JSON object, but is {}", excerpt(&other))))
+            }
+            Ok(None) => Err(Violation::new("is not valid JSON")),
+            Err(_) => Err(Violation::new(format!("has more than {} elements", json::VALUES_MAX))),
+        }
+    }
+}
+
+/// Splits a graph key after its first name.
+fn split_name(key: &[u8]) -> Option<(&[u8], &[u8])> {
+    let end = key.windows(NAME_END.len()).position(|bytes| bytes == NAME_END)?;
+    Some((&key[..end], &key[end + NAME_END.len()..]))
+}
+
+impl IndexedField {
+    /// Returns the field's name, preceded by its label if it has one.
+    pub fn path(&self) -> String {
+        field_path(&self.label, &self.field)
+    }
+}
+
+/// Joins a label or a path, which may be empty, and a field name.
+pub(crate) fn field_path(parent: &str, field: &str) -> String {
+    if parent.is_empty() { field.to_owned() } else { format!("{parent}.{field}") }
+}

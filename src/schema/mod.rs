@@ -1,0 +1,54 @@
+//! # Schemas and secondary indexes
+//!
+//! A schema describes the JSON values under a key prefix, or the vertices and edges of a graph, in a subset of JSON
+//! Schema. This crate has the rules and does no I/O: it parses schemas ([`Schema`]), validates values ([`Shape`]),
+//! compares versions ([`compare`]) and computes index entries ([`Index`], [`IndexUpdate`]).
+//!
+//! The node that receives a write validates it, and the coordinator of a commit adds the index entries to the same
+//! transaction. Every protocol therefore obeys the same rules, and no client can write a wrong entry. Entries are rows
+//! of the hidden keyspace, so scans, watches and backups do not see them.
+//!
+//! ## Changing a schema online
+//!
+//! | step | who | state in the record afterwards |
+//! |---|---|---|
+//! | 1. Store the next version, by compare-and-set ([`StoredSchema::successor`]). | meta leader | `unverified`; new indexes have no `ready_at` |
+//! | 2. Wait until all writers obey it ([`nodenomad_model::fence`]). | meta leader | the change is in force |
+//! | 3. Validate the existing rows, if the new version is stricter. | client | verified |
+//! | 4. Add the entries of the existing rows to new indexes, in transactions that read those rows. | client | `ready_at` is set, and queries use the index |
+//! | 5. Delete the entries of dropped indexes. | client | `garbage` is empty |
+//!
+//! Steps 3 to 5 are idempotent, so any client can finish an interrupted change. Index IDs are never reused.
+//!
+//! ## Invariants and what guards each
+//!
+//! - Entries sort like their values, and a lookup misses no value in its bounds: guarded by
+//!   `schema::tests::lookups_agree_with_comparisons`.
+//! - After any sequence of transactions, the entries equal those of the rows, and unique values have one row: guarded by
+//!   `schema::tests::updates_keep_entries_equal_to_rows`.
+//! - A change that needs no check accepts every value that the previous version accepted: guarded by
+//!   `schema::tests::unchecked_changes_accept_all_earlier_values`.
+
+#![warn(missing_docs)]
+#![forbid(unsafe_code)]
+
+mod shape;
+mod definition;
+mod parse;
+mod evolution;
+pub mod index;
+mod stored;
+mod registry;
+mod update;
+
+pub use definition::{EdgeType, GraphSchema, IndexedField, Layout, RowRole, Schema};
+pub use evolution::{Change, Impact, compare};
+pub use index::Index;
+pub use parse::{DefinitionError, INDEXES_MAX, TEXT_MAX_BYTES};
+pub use registry::{NEEDS_TRANSACTION, SCHEMAS_MAX, Schemas, VIOLATION};
+pub use shape::{JsonType, Shape, Violation};
+pub use stored::{StoredSchema, VERSIONS_KEPT};
+pub use update::IndexUpdate;
+
+#[cfg(test)]
+mod tests;

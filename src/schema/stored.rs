@@ -1,0 +1,175 @@
+//! A schema's record in the cluster metadata, and its transitions: a new version, finished work, and a drop.
+
+use std::collections::BTreeSet;
+
+use nodenomad_model::fence::prefix_range;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{FieldName, IndexRecord, Owner, SchemaProgress, SchemaRecord};
+use nodenomad_query::Value;
+
+use super::definition::{IndexedField, Schema};
+use super::evolution::{Impact, compare};
+use super::index::{Index, PROGRESS_ID};
+use super::parse::{DefinitionError, INDEXES_MAX};
+
+/// Number of versions of each schema that the cluster keeps.
+pub const VERSIONS_KEPT: u64 = 100;
+/// Maximum number of removed field names that a record remembers.
+const REMOVED_MAX: usize = 256;
+
+/// A schema as the cluster stores it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StoredSchema {
+    /// The text, the version, and the state of the indexes.
+    pub record: SchemaRecord,
+    /// The parsed text.
+    pub schema: Schema,
+}
+
+impl StoredSchema {
+    /// Parses the text of a record.
+    pub fn from_record(record: SchemaRecord) -> Result<StoredSchema, DefinitionError> {
+        Ok(StoredSchema { schema: Schema::parse(&record.text)?, record })
+    }
+
+    /// Returns the version that follows `previous`. `number` is the fence number of the change.
+    pub fn successor(
+        previous: Option<&StoredSchema>,
+        schema: Schema,
+        text: &str,
+        number: u64,
+    ) -> StoredSchema {
+        let before = previous.map(|previous| previous.record.clone()).unwrap_or_default();
+        let indexes = schema.indexes.iter().zip(0..).map(|(wanted, position)| {
+            let IndexedField { label, field, is_unique: unique } = wanted.clone();
+            let new =
+                IndexRecord { id: number * INDEXES_MAX as u64 + position, label, field, unique, ready_at: 0 };
+            let is_same =
+                |old: &&IndexRecord| (&old.label, &old.field, old.unique) == (&new.label, &new.field, unique);
+            before.indexes.iter().find(is_same).unwrap_or(&new).clone()
+        });
+        let indexes: Vec<_> = indexes.collect();
+        let dropped = before.indexes.iter().filter(|old| !indexes.contains(old)).map(|old| old.id);
+        let is_stricter = |previous: &StoredSchema| {
+            compare(&previous.schema, &schema).iter().any(|change| change.impact == Impact::Check)
+        };
+        let record = SchemaRecord {
+            name: schema.name.clone(),
+            prefix: schema.prefix.clone().into(),
+            version: before.version + 1,
+            text: text.to_owned(),
+            since: number,
+            unverified: before.unverified || previous.is_none_or(is_stricter),
+            garbage: before.garbage.iter().copied().chain(dropped).collect(),
+            removed: previous.map(|previous| previous.removed_by(&schema)).unwrap_or_default(),
+            indexes,
+            ..SchemaRecord::default()
+        };
+        StoredSchema { record, schema }
+    }
+
+    /// Returns the top-level fields that some version had, but `next` does not have.
+    fn removed_by(&self, next: &Schema) -> Vec<FieldName> {
+        let fields = |schema: &Schema| -> BTreeSet<(String, String)> {
+            let shapes = schema.shapes().into_iter();
+            shapes
+                .flat_map(|(label, shape)| {
+                    shape.properties.keys().map(move |field| (label.to_owned(), field.clone()))
+                })
+                .collect()
+        };
+        // A version that never became complete is being rolled back, and its fields were not in use.
+        let own = if self.is_complete() { fields(&self.schema) } else { BTreeSet::new() };
+        let own = own.into_iter().map(|(label, field)| FieldName { label, field });
+        let (kept, all) = (fields(next), own.chain(self.record.removed.iter().cloned()));
+        all.filter(|name| !kept.contains(&(name.label.clone(), name.field.clone())))
+            .take(REMOVED_MAX)
+            .collect()
+    }
+
+    /// Returns the removed fields that `next` declares again. Rows may still hold values with their earlier meaning.
+    pub fn reused_by(&self, next: &Schema) -> Vec<FieldName> {
+        let shapes = next.shapes();
+        let is_declared = |name: &&FieldName| {
+            shapes
+                .iter()
+                .any(|(label, shape)| *label == name.label && shape.properties.contains_key(&name.field))
+        };
+        self.record.removed.iter().filter(is_declared).cloned().collect()
+    }
+
+    /// Returns the record of a schema that is no longer enforced, and remains only until its entries are deleted.
+    pub fn dropped(&self, number: u64) -> SchemaRecord {
+        let mut record =
+            SchemaRecord { dropped: true, since: number, unverified: false, ..self.record.clone() };
+        record.garbage.extend(record.indexes.drain(..).map(|index| index.id).chain([PROGRESS_ID]));
+        record
+    }
+
+    /// Returns the record after a client has reported finished work. Work on an index that no longer exists, or a check
+    /// against another version, has no effect.
+    pub fn advanced(&self, progress: &SchemaProgress) -> SchemaRecord {
+        let mut record = self.record.clone();
+        record.unverified &= progress.verified_since != record.since;
+        record.garbage.retain(|id| !progress.deleted.contains(id));
+        for index in record
+            .indexes
+            .iter_mut()
+            .filter(|index| index.ready_at == 0 && progress.built.contains(&index.id))
+        {
+            index.ready_at = progress.built_at;
+        }
+        record
+    }
+
+    /// Returns true if the existing rows are validated and all indexes are ready.
+    pub fn is_complete(&self) -> bool {
+        !self.record.unverified && self.record.indexes.iter().all(|index| index.ready_at != 0)
+    }
+
+    /// Describes the state in a word or two.
+    pub fn state(&self) -> &'static str {
+        match &self.record {
+            record if record.dropped => "dropping",
+            record if record.unverified => "unverified",
+            _ if !self.is_complete() => "indexing",
+            record if !record.garbage.is_empty() => "cleaning up",
+            _ => "ready",
+        }
+    }
+
+    /// Returns the owner of the guard that the schema needs on its prefix.
+    pub fn owner(&self) -> Option<Owner> {
+        match self.schema.graph() {
+            Some(_) => Some(Owner::Graph),
+            None => (!self.record.indexes.is_empty()).then_some(Owner::Indexer),
+        }
+    }
+
+    /// Returns the range of the keys that the schema describes.
+    pub fn range(&self) -> KeyRange {
+        prefix_range(self.schema.prefix.as_bytes())
+            .expect("the prefix was checked when the schema was parsed")
+    }
+
+    /// Returns the index on a field, if it is complete in the snapshot at `at`. `label` is empty for plain rows.
+    pub fn index(&self, label: &str, field: &str, at: Timestamp) -> Option<Index> {
+        let found = self.record.indexes.iter().find(|index| index.label == label && index.field == field);
+        found.filter(|index| (1..=at.0).contains(&index.ready_at)).map(|index| self.index_of(index))
+    }
+
+    /// Returns the key layout of one of the schema's indexes.
+    pub fn index_of(&self, index: &IndexRecord) -> Index {
+        Index::new(&self.record.prefix, index.id, index.unique)
+    }
+
+    /// Returns the entries that the row `name` must have, each with its index.
+    pub fn entries(&self, name: &[u8], document: &Value) -> Vec<(&IndexRecord, Key)> {
+        let label = self.schema.label_of(document);
+        let indexes = self.record.indexes.iter().filter(|index| index.label == label);
+        indexes
+            .filter_map(|index| Some((index, self.index_of(index).entry(document.get(&index.field)?, name)?)))
+            .collect()
+    }
+}

@@ -37,6 +37,7 @@ use crate::redis::Redis;
 use crate::restore::Restore;
 use crate::ring::Ring;
 use crate::role::Role;
+use crate::schema::Schema;
 use crate::serve::Serve;
 use crate::shard::Shard;
 use crate::shell::Shell;
@@ -104,6 +105,8 @@ pub enum Command {
     #[command(subcommand)]
     Backup(Backup),
     Restore(Box<Restore>),
+    #[command(subcommand)]
+    Schema(Schema),
     #[command(subcommand)]
     Recover(Recover),
     Bench(Box<Bench>),
@@ -178,6 +181,7 @@ impl Command {
             Command::Outbox(outbox) => outbox.run(global).await,
             Command::Recover(recover) => recover.run(global).await,
             Command::Restore(restore) => restore.run(global).await,
+            Command::Schema(schema) => schema.run(global).await,
             Command::Bench(bench) => bench.run(global).await,
             Command::Shard(shard) => shard.run(global).await,
             Command::Migrate(migrate) => migrate.run(global).await,

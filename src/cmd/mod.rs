@@ -29,6 +29,7 @@ pub mod meta;
 pub mod config;
 pub mod upgrade;
 pub mod backup;
+pub mod schema;
 pub mod restore;
 pub mod outbox;
 pub mod recover;

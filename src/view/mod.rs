@@ -26,6 +26,7 @@ pub mod access;
 pub mod audit;
 pub mod metadata;
 pub mod settings;
+pub mod schema;
 pub mod ring;
 pub mod probe;
 pub mod upgrade;

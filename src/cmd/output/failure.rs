@@ -170,6 +170,9 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
         error if error.cause().is_memory_tier() => {
             Some("use a key outside the prefix, or nomad class set PREFIX ephemeral storage=disk")
         }
+        error if error.schema_violation().is_some() => {
+            Some("correct the value; nomad schema show NAME has the rules")
+        }
         error if error.cause().is_foreign() => Some(
             "-c with a context for that cluster (DIR/admin.toml on its first node), or -e with another \
                  endpoint",

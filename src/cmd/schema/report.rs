@@ -1,0 +1,144 @@
+//! Reads schema files, and reports the progress and the errors of schema commands.
+
+use std::io::{self, Read};
+use std::path::Path;
+
+use parking_lot::Mutex;
+
+use crate::output::exit::Exit;
+use crate::output::failure::{Failure, OrFail};
+use crate::output::progress::{Progress, Unit};
+use crate::output::stdio;
+use crate::output::ui::Ui;
+use nodenomad_client::schema::{DefinitionError, Phase, Schema, SchemaError, TEXT_MAX_BYTES};
+use nodenomad_view::humanize::count;
+
+/// A larger file cannot be a schema, even in UTF-16 with CRLF line endings.
+const FILE_MAX_BYTES: u64 = 8 * TEXT_MAX_BYTES as u64;
+
+/// Reads and validates a schema file. `-` is standard input.
+pub fn read_schema(path: &Path) -> Result<String, Failure> {
+    let (mut bytes, is_stdin) = (Vec::new(), path == Path::new("-"));
+    let name = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
+    let read = match is_stdin {
+        true => stdio::interruptible(|| io::stdin().lock().take(FILE_MAX_BYTES).read_to_end(&mut bytes)),
+        false => std::fs::File::open(path).and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes)),
+    };
+    let what = format!("{name} is not a valid schema");
+    if read.or_fail(|| format!("cannot read {name}"))? as u64 == FILE_MAX_BYTES {
+        return Err(Failure::usage(what).because(format!("a schema has at most {TEXT_MAX_BYTES} bytes")));
+    }
+    let parse = |text: String| Schema::parse(&text).map(|_| text);
+    Schema::decode_file(&bytes).and_then(parse).map_err(|error| failure(&what, error.into()))
+}
+
+/// Converts an error of a command that has changed nothing.
+pub fn failure(what: &str, error: SchemaError) -> Failure {
+    let failed = |exit| Failure::new(exit, what).because(error.to_string());
+    match &error {
+        SchemaError::Request(error) => OrFail::or_fail(Err::<(), _>(error.clone()), || what.to_owned())
+            .expect_err("the result is an error"),
+        SchemaError::Definition(DefinitionError { hint, .. }) => {
+            failed(Exit::Usage).hint(hint.as_deref().unwrap_or("nomad schema apply --help, for an example"))
+        }
+        SchemaError::NotFound(_) => failed(Exit::No).hint("nomad schema ls"),
+        SchemaError::Conflict { changes, .. } => {
+            let list = |failure: Failure, change| failure.because(format!("the file would change {change}"));
+            changes
+                .iter()
+                .fold(failed(Exit::Conflict), list)
+                .hint("nomad schema show NAME, and merge it with the file")
+        }
+        SchemaError::NotInForce => {
+            failed(Exit::Unknown).hint("nomad status, then run the same command again")
+        }
+        SchemaError::Impossible(_) => {
+            failed(Exit::Usage).hint("give the file another title, or nomad schema rm NAME")
+        }
+        SchemaError::Rows { examples, .. } => {
+            examples.iter().fold(failed(Exit::No), |failure, example| failure.because(example)).hint(
+                "correct the rows, for example with nomad schema migrate NAME --to FILE --set 'FIELD = ...'",
+            )
+        }
+        SchemaError::Migration { .. } => {
+            failed(Exit::No).hint("correct that row, then run the same command again")
+        }
+    }
+}
+
+/// Like [`failure`], for a command that may have done a part of its work.
+pub fn resumable_failure(what: &str, error: SchemaError, has_changed: bool) -> Failure {
+    match error {
+        SchemaError::Request(_) if has_changed => {
+            failure(what, error).after_changes().hint("run the same command again, which continues the work")
+        }
+        _ => failure(what, error),
+    }
+}
+
+/// Formats a number with a noun.
+pub fn counted(number: u64, one: &str, many: &str) -> String {
+    format!("{} {}", count(number), if number == 1 { one } else { many })
+}
+
+/// Shows a progress bar for each step of a command.
+pub struct Steps {
+    ui: Ui,
+    /// Whether an interruption leaves work that the same command continues.
+    is_resumable: bool,
+    current: Mutex<Option<(Phase, Progress)>>,
+    has_changed: Mutex<bool>,
+}
+
+impl Steps {
+    pub fn new(ui: &Ui) -> Steps {
+        Steps {
+            ui: ui.clone(),
+            is_resumable: false,
+            current: Mutex::default(),
+            has_changed: Mutex::default(),
+        }
+    }
+
+    pub fn resumable(ui: &Ui) -> Steps {
+        let mut steps = Steps::new(ui);
+        steps.is_resumable = true;
+        steps
+    }
+
+    pub fn report(&self, phase: Phase, rows: u64) {
+        *self.has_changed.lock() |= phase != Phase::Checking;
+        let mut current = self.current.lock();
+        if let Some((_, previous)) = current.take_if(|(shown, _)| *shown != phase) {
+            previous.finish();
+        }
+        let label = match phase {
+            Phase::Fencing => "waiting for shards",
+            Phase::Checking => "checking",
+            Phase::Indexing => "indexing",
+            Phase::Cleaning => "deleting index entries",
+            Phase::Migrating => "migrating",
+        };
+        current
+            .get_or_insert_with(|| (phase, Progress::start(&self.ui, label, Unit::Keys, None)))
+            .1
+            .set_position(rows);
+    }
+
+    /// Removes the bar, and returns whether a step has changed anything.
+    pub fn finish(mut self) -> bool {
+        self.is_resumable = false;
+        *self.has_changed.get_mut()
+    }
+}
+
+impl Drop for Steps {
+    fn drop(&mut self) {
+        if let Some((_, progress)) = self.current.get_mut().take() {
+            progress.finish();
+        }
+        if self.is_resumable && *self.has_changed.get_mut() {
+            self.ui.note("interrupted; run the same command again to continue");
+        }
+    }
+}

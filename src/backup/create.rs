@@ -58,7 +58,7 @@ use nodenomad_client::{Client, Error, Snapshot, StoredRow};
 use nodenomad_model::checksum::Checksum;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{CHECKSUMS_SINCE, RELIABLE_SCANS_SINCE};
+use nodenomad_model::version::{CHECKSUMS_SINCE, FENCE_SINCE, RELIABLE_SCANS_SINCE};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 
@@ -110,6 +110,7 @@ struct RunningBackup {
     reliable_scan: bool,
     /// The cluster version guarantees that every node computes checksums.
     verifies: bool,
+    schemas: Vec<String>,
     started: Instant,
     progress: Mutex<BackupProgress>,
     /// The stored parts of ranges that may still be in progress, by start key.
@@ -152,6 +153,15 @@ impl BackupJob {
         // The nodes run the scans. The cluster version never falls, so one check covers the whole backup.
         let version = self.client.cluster_version().await?;
         let reliable_scan = version.is_some_and(|version| version >= RELIABLE_SCANS_SINCE);
+        let schemas = match version.is_some_and(|version| version >= FENCE_SINCE) {
+            true => self.client.schemas().await?,
+            false => Vec::new(),
+        };
+        let covered = KeyRange::new(bounds.0.clone(), Some(bounds.1.clone()));
+        let schemas = schemas
+            .into_iter()
+            .filter(|it| !it.record.dropped && it.range().intersection(&covered) == it.range());
+        let schemas = schemas.map(|stored| stored.record.text).collect();
         let last = if self.full { None } else { self.find_base(&map.cluster_id).await? };
         let boundaries: Vec<Key> = map.shards().map(|route| route.range.start.clone()).collect();
         let total_bytes = last.as_ref().map(Manifest::bytes);
@@ -161,6 +171,7 @@ impl BackupJob {
             prefix,
             reliable_scan,
             verifies: version.is_some_and(|version| version >= CHECKSUMS_SINCE),
+            schemas,
             started: Instant::now(),
             progress: Mutex::new(BackupProgress { total_bytes, ..BackupProgress::default() }),
             written: Mutex::default(),
@@ -316,6 +327,7 @@ impl RunningBackup {
             prefix: self.prefix.clone(),
             began_at_ms: ended_at_ms.saturating_sub(self.started.elapsed().as_millis() as u64),
             ended_at_ms,
+            schemas: self.schemas.clone(),
             program: env!("CARGO_PKG_VERSION").to_owned(),
             written_bytes: self.progress.lock().written_bytes,
             parts,

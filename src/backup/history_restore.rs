@@ -25,6 +25,7 @@ use nodenomad_client::{Client, Draft, Error, Snapshot, StoredRow, TRIES_MAX, Txn
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Owner;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::rng::Rng;
 
@@ -138,7 +139,7 @@ impl HistoryRestore {
         let then = self.client.snapshot(self.at);
         let now = self.client.fresh_snapshot_of(std::slice::from_ref(range)).await?;
         let DiffBatch { keys, changes, collections, next, .. } = diff_batch(&then, &now, range).await?;
-        let txn = self.client.resume(Draft::at(now.at()));
+        let txn = self.client.with_claim(Owner::Graph, 0).resume(Draft::at(now.at()));
         let mut writer = BatchWriter {
             restore: self,
             now: &now,
@@ -317,7 +318,7 @@ impl BatchWriter<'_> {
     }
 
     async fn commit(&mut self) -> Result<(), Error> {
-        let next = self.restore.client.resume(Draft::at(self.now.at()));
+        let next = self.restore.client.with_claim(Owner::Graph, 0).resume(Draft::at(self.now.at()));
         let (txn, pending) = (std::mem::replace(&mut self.txn, next), std::mem::take(&mut self.pending));
         self.bytes = 0;
         if pending.restored + pending.removed == 0 {

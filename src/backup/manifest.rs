@@ -67,6 +67,9 @@ pub struct Manifest {
     pub program: String,
     /// The total size of the chunks that this backup added.
     pub written_bytes: u64,
+    /// The text of each schema when the backup began.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schemas: Vec<String>,
     pub parts: Vec<BackupPart>,
 }
 
@@ -250,6 +253,7 @@ mod tests {
             ended_at_ms: 2,
             program: "0".into(),
             written_bytes: 3,
+            schemas: Vec::new(),
             parts: vec![part(&first, &middle, u64::MAX), part(&middle, &last, u64::MAX)],
         }
     }

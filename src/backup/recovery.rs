@@ -24,9 +24,11 @@ use super::error::BackupError;
 use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, user_key_bounds};
 use super::repository::{BackupState, Repository};
 use nodenomad_client::StoredRow;
+use nodenomad_client::schema::Schemas;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
+use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnId;
 use nodenomad_net::exec::Exec;
@@ -46,6 +48,7 @@ pub struct RecoveryPlan {
     /// Transactions that were in progress and whose outcome is unknown.
     pub undecided: BTreeSet<TxnId>,
     survivors: Vec<SalvagedReplica>,
+    schemas: Vec<String>,
     /// The writes of committed transactions that were not yet applied.
     unapplied: BTreeMap<Key, Option<Version>>,
 }
@@ -89,6 +92,7 @@ impl RecoveryPlan {
                 }
             }
         }
+        let schemas = surviving_schemas(&all);
         let mut survivors = most_up_to_date(all);
         let mut ranges = assign_ranges(&survivors);
         for recovered in ranges.iter_mut().filter(|recovered| recovered.source.is_none()) {
@@ -108,7 +112,7 @@ impl RecoveryPlan {
         let cluster = nodes.first().map_or(String::new(), |node| node.member.cluster_id.clone());
         let survivors: Vec<SalvagedReplica> = survivors.into_iter().map(|(_, survivor)| survivor).collect();
         let (unapplied, undecided) = resolve_locks(&survivors);
-        RecoveryPlan { cluster, ranges, unusable, undecided, survivors, unapplied }
+        RecoveryPlan { cluster, ranges, unusable, undecided, survivors, unapplied, schemas }
     }
 
     /// Writes the recovered data as a backup.
@@ -145,6 +149,7 @@ impl RecoveryPlan {
             ended_at_ms: now_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),
             written_bytes,
+            schemas: self.schemas.clone(),
             parts,
         };
         assert_eq!(manifest.check(), Ok(()), "the ranges cover all keys");
@@ -217,6 +222,23 @@ impl RecoveryPlan {
 
 fn unreadable(source: &RecoverySource, error: &StoreError) -> BackupError {
     BackupError::NotFound(format!("{} on {} cannot be read: {error}", source.shard, source.node))
+}
+
+/// The texts of the schemas in the newest surviving metadata. Records that cannot be read are left out.
+fn surviving_schemas(all: &[SalvagedReplica]) -> Vec<String> {
+    let (mut schemas, mut remaining) = (Schemas::default(), KeyRange::system());
+    let replicas = all.iter().filter(|survivor| survivor.shard == ShardId::META);
+    let newest = replicas.max_by_key(|survivor| (survivor.last.term, survivor.last.index));
+    while let Some(Ok(page)) = newest.map(|meta| meta.rows(&remaining)) {
+        for (key, version) in &page.rows {
+            if let Some(SystemKey::Schema(name)) = SystemKey::parse(key) {
+                _ = schemas.set(&name, version.value.as_deref());
+            }
+        }
+        let Some(next) = page.next else { break };
+        remaining.start = next;
+    }
+    schemas.iter().filter(|stored| !stored.record.dropped).map(|stored| stored.record.text.clone()).collect()
 }
 
 /// For each shard, the IDs of its surviving replicas and the replica with the most up-to-date log.

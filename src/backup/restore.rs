@@ -34,6 +34,7 @@ use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::txn::span_of;
 use nodenomad_model::version::RESTORE_RECORD_SINCE;
+use nodenomad_model::wire::Owner;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::backup_request;
 
@@ -217,7 +218,9 @@ impl RestoreJob {
         let mut rows = changes.merge_with(part, PartRows::open(&self.repository, cluster, part).await?);
         let selected = self.mapping.range()?;
         let mut written = RestoredPart { heads: Vec::new(), end: part.end.clone() };
-        let mut values = ValueWriter { client: &self.client, batcher: None };
+        // Only the graph library and a restore may write the rows of a graph.
+        let writer = self.client.with_claim(Owner::Graph, 0);
+        let mut values = ValueWriter { client: &writer, batcher: None };
         while let Some(mut found) = rows.next().await? {
             found.retain(|row| selected.contains(&row.key));
             let unchanged = self.unchanged(&found).await?;

@@ -252,6 +252,7 @@ mod tests {
             ended_at_ms: 0,
             program: String::new(),
             written_bytes: 0,
+            schemas: Vec::new(),
             parts: Vec::new(),
         };
         let manifests = [(9, true), (8, false), (6, false), (5, false), (0, false)].map(manifest);

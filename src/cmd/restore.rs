@@ -1,6 +1,7 @@
 //! `nomad restore`: restores keys from a backup or from the cluster's MVCC history.
 
 pub mod history;
+mod schemas;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -277,6 +278,7 @@ impl Restore {
             }
             false => failure,
         })?;
+        schemas::restore(&global.ui(), &job, manifest).await?;
         Ok((restored, duration_ms))
     }
 }

@@ -30,6 +30,7 @@ mod cursor;
 mod state;
 mod health;
 mod config;
+mod schemas;
 mod plans;
 mod migration_status;
 mod action;
@@ -65,12 +66,14 @@ use state::OperatorState;
 
 pub use cursor::VERSIONS_MAX;
 pub use monitor::{ENDED_MIGRATIONS_MAX, RECENT_MS};
+pub use schemas::SCHEMA_JOBS_MAX;
 pub use state::PASSWORD_HASHES_MAX;
 pub use values::WAIT_MAX_MS;
 
 /// The REST endpoints and their description. The paths include `/v1`. Call this once per node.
 pub fn rest() -> OpenApiRouter {
-    let mut router = cluster_routes().merge(access_routes()).merge(history::routes());
+    let mut router =
+        cluster_routes().merge(access_routes()).merge(history::routes()).merge(schemas::routes());
     mark_optional_bodies(router.get_openapi_mut());
     router.layer(Extension(Arc::<OperatorState>::default()))
 }

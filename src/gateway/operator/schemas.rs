@@ -1,0 +1,400 @@
+//! `/v1/schemas`: applies, lists, checks, migrates and removes schemas.
+//!
+//! These operations read every row of a prefix, so a node runs only a few at a time, and each request ends at its
+//! timeout. A change that is not finished by then continues in the background.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use nodenomad_api::extract::read_body;
+use nodenomad_api::{Call, Code, Json, Path, Problem, Query};
+use nodenomad_client::Client;
+use nodenomad_client::schema::{self, ApplyOptions, Migration, SchemaError, StoredSchema, TEXT_MAX_BYTES};
+use nodenomad_view::schema::{ChangeView, CheckView, PreviewView, SchemaView};
+
+use super::admin::{missing, refused};
+use super::values::{Name, NoBody, NoQuery};
+
+/// Maximum number of changes, checks and migrations of schemas that one node runs at a time.
+pub const SCHEMA_JOBS_MAX: usize = 4;
+
+#[derive(Clone)]
+struct Jobs(Arc<Semaphore>);
+
+/// One version of a schema.
+#[derive(Serialize, ToSchema)]
+pub struct KeySchema {
+    name: String,
+    /// The prefix of the keys that the schema describes.
+    prefix: String,
+    version: u64,
+    /// `rows` or `graph`.
+    kind: &'static str,
+    /// `ready`, or the work that remains: `unverified`, `indexing`, `cleaning up` or `dropping`.
+    state: &'static str,
+    /// The user who applied this version.
+    author: Option<String>,
+    applied_at_ms: u64,
+    /// The indexes, each with `label`, `field`, `unique` and `ready`.
+    #[schema(value_type = Vec<Object>)]
+    indexes: Value,
+    /// The JSON Schema, as it was applied.
+    text: String,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct KeySchemas {
+    schemas: Vec<KeySchema>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct SchemaChange {
+    /// The version that the body describes.
+    schema: KeySchema,
+    /// The differences from the previous version, each with `subject`, `change` and `requires`.
+    #[schema(value_type = Vec<Object>)]
+    changes: Value,
+    /// False if the cluster already had this text.
+    new_version: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct SchemaCheck {
+    rows: u64,
+    index_entries: u64,
+    invalid_rows: u64,
+    /// The number of index entries that are missing, or that no row accounts for.
+    wrong_entries: u64,
+    /// The first ten problems.
+    examples: Vec<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub struct ApplyQuery {
+    /// Fails unless the schema is at this version. 0 requires that it does not exist.
+    if_version: Option<u64>,
+    /// Checks the existing rows and returns the differences, but changes nothing.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"set": ["label = city || ' ' || zip"], "where": "label IS NULL"})))]
+pub struct RowMigration {
+    /// Assignments of the form `FIELD = EXPRESSION`.
+    #[serde(default)]
+    set: Vec<String>,
+    /// The fields to remove.
+    #[serde(default)]
+    unset: Vec<String>,
+    /// Changes only the rows for which this expression is true.
+    #[serde(rename = "where")]
+    condition: Option<String>,
+    /// Validates all results and returns the first five changes, but changes nothing.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct RowMigrationResult {
+    /// The number of rows that were changed, or that would be.
+    changed: u64,
+    /// For a dry run: the first `changes`, and the `check` of all results.
+    #[schema(value_type = Option<Object>)]
+    preview: Option<Value>,
+}
+
+/// The endpoints. Call this once per node.
+pub fn routes() -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(get_all))
+        .routes(routes!(get, put, delete))
+        .routes(routes!(get_versions))
+        .routes(routes!(post_check))
+        .routes(routes!(post_migrate))
+        .layer(Extension(Jobs(Arc::new(Semaphore::new(SCHEMA_JOBS_MAX)))))
+}
+
+/// List schemas
+///
+/// Returns the schemas whose keys the caller is allowed to read or write.
+#[utoipa::path(get, path = "/v1/schemas", operation_id = "listSchemas", tag = "Schemas",
+    responses((status = 200, description = "The schemas, ordered by prefix", body = KeySchemas)))]
+async fn get_all(call: Call, _: NoQuery) -> Result<Json<KeySchemas>, Problem> {
+    let all =
+        call.client().schemas().await.map_err(|error| problem("cannot list the schemas", error.into()))?;
+    Ok(Json(KeySchemas { schemas: all.iter().map(KeySchema::from).collect() }))
+}
+
+/// Get a schema
+///
+/// Needs permission to read or write its keys.
+#[utoipa::path(get, path = "/v1/schemas/{name}", operation_id = "getSchema", tag = "Schemas",
+    params(("name" = inline(Name), Path, example = "person")),
+    responses((status = 200, description = "The current version", body = KeySchema)))]
+async fn get(call: Call, _: NoQuery, Path(Name(name)): Path<Name>) -> Result<Json<KeySchema>, Problem> {
+    let stored =
+        current(call.client(), name).await.map_err(|error| problem("cannot read the schema", error))?;
+    Ok(Json(KeySchema::from(&stored)))
+}
+
+/// List the versions of a schema
+///
+/// Needs permission to read or write its keys.
+#[utoipa::path(get, path = "/v1/schemas/{name}/versions", operation_id = "listSchemaVersions", tag = "Schemas",
+    params(("name" = inline(Name), Path, example = "person")),
+    responses((status = 200, description = "The stored versions, oldest first", body = KeySchemas)))]
+async fn get_versions(
+    call: Call,
+    _: NoQuery,
+    Path(Name(name)): Path<Name>,
+) -> Result<Json<KeySchemas>, Problem> {
+    match call.client().schema_versions(&name).await {
+        Ok(all) if !all.is_empty() => {
+            Ok(Json(KeySchemas { schemas: all.iter().map(KeySchema::from).collect() }))
+        }
+        found => Err(problem(
+            "cannot read the schema",
+            found.map_or_else(Into::into, |_| SchemaError::NotFound(name)),
+        )),
+    }
+}
+
+/// Create a schema or its next version
+///
+/// The body is a JSON Schema whose `title` is the name. The response is sent when the existing rows are validated and
+/// the indexes are ready. The status is 409 if the schema is not supported or the rows do not match it. After the
+/// request's timeout, the change continues in the background. Needs the `config` permission, and permission to read the
+/// prefix.
+#[utoipa::path(put, path = "/v1/schemas/{name}", operation_id = "applySchema", tag = "Schemas",
+    params(("name" = inline(Name), Path, example = "person"), ApplyQuery),
+    request_body(content = Object, content_type = "application/json",
+        example = json!({"title": "person", "x-prefix": "/person/", "properties": {"age": {"type": "integer"}}})),
+    responses((status = 200, description = "The schema and its changes", body = SchemaChange)))]
+async fn put(
+    call: Call,
+    Extension(jobs): Extension<Jobs>,
+    Path(Name(name)): Path<Name>,
+    Query(query): Query<ApplyQuery>,
+    request: Request,
+) -> Result<Json<SchemaChange>, Problem> {
+    const FAILED: &str = "cannot apply the schema";
+    let body = read_body(request, 4 * TEXT_MAX_BYTES).await?;
+    let text = schema::Schema::decode_file(&body).map_err(|error| Problem::invalid(FAILED).because(error))?;
+    serde_json::from_str::<serde_json::Map<_, _>>(&text)
+        .map_err(|error| Problem::invalid(FAILED).because(error))?;
+    let title = schema::Schema::parse(&text).map_err(|error| problem(FAILED, error.into()))?.name;
+    if title != name {
+        return Err(refused(
+            FAILED,
+            format!("its title is {title}"),
+            "use the title as the name in the path",
+        ));
+    }
+    let client = call.client().clone();
+    let apply = async move {
+        if !query.dry_run {
+            let options = ApplyOptions { expected_version: query.if_version, progress: None };
+            let applied = client.apply_schema_with(&text, &options).await?;
+            return Ok((applied.schema, applied.changes, applied.is_new_version));
+        }
+        let plan = client.plan_schema(&text).await?;
+        plan.require_version(query.if_version)?;
+        client.check_plan(&plan, &|_, _| {}).await?;
+        let is_new_version = plan.is_new_version();
+        Ok::<_, SchemaError>((plan.next, plan.changes, is_new_version))
+    };
+    let (stored, changes, new_version) = match query.dry_run {
+        true => jobs.run(&call, FAILED, apply).await?,
+        false => jobs.run_to_end(&call, FAILED, apply).await?,
+    };
+    let changes = json!(changes.iter().map(ChangeView::from).collect::<Vec<_>>());
+    Ok(Json(SchemaChange { schema: KeySchema::from(&stored), changes, new_version }))
+}
+
+/// Remove a schema
+///
+/// Deletes its indexes and versions. The rows stay. Needs the `config` permission, and permission to read the prefix.
+#[utoipa::path(delete, path = "/v1/schemas/{name}", operation_id = "removeSchema", tag = "Schemas",
+    params(("name" = inline(Name), Path, example = "person")),
+    responses((status = 204, description = "The schema was removed")))]
+async fn delete(
+    call: Call,
+    Extension(jobs): Extension<Jobs>,
+    _: NoQuery,
+    Path(Name(name)): Path<Name>,
+    _: NoBody,
+) -> Result<StatusCode, Problem> {
+    let client = call.client().clone();
+    jobs.run_to_end(&call, "cannot remove the schema", async move { client.drop_schema(&name).await })
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Check the rows and indexes of a schema
+///
+/// Changes nothing. Needs permission to read the prefix.
+#[utoipa::path(post, path = "/v1/schemas/{name}/check", operation_id = "checkSchema", tag = "Schemas",
+    params(("name" = inline(Name), Path, example = "person")),
+    responses((status = 200, description = "What the check found", body = SchemaCheck)))]
+async fn post_check(
+    call: Call,
+    Extension(jobs): Extension<Jobs>,
+    _: NoQuery,
+    Path(Name(name)): Path<Name>,
+    _: NoBody,
+) -> Result<Json<SchemaCheck>, Problem> {
+    let report =
+        jobs.run(&call, "cannot check the schema", call.client().check_schema(&name, &|_, _| {})).await?;
+    let CheckView { rows, index_entries, invalid_rows, wrong_entries, examples } = CheckView::from(&report);
+    Ok(Json(SchemaCheck { rows, index_entries, invalid_rows, wrong_entries, examples }))
+}
+
+/// Rewrite the rows of a schema
+///
+/// The migration pauses at the request's timeout, and the same request continues it. A request after the end starts a
+/// new migration. Needs the `config` permission, and permission to read and write the prefix.
+#[utoipa::path(post, path = "/v1/schemas/{name}/migrate", operation_id = "migrateSchema", tag = "Schemas",
+    params(("name" = inline(Name), Path, example = "person")), request_body = RowMigration,
+    responses((status = 200, description = "The migration has ended", body = RowMigrationResult)))]
+async fn post_migrate(
+    call: Call,
+    Extension(jobs): Extension<Jobs>,
+    _: NoQuery,
+    Path(Name(name)): Path<Name>,
+    Json(body): Json<RowMigration>,
+) -> Result<Json<RowMigrationResult>, Problem> {
+    const FAILED: &str = "cannot migrate the schema";
+    if body.set.is_empty() && body.unset.is_empty() {
+        return Err(refused(FAILED, "the migration changes no field", "give `set` or `unset`"));
+    }
+    let migration = body.unset.iter().fold(Migration::default(), |migration, field| migration.unset(field));
+    let migration = body.set.iter().try_fold(migration, |migration, text| migration.set(text));
+    let migration =
+        migration.and_then(|all| body.condition.iter().try_fold(all, |all, text| all.filter(text)));
+    let migration = migration.map_err(|error| refused(FAILED, error, "correct the expression"))?;
+    let client = call.client();
+    let migrate = async {
+        let plan = client.plan_schema(&current(client, name).await?.record.text).await?;
+        if body.dry_run {
+            let preview = PreviewView::from(&client.preview_migration(&plan, &migration, &|_, _| {}).await?);
+            return Ok(RowMigrationResult { changed: preview.changed, preview: Some(json!(preview)) });
+        }
+        let changed = client.migrate(&plan, &migration, &|_, _| {}).await?;
+        Ok::<_, SchemaError>(RowMigrationResult { changed, preview: None })
+    };
+    if body.dry_run {
+        return Ok(Json(jobs.run(&call, FAILED, migrate).await?));
+    }
+    let _permit = jobs.permit()?;
+    match timeout(call.timeout(), migrate).await {
+        Ok(Err(SchemaError::Request(error))) if error.retryable() => {
+            Err(unfinished("the migration is paused").because(error))
+        }
+        Ok(result) => result.map(Json).map_err(|error| problem(FAILED, error)),
+        Err(_) => Err(unfinished("the migration is paused at the request's timeout")),
+    }
+}
+
+async fn current(client: &Client, name: String) -> Result<StoredSchema, SchemaError> {
+    client.schema(&name).await?.ok_or(SchemaError::NotFound(name))
+}
+
+impl Jobs {
+    fn permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
+        let busy = |_| {
+            Problem::new(
+                Code::Overloaded,
+                format!("this node already runs {SCHEMA_JOBS_MAX} schema operations"),
+            )
+        };
+        self.0.clone().try_acquire_owned().map_err(busy)
+    }
+
+    /// Runs a job that changes nothing, until the request's timeout.
+    async fn run<T>(
+        &self,
+        call: &Call,
+        failed: &str,
+        job: impl Future<Output = Result<T, SchemaError>>,
+    ) -> Result<T, Problem> {
+        let _permit = self.permit()?;
+        let slow =
+            |_| refused(failed, "the rows cannot be read within the request's timeout", "use nomad schema");
+        timeout(call.timeout(), job).await.map_err(slow)?.map_err(|error| problem(failed, error))
+    }
+
+    /// Runs a job in the background, and waits for it until the request's timeout.
+    async fn run_to_end<T: Send + 'static>(
+        &self,
+        call: &Call,
+        failed: &str,
+        job: impl Future<Output = Result<T, SchemaError>> + Send + 'static,
+    ) -> Result<T, Problem> {
+        let (permit, (sender, receiver)) = (self.permit()?, oneshot::channel());
+        call.host().until_stopped(async move {
+            let result = job.await;
+            drop(permit);
+            if let Err(Err(error)) = sender.send(result) {
+                tracing::warn!(%error, "a change of a schema failed after its request had ended");
+            }
+        });
+        match timeout(call.timeout(), receiver).await {
+            Ok(Ok(Err(SchemaError::Request(error)))) if error.retryable() => {
+                Err(unfinished(failed).because(error))
+            }
+            Ok(Ok(result)) => result.map_err(|error| problem(failed, error)),
+            _ => Err(unfinished("the change of the schema is not finished yet")),
+        }
+    }
+}
+
+fn unfinished(what: &str) -> Problem {
+    Problem::new(Code::UnknownOutcome, what).hint("send the same request again, which continues the work")
+}
+
+fn problem(failed: &str, error: SchemaError) -> Problem {
+    match &error {
+        SchemaError::Request(nodenomad_client::Error::Invalid(cause)) if !cause.is_older_release() => {
+            refused(failed, cause, "nomad schema ls")
+        }
+        SchemaError::Request(error) => Problem::from_error(failed, error),
+        SchemaError::NotFound(name) => missing(format!("schema {name}"), "nomad schema ls"),
+        SchemaError::Definition(invalid) => {
+            refused(failed, invalid, invalid.hint.as_deref().unwrap_or("correct the schema"))
+        }
+        SchemaError::Conflict { changes, .. } => {
+            let changes: Vec<_> = changes.iter().map(ChangeView::from).collect();
+            Problem::new(Code::Conflict, failed).because(&error).with("changes", changes)
+        }
+        SchemaError::NotInForce => unfinished(failed).because(&error),
+        SchemaError::Rows { examples, .. } => {
+            refused(failed, &error, "correct the rows").with("examples", examples)
+        }
+        SchemaError::Impossible(_) => refused(failed, &error, "use another name, or remove the schema first"),
+        SchemaError::Migration { .. } => {
+            refused(failed, &error, "correct that row, then send the same request again")
+        }
+    }
+}
+
+impl From<&StoredSchema> for KeySchema {
+    fn from(stored: &StoredSchema) -> KeySchema {
+        let SchemaView { name, prefix, version, kind, state, author, applied_at_ms, indexes, text } =
+            stored.into();
+        KeySchema { name, prefix, version, kind, state, author, applied_at_ms, indexes: json!(indexes), text }
+    }
+}

@@ -42,7 +42,7 @@ pub use error::SchemaError;
 pub use migrate::{Migration, MigrationPreview, PREVIEW_ROWS, RowChange};
 pub use nodenomad_query::SyntaxError;
 pub use nodenomad_schema::{
-    Change, DefinitionError, EdgeType, GraphSchema, Impact, Index, Schema, Schemas, Shape, StoredSchema,
-    TEXT_MAX_BYTES, Violation, compare,
+    Change, DefinitionError, EdgeType, GraphSchema, INDEXES_MAX, Impact, Index, SCHEMAS_MAX, Schema, Schemas,
+    Shape, StoredSchema, TEXT_MAX_BYTES, VERSIONS_KEPT, Violation, compare,
 };
 pub use pages::{OnProgress, Phase};

@@ -87,6 +87,15 @@ fn unsupported_or_contradictory_definitions_are_refused() {
         let error = Schema::parse(&text_with(keywords)).unwrap_err().to_string();
         assert!(error.contains(message), "{keywords}: {error}");
     }
+    let indexes = |count| {
+        (0..count).map(|n| format!(r#""f{n}": {{"type": "null", "x-index": true}}"#)).collect::<Vec<_>>()
+    };
+    let parses = |count| {
+        Schema::parse(&text_with(&format!(r#""properties": {{{}}}"#, indexes(count).join(",")))).is_ok()
+    };
+    assert!(parses(INDEXES_MAX) && !parses(INDEXES_MAX + 1));
+    assert!(Schema::parse(&(PERSON.to_owned() + &" ".repeat(TEXT_MAX_BYTES))).is_err());
+    assert!(Schema::parse(&PERSON.replace("/p/", &"/".repeat(513))).is_err());
 }
 
 #[test]

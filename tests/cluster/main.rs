@@ -39,6 +39,7 @@ mod readiness;
 mod redis_classes;
 mod regions;
 mod scale;
+mod schema;
 mod slow_requests;
 mod sole_voter;
 mod split;

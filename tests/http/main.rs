@@ -16,6 +16,7 @@ mod model;
 mod openapi;
 mod outages;
 #[cfg(target_os = "linux")]
+mod schemas;
 mod streams;
 mod operator;
 mod operator_access;

@@ -20,6 +20,7 @@ mod access;
 mod redis;
 mod lua;
 mod outbox;
+mod schemas;
 mod shards;
 mod migrations;
 mod backups;
@@ -84,6 +85,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Redis gateway", redis::rows()),
         ("Lua scripts in the Redis gateway", lua::rows()),
         ("Available writes", outbox::rows()),
+        ("Schemas", schemas::rows()),
         ("Shards", shards::rows()),
         ("Memory tier", memory_tier::rows()),
         ("Migrations", migrations::rows()),

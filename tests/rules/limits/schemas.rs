@@ -1,0 +1,44 @@
+//! Limits on schemas, indexes and the write fence.
+
+use nodenomad::client::schema::{INDEXES_MAX, SCHEMAS_MAX, TEXT_MAX_BYTES, VERSIONS_KEPT};
+use nodenomad::model::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
+use nodenomad::node::txn::INDEX_CHANGES_MAX;
+use nodenomad_operator::SCHEMA_JOBS_MAX;
+
+use super::{NO_TEST, Row, bytes};
+
+pub fn rows() -> Vec<Row> {
+    vec![
+        ("schemas in a cluster", SCHEMAS_MAX.to_string(), "the schema is refused", NO_TEST),
+        (
+            "text of a schema; its prefix; its indexes",
+            format!("{}; {}; {INDEXES_MAX}", bytes(TEXT_MAX_BYTES), bytes(PREFIX_MAX_BYTES)),
+            "the schema is refused",
+            "schema::unsupported_or_contradictory_definitions_are_refused",
+        ),
+        (
+            "stored versions of a schema",
+            VERSIONS_KEPT.to_string(),
+            "the oldest is deleted",
+            "cluster::schema::changes::only_the_last_hundred_versions_are_kept",
+        ),
+        (
+            "index entries that one transaction changes",
+            INDEX_CHANGES_MAX.to_string(),
+            "the transaction is refused",
+            NO_TEST,
+        ),
+        (
+            "prefixes with indexes, graphs, views or available writes; prefixes with a change that is not in force",
+            format!("{GUARDS_MAX}; {PENDING_MAX}"),
+            "the change is refused",
+            NO_TEST,
+        ),
+        (
+            "schema operations that a node runs for REST requests",
+            SCHEMA_JOBS_MAX.to_string(),
+            "status 503",
+            NO_TEST,
+        ),
+    ]
+}

@@ -162,6 +162,7 @@ mod batch;
 mod range;
 mod memory_tier;
 mod tier_change;
+mod scan;
 mod txn;
 mod indexed_write;
 #[doc(hidden)]
@@ -198,6 +199,7 @@ pub use nodenomad_model::trace_parent::TraceParent;
 pub use nodenomad_model::txn::{ParseTransactionNameError, TransactionName};
 pub use outbox::Overlay;
 pub use range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
+pub use scan::{Scan, ScanPage, ScanRange};
 pub use session::IN_FLIGHT_MAX;
 #[doc(hidden)]
 pub use txn::RANGE_MAX_BYTES;

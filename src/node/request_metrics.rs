@@ -52,7 +52,7 @@ pub struct RequestMetrics {
 pub fn operation(body: &request::Body) -> usize {
     match body {
         request::Body::Get(_) => 0,
-        request::Body::Range(_) | request::Body::Checksum(_) => 1,
+        request::Body::Range(_) | request::Body::Scan(_) | request::Body::Checksum(_) => 1,
         request::Body::Write(_) => WRITE,
         request::Body::Memory(req) if req.identity.is_some() => WRITE,
         request::Body::Memory(_) => 0,

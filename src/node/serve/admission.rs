@@ -5,6 +5,7 @@
 //! | write | the shard's gate for writes |
 //! | read or scan that needs the leader; checksum; versions; memory tier | the shard's gate for reads |
 //! | commit | the node's gate for commits |
+//! | scan with a program | the node's gate for scans, so that long pages do not delay point reads |
 //! | session or stale read | none, so that it cannot wait behind reads that need a quorum |
 //! | watch, snapshot timestamp, shard map, status, administration | none, so that an overloaded cluster can be managed |
 //!
@@ -20,9 +21,11 @@
 //!   `cluster::overload::callers_of_one_gateway_take_turns`.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use prometheus_client::metrics::counter::Counter;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use nodenomad_model::admission::{CONCURRENCY_MIN, CallerId, Overload, TrafficClass, address_id, user_id};
@@ -40,6 +43,9 @@ use super::failures::{HandlerResult, failure};
 /// The node-wide state of admission control.
 pub struct Admission {
     commits: AdmissionGate,
+    scans: AdmissionGate,
+    /// The blocking threads that scans are allowed to occupy.
+    pub(super) scan_threads: Arc<Semaphore>,
     waiting: AtomicUsize,
     /// Requests that were refused because they could not meet their deadline.
     pub refused_late: Counter,
@@ -52,6 +58,8 @@ impl Admission {
         Admission {
             // Commits for all shards share this gate, so it scales with the machine.
             commits: AdmissionGate::new(CONCURRENCY_MIN * exec.processors()),
+            scans: AdmissionGate::new(CONCURRENCY_MIN * exec.processors()),
+            scan_threads: Arc::new(Semaphore::new(exec.processors())),
             waiting: AtomicUsize::new(0),
             refused_late: Counter::default(),
             refused_share: Counter::default(),
@@ -77,6 +85,7 @@ impl NodeRequestHandler {
             request::Body::Memory(req) => reads(req.shard),
             request::Body::Get(get) if needs_leader(get.options) => reads(get.shard),
             request::Body::Range(range) if needs_leader(range.options) => reads(range.shard),
+            request::Body::Scan(_) => Some(self.admission.scans.clone()),
             request::Body::Checksum(checksum) => reads(checksum.shard),
             request::Body::Versions(versions) => reads(versions.shard),
             request::Body::Commit(_) => Some(self.admission.commits.clone()),

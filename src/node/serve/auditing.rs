@@ -106,6 +106,7 @@ fn describe_request(req: &request::Body) -> String {
         | Body::Range(_)
         | Body::Changes(_)
         | Body::Versions(_)
+        | Body::Scan(_)
         | Body::Checksum(_)
         | Body::Fresh(_) => "read keys",
         Body::Write(_) => "write keys",

@@ -205,6 +205,7 @@ impl NodeRequestHandler {
             request::Body::Outcome(req) => Box::pin(self.outcome(req)).await,
             request::Body::Changes(req) => Box::pin(self.watch(from, id, req)).await,
             request::Body::Versions(req) => Box::pin(self.versions(req)).await,
+            request::Body::Scan(req) => Box::pin(self.scan(req)).await,
             request::Body::Checksum(req) => Box::pin(self.checksum(req)).await,
             request::Body::Debug(req) => Box::pin(self.debug(from, id, req)).await,
             request::Body::Audit(req) => {
@@ -341,6 +342,7 @@ fn shard_of(body: &request::Body) -> ShardId {
         request::Body::Digest(digest) => ShardId(digest.shard),
         request::Body::Changes(req) => ShardId(req.shard),
         request::Body::Versions(req) => ShardId(req.shard),
+        request::Body::Scan(req) => ShardId(req.shard),
         request::Body::Checksum(req) => ShardId(req.shard),
         request::Body::Map(_)
         | request::Body::Status(_)

@@ -57,6 +57,7 @@ impl Summary {
             request::Body::Commit(req) => ("commit", req.transaction.as_ref().and_then(|it| first(&it.then))),
             request::Body::Memory(req) => ("memory", first(&req.operations)),
             request::Body::Fresh(_) => ("snapshot", None),
+            request::Body::Scan(req) => ("scan", req.ranges.first().map(|range| range.start.clone())),
             request::Body::Checksum(_) => ("checksum", None),
             request::Body::Versions(_) => ("versions", None),
             _ => return None,

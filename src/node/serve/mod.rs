@@ -28,6 +28,7 @@ mod classes;
 mod reads;
 mod writes;
 mod admission;
+mod scan;
 mod permissions;
 mod outbox;
 mod origins;

@@ -202,6 +202,9 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
         Body::Range(range) => range_read_permission(&range.start, &range.end, check),
         Body::Changes(req) => range_read_permission(&req.start, &req.end, check),
         Body::Versions(req) => range_read_permission(&req.start, &req.end, check),
+        Body::Scan(req) => {
+            req.ranges.iter().try_for_each(|it| range_read_permission(&it.start, &it.end, check))
+        }
         Body::Checksum(req) => range_read_permission(&req.start, &req.end, check),
         Body::Write(write) => {
             let operations = write.write.iter().flat_map(|write| &write.operations);

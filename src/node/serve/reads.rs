@@ -194,7 +194,7 @@ fn is_secret(key: &Key) -> bool {
     is_sealed(key) || matches!(SystemKey::parse(key), Some(SystemKey::Token(_)))
 }
 
-fn read_request(options: Option<wire::ReadOptions>) -> ReadRequest {
+pub(super) fn read_request(options: Option<wire::ReadOptions>) -> ReadRequest {
     let options = options.unwrap_or_default();
     ReadRequest {
         consistency: options.consistency(),

@@ -120,6 +120,29 @@ impl Replica {
         found
     }
 
+    /// Waits until this replica is allowed to read `ranges` with [`Replica::scan_batch`]. Returns the timestamp at
+    /// which to evaluate expiry.
+    pub async fn prepare_scan(
+        &self,
+        ranges: Vec<KeyRange>,
+        request: ReadRequest,
+    ) -> Result<Timestamp, ReadError> {
+        self.key_sample.record(ranges.len(), |n| ranges[n].start.as_bytes());
+        self.prepare(request).await?;
+        ranges.iter().try_for_each(|range| self.check_covers(range))?;
+        let evaluated_at = self.expiry_time(request, Timestamp::ZERO).await?;
+        ranges.iter().try_for_each(|range| self.check_locks(range, &request))?;
+        Ok(evaluated_at)
+    }
+
+    /// Reads rows of a range that [`Replica::prepare_scan`] has prepared. Can be called on a blocking thread.
+    pub fn scan_batch(&self, range: &KeyRange, options: &ScanOptions) -> Result<ScanPage, ReadError> {
+        let page = self.store.range(range, options);
+        self.check_history(options.at)?;
+        self.check_covers(range)?;
+        Ok(page.inspect(|page| self.counts.add_read(page.rows.len()))?)
+    }
+
     /// The checksum of the first rows of `range` at `at`, without the values written at or before `known`.
     pub async fn checksum(
         &self,

@@ -1,0 +1,245 @@
+//! Serves scans that filter, project and aggregate rows on the shard (predicate pushdown).
+//!
+//! A request names ranges of one shard and a [`Program`]. The response is one page: rows or partial groups, and the
+//! key at which to continue. The node keeps no state between pages, so a client can continue on another replica,
+//! after a split, or not at all. A page ends at the first of four limits: result bytes, groups, rows read and time.
+//!
+//! The first few rows of a small program are evaluated on the request's task, because a graph hop or a lookup would
+//! otherwise spend most of its time changing threads. All other work runs on a blocking thread, and at most one such
+//! thread per processor runs at a time.
+//!
+//! ## Invariants and what guards each
+//!
+//! - The pages of a scan together cover each row exactly once, whatever the page limits, splits and leader changes:
+//!   guarded by `cluster::query::queries_match_the_model_during_splits_and_crashes`.
+//! - A scan needs permission to read all of its ranges: guarded by `cluster::query::a_query_needs_read_permission`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::time::Instant;
+
+use crate::replica::{ReadError, Replica};
+use crate::store::ScanOptions;
+use nodenomad_model::class::Storage;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::wire::{self, Failure, FailureCode, reply};
+use nodenomad_query::{EvalError, PageBuilder, Program};
+
+use super::NodeRequestHandler;
+use super::failures::{HandlerResult, failure, invalid};
+use super::reads::{PAGE_MAX_BYTES, read_request};
+
+/// Maximum number of ranges in one request.
+const RANGES_MAX: usize = 4096;
+/// Maximum size of an encoded program, in bytes.
+const PROGRAM_MAX_BYTES: usize = 1 << 20;
+/// Maximum size of the results of one page, in bytes. Only a single huge row can reach it.
+const RESULT_MAX_BYTES: usize = 17 << 20;
+/// A page ends when it has read this many rows.
+const PAGE_READ_ROWS: usize = 100_000;
+/// A page ends when it has this many groups.
+const PAGE_GROUPS: usize = 1024;
+/// A page ends after this time, which also bounds the work that continues after a client has left.
+const PAGE_TIME: Duration = Duration::from_millis(20);
+/// The clock is read after about this many bytes of rows and program have been processed.
+const CLOCK_INTERVAL_BYTES: usize = 32 << 10;
+/// The rows and bytes of one read from the store.
+const BATCH: (usize, usize) = (1024, 256 << 10);
+/// The rows and bytes that are read on the request's task.
+const INLINE_BATCH: (usize, usize) = (128, 32 << 10);
+/// A larger program always runs on a blocking thread.
+const INLINE_PROGRAM_BYTES: usize = 128;
+
+/// What remains of one range of the request.
+struct PendingRange {
+    range: KeyRange,
+    tag: u64,
+    limit: u64,
+    matched: u64,
+}
+
+/// A page under construction.
+struct PageScan {
+    replica: Arc<Replica>,
+    ranges: VecDeque<PendingRange>,
+    /// The limits in these options are replaced for each batch.
+    options: ScanOptions,
+    builder: PageBuilder,
+    reply: wire::ScanReply,
+    program_bytes: usize,
+    bytes_since_clock: usize,
+    deadline: Instant,
+    is_full: bool,
+}
+
+enum ScanError {
+    Read(ReadError),
+    Row(Key, EvalError),
+}
+
+impl NodeRequestHandler {
+    pub(super) async fn scan(&self, req: wire::ScanRequest) -> HandlerResult {
+        if req.ranges.is_empty() || req.ranges.len() > RANGES_MAX {
+            return Err(invalid(format!("a scan needs 1 to {RANGES_MAX} ranges")));
+        }
+        if req.program.len() > PROGRAM_MAX_BYTES {
+            return Err(invalid(format!("the query and its parameters exceed {PROGRAM_MAX_BYTES} bytes")));
+        }
+        let builder = PageBuilder::new(Program::decode(&req.program).map_err(invalid)?);
+        let ranges =
+            req.ranges.into_iter().map(PendingRange::from_wire).collect::<Result<VecDeque<_>, _>>()?;
+        ranges.iter().try_for_each(|pending| self.check_on_disk(&pending.range))?;
+        let (replica, request) = (self.shard(req.shard)?, read_request(req.options));
+        let prepare = |request| replica.prepare_scan(ranges.iter().map(range_of).collect(), request).boxed();
+        let live_at = match prepare(request).await {
+            Err(ReadError::Locked(_)) => Box::pin(self.read_past_locks(&replica, request, prepare)).await?,
+            prepared => prepared.map_err(|error| self.read_failure(error))?,
+        };
+        let mut scan = PageScan {
+            replica,
+            ranges,
+            options: ScanOptions { at: request.at, live_at, limit: 0, max_bytes: 0, reverse: req.reverse },
+            builder,
+            reply: wire::ScanReply::default(),
+            program_bytes: req.program.len(),
+            bytes_since_clock: 0,
+            deadline: Instant::now() + PAGE_TIME,
+            is_full: false,
+        };
+        if scan.program_bytes <= INLINE_PROGRAM_BYTES {
+            scan.read_batch(INLINE_BATCH).map_err(|error| self.scan_failure(error))?;
+        }
+        if !scan.is_finished() {
+            // The thread holds the permit, because it keeps running if the request times out.
+            let permit = self.admission.scan_threads.clone().acquire_owned().await;
+            let run = self.exec.blocking(move || {
+                let _permit = permit;
+                scan.fill_page().map(|()| scan)
+            });
+            scan = run.await.map_err(|error| self.scan_failure(error))?;
+        }
+        Ok(reply::Body::Scan(scan.finish()))
+    }
+
+    /// The rows of the memory tier are not in the store, so a scan would silently miss them.
+    fn check_on_disk(&self, range: &KeyRange) -> Result<(), Failure> {
+        let classes = self.view.classes();
+        let in_memory = classes.spans_in(range).find(|span| span.owner.class.storage == Storage::Memory);
+        let Some(prefix) = in_memory.map(|span| span.owner.prefix.escape_ascii()) else { return Ok(()) };
+        Err(invalid(format!("{prefix} is in the memory tier, which queries cannot read")))
+    }
+
+    fn scan_failure(&self, error: ScanError) -> Failure {
+        match error {
+            ScanError::Read(error) => self.read_failure(error),
+            ScanError::Row(key, error) => {
+                invalid(format!("{error}, at the key {}", key.name().escape_ascii()))
+            }
+        }
+    }
+}
+
+fn range_of(pending: &PendingRange) -> KeyRange {
+    pending.range.clone()
+}
+
+impl PendingRange {
+    fn from_wire(range: wire::ScanRange) -> Result<PendingRange, Failure> {
+        let key = |bytes| Key::from_internal(bytes).map_err(invalid);
+        let keys = KeyRange::new(key(range.start)?, Some(key(range.end)?)).without_hidden();
+        if keys.start.database().is_none() {
+            return Err(failure(FailureCode::FailureForbidden, "cluster metadata cannot be queried"));
+        }
+        let limit = if range.limit == 0 { u64::MAX } else { range.limit };
+        Ok(PendingRange { range: keys, tag: range.tag, limit, matched: 0 })
+    }
+}
+
+impl PageScan {
+    fn is_finished(&self) -> bool {
+        self.is_full || self.ranges.is_empty()
+    }
+
+    fn fill_page(&mut self) -> Result<(), ScanError> {
+        self.deadline = Instant::now() + PAGE_TIME;
+        while !self.is_finished() {
+            self.read_batch(BATCH)?;
+            // A range of deleted keys takes time without yielding any row.
+            self.is_full |= Instant::now() >= self.deadline;
+        }
+        Ok(())
+    }
+
+    /// Reads from the first range, and shrinks or removes it. Each call makes progress.
+    fn read_batch(&mut self, (rows, max_bytes): (usize, usize)) -> Result<(), ScanError> {
+        let Some(mut pending) = self.ranges.pop_front() else { return Ok(()) };
+        // Read no more than the limit needs, unless the filter has already rejected rows.
+        let rejected = self.reply.rows_read - self.reply.matched.iter().sum::<u64>() - pending.matched;
+        let wanted = (pending.limit - pending.matched).saturating_add(rejected);
+        let options = ScanOptions { limit: wanted.min(rows as u64) as usize, max_bytes, ..self.options };
+        let batch = self.replica.scan_batch(&pending.range, &options).map_err(ScanError::Read)?;
+        let (mut next, mut rows) = (batch.next, batch.rows.into_iter().peekable());
+        while let Some((key, version)) = rows.next() {
+            pending.matched += u64::from(self.add_row(pending.tag, &key, &version)?);
+            if pending.matched == pending.limit {
+                next = None;
+                break;
+            }
+            if let Some((following, _)) = rows.peek().filter(|_| self.is_full) {
+                next = Some(if self.options.reverse { key } else { following.clone() });
+                break;
+            }
+        }
+        match next {
+            None => self.reply.matched.push(pending.matched),
+            Some(next) => {
+                self.reply.next = next.to_bytes();
+                match self.options.reverse {
+                    true => pending.range.end = Some(next),
+                    false => pending.range.start = next,
+                }
+                self.ranges.push_front(pending);
+                return Ok(());
+            }
+        }
+        self.reply.next.clear();
+        Ok(())
+    }
+
+    /// Returns whether the row passed the filter.
+    fn add_row(&mut self, tag: u64, key: &Key, version: &Version) -> Result<bool, ScanError> {
+        let Some(value) = version.value.as_ref().filter(|_| version.kind == RowKind::Value) else {
+            return Ok(false);
+        };
+        let matched = self.builder.add(tag, key.name(), value, version.expires_at.map(Timestamp::ms));
+        let matched = matched.map_err(|error| ScanError::Row(key.clone(), error))?;
+        if self.builder.size() > RESULT_MAX_BYTES {
+            return Err(ScanError::Row(key.clone(), EvalError::TooLarge("a result row")));
+        }
+        let bytes = key.name().len() + value.len();
+        self.reply.rows_read += 1;
+        self.reply.bytes_read += bytes as u64;
+        self.bytes_since_clock += bytes + self.program_bytes;
+        if self.bytes_since_clock >= CLOCK_INTERVAL_BYTES {
+            self.bytes_since_clock = 0;
+            self.is_full |= Instant::now() >= self.deadline;
+        }
+        self.is_full |= self.builder.size() >= knob(Knob::ReplyBytes, PAGE_MAX_BYTES)
+            || self.builder.groups() >= PAGE_GROUPS
+            || self.reply.rows_read >= knob(Knob::ReplyRows, PAGE_READ_ROWS) as u64;
+        Ok(matched)
+    }
+
+    fn finish(mut self) -> wire::ScanReply {
+        if !self.reply.next.is_empty() {
+            self.reply.matched.extend(self.ranges.front().map(|unfinished| unfinished.matched));
+        }
+        wire::ScanReply { not_json: self.builder.not_json(), page: self.builder.finish(), ..self.reply }
+    }
+}

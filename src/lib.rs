@@ -6,10 +6,10 @@
 //!
 //! **For applications:** [`client`] is the client library. Connect with [`client::Client::open`], and use
 //! [`client::Client::txn`] to change any keys atomically. Its argument and result types are in [`model`]
-//! (keys, timestamps) and [`net`] (addresses, identities). All other modules are internal to the executable
-//! and hidden from this documentation.
+//! (keys, timestamps) and [`net`] (addresses, identities). [`sql`] runs queries over JSON values, with the
+//! expressions of [`query`]. The modules that are internal to the executable are hidden from this documentation.
 //!
-//! A program that needs only these three modules can set `default-features = false`, which leaves out the
+//! A program that needs only the library can set `default-features = false`, which leaves out the
 //! server and its dependencies.
 //!
 //! **For contributors:** `ls src` shows the architecture. Each folder is a crate, `nodenomad-FOLDER`, and
@@ -24,6 +24,7 @@
 //! | `schema` | pure rules of schemas: parsing, validation, evolution and index entries |
 //! | `client` | the client library: routing, retries, reads, writes and transactions |
 //! | `node` | the server; `machine`, `wal`, `store`, `memory_table` and `replication` inside it are crates of their own |
+//! | `sql` | the SQL subset: parser, planner and executor, and materialized views |
 //! | `view` | view models and their wording, for the command line, the monitor and the HTTP gateway |
 //! | `gateway` | the Redis protocol, REST, gRPC and the web console; the folders inside it are crates of their own |
 //! | `outbox` | writes without a quorum: their storage, delivery and CRDT rules; it builds on `gateway` |
@@ -59,6 +60,8 @@
 
 #[doc(inline)]
 pub use {nodenomad_client as client, nodenomad_model as model, nodenomad_net as net};
+#[doc(inline)]
+pub use {nodenomad_query as query, nodenomad_sql as sql};
 
 #[cfg(feature = "server")]
 #[doc(hidden)]

@@ -31,6 +31,7 @@ use crate::node::Node;
 use crate::outbox::Outbox;
 use crate::output::exit::DESCRIPTIONS;
 use crate::output::failure::CommandResult;
+use crate::query::Query;
 use crate::range::Range;
 use crate::recover::Recover;
 use crate::redis::Redis;
@@ -90,6 +91,7 @@ pub enum Command {
     #[command(subcommand)]
     Kv(Kv),
     Range(Range),
+    Query(Query),
     #[command(subcommand)]
     Set(collections::Set),
     #[command(subcommand)]
@@ -174,6 +176,7 @@ impl Command {
             Command::Set(set) => set.run(global).await,
             Command::Map(map) => map.run(global).await,
             Command::List(list) => list.run(global).await,
+            Command::Query(query) => query.run(global).await,
             Command::Txn(txn) => txn.run(global).await,
             Command::Shell(shell) => shell.run(global).await,
             Command::Lock(lock) => lock.run(global).await,

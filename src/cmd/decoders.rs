@@ -38,6 +38,7 @@ use nodenomad_node::wal::frame::{
     read_batch,
 };
 use nodenomad_redis::fuzzing::{lua, resp};
+use nodenomad_sql::fuzzing as sql;
 
 mod collection;
 mod stream;
@@ -73,6 +74,8 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "typed", run: user_input, samples: user_input_samples },
     Decoder { name: "resp", run: resp::requests, samples: resp::samples },
     Decoder { name: "lua", run: lua::libraries, samples: lua::samples },
+    Decoder { name: "sql", run: sql::query, samples: sql::query_samples },
+    Decoder { name: "scan_program", run: sql::program, samples: sql::program_samples },
     Decoder { name: "backup", run: backup::files, samples: backup::samples },
 ];
 

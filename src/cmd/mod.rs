@@ -22,6 +22,7 @@ pub mod cluster;
 pub mod kv;
 pub mod collections;
 pub mod range;
+pub mod query;
 pub mod txn;
 pub mod shell;
 pub mod lock;

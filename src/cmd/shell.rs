@@ -22,16 +22,19 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, log, table};
+use crate::query;
 use crate::txn::deletions::{self, Deletions};
 use crate::txn::steps::Source;
 use crate::txn::{report, steps};
 use nodenomad_client::{Client, Txn};
 use nodenomad_model::script::{self, COMMANDS, SCRIPT_MAX_BYTES};
+use nodenomad_sql::{Parameters, QueryOptions};
 
 use line_editor::{LineInput, LineReader};
 
 /// The commands that the shell adds to the script language, with their descriptions.
-const SHELL_COMMANDS: [(&str, &str); 5] = [
+const SHELL_COMMANDS: [(&str, &str); 6] = [
+    ("select", "run a SQL query, as nomad query does"),
     ("begin", "start a transaction"),
     ("commit", "commit the transaction atomically"),
     ("rollback", "discard the transaction"),
@@ -49,6 +52,9 @@ const SHELL_COMMANDS: [(&str, &str); 5] = [
 /// The commands are those of `nomad txn run`; `help` lists them. Each line is one
 /// transaction, except that the lines between `begin` and `commit` form a single
 /// transaction. The tab key completes commands and keys.
+///
+/// A line that starts with SELECT or EXPLAIN is a query, as for `nomad query`.
+/// End a line with a backslash to continue it.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Shell {}
@@ -182,9 +188,29 @@ impl ShellSession {
             Some("rollback") => drop(self.open.take().ok_or_else(no_open_transaction)?),
             Some("help") => self.ui.bytes(help(self.ui.columns()).as_bytes())?,
             Some(_) => return Ok(Next::Quit),
+            None if is_query(line) => return self.query(line).await.map(Next::Continue),
             None => return self.execute(line).await.map(Next::Continue),
         }
         Ok(Next::Continue(Exit::Done))
+    }
+
+    async fn query(&self, line: &[u8]) -> CommandResult {
+        if self.open.is_some() {
+            return Err(Failure::usage("a query cannot run inside a transaction")
+                .because(
+                    "it would not see the transaction's writes, and its rows would not be checked at commit",
+                )
+                .hint("commit or rollback first, or read with range"));
+        }
+        let text = str::from_utf8(line).map_err(|_| Failure::usage("the query is not valid UTF-8"))?;
+        let text = text.replace("\\\r\n", "\n").replace("\\\n", "\n");
+        query::execute(
+            &self.ui,
+            &self.client,
+            &query::parse(&text, &Parameters::new())?,
+            QueryOptions::default(),
+        )
+        .await
     }
 
     async fn execute(&mut self, line: &[u8]) -> CommandResult {
@@ -224,12 +250,17 @@ fn shell_command(line: &[u8]) -> Option<&'static str> {
     let command = line.split_once(" #").map_or(&*line, |(command, _comment)| command);
     let word = command.trim_matches(|c: char| c.is_whitespace() || c == ';').to_ascii_lowercase();
     let word = if word == "quit" { "exit" } else { &word };
-    SHELL_COMMANDS.iter().map(|(known, _)| *known).find(|known| *known == word)
+    SHELL_COMMANDS.iter().map(|(known, _)| *known).find(|known| *known == word && !is_query(known.as_bytes()))
 }
 
 /// Returns true if the text is an incomplete command that further lines could complete.
 fn is_unfinished(text: &[u8]) -> bool {
-    script::is_incomplete(text)
+    if is_query(text) { text.trim_ascii_end().ends_with(b"\\") } else { script::is_incomplete(text) }
+}
+
+fn is_query(line: &[u8]) -> bool {
+    let first = line.trim_ascii_start().split(|byte| !byte.is_ascii_alphabetic()).next().unwrap_or_default();
+    first.eq_ignore_ascii_case(b"select") || first.eq_ignore_ascii_case(b"explain")
 }
 
 fn help(columns: Option<u16>) -> String {

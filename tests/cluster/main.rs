@@ -34,6 +34,7 @@ mod model;
 mod node;
 mod outbox;
 mod overload;
+mod query;
 mod quorum;
 mod readiness;
 mod redis_classes;

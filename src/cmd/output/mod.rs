@@ -7,5 +7,6 @@ pub mod table;
 pub mod stdio;
 pub mod ui;
 pub mod progress;
+pub mod results;
 pub mod log;
 pub mod program_name;

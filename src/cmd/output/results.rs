@@ -1,0 +1,171 @@
+//! Prints the rows of a query as they arrive, and reports errors in a query's text.
+//!
+//! A terminal gets a table and a pipe gets JSON lines. The first rows of a table are held back to choose the widths of
+//! its columns. A later cell that is wider shifts the rest of its line, because no value is ever cut.
+
+use std::fmt::Write;
+
+use crate::output::failure::Failure;
+use crate::output::ui::{Format, StdoutWriter, Ui, json};
+use nodenomad_query::{SyntaxError, Value};
+use nodenomad_tui::escape;
+
+/// The rows and the bytes from which the widths of the columns are chosen.
+const LAYOUT_ROWS: usize = 200;
+const LAYOUT_BYTES: usize = 1 << 20;
+/// A longer cell does not widen its column.
+const COLUMN_WIDTH_MAX: usize = 48;
+
+/// Writes the rows of one result.
+pub struct ResultPrinter {
+    out: StdoutWriter,
+    format: Format,
+    columns: Vec<String>,
+    rows: u64,
+    /// The rows of a table whose layout has not been chosen yet.
+    held: Vec<Vec<Value>>,
+    /// For each column of a table, its width and whether it is aligned to the right.
+    layout: Option<Vec<(usize, bool)>>,
+}
+
+impl ResultPrinter {
+    pub fn new(ui: &Ui, columns: &[String]) -> ResultPrinter {
+        let format =
+            ui.format().unwrap_or(if ui.stdout_is_terminal() { Format::Table } else { Format::Jsonl });
+        ResultPrinter {
+            out: ui.out(),
+            format,
+            columns: columns.to_vec(),
+            rows: 0,
+            held: Vec::new(),
+            layout: None,
+        }
+    }
+
+    /// Whether the output is a table for people.
+    pub fn is_table(&self) -> bool {
+        self.format == Format::Table
+    }
+
+    /// Whether any row has been written.
+    pub fn has_written(&self) -> bool {
+        self.rows > self.held.len() as u64
+    }
+
+    pub fn rows(&mut self, rows: Vec<Vec<Value>>) -> Result<(), Failure> {
+        let names: Vec<String> = self.columns.iter().map(|name| json(name, false)).collect();
+        for row in rows {
+            self.rows += 1;
+            let text = match self.format {
+                Format::Jsonl => object(&names, &row) + "\n",
+                Format::Json if self.rows == 1 => format!("{{\n  \"rows\": [\n    {}", object(&names, &row)),
+                Format::Json => format!(",\n    {}", object(&names, &row)),
+                Format::Raw => {
+                    self.out.write(
+                        &[row.iter().map(raw).collect::<Vec<_>>().join(&b'\t'), vec![b'\n']].concat(),
+                    )?;
+                    continue;
+                }
+                Format::Table => {
+                    self.held.push(row);
+                    continue;
+                }
+            };
+            self.out.write(text.as_bytes())?;
+        }
+        let held_bytes: usize = self.held.iter().flatten().map(Value::size).sum();
+        if self.layout.is_some() || self.held.len() >= LAYOUT_ROWS || held_bytes >= LAYOUT_BYTES {
+            self.write_table()?;
+        }
+        self.out.flush()
+    }
+
+    /// Ends the output. With `-o json`, `summary` becomes the members that follow `rows`.
+    pub fn end(&mut self, summary: &[(&str, serde_json::Value)]) -> Result<(), Failure> {
+        match self.format {
+            Format::Json => {
+                let start = if self.rows == 0 { "{\n  \"rows\": []" } else { "\n  ]" };
+                let members = summary.iter().map(|(name, value)| format!(",\n  \"{name}\": {value}"));
+                self.out.write(format!("{start}{}\n}}\n", members.collect::<String>()).as_bytes())?;
+            }
+            Format::Table if !self.held.is_empty() => self.write_table()?,
+            Format::Table | Format::Jsonl | Format::Raw => {}
+        }
+        self.out.flush()
+    }
+
+    fn write_table(&mut self) -> Result<(), Failure> {
+        let rows = std::mem::take(&mut self.held);
+        let mut lines: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(cell).collect()).collect();
+        if self.layout.is_none() {
+            lines.insert(
+                0,
+                self.columns.iter().map(|name| escape::cell(name.to_uppercase().as_bytes())).collect(),
+            );
+        }
+        let layout = self.layout.get_or_insert_with(|| {
+            let column = |n: usize| {
+                let widths =
+                    lines.iter().map(|line| width(&line[n])).filter(|width| *width <= COLUMN_WIDTH_MAX);
+                let mut values = rows.iter().map(|row| &row[n]).filter(|value| !value.is_null());
+                (widths.max().unwrap_or(0), values.all(|value| value.as_float().is_some()))
+            };
+            (0..self.columns.len()).map(column).collect()
+        });
+        for line in lines {
+            let cells = line.iter().zip(&*layout).map(|(cell, (column_width, is_right))| {
+                let padding = " ".repeat(column_width.saturating_sub(width(cell)));
+                if *is_right { padding + cell } else { format!("{cell}{padding}") }
+            });
+            self.out.write(format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end()).as_bytes())?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the failure for an error in `text`, with carets below the offending token.
+pub fn syntax_failure(what: &str, text: &str, error: &SyntaxError) -> Failure {
+    let excerpt: String = error.excerpt(text).lines().map(|line| format!("\n    {line}")).collect();
+    let failure = Failure::usage(what).because(format!("{error}{excerpt}"));
+    match &error.hint {
+        Some(hint) => failure.hint(escape::value(hint.as_bytes())),
+        None => failure,
+    }
+}
+
+fn object(quoted_names: &[String], row: &[Value]) -> String {
+    let mut text = String::from("{");
+    for (n, (name, value)) in quoted_names.iter().zip(row).enumerate() {
+        _ = write!(text, "{}{name}:{}", if n == 0 { "" } else { "," }, json(value, false));
+    }
+    text + "}"
+}
+
+fn raw(value: &Value) -> Vec<u8> {
+    match value {
+        Value::Null => Vec::new(),
+        Value::Text(text) => text.clone().into_bytes(),
+        Value::Bytes(bytes) => bytes.clone(),
+        other => other.to_string().into_bytes(),
+    }
+}
+
+fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => "NULL".to_owned(),
+        Value::Text(_) | Value::Bytes(_) => escape::cell(&raw(value)),
+        // JSON has already escaped its backslashes and line breaks.
+        other => escape::value(&raw(other)),
+    }
+}
+
+fn width(cell: &str) -> usize {
+    if cell.is_ascii() {
+        return cell.len();
+    }
+    comfy_table::Table::new()
+        .add_row([cell])
+        .column_max_content_widths()
+        .first()
+        .map_or(0, |width| usize::from(*width))
+}

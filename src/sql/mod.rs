@@ -1,0 +1,51 @@
+//! # A subset of SQL `SELECT` over JSON values
+//!
+//! A query names a key prefix, and treats the fields of the JSON values under it as columns. The shards filter,
+//! project and aggregate their rows in parallel. This crate merges their pages, and sorts and limits the result.
+//!
+//! ```no_run
+//! # mod nodenomad { pub use {nodenomad_client as client, nodenomad_sql as sql}; }
+//! use nodenomad::sql::{Parameters, Query, QueryOptions};
+//!
+//! # async fn run(client: nodenomad::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+//! let parameters = Parameters::from([("age".to_owned(), 25.into())]);
+//! let query = Query::parse("SELECT city, count(*) FROM '/user/' WHERE age > $age GROUP BY city", &parameters)?;
+//! let mut rows = query.run(&client, QueryOptions::default()).await?;
+//! while let Some(batch) = rows.next_batch().await? {
+//!     for row in batch {
+//!         println!("{}: {}", row[0], row[1]);
+//!     }
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! ## Invariants and what guards each
+//!
+//! - A query reads one snapshot, whatever happens to the shards meanwhile: guarded by
+//!   `cluster::query::queries_match_the_model_during_splits_and_crashes`.
+//! - A result is complete, or the query fails. It is never cut short by a budget: guarded by
+//!   `cluster::query::a_query_over_its_budget_fails`.
+//! - Syntax outside the subset is refused by name: guarded by `sql::tests::unsupported_syntax_is_refused_by_name`.
+
+#![warn(missing_docs)]
+#![forbid(unsafe_code)]
+
+mod error;
+mod select;
+mod key_ranges;
+mod compile;
+mod sorter;
+mod plan;
+mod execute;
+#[doc(hidden)]
+pub mod fuzzing;
+
+pub use compile::Query;
+pub use error::QueryError;
+pub use execute::{QueryStats, Rows};
+pub use nodenomad_query::{Parameters, SyntaxError, Value};
+pub use plan::{Budget, Plan, PlanStep, QueryOptions};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,69 @@
+use super::{Parameters, Query};
+
+fn parse(text: &str) -> Result<Query, super::SyntaxError> {
+    Query::parse(text, &Parameters::from([("p".to_owned(), "/u/".into())]))
+}
+
+/// Each case is a query in which `^` marks the position of the error, and the error's message.
+fn check_errors(cases: &[(&str, &str)]) {
+    let errors = cases.iter().map(|(marked, message)| {
+        let error = parse(&marked.replace('^', "")).err().map(|error| (error.span.start, error.message));
+        (marked, error, Some((marked.find('^').unwrap(), (*message).to_owned())))
+    });
+    let wrong: Vec<_> = errors.filter(|(_, actual, expected)| actual != expected).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn unsupported_syntax_is_refused_by_name() {
+    check_errors(&[
+        ("^DELETE FROM '/u/'", "DELETE is not supported"),
+        ("^WITH a AS (SELECT 1) SELECT 1", "WITH is not supported"),
+        ("SELECT a FROM '/u/' ^JOIN '/v/' ON a = b", "a join is not supported"),
+        ("SELECT a FROM '/u/' u ^LEFT JOIN '/v/' v", "a join is not supported"),
+        ("SELECT a FROM '/u/'^, '/v/'", "a join is not supported"),
+        ("SELECT a FROM '/u/' ^AS u", "a table alias is not supported"),
+        ("SELECT a FROM ^(SELECT 1)", "a subquery is not supported"),
+        ("SELECT a FROM '/u/' ^UNION SELECT 1", "UNION is not supported"),
+        ("SELECT sum(a) ^OVER () FROM '/u/'", "a window function is not supported"),
+        ("SELECT a FROM '/u/'; ^SELECT 1", "a second statement is not supported"),
+    ]);
+}
+
+#[test]
+fn mistakes_are_reported_at_their_position() {
+    check_errors(&[
+        ("SELECT a ^b FROM '/u/'", "expected `,`, AS or FROM, found `b`"),
+        ("SELECT a FROM ^users", "expected a key prefix in single quotes, found `users`"),
+        ("SELECT a FROM ^'_/nodes/'", "keys that start with _/ are cluster metadata"),
+        ("SELECT a FROM '/u/' GROUP ^a", "expected BY, found `a`"),
+        ("SELECT a FROM '/u/' LIMIT 1 ^WHERE a", "WHERE is out of place"),
+        ("SELECT a FROM '/u/' LIMIT ^-1", "LIMIT needs an integer of at least 0"),
+        ("SELECT a FROM '/u/' ORDER BY ^2", "there is no column 2; the query has 1"),
+        ("SELECT a, ^a FROM '/u/'", "two columns are named a"),
+        ("SELECT ^a, count(*) FROM '/u/'", "a is neither in GROUP BY nor inside an aggregate"),
+        ("SELECT ^a / 2 FROM '/u/' GROUP BY a / 2.0", "a is neither in GROUP BY nor inside an aggregate"),
+        ("SELECT a + 1 AS b FROM '/u/' WHERE ^b > 1", "WHERE cannot refer to the result column b"),
+        ("SELECT a FROM '/u/' WHERE ^count(*) > 1", "the aggregate count is not allowed in WHERE"),
+        ("SELECT DISTINCT a FROM '/u/' ORDER BY ^b", "with DISTINCT, ORDER BY can use only selected columns"),
+    ]);
+}
+
+#[test]
+fn conditions_on_the_key_narrow_the_scan() {
+    for (filter, expected) in [
+        ("a = 1", "/u/../u0"),
+        ("key > '/u/b' AND '/u/d' >= key", r"/u/b\x00../u/d\x00"),
+        ("key LIKE '/u/a_c%'", "/u/a../u/b"),
+        ("key IN ('/u/b', '/v/', '/u/a', '/u/b')", r"/u/a../u/a\x00 /u/b../u/b\x00"),
+        ("key = '/u/a' OR a = 1", "/u/../u0"),
+        ("key NOT BETWEEN '/u/a' AND '/u/b'", "/u/../u0"),
+        ("key < '/a'", ""),
+    ] {
+        let ranges = parse(&format!("SELECT * FROM $p WHERE {filter}")).unwrap().ranges.into_iter();
+        let ranges = ranges.map(|it| {
+            format!("{}..{}", it.start.name().escape_ascii(), it.end.unwrap().name().escape_ascii())
+        });
+        assert_eq!(ranges.collect::<Vec<_>>().join(" "), expected, "{filter}");
+    }
+}

@@ -15,6 +15,7 @@ mod limits;
 mod model;
 mod openapi;
 mod outages;
+mod query;
 #[cfg(target_os = "linux")]
 mod schemas;
 mod streams;

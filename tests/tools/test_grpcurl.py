@@ -77,6 +77,9 @@ def test_every_kv_method(cluster: Cluster) -> None:
     assert kv.call("Delete", key=a)["existed"]
     assert cluster.rows("/kv/") == {b"/kv/b": b"two", b"/kv/count": b"-3"}
     assert [row["key"] for page in kv.stream("Range", range=everything, at=at) for row in page["rows"]] == [a]
+    batches = kv.stream("Query", query="SELECT key FROM $p WHERE value < 0", parameters_json='{"p": "/kv/"}')
+    assert batches[0]["columns"] == ["key"]
+    assert [row for batch in batches for row in batch["rowsJson"]] == ['["/kv/count"]']
     changes = kv.stream("Changes", range=everything, after=at, once=True)
     assert [change["key"] for message in changes for change in message["changes"]] == [count, b, a]
     assert cluster.address in [gateway["address"] for gateway in kv.call("Gateways")["gateways"]]

@@ -6,6 +6,7 @@
 
 pub mod convert;
 pub mod read;
+pub mod query;
 pub mod write;
 pub mod idempotent;
 pub mod changes;

@@ -14,6 +14,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tower_service::Service;
 
+use nodenomad_api::data::query::{QueryRun, parameters};
 use nodenomad_api::data::read::{self, Scan};
 use nodenomad_api::data::write::{self, Written};
 use nodenomad_api::data::{changes, convert};
@@ -21,6 +22,7 @@ use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, OrProblem, Problem};
 use nodenomad_gateway::Host;
+use nodenomad_model::time::Timestamp;
 
 use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES};
 
@@ -49,6 +51,7 @@ pub fn router(host: &Host) -> Router {
         .route("/nomad.v1.Kv/Txn", unary_with_limit(TXN_BODY_MAX_BYTES, txn))
         .route("/nomad.v1.Kv/Snapshot", unary(snapshot))
         .route("/nomad.v1.Kv/Range", streaming(range))
+        .route("/nomad.v1.Kv/Query", streaming(query))
         .route("/nomad.v1.Kv/Changes", streaming(changes::open))
         .route("/nomad.v1.Kv/Gateways", unary(gateways))
         .merge(mount(
@@ -134,6 +137,34 @@ async fn range(call: Call, request: proto::RangeRequest) -> Result<Messages<prot
         .await?
         .map_ok(move |page| proto::RangeResponse { rows: page.rows, at })
         .boxed())
+}
+
+async fn query(call: Call, request: proto::QueryRequest) -> Result<Messages<proto::QueryResponse>, Problem> {
+    let json = if request.parameters_json.is_empty() { "{}" } else { &request.parameters_json };
+    let json = serde_json::from_str(json);
+    let json =
+        json.map_err(|error| Problem::invalid("`parameters_json` is not a JSON object").because(error))?;
+    let at = (request.at != 0).then_some(Timestamp(request.at));
+    let max_rows_read = Some(request.max_rows_read).filter(|rows| *rows != 0);
+    let run = QueryRun::start(call, &request.query, &parameters(json), at, max_rows_read).await?;
+    let columns = Some(run.columns().to_vec());
+    let messages = futures_util::stream::try_unfold((run, columns), |(mut run, columns)| async move {
+        let batch = run.next_batch(0).await?;
+        if batch.is_none() && columns.is_none() {
+            return Ok::<_, Problem>(None);
+        }
+        let stats = run.stats();
+        let message = proto::QueryResponse {
+            columns: columns.unwrap_or_default(),
+            rows_json: batch.unwrap_or_default(),
+            at: stats.at.unwrap_or_default().0,
+            read_rows: stats.read_rows,
+            read_bytes: stats.read_bytes,
+            not_json: stats.not_json,
+        };
+        Ok(Some((message, (run, None))))
+    });
+    Ok(messages.boxed())
 }
 
 async fn gateways(call: Call, _request: proto::GatewaysRequest) -> Result<proto::GatewaysResponse, Problem> {

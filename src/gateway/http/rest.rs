@@ -8,6 +8,7 @@ mod headers;
 mod kv;
 mod txn;
 mod range;
+mod query;
 mod changes;
 mod batch;
 pub(super) mod session;
@@ -17,6 +18,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 pub use kv::BODY_MAX_BYTES;
+pub use query::QUERY_RESULT_MAX_BYTES;
 pub use range::LIMIT_DEFAULT;
 pub use txn::TXN_BODY_MAX_BYTES;
 
@@ -27,6 +29,7 @@ pub(super) fn router() -> OpenApiRouter {
         .routes(routes!(txn::txn))
         .routes(routes!(txn::snapshot))
         .routes(routes!(range::range))
+        .routes(routes!(query::query))
         .routes(routes!(changes::changes))
         .routes(routes!(batch::batch))
         .routes(routes!(session::whoami))

@@ -1,0 +1,80 @@
+//! SQL queries for both APIs. The gateway is the query's client: it merges and sorts, within the memory of the call.
+
+use crate::call::Call;
+use crate::problem::{Code, Problem};
+use nodenomad_client::ReadOptions;
+use nodenomad_model::time::Timestamp;
+use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QueryStats, Rows, Value};
+
+/// The memory that one query is allowed to use for sorting and grouping.
+pub const QUERY_MEMORY_MAX_BYTES: usize = 64 << 20;
+
+/// A running query. Dropping it stops the query.
+pub struct QueryRun {
+    call: Call,
+    rows: Rows,
+}
+
+/// Parses the parameters of a query from a JSON object.
+pub fn parameters(json: serde_json::Map<String, serde_json::Value>) -> Parameters {
+    json.into_iter().map(|(name, value)| (name, value.into())).collect()
+}
+
+impl QueryRun {
+    /// Parses and starts a query, at a fresh snapshot unless `at` is given.
+    pub async fn start(
+        call: Call,
+        text: &str,
+        parameters: &Parameters,
+        at: Option<Timestamp>,
+        max_rows_read: Option<u64>,
+    ) -> Result<QueryRun, Problem> {
+        let query = Query::parse(text, parameters).map_err(|error| {
+            Problem::invalid("invalid query")
+                .because(&error)
+                .hint(error.hint.as_deref().unwrap_or("compare the query with the SQL subset in the manual"))
+                .with("line", error.line)
+                .with("column", error.column)
+        })?;
+        let options = QueryOptions {
+            read: ReadOptions { at, ..ReadOptions::default() },
+            budget: Budget { memory_bytes: QUERY_MEMORY_MAX_BYTES, rows_read: max_rows_read, time: None },
+        };
+        let rows = query.run(call.client(), options).await.map_err(problem)?;
+        Ok(QueryRun { call, rows })
+    }
+
+    pub fn columns(&self) -> &[String] {
+        self.rows.columns()
+    }
+
+    pub fn stats(&self) -> QueryStats {
+        self.rows.stats()
+    }
+
+    /// Returns the next rows, each as a JSON array, or `None` at the end. The batch is empty while a query that sorts or
+    /// groups is still reading. `held_bytes` is the size of the earlier rows that the caller still holds.
+    pub async fn next_batch(&mut self, held_bytes: usize) -> Result<Option<Vec<String>>, Problem> {
+        let Some(rows) = self.rows.next_batch().await.map_err(problem)? else { return Ok(None) };
+        let rows: Vec<String> = rows.into_iter().map(|row| Value::List(row).to_string()).collect();
+        // The rows are copied once more, into the response.
+        let bytes = self.rows.memory_bytes() + 2 * (held_bytes + rows.iter().map(String::len).sum::<usize>());
+        self.call.memory().shrink(bytes);
+        self.call.reserve(bytes).await?;
+        Ok(Some(rows))
+    }
+}
+
+fn problem(error: QueryError) -> Problem {
+    const WHAT: &str = "the query failed";
+    let (code, hint) = match &error {
+        QueryError::Cluster(error) => return Problem::from_error(WHAT, error),
+        QueryError::Memory { .. } => (Code::TooLarge, "add a LIMIT, or run it with nomad query --max-memory"),
+        QueryError::RowsRead(_) => {
+            (Code::TooLarge, "narrow the prefix, add an index, or raise max_rows_read")
+        }
+        QueryError::Evaluation(_) => (Code::Overflow, "compute with CAST(x AS REAL)"),
+        _ => return Problem::invalid(WHAT).because(error),
+    };
+    Problem::new(code, WHAT).because(error).hint(hint)
+}

@@ -181,6 +181,7 @@ impl Client {
             admin_request::Body::Schema(_) => RetryKind::Write,
             // These requests are idempotent.
             admin_request::Body::Backup(_)
+            | admin_request::Body::View(_)
             | admin_request::Body::SecretRotate(_)
             | admin_request::Body::ScriptLoad(_)
             | admin_request::Body::ScriptFlush(_) => RetryKind::Read,

@@ -50,6 +50,7 @@ use crate::up::Up;
 use crate::upgrade::Upgrade;
 use crate::user::User;
 use crate::version::Version;
+use crate::view::View;
 use crate::why::Why;
 
 /// A distributed, sharded, strongly consistent key-value database
@@ -98,6 +99,8 @@ pub enum Command {
     Map(collections::Map),
     #[command(subcommand)]
     List(collections::List),
+    #[command(subcommand)]
+    View(View),
     #[command(subcommand)]
     Txn(Txn),
     Shell(Shell),
@@ -177,6 +180,7 @@ impl Command {
             Command::Map(map) => map.run(global).await,
             Command::List(list) => list.run(global).await,
             Command::Query(query) => query.run(global).await,
+            Command::View(view) => view.run(global).await,
             Command::Txn(txn) => txn.run(global).await,
             Command::Shell(shell) => shell.run(global).await,
             Command::Lock(lock) => lock.run(global).await,

@@ -23,6 +23,7 @@ pub mod kv;
 pub mod collections;
 pub mod range;
 pub mod query;
+pub mod view;
 pub mod txn;
 pub mod shell;
 pub mod lock;

@@ -45,6 +45,7 @@ mod caller;
 mod subscription;
 pub mod changes;
 pub mod ticket;
+pub mod views;
 mod host;
 
 pub use caller::{Caller, Denied, OPERATION_TIMEOUT};

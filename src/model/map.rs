@@ -278,6 +278,7 @@ impl ShardMap {
                 | SystemKey::User(_)
                 | SystemKey::Role(_)
                 | SystemKey::Script(_)
+                | SystemKey::View(_)
                 | SystemKey::Hold(_)
                 | SystemKey::BackupSchedule
                 | SystemKey::BackupLog

@@ -40,6 +40,7 @@ pub mod incarnation;
 pub mod time;
 pub mod cluster_time;
 pub mod key;
+pub mod materialized;
 pub mod row;
 pub mod checksum;
 pub mod collection;

@@ -35,6 +35,7 @@
 //! | `_/shards/<shard>` | `ShardRecord` |
 //! | `_/tokens/<id>` | `TokenRecord`: a join token |
 //! | `_/users/<name>` | `UserRecord` |
+//! | `_/views/<name>` | `ViewRecord`: the definition of a materialized view |
 //!
 //! ## Invariants and what guards each
 //!
@@ -84,6 +85,7 @@ const FORMATION: &str = "_/sealed/formation";
 const SHARDS: &str = "_/shards/";
 const TOKENS: &str = "_/tokens/";
 const USERS: &str = "_/users/";
+const VIEWS: &str = "_/views/";
 /// The number of digits of an ID in a key, enough for the largest `u64`.
 const DIGITS: usize = 20;
 
@@ -150,6 +152,8 @@ pub enum SystemKey {
     Token(String),
     /// The user with this name.
     User(String),
+    /// The materialized view with this name.
+    View(String),
 }
 
 /// A sequence of IDs that the meta shard allocates. No ID is allocated twice.
@@ -186,6 +190,8 @@ pub enum Listing {
     Scripts,
     /// Shards.
     Shards,
+    /// Materialized views.
+    Views,
     /// Join tokens.
     Tokens,
 }
@@ -236,6 +242,7 @@ impl SystemKey {
             SystemKey::Credential(id) => format!("{CREDENTIALS}{id}"),
             SystemKey::Shard(shard) => numbered(SHARDS, shard.0),
             SystemKey::Token(id) => format!("{TOKENS}{id}"),
+            SystemKey::View(name) => format!("{VIEWS}{name}"),
             SystemKey::User(name) => format!("{USERS}{name}"),
         };
         Key::from_name(name.as_bytes()).expect("a system key has a valid length")
@@ -268,6 +275,7 @@ impl SystemKey {
             _ if name.starts_with(NEXT) => Counter::from_name(&name[NEXT.len()..]).map(SystemKey::Next),
             _ if name.starts_with(HOLDS) => text(HOLDS).map(SystemKey::Hold),
             _ if name.starts_with(TOKENS) => text(TOKENS).map(SystemKey::Token),
+            _ if name.starts_with(VIEWS) => text(VIEWS).map(SystemKey::View),
             _ if name.starts_with(USERS) => text(USERS).map(SystemKey::User),
             _ if name.starts_with(ROLES) => text(ROLES).map(SystemKey::Role),
             _ if name.starts_with(SCHEMA) => text(SCHEMA).map(SystemKey::Schema),
@@ -318,6 +326,7 @@ impl Listing {
             Listing::Plans => PLANS,
             Listing::Retired => RETIRED,
             Listing::Scripts => SCRIPTS,
+            Listing::Views => VIEWS,
             Listing::Shards => SHARDS,
             Listing::Tokens => TOKENS,
         };
@@ -403,6 +412,7 @@ mod tests {
             SystemKey::LastRestore,
             SystemKey::Access,
             SystemKey::User(name.to_owned()),
+            SystemKey::View(name.to_owned()),
             SystemKey::Role(name.to_owned()),
             SystemKey::Script(name.to_owned()),
             SystemKey::Credential(name.to_owned()),

@@ -38,6 +38,7 @@ mod compile;
 mod sorter;
 mod plan;
 mod execute;
+pub mod views;
 #[doc(hidden)]
 pub mod fuzzing;
 

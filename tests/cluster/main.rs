@@ -47,3 +47,4 @@ mod split;
 mod transactions;
 mod undo;
 mod upgrade;
+mod views;

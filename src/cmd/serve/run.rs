@@ -80,6 +80,7 @@ impl Serve {
         };
         let redis = start_redis_gateway(&config, &server, &host).await?;
         backups::start(&server);
+        server.handle().until_stopped(nodenomad_gateway::views::run(server.handle(), Rng::system()));
         super::otlp::start(server.handle());
         drop(starting);
         let ready = server.ready_info();

@@ -16,7 +16,7 @@ use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
     FailureCode, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
     NodeRequestKind, SchemaRequest, UpgradeRequestKind, access_request, admin_request, backup_request,
-    credential_revoke::Whose, request, schema_request,
+    credential_revoke::Whose, request, schema_request, view_request,
 };
 use nodenomad_schema::Schema;
 
@@ -157,6 +157,11 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
         Body::Schema(req) => describe_schema(req)?,
         Body::Access(req) => describe_access(req)?,
         Body::Backup(req) => describe_backup(req)?,
+        Body::View(req) => match req.body.as_ref()? {
+            view_request::Body::Create(view) => format!("create view {:.64}", view.name),
+            view_request::Body::Drop(view) => format!("drop view {:.64}", view.name),
+            view_request::Body::List(_) => return None,
+        },
         Body::TokenList(_)
         | Body::ConfigGet(_)
         | Body::ClassProgress(_)

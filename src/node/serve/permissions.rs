@@ -14,13 +14,14 @@ use nodenomad_model::access::{Directory, Permissions, Verb};
 use nodenomad_model::class::{Class, Evict, PrefixClass, Storage};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
+use nodenomad_model::materialized::target_of_progress;
 use nodenomad_model::membership;
 use nodenomad_model::wire::{Operation, Owner, Transaction, operation, read_set_entry};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AdminRequest, AuthorityRequestKind, BackupRunReport, ClassChange, Failure, FailureCode, OutboxRequest,
-    PasswordSet, Secret, access_request, admin_request, backup_request, debug_request, request,
-    schema_request,
+    PasswordSet, Secret, ViewRequest, access_request, admin_request, backup_request, debug_request, request,
+    schema_request, view_request,
 };
 use nodenomad_schema::index;
 
@@ -195,6 +196,11 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
     }
     let check: &mut PermissionCheck<'_> = &mut |permission| check_through_index(permission, check);
     match body {
+        // The progress of a view is the only hidden row that users can read.
+        Body::Get(get) if get.more.is_empty() && Key::is_hidden_bytes(&get.key) => {
+            let target = target_of_progress(&get.key);
+            key_read_permission(target.as_ref().map_or(&get.key[..], Key::as_bytes), check)
+        }
         Body::Get(get) => {
             key_read_permission(&get.key, check)?;
             get.more.iter().try_for_each(|key| key_read_permission(key, check))
@@ -337,6 +343,7 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
             None | Some(schema_request::Body::Get(_)) => return Ok(()),
             Some(_) => Verb::Config,
         },
+        Body::View(req) => return view_permissions(req, check),
         Body::Backup(req) => match &req.body {
             None => return Ok(()),
             Some(backup_request::Body::Get(_)) => Verb::Monitor,
@@ -401,6 +408,23 @@ fn class_deletion_permission(change: &ClassChange, check: &mut PermissionCheck<'
             check(RequiredPermission::Range(Verb::Write, start.as_bytes(), end.as_bytes()))
         }
         _ => Ok(()),
+    }
+}
+
+/// Listing needs no permission, because the list is filtered.
+fn view_permissions(req: &ViewRequest, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {
+    let mut on_prefix = |verb, prefix: &str| match KeyRange::with_prefix(prefix.as_bytes()) {
+        Ok(range) if !range.start.is_system() => {
+            check(RequiredPermission::Range(verb, range.start.as_bytes(), &range.end_to_wire()))
+        }
+        _ => Err(failure(FailureCode::FailureInvalid, "a view needs prefixes of user keys")),
+    };
+    match &req.body {
+        Some(view_request::Body::Create(view)) => {
+            on_prefix(Verb::Read, &view.source).and_then(|()| on_prefix(Verb::Write, &view.target))
+        }
+        Some(view_request::Body::Drop(view)) => on_prefix(Verb::Write, &view.target),
+        Some(view_request::Body::List(_)) | None => Ok(()),
     }
 }
 

@@ -106,6 +106,10 @@ impl Controller {
                 Body::PlanApply(apply) => self.plan_apply(apply, user).await,
                 Body::PlanList(_) => self.plan_list(),
                 Body::PlanStop(stop) => self.plan_stop(PlanId(stop.id)).await,
+                Body::View(view) => {
+                    let is_member = request.on_behalf_of.is_none() && matches!(caller.peer, Peer::Node(_));
+                    Box::pin(self.view_request(view, Some(user).filter(|_| !is_member))).await
+                }
                 Body::MetaGet(get) => self.meta_get(get),
                 Body::MigrationBegin(begin) => self.migration_begin(begin, user).await,
                 Body::MigrationOrder(order) => self.migration_order(order, user).await,

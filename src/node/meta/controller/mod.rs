@@ -20,6 +20,7 @@
 //! | balance shard leadership across nodes | [`leadership`] | `leadership`, `workload` |
 //! | open a new cluster, and remove members that were replaced | [`formation`] | `formation` |
 //! | change the rules for writes | [`fences`], [`schemas`] | `fence` |
+//! | create and drop materialized views | [`views`] | `materialized`, `fence` |
 //! | raise the cluster version | [`upgrade`] | `version` |
 //! | manage users and their roles, certificates, tokens and passwords | [`access`], [`credentials`], [`logins`] | `access` |
 //! | rotate the certificate authority | [`rotation`] | |
@@ -61,6 +62,7 @@ pub mod classes;
 pub mod membership_changes;
 pub mod jobs;
 pub mod sizing;
+pub mod views;
 pub mod leadership;
 pub mod upgrade;
 pub mod access;

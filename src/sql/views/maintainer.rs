@@ -1,0 +1,268 @@
+//! The loop that builds one view, keeps it current, and deletes it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use prost::Message;
+use tokio::time::{sleep, timeout};
+
+use nodenomad_client::{Client, Error, ReadOptions, Scan, ScanRange, Txn};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::materialized::{VIEW_ROWS_MAX, progress_key};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Owner;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::wire::{
+    BackupRequest, HistoryHold, ViewProgress, ViewRecord, admin_request, backup_request,
+};
+use nodenomad_query::Groups;
+
+use super::catalog::{check_empty, decode_progress};
+use super::definition::ViewQuery;
+use super::groups::{self, Update};
+use crate::error::QueryError;
+use crate::key_ranges::with_prefix;
+use crate::plan::PARALLEL_SHARDS;
+
+/// After a change, the step waits this long, so that it covers the following changes too.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// An idle view advances this often, so that garbage collection does not pass its timestamp.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay after a failed request.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay after an error that only a change of the data can resolve.
+const ERROR_DELAY: Duration = Duration::from_secs(30);
+/// A step ends with the first transaction at which it has this many keys.
+const STEP_KEYS: usize = 20_000;
+/// Maximum size of the groups of a build or a step. The rows and the buckets must fit in one transaction.
+const GROUPS_MAX_BYTES: usize = 32 << 20;
+/// A build that has outlasted the history holds it for this long at a time.
+const HOLD_TTL: Duration = Duration::from_secs(300);
+
+/// Maintains one view. Its client must belong to a member of the cluster.
+pub struct Maintainer {
+    client: Client,
+    view: ViewRecord,
+}
+
+impl Maintainer {
+    /// The guard of the view's target must be in force.
+    pub fn new(client: &Client, view: ViewRecord) -> Maintainer {
+        Maintainer { client: client.with_claim(Owner::View, view.since), view }
+    }
+
+    /// Keeps the view current. Never returns. After the view has been dropped, all its commits are refused.
+    pub async fn run(&self) {
+        // The number of times in a row that the history was too short. The first time, a new build is enough.
+        let mut too_old = 0;
+        loop {
+            let result = match too_old {
+                0 | 1 => self.advance(too_old == 1).await,
+                _ => self.build_with_hold().await,
+            };
+            match result {
+                Ok(()) => too_old = 0,
+                Err(QueryError::Cluster(Error::TooOld(_))) => too_old = (too_old + 1).min(2),
+                Err(QueryError::Cluster(error))
+                    if !matches!(error, Error::Invalid(_)) || error.is_stale_claim() =>
+                {
+                    tracing::debug!(view = self.view.name, %error, cause = %error.cause(), "retrying a step of a view");
+                    sleep(RETRY_DELAY).await;
+                }
+                Err(error) => {
+                    let is_recorded = self.record_error(&error).await.is_ok();
+                    sleep(if is_recorded { ERROR_DELAY } else { RETRY_DELAY }).await;
+                }
+            }
+        }
+    }
+
+    /// Deletes the view's rows, buckets and progress.
+    pub async fn clear(&self) -> Result<(), QueryError> {
+        let (txn, _) = self.begin().await?;
+        groups::clear(&txn, &self.view.target).await?;
+        txn.remove(progress_key(&self.view.target))?;
+        Ok(txn.commit().await.map(drop)?)
+    }
+
+    /// Performs one step, after a build if the view needs one.
+    async fn advance(&self, must_build: bool) -> Result<(), QueryError> {
+        let query =
+            ViewQuery::parse(&self.view.query).map_err(|error| QueryError::Refused(error.to_string()))?;
+        if query.query.prefix != self.view.source {
+            return Err(QueryError::Refused("the query does not read the view's source prefix".to_owned()));
+        }
+        // The feed skips the memory tier, so the view would not notice that its source has moved there.
+        if let Some(prefix) = self.client.memory_prefixes(&self.source()).first() {
+            return Err(QueryError::Refused(format!("{} is in the memory tier", prefix.escape_ascii())));
+        }
+        let (_, mut progress) = self.begin().await?;
+        if must_build || progress.at == 0 || !progress.error.is_empty() {
+            progress = self.build(&query, progress).await?;
+        }
+        self.step(&query, progress).await
+    }
+
+    /// Holds the history until the first step after the build has read at the build's timestamp.
+    async fn build_with_hold(&self) -> Result<(), QueryError> {
+        let hold = |ttl: Duration| {
+            let hold =
+                HistoryHold { name: format!("view-{}", self.view.since), for_ms: ttl.as_millis() as u64 };
+            let request = BackupRequest { body: Some(backup_request::Body::Hold(hold)) };
+            self.client.admin(admin_request::Body::Backup(request))
+        };
+        hold(HOLD_TTL).await?;
+        let mut advance = std::pin::pin!(self.advance(true));
+        loop {
+            match timeout(HOLD_TTL / 5, &mut advance).await {
+                Ok(result) => {
+                    // If this request fails, the hold expires by itself.
+                    _ = hold(Duration::ZERO).await;
+                    return result;
+                }
+                Err(_) => _ = hold(HOLD_TTL).await,
+            }
+        }
+    }
+
+    async fn build(&self, query: &ViewQuery, before: ViewProgress) -> Result<ViewProgress, QueryError> {
+        if before.at == 0 {
+            // A key may have been written just before the guard came into force.
+            let is_empty = check_empty(&self.client, &self.view.target).await;
+            // The keys are the view's own if another maintainer has built it meanwhile.
+            let (_, current) = self.begin().await?;
+            if current.at != 0 {
+                return Ok(current);
+            }
+            is_empty?;
+        }
+        let at = self.now().await?.max(Timestamp(before.at).plus(1));
+        let mut groups = self.aggregate(query, query.query.ranges.clone(), at).await?;
+        if query.grouping.by.is_empty() {
+            groups.insert(Vec::new(), query.grouping.accumulators())?;
+        }
+        self.commit(query, &before, at, &Update::Replace(groups)).await
+    }
+
+    async fn step(&self, query: &ViewQuery, before: ViewProgress) -> Result<(), QueryError> {
+        let after = Timestamp(before.at);
+        let mut changes = self.client.watch(self.source(), Some(after)).await?;
+        if let Ok(change) = timeout(IDLE_INTERVAL, changes.try_next()).await {
+            change?;
+            sleep(BATCH_DELAY).await;
+        }
+        drop(changes);
+        let (keys, at) = self.changed_keys(after).await?;
+        let old = self.aggregate(query, keys.clone(), after).await?;
+        let new = self.aggregate(query, keys, at).await?;
+        self.commit(query, &before, at, &Update::Difference { before: old, after: new }).await.map(drop)
+    }
+
+    /// Returns a timestamp, and all keys that changed after `after` and at or before that timestamp.
+    async fn changed_keys(&self, after: Timestamp) -> Result<(Vec<KeyRange>, Timestamp), Error> {
+        let (mut keys, mut at) = (BTreeSet::new(), self.now().await?.max(after.plus(1)));
+        let mut changes = self.client.watch_until(self.source(), after, at);
+        while let Some(set) = changes.try_next().await? {
+            // The keys are copied, so that they do not keep the feed's values in memory.
+            keys.extend(set.changes.into_iter().map(|change| change.key.sibling(change.key.name())));
+            if keys.len() >= knob(Knob::RequestKeys, STEP_KEYS) {
+                at = set.stamp;
+                break;
+            }
+        }
+        Ok((keys.iter().map(KeyRange::of).collect(), at))
+    }
+
+    async fn aggregate(
+        &self,
+        query: &ViewQuery,
+        ranges: Vec<KeyRange>,
+        at: Timestamp,
+    ) -> Result<Groups, QueryError> {
+        let mut pages = self.client.scan_pages(Scan {
+            ranges: ranges.into_iter().map(ScanRange::new).collect(),
+            program: query.program(),
+            reverse: false,
+            options: ReadOptions { at: Some(at), ..ReadOptions::default() },
+            parallel: PARALLEL_SHARDS,
+        });
+        let mut groups = Groups::default();
+        while let Some(page) = pages.try_next().await? {
+            groups.merge(page.groups)?;
+            if groups.len() > VIEW_ROWS_MAX {
+                return Err(too_many_rows());
+            }
+            if groups.size() > GROUPS_MAX_BYTES {
+                return Err(QueryError::Memory { step: "grouping", limit: GROUPS_MAX_BYTES });
+            }
+        }
+        Ok(groups)
+    }
+
+    /// Moves the view from `before` to `at`. If another maintainer was first, returns its progress instead.
+    async fn commit(
+        &self,
+        query: &ViewQuery,
+        before: &ViewProgress,
+        at: Timestamp,
+        update: &Update,
+    ) -> Result<ViewProgress, QueryError> {
+        let (txn, current) = self.begin().await?;
+        if current.at != before.at {
+            return Ok(current);
+        }
+        let rows =
+            current.rows.saturating_add_signed(groups::apply(&txn, query, &self.view.target, update).await?);
+        if rows > VIEW_ROWS_MAX as u64 {
+            return Err(too_many_rows());
+        }
+        let builds = current.builds + u64::from(matches!(update, Update::Replace(_)));
+        let progress = ViewProgress { at: at.0, rows, error: String::new(), builds };
+        self.commit_progress(&txn, &progress).await.map(|()| progress)
+    }
+
+    async fn record_error(&self, error: &QueryError) -> Result<(), QueryError> {
+        let error = if let QueryError::Cluster(error) = error {
+            error.cause().to_string()
+        } else {
+            error.to_string()
+        };
+        let (txn, current) = self.begin().await?;
+        if current.error == error {
+            return Ok(());
+        }
+        tracing::warn!(
+            view = self.view.name,
+            error,
+            "a materialized view has stopped; nomad view ls shows it"
+        );
+        self.commit_progress(&txn, &ViewProgress { error, ..current }).await
+    }
+
+    /// Begins a transaction with the progress row in its read set.
+    async fn begin(&self) -> Result<(Txn, ViewProgress), QueryError> {
+        let (txn, key) = (self.client.begin(), progress_key(&self.view.target));
+        txn.snapshot_of(&[KeyRange::of(&key)]).await?;
+        let progress = decode_progress(txn.get_many(&[key]).await?.into_values().next().flatten())?;
+        Ok((txn, progress))
+    }
+
+    async fn commit_progress(&self, txn: &Txn, progress: &ViewProgress) -> Result<(), QueryError> {
+        txn.write(progress_key(&self.view.target), progress.encode_to_vec().into(), RowKind::Value, None)?;
+        Ok(txn.commit().await.map(drop)?)
+    }
+
+    async fn now(&self) -> Result<Timestamp, Error> {
+        Ok(self.client.fresh_snapshot_of(&[self.source()]).await?.at())
+    }
+
+    fn source(&self) -> KeyRange {
+        with_prefix(self.view.source.as_bytes())
+    }
+}
+
+fn too_many_rows() -> QueryError {
+    QueryError::Refused(format!("the query has more than {VIEW_ROWS_MAX} groups, the maximum for a view"))
+}

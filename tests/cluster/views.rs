@@ -1,0 +1,293 @@
+//! Materialized views in simulated time. Each test compares a view with its query at the timestamp that it reports.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use serde_json::{Value as Json, json};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use nodenomad_client::{Client, Error, ReadOptions};
+use nodenomad_gateway::local_client;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::materialized::VIEW_ROWS_MAX;
+use nodenomad_net::fault::{Armed, Knob, arm, disarm};
+use nodenomad_net::rng::Rng;
+use nodenomad_simulation::resharder::Resharder;
+use nodenomad_simulation::{World, for_seeds};
+use nodenomad_sql::views::{Maintainer, View, ViewQuery, ViewStatus};
+use nodenomad_sql::{QueryError, QueryOptions};
+
+use crate::query::{load, query, restricted_client, try_query};
+
+/// The source spans two shards, and the target is in a third.
+const SPLIT_AT: [&[u8]; 2] = [b"h/5", b"q"];
+const BY_CITY: &str =
+    "SELECT city, count(*) AS n, sum(x) AS total, avg(x) FROM 'h/' WHERE x > -50 GROUP BY city";
+
+async fn start_cluster(world: &World, nodes: usize) -> Client {
+    let split_at = SPLIT_AT.map(<[u8]>::to_vec).to_vec();
+    let client = if nodes == 1 {
+        world.bootstrap_split_at(split_at).await;
+        world.client("alone").await
+    } else {
+        world.start_cluster_split_at(nodes, split_at).await
+    };
+    client.with_timeout(Duration::from_secs(60))
+}
+
+/// Runs the view task of `nomad serve` on a node, until the node dies.
+fn serve(world: &World, n: usize) -> JoinHandle<()> {
+    let machine = world.machine(n);
+    machine
+        .spawn(|node| nodenomad_gateway::views::run(node.handle(machine.address.clone()), world.rng.fork()))
+}
+
+async fn create(client: &Client, text: &str) -> View {
+    let view = View::create(client, "v", &ViewQuery::parse(text).unwrap(), "v/").await.unwrap();
+    assert_eq!(view.wait_for(client, None).await.unwrap().error, None);
+    view
+}
+
+async fn assert_equals_query(client: &Client, view: &View) -> ViewStatus {
+    let sorted = |rows: Json| {
+        let mut rows: Vec<String> = rows.as_array().unwrap().iter().map(Json::to_string).collect();
+        rows.sort();
+        rows
+    };
+    let contents = view.read(client).await.unwrap();
+    let read = ReadOptions { at: contents.status.at, ..ReadOptions::default() };
+    let (expected, _) =
+        try_query(client, &view.query, QueryOptions { read, ..Default::default() }).await.unwrap();
+    assert_eq!(sorted(json!(contents.rows)), sorted(expected), "{:?}", contents.status);
+    assert_eq!(contents.status.rows, contents.rows.len() as u64);
+    contents.status
+}
+
+/// Waits until the view includes all earlier writes.
+async fn assert_catches_up(client: &Client, view: &View) -> ViewStatus {
+    let now = client.fresh_snapshot().await.unwrap().at();
+    assert_eq!(view.wait_for(client, Some(now)).await.unwrap().error, None);
+    assert_equals_query(client, view).await
+}
+
+/// Changes two keys in one transaction. Keys move between groups, leave the filter, expire and are deleted. The
+/// fractions differ so much in size that a rounded sum would drift.
+async fn write_randomly(client: &Client, rng: &Rng) {
+    let txn = client.begin();
+    for _ in 0..2 {
+        let key = format!("h/{}{}", rng.between(0, 10), rng.between(0, 3));
+        let city =
+            &[json!("Oslo"), json!("a/b"), json!("1"), json!(1), json!(null)][rng.between(0, 5) as usize];
+        let x = &[json!(0.1), json!(1e17), json!(7), json!(-99), json!("text")][rng.between(0, 5) as usize];
+        let value = json!({ "city": city, "x": x }).to_string();
+        match rng.between(0, 6) {
+            0 => txn.delete(key.as_bytes()),
+            1 => txn.put_for(key.as_bytes(), value, Duration::from_millis(rng.between(1, 3000))),
+            _ => txn.put(key.as_bytes(), value),
+        }
+        .unwrap();
+    }
+    // The view must match the data whether or not the commit succeeds.
+    _ = txn.commit().await;
+}
+
+/// Writes and checks until `disturbance` ends. Returns the number of different timestamps that were checked.
+async fn check_during(
+    world: &Rc<World>,
+    client: &Client,
+    view: &View,
+    disturbance: impl Future<Output = ()>,
+) -> usize {
+    let (is_done, rng, mut checked) = (Cell::new(false), world.rng.fork(), Vec::new());
+    let disturb = async {
+        disturbance.await;
+        is_done.set(true);
+    };
+    let write = async {
+        while !is_done.get() {
+            write_randomly(client, &rng).await;
+            sleep(world.random_duration_ms(0, 150)).await;
+        }
+    };
+    let check = async {
+        while !is_done.get() {
+            checked.push(assert_equals_query(client, view).await.at);
+            sleep(world.random_duration_ms(0, 400)).await;
+        }
+    };
+    tokio::join!(biased; disturb, write, check);
+    assert!(checked.is_sorted(), "a view never goes back");
+    checked.dedup();
+    checked.len()
+}
+
+#[test]
+fn a_view_equals_its_query_during_crashes_and_splits() {
+    for_seeds("a_view_equals_its_query_during_crashes_and_splits", 1..=2, |world| async move {
+        let client = start_cluster(&world, 3).await;
+        (0..3).for_each(|n| drop(serve(&world, n)));
+        write_randomly(&client, &world.rng).await;
+        let (view, resharder) = (create(&client, BY_CITY).await, Resharder::new(&world).await);
+        arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::RequestKeys, 5));
+        let faults = async {
+            for _ in 0..3 {
+                let (_, split) = resharder.split().await;
+                sleep(world.random_duration_ms(1000, 2000)).await;
+                let maintainer = world.wait_for_leader(ShardId::META).await;
+                world.machine(maintainer).cut_power();
+                sleep(world.random_duration_ms(500, 4000)).await;
+                world.machine(maintainer).start().await;
+                drop(serve(&world, maintainer));
+                resharder.wait_until_settled(ShardId(split.child)).await;
+            }
+        };
+        assert!(check_during(&world, &client, &view, faults).await >= 5);
+        // The last keys expire without any write.
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(assert_catches_up(&client, &view).await.builds, 1);
+        disarm();
+    });
+}
+
+#[test]
+fn two_maintainers_apply_each_change_once() {
+    for_seeds("two_maintainers_apply_each_change_once", [1], |world| async move {
+        let client = start_cluster(&world, 1).await;
+        drop((serve(&world, 0), serve(&world, 0)));
+        let view = create(&client, BY_CITY).await;
+        assert!(check_during(&world, &client, &view, sleep(Duration::from_secs(8))).await >= 10);
+        assert_catches_up(&client, &view).await;
+    });
+}
+
+#[test]
+fn a_view_is_rebuilt_only_if_its_history_is_gone() {
+    for_seeds("a_view_is_rebuilt_only_if_its_history_is_gone", [1], |world| async move {
+        let client = start_cluster(&world, 1).await;
+        world.configure(&client, "retention_ms", "30s").await;
+        let task = serve(&world, 0);
+        client.put(b"h/1", r#"{"city": "Oslo", "x": 1}"#).await.unwrap();
+        let view = create(&client, BY_CITY).await;
+        sleep(Duration::from_secs(120)).await;
+        task.abort();
+        let task = serve(&world, 0);
+        client.put(b"h/2", r#"{"city": "Lima", "x": 2}"#).await.unwrap();
+        let idle = assert_catches_up(&client, &view).await;
+        assert_eq!((idle.builds, idle.rows), (1, 2));
+
+        task.abort();
+        client.delete(b"h/1").await.unwrap();
+        let read = ReadOptions { at: view.status(&client).await.unwrap().at, ..ReadOptions::default() };
+        while !matches!(client.get_with(b"h/3", &read).await, Err(Error::TooOld(_))) {
+            client.put(b"h/3", r#"{"city": "Rome", "x": 3}"#).await.unwrap();
+            sleep(Duration::from_secs(5)).await;
+        }
+        drop(serve(&world, 0));
+        assert_eq!(assert_catches_up(&client, &view).await.builds, 2);
+        assert_eq!(query(&client, "SELECT key FROM 'v/'").await, json!([["v/Lima"], ["v/Rome"]]));
+    });
+}
+
+#[test]
+fn only_the_view_writes_its_target() {
+    for_seeds("only_the_view_writes_its_target", [1], |world| async move {
+        let client = start_cluster(&world, 1).await;
+        drop(serve(&world, 0));
+        let text = ViewQuery::parse("SELECT count(*) AS n FROM 'h/'").unwrap();
+        client.put(b"w/mine", "1").await.unwrap();
+        for target in ["w/", "h/x", ""] {
+            assert!(View::create(&client, "v", &text, target).await.is_err(), "{target}");
+        }
+        let view = create(&client, "SELECT count(*) AS n FROM 'h/'").await;
+        assert_eq!(client.get(b"v/total").await.unwrap().unwrap().value, r#"{"n":0}"#);
+        assert_eq!(View::create(&client, "v", &text, "v/").await.unwrap(), view, "creation is idempotent");
+        assert!(View::create(&client, "other", &text, "v/").await.is_err());
+        assert!(matches!(client.put(b"v/total", "1").await, Err(Error::Invalid(_))));
+
+        // This maintainer never learns of the drop, like that of a deposed leader.
+        let (machine, rng) = (world.machine(0), world.rng.fork());
+        let (node, record) =
+            (machine.node().handle(machine.address.clone()), machine.node().requests.controller.views());
+        machine.spawn(|_| async move {
+            Maintainer::new(&local_client::connect(&node, "views", &rng).await, record.unwrap().remove(0))
+                .run()
+                .await;
+        });
+        view.delete(&client).await.unwrap();
+        client.put(b"h/1", "1").await.unwrap();
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(query(&client, "SELECT key FROM '' ORDER BY key").await, json!([["h/1"], ["w/mine"]]));
+        assert_eq!(
+            (View::list(&client).await.unwrap(), view.status(&client).await.unwrap().at),
+            (vec![], None)
+        );
+        client.put(b"v/total", "1").await.unwrap();
+    });
+}
+
+#[test]
+fn a_view_stops_at_an_error_and_resumes() {
+    for_seeds("a_view_stops_at_an_error_and_resumes", [1], |world| async move {
+        let client = start_cluster(&world, 1).await;
+        drop(serve(&world, 0));
+        client.put(b"h/1", i64::MAX.to_string()).await.unwrap();
+        let view = create(&client, "SELECT sum(value) FROM 'h/'").await;
+        let written = client.put(b"h/2", "1").await.unwrap();
+        assert_eq!(
+            view.wait_for(&client, Some(written)).await.unwrap().error.unwrap(),
+            "numeric overflow in sum"
+        );
+        assert!(assert_equals_query(&client, &view).await.at < Some(written));
+        client.put(b"h/2", "-1").await.unwrap();
+        sleep(Duration::from_secs(60)).await;
+        assert_catches_up(&client, &view).await;
+    });
+}
+
+#[test]
+#[ignore = "slow; .ci/search runs it"]
+fn a_view_can_replace_all_its_rows_but_not_exceed_the_limit() {
+    for_seeds("a_view_can_replace_all_its_rows_but_not_exceed_the_limit", [1], |world| async move {
+        let client = start_cluster(&world, 1).await;
+        drop(serve(&world, 0));
+        // The parts of a transaction must fit in the simulation's small log segments.
+        arm(Armed::generate(world.rng.fork())
+            .without_points()
+            .with_knob(Knob::TransactionPartBytes, 64 << 10));
+        let rows =
+            |first: usize| (0..VIEW_ROWS_MAX).map(move |n| (format!("h/{n}"), (first + n).to_string()));
+        load(&client, rows(0)).await;
+        let view = create(&client, "SELECT value, count(*) FROM 'h/' GROUP BY value").await;
+        let written = client.put(b"h/more", "-1").await.unwrap();
+        assert!(view.wait_for(&client, Some(written)).await.unwrap().error.unwrap().contains("40000 groups"));
+        load(&client, rows(VIEW_ROWS_MAX)).await;
+        client.delete(b"h/more").await.unwrap();
+        sleep(Duration::from_secs(90)).await;
+        assert_eq!(assert_catches_up(&client, &view).await.rows, VIEW_ROWS_MAX as u64);
+        disarm();
+    });
+}
+
+#[test]
+fn a_view_needs_permission_for_its_source_and_its_target() {
+    for_seeds("a_view_needs_permission_for_its_source_and_its_target", [1], |world| async move {
+        let admin = start_cluster(&world, 1).await;
+        drop(serve(&world, 0));
+        admin.put(b"h/1", "5").await.unwrap();
+        let rules = [("read", "h/"), ("read", "v/"), ("write", "v/"), ("read", "r/")];
+        let ann = restricted_client(&world, "ann", &rules).await;
+        for (text, target) in [("SELECT count(*) FROM 'g/'", "v/"), ("SELECT count(*) FROM 'h/'", "r/")] {
+            let result = View::create(&ann, "v", &ViewQuery::parse(text).unwrap(), target).await;
+            assert!(matches!(result, Err(QueryError::Cluster(Error::Forbidden(_)))), "{text}: {result:?}");
+        }
+        let view = create(&ann, "SELECT sum(value) FROM 'h/'").await;
+        let reader = restricted_client(&world, "bob", &[("read", "v/")]).await;
+        assert_eq!(json!(view.read(&reader).await.unwrap().rows), json!([[5]]));
+        assert!(matches!(view.delete(&reader).await, Err(Error::Forbidden(_))));
+        let outsider = restricted_client(&world, "cy", &[("read", "h/")]).await;
+        assert_eq!(View::list(&outsider).await.unwrap(), []);
+        assert!(matches!(view.status(&outsider).await, Err(QueryError::Cluster(Error::Forbidden(_)))));
+    });
+}

@@ -247,10 +247,10 @@ impl BatchWriter<'_> {
         self.txn.add_read_dependency(key.clone(), expires_at_ms)?;
         match target {
             None => self.txn.remove(key),
-            Some(row) => {
-                let ttl = self.remaining_ttl(row.expires_at_ms);
-                self.txn.write(key, row.value.unwrap_or_default(), row.kind, ttl)
+            Some(StoredRow { value, kind, expires_at_ms: Some(end_ms), .. }) => {
+                self.txn.write_until(key, value.unwrap_or_default(), kind, end_ms).await
             }
+            Some(row) => self.txn.write(key, row.value.unwrap_or_default(), row.kind, None),
         }
     }
 

@@ -2,8 +2,8 @@
 //! prefix, which can be replaced with another prefix.
 //!
 //! The restore uses ordinary writes, so replication to a quorum, disk space checks and automatic shard splits
-//! all apply. Rows get new timestamps. A key with a time to live keeps its remaining time, and an expired key
-//! is not restored.
+//! all apply. Rows get new timestamps. A key keeps its expiry time, so keys that were to expire together still
+//! do, and an expired key is not restored.
 //!
 //! Collections get new generations ([`super::collections`]). One salt per run determines them, so each row
 //! can be written independently of the part that contains it. A head that refers to pages is written after
@@ -232,7 +232,7 @@ impl RestoreJob {
                 }
                 match row.kind {
                     _ if unchanged.contains(&row.key) => progress.unchanged += 1,
-                    RowKind::Value => values.put(self.mapping.map_key(row.key.clone())?, row, now_ms).await?,
+                    RowKind::Value => values.put(self.mapping.map_key(row.key.clone())?, row).await?,
                     RowKind::Collection if row.value.as_ref().is_some_and(may_have_pages) => {
                         written.heads.push(row);
                     }
@@ -313,7 +313,7 @@ struct ValueWriter<'c> {
 }
 
 impl ValueWriter<'_> {
-    async fn put(&mut self, key: Key, row: StoredRow, now_ms: u64) -> Result<(), Error> {
+    async fn put(&mut self, key: Key, row: StoredRow) -> Result<(), Error> {
         let database = key.database().unwrap_or_default();
         if self.batcher.as_ref().is_none_or(|(of, _)| *of != database) {
             self.finish().await?;
@@ -321,9 +321,11 @@ impl ValueWriter<'_> {
         let client = self.client;
         let (_, batcher) =
             self.batcher.get_or_insert_with(|| (database, client.database(database).batcher()));
-        let ttl = row.expires_at_ms.map(|end_ms| remaining_ttl(end_ms, now_ms));
         let value = row.value.unwrap_or_default();
-        batcher.push(BatchOperation::Put { key: key.to_name(), value, ttl }).await
+        match row.expires_at_ms {
+            Some(end_ms) => batcher.put_until(key.name(), value, end_ms).await,
+            None => batcher.push(BatchOperation::Put { key: key.to_name(), value, ttl: None }).await,
+        }
     }
 
     async fn finish(&mut self) -> Result<(), Error> {

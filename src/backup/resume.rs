@@ -16,7 +16,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 
-/// A restored time to live counts from the new write, so the expiry time moves by that write's latency.
+/// For collections, and below cluster version 3, a restore moves the expiry time by the latency of its write.
 const EXPIRY_TOLERANCE_MS: u64 = 2_000;
 
 /// Whether two expiry times are the same, apart from the shift that a restore causes.

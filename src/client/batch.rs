@@ -144,6 +144,18 @@ impl Batcher {
         self.push_checked(operation).await
     }
 
+    /// Like [`Batcher::push`], for a value that expires at an absolute time, in milliseconds since 1970.
+    ///
+    /// Below cluster version 3 the value expires later by the latency of the write.
+    pub async fn put_until(&mut self, key: &[u8], value: Bytes, expires_at_ms: u64) -> Result<(), Error> {
+        let ttl = Duration::from_millis(expires_at_ms.saturating_sub(self.client.seen().ms()).max(1));
+        let mut operation = kv::put(self.client.1, key, value, Some(ttl))?;
+        if let Some(operation::Change::Put(put)) = &mut operation.change {
+            put.expires_at_ms = expires_at_ms;
+        }
+        self.push_checked(operation).await
+    }
+
     async fn push_checked(&mut self, operation: Operation) -> Result<(), Error> {
         if let Some(error) = &self.failed {
             return Err(error.clone());

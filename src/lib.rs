@@ -23,6 +23,7 @@
 //! | `net` | identities, transports (QUIC and simulated), RPC and messages |
 //! | `schema` | pure rules of schemas: parsing, validation, evolution and index entries |
 //! | `client` | the client library: routing, retries, reads, writes and transactions |
+//! | `graph` | property graphs, traversals and the Cypher subset, on top of `client` |
 //! | `node` | the server; `machine`, `wal`, `store`, `memory_table` and `replication` inside it are crates of their own |
 //! | `sql` | the SQL subset: parser, planner and executor, and materialized views |
 //! | `view` | view models and their wording, for the command line, the monitor and the HTTP gateway |
@@ -62,6 +63,9 @@
 pub use {nodenomad_client as client, nodenomad_model as model, nodenomad_net as net};
 #[doc(inline)]
 pub use {nodenomad_query as query, nodenomad_sql as sql};
+
+#[doc(inline)]
+pub use nodenomad_graph as graph;
 
 #[cfg(feature = "server")]
 #[doc(hidden)]

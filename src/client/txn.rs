@@ -201,6 +201,11 @@ impl Txn {
         self.with_draft(|draft| draft.add_read_dependency(key, false, ends_at_ms))
     }
 
+    /// Makes the commit conflict unless the key exists at that time. Unlike [`Txn::exists`], this reads nothing.
+    pub fn require_exists(&self, key: Key) -> Result<(), Error> {
+        self.with_draft(|draft| draft.add_read_dependency(key, true, None))
+    }
+
     /// Writes a row of any kind when the transaction commits.
     pub fn write(&self, key: Key, value: Bytes, kind: RowKind, ttl: Option<Duration>) -> Result<(), Error> {
         let ttl_ms = ttl.map_or(0, |ttl| ttl.as_millis() as u64);

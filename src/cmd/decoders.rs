@@ -17,6 +17,7 @@ use crate::cluster::{context_file, node_file};
 use crate::kv;
 use crate::output::format;
 use nodenomad_backup::fuzzing as backup;
+use nodenomad_graph::cypher::fuzzing as cypher;
 use nodenomad_model::config;
 use nodenomad_model::evaluate::{Rows, ShardState, check};
 use nodenomad_model::id::{NodeId, ShardId};
@@ -76,6 +77,7 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "lua", run: lua::libraries, samples: lua::samples },
     Decoder { name: "sql", run: sql::query, samples: sql::query_samples },
     Decoder { name: "scan_program", run: sql::program, samples: sql::program_samples },
+    Decoder { name: "cypher", run: cypher::query, samples: cypher::samples },
     Decoder { name: "backup", run: backup::files, samples: backup::samples },
 ];
 

@@ -1,0 +1,290 @@
+//! The handle of a graph: its creation and removal, and the schema that its writes rely on.
+//!
+//! A graph exists while a graph schema covers its prefix. Every write names the version of that schema, and the fence
+//! refuses an outdated one. The handle then reloads the schema and repeats the write, so all writers agree on which edge
+//! types are ordered, and none can write to a graph that has been dropped.
+
+use std::sync::Arc;
+
+use futures_util::TryStreamExt;
+use parking_lot::Mutex;
+use serde_json::{Value as Json, json};
+
+use crate::element::{Edge, EdgeId, GraphOptions, Properties, Vertex, validate_name};
+use crate::error::GraphError;
+use crate::layout::{Layout, RowKey};
+use nodenomad_client::schema::{ApplyOptions, GraphSchema, Shape, StoredSchema};
+use nodenomad_client::{BatchOperation, Client, RangeQuery, Txn};
+use nodenomad_model::wire::Owner;
+use nodenomad_query::Value;
+
+/// How often a write reloads the schema before it gives up.
+const RELOADS_MAX: u32 = 5;
+/// The value of the `C` row. It tells an unfinished drop from a user's key of the same name.
+const DROPPED: &str = "dropped graph";
+
+/// A graph in a cluster. It is cheap to clone.
+#[derive(Clone)]
+pub struct Graph(Arc<Handle>);
+
+struct Handle {
+    client: Client,
+    layout: Layout,
+    definition: Mutex<Arc<Definition>>,
+}
+
+/// One version of a graph's schema.
+pub(crate) struct Definition {
+    pub schema: StoredSchema,
+    pub options: GraphOptions,
+    /// A client whose writes name this version.
+    pub writer: Client,
+}
+
+impl Graph {
+    /// Creates a graph that accepts all labels, edge types and properties. This needs the `config` permission. The
+    /// prefix must be empty, or hold the restored rows of a graph. A graph schema that is applied with
+    /// [`Client::apply_schema`] also creates a graph.
+    pub async fn create(client: &Client, prefix: &str, options: &GraphOptions) -> Result<Graph, GraphError> {
+        let layout = Layout::new(prefix)?;
+        let mut edges = Properties::new();
+        for (edge_type, property) in &options.order {
+            validate_name("an edge type", edge_type)?;
+            validate_name("the name of a property", property)?;
+            edges.insert(edge_type.clone(), json!({ "x-order-by": property }));
+        }
+        if client.schema_of(prefix.as_bytes()).await?.is_some() {
+            return Err(GraphError::Invalid(format!("{prefix} already belongs to a graph or a schema")));
+        }
+        for reverse in [false, true] {
+            let query = RangeQuery { limit: Some(1), reverse, ..RangeQuery::new(layout.all()) };
+            let Some(found) = client.keys(query).try_next().await? else { break };
+            return Err(GraphError::Invalid(match layout.parse(&found.key) {
+                Some(RowKey::Dropped) => {
+                    format!("the graph at {prefix} has not been dropped completely; drop it again")
+                }
+                None => format!("{prefix} holds other keys, such as {}", found.key.escape_ascii()),
+                Some(_) => continue,
+            }));
+        }
+        let schema = json!({ "title": schema_name(prefix), "x-prefix": prefix, "x-graph": { "open": true, "edges": edges } });
+        let only_new = ApplyOptions { expected_version: Some(0), ..ApplyOptions::default() };
+        let applied = client.apply_schema_with(&format!("{schema:#}\n"), &only_new).await?;
+        Ok(Graph::new(client, layout, Definition::new(client, applied.schema)))
+    }
+
+    /// Opens an existing graph.
+    pub async fn open(client: &Client, prefix: &str) -> Result<Graph, GraphError> {
+        let layout = Layout::new(prefix)?;
+        let definition = Definition::load(client, prefix).await?;
+        Ok(Graph::new(client, layout, definition))
+    }
+
+    fn new(client: &Client, layout: Layout, definition: Definition) -> Graph {
+        Graph(Arc::new(Handle {
+            client: client.clone(),
+            layout,
+            definition: Mutex::new(Arc::new(definition)),
+        }))
+    }
+
+    /// Removes a graph with all its vertices and edges. This needs the `config` permission. The graph stops existing
+    /// first, and its rows are then deleted in batches. `progress` receives the number of rows deleted so far. If the
+    /// call is interrupted, repeat it.
+    pub async fn drop_all(
+        client: &Client,
+        prefix: &str,
+        mut progress: impl FnMut(u64),
+    ) -> Result<(), GraphError> {
+        let layout = Layout::new(prefix)?;
+        let marker = layout.dropped().to_name();
+        match Definition::load(client, prefix).await {
+            Ok(definition) => client.drop_schema(&definition.schema.record.name).await?,
+            Err(GraphError::NoGraph(_))
+                if client.get(&marker).await?.is_some_and(|row| row.value == DROPPED) => {}
+            Err(error) => return Err(error),
+        }
+        let delete = async {
+            client.put(&marker, DROPPED).await?;
+            let (mut keys, mut batcher, mut deleted) =
+                (client.keys(RangeQuery::new(layout.all())), client.batcher(), 0);
+            while let Some(listed) = keys.try_next().await? {
+                if listed.key != marker {
+                    batcher.push(BatchOperation::Delete { key: listed.key }).await?;
+                    deleted += 1;
+                    progress(deleted);
+                }
+            }
+            batcher.finish().await?;
+            client.delete(&marker).await
+        };
+        delete.await.map(drop).map_err(|error| GraphError::Client(error).after(true))
+    }
+
+    /// The key prefix under which the graph is stored.
+    pub fn prefix(&self) -> &str {
+        self.0.layout.prefix()
+    }
+
+    /// The ordered edge types, according to the schema that was loaded last.
+    pub fn options(&self) -> GraphOptions {
+        self.definition().options.clone()
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.0.client
+    }
+
+    pub(crate) fn layout(&self) -> &Layout {
+        &self.0.layout
+    }
+
+    pub(crate) fn definition(&self) -> Arc<Definition> {
+        self.0.definition.lock().clone()
+    }
+
+    pub(crate) async fn reload(&self) -> Result<Arc<Definition>, GraphError> {
+        let definition = Arc::new(Definition::load(self.client(), self.prefix()).await?);
+        *self.0.definition.lock() = definition.clone();
+        Ok(definition)
+    }
+
+    /// Runs a write, and repeats it if the schema has changed.
+    pub(crate) async fn with_definition<T, W>(
+        &self,
+        write: impl Fn(Arc<Definition>) -> W,
+    ) -> Result<T, GraphError>
+    where
+        W: Future<Output = Result<T, GraphError>>,
+    {
+        let mut definition = self.definition();
+        for _ in 0..RELOADS_MAX {
+            match write(definition.clone()).await {
+                Err(GraphError::Client(error)) if error.is_stale_claim() => {
+                    definition = self.reload().await?
+                }
+                // A newer schema may allow what this one refuses.
+                Err(GraphError::Invalid(reason)) => {
+                    let refused_by = definition.schema.record.since;
+                    definition = self.reload().await?;
+                    if definition.schema.record.since == refused_by {
+                        return Err(GraphError::Invalid(reason));
+                    }
+                }
+                outcome => return outcome,
+            }
+        }
+        write(definition).await
+    }
+
+    /// Runs a transaction on the graph. `work` also receives the number of conflicts so far.
+    pub(crate) async fn transact<T, W>(
+        &self,
+        work: impl Fn(Txn, Arc<Definition>, u32) -> W,
+    ) -> Result<T, GraphError>
+    where
+        W: Future<Output = Result<T, GraphError>>,
+    {
+        let work = &work;
+        self.with_definition(|definition| async move {
+            let mut attempts = 0;
+            let attempt = |txn| {
+                attempts += 1;
+                work(txn, definition.clone(), attempts - 1)
+            };
+            definition.writer.txn(attempt).await
+        })
+        .await
+    }
+}
+
+/// Derives the name of a graph's schema from its prefix.
+fn schema_name(prefix: &str) -> String {
+    let words: Vec<&str> =
+        prefix.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    let plain = words.join("-");
+    if prefix.len() <= 50 && prefix == format!("/{}/", words.join("/")) && !plain.contains(char::is_uppercase)
+    {
+        return plain;
+    }
+    // The words do not determine other prefixes, so their names get a hash (FNV-1a).
+    let hash =
+        prefix.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    format!("graph-{plain:.40}-{hash:08x}")
+}
+
+impl Definition {
+    fn new(client: &Client, schema: StoredSchema) -> Definition {
+        let edges = schema.schema.graph().into_iter().flat_map(|graph| &graph.edges);
+        let order = edges.filter_map(|(name, edge)| Some((name.clone(), edge.order_by.clone()?))).collect();
+        Definition {
+            writer: client.with_claim(Owner::Graph, schema.record.since),
+            options: GraphOptions { order },
+            schema,
+        }
+    }
+
+    async fn load(client: &Client, prefix: &str) -> Result<Definition, GraphError> {
+        let is_graph =
+            |found: &StoredSchema| found.record.prefix == prefix.as_bytes() && found.schema.graph().is_some();
+        let schema = client.schema_of(prefix.as_bytes()).await?.filter(is_graph);
+        Ok(Definition::new(client, schema.ok_or_else(|| GraphError::NoGraph(prefix.to_owned()))?))
+    }
+
+    fn rules(&self) -> &GraphSchema {
+        self.schema.schema.graph().expect("only the schema of a graph becomes a definition")
+    }
+
+    /// Anticipates the validation of a vertex by the cluster.
+    pub fn check_vertex(&self, vertex: &Vertex) -> Result<(), GraphError> {
+        let label = vertex.label.as_deref().unwrap_or_default();
+        self.check("label", label, self.rules().vertices.get(label), &vertex.properties)
+    }
+
+    /// Anticipates the validation of an edge by the cluster, which does not check the labels of its ends.
+    pub fn check_edge(&self, edge: &Edge) -> Result<(), GraphError> {
+        let shape = self.rules().edges.get(&edge.id.edge_type).map(|declared| &declared.shape);
+        self.check("edge type", &edge.id.edge_type, shape, &edge.properties)
+    }
+
+    fn check(
+        &self,
+        kind: &str,
+        name: &str,
+        shape: Option<&Shape>,
+        properties: &Properties,
+    ) -> Result<(), GraphError> {
+        let Some(shape) = shape else {
+            let refusal =
+                || GraphError::Invalid(format!("the graph's schema does not list the {kind} `{name}`"));
+            return if self.rules().open { Ok(()) } else { Err(refusal()) };
+        };
+        let present = properties.iter().filter(|(_, value)| !value.is_null());
+        let value =
+            Value::Object(present.map(|(name, value)| (name.clone(), Json::clone(value).into())).collect());
+        shape
+            .validate(&value)
+            .map_err(|violation| GraphError::Invalid(format!("the {kind} `{name}`: {violation}")))
+    }
+
+    /// Whether the schema names the label of an end of this edge type.
+    pub fn constrains_ends(&self, edge_type: &str) -> bool {
+        self.rules()
+            .edges
+            .get(edge_type)
+            .is_some_and(|declared| declared.from.is_some() || declared.to.is_some())
+    }
+
+    pub fn check_ends(&self, edge: &EdgeId, from: Option<&str>, to: Option<&str>) -> Result<(), GraphError> {
+        let Some(declared) = self.rules().edges.get(&edge.edge_type) else { return Ok(()) };
+        for (id, label, required) in [(&edge.from, from, &declared.from), (&edge.to, to, &declared.to)] {
+            if let Some(required) = required.as_deref().filter(|required| label != Some(*required)) {
+                let edge_type = &edge.edge_type;
+                return Err(GraphError::Invalid(format!(
+                    "a `{edge_type}` edge needs the label `{required}` on {id}"
+                )));
+            }
+        }
+        Ok(())
+    }
+}

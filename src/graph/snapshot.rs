@@ -1,0 +1,158 @@
+//! Reads of a graph at one timestamp.
+//!
+//! A snapshot loads the IDs of the vertices that are being deleted, and every read hides the edges to those vertices.
+//! Results are therefore exact while the rows of such edges are still being removed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::TryStreamExt;
+use futures_util::stream::BoxStream;
+
+use crate::budget::{Budget, Meter, ReadCounter};
+use crate::element::{Edge, EdgeId, Element, Vertex, validate_id};
+use crate::error::GraphError;
+use crate::graph::{Definition, Graph};
+use crate::layout::{Layout, RowKey};
+use nodenomad_client::{Error, RangeQuery, ReadOptions, Scan, ScanPage, ScanRange, Snapshot};
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_query::Program;
+
+pub(crate) type Pages = BoxStream<'static, Result<ScanPage, Error>>;
+
+/// A read-only view of a graph at one timestamp. It is cheap to clone, and stays readable for as long as the cluster
+/// retains history.
+#[derive(Clone)]
+pub struct GraphSnapshot {
+    pub(crate) graph: Graph,
+    pub(crate) definition: Arc<Definition>,
+    pub(crate) rows: Snapshot,
+    /// The vertices that are deleted, but whose edges may still be stored.
+    pub(crate) deleted: Arc<BTreeSet<String>>,
+    pub(crate) budget: Budget,
+    pub(crate) counter: ReadCounter,
+}
+
+impl Graph {
+    /// Returns a snapshot that includes every write that was acknowledged before this call.
+    pub async fn snapshot(&self) -> Result<GraphSnapshot, GraphError> {
+        self.snapshot_at(self.client().fresh_snapshot_of(&[self.layout().all()]).await?.at()).await
+    }
+
+    /// Returns the graph as it was at a timestamp.
+    pub async fn snapshot_at(&self, at: Timestamp) -> Result<GraphSnapshot, GraphError> {
+        let (rows, mut deleted) = (self.client().snapshot(at), BTreeSet::new());
+        let mut header = rows.range(RangeQuery::new(self.layout().header()));
+        while let Some(row) = header.try_next().await? {
+            match self.layout().parse(&row.key) {
+                Some(RowKey::Deletion(id)) => _ = deleted.insert(id.to_owned()),
+                Some(RowKey::Dropped) => return Err(GraphError::NoGraph(self.prefix().to_owned())),
+                // Only a check reports foreign rows.
+                _ => {}
+            }
+        }
+        let (graph, definition, deleted) = (self.clone(), self.definition(), Arc::new(deleted));
+        Ok(GraphSnapshot {
+            graph,
+            definition,
+            rows,
+            deleted,
+            budget: Budget::default(),
+            counter: <_>::default(),
+        })
+    }
+
+    /// Returns the latest version of a vertex, with one request.
+    pub async fn vertex(&self, id: &str) -> Result<Option<Vertex>, GraphError> {
+        validate_id(id)?;
+        let key = self.layout().vertex(id);
+        self.client().get(key.name()).await?.map(|found| self.layout().vertex_in(&key, &found)).transpose()
+    }
+}
+
+impl Layout {
+    pub(crate) fn vertex_in(&self, key: &Key, row: &nodenomad_client::Value) -> Result<Vertex, GraphError> {
+        match self.decode(key.name(), &row.value, None) {
+            Some(Element::Vertex(vertex)) => Ok(vertex),
+            _ => Err(GraphError::damaged(key.name())),
+        }
+    }
+
+    pub(crate) fn edge_in(&self, key: &Key, row: &nodenomad_client::Value) -> Result<Edge, GraphError> {
+        match self.decode(key.name(), &row.value, row.expires_at_ms) {
+            Some(Element::Edge(edge)) => Ok(edge),
+            _ => Err(GraphError::damaged(key.name())),
+        }
+    }
+}
+
+impl GraphSnapshot {
+    /// The timestamp of the snapshot.
+    pub fn at(&self) -> Timestamp {
+        self.rows.at()
+    }
+
+    /// Sets the budget that applies to each read.
+    pub fn with_budget(self, budget: Budget) -> GraphSnapshot {
+        GraphSnapshot { budget, ..self }
+    }
+
+    /// Returns a counter of the vertices and edges read so far, for progress reports.
+    pub fn counter(&self) -> ReadCounter {
+        self.counter.clone()
+    }
+
+    /// The IDs of the vertices that await [`Graph::finish_deletion`].
+    pub fn pending_deletions(&self) -> Vec<String> {
+        self.deleted.iter().cloned().collect()
+    }
+
+    /// Returns a vertex.
+    pub async fn vertex(&self, id: &str) -> Result<Option<Vertex>, GraphError> {
+        validate_id(id)?;
+        let key = self.layout().vertex(id);
+        self.rows.get(key.name()).await?.map(|found| self.layout().vertex_in(&key, &found)).transpose()
+    }
+
+    /// Returns an edge.
+    pub async fn edge(&self, id: &EdgeId) -> Result<Option<Edge>, GraphError> {
+        id.validate()?;
+        let key = self.layout().edge(id);
+        let found = self.rows.get(key.name()).await?.filter(|_| !self.hides(&id.from, &id.to));
+        found.map(|found| self.layout().edge_in(&key, &found)).transpose()
+    }
+
+    pub(crate) async fn require_vertex(&self, id: &str) -> Result<(), GraphError> {
+        self.vertex(id).await?.map(drop).ok_or_else(|| GraphError::NoVertex(id.to_owned()))
+    }
+
+    /// Reloads the schema. An index is usable only according to a schema that was read after the snapshot was taken.
+    pub(crate) async fn with_indexes(&self) -> Result<GraphSnapshot, GraphError> {
+        Ok(GraphSnapshot { definition: self.graph.reload().await?, ..self.clone() })
+    }
+
+    /// Whether an edge between these vertices has been deleted with one of them.
+    pub(crate) fn hides(&self, one: &str, other: &str) -> bool {
+        self.deleted.contains(one) || self.deleted.contains(other)
+    }
+
+    pub(crate) fn layout(&self) -> &Layout {
+        self.graph.layout()
+    }
+
+    pub(crate) fn meter(&self, step: &str) -> Meter {
+        Meter::new(self.budget, self.counter.clone(), step)
+    }
+
+    pub(crate) fn scan(
+        &self,
+        ranges: Vec<ScanRange>,
+        program: Program,
+        reverse: bool,
+        parallel: usize,
+    ) -> Pages {
+        let options = ReadOptions { at: Some(self.at()), ..ReadOptions::default() };
+        self.graph.client().scan_pages(Scan { ranges, program, reverse, options, parallel })
+    }
+}

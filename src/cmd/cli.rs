@@ -19,6 +19,7 @@ use crate::debug::Debug;
 use crate::demo::Demo;
 use crate::doctor::Doctor;
 use crate::encryption::Encryption;
+use crate::graph::GraphCommand;
 use crate::health::Health;
 use crate::help::Help;
 use crate::kv::Kv;
@@ -103,6 +104,8 @@ pub enum Command {
     View(View),
     #[command(subcommand)]
     Txn(Txn),
+    #[command(subcommand)]
+    Graph(Box<GraphCommand>),
     Shell(Shell),
     Lock(Lock),
     #[command(subcommand)]
@@ -182,6 +185,7 @@ impl Command {
             Command::Query(query) => query.run(global).await,
             Command::View(view) => view.run(global).await,
             Command::Txn(txn) => txn.run(global).await,
+            Command::Graph(graph) => Box::pin(graph.run(global)).await,
             Command::Shell(shell) => shell.run(global).await,
             Command::Lock(lock) => lock.run(global).await,
             Command::Backup(backup) => backup.run(global).await,

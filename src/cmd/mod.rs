@@ -32,6 +32,7 @@ pub mod config;
 pub mod upgrade;
 pub mod backup;
 pub mod schema;
+pub mod graph;
 pub mod restore;
 pub mod outbox;
 pub mod recover;

@@ -8,7 +8,7 @@
 
 mod writer;
 mod record;
-mod cells;
+pub(crate) mod cells;
 mod table;
 mod input;
 
@@ -227,13 +227,13 @@ impl ClusterTime {
 }
 
 /// Returns the size of the input, if it is a regular file.
-fn file_size(path: &std::path::Path) -> Option<u64> {
+pub(crate) fn file_size(path: &std::path::Path) -> Option<u64> {
     std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len())
 }
 
 /// A regular file as an async source. Reads are synchronous, because that is faster than handing them to
 /// another thread.
-struct PlainFile(std::fs::File);
+pub(crate) struct PlainFile(pub std::fs::File);
 
 impl AsyncRead for PlainFile {
     fn poll_read(

@@ -1,0 +1,297 @@
+//! Reads vertices and edges from a CSV or TSV table.
+//!
+//! The header names the columns: `id` and `label` for vertices, and `from`, `to` and `type` for edges, or Neo4j's
+//! `:ID`, `:LABEL`, `:START_ID`, `:END_ID` and `:TYPE`. Every other column is a property, with an optional type as in
+//! `zip:string`. An empty cell is a missing property.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value as Json;
+use tokio::io::AsyncBufRead;
+
+use super::property::{PropertyType, infer};
+use crate::input::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
+use crate::kv::batch::cells::{Cell, Dialect, Splitter};
+use crate::output::failure::Failure;
+use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
+use nodenomad_model::text;
+use nodenomad_tui::escape;
+
+pub const DELIMITERS: [u8; 4] = *b"\t,;|";
+const HINT: &str =
+    "correct the row; put a cell in double quotes if it contains the delimiter, a quote or a line break";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Id,
+    Label,
+    From,
+    Type,
+    To,
+    Rank,
+    ExpiresAtMs,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Column {
+    /// A part of the graph's structure, and the text that precedes each of its values.
+    Structure(Role, String),
+    Property(String, Option<PropertyType>),
+    Ignored,
+    Unnamed,
+}
+
+/// The columns of a table and how its cells are written.
+pub struct Header {
+    dialect: Dialect,
+    cells: Vec<Cell>,
+    columns: Vec<Column>,
+}
+
+pub struct CsvReader<R> {
+    pub lines: Lines<R>,
+    /// The line on which the latest row starts.
+    pub line: u64,
+    header: Header,
+    splitter: Splitter,
+    /// The columns that have had a warning.
+    warned: BTreeSet<usize>,
+    /// For each column without a type, whether its first value was a number.
+    is_numeric: BTreeMap<usize, bool>,
+}
+
+/// Whether a spreadsheet could run the text as a formula, now or after an import has removed an apostrophe.
+pub fn needs_guard(text: &str) -> bool {
+    let text = text.trim_start_matches('\'');
+    text.starts_with(['\t', '\r'])
+        || text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
+}
+
+/// The text of a cell, without the padding of an unquoted cell and the apostrophe that disables a formula.
+fn text_of(cell: &Cell) -> Option<&str> {
+    let text = std::str::from_utf8(&cell.text).ok()?;
+    let text = if cell.is_quoted { text } else { text.trim_matches(is_padding) };
+    Some(text.strip_prefix('\'').filter(|rest| needs_guard(rest)).unwrap_or(text))
+}
+
+fn is_padding(c: char) -> bool {
+    c.is_whitespace() || c == text::BOM || c == '\u{200b}'
+}
+
+/// Parses a Neo4j column such as `:START_ID(Person)`. The name in parentheses becomes a prefix of the IDs.
+fn explicit_column(name: &str) -> Option<Column> {
+    let (_, role) = name.trim().rsplit_once(':')?;
+    let (role, space) = role.strip_suffix(')').and_then(|role| role.split_once('(')).unwrap_or((role, ""));
+    let role = match role {
+        "ID" => Role::Id,
+        "LABEL" => Role::Label,
+        "START_ID" => Role::From,
+        "TYPE" => Role::Type,
+        "END_ID" => Role::To,
+        "RANK" => Role::Rank,
+        "EXPIRES_AT_MS" => Role::ExpiresAtMs,
+        "IGNORE" => return Some(Column::Ignored),
+        _ => return None,
+    };
+    Some(Column::Structure(role, if space.is_empty() { String::new() } else { format!("{space}/") }))
+}
+
+fn plain_role(name: &str) -> Option<Role> {
+    match name.trim_matches(is_padding).to_ascii_lowercase().as_str() {
+        "id" => Some(Role::Id),
+        "label" => Some(Role::Label),
+        "from" | "source" | "src" => Some(Role::From),
+        "type" => Some(Role::Type),
+        "to" | "target" | "dst" => Some(Role::To),
+        _ => None,
+    }
+}
+
+fn property_column(name: &str) -> Column {
+    match name.rsplit_once(':').and_then(|(name, kind)| Some((name, PropertyType::named(kind)?))) {
+        Some((name, kind)) => Column::Property(name.to_owned(), Some(kind)),
+        None if name.trim().is_empty() => Column::Unnamed,
+        None => Column::Property(name.trim_matches(is_padding).to_owned(), None),
+    }
+}
+
+impl Header {
+    /// Returns the header if the line names the columns of vertices or edges.
+    pub fn parse(line: &[u8], delimiters: &[u8]) -> Option<Header> {
+        let headers = delimiters.iter().filter_map(|&delimiter| {
+            let is_padded = line.split(|byte| *byte == delimiter).nth(1).is_some_and(|s| s.starts_with(b" "));
+            let dialect = Dialect { delimiter, has_quotes: true, is_padded };
+            let cells = Splitter::new(dialect).push(line, b"\n").ok()??;
+            let columns = columns(&cells.iter().map(text_of).collect::<Option<Vec<_>>>()?)?;
+            Some(Header { dialect, cells, columns })
+        });
+        headers.max_by_key(|header| (header.cells.len(), header.dialect.delimiter == b','))
+    }
+
+    fn check_unique(&self) -> Result<(), Failure> {
+        let (mut roles, mut names) = (BTreeSet::new(), BTreeSet::new());
+        let repeated = self.columns.iter().position(|column| match column {
+            Column::Structure(role, _) => !roles.insert(*role),
+            Column::Property(name, _) => !names.insert(name),
+            Column::Ignored | Column::Unnamed => false,
+        });
+        match repeated.map(|at| escape::short(&self.cells[at].text, 40)) {
+            Some(name) => Err(Failure::usage(format!("the column `{name}` repeats an earlier column"))
+                .hint("rename the column, or name it :IGNORE")),
+            None => Ok(()),
+        }
+    }
+}
+
+fn columns(names: &[&str]) -> Option<Vec<Column>> {
+    let explicit: Vec<_> = names.iter().map(|name| explicit_column(name)).collect();
+    let has_explicit =
+        |role| explicit.iter().any(|column| matches!(column, Some(Column::Structure(of, _)) if *of == role));
+    let has = |role| has_explicit(role) || names.iter().any(|name| plain_role(name) == Some(role));
+    let has_edges =
+        !(has_explicit(Role::Id) && !has_explicit(Role::From)) && has(Role::From) && has(Role::To);
+    let roles: &[Role] =
+        if has_edges { &[Role::From, Role::Type, Role::To] } else { &[Role::Id, Role::Label] };
+    let columns = names.iter().zip(&explicit).map(|(name, explicit)| {
+        let role = plain_role(name).filter(|role| roles.contains(role) && !has_explicit(*role));
+        explicit
+            .clone()
+            .or(role.map(|role| Column::Structure(role, String::new())))
+            .unwrap_or(property_column(name))
+    });
+    (has_edges || has(Role::Id)).then(|| columns.collect())
+}
+
+impl<R: AsyncBufRead + Unpin> CsvReader<R> {
+    /// Creates a reader. `lines` must be positioned after the header.
+    pub fn new(lines: Lines<R>, header: Header) -> Result<CsvReader<R>, Failure> {
+        header.check_unique()?;
+        let (line, splitter) = (lines.number(), Splitter::new(header.dialect));
+        Ok(CsvReader { lines, line, header, splitter, warned: BTreeSet::new(), is_numeric: BTreeMap::new() })
+    }
+
+    pub async fn next(
+        &mut self,
+        defaults: &RecordDefaults,
+        warn: &dyn Fn(&str),
+    ) -> Result<Option<Element>, Failure> {
+        while let Some(cells) = self.row().await? {
+            if cells == self.header.cells {
+                warn(&format!("line {} repeats the header and is skipped", self.line));
+            } else if !cells.iter().all(|cell| cell.is_blank() || (cells.len() == 1 && cell.text == b"```")) {
+                return self.element(&cells, defaults, warn).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    async fn row(&mut self) -> Result<Option<Vec<Cell>>, Failure> {
+        let Some(mut line) = self.lines.next().await? else { return Ok(None) };
+        self.line = self.lines.number();
+        // Concatenated files have a byte order mark before each header.
+        if line.starts_with(b"\xef\xbb\xbf") {
+            line.drain(..text::BOM.len_utf8());
+        }
+        let mut bytes = 0;
+        loop {
+            bytes += line.len() + self.lines.ending().len();
+            if let Some(cells) = self.splitter.push(&line, self.lines.ending()).map_err(invalid)? {
+                return Ok(Some(cells));
+            }
+            match self.lines.next().await? {
+                Some(next) if bytes + next.len() <= LINE_MAX_BYTES => line = next,
+                _ => return Err(invalid("a quote opens in this row and is not closed")),
+            }
+        }
+    }
+
+    fn element(
+        &mut self,
+        cells: &[Cell],
+        defaults: &RecordDefaults,
+        warn: &dyn Fn(&str),
+    ) -> Result<Element, Failure> {
+        let columns = &self.header.columns;
+        let named = columns.iter().rposition(|column| *column != Column::Unnamed).map_or(0, |last| last + 1);
+        // A lone cell is usually a note or a row with another delimiter, and must not become a vertex.
+        if cells.iter().skip(named).any(|cell| !cell.is_blank()) || (cells.len() == 1 && named > 1) {
+            return Err(invalid(format!("the table has {named} columns, but the row has {}", cells.len())));
+        }
+        let (mut structure, mut properties) = (<[Option<String>; 7]>::default(), Properties::new());
+        for (index, (column, cell)) in columns.iter().zip(cells).enumerate() {
+            let text =
+                text_of(cell).ok_or_else(|| invalid("the text is not valid UTF-8").hint(SAVE_AS_UTF8))?;
+            let mut warn_once = |message: String| {
+                if self.warned.insert(index) {
+                    warn(&format!("line {}: {message}", self.line));
+                }
+            };
+            match column {
+                _ if text.is_empty() => {}
+                Column::Ignored => {}
+                Column::Unnamed => warn_once(format!("column {} has no name and is not imported", index + 1)),
+                Column::Structure(role, prefix) => {
+                    structure[*role as usize] = Some(format!("{prefix}{text}"))
+                }
+                Column::Property(name, Some(kind)) => {
+                    let has_decimal_comma =
+                        *kind == PropertyType::Float && self.header.dialect.delimiter == b';';
+                    let text = if has_decimal_comma { text.replace(',', ".") } else { text.to_owned() };
+                    properties.insert(name.clone(), kind.parse(name, &text).map_err(invalid)?);
+                }
+                Column::Property(name, None) => {
+                    let value = infer(text);
+                    if resembles_number(&value) {
+                        let (name, text) =
+                            (escape::short(name.as_bytes(), 40), escape::short(text.as_bytes(), 40));
+                        warn_once(format!(
+                            "`{text}` is stored as text; name the column `{name}:string` to confirm that, or \
+                             `{name}:double` for numbers"
+                        ));
+                    } else if *self.is_numeric.entry(index).or_insert(value.is_number()) != value.is_number()
+                    {
+                        let name = escape::short(name.as_bytes(), 40);
+                        warn_once(format!("the column `{name}` has both numbers and other values"));
+                    }
+                    properties.insert(name.clone(), value);
+                }
+            }
+        }
+        assemble(structure, properties, defaults).map_err(invalid)
+    }
+}
+
+/// Whether text is a number in some other notation, such as `1,5`, `1 000`, `12%` or `007`.
+fn resembles_number(value: &Json) -> bool {
+    let is_numeric = |c: char| c.is_numeric() || c.is_whitespace() || ",.'".contains(c);
+    let digits = value.as_str().map(|text| text.trim_matches(|c| "+-−%$€£()".contains(c)));
+    digits.is_some_and(|text| text.chars().all(is_numeric) && text.contains(|c: char| c.is_numeric()))
+}
+
+fn assemble(
+    structure: [Option<String>; 7],
+    properties: Properties,
+    defaults: &RecordDefaults,
+) -> Result<Element, String> {
+    let [id, label, from, edge_type, to, rank, expires_at_ms] = structure;
+    let number = |text: Option<String>| {
+        text.map(|text| text.parse().map_err(|_| format!("`{text}` is not a non-negative integer")))
+            .transpose()
+    };
+    match (id, from, to) {
+        (_, Some(from), Some(to)) => {
+            let edge_type = edge_type.or_else(|| defaults.edge_type.clone());
+            let edge_type = edge_type.ok_or("the edge has no type; add a `type` column, or pass --type")?;
+            let id = EdgeId { from, edge_type, to, rank: number(rank)?.unwrap_or(0) };
+            Ok(Element::Edge(Edge { id, properties, expires_at_ms: number(expires_at_ms)? }))
+        }
+        (Some(id), None, None) => {
+            Ok(Element::Vertex(Vertex { id, label: label.or_else(|| defaults.label.clone()), properties }))
+        }
+        _ => Err("the row needs either a vertex ID or both ends of an edge".to_owned()),
+    }
+}
+
+fn invalid(reason: impl Into<String>) -> Failure {
+    Failure::usage("invalid row").because(reason).hint(HINT)
+}

@@ -1,0 +1,68 @@
+//! Writes vertices and edges as one CSV table, with typed columns in the style of Neo4j's import files.
+//!
+//! A spreadsheet runs a cell that starts with `=`, `+`, `-` or `@` as a formula. Such text gets a leading apostrophe,
+//! which the import removes again.
+
+use super::csv_reader::needs_guard;
+use super::property::{PropertyType, PropertyTypes, properties_of};
+use nodenomad_graph::Element;
+
+const STRUCTURE: [&str; 7] = [":ID", ":LABEL", ":START_ID", ":TYPE", ":END_ID", ":RANK", ":EXPIRES_AT_MS"];
+
+pub struct CsvWriter {
+    columns: Vec<(String, PropertyType)>,
+}
+
+impl CsvWriter {
+    pub fn new(types: PropertyTypes) -> CsvWriter {
+        let columns = types.0.into_iter().map(|(name, types)| match (types.len(), types.first()) {
+            (1, Some(only)) => (name, *only),
+            _ => (name, PropertyType::Json),
+        });
+        CsvWriter { columns: columns.collect() }
+    }
+
+    /// Starts with a byte order mark, without which Excel assumes a legacy encoding.
+    pub fn header(&self) -> String {
+        let properties =
+            self.columns.iter().map(|(name, kind)| text_cell(&format!("{name}:{}", kind.name())));
+        format!("\u{feff}{}", line(STRUCTURE.map(String::from).into_iter().chain(properties)))
+    }
+
+    pub fn row(&self, element: &Element) -> String {
+        let mut cells = vec![String::new(); STRUCTURE.len()];
+        match element {
+            Element::Vertex(vertex) => {
+                cells[0] = text_cell(&vertex.id);
+                cells[1] = vertex.label.as_deref().map(text_cell).unwrap_or_default();
+            }
+            Element::Edge(edge) => {
+                let names = [&edge.id.from, &edge.id.edge_type, &edge.id.to];
+                cells[2..5].clone_from_slice(&names.map(|name| text_cell(name)));
+                cells[5] = edge.id.rank.to_string();
+                cells[6] = edge.expires_at_ms.map(|ms| ms.to_string()).unwrap_or_default();
+            }
+        }
+        let properties = self.columns.iter().map(|(name, kind)| match properties_of(element).get(name) {
+            None => String::new(),
+            // A negative number is not a formula.
+            Some(value) if value.is_number() => value.to_string(),
+            Some(value) => text_cell(&kind.format(value)),
+        });
+        line(cells.into_iter().chain(properties))
+    }
+}
+
+fn line(cells: impl Iterator<Item = String>) -> String {
+    cells.collect::<Vec<_>>().join(",") + "\r\n"
+}
+
+fn text_cell(text: &str) -> String {
+    // Some locales split cells at semicolons or tabs, so every character that could start a cell forces quotes.
+    let is_plain = |c: char| c.is_alphanumeric() || "_/:.-".contains(c);
+    match needs_guard(text) {
+        true => format!("\"'{}\"", text.replace('"', "\"\"")),
+        false if text.chars().all(is_plain) => text.to_owned(),
+        false => format!("\"{}\"", text.replace('"', "\"\"")),
+    }
+}

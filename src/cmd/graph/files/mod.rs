@@ -1,0 +1,15 @@
+//! The file formats of graph imports and exports: JSON lines, CSV and GraphML.
+//!
+//! Each format stores a graph without loss: importing an export yields the same vertices and edges. Readers and
+//! writers stream, and the content of a file determines its format.
+
+pub mod property;
+pub mod csv_reader;
+pub mod csv_writer;
+pub mod graphml_reader;
+pub mod graphml_writer;
+pub mod reader;
+pub mod writer;
+
+#[cfg(test)]
+mod tests;

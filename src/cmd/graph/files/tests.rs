@@ -1,0 +1,124 @@
+use serde_json::json;
+
+use super::property::PropertyTypes;
+use super::reader::Reader;
+use super::writer::{FileFormat, Writer};
+use crate::kv::batch::cells::{Dialect, Splitter};
+use nodenomad_graph::{Edge, Element, RecordDefaults, Vertex};
+
+const FORMULAS: [&str; 8] =
+    ["=1+1", "+1", "-A1", "@SUM(A1)", "\t=1", " =1", "'=1", "=HYPERLINK(\"x\",\"y\")"];
+
+async fn read(input: &[u8]) -> Result<Vec<Element>, String> {
+    let describe =
+        |failure: crate::output::failure::Failure| format!("{}: {:?}", failure.error, failure.because);
+    let mut reader = Reader::open(input, &|_| ()).await.map_err(describe)?;
+    let mut elements = Vec::new();
+    while let Some(element) = reader.next(&RecordDefaults::default(), &|_| ()).await.map_err(describe)? {
+        elements.push(element);
+    }
+    Ok(elements)
+}
+
+fn write(format: FileFormat, elements: &[Element]) -> String {
+    let mut types = PropertyTypes::default();
+    elements.iter().for_each(|element| types.add(element).unwrap());
+    let writer = Writer::new(format, types);
+    let body: String = elements.iter().map(|element| writer.element(element).unwrap()).collect();
+    writer.header().unwrap() + &body + writer.footer()
+}
+
+fn with_formulas() -> Vec<Element> {
+    let vertices = FORMULAS.map(|text| Element::Vertex(Vertex::new(text).labeled(text).with(text, text)));
+    let edges = FORMULAS.map(|text| Element::Edge(Edge::new(text, text, text).with("note", text)));
+    [vertices, edges].concat()
+}
+
+#[tokio::test]
+async fn every_format_round_trips() {
+    let texts =
+        ["007", "true", "1.5", " padded ", "a,b;\"c\"", "line\r\nbreak", "<&>]]>", "上", "'", "\u{feff}x"];
+    let mut elements = with_formulas();
+    elements.extend(texts.map(|text| Element::Vertex(Vertex::new(text).with("text", text))));
+    let mixed = json!(["", " ", "\u{1}", "\u{ffff}", "x", -1, 2.0, 0.1 + 0.2, i64::MAX, false, [1, null], {"a": "b"}]);
+    for (n, value) in mixed.as_array().unwrap().iter().enumerate() {
+        let mut edge =
+            Edge::new("a", "t", "b").with("mixed", value.clone()).with("type", -0.5).with("label", "x");
+        (edge.id.rank, edge.expires_at_ms) = (n as u64, Some(1_800_000_000_000));
+        elements.push(Element::Edge(edge.with("a:long", n).with(":ID", true)));
+    }
+    for format in [FileFormat::Jsonl, FileFormat::Csv, FileFormat::Graphml] {
+        let text = write(format, &elements);
+        assert_eq!(read(text.as_bytes()).await.unwrap(), elements, "{text}");
+    }
+}
+
+#[test]
+fn no_exported_cell_is_a_formula() {
+    let text = write(FileFormat::Csv, &with_formulas());
+    let mut splitter = Splitter::new(Dialect { delimiter: b',', has_quotes: true, is_padded: false });
+    let cells: Vec<_> =
+        text.lines().flat_map(|line| splitter.push(line.as_bytes(), b"\n").unwrap().unwrap()).collect();
+    assert!(cells.len() > 100);
+    for cell in cells {
+        assert!(!matches!(cell.text.trim_ascii_start(), [b'=' | b'+' | b'-' | b'@', ..]), "{cell:?}");
+    }
+}
+
+#[tokio::test]
+async fn tables_are_read_as_spreadsheets_save_them() {
+    let alice =
+        Vertex::new("1").with("name", "Zoë").with("age", 30).with("zip", "01234").with("active", true);
+    let plain = "id,name,age,zip,active\n1,Zoë,30,01234,true\n";
+    let utf16 = format!("\u{feff}{}", plain.replace(',', "\t").replace('\n', "\r\n"));
+    for input in [
+        plain.as_bytes().to_vec(),
+        utf16.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        "\u{feff}sep=;\r\nPeople;;\r\n;;\r\nID;name;age;zip;active;\r\n1;Zoë;30;01234;TRUE;\r\n;;;;;\r\n"
+            .into(),
+        "\"id\", \"name\", \"age\", \"zip\", \"active\"\r\"1\", \"Zoë\", \"30\", \"01234\", \"true\"".into(),
+    ] {
+        assert_eq!(read(&input).await.unwrap(), [Element::Vertex(alice.clone())], "{}", input.escape_ascii());
+    }
+    let neo4j = b":START_ID(Person);:END_ID(City);:TYPE;weight:double\n1;2;in;0,5\n";
+    assert_eq!(
+        read(neo4j).await.unwrap(),
+        [Element::Edge(Edge::new("Person/1", "in", "City/2").with("weight", 0.5))]
+    );
+}
+
+#[tokio::test]
+async fn graphml_of_other_programs_is_read() {
+    let text = r#"<?xml version="1.0"?><!-- two
+        lines --><graphml><key id="w" for="edge" attr.name="weight" attr.type="double"><default>1</default></key>
+        <key id="l" attr.name="label"/><key id="g" yfiles.type="nodegraphics"/>
+        <graph edgedefault="undirected"><node
+          id="a&amp;b"><data key="g"><y:Shape>box</y:Shape></data></node>
+        <edge source="a&amp;b" target="c"><data key="l"><![CDATA[<t>]]></data></edge></graph></graphml>"#;
+    let edge = Edge::new("a&b", "<t>", "c").with("weight", 1.0);
+    assert_eq!(
+        read(text.as_bytes()).await.unwrap(),
+        [Element::Vertex(Vertex::new("a&b")), Element::Edge(edge)]
+    );
+}
+
+#[tokio::test]
+async fn malformed_files_are_rejected_with_the_cause() {
+    for (input, cause) in [
+        ("a,b\n1,2\n", "not JSON, GraphML or a table"),
+        ("id,name\n1,Smith, John\n", "the table has 2 columns"),
+        ("id,name\nTotal\n", "the table has 2 columns"),
+        ("id,name,name\n", "repeats an earlier column"),
+        ("id,age:int\n1,old\n", "has the type long"),
+        ("id,name\n1,\"open\n", "is not closed"),
+        ("from,to\n1,2\n", "has no type"),
+        ("<graphml><graph><node id='a'/>", "ends inside <graph>"),
+        ("<graphml><graph><node id='a'></edge>", "does not close"),
+        ("<graphml><graph><node id='a'><graph/></node>", "nested graphs"),
+        ("<!DOCTYPE g [<!ENTITY e 'x'>]><graphml><desc>&e;</desc></graphml>", "&e; is not supported"),
+        ("<html></html>", "not <graphml>"),
+    ] {
+        let error = read(input.as_bytes()).await.unwrap_err();
+        assert!(error.contains(cause), "{input}: {error}");
+    }
+}

@@ -12,6 +12,7 @@
 //! | `history` | a record of all requests and responses; the linearizability check |
 //! | `available` | committed and accepted writes on a prefix with `writes=available`; the check of its counters |
 //! | `load`, `status_line` | preloading of keys; the progress line shown during a run |
+//! | `graph` | `nomad bench graph`, which has its own options and report |
 //! | `options`, `run` | the command |
 //! | `redis` | the same benchmark over the Redis protocol |
 //!
@@ -40,6 +41,7 @@ pub mod watch;
 pub mod status_line;
 pub mod verify;
 pub mod report;
+pub mod graph;
 pub mod options;
 pub mod run;
 pub mod redis;

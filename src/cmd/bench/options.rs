@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::bench::graph::GraphBench;
 use crate::bench::ledger::KEYS_MAX;
 use crate::bench::report::BenchConfig;
 use crate::bench::value::{HEADER_BYTES, LOADER};
@@ -48,7 +49,11 @@ const SECONDS_MAX: f64 = 86_400.0;
 /// lost or incorrect data; 130 if interrupted by ctrl-C (partial results are shown). If no operation
 /// completed, the exit code is that of the first error, or 6 if some data may have been written.
 #[derive(Clone, Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Bench {
+    #[command(subcommand)]
+    pub suite: Option<Suite>,
+
     /// Workload to run
     #[arg(value_enum, default_value = "mixed")]
     pub workload: Workload,
@@ -121,6 +126,12 @@ pub struct Bench {
 
     #[command(flatten)]
     pub redis: RedisOptions,
+}
+
+/// The benchmarks that share no options with the workloads.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Suite {
+    Graph(GraphBench),
 }
 
 /// Additional options for the `redis` workload.

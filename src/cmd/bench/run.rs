@@ -18,7 +18,7 @@ use crate::bench::key_chooser::InsertFrontier;
 use crate::bench::keys::{KeyFamily, KeySpace};
 use crate::bench::ledger::Ledger;
 use crate::bench::load::{LoadMarker, load};
-use crate::bench::options::Bench;
+use crate::bench::options::{Bench, Suite};
 use crate::bench::pacer::Pacer;
 use crate::bench::report::BenchReport;
 use crate::bench::status_line::StatusLine;
@@ -65,6 +65,13 @@ impl Bench {
         self.validate()?;
         let mut interrupt =
             signal(SignalKind::interrupt()).or_fail(|| "cannot install the signal handler".to_owned())?;
+        if let Some(Suite::Graph(graph)) = self.suite {
+            return tokio::select! {
+                biased;
+                _ = interrupt.recv() => Ok(Exit::Interrupted),
+                result = Box::pin(graph.run(global)) => result,
+            };
+        }
         if self.workload == Workload::Redis {
             return self.run_redis(&ui, global, &mut interrupt).await;
         }

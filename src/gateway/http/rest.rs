@@ -11,12 +11,14 @@ mod range;
 mod query;
 mod changes;
 mod batch;
+mod graph;
 pub(super) mod session;
 pub(super) mod constraints;
 
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+pub use graph::GRAPH_READ_MAX_BYTES;
 pub use kv::BODY_MAX_BYTES;
 pub use query::QUERY_RESULT_MAX_BYTES;
 pub use range::LIMIT_DEFAULT;
@@ -34,4 +36,5 @@ pub(super) fn router() -> OpenApiRouter {
         .routes(routes!(batch::batch))
         .routes(routes!(session::whoami))
         .routes(routes!(session::log_in, session::log_out))
+        .merge(graph::router())
 }

@@ -1,0 +1,238 @@
+//! The graph endpoints that write. Each is idempotent.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::HeaderMap;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use utoipa::ToSchema;
+
+use super::model::{EdgeName, GraphName, GraphVertex, VertexName, open, problem};
+use crate::rest::headers::{IDEMPOTENCY_KEY, refuse_condition};
+use nodenomad_api::extract::{BODY_DEFAULT_MAX_BYTES, read_body};
+use nodenomad_api::{Call, Json, Problem, Query};
+use nodenomad_graph::{
+    Deletion, Edge, Element, Graph, GraphOptions, Properties, RecordDefaults, Vertex, parse_json,
+};
+use nodenomad_model::text;
+
+/// Parsed JSON can be this many times larger than its text.
+const JSON_EXPANSION: usize = 32;
+
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct GraphSettings {
+    /// For each ordered edge type, the property by which its edges are sorted.
+    #[serde(default)]
+    order: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VertexContent {
+    label: Option<String>,
+    #[schema(value_type = Option<Object>)]
+    properties: Option<Box<RawValue>>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EdgeContent {
+    #[schema(value_type = Option<Object>)]
+    properties: Option<Box<RawValue>>,
+    /// The time until the edge expires, in milliseconds.
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    ttl_ms: Option<NonZeroU64>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct GraphDeletion {
+    /// Whether the vertex or edge existed.
+    deleted: bool,
+    /// The edges of the vertex still occupy space, and its ID cannot be used. Repeat the request to continue.
+    pending: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct GraphWrites {
+    /// The number of vertices written.
+    vertices: usize,
+    /// The number of edges written.
+    edges: usize,
+}
+
+fn refuse_write_headers(headers: &HeaderMap) -> Result<(), Problem> {
+    if headers.contains_key(IDEMPOTENCY_KEY) {
+        return Err(Problem::invalid("a graph write cannot have an Idempotency-Key")
+            .hint("repeat the request without the header; writing a vertex or an edge twice is harmless"));
+    }
+    refuse_condition(headers)
+}
+
+pub async fn properties(call: &Call, text: Option<Box<RawValue>>) -> Result<Properties, Problem> {
+    let Some(text) = text else { return Ok(Properties::new()) };
+    call.reserve(JSON_EXPANSION * text.get().len()).await?;
+    match parse_json(text.get().as_bytes()) {
+        Some(serde_json::Value::Object(properties)) => Ok(properties),
+        _ => Err(Problem::invalid("properties and parameters must be a JSON object")),
+    }
+}
+
+/// Create a graph
+///
+/// Needs the `config` permission. Succeeds without a change if the graph exists with the same settings.
+#[utoipa::path(
+    put, path = "/v1/graph", tag = "Graphs", operation_id = "create_graph",
+    params(GraphName), request_body = Option<GraphSettings>,
+    responses((status = 200, description = "The graph exists.", body = GraphSettings)),
+)]
+pub async fn create(
+    call: Call,
+    Query(name): Query<GraphName>,
+    headers: HeaderMap,
+    Json(settings): Json<GraphSettings>,
+) -> Result<Json<GraphSettings>, Problem> {
+    refuse_write_headers(&headers)?;
+    let options = GraphOptions { order: settings.order.clone() };
+    if !Graph::open(call.client(), &name.graph).await.is_ok_and(|graph| graph.options() == options) {
+        let created = Graph::create(call.client(), &name.graph, &options).await;
+        created.map_err(|error| problem("cannot create the graph", error))?;
+    }
+    Ok(Json(settings))
+}
+
+/// Write a vertex
+///
+/// Creates the vertex, or replaces its label and properties. The vertex keeps its edges.
+#[utoipa::path(
+    put, path = "/v1/graph/vertex", tag = "Graphs", operation_id = "put_vertex",
+    params(VertexName), request_body = Option<VertexContent>,
+    responses((status = 200, description = "The vertex is written.", body = GraphVertex)),
+)]
+pub async fn put_vertex(
+    call: Call,
+    Query(name): Query<VertexName>,
+    headers: HeaderMap,
+    Json(content): Json<VertexContent>,
+) -> Result<Json<GraphVertex>, Problem> {
+    refuse_write_headers(&headers)?;
+    let vertex = Vertex {
+        id: name.id,
+        label: content.label,
+        properties: properties(&call, content.properties).await?,
+    };
+    let written = open(&call, &name.graph).await?.put_vertex(&vertex).await;
+    written.map(|()| Json(vertex.into())).map_err(|error| problem("cannot write the vertex", error))
+}
+
+/// Delete a vertex
+///
+/// The vertex and its edges disappear at once. The request then removes the edges from storage until its time limit.
+#[utoipa::path(
+    delete, path = "/v1/graph/vertex", tag = "Graphs", operation_id = "delete_vertex",
+    params(VertexName),
+    responses((status = 200, description = "The vertex does not exist any more.", body = GraphDeletion)),
+)]
+pub async fn delete_vertex(
+    call: Call,
+    Query(name): Query<VertexName>,
+    headers: HeaderMap,
+) -> Result<Json<GraphDeletion>, Problem> {
+    refuse_write_headers(&headers)?;
+    call.reserve(DELETION_BYTES).await?;
+    let graph = open(&call, &name.graph).await?;
+    let deletion =
+        graph.delete_vertex(&name.id).await.map_err(|error| problem("cannot delete the vertex", error))?;
+    let pending = deletion == Deletion::Pending && {
+        let finished = tokio::time::timeout(call.timeout(), graph.finish_deletion(&name.id, |_| ())).await;
+        !matches!(finished, Ok(Ok(())))
+    };
+    Ok(Json(GraphDeletion { deleted: deletion != Deletion::Absent, pending }))
+}
+
+/// The memory for one batch of a vertex's edges, if their keys and properties are of ordinary size.
+const DELETION_BYTES: usize = 1024 * nodenomad_graph::DELETION_ROWS;
+
+/// Write an edge
+///
+/// Creates the edge, or replaces its properties and expiry time. Both vertices must exist.
+#[utoipa::path(
+    put, path = "/v1/graph/edge", tag = "Graphs", operation_id = "put_edge",
+    params(EdgeName), request_body = Option<EdgeContent>,
+    responses((status = 200, description = "The edge is written.", body = GraphWrites)),
+)]
+pub async fn put_edge(
+    call: Call,
+    Query(name): Query<EdgeName>,
+    headers: HeaderMap,
+    Json(content): Json<EdgeContent>,
+) -> Result<Json<GraphWrites>, Problem> {
+    refuse_write_headers(&headers)?;
+    let edge =
+        Edge { id: name.id(), properties: properties(&call, content.properties).await?, expires_at_ms: None };
+    let graph = open(&call, &name.graph).await?;
+    let written = match content.ttl_ms {
+        Some(ttl_ms) => graph.put_edge_for(&edge, Duration::from_millis(ttl_ms.get())).await,
+        None => graph.put_edge(&edge).await,
+    };
+    written.map_err(|error| problem("cannot write the edge", error))?;
+    Ok(Json(GraphWrites { vertices: 0, edges: 1 }))
+}
+
+/// Delete an edge
+#[utoipa::path(
+    delete, path = "/v1/graph/edge", tag = "Graphs", operation_id = "delete_edge",
+    params(EdgeName),
+    responses((status = 200, description = "The edge does not exist any more.", body = GraphDeletion)),
+)]
+pub async fn delete_edge(
+    call: Call,
+    Query(name): Query<EdgeName>,
+    headers: HeaderMap,
+) -> Result<Json<GraphDeletion>, Problem> {
+    refuse_write_headers(&headers)?;
+    let deleted = open(&call, &name.graph).await?.delete_edge(&name.id()).await;
+    let deleted = deleted.map_err(|error| problem("cannot delete the edge", error))?;
+    Ok(Json(GraphDeletion { deleted, pending: false }))
+}
+
+/// Write many vertices and edges
+///
+/// The body has the JSON lines of `nomad graph export`, at most 1 MiB. All lines are validated before any is written,
+/// and an error names the `line`. The vertices are written before the edges. The batch is not atomic.
+#[utoipa::path(
+    post, path = "/v1/graph/batch", tag = "Graphs", operation_id = "write_graph_batch",
+    params(GraphName),
+    request_body(content = Option<String>, content_type = "application/x-ndjson", example = r#"{"id":"alice","label":"person"}"#),
+    responses((status = 200, description = "All lines are written.", body = GraphWrites)),
+)]
+pub async fn batch(
+    call: Call,
+    Query(name): Query<GraphName>,
+    request: Request,
+) -> Result<Json<GraphWrites>, Problem> {
+    refuse_write_headers(request.headers())?;
+    let body = read_body(request, BODY_DEFAULT_MAX_BYTES).await?;
+    call.reserve(JSON_EXPANSION * body.len()).await?;
+    let graph = open(&call, &name.graph).await?;
+    let body =
+        text::decode(&body).map_err(|error| Problem::invalid("the body is not text").because(error))?;
+    let (mut vertices, mut edges) = (Vec::new(), Vec::new());
+    for (line, number) in text::lines(&body).zip(1_u64..).filter(|(line, _)| !line.trim_ascii().is_empty()) {
+        let element = Element::from_json(line, &RecordDefaults::default());
+        let element = element.and_then(|element| graph.validate(&element).map(|()| element));
+        match element
+            .map_err(|error| problem(&format!("line {number}: invalid record"), error).with("line", number))?
+        {
+            Element::Vertex(vertex) => vertices.push(vertex),
+            Element::Edge(edge) => edges.push(edge),
+        }
+    }
+    graph.put_vertices(&vertices).await.map_err(|error| problem("cannot write the vertices", error))?;
+    let written = graph.put_edges(&edges).await;
+    written.map_err(|error| problem("cannot write the edges", error.after(!vertices.is_empty())))?;
+    Ok(Json(GraphWrites { vertices: vertices.len(), edges: edges.len() }))
+}

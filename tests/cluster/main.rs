@@ -17,6 +17,7 @@ mod faults;
 mod feed;
 mod formation;
 mod gateway;
+mod graph;
 mod growth;
 mod handover;
 mod hidden_keyspace;

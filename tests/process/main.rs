@@ -29,6 +29,7 @@ mod formation;
 mod full_disk;
 mod gateway_interface;
 mod gateway_tls;
+mod graph;
 mod history;
 mod hostile;
 mod idle_cost;

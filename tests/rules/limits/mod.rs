@@ -25,6 +25,7 @@ mod shards;
 mod migrations;
 mod backups;
 mod history;
+mod graphs;
 mod command_line;
 
 use std::path::Path;
@@ -91,6 +92,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Migrations", migrations::rows()),
         ("Backups", backups::rows()),
         ("History of load, events and settings", history::rows()),
+        ("Graphs", graphs::rows()),
         ("Command line", command_line::rows()),
     ]
 }

@@ -172,6 +172,7 @@ impl Client {
             | admin_request::Body::MetaGet(_)
             | admin_request::Body::MigrationList(_)
             | admin_request::Body::PlanGet(_)
+            | admin_request::Body::PlacementGet(_)
             | admin_request::Body::PlanList(_)
             | admin_request::Body::WhyGet(_) => RetryKind::Read,
             admin_request::Body::Schema(SchemaRequest { body: Some(schema_request::Body::Get(_)) }) => {
@@ -190,6 +191,7 @@ impl Client {
             | admin_request::Body::ConfigSet(_)
             | admin_request::Body::ClassChange(_)
             | admin_request::Body::NodeOrder(_)
+            | admin_request::Body::NodeLabel(_)
             | admin_request::Body::MigrationBegin(_)
             | admin_request::Body::MigrationOrder(_)
             | admin_request::Body::PlanApply(_)

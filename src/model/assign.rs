@@ -181,6 +181,23 @@ impl Balance {
         best.map(|(_, site)| self.sites[site].node)
     }
 
+    /// Like [`Balance::pick`], but ignores how full the nodes are: among the nodes that violate the zone constraint the
+    /// least, it takes the first of `preferred`, or else the first in ring order.
+    pub(crate) fn first_fit(
+        &self,
+        position: u64,
+        preferred: &[NodeId],
+        nodes: &[NodeId],
+        allowed: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let held: Vec<usize> = nodes.iter().filter_map(|node| self.index(*node)).collect();
+        let ordered = preferred.iter().copied().chain(self.ring.candidates(position));
+        let sites = ordered
+            .filter(|node| !nodes.contains(node) && allowed(*node))
+            .filter_map(|node| self.index(node));
+        sites.min_by_key(|site| self.domains.violation(&held, *site)).map(|site| self.sites[site].node)
+    }
+
     fn index(&self, node: NodeId) -> Option<usize> {
         self.sites.binary_search_by_key(&node, |site| site.node).ok()
     }

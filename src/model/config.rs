@@ -72,6 +72,12 @@ pub struct Settings {
     pub split_per_s: u64,
     /// How long automatically split shards must be small and idle before they are merged; 0 disables merging.
     pub merge_after_ms: u64,
+    /// How long a shard with `tier=auto` must be idle before it moves to the cold tier.
+    pub cold_after_ms: u64,
+    /// How long a cold shard with `tier=auto` must be busy before it moves back.
+    pub cold_return_after_ms: u64,
+    /// Minimum time between two automatic tier changes of one shard.
+    pub cold_move_interval_ms: u64,
     /// How long all nodes must run a newer release before the upgrade is finalized.
     pub upgrade_settle_ms: u64,
     /// Lifetime of a node certificate.
@@ -169,6 +175,30 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::Between(CERTIFICATE_MIN_MS, CERTIFICATE_MAX_MS),
         doc: "lifetime of a client certificate; clients renew theirs after two thirds of it",
         field: |all| &mut all.client_certificate_ms,
+    },
+    Setting {
+        name: "cold_after_ms",
+        default: 30 * DAY_MS,
+        unit: Unit::Milliseconds,
+        allowed: Allowed::Between(10_000, 3650 * DAY_MS),
+        doc: "how long a shard with tier=auto must receive no request before it moves to the cold nodes",
+        field: |all| &mut all.cold_after_ms,
+    },
+    Setting {
+        name: "cold_move_interval_ms",
+        default: 7 * DAY_MS,
+        unit: Unit::Milliseconds,
+        allowed: Allowed::Between(0, 365 * DAY_MS),
+        doc: "minimum time between two moves of a shard with tier=auto to or from the cold nodes",
+        field: |all| &mut all.cold_move_interval_ms,
+    },
+    Setting {
+        name: "cold_return_after_ms",
+        default: 60 * MINUTE_MS,
+        unit: Unit::Milliseconds,
+        allowed: Allowed::Between(5_000, 30 * DAY_MS),
+        doc: "how long a cold shard with tier=auto must receive over one request per second before it moves back",
+        field: |all| &mut all.cold_return_after_ms,
     },
     Setting {
         name: "disk_reserve_bytes",
@@ -497,6 +527,9 @@ impl Default for Settings {
             split_bytes: 0,
             split_per_s: 0,
             merge_after_ms: 0,
+            cold_after_ms: 0,
+            cold_return_after_ms: 0,
+            cold_move_interval_ms: 0,
             upgrade_settle_ms: 0,
             member_certificate_ms: 0,
             client_certificate_ms: 0,

@@ -13,17 +13,26 @@
 //! - No step reduces the fault tolerance of a shard if that can be avoided: guarded by
 //!   `tests::no_step_of_a_forecast_lowers_the_margin`.
 
+mod boundaries;
+
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use prost::Message;
 
+pub use boundaries::{boundary_ring_position, with_boundaries};
+
 use super::config::Settings;
 use super::id::{NodeId, ReplicaId, ShardId};
 use super::map::{NodeState, ShardMap};
-use super::placement::{Limits, Liveness, Proposal, Reason, TARGET_SILENT_MAX_MS, plan_within, rebalance};
+use super::placement::{
+    Limits, Liveness, Policy, Proposal, Reason, TARGET_SILENT_MAX_MS, plan_within, rebalance,
+};
 use super::system::SystemKey;
 use super::time::Timestamp;
-use super::wire::{Direction, JobRecord, Migration, NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
+use super::wire::{
+    Direction, JobRecord, LabelsRecord, Migration, NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord,
+};
 
 /// Maximum number of planning rounds.
 const ROUNDS_MAX: usize = 64;
@@ -46,7 +55,7 @@ pub struct PredictedChange {
 
 /// Returns all changes that the cluster would make from this state, in order.
 pub fn forecast(map: &ShardMap, settings: &Settings, liveness: &Liveness) -> Vec<PredictedChange> {
-    let mut run = DryRun { map: map.clone(), liveness, changes: Vec::new() };
+    let mut run = DryRun { map: map.clone(), liveness: Cow::Borrowed(liveness), changes: Vec::new() };
     run.run_to_completion(settings);
     run.changes
 }
@@ -62,14 +71,14 @@ pub fn forecast_with_rebalance(
 
 /// Returns the change that a single proposal would make.
 pub fn of_proposal(map: &ShardMap, liveness: &Liveness, proposal: &Proposal) -> PredictedChange {
-    let mut run = DryRun { map: map.clone(), liveness, changes: Vec::new() };
+    let mut run = DryRun { map: map.clone(), liveness: Cow::Borrowed(liveness), changes: Vec::new() };
     run.apply(proposal);
     run.changes.pop().expect("the proposal's shard is in the map")
 }
 
 /// Returns the map as it will be once all jobs in progress have finished.
 pub fn with_jobs_finished(map: &ShardMap) -> ShardMap {
-    let mut run = DryRun { map: map.clone(), liveness: &Liveness::default(), changes: Vec::new() };
+    let mut run = DryRun { map: map.clone(), liveness: Cow::default(), changes: Vec::new() };
     run.finish_jobs();
     run.map
 }
@@ -82,6 +91,13 @@ pub fn with_state(map: &ShardMap, node: NodeId, state: NodeState) -> ShardMap {
         known.state = state;
         set(&mut changed, &SystemKey::Node(node), &NodeRecord::from(&known).encode_to_vec());
     }
+    changed
+}
+
+/// Returns a copy of the map in which `node` has the given labels.
+pub fn with_labels(map: &ShardMap, node: NodeId, labels: &LabelsRecord) -> ShardMap {
+    let mut changed = map.clone();
+    set(&mut changed, &SystemKey::Labels(node), &labels.encode_to_vec());
     changed
 }
 
@@ -99,7 +115,7 @@ fn set_voters(record: &mut ShardRecord, voters: &[u64]) {
 
 struct DryRun<'a> {
     map: ShardMap,
-    liveness: &'a Liveness,
+    liveness: Cow<'a, Liveness>,
     changes: Vec<PredictedChange>,
 }
 
@@ -108,9 +124,9 @@ impl DryRun<'_> {
     fn run_to_completion(&mut self, settings: &Settings) {
         self.finish_jobs();
         for _ in 0..ROUNDS_MAX {
-            let mut proposals = plan_within(&self.map, settings, self.liveness, Limits::NONE);
+            let mut proposals = plan_within(&self.map, settings, &self.liveness, Limits::NONE);
             if proposals.is_empty() && settings.rebalance != 0 {
-                proposals = rebalance(&self.map, settings, self.liveness, &BTreeSet::new(), Limits::NONE);
+                proposals = rebalance(&self.map, settings, &self.liveness, &BTreeSet::new(), Limits::NONE);
             }
             if proposals.is_empty() {
                 return;
@@ -152,6 +168,14 @@ impl DryRun<'_> {
         let fresh = ReplicaId(u64::MAX - self.changes.len() as u64);
         let from = proposal.remove.and_then(|id| shard.replica(id)).map(|replica| replica.node);
         let mut record = ShardRecord::from(shard);
+        // The nodes of a class can depend on their free space.
+        if Policy::of_shard(&self.map, shard) != Policy::DEFAULT {
+            let bytes = self.liveness.stored_bytes.get(&shard.id).copied().unwrap_or(0);
+            for (node, free) in &mut self.liveness.to_mut().room_bytes {
+                *free = free.saturating_add(if from == Some(*node) { bytes } else { 0 });
+                *free = free.saturating_sub(if proposal.add == Some(*node) { bytes } else { 0 });
+            }
+        }
         let old: Vec<u64> = shard.voters().map(|voter| voter.id.0).collect();
         let mut new: Vec<u64> = proposal.voters.iter().map(|voter| voter.0).collect();
         new.extend(Some(fresh.0).filter(|_| proposal.add_votes));

@@ -29,7 +29,8 @@ use super::system::SystemKey;
 use super::time::Timestamp;
 use super::version::{ClusterVersion, UpgradeStage, VersionRange, upgrade_stage};
 use super::wire::{
-    ClassRecord, JobRecord, NodeRecord, PlanRecord, ReplicaRecord, ReplicaRole, ShardRecord, VersionRecord,
+    ClassRecord, JobRecord, LabelsRecord, NodeRecord, PlanRecord, ReplicaRecord, ReplicaRole, ShardRecord,
+    TierRecord, VersionRecord,
 };
 
 /// The weight of an ordinary node, and of a node whose record has no weight.
@@ -47,6 +48,8 @@ pub struct ShardMap {
     version: Timestamp,
     cluster_id: String,
     nodes: Arc<BTreeMap<NodeId, Node>>,
+    labels: Arc<BTreeMap<NodeId, LabelsRecord>>,
+    tiers: Arc<BTreeMap<ShardId, TierRecord>>,
     shards: Arc<BTreeMap<ShardId, Shard>>,
     by_start: Arc<BTreeSet<(Key, ShardId)>>,
     jobs: BTreeMap<ShardId, JobRecord>,
@@ -231,6 +234,14 @@ impl ShardMap {
                 check_id_matches(node.as_ref().is_none_or(|node| node.id == id))?;
                 set_or_remove(Arc::make_mut(&mut self.nodes), id, node);
             }
+            Some(SystemKey::Labels(node)) => {
+                let record = value.map(LabelsRecord::decode).transpose()?;
+                set_or_remove(Arc::make_mut(&mut self.labels), node, record);
+            }
+            Some(SystemKey::Tier(shard)) => {
+                let record = value.map(TierRecord::decode).transpose()?;
+                set_or_remove(Arc::make_mut(&mut self.tiers), shard, record);
+            }
             Some(SystemKey::Shard(id)) => {
                 let shard = value.map(ShardRecord::decode).transpose()?.map(Shard::try_from).transpose()?;
                 check_id_matches(shard.as_ref().is_none_or(|shard| shard.id == id))?;
@@ -369,6 +380,26 @@ impl ShardMap {
     /// Returns the region of a node. It is empty if the node has none or is unknown.
     pub fn region(&self, id: NodeId) -> &str {
         self.node(id).map_or("", |node| Locality::parse(&node.zone).region)
+    }
+
+    /// Returns the labels of a node, as `KEY=VALUE`, sorted by key.
+    pub fn labels(&self, node: NodeId) -> &[String] {
+        self.labels.get(&node).map_or(&[], |record| &record.labels)
+    }
+
+    /// Returns true if a node has this `KEY=VALUE` label.
+    pub fn has_label(&self, node: NodeId, label: &str) -> bool {
+        self.labels(node).iter().any(|known| known == label)
+    }
+
+    /// Returns the stored labels of a node, including those of its last start.
+    pub fn labels_record(&self, node: NodeId) -> Option<&LabelsRecord> {
+        self.labels.get(&node)
+    }
+
+    /// Returns the use and tier of the shards for which they are recorded.
+    pub fn tiers(&self) -> &BTreeMap<ShardId, TierRecord> {
+        &self.tiers
     }
 
     /// Returns all nodes, sorted by ID, including those that have left.

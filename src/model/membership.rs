@@ -24,7 +24,7 @@
 use super::config::Settings;
 use super::id::{NodeId, ShardId};
 use super::map::{NodeState, ShardMap};
-use super::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use super::placement::{Liveness, TARGET_SILENT_MAX_MS, first_worsened, problems};
 
 /// An administrator's request to change a node's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +58,14 @@ pub enum MembershipRefusal {
         left: usize,
         /// The replication factor.
         replicas: u64,
+    },
+    /// A class would lack the nodes that it needs. Forcing the request skips this check.
+    #[error("without {node}, {problem}")]
+    Class {
+        /// The node that was to leave the cluster.
+        node: NodeId,
+        /// What the class would lack.
+        problem: String,
     },
     /// The node still holds replicas. Forcing the request skips this check, and the replicas are then rebuilt
     /// from the other nodes.
@@ -112,7 +120,7 @@ pub fn next_state(
         return Err(MembershipRefusal::Last(node));
     }
     match action {
-        MembershipAction::Drain => drain(map, settings, node, force),
+        MembershipAction::Drain => drain(map, settings, liveness, node, force),
         _ => remove(map, liveness, node, force),
     }
 }
@@ -127,6 +135,7 @@ pub fn is_gone(map: &ShardMap, node: NodeId) -> bool {
 fn drain(
     map: &ShardMap,
     settings: &Settings,
+    liveness: &Liveness,
     node: NodeId,
     force: bool,
 ) -> Result<NodeState, MembershipRefusal> {
@@ -138,6 +147,12 @@ fn drain(
     }
     if left == 0 {
         return Err(MembershipRefusal::Last(node));
+    }
+    let mut without = liveness.clone();
+    without.silence_ms.insert(node, u64::MAX);
+    let (before, after) = (problems(map, settings, liveness), problems(map, settings, &without));
+    if let Some(problem) = first_worsened(&before, &after).filter(|_| !force) {
+        return Err(MembershipRefusal::Class { node, problem: problem.text.clone() });
     }
     Ok(NodeState::Draining)
 }

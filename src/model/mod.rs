@@ -12,8 +12,8 @@
 //! | time and node identity despite faulty machines | [`cluster_time`], [`incarnation`] |
 //! | cluster metadata | [`system`] defines its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
 //! | options of key prefixes | [`class`]; [`tier`] is a shard's storage tier |
-//! | target placement of replicas | [`ring`] and [`assign`]; [`locality`] names regions and zones |
-//! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
+//! | target placement of replicas | [`ring`] and [`assign`]; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
+//! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
 //! | crash-safe execution of those decisions | [`job`] |
 //! | memory budgets of a node | [`memory`] |
@@ -57,6 +57,7 @@ pub mod system;
 pub mod config;
 pub mod class;
 pub mod locality;
+pub mod label;
 pub mod map;
 pub mod token;
 pub mod access;
@@ -69,6 +70,7 @@ pub mod placement;
 pub mod leadership;
 pub mod workload;
 pub mod sizing;
+pub mod tiering;
 pub mod membership;
 pub mod formation;
 pub mod forecast;

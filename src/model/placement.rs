@@ -7,6 +7,8 @@
 //! - *User shards* have `replicas` replicas, or one on every node if there are fewer nodes. The number of
 //!   voters is 1, 3 or 5, so a cluster that has grown to two nodes has one voter and one learner. `assign`
 //!   chooses the nodes.
+//! - *A class* can set another number of replicas, and restrict the nodes ([`Policy`]). A shard stays
+//!   under-replicated rather than violate that restriction, unless the class spills.
 //! - *The meta shard* has a replica on every member. One, three or five of them vote, in different regions and
 //!   zones if possible, and the others are learners. A member never loses its meta replica.
 //! - *An unresponsive node* has its replicas replaced after `silent_after_ms`, if another node can take them.
@@ -21,7 +23,7 @@
 //! *Rebalancing* ([`rebalance()`]) has the lowest priority and runs when there is nothing else to do. It is
 //! how a new node receives its replicas.
 //!
-//! Moves between two healthy nodes, for draining or rebalancing, are *migrations*. A migration has stages, is
+//! Moves between two healthy nodes, for draining, rebalancing or a class, are *migrations*. A migration has stages, is
 //! verified, and can be monitored and stopped. At most `max_concurrent_migrations` run at a time.
 //!
 //! Guarantees: the same map, settings and liveness always produce the same plan. This module executes
@@ -44,20 +46,30 @@
 //! - Concurrent copying stays within the limits, and never targets an unresponsive node: guarded by
 //!   `tests::running_jobs_count_toward_the_limits`, `tests::nothing_is_copied_to_an_unresponsive_node`.
 
+mod policy;
+mod selection;
+mod groups;
+mod conform;
+mod problems;
 mod meta;
 mod rebalance;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+pub use conform::{check_policy, delayed_by_undo_window, is_conforming};
+use groups::Groups;
 pub use meta::is_stable_meta_voter_set;
+pub use policy::Policy;
+pub use problems::{Problem, can_adopt, describe_prefix, eligible_nodes, first_worsened, problems};
 pub use rebalance::{is_uneven, rebalance};
 
-use super::assign::{Balance, CandidateNode};
+use super::assign::Balance;
 use super::config::Settings;
 use super::id::{NodeId, ReplicaId, ShardId};
 use super::locality::Locality;
-use super::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
+use super::map::{NodeState, Replica, Role, Shard, ShardMap};
+use super::time::Timestamp;
 use super::version::TWO_VOTERS_SINCE;
 use super::wire::{Direction, JobPhase, JobRecord, ReplicaRecord, ReplicaRole};
 
@@ -126,7 +138,7 @@ pub struct Proposal {
     pub reason: Reason,
 }
 
-/// The reason for a placement change. The variants are ordered by urgency, most urgent first.
+/// The reason for a placement change. The planner handles the variants in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
     /// The replicas of the meta shard must be adjusted to the cluster's members.
@@ -151,6 +163,8 @@ pub enum Reason {
     Rebalance,
     /// An administrator requested the move (see `migration`).
     Move,
+    /// A replica is on a node that the shard's [`Policy`] does not allow.
+    Class,
 }
 
 impl Liveness {
@@ -188,7 +202,7 @@ impl Limits {
 impl Reason {
     /// Returns true if moves for this reason are migrations between two healthy nodes.
     pub fn migrates(self) -> bool {
-        matches!(self, Reason::Drain | Reason::Rebalance | Reason::Move)
+        matches!(self, Reason::Drain | Reason::Rebalance | Reason::Move | Reason::Class)
     }
 }
 
@@ -238,6 +252,7 @@ impl fmt::Display for Reason {
             Reason::Shrink => "shrink",
             Reason::Rebalance => "rebalance",
             Reason::Move => "move",
+            Reason::Class => "class",
         })
     }
 }
@@ -261,9 +276,9 @@ fn is_idle_migration(job: &JobRecord) -> bool {
 }
 
 /// Returns each node's share, and the number of replicas that it will hold once all jobs in progress have
-/// finished.
+/// finished. Shards whose class has placement options are not counted.
 pub fn balance(map: &ShardMap, settings: &Settings, liveness: &Liveness) -> Balance {
-    Planner::new(map, settings, liveness, Limits::NONE).balance
+    Planner::new(map, settings, liveness, Limits::NONE).groups.all.swap_remove(0).balance
 }
 
 /// Returns the number of replicas of `shard` that can stay on their nodes.
@@ -327,11 +342,9 @@ struct Planner<'a> {
     map: &'a ShardMap,
     liveness: &'a Liveness,
     silent_after_ms: u64,
-    /// The configured replication factor. `balance` has the number that the available nodes allow.
-    replicas: usize,
-    /// The nodes that are eligible to hold user shards.
-    sites: Vec<CandidateNode>,
-    balance: Balance,
+    groups: Groups<'a>,
+    /// True while a shard is about to be split at the end of a class.
+    awaits_boundary: bool,
     limits: Limits,
     /// The number of running jobs on user shards.
     running: usize,
@@ -346,23 +359,12 @@ struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     fn new(map: &'a ShardMap, settings: &Settings, liveness: &'a Liveness, limits: Limits) -> Planner<'a> {
-        let silent_after_ms = settings.silent_after_ms;
-        let fit =
-            |node: &&Node| node.state == NodeState::Member && liveness.silent_ms(node.id) <= silent_after_ms;
-        let site =
-            |node: &Node| CandidateNode { node: node.id, zone: node.zone.clone(), weight: node.weight };
-        let users = || map.shards().filter(|shard| shard.id != ShardId::META);
-        let replicas = usize::try_from(settings.replicas).expect("the setting's range fits in usize");
-        let sites: Vec<CandidateNode> = map.nodes().filter(fit).map(site).collect();
-        let mut balance = Balance::new(sites.clone(), users().count(), replicas);
-        users().flat_map(|shard| &shard.replicas).for_each(|replica| balance.add(replica.node));
         let mut planner = Planner {
             map,
             liveness,
-            silent_after_ms,
-            replicas,
-            sites,
-            balance,
+            silent_after_ms: settings.silent_after_ms,
+            groups: Groups::new(map, settings, liveness),
+            awaits_boundary: groups::awaits_boundary(map, liveness),
             limits,
             running: 0,
             migrating: 0,
@@ -382,24 +384,25 @@ impl<'a> Planner<'a> {
             let shard = map.shard(ShardId(job.shard));
             let listed = |id: u64| shard.is_some_and(|shard| shard.replica(ReplicaId(id)).is_some());
             if let Some(add) = job.add.as_ref().filter(|add| !listed(add.replica)) {
-                planner.count_incoming(NodeId(add.node));
+                planner.count_incoming(ShardId(job.shard), NodeId(add.node));
             }
             let gone = shard.and_then(|shard| shard.replica(ReplicaId(job.remove)));
-            gone.into_iter().for_each(|replica| planner.balance.take(replica.node));
+            gone.into_iter()
+                .for_each(|replica| planner.groups.balance_mut(ShardId(job.shard)).take(replica.node));
         }
         planner
     }
 
-    fn count_incoming(&mut self, node: NodeId) {
-        self.balance.add(node);
+    fn count_incoming(&mut self, shard: ShardId, node: NodeId) {
+        self.groups.balance_mut(shard).add(node);
         *self.incoming.entry(node).or_default() += 1;
     }
 
     fn start(&mut self, proposal: &Proposal) {
         self.running += 1;
-        proposal.add.into_iter().for_each(|node| self.count_incoming(node));
+        proposal.add.into_iter().for_each(|node| self.count_incoming(proposal.shard, node));
         let gone = self.source_node(proposal);
-        gone.into_iter().for_each(|node| self.balance.take(node));
+        gone.into_iter().for_each(|node| self.groups.balance_mut(proposal.shard).take(node));
         if proposal.is_migration() {
             self.migrating += 1;
             self.kept += 1;
@@ -455,10 +458,15 @@ impl<'a> Planner<'a> {
         if let Some((reason, _)) = self.faults(shard).first() {
             return Some(*reason);
         }
-        match shard.replicas.len().cmp(&self.balance.replicas()) {
+        let all: Vec<&Replica> = shard.replicas.iter().collect();
+        let is_misplaced = || !self.groups.of(shard.id).partition(self.map, &all).1.is_empty();
+        match all.len().cmp(&self.wanted(shard, &all)) {
             std::cmp::Ordering::Less => Some(Reason::Grow),
             std::cmp::Ordering::Greater => Some(Reason::Shrink),
-            std::cmp::Ordering::Equal => self.plan_promotion(shard).map(|_| Reason::Promote),
+            std::cmp::Ordering::Equal => self
+                .plan_promotion(shard)
+                .map(|_| Reason::Promote)
+                .or_else(|| is_misplaced().then_some(Reason::Class)),
         }
     }
 
@@ -470,22 +478,34 @@ impl<'a> Planner<'a> {
                 .into_iter()
                 .find_map(|(reason, out)| self.plan_replacement(shard, &healthy, reason, out));
         }
-        let nodes: Vec<NodeId> = healthy.iter().map(|replica| replica.node).collect();
-        match healthy.len().cmp(&self.balance.replicas()) {
+        let group = self.groups.of(shard.id);
+        let (nodes, misplaced) = group.partition(self.map, &healthy);
+        let is_plain = group.is_default() && misplaced.is_empty();
+        match healthy.len().cmp(&self.wanted(shard, &healthy)) {
             std::cmp::Ordering::Less => {
-                let add = self.target(shard, &nodes)?;
+                let add = if is_plain {
+                    self.target(shard, &nodes)?
+                } else {
+                    self.conforming_target(shard, &nodes)?
+                };
                 let (voters, add_votes) =
                     self.choose_voters(&healthy, Some(add), self.voter_count(shard, healthy.len() + 1));
                 let (shard, add) = (shard.id, Some(add));
                 Some(Proposal { shard, add, remove: None, voters, add_votes, reason: Reason::Grow })
             }
             std::cmp::Ordering::Greater => {
-                let node = self.balance.fullest(&nodes)?;
+                // The surplus can be left over from a class that was removed.
+                let node = match is_plain && self.map.classes().version() == Timestamp::ZERO {
+                    true => group.balance.fullest(&nodes)?,
+                    false => self.conforming_surplus(shard, &healthy)?,
+                };
                 let rest: Vec<&Replica> =
                     healthy.iter().copied().filter(|replica| replica.node != node).collect();
                 self.plan_removal(shard, &rest, shard.replica_on(node)?, Reason::Shrink)
             }
-            std::cmp::Ordering::Equal => self.plan_promotion(shard),
+            std::cmp::Ordering::Equal => {
+                self.plan_promotion(shard).or_else(|| self.plan_conforming_move(shard, &healthy))
+            }
         }
     }
 
@@ -497,17 +517,20 @@ impl<'a> Planner<'a> {
         reason: Reason,
         out: &Replica,
     ) -> Option<Proposal> {
-        let nodes: Vec<NodeId> = healthy.iter().map(|replica| replica.node).collect();
-        let missing = healthy.len() < self.balance.replicas();
+        let group = self.groups.of(shard.id);
+        let (nodes, _) = group.partition(self.map, healthy);
+        let missing = healthy.len() < self.wanted(shard, healthy);
         let target = match reason {
             Reason::Retired => None,
-            Reason::Damaged if self.can_rebuild_on(out.node) => Some(out.node),
+            Reason::Damaged if self.can_rebuild_on(out.node) && group.admits(self.map, &nodes, out.node) => {
+                Some(out.node)
+            }
             _ if missing => self.target(shard, &nodes),
             _ => None,
         };
         let Some(add) = target else {
             // An unresponsive node may return, and fewer voters would not be safer.
-            let wait = matches!(reason, Reason::Repair | Reason::Damaged) && healthy.len() < self.replicas;
+            let wait = matches!(reason, Reason::Repair | Reason::Damaged) && healthy.len() < group.copies;
             let has_target_later =
                 missing && reason != Reason::Retired && self.ideal_target(shard, &nodes).is_some();
             return if wait || has_target_later {
@@ -561,18 +584,24 @@ impl<'a> Planner<'a> {
     /// constraint; in that case the planner waits for the node.
     fn target(&self, shard: &Shard, nodes: &[NodeId]) -> Option<NodeId> {
         let choice = self.ideal_target(shard, nodes)?;
-        let free = |node: NodeId| !self.is_busy(node) && self.can_receive(shard, node);
+        let group = self.groups.of(shard.id);
+        let free = |node: NodeId| {
+            !self.is_busy(node) && self.can_receive(shard, node) && group.admits(self.map, nodes, node)
+        };
         if free(choice) {
             return Some(choice);
         }
-        let other = self.balance.pick(shard.ring_position, nodes, free)?;
-        let breaks = |node: NodeId| self.balance.crowded(&[nodes, &[node]].concat()).is_some();
+        let other = group.balance.pick(shard.ring_position, nodes, free)?;
+        let breaks = |node: NodeId| group.balance.crowded(&[nodes, &[node]].concat()).is_some();
         (breaks(choice) || !breaks(other)).then_some(other)
     }
 
     /// Returns the best node for an additional replica, ignoring whether nodes are busy.
     fn ideal_target(&self, shard: &Shard, nodes: &[NodeId]) -> Option<NodeId> {
-        self.balance.pick(shard.ring_position, nodes, |node| shard.replica_on(node).is_none())
+        let group = self.groups.of(shard.id);
+        let is_allowed =
+            |node: NodeId| shard.replica_on(node).is_none() && group.admits(self.map, nodes, node);
+        group.balance.pick(shard.ring_position, nodes, is_allowed)
     }
 
     fn is_busy(&self, node: NodeId) -> bool {
@@ -595,7 +624,7 @@ impl<'a> Planner<'a> {
     /// voters does not drop to one while two replicas remain.
     fn voter_count(&self, shard: &Shard, available: usize) -> usize {
         let keeps_two = available == 2
-            && self.replicas > 1
+            && self.groups.of(shard.id).copies > 1
             && shard.voters().count() > 1
             && self.map.cluster_version() >= TWO_VOTERS_SINCE;
         if keeps_two { 2 } else { largest_odd(available) }

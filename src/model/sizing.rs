@@ -35,6 +35,7 @@ use super::config::Settings;
 use super::id::ShardId;
 use super::key::Key;
 use super::map::{NodeState, Shard, ShardMap};
+use super::placement::Policy;
 
 /// Automatic splitting stops when the cluster has this many shards.
 pub const SHARDS_MAX: usize = 10_000;
@@ -127,7 +128,8 @@ pub fn shards_to_merge(map: &ShardMap, settings: &Settings, sizes: &[ShardSize])
         let (left, right) = (two[0], two[1]);
         let touch = left.range.end.as_ref() == Some(&right.range.start);
         let is_removable = right.by_itself && map.classes().boundary_owner(&right.range.start).is_none();
-        if is_removable && touch && !paired.contains(&left.id) && fits(left, right) {
+        let is_alike = || Policy::of_shard(map, left) == Policy::of_shard(map, right);
+        if is_removable && touch && is_alike() && !paired.contains(&left.id) && fits(left, right) {
             paired.insert(right.id);
             pairs.push((left.id, right.id));
         }

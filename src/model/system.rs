@@ -21,6 +21,7 @@
 //! | `_/fence` | `FenceRecord`: the number of the latest change of the write rules, and the guarded prefixes |
 //! | `_/holds/<name>` | `HoldRecord`: protects history from garbage collection during a backup |
 //! | `_/jobs/<shard>` | `JobRecord`: the shard's placement change in progress (at most one) |
+//! | `_/labels/<node>` | `LabelsRecord` |
 //! | `_/migrations/<job>` | `MigrationRecord`: a finished migration |
 //! | `_/nodes/<node>` | `NodeRecord` |
 //! | `_/plans/<plan>` | `PlanRecord`: a set of migrations that run together |
@@ -33,6 +34,7 @@
 //! | `_/sealed/credentials/<id>` | `CredentialRecord`: a credential of a user or node; reads never return it |
 //! | `_/sealed/formation` | `FormationRecord`: the shared secret's public key and the members' names; reads never return it |
 //! | `_/shards/<shard>` | `ShardRecord` |
+//! | `_/tiers/<shard>` | `TierRecord`: when the shard was last used, and whether it has moved to the cold tier |
 //! | `_/tokens/<id>` | `TokenRecord`: a join token |
 //! | `_/users/<name>` | `UserRecord` |
 //! | `_/views/<name>` | `ViewRecord`: the definition of a materialized view |
@@ -70,6 +72,7 @@ const BACKUP_SCHEDULE: &str = "_/backups/schedule";
 const FENCE: &str = "_/fence";
 const HOLDS: &str = "_/holds/";
 const JOBS: &str = "_/jobs/";
+const LABELS: &str = "_/labels/";
 const MIGRATIONS: &str = "_/migrations/";
 const NODES: &str = "_/nodes/";
 const PLANS: &str = "_/plans/";
@@ -83,6 +86,7 @@ const SEALED_CA: &str = "_/sealed/ca";
 const CREDENTIALS: &str = "_/sealed/credentials/";
 const FORMATION: &str = "_/sealed/formation";
 const SHARDS: &str = "_/shards/";
+const TIERS: &str = "_/tiers/";
 const TOKENS: &str = "_/tokens/";
 const USERS: &str = "_/users/";
 const VIEWS: &str = "_/views/";
@@ -126,6 +130,8 @@ pub enum SystemKey {
     Next(Counter),
     /// The job that is in progress on this shard.
     Job(ShardId),
+    /// A node's labels.
+    Labels(NodeId),
     /// A finished migration.
     Migration(MigrationId),
     /// A node's record.
@@ -148,6 +154,8 @@ pub enum SystemKey {
     Credential(String),
     /// A shard's record.
     Shard(ShardId),
+    /// A shard's use and tier.
+    Tier(ShardId),
     /// The join token with this ID.
     Token(String),
     /// The user with this name.
@@ -226,6 +234,8 @@ impl SystemKey {
             SystemKey::Config(name) => format!("{CONFIG}{name}"),
             SystemKey::Next(counter) => format!("{NEXT}{}", counter.name()),
             SystemKey::Job(shard) => numbered(JOBS, shard.0),
+            SystemKey::Labels(node) => numbered(LABELS, node.0),
+            SystemKey::Tier(shard) => numbered(TIERS, shard.0),
             SystemKey::Migration(id) => numbered(MIGRATIONS, id.0),
             SystemKey::Node(node) => numbered(NODES, node.0),
             SystemKey::Plan(id) => numbered(PLANS, id.0),
@@ -289,6 +299,8 @@ impl SystemKey {
             _ if name.starts_with(MIGRATIONS) => {
                 number(MIGRATIONS).map(|id| SystemKey::Migration(MigrationId(id)))
             }
+            _ if name.starts_with(LABELS) => number(LABELS).map(|id| SystemKey::Labels(NodeId(id))),
+            _ if name.starts_with(TIERS) => number(TIERS).map(|id| SystemKey::Tier(ShardId(id))),
             _ if name.starts_with(NODES) => number(NODES).map(|id| SystemKey::Node(NodeId(id))),
             _ if name.starts_with(PLANS) => number(PLANS).map(|id| SystemKey::Plan(PlanId(id))),
             _ if name.starts_with(RETIRED) => number(RETIRED).map(|id| SystemKey::Retired(ReplicaId(id))),
@@ -398,6 +410,8 @@ mod tests {
             SystemKey::Job(ShardId(id)),
             SystemKey::Migration(MigrationId(id)),
             SystemKey::Node(NodeId(id)),
+            SystemKey::Labels(NodeId(id)),
+            SystemKey::Tier(ShardId(id)),
             SystemKey::Retired(ReplicaId(id)),
             SystemKey::SealedCa,
             SystemKey::Formation,

@@ -96,6 +96,9 @@ pub const CLASSES_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, writes are fenced ([`super::fence`]), so prefixes can have schemas and guards.
 pub const FENCE_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// From this version on, nodes have labels ([`super::label`]).
+pub const LABELS_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// From this version on, nodes can join with a shared secret ([`super::formation`]).
 pub const FORMATION_SINCE: ClusterVersion = ClusterVersion(3);
 

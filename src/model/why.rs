@@ -7,6 +7,7 @@
 //! Guarantees: every wait has a stated reason, and every reason that an operator can act on comes with a
 //! command. This module makes no decisions.
 
+mod classes;
 pub mod transaction;
 
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use super::id::{MigrationId, NodeId, ReplicaId, ShardId, format_nodes};
 use super::job::JobReason as Waiting;
 use super::job::migration::Stage;
 use super::map::{NodeState, Replica, Role, Shard, ShardMap};
-use super::placement::{self, Liveness, TARGET_SILENT_MAX_MS, plan};
+use super::placement::{self, Liveness, Policy, TARGET_SILENT_MAX_MS, plan};
 use super::ring::Ring;
 use super::time::CLOCK_BOUND_MS;
 use super::wire::{Direction, JobPhase, JobRecord, MergeJob, Migration};
@@ -73,7 +74,9 @@ impl ClusterFacts<'_> {
                 self.describe_missing_leader(shard)
             ),
         }];
-        let ring = self.ring();
+        let eligible = self.restricted_nodes(shard);
+        sentences.extend(eligible.iter().flat_map(|nodes| self.describe_policy(shard, nodes)));
+        let ring = self.ring(eligible.as_deref());
         sentences.extend(shard.replicas.iter().map(|replica| self.describe_replica(shard, replica, &ring)));
         match self.map.job(id) {
             Some(job) => sentences.extend(self.job(job)),
@@ -97,8 +100,10 @@ impl ClusterFacts<'_> {
         }
     }
 
-    fn ring(&self) -> Ring {
-        Ring::new(self.map.members().map(|node| (node.id, node.weight)))
+    /// Returns the ring of the `eligible` nodes, or of all members.
+    fn ring(&self, eligible: Option<&[NodeId]>) -> Ring {
+        let members = self.map.members().filter(|node| eligible.is_none_or(|nodes| nodes.contains(&node.id)));
+        Ring::new(members.map(|node| (node.id, node.weight)))
     }
 
     /// Explains why a replica is on its node, and whether it can stay there.
@@ -106,6 +111,9 @@ impl ClusterFacts<'_> {
         let node = replica.node;
         let ring_rank = match ring.candidates(shard.ring_position).position(|candidate| candidate == node) {
             _ if shard.id == ShardId::META => "because every member has one".to_owned(),
+            None if self.map.members().any(|member| member.id == node) => {
+                "which is not eligible; it stays there until an eligible node can replace it".to_owned()
+            }
             None => "which is no longer a member".to_owned(),
             Some(rank) if rank < shard.replicas.len() => {
                 format!(
@@ -191,7 +199,7 @@ impl ClusterFacts<'_> {
                 describe_change(proposal.add, proposal.remove.and_then(|id| shard.replica(id)))
             );
         }
-        let wanted = self.settings.replicas as usize;
+        let wanted = Policy::of_shard(self.map, shard).replicas(self.settings);
         let healthy = placement::healthy_replica_count(self.map, self.settings, self.liveness, shard);
         match shard.id != ShardId::META && healthy < wanted {
             true => format!(
@@ -319,7 +327,8 @@ impl ClusterFacts<'_> {
         }
         sentences.extend(self.describe_clock(id));
         if node.state == NodeState::Member {
-            sentences.push(self.describe_share(id, holds));
+            sentences.extend(self.describe_labels(id));
+            sentences.push(self.describe_share(id, holds - self.classed_replicas(id)));
         } else {
             sentences.push(self.describe_remaining_replicas(id, holds));
         }
@@ -423,6 +432,7 @@ fn describe_reason(reason: &str) -> &'static str {
     match reason {
         "drain" => "because the source node is draining",
         "rebalance" => "to rebalance the nodes",
+        "class" => "because its class or the labels exclude the source node",
         _ => "at an administrator's request",
     }
 }

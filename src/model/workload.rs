@@ -9,6 +9,9 @@
 //! than half of the requests for the same period and no other region dominates. And while it lasts,
 //! [`super::leadership`] does not balance the leader to a distant node in another region.
 //!
+//! A shard with `placement=performance` earns its preference in a tenth of the period. Its leader moves before the
+//! leaders of other shards, the busiest first. Leaders also leave the nodes that a shard has only spilled to.
+//!
 //! The state is not stored. A new meta leader prefers a dominant region at once if the shard's leader is already
 //! there, which moves nothing and keeps the earlier decision.
 //!
@@ -23,16 +26,19 @@
 
 use std::collections::BTreeMap;
 
+use super::class::Placement;
 use super::config::Settings;
 use super::id::{NodeId, ShardId};
 use super::leadership::{self, LeaderTransfer, ShardLoad};
 use super::map::ShardMap;
-use super::placement::Liveness;
+use super::placement::{Liveness, Policy};
 
 /// A shard with fewer requests per second has no dominant region.
 const DOMINANT_MIN_PER_S: f64 = 1.0;
 /// Rates are averaged over `follow_workload_after_ms` divided by this, so that a lull does not restart the period.
 const SMOOTHING_DIVISOR: u64 = 10;
+/// For `placement=performance`, the period is `follow_workload_after_ms` divided by this.
+const PERFORMANCE_DIVISOR: u64 = 10;
 
 /// The requests per second that each region currently sends to one shard.
 pub type RegionRates<'a> = BTreeMap<&'a str, f64>;
@@ -114,10 +120,14 @@ impl Preferences {
         if settings.follow_workload_after_ms == 0 {
             return self.shards.clear();
         }
-        let smoothing_ms = (settings.follow_workload_after_ms / SMOOTHING_DIVISOR).max(1);
-        let weight = (elapsed_ms as f64 / smoothing_ms as f64).min(1.0);
+        let follow_workload_after_ms = settings.follow_workload_after_ms / PERFORMANCE_DIVISOR;
+        let eager = Settings { follow_workload_after_ms, ..settings.clone() };
         let idle = RegionRates::new();
         for load in loads.iter().filter(|load| load.shard != ShardId::META) {
+            let settings =
+                if policy(map, load.shard).strategy == Placement::Performance { &eager } else { settings };
+            let smoothing_ms = (settings.follow_workload_after_ms / SMOOTHING_DIVISOR).max(1);
+            let weight = (elapsed_ms as f64 / smoothing_ms as f64).min(1.0);
             let demand = self.shards.entry(load.shard).or_default();
             let weight = if demand.per_s.is_empty() { 1.0 } else { weight };
             let rates = rates.get(&load.shard).unwrap_or(&idle);
@@ -149,12 +159,20 @@ impl Preferences {
         };
         let is_preferred = |shard: ShardId, node: NodeId| self.preferred(shard) == Some(map.region(node));
         let mut possible = leadership::possible_transfers(map, liveness, loads);
+        let suits = |shard: ShardId, node: NodeId| policy(map, shard).suits(map, node);
+        possible.retain(|(_, it)| suits(it.shard, it.to) || !suits(it.shard, it.from));
+        // The sort is stable, so the transfers of one shard stay adjacent.
+        possible.sort_by_cached_key(|(load, _)| {
+            let is_urgent = policy(map, load.shard).strategy == Placement::Performance;
+            std::cmp::Reverse(is_urgent.then_some(load.per_s))
+        });
         let mut led: BTreeMap<NodeId, u64> = BTreeMap::new();
         loads.iter().for_each(|load| *led.entry(load.leader).or_default() += load.per_s + 1);
         let mut transfers = Vec::new();
         for options in possible.chunk_by(|(one, _), (other, _)| one.shard == other.shard) {
             let inward = options.iter().filter(|(_, it)| {
                 is_preferred(it.shard, it.to) && !is_preferred(it.shard, it.from) && is_distant(it)
+                    || suits(it.shard, it.to) && !suits(it.shard, it.from)
             });
             if transfers.len() < batch_max
                 && let Some((load, transfer)) = inward.min_by_key(|(_, it)| led.get(&it.to).copied())
@@ -171,6 +189,10 @@ impl Preferences {
         });
         leadership::choose_transfers(map, loads, possible, batch_max)
     }
+}
+
+fn policy(map: &ShardMap, shard: ShardId) -> Policy {
+    map.shard(shard).map_or(Policy::DEFAULT, |shard| Policy::of_shard(map, shard))
 }
 
 #[cfg(test)]

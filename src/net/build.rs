@@ -27,6 +27,8 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.net.AdminReply.class")
         .boxed(".nodenomad.net.AdminReply.config")
         .boxed(".nodenomad.net.AdminReply.schema")
+        .boxed(".nodenomad.net.AdminReply.placement")
+        .boxed(".nodenomad.net.MapReply.placement")
         .boxed(".nodenomad.net.AdminRequest.on_behalf_of")
         .boxed(".nodenomad.net.NodeStatus.outbox")
         .boxed(".nodenomad.net.Reply.body.outbox")

@@ -53,6 +53,8 @@ pub struct NodeDeps {
     /// The label of a [`nodenomad_model::locality::Locality`].
     pub zone: String,
     pub weight: u32,
+    /// The normalized [`nodenomad_model::label`]s with which the node was started.
+    pub labels: Vec<String>,
     /// The fingerprint of the cluster's CA, which join tokens pin. Empty on an insecure cluster.
     pub ca_fingerprint: String,
     pub secrets: Secrets,

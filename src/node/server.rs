@@ -96,6 +96,8 @@ pub struct ServerOptions {
     pub zone: String,
     /// The node's relative capacity. 100 is an ordinary node.
     pub weight: u32,
+    /// The normalized [`nodenomad_model::label`]s with which the node was started.
+    pub labels: Vec<String>,
     /// Disables authentication. Allowed only on a loopback address.
     pub insecure: bool,
     /// The memory limit of the process. `None` means that of its control group, or the machine's memory.
@@ -324,6 +326,7 @@ fn node_deps(
         advertise: advertise.to_owned(),
         zone: options.zone.clone(),
         weight: options.weight,
+        labels: options.labels.clone(),
         ca_fingerprint: pinned.unwrap_or_else(|| NO_FINGERPRINT.to_owned()),
         secrets: Secrets::System,
         authority: ready.authority.clone(),

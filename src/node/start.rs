@@ -274,6 +274,7 @@ fn prepare_requests(
         node: deps.member.node,
         quic: deps.advertise.clone(),
         zone: deps.zone.clone(),
+        labels: deps.labels.clone(),
         clock: clock.clone(),
         shards: shards.clone(),
         wal: wal.clone(),

@@ -40,6 +40,9 @@ pub struct ShardView {
     /// The leader's node, or `None` if the shard has no leader.
     pub leader: Option<u64>,
     pub replicas: Vec<ReplicaView>,
+    /// The number of replicas that the shard's class asks for. `None` if the setting `replicas` applies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copies: Option<u64>,
     pub bytes: u64,
     pub keys: u64,
 }
@@ -72,6 +75,9 @@ pub struct NodeView {
     pub replicas: u64,
     pub bytes: u64,
     pub weight: u32,
+    /// The labels, as `KEY=VALUE`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub labels: Vec<String>,
     pub version: String,
     pub uptime_ms: u64,
     pub silent_ms: Option<u64>,
@@ -251,7 +257,23 @@ impl<'a> Cluster<'a> {
         let (start, start_b64) = bound(&shard.start).unwrap_or_default();
         let (end, end_b64) = bound(&shard.end).unwrap_or_default();
         let id = shard.shard;
-        ShardView { id, start, start_b64, end, end_b64, epoch: shard.epoch, leader, replicas, bytes, keys }
+        let copies = self.map.placement.as_ref().and_then(|placement| {
+            let index = placement.shards.binary_search_by_key(&id, |known| known.shard).ok()?;
+            Some(placement.shards[index].copies)
+        });
+        ShardView {
+            id,
+            start,
+            start_b64,
+            end,
+            end_b64,
+            epoch: shard.epoch,
+            leader,
+            replicas,
+            copies,
+            bytes,
+            keys,
+        }
     }
 
     /// The shard's leader: the replica that claims leadership in the highest term, or else the leader in the
@@ -308,6 +330,7 @@ impl<'a> Cluster<'a> {
             _ => NodeCondition::Silent,
         };
         let stored = status.map_or(0, |status| status.replicas.iter().map(|replica| replica.bytes).sum());
+        let mut labelled = self.map.placement.iter().flat_map(|placement| &placement.nodes);
         let Locality { region, zone } = Locality::parse(&record.zone);
         NodeView {
             id: record.node,
@@ -320,6 +343,9 @@ impl<'a> Cluster<'a> {
             replicas: counts.replicas.get(&record.node).copied().unwrap_or(0),
             bytes: stored,
             weight: record.weight,
+            labels: labelled
+                .find(|known| known.node == record.node)
+                .map_or_else(Vec::new, |known| known.labels.clone()),
             version: status.map_or(String::new(), |status| status.version.clone()),
             uptime_ms: status.map_or(0, |status| status.uptime_ms),
             silent_ms: status.map(|status| status.silent_ms),
@@ -393,7 +419,7 @@ impl ShardView {
 
     /// The target number of voters in a cluster with `members` nodes and the replication factor `replicas`.
     pub fn target_voters(&self, replicas: u64, members: u64) -> u64 {
-        let wanted = if self.id == 0 { META_VOTERS_MAX } else { replicas };
+        let wanted = if self.id == 0 { META_VOTERS_MAX } else { self.copies.unwrap_or(replicas) };
         match self.replicas.iter().filter(|replica| replica.role == "voter").count() {
             // The shard has lost its third voter and cannot survive another failure, however few members
             // there are.

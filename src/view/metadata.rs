@@ -9,8 +9,8 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::wire::{
-    AccessRecord, BackupRuns, JobRecord, MigrationRecord, NodeRecord, ReplicaRecord, ReplicaRole, RoleRecord,
-    SettingHistory, ShardRecord, TokenRecord, UserRecord, VersionRecord,
+    AccessRecord, BackupRuns, JobRecord, LabelsRecord, MigrationRecord, NodeRecord, ReplicaRecord,
+    ReplicaRole, RoleRecord, SettingHistory, ShardRecord, TierRecord, TokenRecord, UserRecord, VersionRecord,
 };
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{Leader, MapReply, MetaGet, Row};
@@ -43,6 +43,14 @@ pub fn decode_record(name: &[u8], value: &[u8]) -> Option<Value> {
         let node = NodeRecord::decode(value).ok()?;
         return Some(json!({"node": node.node, "quic": node.quic, "http": node.http, "zone": node.zone,
             "weight": node.weight, "joined_at_ms": node.joined_at_ms, "state": node.state}));
+    }
+    if under("_/labels/") {
+        let record = LabelsRecord::decode(value).ok()?;
+        return Some(json!({"labels": record.labels, "started_with": record.started_with}));
+    }
+    if under("_/tiers/") {
+        let TierRecord { used_until_ms, cold, moved_at_ms } = TierRecord::decode(value).ok()?;
+        return Some(json!({"used_until_ms": used_until_ms, "cold": cold, "moved_at_ms": moved_at_ms}));
     }
     if under("_/cluster/version") {
         let record = VersionRecord::decode(value).ok()?;

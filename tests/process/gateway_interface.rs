@@ -39,6 +39,7 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
         advertise: None,
         zone: String::new(),
         weight: 100,
+        labels: Vec::new(),
         insecure: false,
         memory_bytes: Some(1 << 30),
         readiness: Default::default(),

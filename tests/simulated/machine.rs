@@ -63,6 +63,8 @@ pub struct Machine {
     pub supports: Cell<VersionRange>,
     /// The label of the node's region and zone. A change takes effect at the next start.
     pub zone: RefCell<String>,
+    /// The labels with which the node starts.
+    pub labels: RefCell<Vec<String>>,
 }
 
 /// Whether a process is paused (as by SIGSTOP), and the waker that resumes it.
@@ -119,6 +121,7 @@ impl Machine {
             memory_bytes: Cell::new(16 << 30),
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
+            labels: RefCell::default(),
         }
     }
 
@@ -140,6 +143,7 @@ impl Machine {
             memory_bytes: self.memory_bytes.clone(),
             supports: self.supports.clone(),
             zone: self.zone.clone(),
+            labels: self.labels.clone(),
         }
     }
 
@@ -176,6 +180,7 @@ impl Machine {
             advertise: self.address.clone(),
             zone: self.zone.borrow().clone(),
             weight: 100,
+            labels: self.labels.borrow().clone(),
             ca_fingerprint: "0".repeat(64),
             secrets: Secrets::Simulated(self.rng.fork()),
             authority: None,

@@ -49,6 +49,8 @@ pub struct World {
     pub zone: RefCell<String>,
     /// Whether the nodes on new machines run an outbox.
     pub outboxes: Cell<bool>,
+    /// The labels of new machines.
+    pub labels: RefCell<Vec<String>>,
     clients: Cell<u64>,
 }
 
@@ -65,6 +67,7 @@ impl World {
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
             outboxes: Cell::new(false),
+            labels: RefCell::default(),
             clients: Cell::new(0),
         }
     }
@@ -114,6 +117,7 @@ impl World {
         machine.supports.set(self.supports.get());
         machine.has_outbox.set(self.outboxes.get());
         machine.zone.replace(self.zone.borrow().clone());
+        machine.labels.replace(self.labels.borrow().clone());
         self.machines.borrow_mut().push(machine.clone());
         machine
     }
@@ -195,6 +199,7 @@ impl World {
             quic: address.to_owned(),
             zone: self.zone.borrow().clone(),
             weight: 100,
+            labels: self.labels.borrow().clone(),
             versions: self.supports.get().to_wire(),
             ..JoinRequest::default()
         };

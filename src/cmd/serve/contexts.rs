@@ -170,6 +170,7 @@ mod tests {
             advertise: None,
             zone: String::new(),
             weight: 100,
+            labels: Vec::new(),
             insecure: false,
             readiness: Default::default(),
         };

@@ -21,6 +21,7 @@ use crate::serve::interfaces::Interface;
 use crate::serve::peers::{LAN, PeerConfig};
 use crate::serve::settings_file;
 use nodenomad_http::HttpOptions;
+use nodenomad_model::label;
 use nodenomad_model::locality;
 use nodenomad_model::map::{WEIGHT_DEFAULT, WEIGHT_MAX};
 use nodenomad_model::memory::LIMIT_MIN_BYTES;
@@ -180,6 +181,16 @@ pub struct Serve {
     #[arg(long, value_name = "N", env = "NODENOMAD_WEIGHT", hide_env_values = true)]
     pub weight: Option<u32>,
 
+    /// Label by which classes select nodes, such as disk=ssd, disk=hdd or storage=cold; can be repeated
+    #[arg(
+        long,
+        value_name = "KEY=VALUE",
+        env = "NODENOMAD_LABEL",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    pub label: Vec<String>,
+
     /// With --bootstrap or --peers: keys at which to split the key space into the initial shards
     #[arg(
         long,
@@ -245,6 +256,7 @@ struct SettingsFile {
     region: Option<String>,
     zone: Option<String>,
     weight: Option<u32>,
+    label: Vec<String>,
     split_at: Vec<String>,
     insecure: bool,
     shutdown_delay: Option<String>,
@@ -288,6 +300,7 @@ pub struct ServeConfig {
     pub region: String,
     pub zone: String,
     pub weight: u32,
+    pub labels: Vec<String>,
     pub split_at: Vec<Vec<u8>>,
     pub insecure: bool,
     pub shutdown_delay: Duration,
@@ -397,6 +410,10 @@ impl Serve {
             region: self.region.or(file.region).unwrap_or_default(),
             zone: self.zone.or(file.zone).unwrap_or_default(),
             weight: self.weight.or(file.weight).unwrap_or(WEIGHT_DEFAULT),
+            labels: label::normalized(if self.label.is_empty() { &file.label } else { &self.label })
+                .map_err(|error| {
+                    Failure::usage("invalid --label").caused_by(&error).hint("--label disk=ssd")
+                })?,
             split_at: split_at.into_iter().map(String::into_bytes).collect(),
             insecure: self.insecure || file.insecure,
             shutdown_delay: shutdown_delay(self.shutdown_delay.or(file.shutdown_delay))?,

@@ -357,6 +357,7 @@ fn server_options(
         advertise: config.advertise.clone(),
         zone: Locality { region: &config.region, zone: &config.zone }.to_string(),
         weight: config.weight,
+        labels: config.labels.clone(),
         insecure: config.insecure,
         memory_bytes: config.memory_bytes,
         readiness,

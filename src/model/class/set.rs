@@ -164,6 +164,14 @@ impl Classes {
         range.end.as_ref().is_some_and(|end| end <= end_of(&span.range)).then_some(&span.owner)
     }
 
+    /// Returns the longest prefix that matches every key in `range`. Unlike [`Classes::covering`], it ignores longer
+    /// prefixes that match only some of the keys.
+    pub fn enclosing(&self, range: &KeyRange) -> Option<&Arc<PrefixClass>> {
+        self.find(&range.start)?;
+        let encloses = |it: &&Arc<PrefixClass>| it.range.intersection(range) == *range;
+        self.covering(range).or_else(|| self.iter().filter(encloses).last())
+    }
+
     /// Returns the keys at which shards must start, in order: the ends of each span whose class
     /// [needs its own shards](Class::needs_own_shards).
     pub fn boundaries(&self) -> Vec<Key> {

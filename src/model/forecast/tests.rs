@@ -11,7 +11,8 @@ fn converged_cluster(users: u64, nodes: u64) -> Cluster {
 
 /// Returns the map after all predicted changes.
 fn after(cluster: &Cluster, map: &ShardMap) -> ShardMap {
-    let mut run = DryRun { map: map.clone(), liveness: &cluster.liveness, changes: Vec::new() };
+    let mut run =
+        DryRun { map: map.clone(), liveness: Cow::Borrowed(&cluster.liveness), changes: Vec::new() };
     run.run_to_completion(&cluster.settings);
     run.map
 }

@@ -16,7 +16,7 @@ use super::super::config::Settings;
 use super::super::id::{NodeId, ShardId};
 use super::super::map::{Node, NodeState, ShardMap};
 use super::super::membership::{self, MembershipAction};
-use super::super::placement::{Liveness, META_VOTERS_MAX, TARGET_SILENT_MAX_MS, has_final_voters};
+use super::super::placement::{Liveness, META_VOTERS_MAX, Policy, TARGET_SILENT_MAX_MS, has_final_voters};
 use super::super::wire::{FormationRecord, JobPhase, MemberName, Replacement};
 
 /// A member that reports this many milliseconds after its replacement has joined is another machine with the same
@@ -118,7 +118,8 @@ fn has_voters(map: &ShardMap, settings: &Settings, nodes: usize) -> bool {
         && map.shards().all(|shard| {
             let configured = match shard.id {
                 ShardId::META => replicas.clamp(3, META_VOTERS_MAX),
-                _ => replicas,
+                // A class that asks for more may lack the nodes, which must not block the cluster.
+                _ => replicas.min(Policy::of_shard(map, shard).replicas(settings)),
             };
             // Placement grows a shard only to odd numbers of voters.
             let wanted = configured.min(nodes).saturating_sub(1) / 2 * 2 + 1;

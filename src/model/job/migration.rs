@@ -49,7 +49,8 @@ use crate::config::Settings;
 use crate::id::{MigrationId, NodeId, ReplicaId, ShardId, format_nodes};
 use crate::map::{NodeState, Replica, Role, Shard, ShardMap, WEIGHT_MAX};
 use crate::placement::{
-    Liveness, Proposal, Reason, TARGET_SILENT_MAX_MS, has_final_voters, is_stable_meta_voter_set,
+    Liveness, Policy, Proposal, Reason, TARGET_SILENT_MAX_MS, check_policy, has_final_voters,
+    is_stable_meta_voter_set,
 };
 use crate::wire::{Direction, JobPhase, JobRecord, Migration, MigrationEnd, ReplicaRecord, ReplicaRole};
 
@@ -233,6 +234,21 @@ pub enum MigrationRefusal {
         /// The zone that both nodes are in, or their region followed by `/`.
         zone: String,
     },
+    /// The shard's class or the target's labels do not allow the move. Forcing the request does not help.
+    #[error("{shard} cannot have a replica on {node}: {rule}")]
+    Policy {
+        /// The shard whose replica was to be moved.
+        shard: ShardId,
+        /// The requested target node.
+        node: NodeId,
+        /// The rule that the move would violate.
+        rule: String,
+    },
+    /// The migration enforces a class, and would start again if it were cancelled.
+    #[error(
+        "{0} moves a replica off a node that its class does not allow; pause it, or change the class or the labels"
+    )]
+    Required(MigrationId),
     /// The new set of voters would have no live majority.
     #[error("only {alive} of the {voters} voters that {shard} would have are alive")]
     NoQuorum {
@@ -355,6 +371,8 @@ pub fn check(
     if let Some((needed_bytes, free_bytes)) = liveness.disk_shortfall(to, id) {
         return Err(MigrationRefusal::NoRoom { shard: id, node: to, needed_bytes, free_bytes });
     }
+    check_policy(map, settings, liveness, shard, (source.node, to))
+        .map_err(|rule| MigrationRefusal::Policy { shard: id, node: to, rule })?;
     if !force {
         check_zone_spread(map, settings, shard, source.node, to)?;
     }
@@ -458,7 +476,7 @@ fn check_zone_spread(
     }
     let remaining: Vec<NodeId> =
         shard.replicas.iter().map(|replica| replica.node).filter(|node| *node != from).collect();
-    let (balance, region) = (zones(map, settings), map.region(to));
+    let (balance, region) = (zones(map, settings, shard, to), map.region(to));
     let in_region: Vec<NodeId> =
         remaining.iter().copied().filter(|node| map.region(*node) == region).collect();
     if let Some(&other) = in_region.get(balance.region_max().saturating_sub(1))
@@ -480,18 +498,13 @@ fn check_zone_spread(
     }
 }
 
-/// Returns the zone layout of all member nodes.
-fn zones(map: &ShardMap, settings: &Settings) -> Balance {
-    let sites = map.members().map(|node| CandidateNode {
-        node: node.id,
-        zone: node.zone.clone(),
-        weight: node.weight,
-    });
-    Balance::new(
-        sites,
-        map.shards().count(),
-        usize::try_from(settings.replicas).expect("the replica count fits in usize"),
-    )
+/// Returns the zone layout of `to` and of the member nodes that suit `shard`.
+fn zones(map: &ShardMap, settings: &Settings, shard: &Shard, to: NodeId) -> Balance {
+    let policy = Policy::of_shard(map, shard);
+    let sites = map.members().filter(|node| node.id == to || policy.suits(map, node.id));
+    let sites =
+        sites.map(|node| CandidateNode { node: node.id, zone: node.zone.clone(), weight: node.weight });
+    Balance::new(sites, map.shards().count(), policy.replicas(settings))
 }
 
 /// Returns the nodes of `replicas`: departing nodes first, then the others by descending bytes per unit of
@@ -598,6 +611,9 @@ pub fn apply_action(
                 node: drained_node(job).expect("checked by the match guard"),
             });
         }
+        (MigrationAction::Cancel, _) if job.reason == Reason::Class.to_string() && !past => {
+            return Err(MigrationRefusal::Required(id));
+        }
         (_, Direction::Undo) => return Err(MigrationRefusal::GoingBack(id)),
         (MigrationAction::Undo, Direction::Keep) => return Err(MigrationRefusal::WindowOver(id)),
         (MigrationAction::Undo, _) if past => return undone(job, migration, now_ms),
@@ -615,6 +631,25 @@ pub fn apply_action(
     };
     let migration = Migration { direction: direction.into(), ..migration.clone() };
     Ok(JobRecord { migration: Some(migration), ..job.clone() })
+}
+
+/// Checks that the shard's policy still allows a replica on the source of a migration that is to be undone.
+///
+/// # Errors
+///
+/// Fails if a class or a label has changed since the migration began, and now excludes the source.
+pub fn check_undo(
+    map: &ShardMap,
+    settings: &Settings,
+    liveness: &Liveness,
+    job: &JobRecord,
+) -> Result<(), MigrationRefusal> {
+    let ends = job.migration.as_ref().and_then(|migration| migration.target.zip(migration.source));
+    let shard = map.shard(ShardId(job.shard)).filter(|shard| shard.id != ShardId::META);
+    let Some((shard, (target, source))) = shard.zip(ends) else { return Ok(()) };
+    let node = NodeId(source.node);
+    check_policy(map, settings, liveness, shard, (NodeId(target.node), node))
+        .map_err(|rule| MigrationRefusal::Policy { shard: shard.id, node, rule })
 }
 
 fn undone(job: &JobRecord, migration: &Migration, now_ms: u64) -> Result<JobRecord, MigrationRefusal> {
@@ -659,6 +694,12 @@ pub fn superseded(map: &ShardMap, job: &JobRecord) -> Option<String> {
     if is_swap(job) && is_active && !over {
         return changing_node(map)
             .map(|node| format!("{node} is joining, draining or leaving, which takes priority"));
+    }
+    if job.reason == Reason::Class.to_string() && is_active && !over {
+        let target = NodeId(job.add.as_ref()?.node);
+        let policy = Policy::of_shard(map, map.shard(ShardId(job.shard))?);
+        let is_excluded = !policy.spill && !policy.accepts(map, target);
+        return is_excluded.then(|| format!("the shard's class no longer allows {target}"));
     }
     let node = drained_node(job).filter(|_| is_active && !over)?;
     let stays = map.node(node).is_some_and(|known| known.state == NodeState::Member);

@@ -29,7 +29,7 @@ use crate::config::Settings;
 use crate::forecast::with_jobs_finished;
 use crate::id::{MigrationId, NodeId, PlanId, ShardId};
 use crate::map::ShardMap;
-use crate::placement::{Liveness, can_start, has_final_voters};
+use crate::placement::{Liveness, Policy, can_start, has_final_voters};
 use crate::wire::{Direction, JobRecord, MigrationEnd, PlanRecord, PlannedMove};
 
 use super::migration::{self, MigrationAction, MigrationRefusal, Move, MoveRequest};
@@ -71,7 +71,7 @@ pub enum PlanRefusal {
 }
 
 /// Returns a fingerprint of the placement as it will be once all running jobs have finished. It is equal for
-/// the same nodes and replicas, and differs otherwise.
+/// the same nodes, labels, replicas and policies, and differs otherwise.
 pub fn placement_fingerprint(map: &ShardMap) -> String {
     let map = with_jobs_finished(map);
     let mut hasher = blake3::Hasher::new();
@@ -90,6 +90,17 @@ pub fn placement_fingerprint(map: &ShardMap) -> String {
             number(replica.id.0);
             number(replica.node.0);
             number(replica.role as u64);
+        }
+    }
+    for node in map.nodes().filter(|node| !map.labels(node.id).is_empty()) {
+        hasher.update(format!("{} {};", node.id, map.labels(node.id).join(" ")).as_bytes());
+    }
+    for shard in map.shards() {
+        let policy = Policy::of_shard(&map, shard);
+        if policy != Policy::DEFAULT {
+            let Policy { copies, strategy, label, cold, spill } = policy;
+            let (copies, label) = (copies.unwrap_or(0), label.unwrap_or_default());
+            hasher.update(format!("{} {copies} {strategy} {label} {cold} {spill};", shard.id).as_bytes());
         }
     }
     hasher.finalize().to_hex()[..16].to_owned()

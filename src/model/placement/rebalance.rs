@@ -20,15 +20,20 @@ use super::super::assign::{ShardPlacement, assign};
 use super::super::config::Settings;
 use super::super::id::{NodeId, ReplicaId, ShardId};
 use super::super::map::{Replica, Shard, ShardMap};
-use super::super::wire::JobRecord;
-use super::{Limits, Liveness, Planner, Proposal, Reason, TARGET_SILENT_MAX_MS};
+use super::conform::is_conforming;
+use super::groups::{Group, nodes_after};
+use super::{Limits, Liveness, Planner, Proposal, Reason};
 
 /// Returns true if a node is outside its watermarks or a shard violates the zone constraint. It examines each
 /// shard once.
 pub fn is_uneven(map: &ShardMap, settings: &Settings, liveness: &Liveness) -> bool {
     let planner = Planner::new(map, settings, liveness, Limits::of(settings));
-    planner.balance.is_uneven()
-        || user_shards(map).any(|shard| planner.balance.crowded(&nodes_after(map, shard)).is_some())
+    planner.groups.all.iter().any(|group| is_group_uneven(map, group))
+}
+
+fn is_group_uneven(map: &ShardMap, group: &Group<'_>) -> bool {
+    group.balance.is_uneven()
+        || group.shards.iter().any(|shard| group.balance.crowded(&nodes_after(map, shard)).is_some())
 }
 
 /// Returns the rebalancing migrations to start in addition to the jobs in progress. Call it when
@@ -41,19 +46,24 @@ pub fn rebalance(
     limits: Limits,
 ) -> Vec<Proposal> {
     let mut planner = Planner::new(map, settings, liveness, limits);
-    let shards: Vec<&Shard> = user_shards(map).collect();
-    let placed: Vec<ShardPlacement> = shards
-        .iter()
-        .map(|shard| ShardPlacement {
+    if planner.awaits_boundary || is_conforming(map) {
+        return Vec::new();
+    }
+    let stays = |shard: &Shard| map.job(shard.id).is_some() || pinned.contains(&shard.id);
+    let mut targets: Vec<(&Shard, Vec<NodeId>)> = Vec::new();
+    for group in &planner.groups.all {
+        let placement = |shard: &&Shard| ShardPlacement {
             ring_position: shard.ring_position,
             nodes: nodes_after(map, shard),
-            stays: map.job(shard.id).is_some() || pinned.contains(&shard.id),
-        })
-        .collect();
-    let wanted = assign(planner.sites.clone(), &placed, planner.replicas);
+            stays: stays(shard),
+        };
+        let placed: Vec<ShardPlacement> = group.shards.iter().map(placement).collect();
+        let wanted = assign(group.sites.clone(), &placed, group.balance.replicas());
+        targets.extend(group.shards.iter().copied().zip(wanted));
+    }
     let mut proposals = Vec::new();
-    for ((shard, now), wanted) in shards.into_iter().zip(&placed).zip(&wanted) {
-        let proposal = if now.stays { None } else { planner.next_move(shard, wanted) };
+    for (shard, wanted) in targets {
+        let proposal = if stays(shard) { None } else { planner.next_move(shard, &wanted) };
         if let Some(proposal) = proposal.filter(|proposal| planner.can_start(proposal)) {
             planner.start(&proposal);
             proposals.push(proposal);
@@ -62,31 +72,20 @@ pub fn rebalance(
     proposals
 }
 
-fn user_shards(map: &ShardMap) -> impl Iterator<Item = &Shard> {
-    map.shards().filter(|shard| shard.id != ShardId::META)
-}
-
-/// Returns the nodes that will hold a shard once its job, if it has one, has finished.
-fn nodes_after(map: &ShardMap, shard: &Shard) -> Vec<NodeId> {
-    let job: Option<&JobRecord> = map.job(shard.id);
-    let gone = |replica: &&Replica| job.is_some_and(|job| job.remove == replica.id.0);
-    let stay = shard.replicas.iter().filter(|replica| !gone(replica)).map(|replica| replica.node);
-    let mut nodes: Vec<NodeId> = stay.collect();
-    let added = job.and_then(|job| job.add.as_ref()).map(|add| NodeId(add.node));
-    nodes.extend(added.filter(|node| !nodes.contains(node)));
-    nodes
-}
-
 impl Planner<'_> {
     /// Returns the first move from a shard's current placement toward `wanted`. One job moves one replica.
     pub(super) fn next_move(&self, shard: &Shard, wanted: &[NodeId]) -> Option<Proposal> {
         let fits = |node: &NodeId| self.can_receive(shard, *node) && !self.is_busy(*node);
         let add = wanted.iter().copied().find(fits)?;
         // If several replicas have to move, the wrong pair would put two in one region until the next move.
-        let leaving = shard.replicas.iter().filter(|replica| !wanted.contains(&replica.node));
+        let makes_room = |out: &&Replica| {
+            let others = shard.replicas.iter().map(|replica| replica.node).filter(|node| *node != out.node);
+            self.groups.of(shard.id).admits(self.map, &others.collect::<Vec<_>>(), add)
+        };
+        let leaving =
+            shard.replicas.iter().filter(|replica| !wanted.contains(&replica.node)).filter(makes_room);
         let out = leaving.min_by_key(|replica| self.map.region(replica.node) != self.map.region(add))?;
-        let is_responsive = |replica: &Replica| self.liveness.silent_ms(replica.node) <= TARGET_SILENT_MAX_MS;
-        if !shard.replicas.iter().all(is_responsive) {
+        if !self.is_responsive(shard) {
             return None;
         }
         let mut voters: BTreeSet<ReplicaId> = shard.voters().map(|replica| replica.id).collect();

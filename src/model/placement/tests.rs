@@ -1,11 +1,11 @@
 pub mod cluster;
+mod classes;
 mod rebalancing;
 mod regions;
 
 use proptest::prelude::*;
 
 use super::super::system::SystemKey;
-use super::super::time::Timestamp;
 use super::super::version::ClusterVersion;
 use super::*;
 use cluster::Cluster;

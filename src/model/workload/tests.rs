@@ -97,3 +97,32 @@ fn leaders_stay_if_the_region_is_near_or_silent_or_the_setting_is_off() {
         assert_eq!(passes.run(30, &[("eu", 100.0)]), 0);
     }
 }
+
+#[test]
+fn performance_leaders_follow_sooner_and_the_busiest_first() {
+    let mut passes = Passes::new(80);
+    passes.cluster.join_ranges(&[]);
+    (1..=3).for_each(|node| passes.cluster.label(node, &["disk=ssd"]));
+    for prefix in ["000002", "000003"] {
+        passes.cluster.set_class(prefix, &["placement=performance"]);
+    }
+    passes.loads[2].per_s = 60;
+    let before = passes.loads.clone();
+    passes.run(2, &[("eu", 50.0)]);
+    let has_followed = [2, 3, 5, 6].map(|shard| passes.loads[shard - 1].leader == NodeId(2));
+    assert_eq!(has_followed, [true, true, false, false]);
+
+    passes.run(10, &[("eu", 50.0)]);
+    let (map, Cluster { settings, liveness, .. }) = (passes.cluster.map(), &passes.cluster);
+    let round_trips = [1, 3].map(|from| ((NodeId(from), NodeId(2)), 80_000)).into();
+    let transfers = passes.preferences.plan_transfers(&map, settings, (liveness, &round_trips), &before, 9);
+    assert_eq!(Vec::from_iter(transfers.iter().map(|transfer| transfer.shard.0)), [3, 2, 5, 6]);
+}
+
+#[test]
+fn leaders_leave_a_node_that_their_shards_have_spilled_to() {
+    let mut passes = Passes::new(0);
+    passes.cluster.label(3, &[crate::label::COLD]);
+    passes.run(5, &[]);
+    assert!(passes.loads.iter().all(|load| load.leader != NodeId(3)), "{:?}", passes.loads);
+}

@@ -66,6 +66,7 @@ pub struct CandidateDeps {
     pub advertise: String,
     pub zone: String,
     pub weight: u32,
+    pub labels: Vec<String>,
 }
 
 /// Why a node can neither use its directory nor wait for a cluster.
@@ -286,7 +287,7 @@ impl Candidate {
     }
 
     async fn join(&self, client: &PeerClient, target: &JoinTarget, name: String) -> Attempt {
-        let CandidateDeps { disk, advertise, zone, weight, versions, .. } = &self.deps;
+        let CandidateDeps { disk, advertise, zone, weight, labels, versions, .. } = &self.deps;
         let cluster_id = &target.cluster_id;
         {
             let mut state = self.state.lock();
@@ -305,6 +306,7 @@ impl Candidate {
             quic: advertise.clone(),
             zone: zone.clone(),
             weight: *weight,
+            labels: labels.clone(),
             versions: versions.to_wire(),
             ..JoinRequest::default()
         };

@@ -39,11 +39,12 @@ use prost::Message;
 use crate::clock::Clock;
 use nodenomad_model::access::directory::{CredentialOwner, key_record};
 use nodenomad_model::id::{NodeId, ReplicaId};
+use nodenomad_model::label;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::system::{Counter, SystemKey, is_name};
 use nodenomad_model::token::{self, Accepted};
-use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, VersionRange};
-use nodenomad_model::wire::{NodeRecord, TokenRecord};
+use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, LABELS_SINCE, VersionRange};
+use nodenomad_model::wire::{LabelsRecord, NodeRecord, TokenRecord};
 use nodenomad_net::identity::request_key_hash;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
@@ -179,6 +180,7 @@ impl JoinHandler {
         let own = self.node_record(request, node, meta_replica.0);
         let change =
             self.with_key(request, node, change.put(&SystemKey::Node(node), own.encode_to_vec(), None))?;
+        let change = self.with_labels(request, node, change);
         let supported = VersionRange::from_wire(request.versions);
         let change = self.metadata.with_supported(change, supported)?;
         let change = change.map_err(|version| JoinRefusal::Version { version, supported })?;
@@ -203,6 +205,15 @@ impl JoinHandler {
             nodes: members(&self.view.current().map),
             ..JoinReply::default()
         })
+    }
+
+    /// Adds the node's labels to `change`. Its first report would be too late to keep the wrong shards off the node.
+    fn with_labels(&self, request: &JoinRequest, node: NodeId, change: MetadataBatch) -> MetadataBatch {
+        let has_labels = self.view.current().map.cluster_version() >= LABELS_SINCE;
+        match label::after_start(&LabelsRecord::default(), &request.labels).filter(|_| has_labels) {
+            Some(record) => change.put(&SystemKey::Labels(node), record.encode_to_vec(), None),
+            None => change,
+        }
     }
 
     /// Adds the node's key to `change` as a credential, so that the other members trust it.
@@ -275,6 +286,9 @@ pub(super) fn validate_node(request: &JoinRequest) -> Result<(), JoinRefusal> {
     }
     if request.csr_der.is_empty() || request.csr_der.len() > CSR_MAX_BYTES {
         return Err(JoinRefusal::Malformed("the certificate request is missing or too long"));
+    }
+    if label::normalized(&request.labels).is_err() {
+        return Err(JoinRefusal::Malformed("the labels are invalid"));
     }
     if request.quic.is_empty() {
         return Err(JoinRefusal::Malformed("the node's address is missing"));

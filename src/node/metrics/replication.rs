@@ -7,7 +7,7 @@ use super::metric::{Metric, Scrape, unlabeled};
 use crate::meta::reports::SILENT_AFTER;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::map::{Replica, Shard};
-use nodenomad_model::placement::META_VOTERS_MAX;
+use nodenomad_model::placement::{META_VOTERS_MAX, Policy};
 
 pub(super) const METRICS: &[Metric] = &[unlabeled(
     Gauge,
@@ -36,8 +36,11 @@ fn under_replicated(scrape: &Scrape<'_>) -> usize {
             && (healthy.contains(&voter.id.0) || !reporting.contains(&voter.node.0))
     };
     let is_under_replicated = |shard: &&Shard| {
-        let replicas =
-            if shard.id == ShardId::META { META_VOTERS_MAX } else { cluster.settings.replicas as usize };
+        let replicas = if shard.id == ShardId::META {
+            META_VOTERS_MAX
+        } else {
+            Policy::of_shard(&cluster.map, shard).replicas(&cluster.settings)
+        };
         shard.voters().filter(is_healthy).count()
             < target_voters(replicas, silence.len(), shard.voters().count())
     };

@@ -141,6 +141,8 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
         Body::ConfigSet(ConfigSet { name, reset: true, .. }) => format!("reset {name}"),
         Body::ClassChange(change) => describe_class_change(change)?,
         Body::NodeOrder(order) => describe_node_action(*order)?,
+        Body::NodeLabel(change) if change.dry_run => return None,
+        Body::NodeLabel(change) => format!("change the labels of {}", NodeId(change.node)),
         Body::MigrationBegin(begin) => describe_migration(*begin),
         Body::MigrationOrder(order) => describe_migration_action(*order),
         Body::LeadSet(set) => format!("make {} the leader of {}", NodeId(set.node), ShardId(set.shard)),
@@ -168,6 +170,7 @@ pub(super) fn describe_change(req: &AdminRequest) -> Option<String> {
         | Body::MetaGet(_)
         | Body::MigrationList(_)
         | Body::PlanGet(_)
+        | Body::PlacementGet(_)
         | Body::PlanList(_)
         | Body::WhyGet(_)
         // Every gateway user can load a script, and doing so does not affect other users.

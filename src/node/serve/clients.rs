@@ -16,7 +16,8 @@ use crate::replica::Replica;
 use crate::request_metrics::operation;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_model::map::Shard;
+use nodenomad_model::map::{Shard, ShardMap};
+use nodenomad_model::placement::Policy;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestContext, reply, request};
@@ -254,6 +255,7 @@ impl NodeRequestHandler {
             shards: cluster.map.shards().filter_map(|shard| record_for_client(shard, is_supported)).collect(),
             leaders: leaders.collect(),
             cluster_version: cluster.map.cluster_version().0,
+            placement: map_placement(&cluster.map),
             restored: cluster.backups.restored.clone(),
             classes: cluster.map.classes().to_wire(),
         }
@@ -356,6 +358,18 @@ fn shard_of(body: &request::Body) -> ShardId {
         | request::Body::Commit(_)
         | request::Body::Outcome(_) => ShardId::META,
     }
+}
+
+/// Returns the labels of the nodes, and the replica counts that classes set.
+fn map_placement(map: &ShardMap) -> Option<Box<wire::MapPlacement>> {
+    let labelled = map.members().filter(|node| !map.labels(node.id).is_empty());
+    let nodes =
+        labelled.map(|node| wire::NodeLabels { node: node.id.0, labels: map.labels(node.id).to_vec() });
+    let shards = map.shards().filter_map(|shard| {
+        Some(wire::ShardCopies { shard: shard.id.0, copies: Policy::of_shard(map, shard).copies?.into() })
+    });
+    let placement = wire::MapPlacement { nodes: nodes.collect(), shards: shards.collect() };
+    (placement != wire::MapPlacement::default()).then(|| Box::new(placement))
 }
 
 /// Returns a shard's record in a form that the client understands. Returns `None` if the client supports none

@@ -321,6 +321,7 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
             Verb::Config
         }
         Body::NodeOrder(_)
+        | Body::NodeLabel(_)
         | Body::MigrationBegin(_)
         | Body::MigrationOrder(_)
         | Body::LeadSet(_)
@@ -336,6 +337,7 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
         | Body::MetaGet(_)
         | Body::MigrationList(_)
         | Body::PlanGet(_)
+        | Body::PlacementGet(_)
         | Body::PlanList(_)
         | Body::WhyGet(_) => Verb::Monitor,
         Body::Schema(req) => match &req.body {

@@ -128,6 +128,9 @@ impl NodeRequestHandler {
             reverse: req.reverse,
         };
         let replica = self.shard(req.shard)?;
+        if which == wire::Rows::All {
+            replica.counts.add_background_scan();
+        }
         let request = read_request(req.options);
         // A scan at a timestamp reads the shard's file, and thus skips the keys of the memory tier.
         if request.at.is_none()

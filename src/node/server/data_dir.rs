@@ -144,6 +144,7 @@ async fn join_cluster(
         http: String::new(),
         zone: options.zone.clone(),
         weight: options.weight,
+        labels: options.labels.clone(),
         versions: SUPPORTED.to_wire(),
     };
     let result = join::join_cluster(&transport, Exec::Threads, addresses, &request, JOIN_TIMEOUT).await;

@@ -64,6 +64,7 @@ pub(super) async fn initialise(
         advertise: options.advertised(listen),
         zone: options.zone.clone(),
         weight: options.weight,
+        labels: options.labels.clone(),
     };
     let ready = candidate::enroll(deps, bind(options, Some(listen))?).await.map_err(failed)?;
     // The member binds the same port. QUIC closes the socket in the background, once its connections have drained.

@@ -176,6 +176,7 @@ impl Fleet {
                     advertise: setup.advertise.clone(),
                     zone: String::new(),
                     weight: 100,
+                    labels: Vec::new(),
                 };
                 candidate::enroll(deps, listener).await?
             }

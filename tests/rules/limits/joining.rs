@@ -3,6 +3,7 @@
 use nodenomad::cmd::serve::options::ZONE_MAX_BYTES;
 use nodenomad::model::formation::decision::FOUNDERS_MAX;
 use nodenomad::model::formation::secret::REVOKED_MAX;
+use nodenomad::model::label::LABELS_MAX;
 use nodenomad::model::map::WEIGHT_MAX;
 use nodenomad::model::token;
 use nodenomad::net::identity;
@@ -39,6 +40,12 @@ pub fn rows() -> Vec<Row> {
             REVOKED_MAX.to_string(),
             "the oldest is forgotten",
             "model::formation::tests::revocation_ends_both_secrets",
+        ),
+        (
+            "labels of a node; length of a label's key and of its value",
+            format!("{LABELS_MAX}; {}", bytes(ZONE_MAX_BYTES)),
+            "rejected",
+            "model::label::tests::labels_are_validated_and_bounded",
         ),
         (
             "weight of a node; length of its zone's name",

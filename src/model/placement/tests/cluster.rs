@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 
+use crate::class::{Class, Classes, PrefixClass};
 use crate::config::Settings;
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::key::{Key, KeyRange};
@@ -12,7 +13,7 @@ use crate::placement::{JOBS_MAX, Liveness, Proposal, Reason, is_voter_count, pla
 use crate::system::SystemKey;
 use crate::time::Timestamp;
 use crate::version::{ClusterVersion, SUPPORTED, VersionRange};
-use crate::wire::{NodeRecord, ShardRecord, VersionRecord};
+use crate::wire::{LabelsRecord, NodeRecord, ShardRecord, TierRecord, VersionRecord};
 
 /// The metadata of a cluster whose jobs complete instantly.
 #[derive(Clone)]
@@ -22,6 +23,9 @@ pub struct Cluster {
     pub liveness: Liveness,
     pub settings: Settings,
     pub version: ClusterVersion,
+    pub classes: Classes,
+    pub labels: BTreeMap<NodeId, Vec<String>>,
+    pub tiers: BTreeMap<ShardId, TierRecord>,
     next_replica: u64,
 }
 
@@ -30,7 +34,9 @@ impl Cluster {
     pub fn single_node(users: u64) -> Cluster {
         let (nodes, shards, settings) = (BTreeMap::new(), BTreeMap::new(), Settings::default());
         let (liveness, version) = (Liveness::default(), SUPPORTED.highest);
-        let mut cluster = Cluster { nodes, shards, liveness, settings, version, next_replica: 1 };
+        let (classes, labels, tiers) = Default::default();
+        let mut cluster =
+            Cluster { nodes, shards, liveness, settings, version, classes, labels, tiers, next_replica: 1 };
         cluster.join(1, "");
         for id in 0..=users {
             let range = match id {
@@ -74,6 +80,28 @@ impl Cluster {
         self.nodes.insert(NodeId(id), node);
     }
 
+    /// Moves the start of some user shards to the given keys, and ends each user shard where the next one starts.
+    pub fn join_ranges(&mut self, starts: &[(u64, &str)]) {
+        for (id, start) in starts {
+            self.shards.get_mut(&ShardId(*id)).unwrap().range.start =
+                Key::from_name(start.as_bytes()).unwrap();
+        }
+        let mut end = None;
+        for shard in self.shards.values_mut().skip(1).rev() {
+            shard.range.end = end.replace(shard.range.start.clone());
+        }
+    }
+
+    pub fn label(&mut self, id: u64, labels: &[&str]) {
+        self.labels.insert(NodeId(id), labels.iter().map(|label| (*label).to_owned()).collect());
+    }
+
+    pub fn set_class(&mut self, prefix: &str, options: &[&str]) {
+        let class = Class::parse("persistent", options).unwrap();
+        self.classes.insert(PrefixClass::new(prefix.as_bytes(), class).unwrap());
+        self.classes.set_version(Timestamp(1));
+    }
+
     pub fn set_state(&mut self, id: u64, state: NodeState) {
         self.nodes.get_mut(&NodeId(id)).unwrap().state = state;
     }
@@ -91,7 +119,16 @@ impl Cluster {
         });
         let version = VersionRecord { version: self.version.0, held: false };
         let version = (SystemKey::ClusterVersion.key(), version.encode_to_vec(), Timestamp(1));
-        ShardMap::from_rows(nodes.chain(shards).chain([version])).unwrap()
+        let labels = self.labels.iter().map(|(node, labels)| {
+            let record = LabelsRecord { labels: labels.clone(), started_with: Vec::new() };
+            (SystemKey::Labels(*node).key(), record.encode_to_vec(), Timestamp(1))
+        });
+        let tiers = self
+            .tiers
+            .iter()
+            .map(|(shard, tier)| (SystemKey::Tier(*shard).key(), tier.encode_to_vec(), Timestamp(1)));
+        let rows = nodes.chain(shards).chain(labels).chain(tiers).chain([version]);
+        ShardMap::from_rows(rows).unwrap().with_classes(self.classes.clone())
     }
 
     pub fn plan(&self) -> Vec<Proposal> {

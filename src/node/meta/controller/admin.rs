@@ -99,6 +99,8 @@ impl Controller {
                 Body::ClassProgress(progress) => self.class_progress(&progress.prefix),
                 Body::NodeOrder(order) => self.node_order(order, user).await,
                 Body::PlanGet(get) => self.plan_get(get),
+                Body::NodeLabel(change) => self.node_label(change).await,
+                Body::PlacementGet(get) => self.placement_get(*get),
                 Body::LeadSet(set) => self.lead_set(*set).await,
                 Body::ShardSplit(split) => self.shard_split(split, user).await,
                 Body::ShardMerge(merge) => self.shard_merge(*merge, user).await,

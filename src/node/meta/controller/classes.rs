@@ -5,7 +5,7 @@
 //!
 //! | step | function |
 //! |---|---|
-//! | refuse a class that the cluster cannot satisfy | `check_class_change` |
+//! | refuse a class that the cluster cannot satisfy | `check_class_change`, `placement_outlook` |
 //! | write the record, and the records that must change with it | `class_batch` |
 //! | adapt the shards | `split_at_class_boundaries` |
 //! | report what remains to be done | `class_progress` |
@@ -50,13 +50,22 @@ impl Controller {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let change = ProposedChange::new(&cluster, request)?;
         self.check_class_change(&change, &liveness)?;
+        let outlook =
+            self.placement_outlook(&cluster, &liveness, &cluster.map.with_classes(change.after.clone()))?;
+        let own = outlook
+            .new_problems()
+            .find(|it| it.missing_nodes > 0 && it.prefix.as_ref() == Some(change.prefix));
+        if let Some(problem) = own {
+            return Err(AdminError::Invalid(format!("{}; {}", problem.text, problem.hint)));
+        }
         let mut reply = change.describe();
+        reply.warnings.extend(outlook.new_problems().map(|problem| problem.text.clone()));
         if !request.dry_run {
             reply.map_version = self.metadata.commit(self.class_batch(&change)?).await?.0;
             let prefix = request.prefix.escape_ascii();
             tracing::info!(%prefix, class = request.class, options = ?request.options, "class changed");
         }
-        Ok(class_reply(reply))
+        Ok(AdminReply { plan: Some(outlook.plan), ..class_reply(reply) })
     }
 
     /// Refuses a change that the cluster cannot carry out.

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::forecast::{self, PredictedChange, forecast};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::job::migration;
 use nodenomad_model::job::plan::placement_fingerprint;
-use nodenomad_model::map::NodeState;
+use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_model::membership::{self, MembershipAction, MembershipRefusal};
-use nodenomad_model::placement::Liveness;
+use nodenomad_model::placement::{Liveness, Problem, problems};
+use nodenomad_model::system::Counter;
 use nodenomad_net::wire::{AdminReply, NodeDiskSpace, Plan, PlanGet, PlannedChange, plan_get};
 
 use super::Controller;
@@ -51,6 +53,44 @@ impl Controller {
         // Leave out changes that only alter the set of voters, because they move no data.
         changes.retain(|change| change.from.is_some() || change.to.is_some());
         Ok(AdminReply { plan: Some(to_wire_plan(&cluster, &liveness, &changes)), ..AdminReply::default() })
+    }
+}
+
+/// The predicted effects of a change of classes or labels.
+pub(super) struct PlacementOutlook {
+    /// The problems of placement before the change.
+    pub before: Vec<Problem>,
+    /// The problems of placement after the change.
+    pub after: Vec<Problem>,
+    /// All moves that the cluster would make after the change.
+    pub plan: Plan,
+}
+
+impl Controller {
+    /// Predicts what happens if the cluster's map becomes `changed`.
+    pub(super) fn placement_outlook(
+        &self,
+        cluster: &ClusterMetadata,
+        liveness: &Liveness,
+        changed: &ShardMap,
+    ) -> Result<PlacementOutlook, MetaError> {
+        // The batch is never committed, so this only reads the next ID.
+        let (next_id, _) = self.metadata.allocate_ids(MetadataBatch::default(), Counter::Shard, 1)?;
+        let (map, sizes) = forecast::with_boundaries(changed, liveness, ShardId(next_id));
+        let mut changes = forecast(&map, &cluster.settings, &sizes);
+        changes.retain(|change| change.from.is_some() || change.to.is_some());
+        Ok(PlacementOutlook {
+            before: problems(&cluster.map, &cluster.settings, liveness),
+            after: problems(&map, &cluster.settings, &sizes),
+            plan: to_wire_plan(cluster, &sizes, &changes),
+        })
+    }
+}
+
+impl PlacementOutlook {
+    /// Returns the problems that the change causes.
+    pub(super) fn new_problems(&self) -> impl Iterator<Item = &Problem> {
+        self.after.iter().filter(|problem| !self.before.contains(problem))
     }
 }
 

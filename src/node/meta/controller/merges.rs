@@ -13,6 +13,7 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::JobReason;
 use nodenomad_model::job::merge::{self, FROZEN_MAX_MS, MergeShardStatus, MergeSide, MergeStatus, Step};
 use nodenomad_model::map::{Shard, ShardMap};
+use nodenomad_model::placement::Policy;
 use nodenomad_model::sizing::MERGED_MAX_BYTES;
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::wire::{Ingest, JobPhase, JobRecord, MergeJob, ShardRecord};
@@ -71,6 +72,11 @@ impl Controller {
             return Err(AdminError::Invalid(format!(
                 "the class of the prefix `{}` needs the boundary between shards {left} and {right}",
                 owner.prefix.escape_ascii()
+            )));
+        }
+        if Policy::of_shard(&cluster.map, left_shard) != Policy::of_shard(&cluster.map, right_shard) {
+            return Err(AdminError::Invalid(format!(
+                "shards {left} and {right} belong on different nodes; see nomad why shard {right}"
             )));
         }
         for shard in [left_shard, right_shard] {
@@ -134,6 +140,7 @@ impl Controller {
         };
         let change = self.metadata.add_job(change, map, &job(id, left))?;
         let change = self.metadata.add_job(change, map, &job(id + 1, right))?;
+        let change = self.merge_tiers(change, left, right)?;
         self.metadata.commit(change).await?;
         tracing::info!(%left, %right, "starting a merge");
         Ok(())

@@ -118,6 +118,10 @@ impl Controller {
             });
         };
         let mut changed = migration::apply_action(&job, order, self.clock.wall_ms())?;
+        if order == MigrationAction::Undo {
+            let (cluster, liveness) = self.cluster_and_liveness()?;
+            migration::check_undo(&cluster.map, &cluster.settings, &liveness, &job)?;
+        }
         if changed != job {
             changed.last_action = self.attribution(user);
             self.metadata.rewrite_job(&changed, stamp).await?;
@@ -330,6 +334,8 @@ impl From<MigrationRefusal> for AdminError {
             MigrationRefusal::Reelected { .. } => AdminError::Forbidden(text),
             MigrationRefusal::NoRoom { .. }
             | MigrationRefusal::Together { .. }
+            | MigrationRefusal::Policy { .. }
+            | MigrationRefusal::Required(_)
             | MigrationRefusal::Drains { .. } => AdminError::Forbidden(text),
             MigrationRefusal::NoMember { .. }
             | MigrationRefusal::Silent { .. }

@@ -13,6 +13,7 @@
 //! |---|---|---|
 //! | keep the shard map consistent with what shards and nodes report | [`map_repair`] | `job::shard_record` |
 //! | place replicas on nodes | [`placement`] | `placement` |
+//! | record the labels of nodes; move idle shards to the cold tier | [`labels`], [`tiering`] | `label`, `tiering` |
 //! | execute jobs: membership changes, splits and merges | [`jobs`], [`membership_changes`], [`splits`], [`merges`] | `job` |
 //! | run operators' migrations and plans | [`migrations`], [`plans`] | `job::migration`, `job::plan` |
 //! | split and merge shards automatically | [`sizing`] | `sizing` |
@@ -54,6 +55,8 @@ pub mod map_repair;
 pub mod placement;
 pub mod migrations;
 pub mod forecasts;
+pub mod labels;
+pub mod tiering;
 pub mod plans;
 pub mod splits;
 pub mod merges;
@@ -95,6 +98,7 @@ use placement_client::PlacementClient;
 use progress::ProgressTracker;
 use sizing::ShardSizer;
 use splits::lost_child_replicas;
+use tiering::UsageTracker;
 use upgrade::UpgradeTracker;
 
 /// Interval between rounds while there is work to do.
@@ -124,6 +128,7 @@ pub struct Controller {
 pub struct ControllerState {
     progress: ProgressTracker,
     sizer: ShardSizer,
+    usage: UsageTracker,
     balancer: LeaderBalancer,
     rebalance_cache: RebalanceCache,
     upgrades: UpgradeTracker,
@@ -189,6 +194,8 @@ impl Controller {
         let round = ControllerRound { term, cluster: &cluster, statuses: &statuses, liveness: &liveness };
         self.follow_versions(&round).await;
         self.register_nodes(&round).await?;
+        self.record_start_labels(&round).await?;
+        self.record_usage(&round).await?;
         self.advance_rotation(&round).await;
         let has_follow_up = self.drive_jobs(&round, &leaders).await?;
         self.finalize_splits(&round).await?;

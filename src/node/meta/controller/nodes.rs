@@ -61,6 +61,7 @@ impl From<MembershipRefusal> for AdminError {
             MembershipRefusal::NoNode(_) | MembershipRefusal::Left(_) => AdminError::NotFound(text),
             MembershipRefusal::Last(_)
             | MembershipRefusal::Fewer { .. }
+            | MembershipRefusal::Class { .. }
             | MembershipRefusal::Holds { .. }
             | MembershipRefusal::Quorum { .. } => AdminError::Forbidden(text),
         }

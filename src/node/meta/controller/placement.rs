@@ -13,6 +13,7 @@ use nodenomad_model::placement::{self, Limits, Liveness, Proposal, Reason};
 use nodenomad_model::system::Counter;
 use nodenomad_model::time::Timestamp;
 
+use super::admin::AdminError;
 use super::{Controller, ControllerRound};
 
 /// How long the result "nothing can be rebalanced" is cached while the map is unchanged. It expires because
@@ -32,7 +33,12 @@ impl Controller {
         has_plan: bool,
     ) -> Result<bool, MetaError> {
         let (cluster, liveness) = (round.cluster, round.liveness);
+        self.close_delaying_undo_windows(round).await?;
         let mut proposals = placement::plan(&cluster.map, &cluster.settings, liveness);
+        // Only one shard at a time moves between tiers.
+        if proposals.is_empty() && !has_plan && self.change_next_tier(round).await? {
+            return Ok(true);
+        }
         // Do not rebalance during a plan, because the plan was computed for the current placement.
         if proposals.is_empty() && !has_plan {
             proposals = self.rebalance_proposals(cluster, liveness)?;
@@ -42,6 +48,19 @@ impl Controller {
             self.start_placement_job(cluster, proposal).await?;
         }
         Ok(has_started)
+    }
+
+    /// Ends the undo windows of the shards that their classes need to change.
+    async fn close_delaying_undo_windows(&self, round: &ControllerRound<'_>) -> Result<(), MetaError> {
+        for shard in
+            placement::delayed_by_undo_window(&round.cluster.map, &round.cluster.settings, round.liveness)
+        {
+            // It reports the job as a conflict even when it has closed the window.
+            if let Err(AdminError::Meta(error)) = self.ensure_no_job(shard).await {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the moves that rebalance the nodes, if rebalancing is enabled and the nodes are unbalanced. An
@@ -86,9 +105,9 @@ impl Controller {
         };
         let now_ms = self.clock.wall_ms();
         // A draining node should be empty soon, so its moves have no undo window. Undraining moves back the
-        // replicas that are needed.
-        let undo_window_ms =
-            if proposal.reason == Reason::Drain { 0 } else { cluster.settings.undo_window_ms };
+        // replicas that are needed. Undoing a move for a class would violate that class.
+        let is_final = matches!(proposal.reason, Reason::Drain | Reason::Class);
+        let undo_window_ms = if is_final { 0 } else { cluster.settings.undo_window_ms };
         let record = match Move::proposed(&cluster.map, &proposal) {
             Some(migration) => migration.job(id, replica, undo_window_ms, now_ms),
             None => proposal.job(id, replica, now_ms),

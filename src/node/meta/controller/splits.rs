@@ -9,6 +9,7 @@ use prost::Message;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::reports::leaders::leaders;
+use nodenomad_model::forecast::boundary_ring_position;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::split::{self, SplitStatus, Step};
 use nodenomad_model::key::Key;
@@ -167,12 +168,16 @@ impl Controller {
         let (id, change) = self.metadata.allocate_ids(MetadataBatch::default(), Counter::Job, 1)?;
         let (child, change) = self.metadata.allocate_ids(change, Counter::Shard, 1)?;
         let (first, change) = self.metadata.allocate_ids(change, Counter::Replica, count)?;
+        let change = self.inherit_tier(change, map, shard, ShardId(child));
+        let boundary =
+            Key::from_internal(at.clone()).ok().filter(|key| map.classes().boundary_owner(key).is_some());
+        let ring_position = boundary.map_or_else(|| self.rng.number(), |key| boundary_ring_position(&key));
         let split = SplitJob {
             child,
             at: at.clone(),
             epoch: status.epoch,
             membership: Some(child_membership(parent, first)),
-            ring_position: self.rng.number(),
+            ring_position,
             by_itself,
         };
         let job = JobRecord {

@@ -71,6 +71,8 @@ pub struct ReportSources {
     pub quic: String,
     /// The label of the region and zone with which the node was started.
     pub zone: String,
+    /// The labels with which the node was started.
+    pub labels: Vec<String>,
     pub clock: Clock,
     pub shards: Shards,
     pub wal: Wal,
@@ -218,6 +220,7 @@ impl NodeReports {
             authorities: self.own.authorities.lock().clone(),
             outbox: sources.requests.outbox.status().map(Box::new),
             redis: sources.requests.redis.status(),
+            labels: sources.labels.clone(),
             region: self.region_status(),
             classes: Vec::new(),
             // These fields are filled in only for status requests sent directly to this node.

@@ -38,6 +38,8 @@ pub struct ShardMetrics {
     pub read_seconds: Histogram,
     /// The work of multi-key requests beyond their first key, expressed in single-key requests.
     extra_operations: AtomicU64,
+    /// The scans of backups and garbage collection that have started.
+    background_scans: AtomicU64,
 }
 
 impl ShardMetrics {
@@ -63,6 +65,18 @@ impl ShardMetrics {
         let counts = self.write_seconds.counts().zip(self.read_seconds.counts());
         let sum: Vec<u64> = counts.map(|(writes, reads)| writes + reads).collect();
         if sum.iter().any(|count| *count > 0) { sum } else { Vec::new() }
+    }
+
+    /// Announces a scan that does not show that an application uses the shard. Call it before the scan, so that
+    /// [`Self::client_requests`] is never too high.
+    pub fn add_background_scan(&self) {
+        self.background_scans.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// The number of reads and writes, except background scans.
+    pub fn client_requests(&self) -> u64 {
+        let requests = self.write_seconds.count() + self.read_seconds.count();
+        requests.saturating_sub(self.background_scans.load(Ordering::SeqCst))
     }
 
     /// The total load, expressed in single-key requests.
@@ -91,6 +105,7 @@ impl Default for ShardMetrics {
             write_seconds: Histogram::for_seconds_coarse(),
             read_seconds: Histogram::for_seconds_coarse(),
             extra_operations: AtomicU64::new(0),
+            background_scans: AtomicU64::new(0),
         }
     }
 }

@@ -491,6 +491,7 @@ impl Replica {
             asked_index: digest_report.asked_index,
             digest: digest_report.digest.map(|digest| Bytes::copy_from_slice(&digest)).unwrap_or_default(),
             operations: self.counts.operations(),
+            client_requests: self.counts.client_requests(),
             latency_counts: self.counts.latency_counts(),
             birth,
             birth_replicas,

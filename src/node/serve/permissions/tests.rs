@@ -138,6 +138,8 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ),
         ("class progress", admin(Admin::ClassProgress(Default::default()))),
         ("node order", admin(Admin::NodeOrder(Default::default()))),
+        ("node label", admin(Admin::NodeLabel(Default::default()))),
+        ("placement get", admin(Admin::PlacementGet(Default::default()))),
         ("meta get", admin(Admin::MetaGet(Default::default()))),
         ("migration begin", admin(Admin::MigrationBegin(Default::default()))),
         ("migration order", admin(Admin::MigrationOrder(Default::default()))),
@@ -259,6 +261,8 @@ class change: admin operator
 class discard: admin
 class progress: admin operator
 node order: admin operator
+node label: admin operator
+placement get: admin operator backup monitor
 meta get: admin operator backup monitor
 migration begin: admin operator
 migration order: admin operator

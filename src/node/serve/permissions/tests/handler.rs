@@ -44,6 +44,7 @@ async fn with_handler(test: impl AsyncFnOnce(&NodeRequestHandler)) {
         advertise: address.to_owned(),
         zone: String::new(),
         weight: 100,
+        labels: Vec::new(),
         ca_fingerprint: String::new(),
         secrets: Secrets::Simulated(rng.fork()),
         authority: None,

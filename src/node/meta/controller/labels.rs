@@ -1,0 +1,88 @@
+//! Records the labels of nodes ([`nodenomad_model::label`]), from their start options and from admin requests.
+//!
+//! Each change is one compare-and-set on the node's record of labels. Replica placement then follows that record.
+
+use prost::Message;
+
+use crate::meta::metadata::{MetaError, MetadataBatch};
+use nodenomad_model::forecast::with_labels;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::label;
+use nodenomad_model::map::{NodeState, ShardMap};
+use nodenomad_model::membership::MembershipRefusal;
+use nodenomad_model::placement::{Problem, first_worsened};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::version::LABELS_SINCE;
+use nodenomad_model::wire::LabelsRecord;
+use nodenomad_net::wire::{AdminReply, NodeLabel, PlacementReport, PlacementWarning};
+
+use super::admin::AdminError;
+use super::{Controller, ControllerRound};
+
+impl Controller {
+    /// Changes the labels of a node, and returns the moves that follow.
+    pub(super) async fn node_label(&self, request: &NodeLabel) -> Result<AdminReply, AdminError> {
+        let (cluster, liveness) = self.cluster_and_liveness()?;
+        let (map, node) = (&cluster.map, NodeId(request.node));
+        if map.cluster_version() < LABELS_SINCE {
+            return Err(AdminError::NotYet("a node label"));
+        }
+        if map.node(node).ok_or(MembershipRefusal::NoNode(node))?.state == NodeState::Left {
+            return Err(MembershipRefusal::Left(node).into());
+        }
+        let labels = label::changed(map.labels(node), &request.set, &request.remove)
+            .map_err(|error| AdminError::Invalid(error.to_string()))?;
+        let record = LabelsRecord { labels, ..map.labels_record(node).cloned().unwrap_or_default() };
+        let outlook = self.placement_outlook(&cluster, &liveness, &with_labels(map, node, &record))?;
+        if let Some(problem) = first_worsened(&outlook.before, &outlook.after).filter(|_| !request.force) {
+            return Err(AdminError::Forbidden(format!("after this change, {}", problem.text)));
+        }
+        if !request.dry_run && record.labels != map.labels(node) {
+            self.write_labels(map, node, &record).await?;
+        }
+        let warnings = outlook.new_problems().map(to_warning).collect();
+        let report = PlacementReport { warnings, labels: record.labels, ..PlacementReport::default() };
+        Ok(AdminReply {
+            plan: Some(outlook.plan),
+            placement: Some(Box::new(report)),
+            ..AdminReply::default()
+        })
+    }
+
+    /// Records the labels of every node that was started with other labels than before.
+    pub(super) async fn record_start_labels(&self, round: &ControllerRound<'_>) -> Result<(), MetaError> {
+        let map = &round.cluster.map;
+        for status in round.statuses.iter().filter(|status| !status.labels.is_empty()) {
+            let node = NodeId(status.node);
+            if map.cluster_version() < LABELS_SINCE || map.node(node).is_none() {
+                continue;
+            }
+            let known = map.labels_record(node).cloned().unwrap_or_default();
+            if let Some(record) = label::after_start(&known, &status.labels) {
+                self.write_labels(map, node, &record).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the labels of a node, on the condition that they are still as in `map`.
+    async fn write_labels(
+        &self,
+        map: &ShardMap,
+        node: NodeId,
+        record: &LabelsRecord,
+    ) -> Result<(), MetaError> {
+        let key = SystemKey::Labels(node);
+        let (stored, stamp) = self.metadata.read(&key)?.unzip();
+        if stored.as_deref() != map.labels_record(node).map(Message::encode_to_vec).as_deref() {
+            return Err(MetaError::Conflict);
+        }
+        self.metadata.commit(MetadataBatch::default().put(&key, record.encode_to_vec(), stamp)).await?;
+        tracing::info!(%node, labels = record.labels.join(" "), "changed the labels of a node");
+        Ok(())
+    }
+}
+
+pub(super) fn to_warning(problem: &Problem) -> PlacementWarning {
+    PlacementWarning { text: problem.text.clone(), hint: problem.hint.clone() }
+}

@@ -28,7 +28,8 @@ use nodenomad_model::txn::{TransactionName, TxnId};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_net::wire::{
-    BackupsGet, MapReply, MonitorRequest, TransactionContention, backup_request::Body,
+    BackupsGet, MapReply, MonitorRequest, PlacementGet, TransactionContention, admin_request,
+    backup_request::Body,
 };
 use nodenomad_tui::escape;
 use nodenomad_tui::humanize;
@@ -94,8 +95,13 @@ impl Doctor {
                     }
                     findings.extend(client.certificate().map(certificate));
                     // In parallel, because each of them times out if the cluster has no quorum.
-                    let (cluster, permission_finding, backups) =
-                        tokio::join!(cluster(&client), permissions(&client), backups(&client));
+                    let (cluster, permission_finding, backups, placement) = tokio::join!(
+                        cluster(&client),
+                        permissions(&client),
+                        backups(&client),
+                        placement(&client)
+                    );
+                    findings.extend(placement);
                     findings.extend(cluster.into_iter().chain(permission_finding).chain(backups));
                 }
             },
@@ -182,6 +188,13 @@ async fn cluster(client: &Client) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Reports the classes whose placement the nodes do not satisfy.
+async fn placement(client: &Client) -> Vec<Finding> {
+    let reply = client.admin(admin_request::Body::PlacementGet(PlacementGet::default())).await;
+    let warnings = reply.ok().and_then(|reply| reply.placement).unwrap_or_default().warnings;
+    warnings.into_iter().map(|warning| Finding::new(Severity::Warning, warning.text, warning.hint)).collect()
 }
 
 /// Reports if permissions are not enforced. If the caller is not allowed to list users, they must be

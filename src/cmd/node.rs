@@ -1,6 +1,7 @@
-//! `nomad node`: lists, drains and removes the cluster's nodes.
+//! `nomad node`: lists, labels, drains and removes the cluster's nodes.
 
 pub mod drain;
+mod label;
 
 use clap::Subcommand;
 
@@ -19,7 +20,7 @@ use nodenomad_net::wire::{NodeRequest, NodeRequestKind, plan_get};
 use nodenomad_tui::view::{Cluster, NodeView};
 use nodenomad_view::advice::{lost_redundancy, refused_node_hint};
 
-/// List, drain and remove nodes
+/// List, label, drain and remove nodes
 #[derive(Debug, Subcommand)]
 pub enum Node {
     /// List all nodes
@@ -31,6 +32,11 @@ pub enum Node {
         #[command(flatten)]
         watch: WatchArgs,
     },
+    /// Change the labels by which classes select nodes
+    ///
+    /// placement=performance uses disk=ssd, placement=cost prefers disk=hdd, and storage=cold marks the nodes of the
+    /// cold tier. Replicas move as their classes require.
+    Label(label::Label),
     /// Move all replicas off a node, without downtime
     ///
     /// The node stays a member until it is removed, but receives no new replicas. Follow the migrations with
@@ -79,6 +85,7 @@ impl Node {
         match self {
             Node::Ls(watch) => watch.show(&ui, async |ui| list(ui, &client).await).await,
             Node::Show { id, watch } => watch.show(&ui, async |ui| show(ui, &client, id).await).await,
+            Node::Label(label) => label.run(&ui, &client).await,
             Node::Drain { id, wait, force, dry_run } => {
                 drain(&client, global, id, (wait, force, dry_run)).await
             }
@@ -108,7 +115,12 @@ async fn list(ui: &Ui, client: &Client) -> CommandResult {
     if has_regions {
         header.insert(REGION_COLUMN, "REGION");
     }
-    ui.list(&nodes, &header, |node| row(node, has_regions), |node| node.id.to_string())?;
+    let has_labels = nodes.iter().any(|node| !node.labels.is_empty());
+    header.extend(has_labels.then_some("LABELS"));
+    let cells = |node: &NodeView| {
+        row(node, has_regions).into_iter().chain(has_labels.then(|| labels(node))).collect()
+    };
+    ui.list(&nodes, &header, cells, |node| node.id.to_string())?;
     Ok(Exit::Done)
 }
 
@@ -222,8 +234,9 @@ fn page(node: &NodeView) -> String {
     let mut rows =
         vec![("node", NodeId(node.id).to_string()), ("addr", node.addr.clone()), ("http", node.http.clone())];
     rows.extend(node.region.clone().map(|region| ("region", region)));
+    rows.push(("zone", zone(node)));
+    rows.extend((!node.labels.is_empty()).then(|| ("labels", labels(node))));
     rows.extend([
-        ("zone", zone(node)),
         ("weight", node.weight.to_string()),
         ("state", node.state.to_string()),
         (
@@ -248,4 +261,8 @@ fn page(node: &NodeView) -> String {
 
 fn zone(node: &NodeView) -> String {
     if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() }
+}
+
+fn labels(node: &NodeView) -> String {
+    if node.labels.is_empty() { "-".to_owned() } else { node.labels.join(" ") }
 }

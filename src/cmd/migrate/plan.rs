@@ -11,6 +11,8 @@ use nodenomad_net::wire::{PlanGet, plan_get};
 use nodenomad_view::plan::{ChangeView, PlanView};
 
 const HEADER: [&str; 6] = ["SHARD", "FROM", "TO", ">BYTES", ">MAY FAIL", "REASON"];
+/// A change of a class or a label that copies more than this many bytes needs confirmation.
+const UNCONFIRMED_MAX_BYTES: u64 = 1 << 30;
 
 /// Requests a plan from the cluster.
 pub async fn fetch(
@@ -27,6 +29,21 @@ pub async fn fetch(
 pub fn show(plan: &PlanView, ui: &Ui) -> Result<(), Failure> {
     let raw = || plan.changes.iter().map(|change| format!("s{}\n", change.shard)).collect();
     ui.show(plan, || page(plan, ui.columns()), raw)
+}
+
+/// Asks before a change that makes the cluster copy much data. Returns false if the user declines.
+pub fn confirm_if_large(plan: &PlanView, ui: &Ui) -> Result<bool, Failure> {
+    match plan.bytes > UNCONFIRMED_MAX_BYTES {
+        true => ui.confirm(&format!("This moves replicas ({}). Continue?", plan.summary())),
+        false => Ok(true),
+    }
+}
+
+/// Reports the moves that the cluster has started by itself, if there are any.
+pub fn announce(plan: &PlanView, ui: &Ui) {
+    if !plan.changes.is_empty() {
+        ui.note(&format!("replicas are moving: {}; to follow them: nomad migrate ls", plan.summary()));
+    }
 }
 
 fn page(plan: &PlanView, columns: Option<u16>) -> String {

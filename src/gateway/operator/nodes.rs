@@ -38,6 +38,8 @@ pub struct Node {
     pub bytes: u64,
     /// The node's relative share of the replicas.
     pub weight: u32,
+    /// The labels by which classes select nodes, as `KEY=VALUE`.
+    pub labels: Vec<String>,
     /// The node's release.
     pub version: String,
     pub uptime_ms: u64,
@@ -227,6 +229,7 @@ impl From<&NodeRow> for Node {
             replicas: view.replicas,
             bytes: view.bytes,
             weight: view.weight,
+            labels: view.labels,
             version: view.version,
             uptime_ms: view.uptime_ms,
             silent_ms: view.silent_ms,

@@ -158,6 +158,7 @@ fn describe_outage(client: &Client, missing: &BTreeSet<NodeId>) -> String {
 fn replication_factor(client: &Client) -> u64 {
     let map = client.map();
     let user_shards = map.shards().filter(|route| route.shard != ShardId::META);
+    let user_shards = user_shards.filter(|route| map.classes().of(&route.range.start).copies.is_none());
     let voters =
         user_shards.map(|route| route.replicas.iter().filter(|replica| replica.voter).count() as u64);
     voters.max().unwrap_or(Settings::default().replicas)

@@ -36,6 +36,7 @@ mod node;
 mod outbox;
 mod overload;
 mod query;
+mod placement;
 mod quorum;
 mod readiness;
 mod redis_classes;

@@ -35,6 +35,7 @@ mod error;
 mod select;
 mod key_ranges;
 mod compile;
+mod index_lookup;
 mod sorter;
 mod plan;
 mod execute;
@@ -45,8 +46,10 @@ pub mod fuzzing;
 pub use compile::Query;
 pub use error::QueryError;
 pub use execute::{QueryStats, Rows};
+pub use index_lookup::INDEX_ENTRIES_MAX;
 pub use nodenomad_query::{Parameters, SyntaxError, Value};
 pub use plan::{Budget, Plan, PlanStep, QueryOptions};
+pub use select::COLUMNS_MAX;
 
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@ use nodenomad_query::{Expr, Output, Value};
 
 use super::compile::{Order, Query};
 use super::error::QueryError;
+use super::index_lookup::look_up;
 use super::key_ranges::with_prefix;
 use super::select::AsOf;
 
@@ -43,6 +44,8 @@ pub struct Plan {
     pub(super) client: Client,
     pub(super) query: Query,
     pub(super) options: QueryOptions,
+    /// The field whose index supplied the ranges of the query.
+    index: Option<String>,
 }
 
 /// One step of a plan, for people. The wording can change between releases.
@@ -87,7 +90,14 @@ impl Query {
             (None, None) if options.read.consistency != Consistency::Linearizable => None,
             (None, None) => Some(client.fresh_snapshot_of(over).await?.at()),
         };
-        Ok(Plan { client: client.clone(), query: self.clone(), options })
+        let mut plan = Plan { client: client.clone(), query: self.clone(), options, index: None };
+        // Without a snapshot, an index and the rows could disagree.
+        if let Some(at) = options.read.at
+            && let Some(lookup) = look_up(client, self, at).await?
+        {
+            (plan.query.ranges, plan.index) = (lookup.rows, Some(lookup.field));
+        }
+        Ok(plan)
     }
 }
 
@@ -123,7 +133,14 @@ impl Plan {
         let query = &self.query;
         let on_shards = |step, detail| PlanStep { step, runs_on: "shards", detail };
         let on_client = |step, detail| PlanStep { step, runs_on: "client", detail };
-        let mut steps = vec![on_shards("scan", self.describe_scan())];
+        let lookup = self.index.iter().map(|field| {
+            let (field, keys) = (Expr::Field(field.clone()), query.ranges.len());
+            on_client(
+                "lookup",
+                format!("the index on {field}, which lists {keys} key{}", if keys == 1 { "" } else { "s" }),
+            )
+        });
+        let mut steps: Vec<PlanStep> = lookup.chain([on_shards("scan", self.describe_scan())]).collect();
         steps.extend(query.program.filter.iter().map(|filter| on_shards("filter", filter.to_string())));
         match &query.program.output {
             Output::Rows(columns) => steps.push(on_shards("project", list(columns))),
@@ -177,7 +194,11 @@ impl Plan {
             _ => format!("{} keys", ranges.len()),
         };
         let map = self.client.map();
-        let is_read = |keys: &KeyRange| ranges.iter().any(|range| !range.intersection(keys).is_empty());
+        let is_read = |keys: &KeyRange| {
+            let earlier =
+                ranges.partition_point(|range| range.end.as_ref().is_some_and(|end| *end <= keys.start));
+            ranges.get(earlier).is_some_and(|range| !range.intersection(keys).is_empty())
+        };
         match map.shards().filter(|route| is_read(&route.range)).count() {
             1 => format!("{keys} in 1 shard"),
             shards if self.is_in_key_order() => format!("{keys} in {shards} shards, in key order"),

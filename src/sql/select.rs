@@ -8,7 +8,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_query::{Expr, Parser, SyntaxError, TokenKind, Value};
 
 /// Maximum number of expressions in one clause.
-pub(super) const COLUMNS_MAX: usize = 256;
+pub const COLUMNS_MAX: usize = 256;
 /// A smaller number is a Unix time by mistake: as a timestamp, it would be in January 1970.
 const TIMESTAMP_MIN: i64 = 100_000_000_000_000;
 

@@ -313,3 +313,49 @@ fn a_query_needs_read_permission() {
         }
     });
 }
+
+#[test]
+fn an_index_changes_the_rows_read_but_not_the_result() {
+    for_seeds("an_index_changes_the_rows_read_but_not_the_result", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let rows = || {
+            let x = |n: usize| {
+                [json!(n % 50), json!((n % 50) as f64 + 0.5), json!((n % 50).to_string()), json!(null)]
+            };
+            (0..400).map(move |n| {
+                (format!("{}/{n:03}", n % 2), json!({ "x": x(n)[n / 100], "n": n }).to_string())
+            })
+        };
+        load(
+            &client,
+            ["i/", "plain/"]
+                .into_iter()
+                .flat_map(|to| rows().map(move |(key, value)| (format!("{to}{key}"), value))),
+        )
+        .await;
+        let before = client.fresh_snapshot().await.unwrap().at();
+        let schema = r#"{"title": "i", "x-prefix": "i/", "properties":
+            {"x": {"type": ["number", "string", "null"], "x-index": true}}}"#;
+        client.apply_schema(schema).await.unwrap();
+        let old = format!("' AS OF {} WHERE x = 7", before.0);
+        for (rest, read_rows) in [
+            ("' WHERE x = 7.0", 2),
+            ("' WHERE x IN (7, '7', 8.5, 7) AND n > 50", 6),
+            ("' WHERE 10 < x AND x <= 12", 8),
+            ("' WHERE x BETWEEN '48' AND '5'", 6),
+            ("1/' WHERE x = 7", 2),
+            ("' WHERE x > 1 AND x < '9'", 0),
+            ("' WHERE x = 7 OR n = 1", 400),
+            ("' WHERE x IS NULL", 400),
+            (old.as_str(), 400),
+        ] {
+            let text = |prefix| format!("SELECT n FROM '{prefix}{rest} ORDER BY key DESC");
+            let (rows, stats) = try_query(&client, &text("i/"), QueryOptions::default()).await.unwrap();
+            assert_eq!((rows, stats.read_rows), (query(&client, &text("plain/")).await, read_rows), "{rest}");
+        }
+        let plan = query(&client, "EXPLAIN SELECT n FROM 'i/' WHERE x = 7").await;
+        assert_eq!(plan[0], json!(["lookup", "client", "the index on x, which lists 2 keys"]));
+        let ann = restricted_client(&world, "ann", &[("read", "i/1/")]).await;
+        assert_eq!(query(&ann, "SELECT n FROM 'i/1/' WHERE x = 7 ORDER BY n").await, json!([[7], [57]]));
+    });
+}

@@ -50,7 +50,7 @@ use tokio::time::{Instant, timeout};
 use super::chunk::ChunkWriter;
 use super::error::{BackupError, Damage};
 use super::history_hold::HistoryHoldGuard;
-use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX, covered_bounds};
+use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX, StoredView, covered_bounds};
 use super::plan::{PlannedRange, plan_ranges};
 use super::prefix::KeyPrefix;
 use super::repository::{BackupState, Repository};
@@ -111,6 +111,7 @@ struct RunningBackup {
     /// The cluster version guarantees that every node computes checksums.
     verifies: bool,
     schemas: Vec<String>,
+    views: Vec<StoredView>,
     started: Instant,
     progress: Mutex<BackupProgress>,
     /// The stored parts of ranges that may still be in progress, by start key.
@@ -162,6 +163,11 @@ impl BackupJob {
             .into_iter()
             .filter(|it| !it.record.dropped && it.range().intersection(&covered) == it.range());
         let schemas = schemas.map(|stored| stored.record.text).collect();
+        let mut views = match version.is_some_and(|version| version >= FENCE_SINCE) {
+            true => StoredView::list(&self.client, false).await?,
+            false => Vec::new(),
+        };
+        views.retain(|view| view.is_within(&covered));
         let last = if self.full { None } else { self.find_base(&map.cluster_id).await? };
         let boundaries: Vec<Key> = map.shards().map(|route| route.range.start.clone()).collect();
         let total_bytes = last.as_ref().map(Manifest::bytes);
@@ -172,6 +178,7 @@ impl BackupJob {
             reliable_scan,
             verifies: version.is_some_and(|version| version >= CHECKSUMS_SINCE),
             schemas,
+            views,
             started: Instant::now(),
             progress: Mutex::new(BackupProgress { total_bytes, ..BackupProgress::default() }),
             written: Mutex::default(),
@@ -328,6 +335,7 @@ impl RunningBackup {
             began_at_ms: ended_at_ms.saturating_sub(self.started.elapsed().as_millis() as u64),
             ended_at_ms,
             schemas: self.schemas.clone(),
+            views: self.views.clone(),
             program: env!("CARGO_PKG_VERSION").to_owned(),
             written_bytes: self.progress.lock().written_bytes,
             parts,

@@ -20,6 +20,7 @@ use futures_util::{TryStreamExt, stream};
 use tokio::time::sleep;
 
 use super::collections::{CollectionCopy, CollectionHead, has_same_content, pages};
+use super::manifest::StoredView;
 use super::resume::same_expiry;
 use nodenomad_client::{Client, Draft, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
 use nodenomad_model::key::{Key, KeyRange};
@@ -115,9 +116,11 @@ impl HistoryRestore {
         done: &mut HistoryRestoreProgress,
         mut report: impl FnMut(&HistoryRestoreProgress),
     ) -> Result<(), Error> {
+        // A view follows its restored source by itself.
+        let view_rows = StoredView::guarded_ranges(&self.client).await?;
         let (mut remaining, mut tries) = (self.range.clone().within_keyspace(), 0);
         loop {
-            match self.restore_batch(&remaining, done).await {
+            match self.restore_batch(&remaining, &view_rows, done).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(next)) => (remaining.start, tries) = (next, 0),
                 Err(Error::Conflict(_)) if tries < TRIES_MAX => {
@@ -134,11 +137,13 @@ impl HistoryRestore {
     async fn restore_batch(
         &self,
         range: &KeyRange,
+        view_rows: &[KeyRange],
         done: &mut HistoryRestoreProgress,
     ) -> Result<Option<Key>, Error> {
         let then = self.client.snapshot(self.at);
         let now = self.client.fresh_snapshot_of(std::slice::from_ref(range)).await?;
-        let DiffBatch { keys, changes, collections, next, .. } = diff_batch(&then, &now, range).await?;
+        let DiffBatch { keys, mut changes, collections, next, .. } = diff_batch(&then, &now, range).await?;
+        changes.retain(|key, _| !view_rows.iter().any(|rows| rows.contains(key)));
         let txn = self.client.with_claim(Owner::Graph, 0).resume(Draft::at(now.at()));
         let mut writer = BatchWriter {
             restore: self,

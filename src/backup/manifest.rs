@@ -70,6 +70,9 @@ pub struct Manifest {
     /// The text of each schema when the backup began.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schemas: Vec<String>,
+    /// The materialized views when the backup began, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub views: Vec<StoredView>,
     pub parts: Vec<BackupPart>,
 }
 
@@ -121,6 +124,15 @@ pub fn user_key_bounds() -> (Key, Key) {
 /// The start and end of the keys that a backup with this prefix, or a full backup, covers.
 pub fn covered_bounds(prefix: Option<&KeyPrefix>) -> (Key, Key) {
     prefix.map_or_else(user_key_bounds, KeyPrefix::bounds)
+}
+
+/// The definition of a view in a manifest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredView {
+    pub name: String,
+    pub query: String,
+    pub source: String,
+    pub target: String,
 }
 
 impl Manifest {
@@ -254,6 +266,7 @@ mod tests {
             program: "0".into(),
             written_bytes: 3,
             schemas: Vec::new(),
+            views: Vec::new(),
             parts: vec![part(&first, &middle, u64::MAX), part(&middle, &last, u64::MAX)],
         }
     }

@@ -150,6 +150,7 @@ impl RecoveryPlan {
             program: env!("CARGO_PKG_VERSION").to_owned(),
             written_bytes,
             schemas: self.schemas.clone(),
+            views: Vec::new(),
             parts,
         };
         assert_eq!(manifest.check(), Ok(()), "the ranges cover all keys");

@@ -24,10 +24,11 @@ use super::collections::CollectionHead;
 use super::error::BackupError;
 use super::history_hold::send_backup_request;
 use super::log::overlay::LogOverlay;
-use super::manifest::{BackupPart, Manifest};
+use super::manifest::{BackupPart, Manifest, StoredView};
 use super::repository::Repository;
 use super::resume::already_restored;
 use super::rows::PartRows;
+use super::views;
 use nodenomad_client::{BatchOperation, Batcher, Client, Error, RangeQuery, StoredRow, Txn};
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
@@ -178,7 +179,12 @@ impl RestoreJob {
             report(all);
         };
         let parts = self.mapping.parts(&manifest.parts)?;
-        let work = parts.map(|part| self.restore_part(&manifest.cluster, part, changes, &count).boxed());
+        let mut view_rows = StoredView::guarded_ranges(&self.client).await?;
+        let (from, to) = (self.mapping.range()?, self.mapping.target()?);
+        view_rows
+            .extend(views::rebuilt(manifest, changes, (&from, &to)).into_iter().filter_map(StoredView::rows));
+        let work =
+            parts.map(|part| self.restore_part(&manifest.cluster, part, changes, &view_rows, &count).boxed());
         let mut heads = Vec::new();
         let mut results = stream::iter(work).buffered(CONCURRENT_PARTS);
         while let Some(written) = results.try_next().await? {
@@ -213,6 +219,7 @@ impl RestoreJob {
         cluster: &str,
         part: &BackupPart,
         changes: &LogOverlay,
+        view_rows: &[KeyRange],
         count: &(dyn Fn(RestoreProgress) + Sync),
     ) -> Result<RestoredPart, BackupError> {
         let mut rows = changes.merge_with(part, PartRows::open(&self.repository, cluster, part).await?);
@@ -223,6 +230,10 @@ impl RestoreJob {
         let mut values = ValueWriter { client: &writer, batcher: None };
         while let Some(mut found) = rows.next().await? {
             found.retain(|row| selected.contains(&row.key));
+            let is_in_view = |key: Key| view_rows.iter().any(|rows| rows.contains(&key));
+            found.retain(|row| {
+                view_rows.is_empty() || !self.mapping.map_key(row.key.clone()).is_ok_and(is_in_view)
+            });
             let unchanged = self.unchanged(&found).await?;
             let now_ms = self.client.seen().ms();
             let (mut collections, mut progress) = (Vec::new(), RestoreProgress::default());

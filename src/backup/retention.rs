@@ -253,6 +253,7 @@ mod tests {
             program: String::new(),
             written_bytes: 0,
             schemas: Vec::new(),
+            views: Vec::new(),
             parts: Vec::new(),
         };
         let manifests = [(9, true), (8, false), (6, false), (5, false), (0, false)].map(manifest);

@@ -2,6 +2,7 @@
 
 pub mod history;
 mod schemas;
+mod views;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -279,6 +280,7 @@ impl Restore {
             false => failure,
         })?;
         schemas::restore(&global.ui(), &job, manifest).await?;
+        views::restore(&global.ui(), &job, manifest, &changes).await?;
         Ok((restored, duration_ms))
     }
 }

@@ -120,14 +120,14 @@ fn total(found: &BTreeMap<Bytes, Bytes>) -> i64 {
     accounts.map(|(_, value)| std::str::from_utf8(value).unwrap().parse::<i64>().unwrap()).sum()
 }
 
-async fn repository() -> (Repository, Arc<SimDisk>) {
+pub async fn repository() -> (Repository, Arc<SimDisk>) {
     let disk = Arc::new(SimDisk::new());
     let secrets = Secrets::Simulated(Rng::from_seed(5));
     let location = Location::on_disk(disk.clone(), EXEC);
     (Repository::create(location, Some(b"a key that is kept"), secrets).await.unwrap(), disk)
 }
 
-fn overlay(sorted_bytes: usize) -> LogOverlay {
+pub fn overlay(sorted_bytes: usize) -> LogOverlay {
     let location = Location::on_disk(Arc::new(SimDisk::new()), EXEC);
     LogOverlay::new(Repository::scratch(location, Secrets::Simulated(Rng::from_seed(6))), EXEC, sorted_bytes)
 }

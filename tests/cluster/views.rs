@@ -8,17 +8,23 @@ use serde_json::{Value as Json, json};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use nodenomad_backup::create::BackupJob;
+use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
+use nodenomad_backup::restore::{KeyMapping, RestoreJob};
 use nodenomad_client::{Client, Error, ReadOptions};
 use nodenomad_gateway::local_client;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::key::KeyRange;
 use nodenomad_model::materialized::VIEW_ROWS_MAX;
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
+use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_seeds};
 use nodenomad_sql::views::{Maintainer, View, ViewQuery, ViewStatus};
 use nodenomad_sql::{QueryError, QueryOptions};
 
+use crate::backup;
 use crate::query::{load, query, restricted_client, try_query};
 
 /// The source spans two shards, and the target is in a third.
@@ -289,5 +295,59 @@ fn a_view_needs_permission_for_its_source_and_its_target() {
         let outsider = restricted_client(&world, "cy", &[("read", "h/")]).await;
         assert_eq!(View::list(&outsider).await.unwrap(), []);
         assert!(matches!(view.status(&outsider).await, Err(QueryError::Cluster(Error::Forbidden(_)))));
+    });
+}
+
+#[test]
+fn a_restore_rebuilds_views() {
+    for_seeds("a_restore_rebuilds_views", [1], |world| async move {
+        let client = start_cluster(&world, 1).await;
+        drop(serve(&world, 0));
+        client.put(b"h/1", "5").await.unwrap();
+        let view = create(&client, "SELECT sum(value) FROM 'h/'").await;
+        let ((repository, _), none) = (backup::repository().await, backup::overlay(1 << 20));
+        let job = BackupJob {
+            client: client.clone(),
+            repository: repository.clone(),
+            exec: EXEC,
+            full: false,
+            manual: true,
+            bytes_per_s: None,
+        };
+        let manifest = job.run(|_| ()).await.unwrap();
+        let restore = RestoreJob {
+            client: client.clone(),
+            repository,
+            mapping: KeyMapping::All,
+            overwrite: true,
+            salt: 1,
+        };
+        let assert_sum_is_5 = async || {
+            assert_catches_up(&client, &view).await;
+            assert_eq!(json!(view.read(&client).await.unwrap().rows), json!([[5]]));
+        };
+
+        // The existing view follows its source, after a restore from a backup or from the history.
+        client.put(b"h/1", "6").await.unwrap();
+        assert_catches_up(&client, &view).await;
+        restore.run(&manifest, &none, |_| ()).await.unwrap();
+        assert_sum_is_5().await;
+        let at = client.put(b"h/2", "1").await.unwrap().previous();
+        assert_catches_up(&client, &view).await;
+        let history = HistoryRestore {
+            client: client.clone(),
+            range: KeyRange::user(),
+            at,
+            dry_run: false,
+            rng: world.rng.fork(),
+        };
+        history.run(&mut HistoryRestoreProgress::default(), |_| ()).await.unwrap();
+        assert_sum_is_5().await;
+
+        view.delete(&client).await.unwrap();
+        client.delete(b"h/1").await.unwrap();
+        restore.run(&manifest, &none, |_| ()).await.unwrap();
+        manifest.views[0].create(&client).await.unwrap();
+        assert_sum_is_5().await;
     });
 }

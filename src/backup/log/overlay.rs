@@ -83,6 +83,11 @@ fn keep_newer(newest: &mut NewestVersions, row: StoredRow) -> Option<StoredRow> 
 }
 
 impl LogOverlay {
+    /// Whether no change has been added.
+    pub fn is_empty(&self) -> bool {
+        self.runs.iter().all(Vec::is_empty)
+    }
+
     /// Creates an overlay without changes.
     pub fn new(scratch: Repository, exec: Exec, sort_buffer_bytes: usize) -> LogOverlay {
         LogOverlay { scratch, exec, sort_buffer_bytes, runs: Vec::new() }

@@ -37,9 +37,11 @@ impl Controller {
         Ok(AdminReply { views, ..AdminReply::default() })
     }
 
-    /// Returns all views in this node's replica of the metadata.
+    /// Returns all views in this node's replica of the metadata, oldest first.
     pub fn views(&self) -> Result<Vec<ViewRecord>, AdminError> {
-        Ok(self.stored_views()?.into_iter().map(|(view, _)| view).collect())
+        let mut views: Vec<ViewRecord> = self.stored_views()?.into_iter().map(|(view, _)| view).collect();
+        views.sort_by_key(|view| view.since);
+        Ok(views)
     }
 
     /// Removes a dropped view, whose rows must have been deleted, and releases its target.

@@ -1,0 +1,67 @@
+//! Materialized views in backups. A manifest stores their definitions, and a restore rebuilds them from the data.
+//!
+//! A view's rows are ordinary keys, so a backup contains them. They are of no use without the view's hidden state, and
+//! a restore skips them if it recreates the view. It never writes the target of a view that the cluster already has,
+//! because that view follows the restored source by itself.
+//!
+//! ## Invariants and what guards each
+//!
+//! - After a restore, a view equals its query and counts no row twice: guarded by
+//!   `cluster::views::a_restore_rebuilds_views`.
+
+use super::log::overlay::LogOverlay;
+use super::manifest::{Manifest, StoredView};
+use nodenomad_client::{Client, Error};
+use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_sql::QueryError;
+use nodenomad_sql::views::{View, ViewQuery};
+
+impl StoredView {
+    /// Returns the cluster's views, including those that are being dropped if `with_dropping` is set.
+    pub async fn list(client: &Client, with_dropping: bool) -> Result<Vec<StoredView>, Error> {
+        let views = match View::list(client).await {
+            // While a member runs a release without views, the cluster cannot have any.
+            Err(error) if error.cause().is_older_release() => Vec::new(),
+            views => views?,
+        };
+        let views = views.into_iter().filter(|view| with_dropping || !view.dropping);
+        Ok(views
+            .map(|View { name, query, source, target, .. }| StoredView { name, query, source, target })
+            .collect())
+    }
+
+    /// Returns the keys that the cluster's views own.
+    pub async fn guarded_ranges(client: &Client) -> Result<Vec<KeyRange>, Error> {
+        Ok(StoredView::list(client, true).await?.iter().filter_map(StoredView::rows).collect())
+    }
+
+    /// The range of the view's rows.
+    pub fn rows(&self) -> Option<KeyRange> {
+        Database::default().with_prefix(self.target.as_bytes()).ok()
+    }
+
+    /// Whether the view's source and target both lie in `keys`.
+    pub fn is_within(&self, keys: &KeyRange) -> bool {
+        let range = |prefix: &String| Database::default().with_prefix(prefix.as_bytes());
+        [&self.source, &self.target]
+            .into_iter()
+            .all(|it| range(it).is_ok_and(|own| own.intersection(keys) == own))
+    }
+
+    /// Creates the view, unless the same view exists. The cluster builds its rows in the background.
+    pub async fn create(&self, client: &Client) -> Result<(), QueryError> {
+        let query = ViewQuery::parse(&self.query).map_err(|error| QueryError::Refused(error.to_string()))?;
+        View::create(client, &self.name, &query, &self.target).await.map(drop)
+    }
+}
+
+/// Returns the views to create after a restore of the keys `from` into the keys `to`, oldest first. With other key
+/// names, the queries would be wrong. With logged changes, a view may have been dropped since the backup, and its
+/// target may hold the user's own keys.
+pub fn rebuilt<'m>(
+    manifest: &'m Manifest,
+    changes: &LogOverlay,
+    (from, to): (&KeyRange, &KeyRange),
+) -> Vec<&'m StoredView> {
+    manifest.views.iter().filter(|view| from == to && changes.is_empty() && view.is_within(from)).collect()
+}

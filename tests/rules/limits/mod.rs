@@ -19,6 +19,7 @@ mod joining;
 mod access;
 mod redis;
 mod lua;
+mod queries;
 mod outbox;
 mod schemas;
 mod shards;
@@ -87,6 +88,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Lua scripts in the Redis gateway", lua::rows()),
         ("Available writes", outbox::rows()),
         ("Schemas", schemas::rows()),
+        ("Queries and views", queries::rows()),
         ("Shards", shards::rows()),
         ("Memory tier", memory_tier::rows()),
         ("Migrations", migrations::rows()),

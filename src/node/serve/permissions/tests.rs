@@ -87,6 +87,13 @@ fn requests() -> Vec<(&'static str, request::Body)> {
             Body::Versions(wire::VersionsRequest { start: key("app/"), end: key("b"), ..Default::default() }),
         ),
         (
+            "scan",
+            Body::Scan(wire::ScanRequest {
+                ranges: vec![wire::ScanRange { start: key("app/"), end: key("b"), ..Default::default() }],
+                ..Default::default()
+            }),
+        ),
+        (
             "checksum",
             Body::Checksum(wire::ChecksumRequest { start: key("app/"), end: key("b"), ..Default::default() }),
         ),
@@ -231,6 +238,7 @@ range all: admin writer reader backup
 range _/: admin operator backup monitor
 range _/ and all: admin backup
 versions: admin writer reader backup
+scan: admin writer reader backup
 checksum: admin writer reader backup
 changes: admin writer reader backup app
 put: admin writer app feeder

@@ -1,0 +1,65 @@
+//! Limits on queries and materialized views.
+
+use nodenomad::model::materialized::{VIEW_ROWS_MAX, VIEWS_MAX};
+use nodenomad::query::{NESTING_MAX, TEXT_MAX_BYTES, WORK_MAX_BYTES, json};
+use nodenomad::sql::{Budget, COLUMNS_MAX, INDEX_ENTRIES_MAX};
+use nodenomad_api::data::query::QUERY_MEMORY_MAX_BYTES;
+use nodenomad_http::rest::QUERY_RESULT_MAX_BYTES;
+
+use super::{NO_TEST, Row, bytes};
+
+pub fn rows() -> Vec<Row> {
+    const DEEP_AND_LARGE: &str = "query::tests::deep_and_large_expressions_are_refused";
+    vec![
+        (
+            "text of a query; expressions in one clause",
+            format!("{}; {COLUMNS_MAX}", bytes(TEXT_MAX_BYTES)),
+            "rejected",
+            NO_TEST,
+        ),
+        ("levels of an expression", NESTING_MAX.to_string(), "rejected", DEEP_AND_LARGE),
+        (
+            "intermediate results of one expression on one row",
+            bytes(WORK_MAX_BYTES),
+            "the query fails",
+            DEEP_AND_LARGE,
+        ),
+        (
+            "levels of a JSON value that a query reads",
+            json::DEPTH_MAX.to_string(),
+            "it counts as not JSON",
+            DEEP_AND_LARGE,
+        ),
+        (
+            "elements of a JSON value that a query uses as a whole",
+            json::VALUES_MAX.to_string(),
+            "the query fails",
+            NO_TEST,
+        ),
+        (
+            "memory for sorting and grouping (`nomad query --max-memory`); in the HTTP gateway",
+            format!("{}; {}", bytes(Budget::MEMORY_DEFAULT_BYTES), bytes(QUERY_MEMORY_MAX_BYTES)),
+            "the query fails",
+            "cluster::query::a_query_over_its_budget_fails",
+        ),
+        (
+            "rows of a REST response that is not streamed",
+            bytes(QUERY_RESULT_MAX_BYTES),
+            "status 413",
+            NO_TEST,
+        ),
+        (
+            "matching entries of an index",
+            INDEX_ENTRIES_MAX.to_string(),
+            "the query scans its prefix instead",
+            NO_TEST,
+        ),
+        ("materialized views", VIEWS_MAX.to_string(), "rejected", NO_TEST),
+        (
+            "rows of a materialized view",
+            VIEW_ROWS_MAX.to_string(),
+            "the view stops, and keeps its last rows",
+            "cluster::views::a_view_can_replace_all_its_rows_but_not_exceed_the_limit",
+        ),
+    ]
+}

@@ -1,5 +1,6 @@
 //! Reads and changes the data classes of key prefixes. [`nodenomad_model::class`] defines them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,11 +8,12 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::error::{Cause, Error};
-use super::kv::Client;
-use nodenomad_model::class::Classes;
+use super::kv::{Client, Consistency};
+use nodenomad_model::class::{Classes, Reads};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::key::KeyRange;
 use nodenomad_net::wire::{
-    AdminReply, ClassChange, ClassProgress, MapRequest, admin_request, reply, request,
+    AdminReply, ClassChange, ClassProgress, MapRequest, RequestContext, admin_request, reply, request,
 };
 
 /// Interval between the checks of a client that waits for a class.
@@ -26,6 +28,17 @@ impl Client {
     /// fetch the classes again during its next read or write.
     pub fn classes(&self) -> Classes {
         self.0.classes()
+    }
+
+    /// Returns the consistency level that the class of a range asks for. It is linearizable if the range has keys of
+    /// several classes. [`Client::get`] applies this level by itself; other reads use the level in their options.
+    pub fn default_consistency(&self, range: &KeyRange) -> Consistency {
+        self.classes().covering(range).map_or(Consistency::Linearizable, |owner| owner.class.reads.into())
+    }
+
+    /// Returns a clone of this client whose reads do not count as use, so that they renew no TTL on disk.
+    pub fn peeking(&self) -> Client {
+        Client(Arc::new(self.0.with_context(RequestContext { peek: true, ..self.0.context })), self.1)
     }
 
     /// Gives a prefix a class, such as `session` with the options `["ttl=1h"]`, and waits until it is in force. Needs
@@ -101,6 +114,16 @@ impl Client {
                 Ok(reply::Body::Map(map)) if map.version < version => sleep(POLL_INTERVAL).await,
                 _ => return,
             }
+        }
+    }
+}
+
+impl From<Reads> for Consistency {
+    fn from(reads: Reads) -> Consistency {
+        match reads {
+            Reads::Linearizable => Consistency::Linearizable,
+            Reads::Session => Consistency::Session,
+            Reads::Stale => Consistency::Stale,
         }
     }
 }

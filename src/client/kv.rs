@@ -1,6 +1,6 @@
 //! Single-key operations: get, put, delete, compare-and-set and increment.
 //!
-//! Each operation is linearizable unless the caller requests a weaker read. It is retried until it gets a
+//! Each operation is linearizable unless the caller or a data class requests a weaker read. It is retried until it gets a
 //! response or times out, and is applied at most once. Keys and values are validated before anything is sent.
 //! To write many keys, see [`super::batch`].
 
@@ -151,9 +151,18 @@ impl Client {
         Client(Arc::clone(&self.0), database)
     }
 
-    /// Returns the latest value of a key, using a linearizable read.
+    /// Returns the value of a key. The read is linearizable, unless the key's data class has a weaker default.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
-        self.get_with(key, &ReadOptions::default()).await
+        let key = self.1.key(key)?;
+        let level = || Consistency::from(self.0.classes().of(&key).reads);
+        loop {
+            let options = ReadOptions { consistency: level(), at: None };
+            let found = self.get_leading(std::slice::from_ref(&key), &options, false).await?;
+            // During the read, the client may have learned that the class no longer allows this level.
+            if options.consistency == Consistency::Linearizable || options.consistency == level() {
+                return Ok(found.into_iter().next().flatten().map(|found| found.value));
+            }
+        }
     }
 
     /// Returns the value of a key, with the consistency level and timestamp in `options`.

@@ -18,6 +18,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::caller::Caller;
 use super::changes::{ChangeHub, ChangeStream};
+use super::class_upkeep::ClassUpkeep;
 use super::local_client;
 use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
@@ -68,8 +69,8 @@ pub enum TlsRefusal {
 }
 
 impl Host {
-    /// Creates the host, and starts the garbage collector of collection pages. Every node does so, with or without a
-    /// gateway.
+    /// Creates the host, and starts the garbage collector of collection pages and the upkeep of data classes. Every
+    /// node does so, with or without a gateway.
     pub fn start(node: NodeHandle, certificate: Option<Arc<OperatorCertificate>>, rng: Rng) -> Host {
         let Budgets { gateway_connections: all, gateway_requests, gateway_execution, .. } = node.budgets;
         let host = Host(Arc::new(HostState {
@@ -85,6 +86,10 @@ impl Host {
         let own = host.clone();
         host.until_stopped(async move {
             PageCollector { node: &own.0.node, client: &|| own.client().boxed() }.run().await
+        });
+        let own = host.clone();
+        host.until_stopped(async move {
+            ClassUpkeep { node: &own.0.node, client: &|| own.client().boxed() }.run().await
         });
         host
     }
@@ -343,7 +348,7 @@ impl Host {
             Ok(memory.try_grow(*total_bytes)?)
         };
         let stale = ReadOptions { consistency: Consistency::Stale, at: None };
-        let rows = self.client().await.get_rows(keys, &stale, &meter).await?;
+        let rows = self.client().await.peeking().get_rows(keys, &stale, &meter).await?;
         Ok(rows.into_iter().filter_map(|(key, row)| Some((key, row?.value.stamp))).collect())
     }
 

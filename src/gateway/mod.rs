@@ -25,6 +25,7 @@
 //! | [`ticket`] | signed proofs of a login, for cookies |
 //! | [`memory`] | the budgets for requests and replies |
 //! | [`page_gc`] | garbage collection of collection pages, which runs on every node |
+//! | `class_upkeep` | renewal and eviction for data classes, which run on every node |
 //!
 //! ## Invariants and what guards each
 //!
@@ -41,6 +42,7 @@ pub mod local_client;
 pub mod operator_certificate;
 pub mod tls;
 pub mod page_gc;
+mod class_upkeep;
 mod caller;
 mod subscription;
 pub mod changes;

@@ -50,6 +50,7 @@ pub mod outbox;
 pub mod readiness;
 pub mod http_metrics;
 pub mod request_origins;
+pub mod class_activity;
 pub mod request_metrics;
 pub mod slow_log;
 pub mod disk_space;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 
+use crate::class_activity::ClassActivity;
 use crate::histogram::Histogram;
 use crate::http_metrics::HttpMetrics;
 use crate::outbox::OutboxLink;
@@ -34,6 +35,7 @@ pub struct RequestMetrics {
     /// In the order of [`RULES`].
     calls: [Counter; RULES.len()],
     pub origins: RequestOrigins,
+    pub classes: ClassActivity,
     /// Calls and streams that their sender is not allowed to make.
     pub forbidden: Counter,
     /// Requests and messages that cannot be decoded or lack required fields.
@@ -133,6 +135,7 @@ impl Default for RequestMetrics {
             failures: Default::default(),
             calls: Default::default(),
             origins: RequestOrigins::default(),
+            classes: ClassActivity::default(),
             forbidden: Counter::default(),
             undecodable: Counter::default(),
             joins_refused: Counter::default(),

@@ -32,7 +32,8 @@ always enabled. A test generates this table from the node's own metric definitio
 
 A histogram is exported as `_bucket`, `_sum` and `_count`; the rate of its `_count` is the rate of the observed events. The
 `shard` label has one value for each replica on the node. Each replica adds 37 series, which disappear when the replica is
-removed. All other labels have a small, fixed set of values. The exported text is at most one second old.
+removed. The `prefix` label has one value for each data class; its spaces, quotes and bytes other than ASCII are
+percent-encoded. All other labels have a small, fixed set of values. The exported text is at most one second old.
 
 | name | type | unit | label | description | if it is high or otherwise unusual |
 |---|---|---|---|---|---|
@@ -268,7 +269,8 @@ fn metrics_reflect_the_work_of_a_cluster() {
         work(&world).await;
         let nodes: Vec<Scraped> = (0..3).map(|n| Scraped::scrape(&world, n)).collect();
         for (n, node) in nodes.iter().enumerate() {
-            for metric in metrics::all() {
+            // This cluster has no data classes.
+            for metric in metrics::all().filter(|metric| metric.label != Some("prefix")) {
                 assert!(node.has(metric), "{} at node {n}", metric.name);
             }
             assert_eq!(node.kinds.len(), metrics::all().count(), "every exported metric has a definition");

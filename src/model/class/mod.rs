@@ -36,10 +36,12 @@ mod options;
 mod parse;
 mod set;
 mod defaults;
+mod usage;
 
 pub use options::{Class, Conflict, Evict, Placement, Preset, Reads, Storage, Tier, Writes};
 pub use parse::{ClassError, OPTIONS, OptionSpec};
 pub use set::{CLASSES_MAX, Classes, OWN_SHARDS_MAX, PREFIX_MAX_BYTES, PrefixClass, Span};
+pub use usage::{EvictionPlan, ShardUsage, UsageSampler, eviction_plan, unmeasured_allowance};
 
 #[cfg(test)]
 mod tests;

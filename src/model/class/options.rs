@@ -226,6 +226,11 @@ impl Class {
             || self.max_bytes.is_some()
     }
 
+    /// Returns the size limit, unless the keys are in the memory tier.
+    pub fn disk_limit(&self) -> Option<u64> {
+        self.max_bytes.filter(|_| self.storage != Storage::Memory)
+    }
+
     /// Returns the node label that [`Placement::Performance`] requires, as `NAME=VALUE`.
     pub fn performance_label(&self) -> &str {
         self.label.as_deref().unwrap_or("disk=ssd")

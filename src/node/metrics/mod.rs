@@ -11,7 +11,7 @@
 //! and six clock reads (292 ns), which its writes share.
 //!
 //! Per-replica metrics are read from the replica, so they disappear with it. The number of time series is
-//! therefore bounded by the number of replicas on the node.
+//! therefore bounded by the number of replicas on the node, and of data classes.
 //!
 //! Scrapes share a cached response ([`Metrics::scrape`]), so frequent scraping costs the node no more than
 //! one scrape per second.
@@ -41,6 +41,7 @@ mod consensus;
 mod replication;
 mod shard;
 mod service;
+mod classes;
 mod machine;
 
 use std::fmt;
@@ -103,6 +104,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
     let parts = [
         service::METRICS,
         shard::METRICS,
+        classes::METRICS,
         consensus::METRICS,
         replication::METRICS,
         outbox::METRICS,

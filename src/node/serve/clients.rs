@@ -118,6 +118,11 @@ impl NodeRequestHandler {
         if let Err(failure) = &result {
             span.in_scope(|| tracing::debug!(code = failure.code().as_str_name(), failure.message, "failed"));
         }
+        if let Ok(reply::Body::Get(found)) = &result
+            && !context.peek
+        {
+            self.renew_read_keys(found);
+        }
         let end = Instant::now();
         self.counts.record_request(operation, end - start, &result);
         if let Some(summary) = summary {

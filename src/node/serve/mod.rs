@@ -255,7 +255,8 @@ impl NodeRequestHandler {
             Some(term) => {
                 let meta_replica = self.meta_replacement(&status).map_or(0, |replica| replica.0);
                 self.reports.record(term, status);
-                ReportReply { accepted: true, meta_replica, ..reply }
+                let measured_shards = self.reports.measured_shards();
+                ReportReply { accepted: true, meta_replica, measured_shards, ..reply }
             }
             // A node that reports to a non-leader may be looking for the other members, so send it their
             // addresses.

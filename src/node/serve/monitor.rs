@@ -31,6 +31,7 @@ impl NodeRequestHandler {
         nodes.iter_mut().for_each(|node| node.latency_counts.clear());
         nodes.iter_mut().for_each(|node| node.write_latency_counts.clear());
         nodes.iter_mut().for_each(|node| node.region = None);
+        nodes.iter_mut().flat_map(|node| &mut node.measured_shards).for_each(|shard| shard.quantiles.clear());
         // Sample and event numbers from another term are not comparable.
         let (moment, event) = if request.term == term { (request.moment, request.event) } else { (0, 0) };
         let (moments, events) = self.reports.history(term, |history| history.since(moment, event));

@@ -89,6 +89,12 @@ impl NodeRequestHandler {
             }
             found => found.map_err(|error| self.read_failure(error))?,
         };
+        let found = match found {
+            Some(version) if self.has_outlived_class_ttl(&key, &version, &request) => {
+                Box::pin(self.reread_expired(&replica, &key, request)).await?
+            }
+            found => found,
+        };
         match found {
             Some(Version { kind: RowKind::Collection, .. }) if !collections => {
                 let message = "the key holds a Redis collection; read it with a Redis client";
@@ -152,7 +158,9 @@ impl NodeRequestHandler {
             wire::Rows::Keys => kind != RowKind::Page,
             wire::Rows::All => true,
         };
-        let visible = page.rows.into_iter().filter(|(key, found)| !is_secret(key) && is_wanted(found.kind));
+        let visible = page.rows.into_iter().filter(|(key, found)| {
+            !is_secret(key) && is_wanted(found.kind) && !self.has_outlived_class_ttl(key, found, &request)
+        });
         let to_wire = |(key, version): (Key, Version)| {
             let value_len = match version.kind {
                 _ if version.stamp.0 <= req.known => 0,

@@ -222,6 +222,7 @@ impl WriteBuffer<'_> {
             self.notify_listeners(&view, &applier.state);
         }
         self.notify_garbage_collector();
+        self.count_written_bytes();
         view.memory.active.write(&mut self.written, applier.state.watermark);
         if std::mem::take(&mut self.has_new_bounds) {
             self.holders.clear();
@@ -265,6 +266,15 @@ impl WriteBuffer<'_> {
                 _ => {}
             }
         }
+    }
+
+    /// Must be called under the view's write lock, so that a scan sees every row that the count includes.
+    fn count_written_bytes(&self) {
+        let sizes = self
+            .written
+            .iter()
+            .map(|(key, version)| key.name().len() + version.value.as_ref().map_or(0, |it| it.len()));
+        self.shared.written_bytes.fetch_add(sizes.sum::<usize>() as u64, Ordering::Relaxed);
     }
 
     /// Records the writes in the change feed. Must be called under the view's write lock, so that a woken

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -130,6 +130,8 @@ pub(super) struct Shared {
     pub may_have_transactions: AtomicBool,
     /// See [`Store::take_new_pages`].
     pub has_new_pages: AtomicBool,
+    /// See [`Store::written_bytes`].
+    pub written_bytes: AtomicU64,
     /// This is the child of a split, and its file is incomplete and has a temporary name. The file is rebuilt
     /// if it is lost.
     pub is_unfinished: AtomicBool,
@@ -236,6 +238,7 @@ impl Store {
             // Start with true, so that lock resolution checks the actual state.
             may_have_transactions: AtomicBool::new(true),
             has_new_pages: AtomicBool::new(false),
+            written_bytes: AtomicU64::new(0),
             is_unfinished: AtomicBool::new(false),
             preparing: tokio::sync::Mutex::default(),
             catch_up: SplitCatchUp::new(),
@@ -349,6 +352,11 @@ impl Store {
             memtable_rows: view.memory.rows() as u64,
             memtable_bytes: view.memory.bytes() as u64,
         }
+    }
+
+    /// The size of all keys and values that were written since the store was opened, including the keys of deletes.
+    pub fn written_bytes(&self) -> u64 {
+        self.shared.written_bytes.load(Ordering::Relaxed)
     }
 
     /// Whether a page of a collection was written since the last call.

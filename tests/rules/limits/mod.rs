@@ -5,6 +5,7 @@
 //! Run `NODENOMAD_TEST_WRITE=1 cargo test --test rules limits` to regenerate the file.
 
 mod data;
+mod classes;
 mod client;
 mod node;
 mod requests;
@@ -73,6 +74,7 @@ fn duration(duration: Duration) -> String {
 fn table() -> Vec<(&'static str, Vec<Row>)> {
     vec![
         ("Data", data::rows()),
+        ("Data classes", classes::rows()),
         ("Client library", client::rows()),
         ("Node", node::rows()),
         ("Admission control and diagnostics", requests::rows()),

@@ -22,8 +22,7 @@ use crate::commands::permissions::storage_key;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, TxnMemory};
 use crate::reply::Reply;
 use nodenomad_client::{
-    Cause, Client, Consistency, Error, FoundRow, ReadOptions, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES,
-    Txn,
+    Cause, Client, Error, FoundRow, ReadOptions, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn,
 };
 use nodenomad_gateway::page_gc::DeadGeneration;
 use nodenomad_model::collection::{Kind, PageNumber, may_have_pages};
@@ -340,7 +339,7 @@ impl Keyspace {
         entry: &CommandEntry,
         args: &[Bytes],
     ) -> Result<Option<Reply>, Error> {
-        let options = ReadOptions { consistency: Consistency::Linearizable, at: None };
+        let options = ReadOptions { consistency: client.classes().of(&key).reads.into(), at: None };
         self.found = client.get_rows(&[key], &options, &|rows| self.count_read(rows)).await?;
         // Only `XADD` uses the time.
         let context = CommandContext { now_ms: 0, seed: self.rng.number() };

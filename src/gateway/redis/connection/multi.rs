@@ -159,6 +159,7 @@ async fn last_write_timestamp(
     database: Database,
     name: Bytes,
 ) -> Result<Option<Timestamp>, Error> {
-    let found = cluster.get_many(storage_key(database, &name).as_slice(), &ReadOptions::default()).await?;
+    let found =
+        cluster.peeking().get_many(storage_key(database, &name).as_slice(), &ReadOptions::default()).await?;
     Ok(found.into_values().flatten().next().map(|found| found.value.stamp))
 }

@@ -266,6 +266,7 @@ fn client_for(jobs: &[Job]) -> Client {
     // A pop cannot be delivered late, so it is the one transaction that may write a prefix with `writes=available`.
     match jobs.iter().all(|job| job.is_pop() && job.keys().any(|key| client.has_available_writes(key))) {
         true => client.with_claim(Owner::Outbox, 0),
+        false if jobs.iter().all(Job::only_inspects) => client.peeking(),
         false => client,
     }
 }

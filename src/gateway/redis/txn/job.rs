@@ -71,6 +71,26 @@ impl Job {
             .all(|(command, _)| matches!(command, Blmpop | Blpop | Brpop | Lmpop | Lpop | Rpop | Spop))
     }
 
+    /// Whether the job only asks about keys or sets their expiry. That is not a use of the keys, so it renews no TTL.
+    pub fn only_inspects(&self) -> bool {
+        use Command::*;
+        self.commands.iter().all(|(command, _)| {
+            matches!(
+                command,
+                Ttl | Pttl
+                    | Expiretime
+                    | Pexpiretime
+                    | Exists
+                    | Type
+                    | Object
+                    | Expire
+                    | Pexpire
+                    | Expireat
+                    | Pexpireat
+            )
+        })
+    }
+
     /// The memory that the job needs regardless of the stored values: for lists of keys, and for messages.
     pub fn overhead_bytes(&self) -> usize {
         let messages = self.commands.iter().filter(|(command, _)| *command == Command::Publish);

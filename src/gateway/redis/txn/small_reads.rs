@@ -1,6 +1,6 @@
 //! A fast path for reading one small collection without a snapshot.
 //!
-//! A small collection is stored in a single row, so one linearizable read answers the command, as it does for
+//! A small collection is stored in a single row, so one read answers the command, as it does for
 //! `GET`. If the command turns out to need pages, that read was wasted and a transaction executes the
 //! command.
 

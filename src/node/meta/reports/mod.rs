@@ -222,7 +222,8 @@ impl NodeReports {
             redis: sources.requests.redis.status(),
             labels: sources.labels.clone(),
             region: self.region_status(),
-            classes: Vec::new(),
+            classes: sources.requests.classes.counts(),
+            measured_shards: sources.requests.classes.measurements(),
             // These fields are filled in only for status requests sent directly to this node.
             transactions: None,
             clients: Vec::new(),
@@ -260,6 +261,13 @@ impl NodeReports {
             received.nodes.insert(node, (Instant::now(), Arc::new(status)));
         }
         self.report_arrived.notify_waiters();
+    }
+
+    /// Returns the measurements of shards with a size limit, from the nodes that are not silent.
+    pub fn measured_shards(&self) -> Vec<wire::MeasuredShard> {
+        let received = self.received.lock();
+        let recent = received.nodes.values().filter(|(at, _)| at.elapsed() <= SILENT_AFTER);
+        recent.flat_map(|(_, status)| status.measured_shards.iter().cloned()).collect()
     }
 
     /// Calls `read` with the request rates and latencies reported in `term`.
@@ -407,6 +415,7 @@ impl NodeReports {
             if leadership.here {
                 self.record(leadership.term, self.own_status());
                 self.record_contact();
+                self.own.sources.requests.classes.set_reported(self.measured_shards());
                 addresses.set_leader_found(true);
                 continue;
             }
@@ -449,6 +458,7 @@ impl NodeReports {
         }
         addresses.learn_from(leader, reply.members);
         if reply.accepted {
+            self.own.sources.requests.classes.set_reported(reply.measured_shards);
             self.record_contact();
         }
         reply.accepted

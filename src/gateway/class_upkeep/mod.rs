@@ -1,0 +1,47 @@
+//! Background work for data classes on disk ([`nodenomad_model::class`]), which runs on every node.
+//!
+//! | module | work |
+//! |---|---|
+//! | `renewal` | extends the TTL of keys that are used |
+//! | `size_limit` | measures the shards of a prefix that has `max`, and evicts their oldest keys |
+//!
+//! Both change keys only through ordinary conditional writes. Watchers, indexes and transactions therefore see them like
+//! any other write, and a concurrent write by a user always wins. Without such classes, the tasks never wake up.
+
+mod renewal;
+mod size_limit;
+
+use futures_util::future::BoxFuture;
+
+use nodenomad_client::Client;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{Condition, Operation, condition, operation};
+use nodenomad_node::class_activity::ClassActivity;
+use nodenomad_node::server::NodeHandle;
+
+/// The number of conditional writes that a task has in progress.
+const CONCURRENT_WRITES: usize = 128;
+
+/// The background tasks of one node.
+pub(super) struct ClassUpkeep<'a> {
+    pub node: &'a NodeHandle,
+    /// Connects on first use, because most nodes never need a client.
+    pub client: &'a (dyn Fn() -> BoxFuture<'a, &'a Client> + Sync),
+}
+
+impl ClassUpkeep<'_> {
+    pub async fn run(&self) {
+        tokio::join!(biased; self.renew_used_keys(), self.enforce_size_limits());
+    }
+
+    fn activity(&self) -> &ClassActivity {
+        &self.node.requests.counts.classes
+    }
+}
+
+/// Returns an operation that applies `change` only if the key's newest version still has this timestamp.
+fn if_unchanged(key: &Key, stamp: Timestamp, change: operation::Change) -> Operation {
+    let condition = Condition { kind: Some(condition::Kind::Stamp(stamp.0)) };
+    Operation { key: key.to_bytes(), condition: Some(condition), change: Some(change) }
+}

@@ -1,0 +1,29 @@
+//! Limits of data classes.
+
+use nodenomad::model::class;
+use nodenomad::node::class_activity;
+
+use super::{NO_TEST, Row, bytes};
+
+pub fn rows() -> Vec<Row> {
+    vec![
+        (
+            "prefixes with a class; those with their own shards",
+            format!("{}; {}", class::CLASSES_MAX, class::OWN_SHARDS_MAX),
+            "`class set` is refused",
+            "model::class::the_number_of_classes_is_limited",
+        ),
+        (
+            "length of a prefix with a class",
+            bytes(class::PREFIX_MAX_BYTES),
+            "`class set` is refused",
+            "model::class::refusals_give_the_reason",
+        ),
+        (
+            "keys per node that wait for a renewal of their TTL",
+            class_activity::RENEWALS_MAX.to_string(),
+            "further keys are renewed by their next read",
+            NO_TEST,
+        ),
+    ]
+}

@@ -9,6 +9,7 @@ use crate::audit::Audit;
 use crate::backup::Backup;
 use crate::bench::Bench;
 use crate::cert::Cert;
+use crate::class::Class;
 use crate::cluster::global::Global;
 use crate::collections;
 use crate::completions::Completions;
@@ -146,6 +147,8 @@ pub enum Command {
     Context(ContextCommand),
     #[command(subcommand)]
     Config(Config),
+    #[command(subcommand)]
+    Class(Class),
     Upgrade(Upgrade),
     #[command(subcommand)]
     Meta(Meta),
@@ -210,6 +213,7 @@ impl Command {
             Command::Redis(redis) => redis.run(global).await,
             Command::Context(context) => context.run(global).await,
             Command::Config(config) => config.run(global).await,
+            Command::Class(class) => class.run(global).await,
             Command::Upgrade(upgrade) => upgrade.run(global).await,
             Command::Meta(meta) => meta.run(global).await,
             Command::Debug(debug) => debug.run(global).await,

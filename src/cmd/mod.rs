@@ -29,6 +29,7 @@ pub mod shell;
 pub mod lock;
 pub mod meta;
 pub mod config;
+pub mod class;
 pub mod upgrade;
 pub mod backup;
 pub mod schema;

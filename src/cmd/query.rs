@@ -16,6 +16,7 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::results::{ResultPrinter, syntax_failure};
 use crate::output::ui::Ui;
 use nodenomad_client::{Client, Error};
+use nodenomad_model::key::KeyRange;
 use nodenomad_query::TEXT_MAX_BYTES;
 use nodenomad_sql::{self as sql, Budget, Parameters, QueryError, QueryOptions, QueryStats, Rows, Value};
 
@@ -72,7 +73,8 @@ impl Query {
         let client = session::connect(global).await?;
         let memory_bytes = usize::try_from(self.max_memory).unwrap_or(usize::MAX);
         let budget = Budget { memory_bytes, rows_read: self.max_rows_read, time: self.max_time };
-        let options = QueryOptions { read: self.reading.options(&ui, &client).await?, budget };
+        let options =
+            QueryOptions { read: self.reading.options(&ui, &client, &KeyRange::user()).await?, budget };
         execute(&ui, &client, &query, options).await
     }
 }

@@ -53,7 +53,8 @@ impl Range {
         let ui = global.ui();
         let range = self.range()?;
         let client = session::connect(global).await?;
-        let (limit, reverse, options) = (self.limit, self.reverse, self.reading.options(&ui, &client).await?);
+        let (limit, reverse, options) =
+            (self.limit, self.reverse, self.reading.options(&ui, &client, &range).await?);
         let mut rows = client.range(RangeQuery { range: range.clone(), limit, reverse, options });
         let mut printer = RowPrinter::new(&ui);
         while let Some(row) = rows.next().await {

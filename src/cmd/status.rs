@@ -17,6 +17,9 @@ use nodenomad_tui::humanize::short_duration;
 use nodenomad_tui::view::{Cluster, Health};
 use nodenomad_view::advice::advice;
 
+/// The summary lists at most this many data classes.
+const CLASSES_SHOWN_MAX: usize = 8;
+
 /// Show whether the cluster is healthy
 ///
 /// The cluster is healthy if every node is up and every shard has a leader and all its replicas. Exits with
@@ -82,6 +85,10 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
             (region.display_name(), region.nodes_up, region.nodes, region.leaders);
         rows.push(("region", format!("{name}: {up} of {nodes} nodes up, leads {leaders} of the shards")));
     }
+    rows.extend(health.classes.iter().take(CLASSES_SHOWN_MAX).map(|class| ("class", class.summary())));
+    if health.classes.len() > CLASSES_SHOWN_MAX {
+        rows.push(("class", format!("{} more: nomad class ls", health.classes.len() - CLASSES_SHOWN_MAX)));
+    }
     if let Some(left_ms) = health.certificate_left_ms {
         rows.push(("certificates", format!("valid for at least {}", short_duration(left_ms))));
     }
@@ -131,6 +138,7 @@ mod tests {
             map_epoch: 1,
             regions: Vec::new(),
             outbox: None,
+            classes: Vec::new(),
             full_disks: Vec::new(),
             certificate_left_ms: None,
             redis: Vec::new(),

@@ -16,6 +16,7 @@ use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
 use nodenomad_net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
 
+use super::classes::{self, ClassView};
 use super::escape;
 use regions::{RegionView, regions};
 
@@ -120,6 +121,9 @@ pub struct Health {
     /// The writes that nodes have accepted and not delivered. Absent if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outbox: Option<OutboxView>,
+    /// The prefixes that have a data class.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub classes: Vec<ClassView>,
     /// Nodes whose disks are full. They reject writes that add data.
     pub full_disks: Vec<u64>,
     /// Time until the first node certificate expires, in milliseconds.
@@ -216,6 +220,7 @@ impl<'a> Cluster<'a> {
             under_replicated,
             map_epoch: self.map.version,
             regions: regions(nodes, shards),
+            classes: classes::views(self.map, &self.nodes_up()),
             full_disks: nodes.iter().filter(|node| node.is_full()).map(|node| node.id).collect(),
             outbox: self.outbox(),
             certificate_left_ms: self.certificate_left_ms(),
@@ -237,6 +242,11 @@ impl<'a> Cluster<'a> {
             bytes: outboxes().map(|outbox| outbox.bytes).sum(),
             oldest_ms: outboxes().map(|outbox| outbox.oldest_ms).max()?,
         })
+    }
+
+    /// The reports of the nodes that are up.
+    pub fn nodes_up(&self) -> Vec<&'a NodeStatus> {
+        self.statuses.values().copied().filter(|status| self.is_up(status.node)).collect()
     }
 
     /// Time until the first certificate expires, measured by each node's own clock.

@@ -136,14 +136,22 @@ pub struct JsonRow {
     ts_text: AsText<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
+    /// The key's data class, if a prefix gives it one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    class: Option<&'static str>,
 }
 
 impl JsonRow {
+    /// Names the key's data class.
+    pub fn with_class(self, class: Option<&'static str>) -> JsonRow {
+        JsonRow { class, ..self }
+    }
+
     /// The version of `key` that was written at `ts`.
     pub fn new(key: &[u8], value: &[u8], ts: Timestamp, expires_at_ms: Option<u64>) -> JsonRow {
         let (key, key_b64) = text_or_b64(key);
         let (value, value_b64) = text_or_b64(value);
-        JsonRow { key, key_b64, value, value_b64, ts, ts_text: AsText(ts), expires_at_ms }
+        JsonRow { key, key_b64, value, value_b64, ts, ts_text: AsText(ts), expires_at_ms, class: None }
     }
 }
 

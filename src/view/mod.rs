@@ -16,6 +16,7 @@ pub mod humanize;
 pub mod batch;
 pub mod watch;
 pub mod severity;
+pub mod classes;
 pub mod cluster;
 pub mod migration;
 pub mod plan;

@@ -12,6 +12,7 @@ use nodenomad_model::wire::{PlanRecord, ShardRecord};
 use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
 
 use super::backups;
+use super::classes;
 use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
@@ -78,6 +79,8 @@ pub enum Topic {
     /// The shards whose [`ShardRow::status`] is this text.
     Shards(String),
     Backups,
+    /// The data class of this prefix, formatted for display.
+    Class(String),
     /// The shards that depend on the region with this name.
     Region(String),
     /// The disk that fills first.
@@ -154,6 +157,14 @@ impl ViewModel {
             hint: hint.to_owned(),
             topic: Topic::Backups,
         }));
+        messages.extend(classes::health_messages(&health.classes).into_iter().map(
+            |(prefix, state, text, hint)| HealthMessage {
+                state,
+                text,
+                hint: hint.to_owned(),
+                topic: Topic::Class(prefix),
+            },
+        ));
         messages.sort_by_key(|message| std::cmp::Reverse(message.state));
         ViewModel {
             now_ms: response.now_ms,

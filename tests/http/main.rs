@@ -7,6 +7,7 @@ mod support;
 mod access;
 mod available_writes;
 mod changes;
+mod classes;
 mod graph;
 mod grpc;
 mod idempotency;

@@ -1,18 +1,19 @@
 //! The options that all read commands share.
 //!
-//! Reads are linearizable by default. This module only builds the options; it does not read.
+//! Reads are linearizable unless the user or a data class asks for less. This module only builds the options; it does not read.
 
 use crate::input::time_arg::TimeArg;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
 use nodenomad_client::{Client, Consistency, ReadOptions};
+use nodenomad_model::key::KeyRange;
 
 /// The consistency level and timestamp of a read.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReadArgs {
-    /// Read consistency level
-    #[arg(long, value_name = "LEVEL", default_value = "linearizable")]
-    consistency: ConsistencyLevel,
+    /// Read consistency level [default: linearizable, or the option `reads` of the keys' class]
+    #[arg(long, value_name = "LEVEL")]
+    consistency: Option<ConsistencyLevel>,
 
     /// Read as of a past time: a timestamp as shown in `ts_text`, a time such as 2026-01-31T12:00:00Z, or -3m
     /// for three minutes ago
@@ -32,10 +33,14 @@ pub enum ConsistencyLevel {
 }
 
 impl ReadArgs {
-    /// Converts the arguments into the client library's options.
-    pub async fn options(&self, ui: &Ui, client: &Client) -> Result<ReadOptions, Failure> {
+    /// Converts the arguments into the client library's options for a read of `keys`.
+    pub async fn options(&self, ui: &Ui, client: &Client, keys: &KeyRange) -> Result<ReadOptions, Failure> {
         Ok(ReadOptions {
-            consistency: self.consistency.into(),
+            consistency: match (self.consistency, self.at) {
+                (Some(level), _) => level.into(),
+                (None, Some(_)) => Consistency::Linearizable,
+                (None, None) => client.default_consistency(keys),
+            },
             at: TimeArg::resolve(self.at, ui, client).await?,
         })
     }

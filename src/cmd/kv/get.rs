@@ -12,6 +12,7 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, Ui};
 use crate::output::{format, table};
 use nodenomad_client::Value;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_tui::escape::{self, JsonRow};
 
@@ -58,7 +59,10 @@ impl Get {
         if self.local {
             return get_local(&ui, &client, &key).await;
         }
-        let read = client.get_with(&key, &self.reading.options(&ui, &client).await?).await;
+        let stored = Key::from_name(&key).expect("the key has been validated");
+        let options = self.reading.options(&ui, &client, &KeyRange::of(&stored)).await?;
+        // Looking at the remaining time must not extend it.
+        let read = if self.meta { client.peeking() } else { client.clone() }.get_with(&key, &options).await;
         match read.or_fail(|| format!("cannot read {}", escape::short(&key, 60)))? {
             Some(found) => {
                 // Fetch the cluster's time, because the client's last seen timestamp is that of the last
@@ -68,7 +72,8 @@ impl Get {
                     false => None,
                 };
                 let now = status.map_or(client.seen(), |status| Timestamp(status.now));
-                show(&ui, &key, &found, self.meta, now)?;
+                let class = client.classes().find(&stored).map(|owner| owner.class.preset.name());
+                show_with_class(&ui, (&key, class), &found, self.meta, now)?;
                 Ok(Exit::Done)
             }
             None => report_absent(&ui, &key),
@@ -102,15 +107,25 @@ pub(crate) fn report_absent(ui: &Ui, key: &[u8]) -> CommandResult {
 
 /// Prints the value. `now` is the cluster's time, used to compute the remaining TTL.
 pub(crate) fn show(ui: &Ui, key: &[u8], found: &Value, meta: bool, now: Timestamp) -> Result<(), Failure> {
+    show_with_class(ui, (key, None), found, meta, now)
+}
+
+fn show_with_class(
+    ui: &Ui,
+    (key, class): (&[u8], Option<&'static str>),
+    found: &Value,
+    meta: bool,
+    now: Timestamp,
+) -> Result<(), Failure> {
     match ui.format() {
         Some(Format::Json | Format::Jsonl) => {
-            let row = JsonRow::new(key, &found.value, found.stamp, found.expires_at_ms);
+            let row = JsonRow::new(key, &found.value, found.stamp, found.expires_at_ms).with_class(class);
             ui.show(&row, String::new, String::new)
         }
         Some(Format::Raw) => ui.bytes(&found.value),
         Some(Format::Table) | None if meta => {
             let left = found.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now.ms()));
-            ui.line(&table::pairs(&[
+            let mut rows = vec![
                 ("key", escape::cell(key)),
                 ("value", escape::cell(&found.value)),
                 ("bytes", format::count(found.value.len() as u64)),
@@ -119,7 +134,9 @@ pub(crate) fn show(ui: &Ui, key: &[u8], found: &Value, meta: bool, now: Timestam
                     "expires",
                     left.map_or("never".to_owned(), |ms| format!("in {}", format::format_duration(ms))),
                 ),
-            ]))
+            ];
+            rows.extend(class.map(|class| ("class", class.to_owned())));
+            ui.line(&table::pairs(&rows))
         }
         Some(Format::Table) | None => match ui.stdout_is_terminal() {
             true => ui.line(&escape::value(&found.value)),

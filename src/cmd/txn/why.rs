@@ -50,7 +50,7 @@ async fn explain_open(client: &Client, draft: &Draft) -> Result<Vec<String>, Fai
     let checks = draft.keys_read().take(CHECKED_KEYS_MAX).map(|key| {
         let snapshot = &snapshot;
         async move {
-            let (then, now) = (snapshot.get(&key).await?, client.get(&key).await?);
+            let (then, now) = (snapshot.get(&key).await?, client.get_with(&key, &Default::default()).await?);
             let stamp = |found: Option<nodenomad_client::Value>| found.map(|found| found.stamp);
             Ok::<_, nodenomad_client::Error>((stamp(then) != stamp(now)).then_some(key))
         }

@@ -94,7 +94,7 @@ fn is_permitted(call: &Call, body: &Body) -> bool {
     call.caller().is_allowed(RequiredPermission::Cluster(verb))
 }
 
-fn classify(error: &Error, is_permitted: bool, failed: &str, hint: &str) -> Problem {
+pub fn classify(error: &Error, is_permitted: bool, failed: &str, hint: &str) -> Problem {
     let problem = Problem::from_error(failed, error);
     let code = match (problem.code, error.cause()) {
         (Code::Invalid, _) => Code::Refused,

@@ -11,6 +11,7 @@ use nodenomad_view::history::{CURRENT_WINDOW_MS, TimeSlot};
 use nodenomad_view::settings;
 use nodenomad_view::view_model::{HealthMessage, Topic};
 
+use super::classes::DataClass;
 use super::observer::Observation;
 use super::outlook::HealthProblem;
 use super::state::{OperatorState, SharedState};
@@ -50,6 +51,10 @@ pub struct ClusterHealth {
     pub problems: Vec<HealthProblem>,
     /// Health messages that need no action.
     pub notes: Vec<String>,
+    /// The prefixes that have a data class. Omitted if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub classes: Vec<DataClass>,
     /// The requests of the last five seconds. Null without a quorum.
     pub load: Option<Load>,
 }
@@ -123,6 +128,7 @@ pub async fn summarize(call: &Call, state: &OperatorState, seen: &Observation) -
         keys: user_shards().map(|shard| shard.keys).sum(),
         problems,
         notes: model.messages.iter().filter(is_note).map(|message| message.text.clone()).collect(),
+        classes: health.classes.iter().map(DataClass::from).collect(),
         load: quorum.then(|| state.observer.history.lock().sum(model.now_ms, CURRENT_WINDOW_MS).into()),
     }
 }

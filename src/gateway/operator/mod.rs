@@ -28,6 +28,7 @@ mod outlook;
 mod capacity;
 mod cursor;
 mod state;
+mod classes;
 mod health;
 mod config;
 mod schemas;
@@ -119,6 +120,7 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(plans::post_stop))
         .routes(routes!(config::get_all))
         .routes(routes!(config::get, config::put, config::delete))
+        .routes(routes!(classes::get_all, classes::put, classes::delete))
         .routes(routes!(upgrade::get))
         .routes(routes!(upgrade::post_hold))
         .routes(routes!(upgrade::post_finish))

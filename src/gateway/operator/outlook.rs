@@ -135,6 +135,7 @@ impl Outlook {
                 let shards: Vec<&ShardRow> = model.shards.iter().filter(|it| it.status == *status).collect();
                 shard_problem(model, &shards, plain(format!("shards/{}", status.replace(' ', "-"))))
             }
+            Topic::Class(prefix) => plain(format!("classes/{prefix}")),
             Topic::Region(name) => plain(format!("regions/{name}")),
             Topic::DiskGrowth(id) => {
                 HealthProblem { nodes: vec![NodeName(id.0)], ..plain("capacity/disk".to_owned()) }

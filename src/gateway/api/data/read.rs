@@ -84,11 +84,21 @@ pub async fn get(
         Err(_) => return Err(Problem::invalid("unknown consistency level")),
     };
     let options = ReadOptions { consistency, at: (request.at != 0).then_some(Timestamp(request.at)) };
-    let keys = [convert::key(&request.key)?];
+    get_with(call, request.key, &options, memory_for).await
+}
+
+/// Reads one key, at any consistency level.
+pub async fn get_with(
+    call: &Call,
+    name: Bytes,
+    options: &ReadOptions,
+    memory_for: MemoryFor,
+) -> Result<Option<proto::Row>, Problem> {
+    let keys = [convert::key(&name)?];
     let found =
-        get_rows(call, call.client(), &keys, &options, memory_for).await.or_problem("cannot read the key")?;
+        get_rows(call, call.client(), &keys, options, memory_for).await.or_problem("cannot read the key")?;
     match found.into_values().next().flatten() {
-        Some(FoundRow { kind: RowKind::Value, value }) => Ok(Some(convert::row(request.key, value))),
+        Some(FoundRow { kind: RowKind::Value, value }) => Ok(Some(convert::row(name, value))),
         Some(FoundRow { kind: RowKind::Collection, .. }) => {
             Err(Problem::new(Code::Collection, "the key holds a Redis collection"))
         }

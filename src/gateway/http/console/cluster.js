@@ -31,6 +31,14 @@ import { firstData } from './session.js';
  * @property {number} started_at_ms
  */
 /**
+ * @typedef {object} DataClass
+ * @property {string | null} prefix
+ * @property {string | null} prefix_b64
+ * @property {string} class
+ * @property {string[]} overrides
+ * @property {{ keys: number | null, bytes: number | null, max_bytes: number | null, evicted: number }} usage
+ */
+/**
  * @typedef {object} Cluster
  * @property {string} cursor
  * @property {number} nowMs The clock of the node that responded.
@@ -40,6 +48,7 @@ import { firstData } from './session.js';
  * @property {number} bytes
  * @property {{ reads_per_s: number, writes_per_s: number, read_p99_us: number, write_p99_us: number } | null} load
  * @property {Problem[]} problems The worst first.
+ * @property {DataClass[]} classes In the order of their prefixes.
  * @property {Node[]} nodes
  * @property {Shard[]} shards In key order.
  * @property {Migration[]} migrations
@@ -178,6 +187,7 @@ function merge(before, { cursor, cluster, nodes, migrations, plans, ranges, shar
     bytes: cluster.bytes,
     load: cluster.load,
     problems: cluster.problems.map(toProblem),
+    classes: cluster.classes ?? [],
     nodes: nodes.map(toNode),
     shards: order.flatMap((id, at) => {
       const shard = known.get(id);

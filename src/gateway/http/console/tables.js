@@ -47,6 +47,26 @@ export const nodeTable = (nodes) =>
     ],
   });
 
+/** @param {import('./cluster.js').DataClass} row */
+const classPrefix = ({ prefix, prefix_b64 }) => (prefix === null ? `base64:${prefix_b64}` : prefix || '""');
+
+/** @param {import('./cluster.js').DataClass[]} classes */
+export const classTable = (classes) =>
+  table({
+    label: 'Data classes',
+    rows: classes,
+    empty: 'No prefix has a class.',
+    columns: [
+      ['Prefix', (row) => html`<span class="mono">${prose(classPrefix(row))}</span>`, 'clip'],
+      ['Class', (row) => capital(row.class)],
+      ['Options', ({ overrides }) => prose(overrides.join(' ') || NONE), 'fill wide muted'],
+      ['Keys', ({ usage }) => count(usage.keys), 'number wider'],
+      ['Size', ({ usage }) => size(usage.bytes), 'number'],
+      ['Limit', ({ usage }) => size(usage.max_bytes), 'number wide'],
+      ['Evicted', ({ usage }) => count(usage.evicted), 'number wide'],
+    ],
+  });
+
 /** @type {Record<string, Column<Shard>>} */
 const SHARD_COLUMNS = {
   id: ['Shard', ({ id }) => shardLink(id), 'narrowest'],

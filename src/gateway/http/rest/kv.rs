@@ -17,6 +17,8 @@ use nodenomad_api::extract::{NoParameters, read_body};
 use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
+use nodenomad_client::ReadOptions;
+use nodenomad_model::key::Key;
 
 /// The maximum size of a body that holds a value or a batch.
 pub const BODY_MAX_BYTES: usize = 17 << 20;
@@ -32,7 +34,8 @@ pub struct GetParameters {
     key_b64: Option<Base64>,
     /// Reads the state at this timestamp.
     at: Option<Ts>,
-    /// `stale` reads any replica, which may be out of date, and needs no quorum.
+    /// `stale` reads any replica, which may be out of date, and needs no quorum. The default is the option `reads`
+    /// of the key's data class, or `linearizable`.
     #[param(inline)]
     consistency: Option<Consistency>,
 }
@@ -53,7 +56,7 @@ pub struct PutParameters {
     key: Option<Text>,
     /// The key, in base64.
     key_b64: Option<Base64>,
-    /// The time to live, in milliseconds. Without it, the key does not expire.
+    /// The time to live, in milliseconds. Without it, the key has the TTL of its data class, or does not expire.
     #[param(value_type = Option<u64>, minimum = 1)]
     ttl_ms: Option<NonZeroU64>,
 }
@@ -121,7 +124,8 @@ struct AcceptedResult {
 /// Read a key
 ///
 /// Returns the raw value, or the whole row with `Accept: application/json`. The headers `ETag` and `Nomad-Ts` hold the
-/// timestamp of the value, and `Nomad-Expires-At-Ms` its expiry time. `HEAD` returns only the headers.
+/// timestamp of the value, and `Nomad-Expires-At-Ms` its expiry time. `Nomad-Class` names the key's data class, if it
+/// has one. `HEAD` returns only the headers.
 ///
 /// A stale read of a prefix with `writes=available` includes the node's undelivered writes, and `Nomad-Pending-Writes`
 /// holds their number.
@@ -143,16 +147,25 @@ pub async fn get(
     Query(query): Query<GetParameters>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let consistency = match query.consistency {
-        None | Some(Consistency::Linearizable) => proto::Consistency::Linearizable,
-        Some(Consistency::Stale) => proto::Consistency::Stale,
-    };
     let (key, at) = (required("key", query.key, query.key_b64)?, query.at.map_or(0, |at| at.0));
     let as_json = headers::accepts(&headers, "application/json");
-    let request = proto::GetRequest { key, at, consistency: consistency.into() };
-    let (row, pending) =
-        read::get_with_pending(&call, request, if as_json { memory_for } else { |value| 2 * value.len() })
-            .await?;
+    let memory_for: read::MemoryFor = if as_json { memory_for } else { |value| 2 * value.len() };
+    let owner = Key::from_name(&key).ok().and_then(|key| call.client().classes().find(&key).cloned());
+    let class = owner.as_ref().map(|owner| owner.class.preset);
+    let (row, pending) = match (query.consistency, owner.filter(|_| at == 0)) {
+        (None, Some(owner)) => {
+            let options = ReadOptions { consistency: owner.class.reads.into(), at: None };
+            (read::get_with(&call, key, &options, memory_for).await?, None)
+        }
+        (level, _) => {
+            let consistency = match level {
+                None | Some(Consistency::Linearizable) => proto::Consistency::Linearizable,
+                Some(Consistency::Stale) => proto::Consistency::Stale,
+            };
+            let request = proto::GetRequest { key, at, consistency: consistency.into() };
+            read::get_with_pending(&call, request, memory_for).await?
+        }
+    };
     let row = row.ok_or_else(|| {
         Problem::new(Code::NotFound, "the key does not exist")
             .hint("GET /v1/range?keys_only=true lists the keys")
@@ -160,7 +173,7 @@ pub async fn get(
     let (ts, expires_at_ms) = (row.ts, row.expires_at_ms);
     let mut response = match (pending.unwrap_or(0) == 0 && headers::is_unmodified(&headers, ts), as_json) {
         (true, _) => StatusCode::NOT_MODIFIED.into_response(),
-        (false, true) => Json(Row::from(row)).into_response(),
+        (false, true) => Json(Row::from(row).with_class(class)).into_response(),
         (false, false) => raw_value(row, &headers),
     };
     let headers = response.headers_mut();
@@ -169,6 +182,9 @@ pub async fn get(
     headers.insert(VARY, axum::http::header::ACCEPT.into());
     if let Some(pending) = pending {
         headers.insert("nomad-pending-writes", pending.into());
+    }
+    if let Some(class) = class {
+        headers.insert("nomad-class", axum::http::HeaderValue::from_static(class.name()));
     }
     if expires_at_ms != 0 {
         headers.insert("nomad-expires-at-ms", expires_at_ms.into());

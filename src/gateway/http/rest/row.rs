@@ -6,6 +6,7 @@ use utoipa::ToSchema;
 use nodenomad_api::data::read;
 use nodenomad_api::json::{Base64, Text, either, text_or_base64};
 use nodenomad_api::{Call, Code, Problem, Ts, proto};
+use nodenomad_model::class::Preset;
 use nodenomad_model::key::KeyRange;
 
 /// A key with its value. Each is text if it is UTF-8, and otherwise in the field that ends with `_b64`.
@@ -15,6 +16,10 @@ pub struct Row {
     entry: Entry,
     /// The timestamp of the write that stored the value.
     ts: Ts,
+    /// The key's data class, if a prefix gives it one. Only a read of a single key returns it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    class: Option<&'static str>,
 }
 
 /// A key, with its value and expiry time if it has them.
@@ -48,7 +53,15 @@ impl Entry {
 
 impl Row {
     pub fn new(row: proto::Row, with_value: bool) -> Row {
-        Row { entry: Entry::new(row.key, with_value.then_some(row.value), row.expires_at_ms), ts: Ts(row.ts) }
+        Row {
+            entry: Entry::new(row.key, with_value.then_some(row.value), row.expires_at_ms),
+            ts: Ts(row.ts),
+            class: None,
+        }
+    }
+
+    pub fn with_class(self, class: Option<Preset>) -> Row {
+        Row { class: class.map(Preset::name), ..self }
     }
 }
 

@@ -5,7 +5,7 @@ import { SAMPLES_KEPT_MS } from '../cluster.js';
 import { compact, count, latency, NONE, plural, size } from '../format.js';
 import { link } from '../route.js';
 import { Missing } from '../session.js';
-import { activeTable, nodeTable } from '../tables.js';
+import { activeTable, classTable, nodeTable } from '../tables.js';
 import { Command, hint, Panel, prose, status, symbol, time } from '../widgets.js';
 
 /** @typedef {import('../cluster.js').Cluster} Cluster */
@@ -122,7 +122,7 @@ const firstSteps = () =>
 
 /** @param {{ cluster: Cluster }} props */
 export function Overview({ cluster }) {
-  const { nodes, shards, migrations, local } = cluster;
+  const { nodes, shards, migrations, classes, local } = cluster;
   const active = migrations.filter((migration) => migration.active);
   const summary = [
     `${nodes.filter((node) => node.up).length} of ${plural(nodes.length, 'node')} up`,
@@ -138,6 +138,7 @@ export function Overview({ cluster }) {
     ${figures(cluster)}
     ${!local && charts(cluster)}
     <${Panel} title="Nodes">${nodeTable(nodes)}<//>
+    ${classes.length > 0 && html`<${Panel} title="Data classes">${classTable(classes)}<//>`}
     <${Missing} permission="operate" consequence="The actions are disabled." />
     ${active.length > 0 && html`<${Panel} title="Migrations in progress">${activeTable(active)}<//>`}`;
 }

@@ -1,0 +1,199 @@
+//! `/v1/classes`: reads and changes the data classes of key prefixes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use nodenomad_api::json::{Base64, Text, either};
+use nodenomad_api::{Call, Json, Problem, Query};
+use nodenomad_model::class::PrefixClass;
+use nodenomad_model::version::CLASSES_SINCE;
+use nodenomad_net::wire::ClassChange;
+use nodenomad_view::classes::ClassView;
+
+use super::admin;
+use super::state::SharedState;
+use super::values::{NoBody, NoQuery};
+
+const HINT: &str = "nomad class set --help";
+
+/// The class of a key prefix.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DataClass {
+    /// Null if the prefix is not UTF-8.
+    prefix: Option<String>,
+    /// The prefix in base64, if it is not UTF-8.
+    prefix_b64: Option<String>,
+    /// `ephemeral`, `computational`, `session` or `persistent`.
+    class: &'static str,
+    /// Each option that has an effect, with its value.
+    options: BTreeMap<String, String>,
+    /// The options that differ from those of the class, each as `option=value`.
+    overrides: Vec<String>,
+    /// Null in the response to a change.
+    usage: Option<DataClassUsage>,
+}
+
+/// What the keys of a class use. The counts restart with each node.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DataClassUsage {
+    /// The number of shards that hold only this class.
+    shards: u64,
+    /// Null unless the class has its own shards.
+    keys: Option<u64>,
+    /// Null unless the class has its own shards.
+    bytes: Option<u64>,
+    max_bytes: Option<u64>,
+    evicted: u64,
+    renewed: u64,
+    /// The number of writes that were refused because the prefix was full.
+    refused: u64,
+    /// For the memory tier: the reads that found their key.
+    hits: Option<u64>,
+    /// For the memory tier: the reads that did not.
+    misses: Option<u64>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct DataClasses {
+    /// Ordered by prefix.
+    classes: Vec<DataClass>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ChangeQuery {
+    /// The key prefix. Either `prefix` or `prefix_b64` is required.
+    #[param(example = "/login/")]
+    prefix: Option<Text>,
+    /// The key prefix, in base64.
+    prefix_b64: Option<Base64>,
+    /// Checks the change and reports its effects, but changes nothing.
+    #[serde(default)]
+    dry_run: bool,
+    /// Deletes the existing keys if they move from disk to memory. Needs the permission to write them.
+    #[serde(default)]
+    discard: bool,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"class": "session", "options": {"ttl": "1h"}})))]
+pub struct NewDataClass {
+    /// `ephemeral`, `computational`, `session` or `persistent`.
+    class: String,
+    /// Options that override those of the class.
+    #[serde(default)]
+    options: BTreeMap<String, String>,
+}
+
+/// The result of a change or of its dry run.
+#[derive(Serialize, ToSchema)]
+pub struct DataClassChange {
+    /// Null if the prefix had no class.
+    before: Option<DataClass>,
+    /// Null if the class was removed.
+    after: Option<DataClass>,
+    dry_run: bool,
+    shards_added: u32,
+    /// The consequences that a user might not expect.
+    warnings: Vec<String>,
+}
+
+/// List data classes
+///
+/// Keys that match no prefix are persistent. Needs the `monitor` permission.
+#[utoipa::path(get, path = "/v1/classes", operation_id = "listClasses", tag = "Settings",
+    responses((status = 200, description = "The prefixes that have a class", body = DataClasses)))]
+pub async fn get_all(call: Call, _: NoQuery, state: SharedState) -> Result<Json<DataClasses>, Problem> {
+    let seen = state.observer.observe(&call).await?;
+    Ok(Json(DataClasses { classes: seen.model.health.classes.iter().map(DataClass::from).collect() }))
+}
+
+/// Set the class of a prefix
+///
+/// Replaces all options of the prefix, and returns when the class is in force. The status is 409 if the class is invalid
+/// or the cluster cannot satisfy it. Needs the `config` permission, and for eviction on disk the permission to write the
+/// keys.
+#[utoipa::path(put, path = "/v1/classes", operation_id = "setClass", tag = "Settings", params(ChangeQuery),
+    request_body = NewDataClass, responses((status = 200, description = "The change", body = DataClassChange)))]
+pub async fn put(
+    call: Call,
+    Query(query): Query<ChangeQuery>,
+    Json(new): Json<NewDataClass>,
+) -> Result<Json<DataClassChange>, Problem> {
+    const FAILED: &str = "cannot set the class";
+    // An empty name would remove the class.
+    if new.class.is_empty() {
+        return Err(admin::refused(FAILED, "the name of the class is empty", HINT));
+    }
+    let options = new.options.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    change(&call, query, (new.class, options), FAILED).await
+}
+
+/// Remove the class of a prefix
+///
+/// Its keys keep their expiry times, and get the class of the next shorter prefix. Needs the `config` permission.
+#[utoipa::path(delete, path = "/v1/classes", operation_id = "unsetClass", tag = "Settings", params(ChangeQuery),
+    responses((status = 200, description = "The change", body = DataClassChange)))]
+pub async fn delete(
+    call: Call,
+    Query(query): Query<ChangeQuery>,
+    _: NoBody,
+) -> Result<Json<DataClassChange>, Problem> {
+    change(&call, query, Default::default(), "cannot remove the class").await
+}
+
+async fn change(
+    call: &Call,
+    query: ChangeQuery,
+    (class, options): (String, Vec<String>),
+    failed: &str,
+) -> Result<Json<DataClassChange>, Problem> {
+    let ChangeQuery { prefix, prefix_b64, dry_run, discard } = query;
+    let prefix = either("prefix", prefix, prefix_b64)?
+        .ok_or_else(|| Problem::invalid("either `prefix` or `prefix_b64` is required"))?;
+    admin::require_version(call, CLASSES_SINCE, failed, "data classes").await?;
+    let change = ClassChange { prefix, class, options, dry_run, discard };
+    // Every refusal as forbidden is a missing permission here.
+    let reply = call.client().change_class_and_wait(change).await;
+    let reply =
+        reply.map_err(|error| admin::classify(&error, false, failed, HINT))?.class.unwrap_or_default();
+    let view = |record: Option<_>| {
+        let owner = PrefixClass::from_record(&record?).ok()?;
+        Some(DataClass::from(&ClassView::new(Some(&owner))))
+    };
+    let (before, after) = (view(reply.before), view(reply.after));
+    Ok(Json(DataClassChange {
+        before,
+        after,
+        dry_run,
+        shards_added: reply.shards_added,
+        warnings: reply.warnings,
+    }))
+}
+
+impl From<&ClassView> for DataClass {
+    fn from(view: &ClassView) -> DataClass {
+        DataClass {
+            prefix: view.prefix.clone(),
+            prefix_b64: view.prefix_b64.clone(),
+            class: view.class,
+            options: view.options.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect(),
+            overrides: view.definition.overrides(),
+            usage: view.usage.as_ref().map(|usage| DataClassUsage {
+                shards: usage.shards,
+                keys: usage.keys,
+                bytes: usage.bytes,
+                max_bytes: usage.max_bytes,
+                evicted: usage.evicted,
+                renewed: usage.renewed,
+                refused: usage.refused,
+                hits: usage.hits,
+                misses: usage.misses,
+            }),
+        }
+    }
+}

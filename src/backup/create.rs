@@ -48,6 +48,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::chunk::ChunkWriter;
+use super::classes::{StoredClasses, divide};
 use super::error::{BackupError, Damage};
 use super::history_hold::HistoryHoldGuard;
 use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX, StoredView, covered_bounds};
@@ -108,6 +109,7 @@ struct RunningBackup {
     prefix: Option<KeyPrefix>,
     /// The cluster version guaranteed complete scans before the first scan began.
     reliable_scan: bool,
+    classes: StoredClasses,
     /// The cluster version guarantees that every node computes checksums.
     verifies: bool,
     schemas: Vec<String>,
@@ -176,6 +178,7 @@ impl BackupJob {
             cluster: map.cluster_id.clone(),
             prefix,
             reliable_scan,
+            classes: StoredClasses(map.classes().clone()),
             verifies: version.is_some_and(|version| version >= CHECKSUMS_SINCE),
             schemas,
             views,
@@ -192,7 +195,7 @@ impl BackupJob {
         let mut restarts = 0;
         loop {
             let at = self.client.fresh_snapshot().await?.at();
-            let work = plan_ranges(bounds.clone(), &known, &boundaries, std::mem::take(&mut merge_small));
+            let work = running.plan(bounds.clone(), &known, &boundaries, std::mem::take(&mut merge_small));
             running.written.lock().clear();
             let mut done = Vec::new();
             match running.copy_all(work, at, &known, &mut done, &mut report).await {
@@ -270,6 +273,10 @@ async fn copy_range(
     planned: PlannedRange,
     at: Timestamp,
 ) -> Result<Vec<BackupPart>, BackupError> {
+    if running.classes.excludes(&planned.range) {
+        let (start, end) = (planned.range.start, planned.range.end.expect("every user key range is bounded"));
+        return Ok(vec![BackupPart { start, end, at, rows: 0, bytes: 0, tiles: Vec::new() }]);
+    }
     let snapshot = running.job.client.snapshot(at);
     let may_grow = |previous: &BackupPart| {
         (1..PART_CHUNKS_MAX).contains(&previous.tiles.len())
@@ -284,6 +291,25 @@ async fn copy_range(
 }
 
 impl RunningBackup {
+    /// Plans the ranges so that none of them has both included and excluded keys.
+    fn plan(
+        &self,
+        bounds: (Key, Key),
+        known: &[BackupPart],
+        boundaries: &[Key],
+        merge_small: bool,
+    ) -> Vec<PlannedRange> {
+        let plan = |((start, end), is_excluded): ((Key, Key), bool)| {
+            if is_excluded {
+                return vec![PlannedRange { range: KeyRange::new(start, Some(end)), previous: None }];
+            }
+            let inside: Vec<_> =
+                known.iter().filter(|part| part.start >= start && part.end <= end).cloned().collect();
+            plan_ranges((start, end), &inside, boundaries, merge_small)
+        };
+        divide(bounds, &self.classes.0, |class| !class.backup).into_iter().flat_map(plan).collect()
+    }
+
     /// Backs up the ranges at the timestamp `at`. Finished parts are appended to `done` in order, and remain
     /// there after an error. Periodically writes a checkpoint with the finished parts, and with the `known`
     /// parts for the remaining keys.
@@ -332,6 +358,7 @@ impl RunningBackup {
             reliable_scan: self.reliable_scan,
             manual: self.job.manual,
             prefix: self.prefix.clone(),
+            classes: self.classes.clone(),
             began_at_ms: ended_at_ms.saturating_sub(self.started.elapsed().as_millis() as u64),
             ended_at_ms,
             schemas: self.schemas.clone(),

@@ -25,6 +25,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::classes::StoredClasses;
 use super::prefix::KeyPrefix;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::time::Timestamp;
@@ -61,6 +62,9 @@ pub struct Manifest {
     /// The backup is partial: it has only the keys with this prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<KeyPrefix>,
+    /// The cluster's data classes when the backup began.
+    #[serde(default, skip_serializing_if = "StoredClasses::is_absent")]
+    pub classes: StoredClasses,
     pub began_at_ms: u64,
     pub ended_at_ms: u64,
     /// The version of the program that created the backup.
@@ -174,6 +178,17 @@ impl Manifest {
         }
     }
 
+    /// Whether a part is empty because its class has `backup=no`. Disaster recovery saves all keys that it finds.
+    pub fn excludes(&self, part: &BackupPart) -> bool {
+        !self.recovered && self.classes.excludes(&part.range())
+    }
+
+    /// The prefixes whose keys are excluded from this backup.
+    pub fn excluded_prefixes(&self) -> BTreeSet<Bytes> {
+        let excluded = self.parts.iter().filter(|part| self.excludes(part));
+        excluded.filter_map(|part| Some(self.classes.0.find(&part.start)?.prefix.clone())).collect()
+    }
+
     pub fn rows(&self) -> u64 {
         self.parts.iter().map(|part| part.rows).fold(0, u64::saturating_add)
     }
@@ -261,6 +276,7 @@ mod tests {
             reliable_scan: true,
             manual: false,
             prefix: None,
+            classes: StoredClasses::default(),
             began_at_ms: 1,
             ended_at_ms: 2,
             program: "0".into(),

@@ -8,6 +8,7 @@
 //! | storage: a folder or an S3 bucket | [`location`] |
 //! | file formats: encryption, the rows of a key range, the description of a backup | [`encryption`], [`chunk`], [`manifest`] |
 //! | partial backups | [`prefix`]; [`repository`] keeps them apart from full backups |
+//! | data classes, and the keys that they exclude | [`classes`] |
 //! | layout of a backup location | [`head`], [`repository`]; `format.md` explains how to read it without this program |
 //! | creating, verifying and pruning backups | [`plan`], [`history_hold`], [`create`]; [`rows`], [`check`]; [`retention`] |
 //! | reporting the progress of backups and restores to the cluster | [`run_report`] |
@@ -27,6 +28,7 @@ pub mod location;
 pub mod encryption;
 pub mod chunk;
 pub mod prefix;
+pub mod classes;
 pub mod manifest;
 pub mod error;
 pub mod head;

@@ -47,7 +47,7 @@ impl RestorePreview<'_> {
             page: VecDeque::new(),
         });
         let (mut progress, mut overwritten) = (RestoreProgress::default(), 0);
-        for part in self.mapping.parts(&manifest.parts)? {
+        for part in self.mapping.parts(&manifest.parts)?.filter(|part| !manifest.excludes(part)) {
             let mut rows =
                 changes.merge_with(part, PartRows::open(self.repository, &manifest.cluster, part).await?);
             while let Some(found) = rows.next().await? {

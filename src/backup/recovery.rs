@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::chunk::ChunkWriter;
+use super::classes::StoredClasses;
 use super::error::BackupError;
 use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, user_key_bounds};
 use super::repository::{BackupState, Repository};
@@ -27,6 +28,7 @@ use nodenomad_client::StoredRow;
 use nodenomad_client::schema::Schemas;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::map::ShardMap;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
@@ -49,6 +51,7 @@ pub struct RecoveryPlan {
     pub undecided: BTreeSet<TxnId>,
     survivors: Vec<SalvagedReplica>,
     schemas: Vec<String>,
+    classes: StoredClasses,
     /// The writes of committed transactions that were not yet applied.
     unapplied: BTreeMap<Key, Option<Version>>,
 }
@@ -93,6 +96,7 @@ impl RecoveryPlan {
             }
         }
         let schemas = surviving_schemas(&all);
+        let classes = surviving_classes(&all);
         let mut survivors = most_up_to_date(all);
         let mut ranges = assign_ranges(&survivors);
         for recovered in ranges.iter_mut().filter(|recovered| recovered.source.is_none()) {
@@ -112,7 +116,7 @@ impl RecoveryPlan {
         let cluster = nodes.first().map_or(String::new(), |node| node.member.cluster_id.clone());
         let survivors: Vec<SalvagedReplica> = survivors.into_iter().map(|(_, survivor)| survivor).collect();
         let (unapplied, undecided) = resolve_locks(&survivors);
-        RecoveryPlan { cluster, ranges, unusable, undecided, survivors, unapplied, schemas }
+        RecoveryPlan { cluster, ranges, unusable, undecided, survivors, unapplied, schemas, classes }
     }
 
     /// Writes the recovered data as a backup.
@@ -145,6 +149,7 @@ impl RecoveryPlan {
             reliable_scan: true,
             manual: true,
             prefix: None,
+            classes: self.classes.clone(),
             began_at_ms: now_ms,
             ended_at_ms: now_ms,
             program: env!("CARGO_PKG_VERSION").to_owned(),
@@ -257,6 +262,21 @@ fn most_up_to_date(all: Vec<SalvagedReplica>) -> Vec<(ReplicaSet, SalvagedReplic
         }
     }
     best.into_values().collect()
+}
+
+/// The classes in the newest surviving metadata. The keys matter more, so records that cannot be read are left out.
+fn surviving_classes(all: &[SalvagedReplica]) -> StoredClasses {
+    let (mut map, mut remaining) = (ShardMap::default(), KeyRange::system());
+    let replicas = all.iter().filter(|survivor| survivor.shard == ShardId::META);
+    let newest = replicas.max_by_key(|survivor| (survivor.last.term, survivor.last.index));
+    while let Some(Ok(page)) = newest.map(|meta| meta.rows(&remaining)) {
+        for (key, version) in &page.rows {
+            _ = map.set(key, version.value.as_deref(), version.stamp);
+        }
+        let Some(next) = page.next else { break };
+        remaining.start = next;
+    }
+    StoredClasses(map.classes().clone())
 }
 
 fn covers(survivor: &SalvagedReplica, range: &KeyRange) -> bool {

@@ -30,14 +30,15 @@ use super::resume::already_restored;
 use super::rows::PartRows;
 use super::views;
 use nodenomad_client::{BatchOperation, Batcher, Client, Error, RangeQuery, StoredRow, Txn};
+use nodenomad_model::class::PrefixClass;
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::txn::span_of;
 use nodenomad_model::version::RESTORE_RECORD_SINCE;
-use nodenomad_model::wire::Owner;
+use nodenomad_model::wire::{ClassRecord, Owner};
 use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::wire::backup_request;
+use nodenomad_net::wire::{ClassChange, backup_request};
 
 /// The number of parts that are restored concurrently.
 const CONCURRENT_PARTS: usize = 4;
@@ -178,7 +179,8 @@ impl RestoreJob {
             };
             report(all);
         };
-        let parts = self.mapping.parts(&manifest.parts)?;
+        // The log can have some changes of excluded keys, but never all.
+        let parts = self.mapping.parts(&manifest.parts)?.filter(|part| !manifest.excludes(part));
         let mut view_rows = StoredView::guarded_ranges(&self.client).await?;
         let (from, to) = (self.mapping.range()?, self.mapping.target()?);
         view_rows
@@ -200,6 +202,39 @@ impl RestoreJob {
         }
         self.write_collections(heads).await?;
         Ok(progress.lock().0)
+    }
+
+    /// Sets the backup's classes for the selected prefixes, under their new names, unless the cluster has a class for
+    /// that prefix. Call this after [`RestoreJob::run`]. Returns each such class, with the reason if it was not set.
+    pub async fn restore_classes(&self, manifest: &Manifest) -> Vec<(PrefixClass, Result<(), String>)> {
+        let mut outcomes = Vec::new();
+        for owner in manifest.classes.0.iter() {
+            let prefix = match &self.mapping {
+                KeyMapping::All => Some(owner.prefix.to_vec()),
+                KeyMapping::Prefix { from, to } => {
+                    owner.prefix.strip_prefix(&from[..]).map(|rest| [&to[..], rest].concat())
+                }
+            };
+            let renamed = prefix.and_then(|prefix| PrefixClass::new(&prefix, owner.class.clone()).ok());
+            let Some(class) = renamed.filter(|it| self.client.classes().get(&it.prefix).is_none()) else {
+                continue;
+            };
+            let outcome = match self.overwrite {
+                // The prefix may hold other keys, which the class could expire or evict.
+                true => Err("a restore that overwrites keys does not change classes".to_owned()),
+                false => {
+                    let ClassRecord { prefix, class, options } = class.to_record();
+                    let change = ClassChange { prefix, class, options, ..ClassChange::default() };
+                    self.client
+                        .change_class_and_wait(change)
+                        .await
+                        .map(drop)
+                        .map_err(|error| error.cause().to_string())
+                }
+            };
+            outcomes.push((class, outcome));
+        }
+        outcomes
     }
 
     /// Fails if the target range contains keys, unless `overwrite` is set.

@@ -248,6 +248,7 @@ mod tests {
             reliable_scan: true,
             manual,
             prefix: None,
+            classes: Default::default(),
             began_at_ms: 0,
             ended_at_ms: 0,
             program: String::new(),

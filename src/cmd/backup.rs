@@ -33,7 +33,9 @@ use nodenomad_net::wire::backup_request::Body;
 
 use args::{BackupSelector, LocationArgs};
 use failures::{OrBackupFailure, no_backups};
-use report::{BackupDetails, BackupSummary, describe_prefix, warn_if_unreliable, warn_may_lack_keys};
+use report::{
+    BackupDetails, BackupSummary, describe_prefix, note_excluded, warn_if_unreliable, warn_may_lack_keys,
+};
 use schedule::Schedule;
 
 /// Create and manage backups in a folder or bucket
@@ -208,13 +210,16 @@ async fn create_backup(
     {
         tracing::debug!(%error, "cannot record the backup in the cluster metadata");
     }
-    if let Some(prefix) = manifest.prefix.as_ref().filter(|_| manifest.rows() == 0) {
+    if let Some(prefix) =
+        manifest.prefix.as_ref().filter(|_| manifest.rows() == 0 && manifest.excluded_prefixes().is_empty())
+    {
         ui.warn(&format!(
             "the backup is empty: no key starts with {}; * is not a wildcard",
             describe_prefix(prefix)
         ));
     }
     warn_if_unreliable(&ui, &manifest);
+    note_excluded(&ui, &manifest);
     let details = BackupDetails::new(&job.repository, &manifest);
     let summary = || {
         let (keys, written) = (format::count(manifest.rows()), format::size(manifest.written_bytes));

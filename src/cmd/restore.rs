@@ -1,5 +1,6 @@
 //! `nomad restore`: restores keys from a backup or from the cluster's MVCC history.
 
+mod classes;
 pub mod history;
 mod schemas;
 mod views;
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::backup::args::{BackupSelector, KeyFileArgs, LocationArgs};
 use crate::backup::failures::OrBackupFailure;
-use crate::backup::report::{describe_prefix, describe_range, warn_if_unreliable};
+use crate::backup::report::{describe_prefix, describe_range, note_excluded, warn_if_unreliable};
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::config;
@@ -174,6 +175,7 @@ impl Restore {
                 ));
         }
         warn_if_unreliable(&global.ui(), manifest);
+        note_excluded(&global.ui(), manifest);
         let ((restored, existing), duration_ms) = match self.dry_run {
             true => (preview(global, &repository, &point, &mapping).await.or_backup_failure(context)?, 0),
             false => {
@@ -245,6 +247,7 @@ impl Restore {
                 "the cluster cannot record this restore, so a watch that resumes from an earlier timestamp is not refused",
             );
         }
+        classes::warn_of_default_ttls(&global.ui(), &job);
         let scratch = ScratchDir::new();
         let changes = read_log(global, &job.repository, point, &job.mapping, &scratch)
             .await
@@ -279,6 +282,7 @@ impl Restore {
             }
             false => failure,
         })?;
+        classes::restore(&global.ui(), &job, manifest).await;
         schemas::restore(&global.ui(), &job, manifest).await?;
         views::restore(&global.ui(), &job, manifest, &changes).await?;
         Ok((restored, duration_ms))

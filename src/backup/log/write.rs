@@ -5,22 +5,28 @@
 //!
 //! Memory use is bounded by a few files, however far the writer lags. The writer does not retry after an
 //! error. The caller starts it again, and it resumes at the end of the stored files.
+//!
+//! The log skips the keys that the newest backup excludes ([`crate::classes`]), but only while the cluster's classes are
+//! those of that backup. After a change, the writer logs all keys on disk and creates a new backup. Otherwise a backup
+//! that has a key could be followed by a log that lacks its changes.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::segment::{LogFile, LogStore, SPAN_MAX_MS, contiguous_segments};
+use crate::classes::divide;
 use crate::create::BackupJob;
 use crate::error::BackupError;
 use crate::history_hold::send_backup_request;
 use crate::manifest::{Manifest, user_key_bounds};
 use crate::repository::ManifestRef;
 use nodenomad_client::{Client, Error, StoredRow};
+use nodenomad_model::class::{Classes, Storage};
 use nodenomad_model::feed::version_bytes;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
@@ -64,6 +70,16 @@ struct RestorableWindow {
     /// keeps the previous value.
     since: Timestamp,
     upto: Timestamp,
+}
+
+/// The classes that the reader and the maintenance task share.
+#[derive(Default)]
+struct LoggedClasses {
+    /// The timestamp and the classes of the newest backup that the writer knows.
+    backup: Mutex<(Timestamp, Classes)>,
+    /// The newest version of the cluster's classes that the reader has seen.
+    seen: Mutex<Timestamp>,
+    changed: Notify,
 }
 
 /// A segment whose changes are still being collected.
@@ -134,6 +150,8 @@ impl LogWriter {
         let (window, (out, mut files)) = (Mutex::new(begin), mpsc::channel(QUEUED_FILES_MAX));
         // The last maintenance error. It is reported, but does not stop the log.
         let maintenance_error = Mutex::new(String::new());
+        let classes = LoggedClasses::default();
+        self.load_classes(&classes).await?;
         let write = async {
             loop {
                 let (file, rows): (LogFile, _) = files.recv().await.expect("the sender outlives this future");
@@ -151,16 +169,16 @@ impl LogWriter {
         };
         let maintenance = async {
             loop {
-                let failed = self.maintain(&window).await.err();
+                let failed = self.maintain(&window, &classes).await.err();
                 *maintenance_error.lock() = failed
                     .map(|error| format!("log maintenance failed: {}", error.reason()))
                     .unwrap_or_default();
-                sleep(MAINTENANCE_INTERVAL).await;
+                _ = timeout(MAINTENANCE_INTERVAL, classes.changed.notified()).await;
             }
         };
         tokio::select! {
             biased;
-            failed = self.read(begin.upto, &out) => failed,
+            failed = self.read(begin.upto, &classes, &out) => failed,
             failed = write => failed,
             never = maintenance => never,
         }
@@ -170,6 +188,7 @@ impl LogWriter {
     async fn read(
         &self,
         mut upto: Timestamp,
+        classes: &LoggedClasses,
         out: &mpsc::Sender<(LogFile, Vec<StoredRow>)>,
     ) -> Result<Infallible, BackupError> {
         let (mut ends_at, mut read_at) = (Instant::now(), Instant::now());
@@ -187,7 +206,8 @@ impl LogWriter {
                 sleep_until(read_at.min(ends_at)).await;
                 let (started, after) = (Instant::now(), upto);
                 upto = self.client.fresh_snapshot().await?.at().clamp(after, latest);
-                let bytes = self.read_between(after, upto, &mut open).await?;
+                let ranges = self.logged_ranges(classes, after).await?;
+                let bytes = self.read_between(ranges, after, upto, &mut open).await?;
                 let pause_ms =
                     (upto.ms() - after.ms()).max(1) * POLL_TARGET_BYTES as u64 / bytes.max(1) as u64;
                 read_at =
@@ -204,11 +224,12 @@ impl LogWriter {
     /// Adds the changes between two timestamps to the segment, and returns their size in bytes.
     async fn read_between(
         &self,
+        ranges: Vec<KeyRange>,
         after: Timestamp,
         upto: Timestamp,
         open: &mut OpenSegment<'_>,
     ) -> Result<usize, Error> {
-        let shards = self.ranges().into_iter().map(|range| self.client.versions(range, after, upto));
+        let shards = ranges.into_iter().map(|range| self.client.versions(range, after, upto));
         let mut pages = stream::iter(shards.collect::<Vec<_>>()).flatten_unordered(CONCURRENT_SHARDS).boxed();
         let mut sum = 0;
         while let Some(page) = pages.try_next().await? {
@@ -222,10 +243,46 @@ impl LogWriter {
         Ok(sum)
     }
 
-    /// Divides the user key space at shard boundaries. The ranges cover all keys even if the shard map is
-    /// stale.
-    fn ranges(&self) -> Vec<KeyRange> {
-        let (first, end) = user_key_bounds();
+    /// Reads the classes of the newest backup.
+    async fn load_classes(&self, classes: &LoggedClasses) -> Result<(), BackupError> {
+        if self.client.classes() == Classes::default() {
+            return Ok(());
+        }
+        let Some(newest) = self.backups().await?.pop() else { return Ok(()) };
+        match self.log.repository.read_manifest(&newest).await {
+            Ok(Manifest { recovered: true, .. }) | Err(BackupError::Damaged { .. }) => {}
+            Ok(manifest) => *classes.backup.lock() = (manifest.at, manifest.classes.0),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// The ranges whose changes must be logged, for an interval that began at `after` and has ended.
+    async fn logged_ranges(&self, classes: &LoggedClasses, after: Timestamp) -> Result<Vec<KeyRange>, Error> {
+        let (backup_at, of_backup) = classes.backup.lock().clone();
+        // Skipping keys is safe only with classes that are newer than the interval.
+        let current = match of_backup.iter().any(|owner| !owner.class.backup) {
+            true => self.client.newest_map().await?.classes().clone(),
+            false => self.client.classes(),
+        };
+        let previous = std::mem::replace(&mut *classes.seen.lock(), current.version());
+        if current.version() > previous.max(of_backup.version()) {
+            classes.changed.notify_one();
+        }
+        let may_skip = after >= backup_at && current == of_backup;
+        let parts = divide(user_key_bounds(), &current, |class| {
+            class.storage == Storage::Memory || may_skip && !class.backup
+        });
+        Ok(parts
+            .into_iter()
+            .filter(|(_, is_skipped)| !is_skipped)
+            .flat_map(|(bounds, _)| self.ranges(bounds))
+            .collect())
+    }
+
+    /// Divides the keys between two bounds at shard boundaries. The ranges cover all these keys even if the shard map
+    /// is stale.
+    fn ranges(&self, (first, end): (Key, Key)) -> Vec<KeyRange> {
         let mut boundaries: Vec<Key> =
             self.client.map().shards().map(|route| route.range.start.clone()).collect();
         boundaries.retain(|boundary| first < *boundary && *boundary < end);
@@ -236,7 +293,13 @@ impl LogWriter {
 
     /// Computes how far back the log reaches, removes segments past the retention period, and creates a
     /// backup if one is due.
-    async fn maintain(&self, window: &Mutex<RestorableWindow>) -> Result<(), BackupError> {
+    async fn maintain(
+        &self,
+        window: &Mutex<RestorableWindow>,
+        classes: &LoggedClasses,
+    ) -> Result<(), BackupError> {
+        self.load_classes(classes).await?;
+        let has_new_classes = *classes.seen.lock() > classes.backup.lock().1.version();
         let (backups, upto) = (self.backups().await?, window.lock().upto);
         let mut since = None;
         for backup in backups.iter().rev() {
@@ -252,10 +315,12 @@ impl LogWriter {
         }
         window.lock().since = since.unwrap_or(Timestamp::ZERO);
         if since.is_none()
+            || has_new_classes
             || backups.last().is_some_and(|newest| newest.at_ms() + BASE_BACKUP_AGE_MAX_MS < upto.ms())
         {
             let new = self.back_up().await?;
             window.lock().since = since.unwrap_or(new.since);
+            self.load_classes(classes).await?;
         }
         if let Some(old) = backups.iter().rfind(|backup| backup.at_ms() + self.keep_ms <= upto.ms())
             && let Some(at) = self.base_timestamp(old).await?

@@ -45,6 +45,9 @@ pub struct BackupDetails {
     duration_ms: u64,
     /// Any time from the backup up to then can be restored.
     log_upto_ms: Option<u64>,
+    /// The prefixes whose class has `backup=no`, in the form that `--escaped` accepts.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    excluded: Vec<String>,
 }
 
 impl BackupSummary {
@@ -103,6 +106,7 @@ impl BackupDetails {
             program: manifest.program.clone(),
             duration_ms: manifest.ended_at_ms.saturating_sub(manifest.began_at_ms),
             log_upto_ms: None,
+            excluded: manifest.excluded_prefixes().iter().map(|prefix| escape::cell(prefix)).collect(),
         }
     }
 
@@ -130,7 +134,20 @@ impl BackupDetails {
             ("created by", format!("nomad {}", self.program)),
         ];
         rows.extend(self.line.prefix.clone().map(|prefix| ("prefix", prefix)));
+        rows.extend(self.excluded.iter().map(|prefix| ("excluded", format!("{prefix} (backup=no)"))));
         table::pairs(&rows)
+    }
+}
+
+/// Says which keys a backup lacks because of their class.
+pub fn note_excluded(ui: &Ui, manifest: &Manifest) {
+    let prefixes: Vec<String> = manifest
+        .excluded_prefixes()
+        .iter()
+        .map(|prefix| nodenomad_view::classes::display_prefix(prefix))
+        .collect();
+    if !prefixes.is_empty() {
+        ui.note(&format!("not in the backup, because their class has backup=no: {}", prefixes.join(", ")));
     }
 }
 

@@ -8,6 +8,7 @@ mod addresses;
 mod audit;
 mod backup;
 mod balance;
+mod classes;
 mod client_cache;
 mod clocks;
 mod data_types;

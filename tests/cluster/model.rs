@@ -6,6 +6,7 @@
 //!
 //! `NODENOMAD_MODEL_SEEDS=100..200` runs other seeds, and `--nocapture` shows each step.
 
+mod classes;
 mod native;
 mod redis;
 mod reference;
@@ -30,6 +31,7 @@ use nodenomad_simulation::resp::RedisGateways;
 use nodenomad_simulation::{World, first_panic, for_seeds, show_panics, simulate_seed};
 use tokio::time::sleep;
 
+use classes::ClassModel;
 use reference::{Content, Entry, Reference};
 
 const SEEDS: Range<u64> = 1..7;
@@ -74,6 +76,7 @@ enum Step {
     Split,
     Merge,
     Idle,
+    Class,
 }
 
 const WEIGHTS: [(Step, usize); 17] = [
@@ -104,7 +107,9 @@ struct Run {
     resharder: Resharder,
     repository: Repository,
     reference: Reference,
-    backups: Vec<Manifest>,
+    classes: ClassModel,
+    /// Each backup, with the classes at its time.
+    backups: Vec<(Manifest, ClassModel)>,
     watch: Option<native::OpenWatch>,
     retention_ms: u64,
     /// The sum of all clock jumps.
@@ -143,6 +148,7 @@ impl Run {
             resharder: Resharder::new(&world).await,
             repository: restore::repository(&rng).await,
             reference: Reference::new(client.fresh_snapshot().await.unwrap().at()),
+            classes: ClassModel::default(),
             backups: Vec::new(),
             watch: None,
             jumped_ms: 0,
@@ -172,6 +178,7 @@ impl Run {
             Step::Split => _ = self.resharder.split().await,
             Step::Merge => _ = self.resharder.merge().await,
             Step::Idle => self.idle(self.pick(&IDLE_MS)).await,
+            Step::Class => self.change_class().await,
         }
     }
 
@@ -252,6 +259,10 @@ impl Run {
                 (found, entry) => panic!("model: after a write, {name} is {found:?} instead of {entry:?}"),
             };
             let (stamp, expires_at_ms) = (found.value.stamp, found.value.expires_at_ms);
+            // A key that was written without an expiry time gets the TTL of its class.
+            let default_ms =
+                self.classes.ttl_ms(&name, None).filter(|_| stamp > began).map(|ttl_ms| stamp.ms() + ttl_ms);
+            let entry = Entry { expires_at_ms: entry.expires_at_ms.or(default_ms), ..entry };
             let error_ms = expires_at_ms.unwrap_or(0).abs_diff(entry.expires_at_ms.unwrap_or(0));
             assert!(error_ms <= EXPIRY_ERROR_MS, "model: {name} expires at {expires_at_ms:?}: {entry:?}");
             let entry = Entry { expires_at_ms, ..entry };
@@ -317,11 +328,12 @@ impl Run {
 }
 
 /// Panics at the first difference between the cluster and the model, with a message that contains `model:`.
-async fn compare(world: Rc<World>, bug: Option<Bug>) {
+async fn compare(world: Rc<World>, bug: Option<Bug>, more_steps: &[(Step, usize)]) {
     let armed = Armed::generate(world.rng.fork()).without_points().with_knobs(&world.rng);
     arm(bug.into_iter().fold(armed, Armed::with_bug));
     let mut run = Run::start(world).await;
-    let steps: Vec<_> = WEIGHTS.iter().flat_map(|(step, weight)| vec![*step; *weight]).collect();
+    let steps: Vec<_> =
+        WEIGHTS.iter().chain(more_steps).flat_map(|(step, weight)| vec![*step; *weight]).collect();
     for n in 0..STEPS {
         run.wait_out_expiries().await;
         let step = run.pick(&steps);
@@ -332,13 +344,22 @@ async fn compare(world: Rc<World>, bug: Option<Bug>) {
     disarm();
 }
 
-#[test]
-fn the_cluster_matches_the_model() {
-    let seeds = std::env::var("NODENOMAD_MODEL_SEEDS").map_or(SEEDS, |text| {
+fn seeds(default: Range<u64>) -> Range<u64> {
+    std::env::var("NODENOMAD_MODEL_SEEDS").map_or(default, |text| {
         let (first, end) = text.split_once("..").expect("seeds are written as 1..100");
         first.parse().unwrap()..end.parse().unwrap()
-    });
-    for_seeds("the_cluster_matches_the_model", seeds, |world| compare(world, None));
+    })
+}
+
+#[test]
+fn the_cluster_matches_the_model() {
+    for_seeds("the_cluster_matches_the_model", seeds(SEEDS), |world| compare(world, None, &[]));
+}
+
+#[test]
+fn a_cluster_with_classes_matches_the_model() {
+    let steps = &[(Step::Class, 8), (Step::Backup, 2), (Step::Restore, 1)];
+    for_seeds("a_cluster_with_classes_matches_the_model", seeds(1..3), |world| compare(world, None, steps));
 }
 
 /// Checks that one of the default seeds, which pass without the bug, finds a difference with it. To save time,
@@ -346,7 +367,7 @@ fn the_cluster_matches_the_model() {
 fn assert_detects(bug: Bug, first_seed: u64) {
     show_panics(false);
     let failure = (first_seed..SEEDS.end).chain(SEEDS.start..first_seed).find_map(|seed| {
-        let outcome = catch_unwind(|| simulate_seed(seed, |world| compare(world, Some(bug))));
+        let outcome = catch_unwind(|| simulate_seed(seed, |world| compare(world, Some(bug), &[])));
         outcome.is_err().then(|| (seed, first_panic().unwrap_or_default().0))
     });
     show_panics(true);

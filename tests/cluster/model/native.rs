@@ -79,6 +79,7 @@ impl Run {
         let options = PutOptions { ttl: ttl_ms.map(Duration::from_millis), condition };
         let outcome = self.client.put_with(name.as_bytes(), value.clone(), &options).await.unwrap();
         let Cas::Done { stamp } = outcome else { panic!("model: {options:?} on {name}: {outcome:?}") };
+        let ttl_ms = self.classes.ttl_ms(name, ttl_ms);
         self.reference.write(stamp, name, Some(Entry::string(value, stamp.ms(), ttl_ms)));
         stamp
     }
@@ -185,7 +186,9 @@ impl Run {
                     Err(error) => panic!("model: commit: {error:?}"),
                 };
                 for (name, write) in writes {
-                    let entry = write.map(|(value, ttl_ms)| Entry::string(value, stamp.ms(), ttl_ms));
+                    let entry = write.map(|(value, ttl_ms)| {
+                        Entry::string(value, stamp.ms(), self.classes.ttl_ms(&name, ttl_ms))
+                    });
                     self.reference.write(stamp, &name, entry);
                 }
             }

@@ -45,9 +45,10 @@ impl Run {
             }
         }
         let entries = self.reference.entries(&KeyRange::user(), self.present()).into_iter();
+        let entries = entries.filter(|(name, _)| self.classes.is_backed_up(name));
         let expected = entries.map(|(name, entry)| (name, entry.as_string().cloned(), entry.expires_at_ms));
         assert_eq!(found, Vec::from_iter(expected), "model: the backup at {}", record.at);
-        self.backups.push(record);
+        self.backups.push((record, self.classes.clone()));
     }
 
     /// Restores an earlier backup over the present keys: all of it, or one prefix under another.
@@ -55,7 +56,7 @@ impl Run {
         if self.backups.is_empty() {
             return;
         }
-        let (began_ms, record) = (self.now_ms(), self.pick(&self.backups));
+        let (began_ms, (record, classes)) = (self.now_ms(), self.pick(&self.backups));
         let prefix = || Bytes::from(vec![self.pick(LETTERS)]);
         let names = if self.one_in(2) {
             KeyMapping::All
@@ -64,6 +65,9 @@ impl Run {
         };
         let mut writes = Vec::new();
         for (mut name, entry) in self.reference.entries(&names.range().unwrap(), record.at) {
+            if !classes.is_backed_up(&name) {
+                continue;
+            }
             if let KeyMapping::Prefix { to, .. } = &names {
                 name.replace_range(..1, &text(to));
             }

@@ -1,0 +1,295 @@
+//! Data classes on disk: changes, shard boundaries, default TTLs, renewal, read consistency, size limits and backups.
+
+mod backups;
+mod limits;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use nodenomad_client::{Client, Consistency, Error, PutOptions, RangeQuery, ReadOptions, Txn};
+use nodenomad_gateway::Host;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::wire::{ShardMerge, admin_request};
+use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
+use nodenomad_simulation::{World, for_seeds};
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn key(name: &str) -> Key {
+    Key::from_name(name.as_bytes()).unwrap()
+}
+
+async fn execute(connection: &mut RespConnection, command: &str) -> RespReply {
+    let replies = connection.pipeline(&[split_args(command)]).await;
+    replies.unwrap_or_else(|| panic!("no reply to {command}")).remove(0)
+}
+
+/// Starts the background tasks that `nomad serve` runs on every node.
+fn start_upkeep(world: &World, n: usize) {
+    let machine = world.machine(n);
+    let (address, rng) = (machine.address.clone(), world.rng.fork());
+    machine.spawn(|node| async move { drop(Host::start(node.handle(address), None, rng)) });
+}
+
+async fn cluster_with_upkeep(world: &Rc<World>) -> Client {
+    let client = world.start_cluster(3).await;
+    (0..3).for_each(|n| start_upkeep(world, n));
+    client
+}
+
+/// The time from a key's last write to its expiry. The outer `None` means that the key does not exist.
+async fn lifetime_ms(client: &Client, name: &str) -> Option<Option<u64>> {
+    let rows = client.peeking().get_many(&[key(name)], &ReadOptions::default()).await.unwrap();
+    let row = rows.into_values().next().flatten()?.value;
+    Some(row.expires_at_ms.map(|end_ms| end_ms - row.stamp.ms()))
+}
+
+async fn is_boundary(client: &Client, name: &str) -> bool {
+    client.newest_map().await.unwrap().route(&key(name)).unwrap().range.start == key(name)
+}
+
+fn reason(result: Result<(), Error>) -> String {
+    let error = result.unwrap_err();
+    assert!(matches!(error, Error::Invalid(_) | Error::NotFound(_)), "{error:?}");
+    error.cause().to_string()
+}
+
+#[test]
+fn a_refused_class_changes_nothing() {
+    for_seeds("a_refused_class_changes_nothing", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        client.set_class(b"/a/", "session", &[]).await.unwrap();
+        let before = client.newest_map().await.unwrap();
+        assert!(reason(client.set_class(b"/a/", "cache", &[]).await).contains("there is no class `cache`"));
+        assert!(reason(client.set_class(b"/a/", "session", &["copies=1"]).await).contains("expected 3, 5"));
+        assert!(reason(client.set_class(b"_/nodes/", "session", &[]).await).contains("reserved"));
+        assert!(reason(client.unset_class(b"/a").await).contains("has no class"));
+        // A split needs every replica.
+        world.machine((world.leader_of(ShardId::META).unwrap() + 1) % 3).crash();
+        sleep(15 * SECOND).await;
+        let refusal = reason(client.set_class(b"/a/", "persistent", &["max=1MiB"]).await);
+        assert!(
+            refusal.contains("needs its own shards") && refusal.contains("does not respond"),
+            "{refusal}"
+        );
+        let after = client.newest_map().await.unwrap();
+        assert_eq!((after.classes(), after.shards().count()), (before.classes(), before.shards().count()));
+    });
+}
+
+#[test]
+fn boundaries_survive_merges_and_a_failover() {
+    for_seeds("boundaries_survive_merges_and_a_failover", [1, 2], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.configure(&client, "merge_after_ms", "2s").await;
+        client.put(b"/q/1", "kept").await.unwrap();
+        let shards = client.newest_map().await.unwrap().shards().count();
+        let failover = async {
+            let is_stored = || async { !client.newest_map().await.unwrap().classes().is_empty() };
+            world.until("the class is stored", 10 * SECOND, is_stored).await;
+            world.machine(world.leader_of(ShardId::META).unwrap()).cut_power();
+            world.start_all().await;
+        };
+        let (set, ()) = tokio::join!(biased; client.set_class(b"/q/", "persistent", &["max=1GiB"]), failover);
+        assert!(matches!(set, Ok(()) | Err(Error::Unknown(_))), "{set:?}");
+        let is_split = || async { is_boundary(&client, "/q/").await && is_boundary(&client, "/q0").await };
+        world.until("the prefix has its own shard", 120 * SECOND, is_split).await;
+        sleep(30 * SECOND).await;
+        assert!(is_split().await, "automatic merges keep the boundaries");
+        let shard = client.map().route(&key("/q/")).unwrap().shard.0;
+        let merged = client.admin(admin_request::Body::ShardMerge(ShardMerge { shard })).await;
+        assert!(reason(merged.map(drop)).contains("the class of the prefix `/q/` needs the boundary"));
+
+        client.unset_class(b"/q/").await.unwrap();
+        // A shard is not merged while it has rows that moved to another shard, and an idle one keeps them for minutes.
+        for machine in (0..3).map(|n| world.machine(n)) {
+            for replica in machine.node().shards.all().iter().cloned() {
+                machine.spawn(|_| async move { _ = replica.flush().await }).await.unwrap();
+            }
+        }
+        let is_merged = || async { client.newest_map().await.unwrap().shards().count() == shards };
+        world.until("the shards are merged again", 120 * SECOND, is_merged).await;
+        assert_eq!(client.get(b"/q/1").await.unwrap().unwrap().value, "kept");
+    });
+}
+
+#[test]
+fn every_kind_of_write_gets_the_default_ttl() {
+    for_seeds("every_kind_of_write_gets_the_default_ttl", [1], |world| async move {
+        let admin = world.start_cluster(3).await;
+        // This client connects before the class exists.
+        let client = world.client("app").await;
+        admin.set_class(b"t/", "persistent", &["ttl=100s"]).await.unwrap();
+        admin.set_class(b"t/keep/", "persistent", &[]).await.unwrap();
+        for name in ["t/put", "t/keep/put", "u"] {
+            client.put(name.as_bytes(), "v").await.unwrap();
+        }
+        client
+            .put_with(b"t/own", "v", &PutOptions { ttl: Some(500 * SECOND), condition: None })
+            .await
+            .unwrap();
+        client.incr(b"t/counter", 1).await.unwrap();
+        let write = |txn: Txn| async move { txn.put(b"t/txn", "v").and(txn.put(b"zz", "v")) };
+        client.txn::<_, Error, _>(write).await.unwrap();
+        let mut redis = RedisGateways::new(&world).connect(1).await.unwrap();
+        let fields: String = (0..200).map(|n| format!(" field{n} {}", "v".repeat(100))).collect();
+        let commands =
+            ["SET t/set v", "INCR t/incr", "RPUSH t/list a", "SET t/persist v EX 9", "PERSIST t/persist"];
+        for command in commands.map(str::to_owned).into_iter().chain([format!("HSET t/hash{fields}")]) {
+            let reply = execute(&mut redis, &command).await;
+            assert!(!matches!(reply, RespReply::Error(_)), "{command}: {reply:?}");
+        }
+        for name in ["put", "counter", "txn", "set", "incr", "list", "persist", "hash"] {
+            assert_eq!(lifetime_ms(&client, &format!("t/{name}")).await, Some(Some(100_000)), "{name}");
+        }
+        assert_eq!(lifetime_ms(&client, "t/own").await, Some(Some(500_000)));
+        for name in ["t/keep/put", "u", "zz"] {
+            assert_eq!(lifetime_ms(&client, name).await, Some(None), "{name}");
+        }
+
+        // The pages must outlive the TTL that their head had when they were written.
+        assert_eq!(execute(&mut redis, "EXPIRE t/hash 1000").await, RespReply::Integer(1));
+        sleep(60 * SECOND).await;
+        assert_eq!(client.incr(b"t/counter", 1).await.unwrap(), 2);
+        sleep(45 * SECOND).await;
+        assert_eq!(lifetime_ms(&client, "t/counter").await, None, "an increment keeps the expiry time");
+        assert_eq!(execute(&mut redis, "HSTRLEN t/hash field77").await, RespReply::Integer(100));
+    });
+}
+
+#[test]
+fn sessions_live_while_they_are_used() {
+    for_seeds("sessions_live_while_they_are_used", [1], |world| async move {
+        let client = cluster_with_upkeep(&world).await;
+        client.set_class(b"s/", "session", &["ttl=20s"]).await.unwrap();
+        let mut redis = RedisGateways::new(&world).connect(2).await.unwrap();
+        let fields: String = (0..200).map(|n| format!(" field{n} {}", "v".repeat(100))).collect();
+        assert_eq!(execute(&mut redis, &format!("HSET s/hash{fields}")).await, RespReply::Integer(200));
+        for name in ["s/read", "s/idle", "s/inspected"] {
+            client.put(name.as_bytes(), "v").await.unwrap();
+        }
+        for round in 1..=12 {
+            assert!(client.get(b"s/read").await.unwrap().is_some(), "round {round}");
+            assert_eq!(client.incr(b"s/counter", 1).await.unwrap(), round);
+            assert_eq!(
+                execute(&mut redis, "HSTRLEN s/hash field7").await,
+                RespReply::Integer(100),
+                "round {round}"
+            );
+            assert_eq!(
+                execute(&mut redis, &format!("HSET s/written f{round} v")).await,
+                RespReply::Integer(1)
+            );
+            execute(&mut redis, "TTL s/inspected").await;
+            sleep(5 * SECOND).await;
+        }
+        assert_eq!(execute(&mut redis, "HLEN s/written").await, RespReply::Integer(12));
+        for name in ["s/idle", "s/inspected"] {
+            assert_eq!(lifetime_ms(&client, name).await, None, "{name}");
+        }
+        let status = client.status().await.unwrap();
+        let renewed: u64 =
+            status.nodes.iter().flat_map(|node| &node.classes).map(|counts| counts.renewed).sum();
+        assert!((40..=48).contains(&renewed), "four keys in eleven rounds, but {renewed} renewals");
+        sleep(22 * SECOND).await;
+        for name in ["s/read", "s/counter", "s/hash", "s/written"] {
+            assert_eq!(lifetime_ms(&client, name).await, None, "{name}");
+        }
+    });
+}
+
+#[test]
+fn a_weak_read_never_returns_an_expired_session() {
+    for_seeds("a_weak_read_never_returns_an_expired_session", [1], |world| async move {
+        let client = cluster_with_upkeep(&world).await;
+        client.set_class(b"s/", "session", &["ttl=20s"]).await.unwrap();
+        client.put(b"s/1", "v").await.unwrap();
+        // Nothing is committed after the put, so the shard's own time stands still.
+        sleep(22 * SECOND).await;
+        for n in 0..3 {
+            let (_, reader) = world.client_of("app", &[n]).await;
+            assert_eq!(reader.get(b"s/1").await.unwrap(), None, "node {n}");
+            let options = ReadOptions { consistency: Consistency::Stale, at: None };
+            assert_eq!(reader.get_with(b"s/1", &options).await.unwrap(), None, "node {n}");
+            let query = RangeQuery { options, ..RangeQuery::new(KeyRange::with_prefix(b"s/").unwrap()) };
+            assert_eq!(reader.range(query).try_collect::<Vec<_>>().await.unwrap(), [], "node {n}");
+        }
+    });
+}
+
+#[test]
+fn a_renewal_never_undoes_a_write() {
+    for_seeds("a_renewal_never_undoes_a_write", [1], |world| async move {
+        let client = cluster_with_upkeep(&world).await;
+        client.set_class(b"s/", "session", &["ttl=60s"]).await.unwrap();
+        let name = |n: u64| format!("s/{n}");
+        for n in 0..120 {
+            client.put(name(n).as_bytes(), "old").await.unwrap();
+        }
+        sleep(10 * SECOND).await;
+        // Each write follows its read one millisecond later than the last, so some fall within a renewal.
+        for n in 0..120 {
+            client.get(name(n).as_bytes()).await.unwrap();
+            sleep(Duration::from_millis(n)).await;
+            match n % 2 {
+                0 => _ = client.put(name(n).as_bytes(), "new").await.unwrap(),
+                _ => _ = client.delete(name(n).as_bytes()).await.unwrap(),
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        for n in 0..120 {
+            let found = client.get_with(name(n).as_bytes(), &ReadOptions::default()).await.unwrap();
+            assert_eq!(found.map(|found| found.value), (n % 2 == 0).then(|| "new".into()), "{n}");
+        }
+    });
+}
+
+#[test]
+fn a_renewal_that_loses_against_a_write_delays_no_other() {
+    for_seeds("a_renewal_that_loses_against_a_write_delays_no_other", [1], |world| async move {
+        let client = cluster_with_upkeep(&world).await;
+        client.set_class(b"s/", "session", &["ttl=3s"]).await.unwrap();
+        let mut redis = RedisGateways::new(&world).connect(0).await.unwrap();
+        client.put(b"s/read", "v").await.unwrap();
+        // The hash changes so often that many of its renewals find another version.
+        for round in 0..600 {
+            execute(&mut redis, &format!("HSET s/hash f {round}")).await;
+            let found = client.get_with(b"s/read", &ReadOptions::default()).await.unwrap();
+            assert!(found.is_some(), "round {round}");
+            sleep(Duration::from_millis(round % 20)).await;
+        }
+    });
+}
+
+#[test]
+fn the_class_selects_the_consistency_of_reads() {
+    for_seeds("the_class_selects_the_consistency_of_reads", [1], |world| async move {
+        let admin = world.start_cluster(3).await;
+        admin.set_class(b"weak/", "persistent", &["reads=stale"]).await.unwrap();
+        admin.set_class(b"changed/", "persistent", &["reads=stale"]).await.unwrap();
+        let client = world.client("app").await;
+        let mut redis = RedisGateways::new(&world).connect(0).await.unwrap();
+        for name in ["weak/k", "changed/k", "strong/k"] {
+            admin.put(name.as_bytes(), "v").await.unwrap();
+        }
+        assert_eq!(execute(&mut redis, "HSET weak/h f v").await, RespReply::Integer(1));
+        admin.unset_class(b"changed/").await.unwrap();
+        world.wait_until_caught_up(0).await;
+        // Without a quorum, only stale reads succeed.
+        [1, 2].into_iter().for_each(|n| world.machine(n).crash());
+        sleep(10 * SECOND).await;
+        let value = RespReply::Bulk(Some("v".into()));
+        assert_eq!(execute(&mut redis, "GET weak/k").await, value);
+        assert_eq!(execute(&mut redis, "HGET weak/h f").await, value);
+        assert!(matches!(execute(&mut redis, "GET strong/k").await, RespReply::Error(_)));
+        assert!(
+            client.get(b"changed/k").await.is_err(),
+            "the client's cached class must not weaken the read"
+        );
+        assert_eq!(client.get(b"weak/k").await.unwrap().unwrap().value, "v");
+        assert!(client.get_with(b"weak/k", &ReadOptions::default()).await.is_err());
+    });
+}

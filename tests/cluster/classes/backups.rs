@@ -1,0 +1,156 @@
+//! The option `backup`, and the classes in backups and in the backup log.
+
+use std::sync::Arc;
+
+use nodenomad_backup::create::BackupJob;
+use nodenomad_backup::location::Location;
+use nodenomad_backup::log::overlay::{LogOverlay, SORT_BUFFER_BYTES};
+use nodenomad_backup::log::point::RestorePoint;
+use nodenomad_backup::log::segment::LogStore;
+use nodenomad_backup::log::write::LogWriter;
+use nodenomad_backup::manifest::Manifest;
+use nodenomad_backup::repository::Repository;
+use nodenomad_backup::restore::{KeyMapping, RestoreJob};
+use nodenomad_model::backup::LOG_KEEP_MIN_MS;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::BackupLog;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::wire::backup_request;
+use nodenomad_node::disk::sim::SimDisk;
+use nodenomad_simulation::machine::EXEC;
+
+use super::*;
+
+fn location() -> Location {
+    Location::on_disk(Arc::new(SimDisk::new()), EXEC)
+}
+
+async fn repository(world: &World) -> Repository {
+    Repository::create(location(), None, Secrets::Simulated(world.rng.fork())).await.unwrap()
+}
+
+async fn back_up(client: &Client, repository: &Repository) -> Manifest {
+    let (client, repository) = (client.clone(), repository.clone());
+    let job = BackupJob { client, repository, exec: EXEC, full: false, manual: false, bytes_per_s: None };
+    job.run(|_| ()).await.unwrap()
+}
+
+/// Restores the keys under `a/` and their classes to the prefix `to`. Returns the keys without it, with their values.
+async fn restore(
+    world: &World,
+    client: &Client,
+    repository: &Repository,
+    point: &RestorePoint,
+    to: &'static str,
+) -> String {
+    let scratch = Repository::scratch(location(), Secrets::Simulated(world.rng.fork()));
+    let mut changes = LogOverlay::new(scratch, EXEC, SORT_BUFFER_BYTES);
+    changes.read(repository, point, &KeyRange::user(), |_| ()).await.unwrap();
+    let mapping = KeyMapping::Prefix { from: "a/".into(), to: to.into() };
+    let job = RestoreJob {
+        client: client.clone(),
+        repository: repository.clone(),
+        mapping,
+        overwrite: false,
+        salt: 7,
+    };
+    job.run(&point.manifest, &changes, |_| ()).await.unwrap();
+    for (class, outcome) in job.restore_classes(&point.manifest).await {
+        assert_eq!(outcome, Ok(()), "{class:?}");
+    }
+    let query = RangeQuery::new(KeyRange::with_prefix(to.as_bytes()).unwrap());
+    let rows: Vec<_> = client.range(query).try_collect().await.unwrap();
+    let rows =
+        rows.iter().map(|row| format!("{}={}", row.key[to.len()..].escape_ascii(), row.value.escape_ascii()));
+    rows.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn backups_skip_excluded_prefixes_and_restore_classes() {
+    for_seeds("backups_skip_excluded_prefixes_and_restore_classes", [1], |world| async move {
+        let (client, repository) = (world.start_single_node().await, repository(&world).await);
+        for name in ["a/s", "a/s/1", "a/s/keep/1", "a/s/z", "a/t"] {
+            client.put(name.as_bytes(), "v").await.unwrap();
+        }
+        back_up(&client, &repository).await;
+        client.set_class(b"a/s/", "session", &[]).await.unwrap();
+        client.set_class(b"a/s/keep/", "persistent", &["ttl=1h"]).await.unwrap();
+        let manifest = back_up(&client, &repository).await;
+        assert_eq!(Manifest::from_json(&manifest.to_json()).as_ref(), Ok(&manifest));
+        assert_eq!((manifest.rows(), Vec::from_iter(manifest.excluded_prefixes())), (3, vec!["a/s/".into()]));
+        let point = RestorePoint::from_backup(manifest);
+        assert_eq!(restore(&world, &client, &repository, &point, "b/").await, "s=v s/keep/1=v t=v");
+        let classes = client.classes();
+        for name in ["s/1", "s/keep/1", "t"] {
+            assert_eq!(
+                classes.of(&key(&format!("b/{name}"))),
+                classes.of(&key(&format!("a/{name}"))),
+                "{name}"
+            );
+        }
+        assert_eq!(lifetime_ms(&client, "b/s/keep/1").await, Some(None), "a restored key gains no TTL");
+
+        // The keys have not changed since the backup that excluded them, but the next one must have them.
+        client.unset_class(b"a/s/").await.unwrap();
+        let point = RestorePoint::from_backup(back_up(&client, &repository).await);
+        assert_eq!(
+            restore(&world, &client, &repository, &point, "c/").await,
+            "s=v s/1=v s/keep/1=v s/z=v t=v"
+        );
+    });
+}
+
+async fn point_at(repository: &Repository, cluster: &str, at: Timestamp) -> RestorePoint {
+    for entry in repository.list_complete(cluster).await.unwrap().iter().rev() {
+        let manifest = repository.read_manifest(entry).await.unwrap();
+        if manifest.at <= at {
+            return RestorePoint::resolve(repository, manifest, Some(at)).await.unwrap();
+        }
+    }
+    panic!("no backup is as old as {at}");
+}
+
+#[test]
+fn the_backup_log_follows_class_changes() {
+    for_seeds("the_backup_log_follows_class_changes", [1], |world| async move {
+        let (client, repository) = (world.start_single_node().await, repository(&world).await);
+        let cluster = client.map().cluster_id.clone();
+        client.set_class(b"a/s/", "persistent", &["backup=no"]).await.unwrap();
+        let (place, keep_ms) = (repository.location.name().to_owned(), LOG_KEEP_MIN_MS);
+        let enable = backup_request::Body::Log(BackupLog { place, keep_ms, ..BackupLog::default() });
+        nodenomad_backup::history_hold::send_backup_request(&client, enable).await.unwrap();
+        let writer = LogWriter {
+            client: world.client("app").await,
+            log: LogStore::new(&repository, &cluster),
+            exec: EXEC,
+            keep_ms,
+        };
+        let write_both = async |value: &'static str| {
+            sleep(10 * SECOND).await;
+            client.put(format!("a/s/{value}").as_bytes(), value).await.unwrap();
+            client.put(b"a/t", value).await.unwrap()
+        };
+        let changes = async {
+            let excluded = write_both("1").await;
+            sleep(10 * SECOND).await;
+            client.unset_class(b"a/s/").await.unwrap();
+            let included = write_both("2").await;
+            sleep(10 * SECOND).await;
+            client.set_class(b"a/s/", "persistent", &["backup=no"]).await.unwrap();
+            let excluded_again = write_both("3").await;
+            sleep(10 * SECOND).await;
+            [excluded, included, excluded_again]
+        };
+        let times = tokio::select! {
+            biased;
+            times = changes => times,
+            failed = writer.run() => panic!("{failed:?}"),
+        };
+        let expected = [("b/", "t=1", 1), ("c/", "s/1=1 s/2=2 t=2", 2), ("d/", "t=3", 1)];
+        for (at, (to, keys, logged)) in times.into_iter().zip(expected) {
+            let point = point_at(&repository, &cluster, at).await;
+            assert_eq!(point.changes(), logged, "the rows in the log for {to}");
+            assert_eq!(restore(&world, &client, &repository, &point, to).await, keys);
+        }
+    });
+}

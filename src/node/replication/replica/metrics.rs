@@ -40,6 +40,8 @@ pub struct ShardMetrics {
     extra_operations: AtomicU64,
     /// The scans of backups and garbage collection that have started.
     background_scans: AtomicU64,
+    /// The pages of queries, which `read_seconds` does not include.
+    query_pages: AtomicU64,
 }
 
 impl ShardMetrics {
@@ -73,10 +75,16 @@ impl ShardMetrics {
         self.background_scans.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// The number of reads and writes, except background scans.
+    /// Counts one page of a query.
+    pub fn add_query_page(&self) {
+        self.query_pages.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of reads, writes and pages of queries, except background scans.
     pub fn client_requests(&self) -> u64 {
         let requests = self.write_seconds.count() + self.read_seconds.count();
         requests.saturating_sub(self.background_scans.load(Ordering::SeqCst))
+            + self.query_pages.load(Ordering::Relaxed)
     }
 
     /// The total load, expressed in single-key requests.
@@ -106,6 +114,7 @@ impl Default for ShardMetrics {
             read_seconds: Histogram::for_seconds_coarse(),
             extra_operations: AtomicU64::new(0),
             background_scans: AtomicU64::new(0),
+            query_pages: AtomicU64::new(0),
         }
     }
 }

@@ -128,6 +128,7 @@ impl Replica {
         request: ReadRequest,
     ) -> Result<Timestamp, ReadError> {
         self.key_sample.record(ranges.len(), |n| ranges[n].start.as_bytes());
+        self.counts.add_query_page();
         self.prepare(request).await?;
         ranges.iter().try_for_each(|range| self.check_covers(range))?;
         let evaluated_at = self.expiry_time(request, Timestamp::ZERO).await?;

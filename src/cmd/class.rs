@@ -1,5 +1,6 @@
 //! `nomad class`: shows and changes the data classes of key prefixes.
 
+mod advise;
 mod change;
 
 use std::ffi::OsString;
@@ -58,12 +59,15 @@ pub enum Class {
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// List the key ranges that have not been used for a long time, as candidates for the cold tier
+    Advise(advise::Advise),
 }
 
 impl Class {
     pub async fn run(self, global: &Global) -> CommandResult {
         match self {
             Class::Ls => list(global).await,
+            Class::Advise(advise) => advise.run(&global.ui(), &session::connect(global).await?).await,
             Class::Show { key, naming } => show(global, &naming.bytes(&key)?).await,
             Class::Set { prefix, class, options, change } => {
                 change.run(global, &prefix, Some((class, options))).await

@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
+use crate::migrate::plan;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
@@ -20,6 +21,7 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_model::version::CLASSES_SINCE;
 use nodenomad_net::wire::{AdminReply, ClassChange};
 use nodenomad_view::classes::{ClassView, display_prefix};
+use nodenomad_view::plan::PlanView;
 
 /// After this time, the command says what it is waiting for.
 const SLOW_NOTICE_AFTER: Duration = Duration::from_secs(10);
@@ -27,7 +29,7 @@ const SLOW_NOTICE_AFTER: Duration = Duration::from_secs(10);
 /// The options of both commands.
 #[derive(Debug, clap::Args)]
 pub struct ChangeArgs {
-    /// Check the change and show its effects, but change nothing
+    /// Check the change and show its effects and the replicas that would move, but change nothing
     #[arg(long)]
     dry_run: bool,
 
@@ -48,6 +50,8 @@ struct ChangeView {
     dry_run: bool,
     shards_added: u32,
     warnings: Vec<String>,
+    /// The replicas that move afterwards.
+    plan: PlanView,
 }
 
 impl ChangeArgs {
@@ -91,11 +95,18 @@ impl ChangeArgs {
         if has_keys {
             warnings.extend(warnings_for_existing_keys(&before, &class.definition));
         }
-        let view = ChangeView { class, dry_run: self.dry_run, shards_added: effects.shards_added, warnings };
+        let plan = PlanView::new(&preview.plan.unwrap_or_default());
+        let view =
+            ChangeView { class, dry_run: self.dry_run, shards_added: effects.shards_added, warnings, plan };
         view.warnings.iter().for_each(|warning| ui.warn(warning));
         if self.dry_run {
-            ui.show(&view, || view.sentence(&label), || view.class.definition.to_string())?;
+            let page = || format!("{}\n{}", view.sentence(&label), plan::page(&view.plan, ui.columns()));
+            ui.show(&view, page, || view.class.definition.to_string())?;
             return Ok(Exit::Done);
+        }
+        // Before the split, the plan counts the whole shard even for an empty prefix.
+        if has_keys && !plan::confirm_if_large(&view.plan, &ui)? {
+            return Ok(Exit::No);
         }
         if let Some(loss) = possible_loss(&before, &view.class.definition, self.discard).filter(|_| has_keys)
             && !ui.confirm(&format!("{label} has keys, and {loss}. Continue?"))?
@@ -104,6 +115,7 @@ impl ChangeArgs {
         }
         send(&ui, &client, ClassChange { dry_run: false, ..change }, &failed).await?;
         ui.after_write().show(&view, || view.sentence(&label), || view.class.definition.to_string())?;
+        plan::announce(&view.plan, &ui);
         Ok(Exit::Done)
     }
 }

@@ -46,7 +46,8 @@ pub fn announce(plan: &PlanView, ui: &Ui) {
     }
 }
 
-fn page(plan: &PlanView, columns: Option<u16>) -> String {
+/// Formats the plan as a table with a summary.
+pub fn page(plan: &PlanView, columns: Option<u16>) -> String {
     if plan.changes.is_empty() {
         return "nothing would move".to_owned();
     }

@@ -29,6 +29,7 @@ type fakeCluster struct {
 	get     func(context.Context, *pb.GetRequest) (*pb.GetResponse, error)
 	txn     func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error)
 	rows    func(*pb.RangeRequest, grpc.ServerStreamingServer[pb.RangeResponse]) error
+	query   func(*pb.QueryRequest, grpc.ServerStreamingServer[pb.QueryResponse]) error
 	changes func(*pb.ChangesRequest, grpc.ServerStreamingServer[pb.ChangesResponse]) error
 
 	mu        sync.Mutex
@@ -186,6 +187,10 @@ func (n fakeNode) Txn(ctx context.Context, request *pb.TxnRequest) (*pb.TxnRespo
 
 func (n fakeNode) Range(request *pb.RangeRequest, out grpc.ServerStreamingServer[pb.RangeResponse]) error {
 	return n.cluster.rows(request, out)
+}
+
+func (n fakeNode) Query(request *pb.QueryRequest, out grpc.ServerStreamingServer[pb.QueryResponse]) error {
+	return n.cluster.query(request, out)
 }
 
 func (n fakeNode) Changes(request *pb.ChangesRequest, out grpc.ServerStreamingServer[pb.ChangesResponse]) error {

@@ -43,10 +43,11 @@ func expiryFrom(ms uint64) time.Time {
 // GetOption configures [Client.Get]. See [At] and [Stale].
 type GetOption interface{ applyToGet(*pb.GetRequest) }
 
-// ReadOption configures both [Client.Get] and [Client.Range].
+// ReadOption configures [Client.Get], [Client.Range] and [Client.Query].
 type ReadOption interface {
 	GetOption
 	RangeOption
+	QueryOption
 }
 
 // At reads the state at a timestamp. The read fails with [ErrTooOld] if the cluster no longer retains that state.
@@ -56,6 +57,7 @@ type atOption Timestamp
 
 func (o atOption) applyToGet(r *pb.GetRequest) { r.At = uint64(o) }
 func (o atOption) applyToScan(s *scan)         { s.at = Timestamp(o) }
+func (o atOption) applyToQuery(q *query)       { q.at = Timestamp(o) }
 
 // Stale reads from any replica. The read needs no quorum, and its result may be out of date.
 func Stale() GetOption { return staleOption{} }

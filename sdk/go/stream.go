@@ -33,6 +33,8 @@ type stream[Message any] struct {
 	heartbeat time.Duration
 	// endless marks a stream that the node never completes.
 	endless bool
+	// once marks a stream that cannot resume after its position has advanced.
+	once bool
 }
 
 // run delivers the stream's messages. It fails if a broken stream cannot be resumed within the client's timeout.
@@ -58,7 +60,7 @@ func (s stream[Message]) run(ctx context.Context, c *Client) error {
 		switch {
 		case failure == nil:
 			return nil
-		case !failure.retryable:
+		case !failure.retryable || s.once && advanced:
 			return failure
 		case a.count == 1 || advanced || responded && s.heartbeat > 0:
 			giveUpAt = time.Now().Add(c.settings.timeout)

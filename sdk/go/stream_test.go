@@ -157,3 +157,33 @@ func TestIdleWatchLastsUntilItsContextEnds(t *testing.T) {
 		equal(t, errors.Is(last, ErrUnknownOutcome), false)
 	})
 }
+
+func TestQueryIsRetriedOnlyBeforeItsFirstRow(t *testing.T) {
+	withCluster(t, func(t *testing.T, f *fakeCluster) {
+		var parameters []string
+		f.query = func(request *pb.QueryRequest, out grpc.ServerStreamingServer[pb.QueryResponse]) error {
+			batch := &pb.QueryResponse{Columns: []string{"id", "name"}}
+			f.locked(func() {
+				if parameters = append(parameters, request.ParametersJson); len(parameters) > 1 {
+					batch.RowsJson = []string{`[9007199254740993,null]`}
+				}
+			})
+			out.Send(batch)
+			return errProxy
+		}
+		var ids []int64
+		var last error
+		for row, err := range f.client().Query(t.Context(), "SELECT", Param("age", 25)) {
+			if last = err; err == nil {
+				var id int64
+				var name *string
+				succeeds(t, row.Scan(&id, &name))
+				ids = append(ids, id)
+			}
+		}
+		failsWith(t, last, ErrUnavailable)
+		if !slices.Equal(ids, []int64{9007199254740993}) || !slices.Equal(parameters, []string{`{"age":25}`, `{"age":25}`}) {
+			t.Fatal(ids, parameters)
+		}
+	})
+}

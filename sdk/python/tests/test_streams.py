@@ -60,3 +60,14 @@ def test_a_limited_range_in_a_transaction_depends_only_on_the_scanned_keys(node:
 
     assert client.transaction(closure) == [b"b", b"c"]
     assert list(node.requests[-1].reads) == [kv_pb2.Read(range=kv_pb2.KeyRange(end=b"c\0"))]
+
+
+def test_a_query_is_retried_only_before_its_first_row(node: Node, client: nn.Client) -> None:
+    header = kv_pb2.QueryResponse(columns=["id", "tags"])
+    batch = kv_pb2.QueryResponse(rows_json=['[9007199254740993,["a"]]'])
+    node.will([header, BROKEN], [header, batch, BROKEN])
+    rows = client.query("SELECT", {"age": 25}, at=7)
+    assert next(rows) == {"id": 9007199254740993, "tags": ["a"]}
+    with pytest.raises(nn.UnavailableError):
+        next(rows)
+    assert node.requests == 2 * [kv_pb2.QueryRequest(query="SELECT", parameters_json='{"age": 25}', at=7)]

@@ -20,6 +20,7 @@ import * as wire from "./generated/nomad/v1/kv.js";
 import { combineHooks } from "./hooks.js";
 import { type Bytes, type KeyRange, toBounds, toBuffer } from "./keys.js";
 import { type CallOptions, type ClientOptions, toSettings } from "./options.js";
+import { type Json, type QueryOptions, runQuery } from "./query.js";
 import { type RangeOptions, scan } from "./range.js";
 import { Retrier } from "./retry.js";
 import { runTransaction, type Transaction } from "./transaction.js";
@@ -191,6 +192,14 @@ export class Client {
   /** Iterates over the rows of a range at one timestamp. Throws a `HistoryExpiredError` if that snapshot expires. */
   range(range: KeyRange, options: RangeOptions = {}): AsyncGenerator<Row, void> {
     return scan(this.#retrier, toBounds(range), options);
+  }
+
+  /**
+   * Runs a statement of the SQL subset at one timestamp, and iterates over its rows as objects. Throws an
+   * `UnavailableError` if the stream breaks after the first row.
+   */
+  query(sql: string, options: QueryOptions = {}): AsyncGenerator<Record<string, Json>, void> {
+    return runQuery(this.#retrier, sql, options);
   }
 
   /**

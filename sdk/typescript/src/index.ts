@@ -18,6 +18,7 @@ export * from "./errors.js";
 export type { AttemptEvent, BreakerEvent, CallEvent, Hooks, Method } from "./hooks.js";
 export type { Bytes, KeyRange } from "./keys.js";
 export type { CallOptions, ClientOptions, Timeouts } from "./options.js";
+export type { Json, QueryOptions } from "./query.js";
 export type { RangeOptions, ScanOptions } from "./range.js";
 export type { Entry, Transaction } from "./transaction.js";
 export type { Change, WatchEvent, WatchOptions } from "./watch.js";

@@ -127,7 +127,7 @@ export class Retrier {
   }
 
   /** Yields the messages of a stream, and resumes it after failures. Each outage gets the whole timeout. */
-  async *stream<M extends "range" | "changes">(
+  async *stream<M extends "range" | "query" | "changes">(
     method: M,
     plan: StreamPlan<M>,
     options: CallOptions,

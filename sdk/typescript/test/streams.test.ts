@@ -78,3 +78,21 @@ test("the timeout of a watch starts when its stream breaks", async () => {
   await assert.rejects(watch.next(), UnavailableError);
   assert.ok(cluster.time > 60_900 && cluster.time < 61_000);
 });
+
+test("a query keeps large integers exact, and is retried only before its first row", async () => {
+  const header = { columns: ["id", "text", "x"], rowsJson: [] };
+  const batch = { columns: [], rowsJson: ['[-9007199254740993,"\\"9007199254740993",0.12345678901234567]'] };
+  const cluster = new ScriptedCluster([
+    [header, lost],
+    [header, batch, lost],
+  ]);
+  const rows = cluster.client.query("SELECT", { parameters: { ids: [2n ** 60n, "a"] } });
+  const row = { id: -9007199254740993n, text: '"9007199254740993', x: 0.12345678901234566 };
+  assert.deepEqual((await rows.next()).value, row);
+  await assert.rejects(rows.next(), UnavailableError);
+  const request = { query: "SELECT", parametersJson: '{"ids":[1152921504606846976,"a"]}', at: 0n, maxRowsRead: 0n };
+  assert.deepEqual(
+    cluster.sent.map((sent) => sent.request),
+    [request, request],
+  );
+});

@@ -525,7 +525,9 @@ func (x *GetRequest) GetConsistency() Consistency {
 type GetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent if the key does not exist.
-	Row           *Row `protobuf:"bytes,1,opt,name=row,proto3" json:"row,omitempty"`
+	Row *Row `protobuf:"bytes,1,opt,name=row,proto3" json:"row,omitempty"`
+	// For a stale read of a key with `writes=available`: the number of the node's undelivered writes that `row` includes.
+	PendingWrites uint64 `protobuf:"varint,140,opt,name=pending_writes,json=pendingWrites,proto3" json:"pending_writes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -565,6 +567,13 @@ func (x *GetResponse) GetRow() *Row {
 		return x.Row
 	}
 	return nil
+}
+
+func (x *GetResponse) GetPendingWrites() uint64 {
+	if x != nil {
+		return x.PendingWrites
+	}
+	return 0
 }
 
 type PutRequest struct {
@@ -653,9 +662,12 @@ type PutResponse struct {
 	// The timestamp of the write, if `done`.
 	Ts uint64 `protobuf:"varint,2,opt,name=ts,proto3" json:"ts,omitempty"`
 	// If the condition did not hold: the current row, without `expires_at_ms`. Absent if the key does not exist.
-	Current       *Row `protobuf:"bytes,3,opt,name=current,proto3" json:"current,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Current *Row `protobuf:"bytes,3,opt,name=current,proto3" json:"current,omitempty"`
+	// Not 0 if the key's class has `writes=available` and the write is not committed yet: the number of nodes that store
+	// it. `ts` is then 0. Do not repeat the write. A request with an `id` gets the error `unknown_outcome` instead.
+	AcceptedCopies uint32 `protobuf:"varint,140,opt,name=accepted_copies,json=acceptedCopies,proto3" json:"accepted_copies,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PutResponse) Reset() {
@@ -707,6 +719,13 @@ func (x *PutResponse) GetCurrent() *Row {
 		return x.Current
 	}
 	return nil
+}
+
+func (x *PutResponse) GetAcceptedCopies() uint32 {
+	if x != nil {
+		return x.AcceptedCopies
+	}
+	return 0
 }
 
 type DeleteRequest struct {
@@ -779,9 +798,11 @@ type DeleteResponse struct {
 	// Whether the key existed, if `done`.
 	Existed bool `protobuf:"varint,3,opt,name=existed,proto3" json:"existed,omitempty"`
 	// As in `PutResponse`.
-	Current       *Row `protobuf:"bytes,4,opt,name=current,proto3" json:"current,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Current *Row `protobuf:"bytes,4,opt,name=current,proto3" json:"current,omitempty"`
+	// As in `PutResponse`. `existed` is then unknown.
+	AcceptedCopies uint32 `protobuf:"varint,140,opt,name=accepted_copies,json=acceptedCopies,proto3" json:"accepted_copies,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DeleteResponse) Reset() {
@@ -840,6 +861,13 @@ func (x *DeleteResponse) GetCurrent() *Row {
 		return x.Current
 	}
 	return nil
+}
+
+func (x *DeleteResponse) GetAcceptedCopies() uint32 {
+	if x != nil {
+		return x.AcceptedCopies
+	}
+	return 0
 }
 
 type IncrRequest struct {
@@ -906,10 +934,12 @@ func (x *IncrRequest) GetId() *WriteId {
 type IncrResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The sum.
-	Value         int64  `protobuf:"zigzag64,1,opt,name=value,proto3" json:"value,omitempty"`
-	Ts            uint64 `protobuf:"varint,2,opt,name=ts,proto3" json:"ts,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Value int64  `protobuf:"zigzag64,1,opt,name=value,proto3" json:"value,omitempty"`
+	Ts    uint64 `protobuf:"varint,2,opt,name=ts,proto3" json:"ts,omitempty"`
+	// As in `PutResponse`. `value` is then unknown.
+	AcceptedCopies uint32 `protobuf:"varint,140,opt,name=accepted_copies,json=acceptedCopies,proto3" json:"accepted_copies,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *IncrResponse) Reset() {
@@ -952,6 +982,13 @@ func (x *IncrResponse) GetValue() int64 {
 func (x *IncrResponse) GetTs() uint64 {
 	if x != nil {
 		return x.Ts
+	}
+	return 0
+}
+
+func (x *IncrResponse) GetAcceptedCopies() uint32 {
+	if x != nil {
+		return x.AcceptedCopies
 	}
 	return 0
 }
@@ -1834,6 +1871,170 @@ func (x *RangeResponse) GetAt() uint64 {
 	return 0
 }
 
+type QueryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One SELECT statement, optionally after EXPLAIN.
+	Query string `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"`
+	// A JSON object with the value of each `$name` in the statement. Empty if there are none.
+	ParametersJson string `protobuf:"bytes,2,opt,name=parameters_json,json=parametersJson,proto3" json:"parameters_json,omitempty"`
+	// Reads the state at this timestamp. 0 means a fresh snapshot.
+	At uint64 `protobuf:"varint,3,opt,name=at,proto3" json:"at,omitempty"`
+	// The query fails if the shards read more rows. 0 means no limit.
+	MaxRowsRead   uint64 `protobuf:"varint,4,opt,name=max_rows_read,json=maxRowsRead,proto3" json:"max_rows_read,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueryRequest) Reset() {
+	*x = QueryRequest{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueryRequest) ProtoMessage() {}
+
+func (x *QueryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueryRequest.ProtoReflect.Descriptor instead.
+func (*QueryRequest) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *QueryRequest) GetQuery() string {
+	if x != nil {
+		return x.Query
+	}
+	return ""
+}
+
+func (x *QueryRequest) GetParametersJson() string {
+	if x != nil {
+		return x.ParametersJson
+	}
+	return ""
+}
+
+func (x *QueryRequest) GetAt() uint64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *QueryRequest) GetMaxRowsRead() uint64 {
+	if x != nil {
+		return x.MaxRowsRead
+	}
+	return 0
+}
+
+// A batch of rows. There is at least one message, and a message without rows reports progress. The result is complete
+// only if the stream ends without an error.
+type QueryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The names of the columns. Set in the first message.
+	Columns []string `protobuf:"bytes,1,rep,name=columns,proto3" json:"columns,omitempty"`
+	// Each row is a JSON array with one value for each column. JSON text keeps 64-bit integers exact.
+	RowsJson []string `protobuf:"bytes,2,rep,name=rows_json,json=rowsJson,proto3" json:"rows_json,omitempty"`
+	// The timestamp of the snapshot.
+	At uint64 `protobuf:"varint,3,opt,name=at,proto3" json:"at,omitempty"`
+	// The number of rows that the shards have read so far.
+	ReadRows uint64 `protobuf:"varint,4,opt,name=read_rows,json=readRows,proto3" json:"read_rows,omitempty"`
+	// The size of their keys and values, in bytes.
+	ReadBytes uint64 `protobuf:"varint,5,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
+	// The number of rows so far whose fields were null because their value is not JSON.
+	NotJson       uint64 `protobuf:"varint,6,opt,name=not_json,json=notJson,proto3" json:"not_json,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueryResponse) Reset() {
+	*x = QueryResponse{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueryResponse) ProtoMessage() {}
+
+func (x *QueryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueryResponse.ProtoReflect.Descriptor instead.
+func (*QueryResponse) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *QueryResponse) GetColumns() []string {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *QueryResponse) GetRowsJson() []string {
+	if x != nil {
+		return x.RowsJson
+	}
+	return nil
+}
+
+func (x *QueryResponse) GetAt() uint64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *QueryResponse) GetReadRows() uint64 {
+	if x != nil {
+		return x.ReadRows
+	}
+	return 0
+}
+
+func (x *QueryResponse) GetReadBytes() uint64 {
+	if x != nil {
+		return x.ReadBytes
+	}
+	return 0
+}
+
+func (x *QueryResponse) GetNotJson() uint64 {
+	if x != nil {
+		return x.NotJson
+	}
+	return 0
+}
+
 type ChangesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Range *KeyRange              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
@@ -1847,7 +2048,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[26]
+	mi := &file_nomad_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1859,7 +2060,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[26]
+	mi := &file_nomad_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1872,7 +2073,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ChangesRequest) GetRange() *KeyRange {
@@ -1909,7 +2110,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[27]
+	mi := &file_nomad_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1921,7 +2122,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[27]
+	mi := &file_nomad_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1934,7 +2135,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ChangesResponse) GetTs() uint64 {
@@ -1965,7 +2166,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	mi := &file_nomad_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1977,7 +2178,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	mi := &file_nomad_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1990,7 +2191,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Change) GetKey() []byte {
@@ -2029,7 +2230,7 @@ type GatewaysRequest struct {
 
 func (x *GatewaysRequest) Reset() {
 	*x = GatewaysRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	mi := &file_nomad_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2041,7 +2242,7 @@ func (x *GatewaysRequest) String() string {
 func (*GatewaysRequest) ProtoMessage() {}
 
 func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	mi := &file_nomad_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2054,7 +2255,7 @@ func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysRequest.ProtoReflect.Descriptor instead.
 func (*GatewaysRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 type GatewaysResponse struct {
@@ -2069,7 +2270,7 @@ type GatewaysResponse struct {
 
 func (x *GatewaysResponse) Reset() {
 	*x = GatewaysResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	mi := &file_nomad_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2282,7 @@ func (x *GatewaysResponse) String() string {
 func (*GatewaysResponse) ProtoMessage() {}
 
 func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	mi := &file_nomad_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2295,7 @@ func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysResponse.ProtoReflect.Descriptor instead.
 func (*GatewaysResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GatewaysResponse) GetClusterId() string {
@@ -2131,7 +2332,7 @@ type Gateway struct {
 
 func (x *Gateway) Reset() {
 	*x = Gateway{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	mi := &file_nomad_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2143,7 +2344,7 @@ func (x *Gateway) String() string {
 func (*Gateway) ProtoMessage() {}
 
 func (x *Gateway) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	mi := &file_nomad_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2156,7 +2357,7 @@ func (x *Gateway) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gateway.ProtoReflect.Descriptor instead.
 func (*Gateway) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Gateway) GetNode() string {
@@ -2210,36 +2411,40 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"GetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x04R\x02at\x127\n" +
-	"\vconsistency\x18\x03 \x01(\x0e2\x15.nomad.v1.ConsistencyR\vconsistency\".\n" +
+	"\vconsistency\x18\x03 \x01(\x0e2\x15.nomad.v1.ConsistencyR\vconsistency\"V\n" +
 	"\vGetResponse\x12\x1f\n" +
-	"\x03row\x18\x01 \x01(\v2\r.nomad.v1.RowR\x03row\"\xa1\x01\n" +
+	"\x03row\x18\x01 \x01(\v2\r.nomad.v1.RowR\x03row\x12&\n" +
+	"\x0epending_writes\x18\x8c\x01 \x01(\x04R\rpendingWrites\"\xa1\x01\n" +
 	"\n" +
 	"PutRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x15\n" +
 	"\x06ttl_ms\x18\x03 \x01(\x04R\x05ttlMs\x121\n" +
 	"\tcondition\x18\x04 \x01(\v2\x13.nomad.v1.ConditionR\tcondition\x12!\n" +
-	"\x02id\x18\x05 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\"Z\n" +
+	"\x02id\x18\x05 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\"\x84\x01\n" +
 	"\vPutResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x0e\n" +
 	"\x02ts\x18\x02 \x01(\x04R\x02ts\x12'\n" +
-	"\acurrent\x18\x03 \x01(\v2\r.nomad.v1.RowR\acurrent\"w\n" +
+	"\acurrent\x18\x03 \x01(\v2\r.nomad.v1.RowR\acurrent\x12(\n" +
+	"\x0faccepted_copies\x18\x8c\x01 \x01(\rR\x0eacceptedCopies\"w\n" +
 	"\rDeleteRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x121\n" +
 	"\tcondition\x18\x02 \x01(\v2\x13.nomad.v1.ConditionR\tcondition\x12!\n" +
-	"\x02id\x18\x03 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\"w\n" +
+	"\x02id\x18\x03 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\"\xa1\x01\n" +
 	"\x0eDeleteResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x0e\n" +
 	"\x02ts\x18\x02 \x01(\x04R\x02ts\x12\x18\n" +
 	"\aexisted\x18\x03 \x01(\bR\aexisted\x12'\n" +
-	"\acurrent\x18\x04 \x01(\v2\r.nomad.v1.RowR\acurrent\"R\n" +
+	"\acurrent\x18\x04 \x01(\v2\r.nomad.v1.RowR\acurrent\x12(\n" +
+	"\x0faccepted_copies\x18\x8c\x01 \x01(\rR\x0eacceptedCopies\"R\n" +
 	"\vIncrRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x0e\n" +
 	"\x02by\x18\x02 \x01(\x12R\x02by\x12!\n" +
-	"\x02id\x18\x03 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\"4\n" +
+	"\x02id\x18\x03 \x01(\v2\x11.nomad.v1.WriteIdR\x02id\"^\n" +
 	"\fIncrResponse\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\x12R\x05value\x12\x0e\n" +
-	"\x02ts\x18\x02 \x01(\x04R\x02ts\"\xf9\x01\n" +
+	"\x02ts\x18\x02 \x01(\x04R\x02ts\x12(\n" +
+	"\x0faccepted_copies\x18\x8c\x01 \x01(\rR\x0eacceptedCopies\"\xf9\x01\n" +
 	"\n" +
 	"TxnRequest\x126\n" +
 	"\n" +
@@ -2292,7 +2497,20 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x02at\x18\x05 \x01(\x04R\x02at\"B\n" +
 	"\rRangeResponse\x12!\n" +
 	"\x04rows\x18\x01 \x03(\v2\r.nomad.v1.RowR\x04rows\x12\x0e\n" +
-	"\x02at\x18\x02 \x01(\x04R\x02at\"d\n" +
+	"\x02at\x18\x02 \x01(\x04R\x02at\"\x81\x01\n" +
+	"\fQueryRequest\x12\x14\n" +
+	"\x05query\x18\x01 \x01(\tR\x05query\x12'\n" +
+	"\x0fparameters_json\x18\x02 \x01(\tR\x0eparametersJson\x12\x0e\n" +
+	"\x02at\x18\x03 \x01(\x04R\x02at\x12\"\n" +
+	"\rmax_rows_read\x18\x04 \x01(\x04R\vmaxRowsRead\"\xad\x01\n" +
+	"\rQueryResponse\x12\x18\n" +
+	"\acolumns\x18\x01 \x03(\tR\acolumns\x12\x1b\n" +
+	"\trows_json\x18\x02 \x03(\tR\browsJson\x12\x0e\n" +
+	"\x02at\x18\x03 \x01(\x04R\x02at\x12\x1b\n" +
+	"\tread_rows\x18\x04 \x01(\x04R\breadRows\x12\x1d\n" +
+	"\n" +
+	"read_bytes\x18\x05 \x01(\x04R\treadBytes\x12\x19\n" +
+	"\bnot_json\x18\x06 \x01(\x04R\anotJson\"d\n" +
 	"\x0eChangesRequest\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.nomad.v1.KeyRangeR\x05range\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x12\n" +
@@ -2324,7 +2542,7 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x0fCHANGE_KIND_PUT\x10\x01\x12\x17\n" +
 	"\x13CHANGE_KIND_DELETED\x10\x02\x12\x17\n" +
 	"\x13CHANGE_KIND_EXPIRED\x10\x03\x12\x1a\n" +
-	"\x16CHANGE_KIND_COLLECTION\x10\x042\x98\x04\n" +
+	"\x16CHANGE_KIND_COLLECTION\x10\x042\xd4\x04\n" +
 	"\x02Kv\x122\n" +
 	"\x03Get\x12\x14.nomad.v1.GetRequest\x1a\x15.nomad.v1.GetResponse\x122\n" +
 	"\x03Put\x12\x14.nomad.v1.PutRequest\x1a\x15.nomad.v1.PutResponse\x12;\n" +
@@ -2332,7 +2550,8 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x04Incr\x12\x15.nomad.v1.IncrRequest\x1a\x16.nomad.v1.IncrResponse\x122\n" +
 	"\x03Txn\x12\x14.nomad.v1.TxnRequest\x1a\x15.nomad.v1.TxnResponse\x12A\n" +
 	"\bSnapshot\x12\x19.nomad.v1.SnapshotRequest\x1a\x1a.nomad.v1.SnapshotResponse\x12:\n" +
-	"\x05Range\x12\x16.nomad.v1.RangeRequest\x1a\x17.nomad.v1.RangeResponse0\x01\x12@\n" +
+	"\x05Range\x12\x16.nomad.v1.RangeRequest\x1a\x17.nomad.v1.RangeResponse0\x01\x12:\n" +
+	"\x05Query\x12\x16.nomad.v1.QueryRequest\x1a\x17.nomad.v1.QueryResponse0\x01\x12@\n" +
 	"\aChanges\x12\x18.nomad.v1.ChangesRequest\x1a\x19.nomad.v1.ChangesResponse0\x01\x12A\n" +
 	"\bGateways\x12\x19.nomad.v1.GatewaysRequest\x1a\x1a.nomad.v1.GatewaysResponseb\x06proto3"
 
@@ -2349,7 +2568,7 @@ func file_nomad_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_nomad_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_nomad_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),         // 0: nomad.v1.Consistency
 	(ChangeKind)(0),          // 1: nomad.v1.ChangeKind
@@ -2379,12 +2598,14 @@ var file_nomad_v1_kv_proto_goTypes = []any{
 	(*SnapshotResponse)(nil), // 25: nomad.v1.SnapshotResponse
 	(*RangeRequest)(nil),     // 26: nomad.v1.RangeRequest
 	(*RangeResponse)(nil),    // 27: nomad.v1.RangeResponse
-	(*ChangesRequest)(nil),   // 28: nomad.v1.ChangesRequest
-	(*ChangesResponse)(nil),  // 29: nomad.v1.ChangesResponse
-	(*Change)(nil),           // 30: nomad.v1.Change
-	(*GatewaysRequest)(nil),  // 31: nomad.v1.GatewaysRequest
-	(*GatewaysResponse)(nil), // 32: nomad.v1.GatewaysResponse
-	(*Gateway)(nil),          // 33: nomad.v1.Gateway
+	(*QueryRequest)(nil),     // 28: nomad.v1.QueryRequest
+	(*QueryResponse)(nil),    // 29: nomad.v1.QueryResponse
+	(*ChangesRequest)(nil),   // 30: nomad.v1.ChangesRequest
+	(*ChangesResponse)(nil),  // 31: nomad.v1.ChangesResponse
+	(*Change)(nil),           // 32: nomad.v1.Change
+	(*GatewaysRequest)(nil),  // 33: nomad.v1.GatewaysRequest
+	(*GatewaysResponse)(nil), // 34: nomad.v1.GatewaysResponse
+	(*Gateway)(nil),          // 35: nomad.v1.Gateway
 }
 var file_nomad_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: nomad.v1.GetRequest.consistency:type_name -> nomad.v1.Consistency
@@ -2413,9 +2634,9 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	4,  // 23: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
 	3,  // 24: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
 	4,  // 25: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
-	30, // 26: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
+	32, // 26: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
 	1,  // 27: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
-	33, // 28: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
+	35, // 28: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
 	6,  // 29: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
 	8,  // 30: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
 	10, // 31: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
@@ -2423,19 +2644,21 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	14, // 33: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
 	24, // 34: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
 	26, // 35: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
-	28, // 36: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
-	31, // 37: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
-	7,  // 38: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
-	9,  // 39: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
-	11, // 40: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
-	13, // 41: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
-	22, // 42: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
-	25, // 43: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
-	27, // 44: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
-	29, // 45: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
-	32, // 46: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
-	38, // [38:47] is the sub-list for method output_type
-	29, // [29:38] is the sub-list for method input_type
+	28, // 36: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
+	30, // 37: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
+	33, // 38: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
+	7,  // 39: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
+	9,  // 40: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
+	11, // 41: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
+	13, // 42: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
+	22, // 43: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
+	25, // 44: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
+	27, // 45: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
+	29, // 46: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
+	31, // 47: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
+	34, // 48: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
+	39, // [39:49] is the sub-list for method output_type
+	29, // [29:39] is the sub-list for method input_type
 	29, // [29:29] is the sub-list for extension type_name
 	29, // [29:29] is the sub-list for extension extendee
 	0,  // [0:29] is the sub-list for field type_name
@@ -2467,7 +2690,7 @@ func file_nomad_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_nomad_v1_kv_proto_rawDesc), len(file_nomad_v1_kv_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   32,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -33,6 +33,7 @@ const (
 	Kv_Txn_FullMethodName      = "/nomad.v1.Kv/Txn"
 	Kv_Snapshot_FullMethodName = "/nomad.v1.Kv/Snapshot"
 	Kv_Range_FullMethodName    = "/nomad.v1.Kv/Range"
+	Kv_Query_FullMethodName    = "/nomad.v1.Kv/Query"
 	Kv_Changes_FullMethodName  = "/nomad.v1.Kv/Changes"
 	Kv_Gateways_FullMethodName = "/nomad.v1.Kv/Gateways"
 )
@@ -57,6 +58,8 @@ type KvClient interface {
 	Snapshot(ctx context.Context, in *SnapshotRequest, opts ...grpc.CallOption) (*SnapshotResponse, error)
 	// Streams the rows of a key range, all read at one timestamp.
 	Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RangeResponse], error)
+	// Runs a SQL query over JSON values at one timestamp, and streams its rows.
+	Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[QueryResponse], error)
 	// Streams the changes to a key range, in timestamp order.
 	Changes(ctx context.Context, in *ChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ChangesResponse], error)
 	// Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum.
@@ -150,9 +153,28 @@ func (c *kvClient) Range(ctx context.Context, in *RangeRequest, opts ...grpc.Cal
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Kv_RangeClient = grpc.ServerStreamingClient[RangeResponse]
 
+func (c *kvClient) Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[QueryResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[1], Kv_Query_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[QueryRequest, QueryResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Kv_QueryClient = grpc.ServerStreamingClient[QueryResponse]
+
 func (c *kvClient) Changes(ctx context.Context, in *ChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ChangesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[1], Kv_Changes_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[2], Kv_Changes_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -199,6 +221,8 @@ type KvServer interface {
 	Snapshot(context.Context, *SnapshotRequest) (*SnapshotResponse, error)
 	// Streams the rows of a key range, all read at one timestamp.
 	Range(*RangeRequest, grpc.ServerStreamingServer[RangeResponse]) error
+	// Runs a SQL query over JSON values at one timestamp, and streams its rows.
+	Query(*QueryRequest, grpc.ServerStreamingServer[QueryResponse]) error
 	// Streams the changes to a key range, in timestamp order.
 	Changes(*ChangesRequest, grpc.ServerStreamingServer[ChangesResponse]) error
 	// Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum.
@@ -233,6 +257,9 @@ func (UnimplementedKvServer) Snapshot(context.Context, *SnapshotRequest) (*Snaps
 }
 func (UnimplementedKvServer) Range(*RangeRequest, grpc.ServerStreamingServer[RangeResponse]) error {
 	return status.Error(codes.Unimplemented, "method Range not implemented")
+}
+func (UnimplementedKvServer) Query(*QueryRequest, grpc.ServerStreamingServer[QueryResponse]) error {
+	return status.Error(codes.Unimplemented, "method Query not implemented")
 }
 func (UnimplementedKvServer) Changes(*ChangesRequest, grpc.ServerStreamingServer[ChangesResponse]) error {
 	return status.Error(codes.Unimplemented, "method Changes not implemented")
@@ -380,6 +407,17 @@ func _Kv_Range_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Kv_RangeServer = grpc.ServerStreamingServer[RangeResponse]
 
+func _Kv_Query_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(QueryRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(KvServer).Query(m, &grpc.GenericServerStream[QueryRequest, QueryResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Kv_QueryServer = grpc.ServerStreamingServer[QueryResponse]
+
 func _Kv_Changes_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ChangesRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -449,6 +487,11 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Range",
 			Handler:       _Kv_Range_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "Query",
+			Handler:       _Kv_Query_Handler,
 			ServerStreams: true,
 		},
 		{

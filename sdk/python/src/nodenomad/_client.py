@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from typing import Self, TypedDict, TypeVar, Unpack
+from typing import Any, Self, TypedDict, TypeVar, Unpack
 
 from ._batch import Batch
 from ._breaker import Breaker
@@ -12,6 +12,7 @@ from ._hooks import Hooks
 from ._operations import Bounds, Condition, Data, Operation, Ttl, encode_condition, encode_operation, to_bytes, ttl_ms
 from ._pool import Pool
 from ._proto import kv_pb2
+from ._query import query_request, run_query
 from ._range import scan
 from ._results import DeleteResult, IncrResult, OperationResult, PutResult, Row, TxnResult, current_row, optional_row
 from ._retry import Deadline, Retrier
@@ -174,6 +175,22 @@ class Client:
         return scan(
             self._retrier, bounds, limit=limit, reverse=reverse, keys_only=keys_only, at=at or 0, timeout=timeout
         )
+
+    def query(
+        self,
+        sql: str,
+        parameters: Mapping[str, Any] | None = None,
+        *,
+        at: int | None = None,
+        max_rows_read: int | None = None,
+        timeout: float | None = None,
+    ) -> Generator[dict[str, Any], None, None]:
+        """Runs a statement of the SQL subset at one snapshot, and iterates over its rows as dictionaries.
+
+        `parameters` has the JSON value of each `$name`. The timeout applies to each page. If the stream breaks after
+        the first row, the iterator raises `UnavailableError`.
+        """
+        return run_query(self._retrier, query_request(sql, parameters or {}, at or 0, max_rows_read), timeout)
 
     def watch(
         self,

@@ -223,6 +223,9 @@ class GetResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     ROW_FIELD_NUMBER: builtins.int
+    PENDING_WRITES_FIELD_NUMBER: builtins.int
+    pending_writes: builtins.int
+    """For a stale read of a key with `writes=available`: the number of the node's undelivered writes that `row` includes."""
     @property
     def row(self) -> global___Row:
         """Absent if the key does not exist."""
@@ -231,9 +234,10 @@ class GetResponse(google.protobuf.message.Message):
         self,
         *,
         row: global___Row | None = ...,
+        pending_writes: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["row", b"row"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["row", b"row"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["pending_writes", b"pending_writes", "row", b"row"]) -> None: ...
 
 global___GetResponse = GetResponse
 
@@ -279,10 +283,15 @@ class PutResponse(google.protobuf.message.Message):
     DONE_FIELD_NUMBER: builtins.int
     TS_FIELD_NUMBER: builtins.int
     CURRENT_FIELD_NUMBER: builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
     done: builtins.bool
     """False if the condition did not hold."""
     ts: builtins.int
     """The timestamp of the write, if `done`."""
+    accepted_copies: builtins.int
+    """Not 0 if the key's class has `writes=available` and the write is not committed yet: the number of nodes that store
+    it. `ts` is then 0. Do not repeat the write. A request with an `id` gets the error `unknown_outcome` instead.
+    """
     @property
     def current(self) -> global___Row:
         """If the condition did not hold: the current row, without `expires_at_ms`. Absent if the key does not exist."""
@@ -293,9 +302,10 @@ class PutResponse(google.protobuf.message.Message):
         done: builtins.bool = ...,
         ts: builtins.int = ...,
         current: global___Row | None = ...,
+        accepted_copies: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["current", b"current"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["current", b"current", "done", b"done", "ts", b"ts"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "current", b"current", "done", b"done", "ts", b"ts"]) -> None: ...
 
 global___PutResponse = PutResponse
 
@@ -333,12 +343,15 @@ class DeleteResponse(google.protobuf.message.Message):
     TS_FIELD_NUMBER: builtins.int
     EXISTED_FIELD_NUMBER: builtins.int
     CURRENT_FIELD_NUMBER: builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
     done: builtins.bool
     """False if the condition did not hold."""
     ts: builtins.int
     """The timestamp of the write, if `done`."""
     existed: builtins.bool
     """Whether the key existed, if `done`."""
+    accepted_copies: builtins.int
+    """As in `PutResponse`. `existed` is then unknown."""
     @property
     def current(self) -> global___Row:
         """As in `PutResponse`."""
@@ -350,9 +363,10 @@ class DeleteResponse(google.protobuf.message.Message):
         ts: builtins.int = ...,
         existed: builtins.bool = ...,
         current: global___Row | None = ...,
+        accepted_copies: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["current", b"current"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["current", b"current", "done", b"done", "existed", b"existed", "ts", b"ts"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "current", b"current", "done", b"done", "existed", b"existed", "ts", b"ts"]) -> None: ...
 
 global___DeleteResponse = DeleteResponse
 
@@ -386,16 +400,20 @@ class IncrResponse(google.protobuf.message.Message):
 
     VALUE_FIELD_NUMBER: builtins.int
     TS_FIELD_NUMBER: builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
     value: builtins.int
     """The sum."""
     ts: builtins.int
+    accepted_copies: builtins.int
+    """As in `PutResponse`. `value` is then unknown."""
     def __init__(
         self,
         *,
         value: builtins.int = ...,
         ts: builtins.int = ...,
+        accepted_copies: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ts", b"ts", "value", b"value"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "ts", b"ts", "value", b"value"]) -> None: ...
 
 global___IncrResponse = IncrResponse
 
@@ -728,6 +746,78 @@ class RangeResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["at", b"at", "rows", b"rows"]) -> None: ...
 
 global___RangeResponse = RangeResponse
+
+@typing.final
+class QueryRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    QUERY_FIELD_NUMBER: builtins.int
+    PARAMETERS_JSON_FIELD_NUMBER: builtins.int
+    AT_FIELD_NUMBER: builtins.int
+    MAX_ROWS_READ_FIELD_NUMBER: builtins.int
+    query: builtins.str
+    """One SELECT statement, optionally after EXPLAIN."""
+    parameters_json: builtins.str
+    """A JSON object with the value of each `$name` in the statement. Empty if there are none."""
+    at: builtins.int
+    """Reads the state at this timestamp. 0 means a fresh snapshot."""
+    max_rows_read: builtins.int
+    """The query fails if the shards read more rows. 0 means no limit."""
+    def __init__(
+        self,
+        *,
+        query: builtins.str = ...,
+        parameters_json: builtins.str = ...,
+        at: builtins.int = ...,
+        max_rows_read: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "max_rows_read", b"max_rows_read", "parameters_json", b"parameters_json", "query", b"query"]) -> None: ...
+
+global___QueryRequest = QueryRequest
+
+@typing.final
+class QueryResponse(google.protobuf.message.Message):
+    """A batch of rows. There is at least one message, and a message without rows reports progress. The result is complete
+    only if the stream ends without an error.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COLUMNS_FIELD_NUMBER: builtins.int
+    ROWS_JSON_FIELD_NUMBER: builtins.int
+    AT_FIELD_NUMBER: builtins.int
+    READ_ROWS_FIELD_NUMBER: builtins.int
+    READ_BYTES_FIELD_NUMBER: builtins.int
+    NOT_JSON_FIELD_NUMBER: builtins.int
+    at: builtins.int
+    """The timestamp of the snapshot."""
+    read_rows: builtins.int
+    """The number of rows that the shards have read so far."""
+    read_bytes: builtins.int
+    """The size of their keys and values, in bytes."""
+    not_json: builtins.int
+    """The number of rows so far whose fields were null because their value is not JSON."""
+    @property
+    def columns(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The names of the columns. Set in the first message."""
+
+    @property
+    def rows_json(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Each row is a JSON array with one value for each column. JSON text keeps 64-bit integers exact."""
+
+    def __init__(
+        self,
+        *,
+        columns: collections.abc.Iterable[builtins.str] | None = ...,
+        rows_json: collections.abc.Iterable[builtins.str] | None = ...,
+        at: builtins.int = ...,
+        read_rows: builtins.int = ...,
+        read_bytes: builtins.int = ...,
+        not_json: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "columns", b"columns", "not_json", b"not_json", "read_bytes", b"read_bytes", "read_rows", b"read_rows", "rows_json", b"rows_json"]) -> None: ...
+
+global___QueryResponse = QueryResponse
 
 @typing.final
 class ChangesRequest(google.protobuf.message.Message):

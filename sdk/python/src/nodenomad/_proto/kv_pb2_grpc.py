@@ -70,6 +70,11 @@ class KvStub(object):
                 request_serializer=nodenomad_dot___proto_dot_kv__pb2.RangeRequest.SerializeToString,
                 response_deserializer=nodenomad_dot___proto_dot_kv__pb2.RangeResponse.FromString,
                 _registered_method=True)
+        self.Query = channel.unary_stream(
+                '/nomad.v1.Kv/Query',
+                request_serializer=nodenomad_dot___proto_dot_kv__pb2.QueryRequest.SerializeToString,
+                response_deserializer=nodenomad_dot___proto_dot_kv__pb2.QueryResponse.FromString,
+                _registered_method=True)
         self.Changes = channel.unary_stream(
                 '/nomad.v1.Kv/Changes',
                 request_serializer=nodenomad_dot___proto_dot_kv__pb2.ChangesRequest.SerializeToString,
@@ -135,6 +140,13 @@ class KvServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Query(self, request, context):
+        """Runs a SQL query over JSON values at one timestamp, and streams its rows.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Changes(self, request, context):
         """Streams the changes to a key range, in timestamp order.
         """
@@ -186,6 +198,11 @@ def add_KvServicer_to_server(servicer, server):
                     servicer.Range,
                     request_deserializer=nodenomad_dot___proto_dot_kv__pb2.RangeRequest.FromString,
                     response_serializer=nodenomad_dot___proto_dot_kv__pb2.RangeResponse.SerializeToString,
+            ),
+            'Query': grpc.unary_stream_rpc_method_handler(
+                    servicer.Query,
+                    request_deserializer=nodenomad_dot___proto_dot_kv__pb2.QueryRequest.FromString,
+                    response_serializer=nodenomad_dot___proto_dot_kv__pb2.QueryResponse.SerializeToString,
             ),
             'Changes': grpc.unary_stream_rpc_method_handler(
                     servicer.Changes,
@@ -388,6 +405,33 @@ class Kv(object):
             '/nomad.v1.Kv/Range',
             nodenomad_dot___proto_dot_kv__pb2.RangeRequest.SerializeToString,
             nodenomad_dot___proto_dot_kv__pb2.RangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Query(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/nomad.v1.Kv/Query',
+            nodenomad_dot___proto_dot_kv__pb2.QueryRequest.SerializeToString,
+            nodenomad_dot___proto_dot_kv__pb2.QueryResponse.FromString,
             options,
             channel_credentials,
             insecure,

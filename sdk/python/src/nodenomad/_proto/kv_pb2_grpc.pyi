@@ -69,6 +69,12 @@ class KvStub:
     ]
     """Streams the rows of a key range, all read at one timestamp."""
 
+    Query: grpc.UnaryStreamMultiCallable[
+        nodenomad._proto.kv_pb2.QueryRequest,
+        nodenomad._proto.kv_pb2.QueryResponse,
+    ]
+    """Runs a SQL query over JSON values at one timestamp, and streams its rows."""
+
     Changes: grpc.UnaryStreamMultiCallable[
         nodenomad._proto.kv_pb2.ChangesRequest,
         nodenomad._proto.kv_pb2.ChangesResponse,
@@ -125,6 +131,12 @@ class KvAsyncStub:
         nodenomad._proto.kv_pb2.RangeResponse,
     ]
     """Streams the rows of a key range, all read at one timestamp."""
+
+    Query: grpc.aio.UnaryStreamMultiCallable[
+        nodenomad._proto.kv_pb2.QueryRequest,
+        nodenomad._proto.kv_pb2.QueryResponse,
+    ]
+    """Runs a SQL query over JSON values at one timestamp, and streams its rows."""
 
     Changes: grpc.aio.UnaryStreamMultiCallable[
         nodenomad._proto.kv_pb2.ChangesRequest,
@@ -196,6 +208,14 @@ class KvServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[nodenomad._proto.kv_pb2.RangeResponse], collections.abc.AsyncIterator[nodenomad._proto.kv_pb2.RangeResponse]]:
         """Streams the rows of a key range, all read at one timestamp."""
+
+    @abc.abstractmethod
+    def Query(
+        self,
+        request: nodenomad._proto.kv_pb2.QueryRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[nodenomad._proto.kv_pb2.QueryResponse], collections.abc.AsyncIterator[nodenomad._proto.kv_pb2.QueryResponse]]:
+        """Runs a SQL query over JSON values at one timestamp, and streams its rows."""
 
     @abc.abstractmethod
     def Changes(

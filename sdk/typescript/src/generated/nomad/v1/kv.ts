@@ -109,7 +109,11 @@ export interface GetRequest {
 
 export interface GetResponse {
   /** Absent if the key does not exist. */
-  row: Row | undefined;
+  row:
+    | Row
+    | undefined;
+  /** For a stale read of a key with `writes=available`: the number of the node's undelivered writes that `row` includes. */
+  pendingWrites: bigint;
 }
 
 export interface PutRequest {
@@ -131,7 +135,14 @@ export interface PutResponse {
   /** The timestamp of the write, if `done`. */
   ts: bigint;
   /** If the condition did not hold: the current row, without `expires_at_ms`. Absent if the key does not exist. */
-  current: Row | undefined;
+  current:
+    | Row
+    | undefined;
+  /**
+   * Not 0 if the key's class has `writes=available` and the write is not committed yet: the number of nodes that store
+   * it. `ts` is then 0. Do not repeat the write. A request with an `id` gets the error `unknown_outcome` instead.
+   */
+  acceptedCopies: number;
 }
 
 export interface DeleteRequest {
@@ -149,7 +160,11 @@ export interface DeleteResponse {
   /** Whether the key existed, if `done`. */
   existed: boolean;
   /** As in `PutResponse`. */
-  current: Row | undefined;
+  current:
+    | Row
+    | undefined;
+  /** As in `PutResponse`. `existed` is then unknown. */
+  acceptedCopies: number;
 }
 
 export interface IncrRequest {
@@ -163,6 +178,8 @@ export interface IncrResponse {
   /** The sum. */
   value: bigint;
   ts: bigint;
+  /** As in `PutResponse`. `value` is then unknown. */
+  acceptedCopies: number;
 }
 
 /**
@@ -277,6 +294,36 @@ export interface RangeResponse {
   rows: Row[];
   /** The timestamp of the snapshot. */
   at: bigint;
+}
+
+export interface QueryRequest {
+  /** One SELECT statement, optionally after EXPLAIN. */
+  query: string;
+  /** A JSON object with the value of each `$name` in the statement. Empty if there are none. */
+  parametersJson: string;
+  /** Reads the state at this timestamp. 0 means a fresh snapshot. */
+  at: bigint;
+  /** The query fails if the shards read more rows. 0 means no limit. */
+  maxRowsRead: bigint;
+}
+
+/**
+ * A batch of rows. There is at least one message, and a message without rows reports progress. The result is complete
+ * only if the stream ends without an error.
+ */
+export interface QueryResponse {
+  /** The names of the columns. Set in the first message. */
+  columns: string[];
+  /** Each row is a JSON array with one value for each column. JSON text keeps 64-bit integers exact. */
+  rowsJson: string[];
+  /** The timestamp of the snapshot. */
+  at: bigint;
+  /** The number of rows that the shards have read so far. */
+  readRows: bigint;
+  /** The size of their keys and values, in bytes. */
+  readBytes: bigint;
+  /** The number of rows so far whose fields were null because their value is not JSON. */
+  notJson: bigint;
 }
 
 export interface ChangesRequest {
@@ -786,13 +833,19 @@ export const GetRequest: MessageFns<GetRequest> = {
 };
 
 function createBaseGetResponse(): GetResponse {
-  return { row: undefined };
+  return { row: undefined, pendingWrites: 0n };
 }
 
 export const GetResponse: MessageFns<GetResponse> = {
   encode(message: GetResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.row !== undefined) {
       Row.encode(message.row, writer.uint32(10).fork()).join();
+    }
+    if (message.pendingWrites !== 0n) {
+      if (BigInt.asUintN(64, message.pendingWrites) !== message.pendingWrites) {
+        throw new globalThis.Error("value provided for field message.pendingWrites of type uint64 too large");
+      }
+      writer.uint32(1120).uint64(message.pendingWrites);
     }
     return writer;
   },
@@ -818,6 +871,14 @@ export const GetResponse: MessageFns<GetResponse> = {
             message.row = Row.decode(reader, reader.uint32());
             continue;
           }
+          case 140: {
+            if (tag !== 1120) {
+              break;
+            }
+
+            message.pendingWrites = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -836,6 +897,9 @@ export const GetResponse: MessageFns<GetResponse> = {
   fromPartial(object: DeepPartial<GetResponse>): GetResponse {
     const message = createBaseGetResponse();
     message.row = (object.row !== undefined && object.row !== null) ? Row.fromPartial(object.row) : undefined;
+    message.pendingWrites = (object.pendingWrites !== undefined && object.pendingWrites !== null)
+      ? BigInt(object.pendingWrites)
+      : 0n;
     return message;
   },
 };
@@ -949,7 +1013,7 @@ export const PutRequest: MessageFns<PutRequest> = {
 };
 
 function createBasePutResponse(): PutResponse {
-  return { done: false, ts: 0n, current: undefined };
+  return { done: false, ts: 0n, current: undefined, acceptedCopies: 0 };
 }
 
 export const PutResponse: MessageFns<PutResponse> = {
@@ -965,6 +1029,9 @@ export const PutResponse: MessageFns<PutResponse> = {
     }
     if (message.current !== undefined) {
       Row.encode(message.current, writer.uint32(26).fork()).join();
+    }
+    if (message.acceptedCopies !== 0) {
+      writer.uint32(1120).uint32(message.acceptedCopies);
     }
     return writer;
   },
@@ -1006,6 +1073,14 @@ export const PutResponse: MessageFns<PutResponse> = {
             message.current = Row.decode(reader, reader.uint32());
             continue;
           }
+          case 140: {
+            if (tag !== 1120) {
+              break;
+            }
+
+            message.acceptedCopies = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1028,6 +1103,7 @@ export const PutResponse: MessageFns<PutResponse> = {
     message.current = (object.current !== undefined && object.current !== null)
       ? Row.fromPartial(object.current)
       : undefined;
+    message.acceptedCopies = object.acceptedCopies ?? 0;
     return message;
   },
 };
@@ -1114,7 +1190,7 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
 };
 
 function createBaseDeleteResponse(): DeleteResponse {
-  return { done: false, ts: 0n, existed: false, current: undefined };
+  return { done: false, ts: 0n, existed: false, current: undefined, acceptedCopies: 0 };
 }
 
 export const DeleteResponse: MessageFns<DeleteResponse> = {
@@ -1133,6 +1209,9 @@ export const DeleteResponse: MessageFns<DeleteResponse> = {
     }
     if (message.current !== undefined) {
       Row.encode(message.current, writer.uint32(34).fork()).join();
+    }
+    if (message.acceptedCopies !== 0) {
+      writer.uint32(1120).uint32(message.acceptedCopies);
     }
     return writer;
   },
@@ -1182,6 +1261,14 @@ export const DeleteResponse: MessageFns<DeleteResponse> = {
             message.current = Row.decode(reader, reader.uint32());
             continue;
           }
+          case 140: {
+            if (tag !== 1120) {
+              break;
+            }
+
+            message.acceptedCopies = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1205,6 +1292,7 @@ export const DeleteResponse: MessageFns<DeleteResponse> = {
     message.current = (object.current !== undefined && object.current !== null)
       ? Row.fromPartial(object.current)
       : undefined;
+    message.acceptedCopies = object.acceptedCopies ?? 0;
     return message;
   },
 };
@@ -1292,7 +1380,7 @@ export const IncrRequest: MessageFns<IncrRequest> = {
 };
 
 function createBaseIncrResponse(): IncrResponse {
-  return { value: 0n, ts: 0n };
+  return { value: 0n, ts: 0n, acceptedCopies: 0 };
 }
 
 export const IncrResponse: MessageFns<IncrResponse> = {
@@ -1308,6 +1396,9 @@ export const IncrResponse: MessageFns<IncrResponse> = {
         throw new globalThis.Error("value provided for field message.ts of type uint64 too large");
       }
       writer.uint32(16).uint64(message.ts);
+    }
+    if (message.acceptedCopies !== 0) {
+      writer.uint32(1120).uint32(message.acceptedCopies);
     }
     return writer;
   },
@@ -1341,6 +1432,14 @@ export const IncrResponse: MessageFns<IncrResponse> = {
             message.ts = reader.uint64() as bigint;
             continue;
           }
+          case 140: {
+            if (tag !== 1120) {
+              break;
+            }
+
+            message.acceptedCopies = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1360,6 +1459,7 @@ export const IncrResponse: MessageFns<IncrResponse> = {
     const message = createBaseIncrResponse();
     message.value = (object.value !== undefined && object.value !== null) ? BigInt(object.value) : 0n;
     message.ts = (object.ts !== undefined && object.ts !== null) ? BigInt(object.ts) : 0n;
+    message.acceptedCopies = object.acceptedCopies ?? 0;
     return message;
   },
 };
@@ -2411,6 +2511,232 @@ export const RangeResponse: MessageFns<RangeResponse> = {
   },
 };
 
+function createBaseQueryRequest(): QueryRequest {
+  return { query: "", parametersJson: "", at: 0n, maxRowsRead: 0n };
+}
+
+export const QueryRequest: MessageFns<QueryRequest> = {
+  encode(message: QueryRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.query !== "") {
+      writer.uint32(10).string(message.query);
+    }
+    if (message.parametersJson !== "") {
+      writer.uint32(18).string(message.parametersJson);
+    }
+    if (message.at !== 0n) {
+      if (BigInt.asUintN(64, message.at) !== message.at) {
+        throw new globalThis.Error("value provided for field message.at of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.at);
+    }
+    if (message.maxRowsRead !== 0n) {
+      if (BigInt.asUintN(64, message.maxRowsRead) !== message.maxRowsRead) {
+        throw new globalThis.Error("value provided for field message.maxRowsRead of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.maxRowsRead);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): QueryRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseQueryRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.query = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.parametersJson = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.at = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.maxRowsRead = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<QueryRequest>): QueryRequest {
+    return QueryRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<QueryRequest>): QueryRequest {
+    const message = createBaseQueryRequest();
+    message.query = object.query ?? "";
+    message.parametersJson = object.parametersJson ?? "";
+    message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
+    message.maxRowsRead = (object.maxRowsRead !== undefined && object.maxRowsRead !== null)
+      ? BigInt(object.maxRowsRead)
+      : 0n;
+    return message;
+  },
+};
+
+function createBaseQueryResponse(): QueryResponse {
+  return { columns: [], rowsJson: [], at: 0n, readRows: 0n, readBytes: 0n, notJson: 0n };
+}
+
+export const QueryResponse: MessageFns<QueryResponse> = {
+  encode(message: QueryResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.columns) {
+      writer.uint32(10).string(v!);
+    }
+    for (const v of message.rowsJson) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.at !== 0n) {
+      if (BigInt.asUintN(64, message.at) !== message.at) {
+        throw new globalThis.Error("value provided for field message.at of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.at);
+    }
+    if (message.readRows !== 0n) {
+      if (BigInt.asUintN(64, message.readRows) !== message.readRows) {
+        throw new globalThis.Error("value provided for field message.readRows of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.readRows);
+    }
+    if (message.readBytes !== 0n) {
+      if (BigInt.asUintN(64, message.readBytes) !== message.readBytes) {
+        throw new globalThis.Error("value provided for field message.readBytes of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.readBytes);
+    }
+    if (message.notJson !== 0n) {
+      if (BigInt.asUintN(64, message.notJson) !== message.notJson) {
+        throw new globalThis.Error("value provided for field message.notJson of type uint64 too large");
+      }
+      writer.uint32(48).uint64(message.notJson);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): QueryResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseQueryResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.columns.push(reader.string());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.rowsJson.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.at = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.readRows = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.readBytes = reader.uint64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.notJson = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<QueryResponse>): QueryResponse {
+    return QueryResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<QueryResponse>): QueryResponse {
+    const message = createBaseQueryResponse();
+    message.columns = object.columns?.map((e) => e) || [];
+    message.rowsJson = object.rowsJson?.map((e) => e) || [];
+    message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
+    message.readRows = (object.readRows !== undefined && object.readRows !== null) ? BigInt(object.readRows) : 0n;
+    message.readBytes = (object.readBytes !== undefined && object.readBytes !== null) ? BigInt(object.readBytes) : 0n;
+    message.notJson = (object.notJson !== undefined && object.notJson !== null) ? BigInt(object.notJson) : 0n;
+    return message;
+  },
+};
+
 function createBaseChangesRequest(): ChangesRequest {
   return { range: undefined, after: 0n, once: false };
 }
@@ -2938,6 +3264,16 @@ export const KvService = {
     responseSerialize: (value: RangeResponse): Buffer => Buffer.from(RangeResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): RangeResponse => RangeResponse.decode(value),
   },
+  /** Runs a SQL query over JSON values at one timestamp, and streams its rows. */
+  query: {
+    path: "/nomad.v1.Kv/Query" as const,
+    requestStream: false as const,
+    responseStream: true as const,
+    requestSerialize: (value: QueryRequest): Buffer => Buffer.from(QueryRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): QueryRequest => QueryRequest.decode(value),
+    responseSerialize: (value: QueryResponse): Buffer => Buffer.from(QueryResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): QueryResponse => QueryResponse.decode(value),
+  },
   /** Streams the changes to a key range, in timestamp order. */
   changes: {
     path: "/nomad.v1.Kv/Changes" as const,
@@ -2975,6 +3311,8 @@ export interface KvServer extends UntypedServiceImplementation {
   snapshot: handleUnaryCall<SnapshotRequest, SnapshotResponse>;
   /** Streams the rows of a key range, all read at one timestamp. */
   range: handleServerStreamingCall<RangeRequest, RangeResponse>;
+  /** Runs a SQL query over JSON values at one timestamp, and streams its rows. */
+  query: handleServerStreamingCall<QueryRequest, QueryResponse>;
   /** Streams the changes to a key range, in timestamp order. */
   changes: handleServerStreamingCall<ChangesRequest, ChangesResponse>;
   /** Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum. */

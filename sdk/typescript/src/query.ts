@@ -1,0 +1,72 @@
+// SQL queries. The order of the rows can differ between runs, so a stream is retried only before its first row.
+
+import { randomUUID } from "node:crypto";
+
+import { UnavailableError } from "./errors.js";
+import type { CallOptions } from "./options.js";
+import type { Retrier } from "./retry.js";
+
+/** A JSON value. An integer that a `number` cannot hold exactly is a `bigint`. */
+export type Json = null | boolean | number | bigint | string | Json[] | { [field: string]: Json };
+
+export interface QueryOptions extends CallOptions {
+  /** The value of each `$name` in the statement. */
+  parameters?: Record<string, Json> | undefined;
+  /** Reads the state at this timestamp. The default is a fresh snapshot. */
+  at?: bigint | undefined;
+  /** The query fails if the shards read more rows. */
+  maxRowsRead?: number | undefined;
+}
+
+function encode(value: Json): string {
+  if (typeof value === "bigint") return String(value);
+  if (Array.isArray(value)) return `[${value.map(encode).join()}]`;
+  if (value !== null && typeof value === "object" && Object.prototype.toString.call(value) === "[object Object]") {
+    const fields = Object.entries(value).map(([name, field]) => `${JSON.stringify(name)}:${encode(field)}`);
+    return `{${fields.join()}}`;
+  }
+  if (value === null || typeof value === "string" || typeof value === "boolean" || Number.isFinite(value)) {
+    return JSON.stringify(value);
+  }
+  throw new TypeError("a parameter must be a JSON value or a bigint");
+}
+
+/** `JSON.parse` would round large integers, so they are first replaced by objects that no stored value can imitate. */
+function decode(row: string): Json[] {
+  if (!/\d{16}/.test(row)) return JSON.parse(row) as Json[];
+  const mark = randomUUID();
+  const marked = row.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (token) =>
+    /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `{"${mark}":"${token}"}` : token,
+  );
+  return JSON.parse(marked, (_name, value: Json) => {
+    const digits = value !== null && typeof value === "object" && !Array.isArray(value) ? value[mark] : undefined;
+    return typeof digits === "string" ? BigInt(digits) : value;
+  }) as Json[];
+}
+
+export async function* runQuery(
+  retrier: Retrier,
+  query: string,
+  options: QueryOptions,
+): AsyncGenerator<Record<string, Json>, void> {
+  const { parameters = {}, at = 0n, maxRowsRead } = options;
+  if (maxRowsRead !== undefined && !(Number.isSafeInteger(maxRowsRead) && maxRowsRead > 0)) {
+    throw new RangeError(`maxRowsRead must be an integer of at least 1, but is ${maxRowsRead}`);
+  }
+  const message = { query, parametersJson: encode(parameters), at, maxRowsRead: BigInt(maxRowsRead ?? 0) };
+  let columns: string[] = [];
+  let hasRows = false;
+  const request = () => {
+    if (hasRows) throw new UnavailableError("the query was interrupted after some of its rows; run it again");
+    return message;
+  };
+  for await (const batch of retrier.stream("query", { request, quietMs: 0, endless: false }, options)) {
+    if (batch.columns.length > 0) columns = batch.columns;
+    for (const row of batch.rowsJson) {
+      options.signal?.throwIfAborted();
+      hasRows = true;
+      const values = decode(row);
+      yield Object.fromEntries(columns.map((name, index) => [name, values[index] ?? null]));
+    }
+  }
+}

@@ -198,6 +198,28 @@ test('an HTML value does not run as a page, and an empty value is shown', async 
   await assertSound(page, 'keys');
 });
 
+test('run a query, explain it, and see the position of a mistake', async (t) => {
+  await cluster.nomad(['kv', 'put', 'person/1', '{"name": "<b>Ada</b>", "id": 9007199254740993}']);
+  const page = await logIn(t, 'ann', 'query');
+  await page.getByLabel('Statement').fill("SELECT name, id, age FROM 'person/'");
+  await button(page, 'Run').click();
+  await page
+    .getByText(/^1 row; 1 read/)
+    .first()
+    .waitFor();
+  assert.deepEqual(await page.locator('.result td').allInnerTexts(), ['<b>Ada</b>', '9007199254740993', 'NULL']);
+  await assertSound(page, 'query');
+  await assertAccessible(page, 'query');
+  await button(page, 'Explain').click();
+  await page.getByText("all keys under 'person/' in 1 shard").waitFor();
+  await page.getByLabel('Statement').fill('SELECT name FROM person');
+  await page.keyboard.press('Control+Enter');
+  await page
+    .locator('.failure')
+    .getByText(/column 18: expected a key prefix/)
+    .waitFor();
+});
+
 test('a denied action names the permission, and appears in the audit log', async (t) => {
   await cluster.nomad(['kv', 'put', 'guarded', 'original']);
   const page = await logIn(t, 'ann', 'overview');

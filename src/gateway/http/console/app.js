@@ -14,6 +14,7 @@ import { Load } from './screens/load.js';
 import { Login } from './screens/login.js';
 import { Migrations } from './screens/migrations.js';
 import { Overview } from './screens/overview.js';
+import { Query } from './screens/query.js';
 import { Shards } from './screens/shards.js';
 import { can, firstData, Missing, whoami } from './session.js';
 import { Failure, Heading, loaded, prose, status, symbol } from './widgets.js';
@@ -99,6 +100,7 @@ function Screen({ screen }) {
     return html`${heading}<div class="crash">
       <${Failure} error=${new Error(`cannot show this screen: ${error}`)} /></div>`;
   if (screen === 'keys') return html`<${Keys} />`;
+  if (screen === 'query') return html`<${Query} />`;
   if (screen === 'access') return html`<${Access} />`;
   if (!can('monitor')) {
     return html`${heading}<${Missing} permission="monitor" consequence="This screen is unavailable." />

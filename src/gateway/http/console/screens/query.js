@@ -1,0 +1,105 @@
+// The Query screen: runs a statement of the SQL subset, and shows its rows. A statement never runs on its own, because
+// it can read the whole cluster.
+import { html, useEffect, useRef, useState } from '../vendor/preact.js';
+import { announce } from '../announce.js';
+import { ApiError, send } from '../api.js';
+import { count, moment, plural, timestampToMs } from '../format.js';
+import { Escaped, Failure, Heading, Panel, table, typed } from '../widgets.js';
+
+/** @typedef {{ columns: string[], rows: unknown[][], read_rows: number, not_json: number, at: string }} Result */
+
+const EXAMPLE = "SELECT * FROM '' LIMIT 100";
+const TIMEOUT_MS = 600_000;
+const CELL_MAX = 300;
+
+/** The statement survives a visit to another screen, but it is not stored anywhere. */
+let lastText = EXAMPLE;
+
+/**
+ * Keeps the digits of an integer that a JavaScript number would round, in browsers that reveal them.
+ * @param {string} _name
+ * @param {unknown} value
+ * @param {{ source?: string }} [context]
+ */
+function exact(_name, value, context) {
+  const isRounded = typeof value === 'number' && Number.isInteger(value) && !Number.isSafeInteger(value);
+  return isRounded && context?.source ? /** @type {any} */ (JSON).rawJSON(context.source) : value;
+}
+
+/** @param {unknown} value */
+function cell(value) {
+  if (value === null) return html`<span class="muted">NULL</span>`;
+  const text = typeof value === 'string' ? value : JSON.stringify(value);
+  return html`<span class="mono"><${Escaped} data=${text} keep=${'\\'} max=${CELL_MAX} /></span>`;
+}
+
+/** @param {Result} result */
+function summary({ rows, read_rows: read, not_json: notJson, at }) {
+  const skipped = notJson ? `; ${count(notJson)} not JSON` : '';
+  return `${plural(rows.length, 'row')}; ${count(read)} read, as of ${moment(timestampToMs(at))}${skipped}`;
+}
+
+/** @param {{ result: Result }} props */
+function Rows({ result }) {
+  const { columns, rows } = result;
+  /** @type {import('../widgets.js').Column<unknown[]>[]} */
+  const shown = columns.map((name, at) => {
+    const isNumeric = rows.every((row) => row[at] === null || typeof row[at] === 'number');
+    return [name, (row) => cell(row[at]), isNumeric ? 'number' : ''];
+  });
+  return html`<${Panel} title="Result" note=${summary(result)}>
+    <div class="result" role="region" aria-label="Rows" tabindex="0">
+      ${table({ label: 'Result', columns: shown, rows, empty: 'No row matches.' })}
+    </div>
+  <//>`;
+}
+
+export function Query() {
+  const [text, setText] = useState(lastText);
+  const [outcome, setOutcome] = useState(/** @type {{ result?: Result, error?: Error, running?: true }} */ ({}));
+  const request = useRef(new AbortController());
+  useEffect(() => () => request.current.abort(), []);
+  lastText = text;
+
+  /** @param {string} query */
+  async function run(query) {
+    request.current.abort();
+    const { signal } = (request.current = new AbortController());
+    setOutcome({ running: true });
+    try {
+      const response = await send('POST', 'query', { json: { query }, signal, timeoutMs: TIMEOUT_MS });
+      const result = JSON.parse(await response.text(), exact);
+      setOutcome({ result });
+      announce(summary(result));
+    } catch (error) {
+      // A query changes nothing, whatever happened to the request.
+      if (error instanceof ApiError) error.outcomeUnknown = false;
+      if (!signal.aborted) setOutcome({ error: /** @type {Error} */ (error) });
+    }
+  }
+
+  function cancel() {
+    request.current.abort();
+    setOutcome({});
+  }
+
+  /** @param {KeyboardEvent} event */
+  const runOnControlEnter = (event) => event.key === 'Enter' && (event.ctrlKey || event.metaKey) && run(text);
+
+  return html`<${Heading} title="Query" note="A subset of SQL over JSON values. FROM names a key prefix." />
+    <div class="statement">
+      <label>
+        Statement
+        <textarea rows="5" spellcheck=${false} autocapitalize="none" value=${text}
+          onInput=${typed(setText)} onKeyDown=${runOnControlEnter} />
+      </label>
+      <div class="tools">
+        <button type="button" class="primary" title="Ctrl+Enter" onClick=${() => run(text)}>Run</button>
+        <button type="button" onClick=${() => run(text.replace(/^(\s*explain\b)?/i, 'EXPLAIN '))}>Explain</button>
+        ${outcome.running && html`<button type="button" onClick=${cancel}>Cancel</button>`}
+        <span class="muted" role="status">${outcome.running && 'Running…'}</span>
+      </div>
+      ${outcome.error && html`<${Failure} error=${outcome.error} />`}
+      ${outcome.result && html`<${Rows} result=${outcome.result} />`}
+    </div>`;
+}

@@ -98,6 +98,12 @@ impl MetadataBatch {
         self
     }
 
+    /// Like [`MetadataBatch::check`], but does nothing if the batch already has a condition on the record.
+    pub fn check_once(self, key: &SystemKey, expected: Option<Timestamp>) -> MetadataBatch {
+        let stored = key.key().to_bytes();
+        if self.0.iter().any(|operation| operation.key == stored) { self } else { self.check(key, expected) }
+    }
+
     /// Deletes a record, on the condition that its timestamp is still `expected`.
     pub fn delete(mut self, key: &SystemKey, expected: Timestamp) -> MetadataBatch {
         let delete = operation::Change::Delete(Delete {});

@@ -110,6 +110,23 @@ fn the_second_of_two_concurrent_changes_fails() {
 }
 
 #[test]
+fn a_schema_and_a_memory_class_cannot_both_win_a_race() {
+    for_seeds("a_schema_and_a_memory_class_cannot_both_win_a_race", 1..5, |world| async move {
+        let client = world.start_single_node().await;
+        let plan = client.plan_schema(&person(&[])).await.unwrap();
+        let memory =
+            ClassChange { prefix: "p".into(), class: "ephemeral".to_owned(), ..ClassChange::default() };
+        // The class change fetches the map first, so the schema does too.
+        let store = async {
+            client.newest_map().await.unwrap();
+            client.store_plan(&plan).await
+        };
+        let (schema, class) = join(store, client.admin(Body::ClassChange(memory))).await;
+        assert_ne!(schema.is_ok(), class.is_ok(), "{schema:?} {class:?}");
+    });
+}
+
+#[test]
 fn a_duplicate_that_arrives_during_the_change_rolls_it_back() {
     for_seeds("a_duplicate_that_arrives_during_the_change_rolls_it_back", [1], |world| async move {
         let client = world.start_single_node().await;

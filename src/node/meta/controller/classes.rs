@@ -102,6 +102,12 @@ impl Controller {
         }
         let batch = MetadataBatch::default().put(&SystemKey::ClassesVersion, Bytes::new(), version);
         let batch = self.guard_available_prefixes(batch, &change.after)?;
+        // The class was validated against the schemas, and every change of a schema changes the fence.
+        let (fences, fence_stamp) = self.metadata.fences()?;
+        if fences.number() != change.cluster.fences.number() {
+            return Err(MetaError::Conflict.into());
+        }
+        let batch = batch.check_once(&SystemKey::Fence, fence_stamp);
         let key = SystemKey::Class(change.prefix.clone());
         Ok(match (change.after.get(change.prefix), stamp_of(&key)?) {
             (Some(class), stamp) => batch.put(&key, class.to_record().encode_to_vec(), stamp),

@@ -89,6 +89,8 @@ impl Controller {
         check_prefix(&cluster, &next)?;
         let key = SystemKey::Schema(next.record.name.clone());
         let mut batch = MetadataBatch::default().put(&key, next.record.encode_to_vec(), stamp);
+        let classes = Some(cluster.map.classes().version()).filter(|version| *version != Timestamp::ZERO);
+        batch = batch.check(&SystemKey::ClassesVersion, classes);
         if let Some(StoredSchema { record, .. }) = &previous {
             batch = batch.put(
                 &SystemKey::SchemaVersion(record.name.clone(), version),

@@ -13,7 +13,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::wire::{ReplicaRole, RestoreRecord, ShardRecord};
 use nodenomad_net::transport::Address;
-use nodenomad_net::wire::MapReply;
+use nodenomad_net::wire::{MapPlacement, MapReply};
 
 /// One version of the shard map.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +25,7 @@ pub struct ClusterMap {
     created_at_ms: Option<u64>,
     restored: Option<RestoreRecord>,
     classes: Classes,
+    placement: Option<Box<MapPlacement>>,
     members: BTreeMap<NodeId, Member>,
     by_start: BTreeMap<Key, Arc<Route>>,
     by_shard: BTreeMap<ShardId, Arc<Route>>,
@@ -85,6 +86,7 @@ impl ClusterMap {
             cluster_id: reply.cluster_id,
             created_at_ms,
             restored: reply.restored,
+            placement: reply.placement,
             classes: Classes::from_wire(reply.classes.as_ref()),
             members: members.collect(),
             ..ClusterMap::default()
@@ -119,6 +121,11 @@ impl ClusterMap {
     /// Returns the data classes of key prefixes.
     pub fn classes(&self) -> &Classes {
         &self.classes
+    }
+
+    /// Returns the labels of the nodes and the replica counts that classes set, if there are any.
+    pub fn placement(&self) -> Option<&MapPlacement> {
+        self.placement.as_deref()
     }
 
     /// Returns the shard that holds `key` according to this map.

@@ -158,6 +158,7 @@ pub fn to_wire(client: &Client, map: &ClusterMap) -> MapReply {
         shards: shards.collect(),
         leaders: map.shards().filter_map(|route| leader(route.shard)).collect(),
         classes: map.classes().to_wire(),
+        placement: map.placement().cloned().map(Box::new),
         ..MapReply::default()
     }
 }

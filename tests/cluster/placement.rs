@@ -232,6 +232,11 @@ fn restart_changes_labels_only_with_new_options() {
     for_seeds("restart_changes_labels_only_with_new_options", [1], |world| async move {
         let client = start(&world, &["a rack=1", "a disk=ssd", "a"]).await;
         assert_eq!(map(&world).labels(NodeId(1)), ["rack=1"]);
+        set_class(&client, "copies=3", false).await.unwrap();
+        settle(&world).await;
+        let shown = client.newest_map().await.unwrap().placement().cloned().unwrap();
+        assert_eq!(Vec::from_iter(shown.nodes.iter().flat_map(|node| &node.labels)), ["rack=1", "disk=ssd"]);
+        assert_eq!(Vec::from_iter(shown.shards.iter().map(|shard| shard.copies)), [3, 3]);
         label(&client, 2, "disk=hdd", false).await.unwrap();
         let machine = world.machine(1);
         for (options, recorded) in [("disk=ssd", "disk=hdd"), ("", "disk=hdd"), ("disk=nvme", "disk=nvme")] {

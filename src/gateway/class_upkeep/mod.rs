@@ -13,10 +13,10 @@ mod size_limit;
 
 use futures_util::future::BoxFuture;
 
-use nodenomad_client::Client;
+use nodenomad_client::{Client, Error};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Condition, Operation, condition, operation};
+use nodenomad_model::wire::{Check, Condition, Operation, Transaction, condition, operation};
 use nodenomad_node::class_activity::ClassActivity;
 use nodenomad_node::server::NodeHandle;
 
@@ -44,4 +44,17 @@ impl ClassUpkeep<'_> {
 fn if_unchanged(key: &Key, stamp: Timestamp, change: operation::Change) -> Operation {
     let condition = Condition { kind: Some(condition::Kind::Stamp(stamp.0)) };
     Operation { key: key.to_bytes(), condition: Some(condition), change: Some(change) }
+}
+
+/// Applies all operations if the conditions of all hold, and returns whether they did.
+async fn apply_all(client: &Client, operations: Vec<Operation>) -> Result<bool, Error> {
+    // Only the `if` clause of a transaction reports a false condition as a result.
+    let check = |operation: &Operation| Operation {
+        key: operation.key.clone(),
+        condition: operation.condition.clone(),
+        change: Some(operation::Change::Check(Check {})),
+    };
+    let conditions = operations.iter().map(check).collect();
+    let transaction = Transaction { conditions, then: operations, ..Transaction::default() };
+    Ok(!client.forward_commit(transaction).await?.otherwise)
 }

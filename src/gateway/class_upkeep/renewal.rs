@@ -16,12 +16,12 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::sleep;
 
-use super::{CONCURRENT_WRITES, ClassUpkeep, if_unchanged};
+use super::{CONCURRENT_WRITES, ClassUpkeep, apply_all, if_unchanged};
 use nodenomad_client::forward::WriteOutcome;
 use nodenomad_client::{Client, Error, FoundRow, ReadOptions};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::{Put, Transaction, operation};
+use nodenomad_model::wire::{Put, operation};
 
 /// How long a renewal waits, so that it does not abort the transaction or compare-and-set that read the key.
 const DELAY: Duration = Duration::from_millis(50);
@@ -57,10 +57,7 @@ impl ClassUpkeep<'_> {
         let is_renewed = match kind {
             RowKind::Value => matches!(client.forward_write(renewal).await?, WriteOutcome::Applied { .. }),
             // Only a transaction can write the head of a collection.
-            RowKind::Collection | RowKind::Page => client
-                .forward_commit(Transaction { then: vec![renewal], ..Transaction::default() })
-                .await
-                .is_ok(),
+            RowKind::Collection | RowKind::Page => apply_all(client, vec![renewal]).await?,
         };
         if is_renewed {
             self.activity().count(&owner.prefix, |counts| counts.renewed += 1);

@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CONCURRENT_WRITES, ClassUpkeep, if_unchanged};
+use super::{CONCURRENT_WRITES, ClassUpkeep, apply_all, if_unchanged};
 use nodenomad_client::forward::WriteOutcome;
 use nodenomad_model::class::{
     Evict, EvictionPlan, PrefixClass, UsageSampler, eviction_plan, unmeasured_allowance,
@@ -200,13 +200,21 @@ impl ClassUpkeep<'_> {
             return victims;
         }
         let (client, count) = ((self.client)().await, victims.len());
-        let delete = |victim: StoredKey| async move {
-            let delete = if_unchanged(&victim.key, victim.stamp, operation::Change::Delete(Delete {}));
-            let outcome = client.forward_write(delete).await;
+        let delete = |victim: &StoredKey| {
+            if_unchanged(&victim.key, victim.stamp, operation::Change::Delete(Delete {}))
+        };
+        // One transaction keeps up with writers that send batches. It fails as a whole if one key has changed.
+        let all = victims.iter().map(delete).collect();
+        if apply_all(client, all).await.unwrap_or(false) {
+            self.activity().count(&owner.prefix, |counts| counts.evicted += count as u64);
+            return Vec::new();
+        }
+        let delete_alone = |victim: StoredKey| async move {
+            let outcome = client.forward_write(delete(&victim)).await;
             let outcome = outcome.inspect_err(|error| tracing::debug!(%error, "cannot evict a key"));
             (!matches!(outcome, Ok(WriteOutcome::Applied { .. }))).then_some(victim)
         };
-        let deletes: Vec<_> = victims.into_iter().map(delete).collect();
+        let deletes: Vec<_> = victims.into_iter().map(delete_alone).collect();
         let results: Vec<_> = stream::iter(deletes).buffer_unordered(CONCURRENT_WRITES).collect().await;
         let survivors: Vec<_> = results.into_iter().flatten().collect();
         self.activity().count(&owner.prefix, |counts| counts.evicted += (count - survivors.len()) as u64);

@@ -132,7 +132,16 @@ impl GraphSnapshot {
         let lookups = methods
             .chain([Method::Scan(String::new())])
             .map(|method| Lookup { method, filter: filter.clone() });
-        lookups.min_by_key(Lookup::cost).expect("a scan is always possible")
+        let mut best = lookups.min_by_key(Lookup::cost).expect("a scan is always possible");
+        // Testing each vertex against the list of IDs that found it would take quadratic time.
+        let names_ids =
+            |term: &Expr| matches!(comparison(term), Some(("id", BinaryOp::Equal | BinaryOp::In, _)));
+        let all = filter.iter().flat_map(|filter| filter.0.conjuncts()).cloned();
+        let (on_ids, others): (Vec<Expr>, Vec<Expr>) = all.partition(names_ids);
+        if on_ids.len() == 1 && matches!(best.method, Method::Ids(_)) {
+            best.filter = Expr::all(others).map(Filter);
+        }
+        best
     }
 
     fn index_method(&self, label: &str, field: &str, op: BinaryOp, value: &Value) -> Option<Method> {

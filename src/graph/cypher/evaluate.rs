@@ -160,7 +160,9 @@ fn arithmetic(operator: Binary, left: Value, right: Value) -> Result<Value, Grap
             concatenate(left, right)
         }
         _ if is_division && right.as_float() == Some(0.0) => {
-            Err(GraphError::Evaluation("division by zero".to_owned()))
+            let are_integers = matches!((&left, &right), (Value::Integer(_), Value::Integer(_)));
+            let detail = if are_integers { "" } else { "; NaN and infinity are not supported" };
+            Err(GraphError::Evaluation(format!("division by zero{detail}")))
         }
         (&Value::Integer(a), &Value::Integer(b)) => {
             let result = match operator {

@@ -48,9 +48,14 @@ impl Resolver {
     ) -> Result<Expr, SyntaxError> {
         let mark = parser.mark();
         let parsed = match scalar_in {
-            Some(clause) => parser.scalar_with(clause, self)?,
-            None => parser.expression_with(self)?,
+            Some(clause) => parser.scalar_with(clause, self),
+            None => parser.expression_with(self),
         };
+        let parsed =
+            parsed.map_err(|error| match parser.is_at("..") && !parser.text_since(mark).contains("-[") {
+                true => parser.unsupported("a list slice"),
+                false => error,
+            })?;
         let lowered = self.lower(parsed).and_then(|expr| match expr.depth() > NESTING_MAX {
             true => Err(format!("the expression has more than {NESTING_MAX} levels")),
             false => Ok(expr),
@@ -93,6 +98,11 @@ impl Resolver {
     }
 
     fn variable(&mut self, parser: &mut Parser<'_>, name: &str) -> Result<Expr, SyntaxError> {
+        if let TokenKind::Word(member) = &parser.peek_at(2).kind
+            && (symbol(parser, 1), symbol(parser, 3)) == (".", "(")
+        {
+            return Err(parser.unsupported(&format!("the function {name}.{member}")));
+        }
         let slot = self.variables.get(name).map(|(slot, _)| Expr::Slot(*slot));
         let expr = self.aliases.get(name).cloned().or(slot);
         let expr = expr.ok_or_else(|| parser.error(format!("the variable `{name}` is not defined")))?;
@@ -114,7 +124,12 @@ impl Resolver {
         };
         parser.advance();
         parser.expect("(")?;
+        let mark = parser.mark();
         let mut arguments = vec![self.expression(parser, None)?];
+        if self.kind_of(&arguments[0]).is_some_and(|kind| !accepts(function, kind)) {
+            let message = format!("`{}` cannot be applied to this variable", function.name());
+            return Err(parser.error_at(parser.span_since(mark), message));
+        }
         while function == Function::Coalesce && parser.accept(",") {
             arguments.push(self.expression(parser, None)?);
         }
@@ -169,7 +184,7 @@ impl Resolver {
             shared::Expr::Literal(value) => Expr::Literal(value.into()),
             shared::Expr::Slot(operand) => self.operands[operand].clone(),
             shared::Expr::Member(of, name) => match self.lower(*of)? {
-                Expr::Slot(slot) if self.is_sequence(slot) => {
+                of if matches!(self.kind_of(&of), Some(VariableKind::Edges | VariableKind::Path)) => {
                     return Err(format!("a path or a list of edges has no property `{name}`"));
                 }
                 of => Expr::Property(Box::new(of), name),
@@ -200,9 +215,9 @@ impl Resolver {
         items.into_iter().map(|item| self.lower(item)).collect()
     }
 
-    fn is_sequence(&self, slot: usize) -> bool {
-        let mut kinds = self.variables.values().filter(|(of, _)| *of == slot);
-        kinds.any(|(_, kind)| matches!(kind, VariableKind::Edges | VariableKind::Path))
+    /// The kind of the variable that an expression is, if it is one.
+    pub fn kind_of(&self, expr: &Expr) -> Option<VariableKind> {
+        self.variables.values().find(|(slot, _)| *expr == Expr::Slot(*slot)).map(|(_, kind)| *kind)
     }
 
     fn aggregate(&mut self, parsed: shared::Aggregate) -> Result<Expr, String> {
@@ -254,7 +269,7 @@ impl Extension for Resolver {
                 self.call(parser, &word)?
             }
             TokenKind::Word(name) | TokenKind::Name(name) => self.variable(parser, &name)?,
-            TokenKind::Symbol("(") if is_at_pattern(parser) => self.probe(parser)?,
+            TokenKind::Symbol("(") if is_at_pattern(parser, 0) => self.probe(parser)?,
             TokenKind::Symbol("[") if is_at_comprehension(parser) => {
                 return Err(parser.unsupported("a list comprehension"));
             }
@@ -265,12 +280,25 @@ impl Extension for Resolver {
     }
 }
 
+fn accepts(function: Function, kind: VariableKind) -> bool {
+    match function {
+        Function::Coalesce => true,
+        Function::Id | Function::Labels => kind == VariableKind::Vertex,
+        Function::Type => kind == VariableKind::Edge,
+        Function::Properties => matches!(kind, VariableKind::Vertex | VariableKind::Edge),
+        Function::Size => kind == VariableKind::Edges,
+        Function::Length | Function::Nodes | Function::Relationships => kind == VariableKind::Path,
+        _ => false,
+    }
+}
+
 fn is_at_comprehension(parser: &Parser<'_>) -> bool {
     match (&parser.peek_at(1).kind, &parser.peek_at(2).kind) {
         (TokenKind::Word(name), TokenKind::Word(next)) if next.eq_ignore_ascii_case("in") => {
             !["null", "true", "false"].iter().any(|constant| constant.eq_ignore_ascii_case(name))
         }
-        _ => false,
+        (TokenKind::Word(_), TokenKind::Symbol("=")) => is_at_pattern(parser, 3),
+        _ => is_at_pattern(parser, 1),
     }
 }
 
@@ -317,14 +345,14 @@ fn is_at_hop(parser: &Parser<'_>, ahead: usize) -> bool {
     matches!([0, 1, 2].map(|n| symbol(parser, at + n)), ["-", "[", _] | ["-", "-", "(" | ">"])
 }
 
-/// Whether the next tokens are a vertex, with or without a variable and a label, and then a hop.
-fn is_at_pattern(parser: &Parser<'_>) -> bool {
+/// Whether the tokens after `ahead` others are a vertex, with or without a variable and a label, and then a hop.
+fn is_at_pattern(parser: &Parser<'_>, ahead: usize) -> bool {
     let is_name = |ahead| matches!(parser.peek_at(ahead).kind, TokenKind::Word(_) | TokenKind::Name(_));
-    let mut at = 1 + usize::from(is_name(1));
+    let mut at = ahead + 1 + usize::from(is_name(ahead + 1));
     if symbol(parser, at) == ":" {
         at += 2;
     }
-    symbol(parser, at) == ")" && is_at_hop(parser, at + 1)
+    symbol(parser, ahead) == "(" && symbol(parser, at) == ")" && is_at_hop(parser, at + 1)
 }
 
 pub(super) fn optional_name(parser: &mut Parser<'_>) -> Option<String> {

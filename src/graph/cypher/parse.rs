@@ -35,7 +35,13 @@ struct Clauses<'t> {
 }
 
 pub(super) fn parse(text: &str, parameters: &Parameters) -> Result<Statement, SyntaxError> {
-    let parser = Parser::new(text, Dialect::Cypher)?.with_parameters(parameters);
+    let parser = Parser::new(text, Dialect::Cypher).map_err(|error| match text.get(error.span.start..) {
+        Some(rest) if rest.starts_with("0x") || rest.starts_with("0o") => {
+            SyntaxError::new(text, error.span, "a hexadecimal or octal number is not supported")
+        }
+        _ => error,
+    });
+    let parser = parser?.with_parameters(parameters);
     let mut clauses = Clauses { parser, resolver: Resolver::default() };
     let has_match = clauses.parser.accept("MATCH");
     if has_match {
@@ -162,7 +168,11 @@ impl Clauses<'_> {
             self.resolver.is_in_where = true;
             let condition = self.resolver.expression(&mut self.parser, Some("WHERE"))?;
             self.resolver.is_in_where = false;
-            self.resolver.statement.conditions.extend(condition.into_conjuncts());
+            let conditions = condition.into_conjuncts();
+            if conditions.iter().any(|condition| self.resolver.kind_of(condition).is_some()) {
+                return Err(self.error_since(mark, "a variable alone is not a condition"));
+            }
+            self.resolver.statement.conditions.extend(conditions);
         }
         let statement = &self.resolver.statement;
         let uses_path = |test: &Expr| test.uses_slot(statement.path_slot()) || test.uses_slot(edge_slot(0));
@@ -253,13 +263,20 @@ impl Clauses<'_> {
 }
 
 /// Replaces the parts of `expr` that are grouping columns by references to them. Returns false if a variable remains.
+/// Next to an aggregate, Cypher accepts only the columns that are a variable or one of its properties.
 fn refer_to_columns(expr: &mut Expr, columns: &[(String, Expr)]) -> bool {
-    match columns.iter().position(|(_, column)| column.is_same(expr) && !column.has_aggregate()) {
-        Some(index) => {
-            *expr = Expr::Column(index);
-            true
+    fn replace(expr: &mut Expr, columns: &[(String, Expr)], only_simple: bool) -> bool {
+        let is_eligible =
+            !expr.has_aggregate() && (!only_simple || matches!(expr, Expr::Slot(_) | Expr::Property(..)));
+        match columns.iter().position(|(_, column)| is_eligible && column.is_same(expr)) {
+            Some(index) => {
+                *expr = Expr::Column(index);
+                true
+            }
+            None if matches!(expr, Expr::Slot(_)) => false,
+            None => expr.children_mut().into_iter().all(|child| replace(child, columns, only_simple)),
         }
-        None if matches!(expr, Expr::Slot(_)) => false,
-        None => expr.children_mut().into_iter().all(|child| refer_to_columns(child, columns)),
     }
+    let only_simple = expr.has_aggregate();
+    replace(expr, columns, only_simple)
 }

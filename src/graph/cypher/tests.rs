@@ -82,6 +82,10 @@ fn unsupported_syntax_is_refused_by_name() {
         ("MATCH (a) DETACH DELETE a", "DETACH DELETE is not supported"),
         ("MATCH (a:x:y) RETURN a", "a second label is not supported"),
         ("MATCH (a) RETURN [x IN a.list | x]", "a list comprehension is not supported"),
+        ("RETURN [1, 2][0..1]", "a list slice is not supported"),
+        ("RETURN duration.between(1, 2)", "the function duration.between is not supported"),
+        ("RETURN 0x1f", "a hexadecimal or octal number is not supported"),
+        ("MATCH (a) RETURN length(a)", "`length` cannot be applied to this variable"),
         ("MATCH (a) RETURN rand()", "the function rand is not supported"),
         ("MATCH (a) WHERE (a)-[*]-() RETURN a", "this pattern is not supported"),
         (

@@ -82,6 +82,13 @@ async fn changing_a_class_needs_permissions_and_is_audited() {
     let evicting = json!({"class": "persistent", "options": {"max": "1MiB", "evict": "lru"}});
     operator.put("/v1/classes?prefix=/s/").json(evicting).await.problem(403, "forbidden");
     assert_eq!(succeeds(&cluster, "class show /s/ -o raw").text(), "session\n");
+    // Nor may an operator remove the class that protects keys from the eviction of a shorter prefix.
+    succeeds(&cluster, "class set /q/ persistent max=1MiB evict=lru");
+    operator.put("/v1/classes?prefix=/q/keep/").json(json!({"class": "persistent"})).await.ok();
+    operator.delete("/v1/classes?prefix=/q/keep/").await.problem(403, "forbidden");
+    assert_eq!(succeeds(&cluster, "class show /q/keep/ -o raw").text(), "persistent\n");
+    succeeds(&cluster, "class unset /q/keep/");
+    operator.delete("/v1/classes?prefix=/q/").await.ok();
     let is_audited = async || {
         let log = succeeds(&cluster, "audit -o jsonl");
         log.text()

@@ -135,7 +135,8 @@ pub async fn put(
 
 /// Remove the class of a prefix
 ///
-/// Its keys keep their expiry times, and get the class of the next shorter prefix. Needs the `config` permission.
+/// Its keys keep their expiry times, and get the class of the next shorter prefix. Needs the `config` permission, and
+/// if that class evicts keys on disk, the permission to write them.
 #[utoipa::path(delete, path = "/v1/classes", operation_id = "unsetClass", tag = "Settings", params(ChangeQuery),
     responses((status = 200, description = "The change", body = DataClassChange)))]
 pub async fn delete(

@@ -231,6 +231,11 @@ impl Class {
         self.max_bytes.filter(|_| self.storage != Storage::Memory)
     }
 
+    /// Returns true if the class deletes durable keys when its prefix is full.
+    pub fn evicts_from_disk(&self) -> bool {
+        self.storage != Storage::Memory && self.evict != Evict::No
+    }
+
     /// Returns the node label that [`Placement::Performance`] requires, as `NAME=VALUE`.
     pub fn performance_label(&self) -> &str {
         self.label.as_deref().unwrap_or("disk=ssd")

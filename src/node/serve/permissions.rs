@@ -11,7 +11,7 @@
 //! reading them is like reading all rows of their schema, and deleting them is a change of the configuration.
 
 use nodenomad_model::access::{Directory, Permissions, Verb};
-use nodenomad_model::class::{Class, Evict, PrefixClass, Storage};
+use nodenomad_model::class::{Class, PrefixClass};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::materialized::target_of_progress;
@@ -401,10 +401,11 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
     check(RequiredPermission::Cluster(verb))
 }
 
-/// A class change that can delete existing keys also needs the permission to write them.
+/// A class change that can delete existing keys also needs the permission to write them. The meta leader checks
+/// the removal of a class, whose effect depends on the other classes.
 fn class_deletion_permission(change: &ClassChange, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {
-    let evicts_disk_keys = Class::parse(&change.class, &change.options)
-        .is_ok_and(|class| class.storage != Storage::Memory && class.evict != Evict::No);
+    let evicts_disk_keys =
+        Class::parse(&change.class, &change.options).is_ok_and(|class| class.evicts_from_disk());
     match PrefixClass::range_of(&change.prefix) {
         Ok(KeyRange { start, end: Some(end) }) if change.discard || evicts_disk_keys => {
             check(RequiredPermission::Range(Verb::Write, start.as_bytes(), end.as_bytes()))

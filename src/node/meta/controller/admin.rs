@@ -88,6 +88,7 @@ impl Controller {
             self.sync_view().await?;
             // Earlier releases drop unknown fields, and would then find a job's record changed forever.
             let user = if self.keeps_history() { user } else { "" };
+            let is_member = request.on_behalf_of.is_none() && matches!(caller.peer, Peer::Node(_));
             let response = match &body {
                 Body::TokenNew(new) => self.token_new(new).await,
                 Body::TokenRevoke(revoke) => self.token_revoke(&revoke.id).await,
@@ -95,7 +96,9 @@ impl Controller {
                 Body::TokenList(_) => self.tokens(),
                 Body::ConfigSet(set) => self.config_set(set, user).await,
                 Body::ConfigGet(_) => self.config_get(),
-                Body::ClassChange(change) => Box::pin(self.class_change(change)).await,
+                Body::ClassChange(change) => {
+                    Box::pin(self.class_change(change, Some(user).filter(|_| !is_member))).await
+                }
                 Body::ClassProgress(progress) => self.class_progress(&progress.prefix),
                 Body::NodeOrder(order) => self.node_order(order, user).await,
                 Body::PlanGet(get) => self.plan_get(get),
@@ -109,7 +112,6 @@ impl Controller {
                 Body::PlanList(_) => self.plan_list(),
                 Body::PlanStop(stop) => self.plan_stop(PlanId(stop.id)).await,
                 Body::View(view) => {
-                    let is_member = request.on_behalf_of.is_none() && matches!(caller.peer, Peer::Node(_));
                     Box::pin(self.view_request(view, Some(user).filter(|_| !is_member))).await
                 }
                 Body::MetaGet(get) => self.meta_get(get),

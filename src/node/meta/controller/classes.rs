@@ -21,6 +21,7 @@ use prost::Message;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
+use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Class, ClassError, Classes, PrefixClass};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
@@ -46,9 +47,15 @@ struct ProposedChange<'a> {
 }
 
 impl Controller {
-    pub(super) async fn class_change(&self, request: &ClassChange) -> Result<AdminReply, AdminError> {
+    /// `user` is `None` for a member.
+    pub(super) async fn class_change(
+        &self,
+        request: &ClassChange,
+        user: Option<&str>,
+    ) -> Result<AdminReply, AdminError> {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let change = ProposedChange::new(&cluster, request)?;
+        user.map_or(Ok(()), |user| change.check_exposure_to_eviction(user))?;
         self.check_class_change(&change, &liveness)?;
         let outlook =
             self.placement_outlook(&cluster, &liveness, &cluster.map.with_classes(change.after.clone()))?;
@@ -166,6 +173,24 @@ impl<'a> ProposedChange<'a> {
         }
         after.check_limits().map_err(invalid)?;
         Ok(ProposedChange { cluster, prefix, range, after })
+    }
+
+    /// Removing a class gives its keys the class of a shorter prefix. If that class evicts them, the user needs the
+    /// permission to write them. The request alone does not show this, so the receiving node cannot check it.
+    fn check_exposure_to_eviction(&self, user: &str) -> Result<(), AdminError> {
+        let (access, start, end) = (&self.cluster.access, &self.range.start, self.range.end_to_wire());
+        let heir = self.after.find(start).filter(|owner| owner.prefix != *self.prefix);
+        let Some(heir) = heir.filter(|owner| owner.class.evicts_from_disk()) else { return Ok(()) };
+        let may_write =
+            access.user(user).is_some_and(|it| it.rights.allows_range(Verb::Write, start.as_bytes(), &end));
+        if may_write || !access.is_enforced() {
+            return Ok(());
+        }
+        Err(AdminError::Forbidden(format!(
+            "{user} may not write the keys under `{}`, which the class of `{}` would then evict",
+            self.prefix.escape_ascii(),
+            heir.prefix.escape_ascii()
+        )))
     }
 
     fn describe(&self) -> ClassReply {

@@ -8,6 +8,8 @@
 //!
 //! ## Invariants and what guards each
 //!
+//! - Restored keys never have the class of an enclosing prefix in place of their own: guarded by
+//!   `cluster::classes::backups::a_restore_sets_inner_classes_first`.
 //! - Neither a backup nor its log contains an excluded key, and a key is included again when its class allows it:
 //!   guarded by `cluster::classes::backups::backups_skip_excluded_prefixes_and_restore_classes`,
 //!   `cluster::classes::backups::the_backup_log_follows_class_changes`.

@@ -206,9 +206,14 @@ impl RestoreJob {
 
     /// Sets the backup's classes for the selected prefixes, under their new names, unless the cluster has a class for
     /// that prefix. Call this after [`RestoreJob::run`]. Returns each such class, with the reason if it was not set.
+    ///
+    /// Longer prefixes come first, and a class is not set if one inside it is missing. The enclosing class could
+    /// otherwise evict or expire the keys that were just restored.
     pub async fn restore_classes(&self, manifest: &Manifest) -> Vec<(PrefixClass, Result<(), String>)> {
-        let mut outcomes = Vec::new();
-        for owner in manifest.classes.0.iter() {
+        let mut outcomes: Vec<(PrefixClass, Result<(), String>)> = Vec::new();
+        let mut owners: Vec<_> = manifest.classes.0.iter().collect();
+        owners.reverse();
+        for owner in owners {
             let prefix = match &self.mapping {
                 KeyMapping::All => Some(owner.prefix.to_vec()),
                 KeyMapping::Prefix { from, to } => {
@@ -219,10 +224,16 @@ impl RestoreJob {
             let Some(class) = renamed.filter(|it| self.client.classes().get(&it.prefix).is_none()) else {
                 continue;
             };
-            let outcome = match self.overwrite {
+            let missing =
+                outcomes.iter().find(|(inner, set)| set.is_err() && inner.prefix.starts_with(&class.prefix));
+            let outcome = match (self.overwrite, missing) {
                 // The prefix may hold other keys, which the class could expire or evict.
-                true => Err("a restore that overwrites keys does not change classes".to_owned()),
-                false => {
+                (true, _) => Err("a restore that overwrites keys does not change classes".to_owned()),
+                (false, Some((inner, _))) => Err(format!(
+                    "it would also apply to `{}`, whose own class must be set first",
+                    inner.prefix.escape_ascii()
+                )),
+                (false, None) => {
                     let ClassRecord { prefix, class, options } = class.to_record();
                     let change = ClassChange { prefix, class, options, ..ClassChange::default() };
                     self.client

@@ -12,6 +12,7 @@ use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob};
 use nodenomad_model::backup::LOG_KEEP_MIN_MS;
+use nodenomad_model::class::{Class, Classes, PrefixClass};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_net::identity::Secrets;
@@ -97,6 +98,40 @@ fn backups_skip_excluded_prefixes_and_restore_classes() {
             restore(&world, &client, &repository, &point, "c/").await,
             "s=v s/1=v s/keep/1=v s/z=v t=v"
         );
+    });
+}
+
+#[test]
+fn a_restore_sets_inner_classes_first() {
+    for_seeds("a_restore_sets_inner_classes_first", [1], |world| async move {
+        let (client, repository) = (world.start_single_node().await, repository(&world).await);
+        let mut manifest = back_up(&client, &repository).await;
+        let class = |prefix: &str, options: &[&str]| {
+            PrefixClass::new(prefix.as_bytes(), Class::parse("persistent", options).unwrap()).unwrap()
+        };
+        let evicting = ["max=64KiB", "evict=lru"];
+        // One node cannot hold five replicas.
+        manifest.classes.0 = Classes::from_iter([
+            class("a/", &evicting),
+            class("a/keep/", &["copies=5"]),
+            class("b/", &evicting),
+            class("b/keep/", &[]),
+        ]);
+        let job = RestoreJob {
+            client: client.clone(),
+            repository,
+            mapping: KeyMapping::All,
+            overwrite: false,
+            salt: 7,
+        };
+        let outcomes = job.restore_classes(&manifest).await;
+        let outcomes: Vec<_> = outcomes
+            .iter()
+            .map(|(class, set)| (class.prefix.escape_ascii().to_string(), set.is_ok()))
+            .collect();
+        let expected = [("b/keep/", true), ("b/", true), ("a/keep/", false), ("a/", false)];
+        assert_eq!(outcomes, expected.map(|(prefix, is_set)| (prefix.to_owned(), is_set)));
+        assert_eq!(client.newest_map().await.unwrap().classes().of(&key("a/keep/1")), &Class::PERSISTENT);
     });
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use nodenomad_model::class::{PrefixClass, ShardUsage};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::{ClassCounts, MeasuredShard};
@@ -34,9 +34,16 @@ pub struct ClassActivity {
 #[derive(Debug, Default)]
 struct ShardSizes {
     /// The shards that this node leads, each with the store's count of written bytes before the measurement.
-    own: BTreeMap<ShardId, (ShardUsage, u64)>,
+    own: BTreeMap<ShardId, (Measurement, u64)>,
     /// All shards, as the meta leader last listed them.
-    reported: BTreeMap<ShardId, ShardUsage>,
+    reported: BTreeMap<ShardId, Measurement>,
+}
+
+#[derive(Debug)]
+struct Measurement {
+    usage: ShardUsage,
+    /// The key at which the shard ended. Its start never changes.
+    end: Bytes,
 }
 
 impl ClassActivity {
@@ -56,8 +63,9 @@ impl ClassActivity {
     }
 
     /// Records the size of a shard that this node leads. `written_bytes` is the store's count before the scan.
-    pub fn set_measurement(&self, shard: ShardId, usage: ShardUsage, written_bytes: u64) {
-        self.sizes.lock().own.insert(shard, (usage, written_bytes));
+    pub fn set_measurement(&self, shard: ShardId, range: &KeyRange, usage: ShardUsage, written_bytes: u64) {
+        let end = range.end.as_ref().map(Key::to_bytes).unwrap_or_default();
+        self.sizes.lock().own.insert(shard, (Measurement { usage, end }, written_bytes));
     }
 
     pub fn remove_measurement(&self, shard: ShardId) {
@@ -71,28 +79,28 @@ impl ClassActivity {
 
     /// This node's measurements, for its status report.
     pub fn measurements(&self) -> Vec<MeasuredShard> {
-        let to_wire = |(shard, (usage, _)): (&ShardId, &(ShardUsage, u64))| MeasuredShard {
-            shard: shard.0,
-            keys: usage.keys,
-            bytes: usage.bytes,
-            quantiles: usage.quantiles.iter().map(|stamp| stamp.0).collect(),
-        };
+        let to_wire =
+            |(shard, (Measurement { usage, end }, _)): (&ShardId, &(Measurement, u64))| MeasuredShard {
+                shard: shard.0,
+                keys: usage.keys,
+                bytes: usage.bytes,
+                quantiles: usage.quantiles.iter().map(|stamp| stamp.0).collect(),
+                end: end.clone(),
+            };
         self.sizes.lock().own.iter().map(to_wire).collect()
     }
 
     /// Replaces the measurements that the meta leader has collected.
     pub fn set_reported(&self, shards: Vec<MeasuredShard>) {
-        let from_wire = |MeasuredShard { shard, keys, bytes, quantiles }| {
-            (
-                ShardId(shard),
-                ShardUsage { keys, bytes, quantiles: quantiles.into_iter().map(Timestamp).collect() },
-            )
+        let from_wire = |MeasuredShard { shard, keys, bytes, quantiles, end }| {
+            let usage = ShardUsage { keys, bytes, quantiles: quantiles.into_iter().map(Timestamp).collect() };
+            (ShardId(shard), Measurement { usage, end })
         };
         self.sizes.lock().reported = shards.into_iter().map(from_wire).collect();
     }
 
     /// Calls `visit` with each shard of a class and its last known usage, in key order. Shards that have not been
-    /// measured are skipped.
+    /// measured since their last split or merge are skipped, so that no key counts twice.
     pub fn visit_usage(
         &self,
         map: &ShardMap,
@@ -101,10 +109,11 @@ impl ClassActivity {
     ) {
         let sizes = self.sizes.lock();
         for shard in map.shards_in(&owner.range) {
-            let usage = sizes.own.get(&shard.id).map(|(usage, _)| usage).or(sizes.reported.get(&shard.id));
+            let last = sizes.own.get(&shard.id).map(|(last, _)| last).or(sizes.reported.get(&shard.id));
+            let end = shard.range.end.as_ref().map(Key::as_bytes);
             let is_own = map.classes().covering(&shard.range).is_some_and(|it| it.prefix == owner.prefix);
-            if let Some(usage) = usage.filter(|_| is_own) {
-                visit(shard.id, usage);
+            if let Some(last) = last.filter(|last| is_own && end == Some(&last.end[..])) {
+                visit(shard.id, &last.usage);
             }
         }
     }

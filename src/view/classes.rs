@@ -216,7 +216,7 @@ mod tests {
             ..MapReply::default()
         };
         let node = |shard| NodeStatus {
-            measured_shards: vec![MeasuredShard { shard, keys: 5, bytes, quantiles: Vec::new() }],
+            measured_shards: vec![MeasuredShard { shard, keys: 5, bytes, ..MeasuredShard::default() }],
             classes: vec![ClassCounts { prefix: "/q/".into(), evicted: 3, ..ClassCounts::default() }],
             ..NodeStatus::default()
         };

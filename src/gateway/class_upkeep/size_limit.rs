@@ -15,6 +15,7 @@
 //!   `cluster::classes::limits::eviction_removes_the_oldest_keys_across_shards`.
 //! - Overwrites cause neither evictions nor refusals: guarded by
 //!   `cluster::classes::limits::overwrites_do_not_count_towards_the_limit`.
+//! - A split causes no evictions: guarded by `cluster::classes::limits::a_split_does_not_count_keys_twice`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -189,7 +190,7 @@ impl ClassUpkeep<'_> {
             keys.extend(unfinished);
             sleep(SCAN_PAUSE).await;
         }
-        self.activity().set_measurement(replica.shard, sampler.finish(), written_bytes);
+        self.activity().set_measurement(replica.shard, range, sampler.finish(), written_bytes);
         let (range, ended_at) = (range.clone(), Instant::now());
         Some(Scan { range, written_bytes, first_expiry, ended_at, took: ended_at - start })
     }

@@ -152,6 +152,26 @@ fn overwrites_do_not_count_towards_the_limit() {
 }
 
 #[test]
+fn a_split_does_not_count_keys_twice() {
+    for_seeds("a_split_does_not_count_keys_twice", [1], |world| async move {
+        let client = cluster_with_upkeep(&world).await;
+        client.set_class(b"q/", "persistent", &["max=128KiB", "evict=lru"]).await.unwrap();
+        // The oldest keys are the highest, which move to the new shard.
+        for n in (0..125).rev() {
+            put(&client, n).await.unwrap();
+        }
+        for name in ["q/0080", "q/0040", "q/0010"] {
+            sleep(5 * SECOND).await;
+            let (shard, at) = (client.map().route(&key("q/")).unwrap().shard.0, key(name).to_bytes());
+            client.admin(admin_request::Body::ShardSplit(ShardSplit { shard, at })).await.unwrap();
+            world.until("the prefix is split", 60 * SECOND, || is_boundary(&client, name)).await;
+        }
+        sleep(5 * SECOND).await;
+        assert_eq!((stored(&client).await.len(), evictions(&client).await), (125, 0));
+    });
+}
+
+#[test]
 fn expired_keys_free_their_space() {
     for_seeds("expired_keys_free_their_space", [1], |world| async move {
         let client = cluster_with_upkeep(&world).await;

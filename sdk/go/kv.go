@@ -40,7 +40,7 @@ func expiryFrom(ms uint64) time.Time {
 	return time.UnixMilli(int64(ms))
 }
 
-// GetOption configures [Client.Get]. See [At] and [Stale].
+// GetOption configures [Client.Get]. See [At], [Stale] and [Linearizable].
 type GetOption interface{ applyToGet(*pb.GetRequest) }
 
 // ReadOption configures [Client.Get], [Client.Range] and [Client.Query].
@@ -60,11 +60,14 @@ func (o atOption) applyToScan(s *scan)         { s.at = Timestamp(o) }
 func (o atOption) applyToQuery(q *query)       { q.at = Timestamp(o) }
 
 // Stale reads from any replica. The read needs no quorum, and its result may be out of date.
-func Stale() GetOption { return staleOption{} }
+func Stale() GetOption { return consistencyOption(pb.Consistency_CONSISTENCY_STALE) }
 
-type staleOption struct{}
+// Linearizable sees every write that was acknowledged before the call, even if the key's data class has reads=stale.
+func Linearizable() GetOption { return consistencyOption(pb.Consistency_CONSISTENCY_LINEARIZABLE) }
 
-func (staleOption) applyToGet(r *pb.GetRequest) { r.Consistency = pb.Consistency_CONSISTENCY_STALE }
+type consistencyOption pb.Consistency
+
+func (o consistencyOption) applyToGet(r *pb.GetRequest) { r.Consistency = pb.Consistency(o) }
 
 // PutOption configures [Client.Put]. It is a [TTL] or a [Condition].
 type PutOption interface{ applyToPut(*pb.PutRequest) error }
@@ -124,7 +127,8 @@ func (c Condition) storeIn(field **pb.Condition) error {
 
 func (c Condition) applyToPut(r *pb.PutRequest) error { return c.storeIn(&r.Condition) }
 
-// Get returns a key's row, or [ErrNotFound]. By default, it sees every write that was acknowledged before the call.
+// Get returns a key's row, or [ErrNotFound]. By default, it sees every write that was acknowledged before the call,
+// unless the key's data class has reads=stale.
 func (c *Client) Get(ctx context.Context, key string, options ...GetOption) (_ Row, err error) {
 	ctx, end := c.settings.hooks.call(ctx, "Get")
 	defer func() { end(err) }()

@@ -97,3 +97,26 @@ async fn changing_a_class_needs_permissions_and_is_audited() {
     };
     eventually("the change is in the audit log", is_audited).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_without_a_level_follow_the_class() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    succeeds(&cluster, "class set /weak/ persistent writes=available reads=stale");
+    succeeds(&cluster, "class set /own/ persistent writes=available reads=session");
+    // Only a stale read of such a prefix reports the node's pending writes.
+    let is_stale = async |query: &str| {
+        let reply = http.get(&format!("/v1/kv?{query}")).await;
+        reply.headers.contains_key("nomad-pending-writes")
+    };
+    for key in ["/weak/k", "/own/k"] {
+        succeeds(&cluster, &format!("kv put {key} v"));
+        let get = proto::GetRequest { key: key.into(), ..Default::default() };
+        let is_found = async || http.call::<proto::GetResponse>("Kv/Get", &get).await.unwrap().row.is_some();
+        eventually("the write is visible", is_found).await;
+    }
+    assert!(is_stale("key=/weak/k").await);
+    assert!(!is_stale("key=/weak/k&consistency=linearizable").await);
+    assert!(!is_stale("key=/own/k").await);
+    assert!(is_stale("key=/own/k&consistency=stale").await);
+}

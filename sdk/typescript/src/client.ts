@@ -29,7 +29,10 @@ import { follow, type WatchEvent, type WatchOptions } from "./watch.js";
 export interface GetOptions extends CallOptions {
   /** Reads the state at this timestamp. */
   at?: bigint | undefined;
-  /** Reads from any replica. The result may be out of date, but the read needs no quorum. */
+  /**
+   * Reads from any replica. The result may be out of date, but the read needs no quorum. By default, this is true if
+   * the key's data class has `reads=stale`.
+   */
   stale?: boolean | undefined;
 }
 
@@ -118,7 +121,8 @@ export class Client {
 
   /** Returns the key's row, or `undefined` if the key does not exist. */
   async get(key: Bytes, options: GetOptions = {}): Promise<Row | undefined> {
-    const consistency = options.stale ? wire.Consistency.CONSISTENCY_STALE : wire.Consistency.CONSISTENCY_LINEARIZABLE;
+    const chosen = options.stale ? wire.Consistency.CONSISTENCY_STALE : wire.Consistency.CONSISTENCY_LINEARIZABLE;
+    const consistency = options.stale === undefined ? wire.Consistency.CONSISTENCY_UNSPECIFIED : chosen;
     const request = { key: toBuffer(key), at: options.at ?? 0n, consistency };
     const { row } = await this.#retrier.read("get", request, this.#retrier.deadline(options));
     return row && fromRow(row);

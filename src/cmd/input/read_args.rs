@@ -11,7 +11,7 @@ use nodenomad_model::key::KeyRange;
 /// The consistency level and timestamp of a read.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReadArgs {
-    /// Read consistency level [default: linearizable, or the option `reads` of the keys' class]
+    /// Read consistency level [default: linearizable, or stale if the keys' class has reads=stale]
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<ConsistencyLevel>,
 
@@ -39,7 +39,11 @@ impl ReadArgs {
             consistency: match (self.consistency, self.at) {
                 (Some(level), _) => level.into(),
                 (None, Some(_)) => Consistency::Linearizable,
-                (None, None) => client.default_consistency(keys),
+                (None, None) => match client.default_consistency(keys) {
+                    // A new process has seen nothing, so a session read could miss the write of the previous command.
+                    Consistency::Session => Consistency::Linearizable,
+                    level => level,
+                },
             },
             at: TimeArg::resolve(self.at, ui, client).await?,
         })

@@ -64,13 +64,17 @@ class Client:
         )
         self._retrier = Retrier(self._pool, ids, tuple(hooks), timeout, attempt_timeout)
 
-    def get(self, key: Data, *, at: int | None = None, stale: bool = False, timeout: float | None = None) -> Row | None:
+    def get(
+        self, key: Data, *, at: int | None = None, stale: bool | None = None, timeout: float | None = None
+    ) -> Row | None:
         """Returns the key's row, or `None` if the key does not exist.
 
         The read is linearizable, unless `at` selects a timestamp or `stale` accepts any replica's state.
+        By default, `stale` is true if the key's data class has `reads=stale`.
         """
-        consistency = kv_pb2.CONSISTENCY_STALE if stale else kv_pb2.CONSISTENCY_LINEARIZABLE
-        request = kv_pb2.GetRequest(key=to_bytes(key), at=at or 0, consistency=consistency)
+        request = kv_pb2.GetRequest(key=to_bytes(key), at=at or 0)
+        if stale is not None:
+            request.consistency = kv_pb2.CONSISTENCY_STALE if stale else kv_pb2.CONSISTENCY_LINEARIZABLE
         return optional_row(self._retrier.get(request, self._retrier.deadline(timeout)))
 
     def put(

@@ -12,6 +12,7 @@ use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
 use nodenomad_client::{Client, Consistency, Error, FoundRow, RangeQuery, ReadOptions};
+use nodenomad_model::class::Reads;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -56,39 +57,43 @@ pub struct Page {
     pub rest: Option<KeyRange>,
 }
 
-/// Like [`get`]. A stale read of a key with `writes=available` also sees this node's undelivered writes, and returns
+/// Reads one key. A stale read of a key with `writes=available` also sees this node's undelivered writes, and returns
 /// their number.
 pub async fn get_with_pending(
     call: &Call,
     request: proto::GetRequest,
     memory_for: MemoryFor,
 ) -> Result<(Option<proto::Row>, Option<u64>), Problem> {
-    let is_stale = request.consistency == i32::from(proto::Consistency::Stale) && request.at == 0;
-    if !is_stale || !call.client().has_available_writes(&request.key) {
-        return Ok((get(call, request, memory_for).await?, None));
+    let at = (request.at != 0).then_some(Timestamp(request.at));
+    let consistency = consistency(call, &request)?;
+    if consistency != Consistency::Stale || at.is_some() || !call.client().has_available_writes(&request.key)
+    {
+        return Ok((get(call, request.key, &ReadOptions { consistency, at }, memory_for).await?, None));
     }
     let read = call.client().register(&request.key).local().get().await.or_problem("cannot read the key")?;
     call.reserve(read.value.as_ref().map_or(0, |found| memory_for(&found.value))).await?;
     Ok((read.value.map(|value| convert::row(request.key, value)), read.pending))
 }
 
-/// Reads one key.
-pub async fn get(
-    call: &Call,
-    request: proto::GetRequest,
-    memory_for: MemoryFor,
-) -> Result<Option<proto::Row>, Problem> {
-    let consistency = match proto::Consistency::try_from(request.consistency) {
-        Ok(proto::Consistency::Linearizable) => Consistency::Linearizable,
-        Ok(proto::Consistency::Stale) => Consistency::Stale,
-        Err(_) => return Err(Problem::invalid("unknown consistency level")),
-    };
-    let options = ReadOptions { consistency, at: (request.at != 0).then_some(Timestamp(request.at)) };
-    get_with(call, request.key, &options, memory_for).await
+/// Returns the level that a request names, or else that of its key's class.
+fn consistency(call: &Call, request: &proto::GetRequest) -> Result<Consistency, Problem> {
+    match proto::Consistency::try_from(request.consistency) {
+        Ok(proto::Consistency::Unspecified) if request.at == 0 => {
+            Ok(match call.client().classes().of(&convert::key(&request.key)?).reads {
+                Reads::Stale => Consistency::Stale,
+                // The caller's earlier writes may have gone through another node, so only this level includes them.
+                Reads::Session | Reads::Linearizable => Consistency::Linearizable,
+            })
+        }
+        Ok(proto::Consistency::Unspecified | proto::Consistency::Linearizable) => {
+            Ok(Consistency::Linearizable)
+        }
+        Ok(proto::Consistency::Stale) => Ok(Consistency::Stale),
+        Err(_) => Err(Problem::invalid("unknown consistency level")),
+    }
 }
 
-/// Reads one key, at any consistency level.
-pub async fn get_with(
+async fn get(
     call: &Call,
     name: Bytes,
     options: &ReadOptions,

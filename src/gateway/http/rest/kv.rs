@@ -17,7 +17,6 @@ use nodenomad_api::extract::{NoParameters, read_body};
 use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
-use nodenomad_client::ReadOptions;
 use nodenomad_model::key::Key;
 
 /// The maximum size of a body that holds a value or a batch.
@@ -34,8 +33,8 @@ pub struct GetParameters {
     key_b64: Option<Base64>,
     /// Reads the state at this timestamp.
     at: Option<Ts>,
-    /// `stale` reads any replica, which may be out of date, and needs no quorum. The default is the option `reads`
-    /// of the key's data class, or `linearizable`.
+    /// `stale` reads any replica, which may be out of date, and needs no quorum. The default is `linearizable`, unless
+    /// the key's data class has `reads=stale`.
     #[param(inline)]
     consistency: Option<Consistency>,
 }
@@ -150,22 +149,16 @@ pub async fn get(
     let (key, at) = (required("key", query.key, query.key_b64)?, query.at.map_or(0, |at| at.0));
     let as_json = headers::accepts(&headers, "application/json");
     let memory_for: read::MemoryFor = if as_json { memory_for } else { |value| 2 * value.len() };
-    let owner = Key::from_name(&key).ok().and_then(|key| call.client().classes().find(&key).cloned());
-    let class = owner.as_ref().map(|owner| owner.class.preset);
-    let (row, pending) = match (query.consistency, owner.filter(|_| at == 0)) {
-        (None, Some(owner)) => {
-            let options = ReadOptions { consistency: owner.class.reads.into(), at: None };
-            (read::get_with(&call, key, &options, memory_for).await?, None)
-        }
-        (level, _) => {
-            let consistency = match level {
-                None | Some(Consistency::Linearizable) => proto::Consistency::Linearizable,
-                Some(Consistency::Stale) => proto::Consistency::Stale,
-            };
-            let request = proto::GetRequest { key, at, consistency: consistency.into() };
-            read::get_with_pending(&call, request, memory_for).await?
-        }
+    let class = Key::from_name(&key)
+        .ok()
+        .and_then(|key| call.client().classes().find(&key).map(|it| it.class.preset));
+    let consistency = match query.consistency {
+        None => proto::Consistency::Unspecified,
+        Some(Consistency::Linearizable) => proto::Consistency::Linearizable,
+        Some(Consistency::Stale) => proto::Consistency::Stale,
     };
+    let request = proto::GetRequest { key, at, consistency: consistency.into() };
+    let (row, pending) = read::get_with_pending(&call, request, memory_for).await?;
     let row = row.ok_or_else(|| {
         Problem::new(Code::NotFound, "the key does not exist")
             .hint("GET /v1/range?keys_only=true lists the keys")

@@ -11,7 +11,7 @@ use nodenomad_client::{Client, Consistency, Error, PutOptions, RangeQuery, ReadO
 use nodenomad_gateway::Host;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_net::wire::{ShardMerge, admin_request};
+use nodenomad_net::wire::{ShardMerge, ViewRecord, ViewRequest, admin_request, view_request};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::sleep;
@@ -77,6 +77,35 @@ fn a_refused_class_changes_nothing() {
         );
         let after = client.newest_map().await.unwrap();
         assert_eq!((after.classes(), after.shards().count()), (before.classes(), before.shards().count()));
+    });
+}
+
+#[test]
+fn a_class_cannot_take_rows_from_a_view() {
+    for_seeds("a_class_cannot_take_rows_from_a_view", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let view = ViewRecord {
+            name: "totals".into(),
+            query: "SELECT count(*) FROM '/in/'".into(),
+            source: "/in/".into(),
+            target: "/out/totals/".into(),
+            ..ViewRecord::default()
+        };
+        let create = ViewRequest { body: Some(view_request::Body::Create(view)) };
+        client.admin(admin_request::Body::View(create)).await.unwrap();
+        let refused: [(&str, &str, &[&str]); 3] = [
+            ("/out/", "session", &[]),
+            ("/out/totals/a", "persistent", &["max=1MiB", "evict=lru"]),
+            ("/in/a", "ephemeral", &[]),
+        ];
+        for (prefix, class, options) in refused {
+            let refusal = reason(client.set_class(prefix.as_bytes(), class, options).await);
+            assert!(refusal.contains("the view totals"), "{refusal}");
+        }
+        client.set_class(b"/in/", "session", &[]).await.unwrap();
+        client.set_class(b"/out/totals/", "persistent", &[]).await.unwrap();
+        client.set_class(b"/out/", "session", &[]).await.unwrap();
+        assert!(reason(client.unset_class(b"/out/totals/").await).contains("the view totals"));
     });
 }
 

@@ -22,14 +22,14 @@ use prost::Message;
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::Verb;
-use nodenomad_model::class::{Class, ClassError, Classes, PrefixClass};
+use nodenomad_model::class::{Class, ClassError, Classes, PrefixClass, Storage};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Liveness;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::version::CLASSES_SINCE;
-use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply};
+use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply, ViewRecord};
 
 use super::admin::AdminError;
 use super::schemas::class_conflict;
@@ -85,6 +85,9 @@ impl Controller {
                 .find_map(|span| class_conflict(stored, &span.owner.class));
             conflict.map_or(Ok(()), |reason| Err(AdminError::Invalid(reason)))?;
         }
+        for view in self.views()?.iter().filter(|view| !view.dropping) {
+            change.check_view(view)?;
+        }
         for (_, shard) in missing_boundaries(map, &change.after, &change.range) {
             check_replicas(shard, liveness).map_err(|reason| {
                 AdminError::Invalid(format!("the class needs its own shards, but {reason}"))
@@ -109,7 +112,7 @@ impl Controller {
         }
         let batch = MetadataBatch::default().put(&SystemKey::ClassesVersion, Bytes::new(), version);
         let batch = self.guard_available_prefixes(batch, &change.after)?;
-        // The class was validated against the schemas, and every change of a schema changes the fence.
+        // The class was validated against the schemas and views, and every change of one changes the fence.
         let (fences, fence_stamp) = self.metadata.fences()?;
         if fences.number() != change.cluster.fences.number() {
             return Err(MetaError::Conflict.into());
@@ -191,6 +194,26 @@ impl<'a> ProposedChange<'a> {
             self.prefix.escape_ascii(),
             heir.prefix.escape_ascii()
         )))
+    }
+
+    /// A view notices neither the loss of its own rows nor the changes of keys in memory.
+    fn check_view(&self, view: &ViewRecord) -> Result<(), AdminError> {
+        let gives = |prefix: &str, is_unfit: fn(&Class) -> bool| {
+            KeyRange::with_prefix(prefix.as_bytes()).is_ok_and(|range| {
+                self.after.spans_in(&range.intersection(&self.range)).any(|span| is_unfit(&span.owner.class))
+            })
+        };
+        let loses_rows = |class: &Class| {
+            class.storage == Storage::Memory || class.evicts_from_disk() || class.ttl_ms.is_some()
+        };
+        let reason = if gives(&view.target, loses_rows) {
+            "cannot have a class that expires or evicts keys, or keeps them in memory"
+        } else if gives(&view.source, |class| class.storage == Storage::Memory) {
+            "cannot be computed from keys in the memory tier"
+        } else {
+            return Ok(());
+        };
+        Err(AdminError::Invalid(format!("the rows of the view {} {reason}", view.name)))
     }
 
     fn describe(&self) -> ClassReply {

@@ -9,8 +9,9 @@ use nodenomad::model::token;
 use nodenomad::net::identity;
 use nodenomad::node::meta::controller::tokens;
 use nodenomad::node::meta::join;
+use nodenomad::node::server::lan;
 
-use super::{Row, bytes, ms};
+use super::{NO_TEST, Row, bytes, ms};
 
 pub fn rows() -> Vec<Row> {
     const TOKENS: &str = "cluster::access::tokens_are_bounded_in_number_uses_and_time";
@@ -34,6 +35,12 @@ pub fn rows() -> Vec<Row> {
             FOUNDERS_MAX.to_string(),
             "the node refuses to start",
             "cmd::serve::options::list_of_founders_is_bounded",
+        ),
+        (
+            "addresses that one lookup of `--peers lan` returns",
+            lan::ADDRESSES_MAX.to_string(),
+            "further announcements are ignored",
+            NO_TEST,
         ),
         (
             "revoked secrets that cannot be registered again",

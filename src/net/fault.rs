@@ -190,6 +190,8 @@ listed! {
         FenceSkipsLocks,
         /// A commit does not check that the entries of a unique index are unchanged since it read them.
         UniqueEntryNotValidated,
+        /// A commit computes index entries from the newest rows, without making their shards pass its snapshot.
+        IndexReadsNewest,
     }
 }
 

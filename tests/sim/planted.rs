@@ -84,8 +84,8 @@ pub struct BugPlan {
 const DETECTED_BY_MODEL: [Bug; 2] = [Bug::ScanSkipsMemtable, Bug::FrozenSnapshotClock];
 
 /// The event sequences in `tests/cluster/schema/fence.rs` plant and detect these bugs.
-const DETECTED_BY_FENCE_TESTS: [Bug; 3] =
-    [Bug::FenceIgnored, Bug::FenceSkipsLocks, Bug::UniqueEntryNotValidated];
+const DETECTED_BY_FENCE_TESTS: [Bug; 4] =
+    [Bug::FenceIgnored, Bug::FenceSkipsLocks, Bug::UniqueEntryNotValidated, Bug::IndexReadsNewest];
 
 /// Each of these bugs has its own event sequence in `tests/cluster/memory_tier/sequences.rs`.
 const DETECTED_BY_MEMORY_TESTS: [Bug; 10] = [

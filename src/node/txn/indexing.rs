@@ -2,6 +2,14 @@
 //!
 //! The coordinator reads the rows that the transaction overwrites and the unique entries that it touches, and adds both
 //! to the read set. The entries are therefore exact if the transaction commits, even if the client wrote blindly.
+//!
+//! These reads name a timestamp at or above the snapshot. A read of the newest version would not do: a shard whose clock
+//! is behind the snapshot could afterwards accept a write below the snapshot, which the validation would not notice.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A write between the coordinator's read and the commit is a conflict, whatever the clocks say: guarded by
+//!   `cluster::schema::fence::a_write_below_a_snapshot_from_a_faster_clock_is_not_missed`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,15 +66,18 @@ impl TxnCoordinator {
         if keys.is_empty() {
             return Ok(None);
         }
+        let now = self.fresh_timestamp(&keys.iter().map(KeyRange::of).collect::<Vec<_>>()).await;
+        let too_few =
+            || CommitError::NotDone("too few nodes responded to obtain a read timestamp".to_owned());
+        let now = now.ok_or_else(too_few)?;
         if txn.snapshot == 0 {
-            let at = self.fresh_timestamp(&keys.iter().map(KeyRange::of).collect::<Vec<_>>()).await;
-            let too_few =
-                || CommitError::NotDone("too few nodes responded to obtain a read timestamp".to_owned());
-            txn.snapshot = at.ok_or_else(too_few)?.0;
+            txn.snapshot = now.0;
         }
         let (snapshot, mut update) = (Timestamp(txn.snapshot), IndexUpdate::default());
+        // The client's snapshot may be older than the history that the shards retain.
+        let at = if planted(Bug::IndexReadsNewest) { Timestamp::ZERO } else { snapshot.max(now) };
         for (keys, indexed) in keys.chunks(PARALLEL_READS).zip(indexed.chunks(PARALLEL_READS)) {
-            let rows = self.read_latest(keys, deadline).await?;
+            let rows = self.read_all(keys, at, deadline).await?;
             if let Some(conflict) = first_conflict(&rows, snapshot) {
                 return Ok(Some(conflict));
             }
@@ -79,15 +90,26 @@ impl TxnCoordinator {
             }
         }
         let unique = update.unique_entries();
-        let found = self.read_latest(&unique, deadline).await?;
+        let found = self.read_all(&unique, at, deadline).await?;
         if let Some(conflict) = first_conflict(&found, snapshot) {
             return Ok(Some(conflict));
         }
-        let holders: BTreeMap<_, _> =
-            found.into_iter().filter_map(|(key, entry)| Some((key, entry?.value?))).collect();
+        let holders: BTreeMap<_, _> = found
+            .iter()
+            .filter_map(|(key, entry)| Some((key.clone(), entry.as_ref()?.value.clone()?)))
+            .collect();
         let entries = match update.finish(&holders) {
             Ok(entries) => entries,
-            Err(duplicate) => return Err(self.reject(&keys[0], rules, duplicate).await),
+            Err(duplicate) => {
+                // `at` does not cover the shards of the entries, so the value may have been released already.
+                let newest = self.read_all(&unique, Timestamp::ZERO, deadline).await?;
+                let stamp = |entry: &Option<Version>| entry.as_ref().map(|entry| entry.stamp);
+                let changed = found.iter().zip(&newest).find(|(then, now)| stamp(&then.1) != stamp(&now.1));
+                return match changed {
+                    Some(((key, _), _)) => Ok(Some(conflict(key))),
+                    None => Err(self.reject(&keys[0], rules, duplicate).await),
+                };
+            }
         };
         // A dependency on existence alone does not cover the value.
         let known: BTreeSet<_> =
@@ -101,15 +123,14 @@ impl TxnCoordinator {
         Ok(None)
     }
 
-    /// Reads the latest versions. They equal those in the snapshot, or else the commit fails its validation.
-    async fn read_latest(
+    /// Reads the live versions as of `at`, or the newest ones if `at` is zero.
+    async fn read_all(
         &self,
         keys: &[Key],
+        at: Timestamp,
         deadline: Instant,
     ) -> Result<Vec<(Key, Option<Version>)>, CommitError> {
-        let read = |key: Key| async move {
-            self.read(&key, Timestamp::ZERO, deadline).await.map(|found| (key, found))
-        };
+        let read = |key: Key| async move { self.read(&key, at, deadline).await.map(|found| (key, found)) };
         let found: Result<_, RouteError> =
             stream::iter(keys.to_vec()).map(read).buffered(PARALLEL_READS).try_collect().await;
         found.map_err(|error| CommitError::NotDone(error.to_string()))
@@ -119,10 +140,11 @@ impl TxnCoordinator {
 fn first_conflict(rows: &[(Key, Option<Version>)], snapshot: Timestamp) -> Option<Outcome> {
     let (key, _) =
         rows.iter().find(|(_, found)| found.as_ref().is_some_and(|found| found.stamp > snapshot))?;
-    Some(Outcome {
-        stamp: 0,
-        kind: Some(outcome::Kind::Conflict(Conflict { key: key.to_bytes(), with: None })),
-    })
+    Some(conflict(key))
+}
+
+fn conflict(key: &Key) -> Outcome {
+    Outcome { stamp: 0, kind: Some(outcome::Kind::Conflict(Conflict { key: key.to_bytes(), with: None })) }
 }
 
 fn read_key(read: &ReadSetEntry) -> Option<bytes::Bytes> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Delete, Operation, Prepare, Transaction, Write, operation, step};
 use nodenomad_net::fault::{Armed, Bug, arm};
 use nodenomad_net::wire::{CommitRequest, FailureCode, WriteRequest, reply, request};
@@ -159,5 +160,28 @@ fn one_of_several_concurrent_writers_gets_a_unique_value() {
         };
         join_all((0..8).map(insert)).await;
         winners.get() == 1
+    });
+}
+
+#[test]
+fn a_write_below_a_snapshot_from_a_faster_clock_is_not_missed() {
+    let test = "a_write_below_a_snapshot_from_a_faster_clock_is_not_missed";
+    assert_needs_rule(test, Bug::IndexReadsNewest, async |world, client| {
+        client.apply_schema(&person(&[AGE])).await.unwrap();
+        client.put(b"p0", row("a", 1)).await.unwrap();
+        let snapshot = Timestamp::from_ms(client.fresh_snapshot().await.unwrap().at().ms() + 400).0;
+        // The coordinator reads `p0` first, and is still reading the other rows when the small write commits.
+        let then = (0..640).map(|n| put(&format!("p{n}"), &row("a", 2))).collect();
+        let (fast, slow) = (WireClient::new(&world, "fast"), WireClient::new(&world, "slow"));
+        let transaction = Some(Transaction { snapshot, then, ..Transaction::default() });
+        let large = CommitRequest { identity: Some(fast.identity(snapshot)), transaction, again: false };
+        let small = commit(&slow, &client, put("p0", &row("a", 3)));
+        let replies =
+            join(fast.send(LAGGING, request::Body::Commit(large)), slow.send(DATA_LEADER, small)).await;
+        assert!(
+            matches!(replies, (Some(reply::Body::Commit(_)), Some(reply::Body::Commit(_)))),
+            "{replies:?}"
+        );
+        check(&client).await.is_clean()
     });
 }

@@ -52,6 +52,7 @@ use super::txn::{TxnId, TxnTable};
 use super::version::{ClusterVersion, SUPPORTED, VersionRange};
 use super::wire::{self, Operation, Outcome, Refusal, Write, outcome};
 
+pub use fencing::uses_fence;
 pub use merging::{MergeIngest, from_row, to_row};
 use operations::evaluate_operations;
 pub use operations::{check_operations, condition_holds};

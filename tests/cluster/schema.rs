@@ -3,6 +3,7 @@
 mod changes;
 mod faults;
 mod fence;
+mod upgrade;
 mod writes;
 
 use std::collections::BTreeSet;

@@ -38,10 +38,11 @@ use crate::stages::{self, EntryTimes};
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::backup::Holds;
 use nodenomad_model::config::Settings;
+use nodenomad_model::evaluate::uses_fence;
 use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
 use nodenomad_model::stages::Milestone;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{CLASSES_SINCE, ClusterVersion, TRANSACTIONS_SINCE};
+use nodenomad_model::version::{CLASSES_SINCE, ClusterVersion, FENCE_SINCE, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
@@ -333,6 +334,8 @@ impl Worker {
     fn version(&self, kind: &wire::entry::Kind) -> ClusterVersion {
         let required = match kind {
             wire::entry::Kind::Ingest(ingest) => ClusterVersion::from_wire(ingest.version),
+            // The coordinator of a step may know of an upgrade that has not reached this node yet.
+            wire::entry::Kind::Batch(batch) if batch.steps.iter().any(uses_fence) => FENCE_SINCE,
             wire::entry::Kind::Batch(batch) if !batch.steps.is_empty() => TRANSACTIONS_SINCE,
             wire::entry::Kind::SetTier(_) => CLASSES_SINCE,
             _ => ClusterVersion::FIRST,

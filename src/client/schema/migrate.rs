@@ -2,7 +2,7 @@
 //!
 //! Each transaction rewrites one page and advances a progress row, and has both in its read set. An interrupted
 //! migration therefore continues at the right key when it is run again, even if its expressions are not idempotent.
-//! Fields that the migration does not name keep their exact text and their order.
+//! Fields that the migration does not name keep their exact text and their order, and a copied field keeps its text.
 
 use std::fmt::Write;
 
@@ -123,8 +123,14 @@ impl Migration {
                 .map(|expr| expr.evaluate(&scope))
                 .transpose()
                 .map_err(|error| error.to_string())?;
-            if value.as_deref() != scope.document.get(field) {
-                changed.push((field.as_str(), value.map(|value| value.to_string())));
+            // A parsed number may be rounded, so a copy of a field uses its text.
+            let copied = if let Some(Expr::Field(source)) = expr { text_of(before, source) } else { None };
+            let is_unchanged = match &copied {
+                Some(_) => copied == text_of(before, field),
+                None => value.as_deref() == scope.document.get(field),
+            };
+            if !is_unchanged {
+                changed.push((field.as_str(), copied.or_else(|| value.map(|value| value.to_string()))));
             }
         }
         if schema.graph().is_some() && changed.iter().any(|(field, _)| *field == "label") {
@@ -132,6 +138,17 @@ impl Migration {
         }
         Ok((!changed.is_empty()).then(|| replace_fields(before, &changed)))
     }
+}
+
+/// Returns the JSON text of a field of an object.
+fn text_of(object: &[u8], field: &str) -> Option<String> {
+    let mut found = None;
+    json::for_each_field(object, |name, text| {
+        if name == field {
+            found = Some(text);
+        }
+    });
+    found.map(str::to_owned)
 }
 
 /// Replaces, appends or removes fields of a JSON object. `changed` has the JSON text of each new value.
@@ -235,7 +252,11 @@ impl Client {
         // The progress row outlives the verification, so that a run after an interruption rewrites nothing again.
         let finished = self.finish_schema(name, progress).await;
         if matches!(finished, Ok(_) | Err(SchemaError::Rows { .. })) {
-            self.reset_migration(&plan.next, migration).await?;
+            match self.reset_migration(&plan.next, migration).await {
+                // An error would tell the user to run the migration again, which may then start at the first row.
+                Ok(()) | Err(Error::Unknown(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         finished.map(|_| changed)
     }
@@ -354,6 +375,8 @@ mod tests {
         };
         let after = rewrite(r#"{"z": 18446744073709551617.10, "x": 0, "b": "\"", "a": 1}"#).unwrap();
         assert_eq!(after, r#"{"z":18446744073709551617.10,"b":1,"a":"\"","c":"/1"}"#);
+        let copied = rewrite(r#"{"a": 1.10, "b": [18446744073709551615]}"#).unwrap();
+        assert_eq!(copied, r#"{"a":[18446744073709551615],"b":1.10,"c":"/1"}"#);
         assert_eq!(
             [r#"{"a": 5}"#, r#"{"a": 1, "b": 1, "c": "/1"}"#, "text"].map(rewrite),
             [None, None, None]

@@ -23,9 +23,10 @@ const VALUE_COLUMNS: usize = 400;
 /// Rewrite rows with expressions, while clients keep writing
 ///
 ///   nomad schema migrate person --set "label = city || ' ' || zip" --where "label IS NULL"
-///   nomad schema migrate person --to v2.json --set "name = first" --unset first
+///   nomad schema migrate person --to v2.json --set "a = b" --unset b --where "b IS NOT NULL"
 ///
 /// Each row is changed once. Ctrl-C pauses the migration, and the same command continues it.
+/// Use --where to skip the rows that clients have already written in the new form.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Rewrite {

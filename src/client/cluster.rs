@@ -102,6 +102,8 @@ pub(super) struct Cluster {
     pub(super) context: RequestContext,
     /// The component whose guarded keys this client writes.
     pub(super) claim: Option<Box<FenceMark>>,
+    /// See [`Client::with_separate_lane`](crate::Client::with_separate_lane).
+    pub(super) has_separate_lane: bool,
 }
 
 impl Deref for Cluster {
@@ -185,7 +187,15 @@ impl Cluster {
             renewing_transport: OnceLock::new(),
         };
         let (shared, context) = (Arc::new(shared), RequestContext::default());
-        Cluster { shared, timeout: options.timeout, delegation: None, write_id: None, context, claim: None }
+        Cluster {
+            shared,
+            timeout: options.timeout,
+            delegation: None,
+            write_id: None,
+            context,
+            claim: None,
+            has_separate_lane: false,
+        }
     }
 
     pub(super) fn delegate(&self, delegation: Delegation) -> Cluster {
@@ -198,6 +208,7 @@ impl Cluster {
             delegation: Some(Arc::new(delegation)),
             write_id: None,
             claim: None,
+            has_separate_lane: false,
         }
     }
 
@@ -214,6 +225,7 @@ impl Cluster {
             write_id: self.write_id,
             context,
             claim: self.claim.clone(),
+            has_separate_lane: self.has_separate_lane,
         }
     }
 

@@ -17,6 +17,9 @@ pub(super) struct Scope<'r> {
 
 /// The maximum size of a string or list that `+` produces. Without it, a short query could multiply a large value.
 pub const CONCATENATION_MAX_BYTES: usize = 4 << 20;
+/// The maximum memory of the values that are computed for one row or condition. The budget of a read is checked only
+/// between rows.
+pub const COMPUTED_MAX_BYTES: usize = 16 << 20;
 
 impl<'r> Scope<'r> {
     pub fn of(slots: &'r [Value]) -> Scope<'r> {
@@ -29,33 +32,45 @@ impl<'r> Scope<'r> {
     }
 
     pub fn evaluate(&self, expr: &Expr) -> Result<Value, GraphError> {
-        let all =
-            |items: &[Expr]| items.iter().map(|item| self.evaluate(item)).collect::<Result<Vec<_>, _>>();
-        match expr {
-            Expr::Literal(value) => Ok(value.clone()),
-            Expr::Slot(slot) => Ok(self.slots[*slot].clone()),
-            Expr::Aggregate(index) => Ok(self.aggregates[*index].clone()),
-            Expr::Column(index) => Ok(self.columns[*index].clone()),
-            Expr::List(items) => Ok(Value::List(all(items)?.into())),
+        self.evaluate_in_row(expr, &mut 0)
+    }
+
+    /// Evaluates one of several expressions. `computed` is the memory of the values that they have computed so far.
+    pub fn evaluate_in_row(&self, expr: &Expr, computed: &mut usize) -> Result<Value, GraphError> {
+        let mut evaluate = |expr: &Expr| self.evaluate_in_row(expr, computed);
+        let value = match expr {
+            // These values share their memory.
+            Expr::Literal(value) => return Ok(value.clone()),
+            Expr::Slot(slot) => return Ok(self.slots[*slot].clone()),
+            Expr::Aggregate(index) => return Ok(self.aggregates[*index].clone()),
+            Expr::Column(index) => return Ok(self.columns[*index].clone()),
+            Expr::List(items) => Value::List(items.iter().map(evaluate).collect::<Result<_, _>>()?),
             Expr::Map(members) => {
-                let members = members.iter().map(|(name, member)| Ok((name.clone(), self.evaluate(member)?)));
-                Ok(Value::Map(Arc::new(members.collect::<Result<_, GraphError>>()?)))
+                let members = members.iter().map(|(name, member)| Ok((name.clone(), evaluate(member)?)));
+                Value::Map(Arc::new(members.collect::<Result<_, GraphError>>()?))
             }
-            Expr::Property(of, name) => property(&self.evaluate(of)?, name),
-            Expr::HasLabel(of, labels) => match self.evaluate(of)? {
-                Value::Null => Ok(Value::Null),
+            Expr::Property(of, name) => property(&evaluate(of)?, name)?,
+            Expr::HasLabel(of, labels) => match evaluate(of)? {
+                Value::Null => Value::Null,
                 Value::Vertex(vertex) => {
-                    Ok(Value::Bool(vertex.label.as_ref().is_some_and(|l| labels.contains(l))))
+                    Value::Bool(vertex.label.as_ref().is_some_and(|l| labels.contains(l)))
                 }
-                Value::Edge(edge) => Ok(Value::Bool(labels.contains(&edge.id.edge_type))),
-                other => Err(wrong_type("a label test", "a vertex or an edge", &other)),
+                Value::Edge(edge) => Value::Bool(labels.contains(&edge.id.edge_type)),
+                other => return Err(wrong_type("a label test", "a vertex or an edge", &other)),
             },
-            Expr::Unary(operator, operand) => unary(*operator, self.evaluate(operand)?),
-            Expr::Binary(operator, left, right) => {
-                binary(*operator, self.evaluate(left)?, self.evaluate(right)?)
+            Expr::Unary(operator, operand) => unary(*operator, evaluate(operand)?)?,
+            Expr::Binary(operator, left, right) => binary(*operator, evaluate(left)?, evaluate(right)?)?,
+            Expr::Call(function, arguments) => {
+                call(*function, arguments.iter().map(evaluate).collect::<Result<_, _>>()?)?
             }
-            Expr::Call(function, arguments) => call(*function, all(arguments)?),
+        };
+        *computed += value.bytes();
+        if *computed > COMPUTED_MAX_BYTES {
+            return Err(GraphError::Evaluation(format!(
+                "the values that are computed for one row exceed {COMPUTED_MAX_BYTES} bytes"
+            )));
         }
+        Ok(value)
     }
 }
 

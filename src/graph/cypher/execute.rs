@@ -107,7 +107,7 @@ impl<'q> Execution<'q> {
         while self.ready.is_empty() && !self.is_done {
             self.is_done = self.projection.is_full() || !self.work().await?;
             self.ready.extend(if self.is_done {
-                self.projection.finish()?
+                self.projection.finish(&self.meter)?
             } else {
                 self.projection.take_ready()
             });

@@ -28,7 +28,7 @@ pub fn query(input: &[u8]) {
         statement.conditions.iter().for_each(|condition| drop(Scope::of(&slots).holds(condition)));
         drop(projection.add(&slots, 2, &meter));
     }
-    drop(projection.finish());
+    drop(projection.finish(&meter));
     statement.hops.iter().for_each(|hop| drop(pushdown::selection(hop, &statement.conditions, 1)));
 }
 

@@ -19,7 +19,7 @@ mod execute;
 #[doc(hidden)]
 pub mod fuzzing;
 
-pub use evaluate::CONCATENATION_MAX_BYTES;
+pub use evaluate::{COMPUTED_MAX_BYTES, CONCATENATION_MAX_BYTES};
 pub use execute::{Execution, StepReport};
 pub use expression::HOPS_MAX;
 pub use parse::COLUMNS_MAX;

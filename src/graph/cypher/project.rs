@@ -119,10 +119,10 @@ impl<'s> Projection<'s> {
     }
 
     pub fn add(&mut self, slots: &[Value], weight: u64, meter: &Meter) -> Result<(), GraphError> {
-        let (statement, scope) = (self.statement, Scope::of(slots));
+        let (statement, scope, mut computed) = (self.statement, Scope::of(slots), 0);
         let columns = statement.columns.iter().map(|(_, expr)| match expr.has_aggregate() {
             true => Ok(Value::Null),
-            false => scope.evaluate(expr),
+            false => scope.evaluate_in_row(expr, &mut computed),
         });
         let columns = columns.collect::<Result<Row, _>>()?;
         if statement.aggregates.is_empty() {
@@ -134,7 +134,9 @@ impl<'s> Projection<'s> {
                 accumulators(statement)
             });
             for (accumulator, of) in group.iter_mut().zip(&statement.aggregates) {
-                self.state_bytes += accumulator.add(of, scope.evaluate(&of.argument)?, weight, meter)?;
+                let value = scope.evaluate_in_row(&of.argument, &mut computed)?;
+                self.state_bytes += accumulator.add(of, value, weight, meter)?;
+                meter.check_memory(self.state_bytes)?;
             }
         }
         Ok(meter.check_memory(self.bytes())?)
@@ -146,19 +148,21 @@ impl<'s> Projection<'s> {
     }
 
     /// Takes the remaining rows after the last match.
-    pub fn finish(&mut self) -> Result<Vec<(Row, u64)>, GraphError> {
+    pub fn finish(&mut self, meter: &Meter) -> Result<Vec<(Row, u64)>, GraphError> {
         let statement = self.statement;
         for (key, group) in std::mem::take(&mut self.groups) {
             let folded =
                 group.into_iter().zip(&statement.aggregates).map(|(state, of)| state.finish(of.fold));
             let aggregates = folded.collect::<Result<Row, _>>()?;
             let scope = Scope { slots: &[], aggregates: &aggregates, columns: &key };
+            let mut computed = 0;
             let columns =
                 statement.columns.iter().zip(&key).map(|((_, expr), value)| match expr.has_aggregate() {
-                    true => scope.evaluate(expr),
+                    true => scope.evaluate_in_row(expr, &mut computed),
                     false => Ok(value.clone()),
                 });
             self.emit(columns.collect::<Result<_, _>>()?, scope, 1)?;
+            meter.check_memory(self.output_bytes)?;
         }
         if !statement.order.is_empty() {
             self.sort();
@@ -185,9 +189,9 @@ impl<'s> Projection<'s> {
         if weight == 0 {
             return Ok(());
         }
-        let scope = Scope { columns: &row, ..scope };
-        let sort_key =
-            statement.order.iter().map(|(expr, _)| scope.evaluate(expr)).collect::<Result<Row, _>>()?;
+        let (scope, mut computed) = (Scope { columns: &row, ..scope }, 0);
+        let sort_key = statement.order.iter().map(|(expr, _)| scope.evaluate_in_row(expr, &mut computed));
+        let sort_key = sort_key.collect::<Result<Row, _>>()?;
         self.output_bytes += row_bytes(&sort_key) + row_bytes(&row);
         self.outputs.push(Output { sort_key, row, weight });
         let needed = usize::try_from(self.to_skip.saturating_add(self.room)).unwrap_or(usize::MAX);

@@ -14,7 +14,7 @@ fn project(text: &str, matches: &[(serde_json::Value, u64)]) -> Result<serde_jso
     for (value, weight) in matches {
         projection.add(&[Value::from(value)], *weight, &meter)?;
     }
-    let rows = projection.finish()?.into_iter();
+    let rows = projection.finish(&meter)?.into_iter();
     Ok(json!(Vec::from_iter(rows.flat_map(|(row, repeats)| std::iter::repeat_n(row, repeats as usize)))))
 }
 
@@ -105,6 +105,16 @@ fn unsupported_syntax_is_refused_by_name() {
     ] {
         let error = Query::parse(text, &Properties::new()).unwrap_err().to_string();
         assert!(error.contains(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn a_short_query_cannot_multiply_a_large_property() {
+    let large = [(json!({ "text": "x".repeat(1 << 20) }), 1)];
+    let copies = Vec::from_iter((0..20).map(|n| format!("x.text + '{n}'"))).join(", ");
+    for clause in [format!("size([{copies}])"), format!("1 ORDER BY {copies}"), copies] {
+        let error = project(&format!("MATCH (x) RETURN {clause}"), &large).unwrap_err();
+        assert!(error.to_string().contains("computed for one row"), "{clause}: {error}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use nodenomad::cmd::graph::draw::DRAWN_MAX;
 use nodenomad::cmd::graph::files::property::PROPERTY_NAMES_MAX;
-use nodenomad::graph::cypher::{COLUMNS_MAX, CONCATENATION_MAX_BYTES, HOPS_MAX};
+use nodenomad::graph::cypher::{COLUMNS_MAX, COMPUTED_MAX_BYTES, CONCATENATION_MAX_BYTES, HOPS_MAX};
 use nodenomad::graph::{
     Budget, DELETION_ROWS, EDGE_MAX_BYTES, ID_MAX_BYTES, NAME_MAX_BYTES, NESTING_MAX, PENDING_DELETIONS_MAX,
     POSITION_MAX_BYTES, PREFIX_MAX_BYTES, TYPES_MAX, VERTEX_MAX_BYTES,
@@ -45,6 +45,12 @@ pub fn rows() -> Vec<Row> {
             bytes(CONCATENATION_MAX_BYTES),
             "the query fails",
             NO_TEST,
+        ),
+        (
+            "values that Cypher computes for one row",
+            bytes(COMPUTED_MAX_BYTES),
+            "the query fails",
+            "graph::cypher::a_short_query_cannot_multiply_a_large_property",
         ),
         (
             "edge rows that are deleted together with their vertex",

@@ -4,12 +4,14 @@
 //! `:ID`, `:LABEL`, `:START_ID`, `:END_ID` and `:TYPE`. Every other column is a property, with an optional type as in
 //! `zip:string`. An empty cell is a missing property.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value as Json;
 use tokio::io::AsyncBufRead;
 
 use super::property::{PropertyType, infer};
+use super::spreadsheet::{is_total_caption, unguard};
 use crate::input::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
 use crate::kv::batch::cells::{Cell, Dialect, Splitter};
 use crate::output::failure::Failure;
@@ -60,18 +62,10 @@ pub struct CsvReader<R> {
     is_numeric: BTreeMap<usize, bool>,
 }
 
-/// Whether a spreadsheet could run the text as a formula, now or after an import has removed an apostrophe.
-pub fn needs_guard(text: &str) -> bool {
-    let text = text.trim_start_matches('\'');
-    text.starts_with(['\t', '\r'])
-        || text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
-}
-
-/// The text of a cell, without the padding of an unquoted cell and the apostrophe that disables a formula.
-fn text_of(cell: &Cell) -> Option<&str> {
+/// The text of a cell, without the padding of an unquoted cell and the apostrophes that disable formulas.
+fn text_of(cell: &Cell) -> Option<Cow<'_, str>> {
     let text = std::str::from_utf8(&cell.text).ok()?;
-    let text = if cell.is_quoted { text } else { text.trim_matches(is_padding) };
-    Some(text.strip_prefix('\'').filter(|rest| needs_guard(rest)).unwrap_or(text))
+    Some(unguard(if cell.is_quoted { text } else { text.trim_matches(is_padding) }))
 }
 
 fn is_padding(c: char) -> bool {
@@ -122,7 +116,10 @@ impl Header {
             let is_padded = line.split(|byte| *byte == delimiter).nth(1).is_some_and(|s| s.starts_with(b" "));
             let dialect = Dialect { delimiter, has_quotes: true, is_padded };
             let cells = Splitter::new(dialect).push(line, b"\n").ok()??;
-            let columns = columns(&cells.iter().map(text_of).collect::<Option<Vec<_>>>()?)?;
+            let columns = {
+                let texts = cells.iter().map(text_of).collect::<Option<Vec<_>>>()?;
+                columns(&texts.iter().map(|text| &**text).collect::<Vec<&str>>())?
+            };
             Some(Header { dialect, cells, columns })
         });
         headers.max_by_key(|header| (header.cells.len(), header.dialect.delimiter == b','))
@@ -217,10 +214,16 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         if cells.iter().skip(named).any(|cell| !cell.is_blank()) || (cells.len() == 1 && named > 1) {
             return Err(invalid(format!("the table has {named} columns, but the row has {}", cells.len())));
         }
+        if let Some(caption) = totals_caption(cells) {
+            return Err(Failure::usage("the row looks like a spreadsheet's totals")
+                .because(format!("it has only `{caption}` and numbers"))
+                .hint(format!("delete the row; if it is data, write \"{caption}\" in double quotes")));
+        }
         let (mut structure, mut properties) = (<[Option<String>; 7]>::default(), Properties::new());
         for (index, (column, cell)) in columns.iter().zip(cells).enumerate() {
             let text =
                 text_of(cell).ok_or_else(|| invalid("the text is not valid UTF-8").hint(SAVE_AS_UTF8))?;
+            let text: &str = &text;
             let mut warn_once = |message: String| {
                 if self.warned.insert(index) {
                     warn(&format!("line {}: {message}", self.line));
@@ -259,6 +262,16 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         }
         assemble(structure, properties, defaults).map_err(invalid)
     }
+}
+
+/// Returns the caption of a row that has only a word such as `Total`, which is not in quotes, and numbers.
+fn totals_caption(cells: &[Cell]) -> Option<String> {
+    let mut filled = cells.iter().filter(|cell| !cell.is_blank());
+    let caption =
+        text_of(filled.next().filter(|cell| !cell.is_quoted)?).filter(|text| is_total_caption(text))?;
+    let is_number =
+        |cell: &Cell| text_of(cell).is_some_and(|text| resembles_number(&Json::String(text.into())));
+    (filled.clone().next().is_some() && filled.all(is_number)).then(|| caption.into_owned())
 }
 
 /// Whether text is a number in some other notation, such as `1,5`, `1 000`, `12%` or `007`.

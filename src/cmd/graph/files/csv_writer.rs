@@ -1,10 +1,9 @@
 //! Writes vertices and edges as one CSV table, with typed columns in the style of Neo4j's import files.
 //!
-//! A spreadsheet runs a cell that starts with `=`, `+`, `-` or `@` as a formula. Such text gets a leading apostrophe,
-//! which the import removes again.
+//! Text that a spreadsheet would run as a formula gets an apostrophe, which the import removes again.
 
-use super::csv_reader::needs_guard;
 use super::property::{PropertyType, PropertyTypes, properties_of};
+use super::spreadsheet::{guard, is_total_caption};
 use nodenomad_graph::Element;
 
 const STRUCTURE: [&str; 7] = [":ID", ":LABEL", ":START_ID", ":TYPE", ":END_ID", ":RANK", ":EXPIRES_AT_MS"];
@@ -58,11 +57,11 @@ fn line(cells: impl Iterator<Item = String>) -> String {
 }
 
 fn text_cell(text: &str) -> String {
-    // Some locales split cells at semicolons or tabs, so every character that could start a cell forces quotes.
-    let is_plain = |c: char| c.is_alphanumeric() || "_/:.-".contains(c);
-    match needs_guard(text) {
-        true => format!("\"'{}\"", text.replace('"', "\"\"")),
-        false if text.chars().all(is_plain) => text.to_owned(),
-        false => format!("\"{}\"", text.replace('"', "\"\"")),
+    // An import refuses a caption of totals unless it is in quotes.
+    let (guarded, is_plain) = (guard(text), |c: char| c.is_alphanumeric() || "_/:.-".contains(c));
+    if guarded.chars().all(is_plain) && !is_total_caption(text) {
+        guarded
+    } else {
+        format!("\"{}\"", guarded.replace('"', "\"\""))
     }
 }

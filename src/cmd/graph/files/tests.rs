@@ -6,8 +6,20 @@ use super::writer::{FileFormat, Writer};
 use crate::kv::batch::cells::{Dialect, Splitter};
 use nodenomad_graph::{Edge, Element, RecordDefaults, Vertex};
 
-const FORMULAS: [&str; 8] =
-    ["=1+1", "+1", "-A1", "@SUM(A1)", "\t=1", " =1", "'=1", "=HYPERLINK(\"x\",\"y\")"];
+const FORMULAS: [&str; 12] = [
+    "=1+1",
+    "+1",
+    "-A1",
+    "@SUM(A1)",
+    "\t=1",
+    " =1",
+    "'=1",
+    "=HYPERLINK(\"x\",\"y\")",
+    "a;=1",
+    "a;\"=1\"",
+    "a\t'@b",
+    "a\r\n\r\n-1;+2",
+];
 
 async fn read(input: &[u8]) -> Result<Vec<Element>, String> {
     let describe =
@@ -36,10 +48,22 @@ fn with_formulas() -> Vec<Element> {
 
 #[tokio::test]
 async fn every_format_round_trips() {
-    let texts =
-        ["007", "true", "1.5", " padded ", "a,b;\"c\"", "line\r\nbreak", "<&>]]>", "上", "'", "\u{feff}x"];
+    let texts = [
+        "007",
+        "true",
+        "1.5",
+        " padded ",
+        "a,b;\"c\"",
+        "line\r\nbreak",
+        "<&>]]>",
+        "上",
+        "'",
+        "\u{feff}x",
+        "a;'b",
+    ];
     let mut elements = with_formulas();
     elements.extend(texts.map(|text| Element::Vertex(Vertex::new(text).with("text", text))));
+    elements.push(Element::Vertex(Vertex::new("Total").with("amount", 5)));
     let mixed = json!(["", " ", "\u{1}", "\u{ffff}", "x", -1, 2.0, 0.1 + 0.2, i64::MAX, false, [1, null], {"a": "b"}]);
     for (n, value) in mixed.as_array().unwrap().iter().enumerate() {
         let mut edge =
@@ -57,11 +81,15 @@ async fn every_format_round_trips() {
 fn no_exported_cell_is_a_formula() {
     let text = write(FileFormat::Csv, &with_formulas());
     let mut splitter = Splitter::new(Dialect { delimiter: b',', has_quotes: true, is_padded: false });
-    let cells: Vec<_> =
-        text.lines().flat_map(|line| splitter.push(line.as_bytes(), b"\n").unwrap().unwrap()).collect();
+    let rows = text.lines().filter_map(|line| splitter.push(line.as_bytes(), b"\n").unwrap());
+    let cells: Vec<_> = rows.flatten().collect();
     assert!(cells.len() > 100);
     for cell in cells {
         assert!(!matches!(cell.text.trim_ascii_start(), [b'=' | b'+' | b'-' | b'@', ..]), "{cell:?}");
+    }
+    // A spreadsheet that expects another delimiter ignores the quotes.
+    for cell in text.split([';', '\t', '\n', '\r']) {
+        assert!(!cell.trim_start_matches([' ', '"']).starts_with(['=', '+', '-', '@']), "{cell:?}");
     }
 }
 
@@ -80,6 +108,8 @@ async fn tables_are_read_as_spreadsheets_save_them() {
     ] {
         assert_eq!(read(&input).await.unwrap(), [Element::Vertex(alice.clone())], "{}", input.escape_ascii());
     }
+    let not_totals = b"id,label,n\nTotal,company,1\nsum,,2\n\"Total\",,3\nSum,,\n";
+    assert_eq!(read(not_totals).await.unwrap().len(), 4);
     let neo4j = b":START_ID(Person);:END_ID(City);:TYPE;weight:double\n1;2;in;0,5\n";
     assert_eq!(
         read(neo4j).await.unwrap(),
@@ -108,6 +138,8 @@ async fn malformed_files_are_rejected_with_the_cause() {
         ("a,b\n1,2\n", "not JSON, GraphML or a table"),
         ("id,name\n1,Smith, John\n", "the table has 2 columns"),
         ("id,name\nTotal\n", "the table has 2 columns"),
+        ("id,name,age,score\n1,Ann,30,1.5\nTotal,,30,1.5\n", "only `Total` and numbers"),
+        ("id;n\n1;2\nSumme:;1.234,5\n", "only `Summe:` and numbers"),
         ("id,name,name\n", "repeats an earlier column"),
         ("id,age:int\n1,old\n", "has the type long"),
         ("id,name\n1,\"open\n", "is not closed"),

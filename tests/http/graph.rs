@@ -1,5 +1,6 @@
 //! The graph endpoints, and the graph commands on the same data.
 
+use nodenomad_api::proto::{self, graph_write_request::Change};
 use serde_json::json;
 
 use crate::support::process::commands::{fails, run_with_input, succeeds};
@@ -74,4 +75,62 @@ async fn a_graph_is_written_and_read_with_the_callers_permissions() {
     assert_eq!(succeeds(&cluster, "graph check -g /g/ -o json").json()["edges"], 0);
     succeeds(&cluster, "graph drop -g /g/ --yes");
     fails(&cluster, "graph stats -g /g/", 1);
+}
+
+async fn write(http: &Http, change: Change) -> Result<bool, String> {
+    let request = proto::GraphWriteRequest { graph: "/g/".to_owned(), change: Some(change) };
+    let response = http.call::<proto::GraphWriteResponse>("Kv/GraphWrite", &request).await;
+    response.map(|response| response.deleted).map_err(|status| status.error.code.clone())
+}
+
+async fn query(http: &Http, text: &str, max_rows_read: u64) -> Result<Vec<String>, String> {
+    let request = proto::QueryRequest {
+        graph: "/g/".to_owned(),
+        query: text.to_owned(),
+        max_rows_read,
+        ..Default::default()
+    };
+    let messages = http.call_streaming::<proto::QueryResponse>("Kv/Query", &request).await.unwrap();
+    let messages = messages.collect().await.map_err(|status| status.error.code.clone())?;
+    Ok(messages.into_iter().flat_map(|message| message.rows_json).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_graph_is_written_and_queried_over_grpc() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    http.put("/v1/graph?graph=/g/").await.ok();
+    let vertex = |id: &str| {
+        let properties_json = json!({ "text": id.repeat(200_000) }).to_string();
+        Change::PutVertex(proto::GraphVertex { id: id.to_owned(), label: String::new(), properties_json })
+    };
+    let id = |target: &str| proto::GraphEdgeId {
+        source: "a".to_owned(),
+        edge_type: "knows".to_owned(),
+        target: target.to_owned(),
+        rank: 0,
+    };
+    let edge =
+        |target: &str| Change::PutEdge(proto::GraphEdge { id: Some(id(target)), ..Default::default() });
+    for change in [vertex("a"), vertex("b"), vertex("c"), edge("b"), edge("c")] {
+        assert_eq!(write(&http, change).await, Ok(false));
+    }
+    assert_eq!(write(&http, edge("nobody")).await.unwrap_err(), "not_found");
+    let known = "MATCH ({id: 'a'})-->(b) RETURN b.id ORDER BY b.id";
+    assert_eq!(query(&http, known, 0).await.unwrap(), [r#"["b"]"#, r#"["c"]"#]);
+    assert_eq!(query(&http, known, 1).await.unwrap_err(), "too_large");
+    assert_eq!(
+        query(&http, "MATCH (v) RETURN v", 0).await.unwrap().len(),
+        3,
+        "the result takes two messages"
+    );
+
+    succeeds(&cluster, "role add viewer read:/g/");
+    succeeds(&cluster, "user add ann --role viewer");
+    let ann = Http::user(&cluster, 0, "ann").await;
+    assert_eq!(write(&ann, Change::DeleteVertex("b".to_owned())).await.unwrap_err(), "forbidden");
+    assert_eq!(write(&http, Change::DeleteVertex("b".to_owned())).await, Ok(true));
+    assert_eq!(write(&http, Change::DeleteEdge(id("b"))).await, Ok(false));
+    assert_eq!(write(&http, Change::DeleteEdge(id("c"))).await, Ok(true));
+    assert_eq!(query(&ann, known, 0).await, Ok(Vec::new()));
 }

@@ -24,7 +24,7 @@ use nodenomad_api::{Call, OrProblem, Problem};
 use nodenomad_gateway::Host;
 use nodenomad_model::time::Timestamp;
 
-use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES};
+use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES, query_graph, write_graph};
 
 /// The maximum size of a request to the standard services, which need no credential.
 const STANDARD_REQUEST_MAX_BYTES: usize = 4096;
@@ -52,6 +52,7 @@ pub fn router(host: &Host) -> Router {
         .route("/nomad.v1.Kv/Snapshot", unary(snapshot))
         .route("/nomad.v1.Kv/Range", streaming(range))
         .route("/nomad.v1.Kv/Query", streaming(query))
+        .route("/nomad.v1.Kv/GraphWrite", unary(write_graph))
         .route("/nomad.v1.Kv/Changes", streaming(changes::open))
         .route("/nomad.v1.Kv/Gateways", unary(gateways))
         .merge(mount(
@@ -140,6 +141,9 @@ async fn range(call: Call, request: proto::RangeRequest) -> Result<Messages<prot
 }
 
 async fn query(call: Call, request: proto::QueryRequest) -> Result<Messages<proto::QueryResponse>, Problem> {
+    if !request.graph.is_empty() {
+        return query_graph(call, request).await;
+    }
     let json = if request.parameters_json.is_empty() { "{}" } else { &request.parameters_json };
     let json = serde_json::from_str(json);
     let json =

@@ -3,11 +3,13 @@
 mod model;
 mod write;
 mod read;
+mod rpc;
 
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 pub use read::GRAPH_READ_MAX_BYTES;
+pub use rpc::{query_graph, write_graph};
 
 pub(super) fn router() -> OpenApiRouter {
     OpenApiRouter::new()

@@ -148,6 +148,20 @@ async fn read<T, F>(
 where
     F: Future<Output = Result<T, GraphError>>,
 {
+    read_edges(call, prefix, at, Budget::default().edges, work).await
+}
+
+/// Like [`read`], with another budget of edges.
+pub async fn read_edges<T, F>(
+    call: &Call,
+    prefix: &str,
+    at: Option<Ts>,
+    edges: u64,
+    work: impl Fn(GraphSnapshot) -> F,
+) -> Result<(T, Ts), Problem>
+where
+    F: Future<Output = Result<T, GraphError>>,
+{
     const WHAT: &str = "cannot read the graph";
     let graph = open(call, prefix).await?;
     let snapshot = match at {
@@ -158,9 +172,7 @@ where
     let mut bytes = FIRST_BUDGET_BYTES;
     loop {
         call.reserve(3 * bytes + PAGE_BYTES).await?;
-        match work(snapshot.clone().with_budget(Budget { bytes, time: call.timeout(), ..Budget::default() }))
-            .await
-        {
+        match work(snapshot.clone().with_budget(Budget { edges, bytes, time: call.timeout() })).await {
             Err(GraphError::OverBudget(OverBudget { limit: Limit::Bytes(_), .. }))
                 if bytes < GRAPH_READ_MAX_BYTES =>
             {

@@ -51,9 +51,9 @@ pub struct EdgeContent {
 #[derive(Serialize, ToSchema)]
 pub struct GraphDeletion {
     /// Whether the vertex or edge existed.
-    deleted: bool,
+    pub deleted: bool,
     /// The edges of the vertex still occupy space, and its ID cannot be used. Repeat the request to continue.
-    pending: bool,
+    pub pending: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -74,8 +74,12 @@ fn refuse_write_headers(headers: &HeaderMap) -> Result<(), Problem> {
 
 pub async fn properties(call: &Call, text: Option<Box<RawValue>>) -> Result<Properties, Problem> {
     let Some(text) = text else { return Ok(Properties::new()) };
-    call.reserve(JSON_EXPANSION * text.get().len()).await?;
-    match parse_json(text.get().as_bytes()) {
+    parse_properties(call, text.get()).await
+}
+
+pub async fn parse_properties(call: &Call, text: &str) -> Result<Properties, Problem> {
+    call.reserve(JSON_EXPANSION * text.len()).await?;
+    match parse_json(text.as_bytes()) {
         Some(serde_json::Value::Object(properties)) => Ok(properties),
         _ => Err(Problem::invalid("properties and parameters must be a JSON object")),
     }
@@ -130,7 +134,7 @@ pub async fn put_vertex(
 
 /// Delete a vertex
 ///
-/// The vertex and its edges disappear at once. The request then removes the edges from storage until its time limit.
+/// The vertex and its edges disappear at once. The request then removes the edges from storage for half its time limit.
 #[utoipa::path(
     delete, path = "/v1/graph/vertex", tag = "Graphs", operation_id = "delete_vertex",
     params(VertexName),
@@ -142,15 +146,22 @@ pub async fn delete_vertex(
     headers: HeaderMap,
 ) -> Result<Json<GraphDeletion>, Problem> {
     refuse_write_headers(&headers)?;
+    remove_vertex(&call, &name.graph, &name.id).await.map(Json)
+}
+
+/// Deletes a vertex, and removes its edges from storage for half the time limit. A gRPC client stops waiting at
+/// the time limit, and must learn before then that the vertex is gone.
+pub async fn remove_vertex(call: &Call, prefix: &str, id: &str) -> Result<GraphDeletion, Problem> {
+    let deadline = tokio::time::Instant::now() + call.timeout() / 2;
     call.reserve(DELETION_BYTES).await?;
-    let graph = open(&call, &name.graph).await?;
+    let graph = open(call, prefix).await?;
     let deletion =
-        graph.delete_vertex(&name.id).await.map_err(|error| problem("cannot delete the vertex", error))?;
+        graph.delete_vertex(id).await.map_err(|error| problem("cannot delete the vertex", error))?;
     let pending = deletion == Deletion::Pending && {
-        let finished = tokio::time::timeout(call.timeout(), graph.finish_deletion(&name.id, |_| ())).await;
+        let finished = tokio::time::timeout_at(deadline, graph.finish_deletion(id, |_| ())).await;
         !matches!(finished, Ok(Ok(())))
     };
-    Ok(Json(GraphDeletion { deleted: deletion != Deletion::Absent, pending }))
+    Ok(GraphDeletion { deleted: deletion != Deletion::Absent, pending })
 }
 
 /// The memory for one batch of a vertex's edges, if their keys and properties are of ordinary size.

@@ -4,7 +4,9 @@
 
 use super::property::{PropertyType, PropertyTypes, properties_of};
 use super::spreadsheet::{guard, is_total_caption};
+use crate::output::failure::Failure;
 use nodenomad_graph::Element;
+use nodenomad_tui::escape;
 
 const STRUCTURE: [&str; 7] = [":ID", ":LABEL", ":START_ID", ":TYPE", ":END_ID", ":RANK", ":EXPIRES_AT_MS"];
 
@@ -22,10 +24,16 @@ impl CsvWriter {
     }
 
     /// Starts with a byte order mark, without which Excel assumes a legacy encoding.
-    pub fn header(&self) -> String {
+    pub fn header(&self) -> Result<String, Failure> {
+        if let Some((name, _)) = self.columns.iter().find(|(name, _)| name.contains(['\r', '\n'])) {
+            let name = escape::short(name.as_bytes(), 60);
+            return Err(Failure::usage(format!("cannot write the property `{name}` as CSV"))
+                .because("an import needs the header on one line, but the name has a line break")
+                .hint("--format jsonl"));
+        }
         let properties =
             self.columns.iter().map(|(name, kind)| text_cell(&format!("{name}:{}", kind.name())));
-        format!("\u{feff}{}", line(STRUCTURE.map(String::from).into_iter().chain(properties)))
+        Ok(format!("\u{feff}{}", line(STRUCTURE.map(String::from).into_iter().chain(properties))))
     }
 
     pub fn row(&self, element: &Element) -> String {

@@ -41,7 +41,9 @@ fn write(format: FileFormat, elements: &[Element]) -> String {
 }
 
 fn with_formulas() -> Vec<Element> {
-    let vertices = FORMULAS.map(|text| Element::Vertex(Vertex::new(text).labeled(text).with(text, text)));
+    let name = |text: &str| text.replace(['\r', '\n'], " ");
+    let vertices =
+        FORMULAS.map(|text| Element::Vertex(Vertex::new(text).labeled(text).with(&name(text), text)));
     let edges = FORMULAS.map(|text| Element::Edge(Edge::new(text, text, text).with("note", text)));
     [vertices, edges].concat()
 }
@@ -75,6 +77,13 @@ async fn every_format_round_trips() {
         let text = write(format, &elements);
         assert_eq!(read(text.as_bytes()).await.unwrap(), elements, "{text}");
     }
+}
+
+#[test]
+fn a_header_that_cannot_be_imported_is_not_exported() {
+    let mut types = PropertyTypes::default();
+    types.add(&Element::Vertex(Vertex::new("a").with("two\nlines", 1))).unwrap();
+    assert!(Writer::new(FileFormat::Csv, types).header().is_err());
 }
 
 #[test]

@@ -36,7 +36,7 @@ impl Writer {
     pub fn header(&self) -> Result<String, Failure> {
         match self {
             Writer::Json => Ok(String::new()),
-            Writer::Csv(table) => Ok(table.header()),
+            Writer::Csv(table) => table.header(),
             Writer::Graphml(document) => document.header(),
         }
     }

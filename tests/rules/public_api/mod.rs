@@ -69,6 +69,7 @@ macro_rules! oneof {
 }
 
 mod client;
+mod exhaustive;
 mod first_release;
 mod generic;
 mod model;

@@ -56,6 +56,10 @@ impl Retries {
 
     /// Stores the results of a new request. `stamp` must be higher than any timestamp that its client can have seen.
     pub fn record(&mut self, identity: &Identity, stamp: Timestamp, results: &[MemoryResult]) {
+        // A request without results has changed nothing, and would not count toward the bound.
+        if results.is_empty() {
+            return;
+        }
         let since = self.forgotten;
         let client = self
             .clients

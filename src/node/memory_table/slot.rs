@@ -73,7 +73,9 @@ impl Slot {
         let is_over = is_new_term && !planted(Bug::TableOutlivesTerm);
         let table = self.table.take_if(|table| is_over || is_other_tier(table));
         let is_old = |from: u64| from + 1 < self.term && !planted(Bug::OldCopyAdopted);
-        let copy = self.copy.take_if(|(from, table)| is_old(*from) || is_other_tier(table));
+        // A copy that arrives after this term's table was created can never be adopted.
+        let is_late = |from: u64| from < self.term && self.table.is_some();
+        let copy = self.copy.take_if(|(from, table)| is_old(*from) || is_late(*from) || is_other_tier(table));
         self.garbage.extend(table.into_iter().chain(copy.map(|(_, table)| table)).map(|table| table.rows));
     }
 

@@ -304,6 +304,30 @@ fn evicted_request_is_not_executed_again() {
 }
 
 #[test]
+fn requests_without_operations_are_not_stored() {
+    let mut leader = Leader::new(&[], u64::MAX);
+    let request = leader.request(7, Vec::new());
+    assert_eq!(leader.send(&request).verdict(), MemoryVerdict::Executed);
+    let stored = leader.with_table(|table, _| std::mem::take(&mut table.retries).into_wire());
+    assert!(stored.clients.is_empty());
+}
+
+#[test]
+fn copy_that_arrives_too_late_is_freed() {
+    let budget = TableBudget::new(1 << 30);
+    let (mut old, mut new) = (Leader::new(&[], u64::MAX), Leader::with_budget(&[], u64::MAX, &budget));
+    old.fill(0..10);
+    let offer = old.begin_copy();
+    old.slot.release(&offer).unwrap();
+    let mut copy = Table::for_offer(&offer, &budget);
+    assert!(copy.receive(old.slot.next_chunk(&offer, false).unwrap().chunk).unwrap());
+    new.term = 2;
+    new.fill(0..1);
+    new.slot.accept_copy(1, copy);
+    assert_eq!((new.rows(100, false).len(), budget.used_bytes()), (1, cost()));
+}
+
+#[test]
 fn copy_of_a_changing_table_is_exact() {
     for (seed, late_after) in [(1, usize::MAX), (2, 2)] {
         let (rng, budget) = (Rng::from_seed(seed), TableBudget::new(1 << 30));

@@ -77,22 +77,36 @@ impl Client {
     #[doc(hidden)]
     pub async fn memory_pipeline(&self, operations: &[Operation]) -> Vec<Result<MemoryOutcome, Error>> {
         let mut outcomes = Vec::with_capacity(operations.len());
-        let mut is_alone = false;
-        while outcomes.len() < operations.len() {
-            let rest = &operations[outcomes.len()..];
+        self.memory_pipeline_with(operations, |outcome| outcomes.push(outcome)).await;
+        outcomes
+    }
+
+    /// Like [`Client::memory_pipeline`], but passes on the results of each response before it sends the next request,
+    /// so that the caller can bound the memory of the values that it keeps.
+    #[doc(hidden)]
+    pub async fn memory_pipeline_with(
+        &self,
+        operations: &[Operation],
+        mut deliver: impl FnMut(Result<MemoryOutcome, Error>),
+    ) {
+        let (mut rest, mut is_alone) = (operations, false);
+        while !rest.is_empty() {
             let run = &rest[..if is_alone { 1 } else { self.0.leading_run(rest) }];
+            let mut done = run.len();
             match self.0.execute_in_memory(run, false).await {
                 Ok(Some((node, results))) => {
-                    outcomes
-                        .extend(run.iter().zip(results).map(|(operation, it)| outcome(node, operation, it)));
+                    done = results.len();
+                    for (operation, result) in run.iter().zip(results) {
+                        deliver(outcome(node, operation, result));
+                    }
                 }
-                Ok(None) => outcomes.extend(run.iter().map(|_| Ok(MemoryOutcome::OnDisk))),
+                Ok(None) => run.iter().for_each(|_| deliver(Ok(MemoryOutcome::OnDisk))),
                 // One operation is at fault, and must not fail its neighbours.
-                Err(Error::Invalid(_) | Error::Forbidden(_)) if run.len() > 1 => is_alone = true,
-                Err(error) => outcomes.extend(run.iter().map(|_| Err(error.clone()))),
+                Err(Error::Invalid(_) | Error::Forbidden(_)) if run.len() > 1 => (done, is_alone) = (0, true),
+                Err(error) => run.iter().for_each(|_| deliver(Err(error.clone()))),
             }
+            rest = &rest[done..];
         }
-        outcomes
     }
 }
 

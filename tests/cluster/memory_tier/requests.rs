@@ -123,9 +123,15 @@ fn pipeline_keeps_its_order_and_shares_a_leadership_check() {
             "one confirmed request per 1,024 operations"
         );
 
-        client.put(b"/cache/large", vec![1; 600 << 10]).await.unwrap();
-        let outcomes = client.memory_pipeline(&vec![get("/cache/large"); 5]).await;
-        assert_eq!(outcomes.iter().filter(|it| matches!(it, Ok(MemoryOutcome::Read(Some(_))))).count(), 5);
+        client.put(b"/cache/vast", vec![1; 600 << 10]).await.unwrap();
+        let (reads, mut responses) = (vec![get("/cache/vast"); 5], Vec::new());
+        let before = leader.counts.read_seconds.count();
+        let deliver = |outcome| {
+            assert!(matches!(outcome, Ok(MemoryOutcome::Read(Some(_)))));
+            responses.push(leader.counts.read_seconds.count() - before);
+        };
+        client.memory_pipeline_with(&reads, deliver).await;
+        assert_eq!(responses, [1, 1, 2, 2, 3], "large values are passed on response by response");
     });
 }
 

@@ -23,8 +23,6 @@ use nodenomad_model::key::{Database, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::wire::{self, Operation, condition, operation::Change};
 
-/// The values that a pipeline reads are charged to the connection's memory after this many operations.
-const CHUNK_OPERATIONS: usize = 256;
 /// The longest random delay after a conditional write has failed.
 const BACKOFF_MAX_MS: u64 = 16;
 
@@ -132,15 +130,14 @@ impl NativeRun {
         held_bytes: &mut usize,
     ) -> Vec<Option<Reply>> {
         let mut outcomes = Vec::with_capacity(self.operations.len());
-        for chunk in self.operations.chunks(CHUNK_OPERATIONS) {
-            outcomes.extend(client.memory_pipeline(chunk).await.into_iter().map(|outcome| {
-                if let Ok(MemoryOutcome::Read(Some(found))) = &outcome {
-                    memory.try_grow(*held_bytes + found.value.len())?;
-                    *held_bytes += found.value.len();
-                }
-                outcome
-            }));
-        }
+        let mut charge = |outcome: Result<MemoryOutcome, Error>| -> Result<MemoryOutcome, Error> {
+            if let Ok(MemoryOutcome::Read(Some(found))) = &outcome {
+                memory.try_grow(*held_bytes + found.value.len())?;
+                *held_bytes += found.value.len();
+            }
+            outcome
+        };
+        client.memory_pipeline_with(&self.operations, |outcome| outcomes.push(charge(outcome))).await;
         let mut rest = &outcomes[..];
         let replies = self.commands.iter().map(|(form, count)| {
             reply(*form, rest.split_off(..*count).expect("every operation has an outcome"))

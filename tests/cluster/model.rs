@@ -7,6 +7,7 @@
 //! `NODENOMAD_MODEL_SEEDS=100..200` runs other seeds, and `--nocapture` shows each step.
 
 mod classes;
+mod memory_tier;
 mod native;
 mod redis;
 mod reference;
@@ -141,6 +142,10 @@ impl Run {
         } else {
             world.start_single_node().await
         };
+        Run::on_cluster(world, rng, client).await
+    }
+
+    async fn on_cluster(world: Rc<World>, rng: Rng, client: Client) -> Run {
         let retention_ms = RETENTIONS_MS[rng.between(0, RETENTIONS_MS.len() as u64) as usize];
         world.configure(&client, "retention_ms", &retention_ms.to_string()).await;
         Run {

@@ -180,7 +180,7 @@ pub(crate) fn health_messages(classes: &[ClassView]) -> Vec<(String, Severity, S
         if let Some((severity, text)) = class.problem() {
             messages.push((label, severity, text, "delete keys, or raise `max` with nomad class set"));
         } else if class.definition.writes == Writes::Available {
-            let text = format!("{label} accepts writes without a quorum, and Redis clients cannot tell");
+            let text = format!("{label} accepts writes without a quorum, and commits them later");
             messages.push((label, Severity::Good, text, ""));
         } else {
             others += 1;

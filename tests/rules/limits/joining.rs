@@ -52,7 +52,7 @@ pub fn rows() -> Vec<Row> {
             "labels of a node; length of a label's key and of its value",
             format!("{LABELS_MAX}; {}", bytes(ZONE_MAX_BYTES)),
             "rejected",
-            "model::label::tests::labels_are_validated_and_bounded",
+            "model::label::labels_are_validated_and_bounded",
         ),
         (
             "weight of a node; length of its zone's name",

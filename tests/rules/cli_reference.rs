@@ -162,11 +162,32 @@ fn commands_in_the_documentation_parse() {
 }
 
 /// Extracts the commands on one line. Two spaces separate commands, and a comment or redirection ends a
-/// command.
-fn commands(line: &str) -> impl Iterator<Item = Vec<&str>> {
+/// command. Quotes keep an argument together.
+fn commands(line: &str) -> Vec<Vec<String>> {
+    let line = mask_quoted_spaces(line);
+    let unmask = |argument: &str| argument.replace('\0', " ").replace('\x01', "");
     let line = line.split(" #").next().unwrap_or_default();
     let commands = line.split("  ").map(|command| command.split(" > ").next().unwrap_or_default().trim());
     commands
         .filter(|command| command.starts_with("nomad "))
-        .map(|command| command.split_whitespace().collect())
+        .map(|command| command.split_whitespace().map(unmask).collect())
+        .collect()
+}
+
+/// Replaces each space between quotes with the byte 0, and the quotes themselves with the byte 1.
+fn mask_quoted_spaces(line: &str) -> String {
+    let mut open = None;
+    let mask = |character: char| match (open, character) {
+        (None, '"' | '\'') => {
+            open = Some(character);
+            '\x01'
+        }
+        (Some(quote), _) if quote == character => {
+            open = None;
+            '\x01'
+        }
+        (Some(_), ' ') => '\0',
+        _ => character,
+    };
+    line.chars().map(mask).collect()
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::redis::{RespConnection, free_port};
-use crate::support::Cluster;
+use crate::redis::RespConnection;
 use crate::support::commands::eventually;
+use crate::support::{Cluster, free_port};
 
 /// The signature algorithms that a browser offers.
 const WITHOUT_ED25519: &[&str] = &["-sigalgs", "ecdsa_secp256r1_sha256:rsa_pss_rsae_sha256"];

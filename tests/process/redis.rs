@@ -16,11 +16,11 @@ mod scripts;
 mod tools;
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::Cluster;
+use crate::support::{Cluster, free_port};
 use nodenomad::gateway::redis::connection::multi::{QUEUED_MAX, WATCHED_MAX};
 use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
 use nodenomad::net::rng::Rng;
@@ -106,10 +106,6 @@ fn reply_end(input: &[u8], at: usize) -> Option<usize> {
         _ => 0,
     };
     (0..parts).try_fold(line + 2, |at, _| (at < input.len()).then(|| reply_end(input, at)).flatten())
-}
-
-pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 /// Starts a node with a Redis gateway whose default user is `user`. Returns the cluster and the gateway's

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::redis::{RespConnection, free_port};
+use crate::redis::RespConnection;
 use crate::support::commands::{fails, run, succeeds};
 use crate::support::writers::{Writers, verify};
-use crate::support::{Cluster, NOMAD, Node};
+use crate::support::{Cluster, NOMAD, Node, free_port};
 use nodenomad::model::version::SUPPORTED;
 use serde_json::{Value, json};
 

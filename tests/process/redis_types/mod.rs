@@ -13,7 +13,7 @@ mod value;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::Cluster;
+use crate::support::{Cluster, free_port};
 use in_memory::InMemory;
 use nodenomad::gateway::redis::collections::TABLE;
 use nodenomad::model::collection::rng::Rng;
@@ -208,7 +208,7 @@ fn gateway_replies_match_redis() {
         eprintln!("skipped: redis-server is not installed");
         return;
     };
-    let (mut cluster, port) = (Cluster::new(1), server::free_port());
+    let (mut cluster, port) = (Cluster::new(1), free_port());
     let redis = format!("127.0.0.1:{port}");
     cluster.restart_all_with(&[
         "--bootstrap",

@@ -1,12 +1,13 @@
 //! A connection to a RESP server, which can be a real `redis-server` started on a free port.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::Executor;
 use super::value::Value;
+use crate::support::free_port;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -44,10 +45,6 @@ impl RespServer {
         stream.set_nodelay(true).unwrap();
         RespServer { child: None, stream, input: Vec::new() }
     }
-}
-
-pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 impl Executor for RespServer {

@@ -8,9 +8,11 @@ pub mod terminal;
 pub mod writers;
 
 use std::io::{BufRead, BufReader, Lines, Read, Write};
-use std::net::{TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -37,6 +39,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of lines of each node's log that a failure prints.
 const LOG_LINES: usize = 60;
+/// The ports that [`free_port`] returns. They are below the range from which the kernel assigns ports.
+const TEST_PORTS: Range<u16> = 20_000..30_000;
 
 /// A node's process and data directory.
 pub struct Node {
@@ -60,6 +64,23 @@ pub struct Cluster {
 
 fn program() -> &'static str {
     PROGRAM_OVERRIDE.get().map_or(NOMAD, String::as_str)
+}
+
+/// Returns a port that is free for TCP and UDP. Unlike a port from a bind to port 0, it stays free until its server
+/// starts: the kernel assigns it to no socket, and no other test of this process gets it.
+pub fn free_port() -> u16 {
+    static CANDIDATES_TRIED: AtomicUsize = AtomicUsize::new(0);
+    // Test processes that run at the same time start at different ports.
+    let first = std::process::id() as usize % 97 * 103;
+    let next_candidate = || {
+        let offset = (first + CANDIDATES_TRIED.fetch_add(1, Ordering::Relaxed)) % TEST_PORTS.len();
+        TEST_PORTS.start + offset as u16
+    };
+    let is_free = |port: &u16| {
+        let address = (Ipv4Addr::LOCALHOST, *port);
+        TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
+    };
+    std::iter::repeat_with(next_candidate).take(TEST_PORTS.len()).find(is_free).expect("a port is free")
 }
 
 impl Node {
@@ -300,19 +321,15 @@ impl Cluster {
 
     /// Chooses a free port for the first start of every node, by writing its `node.json`. Returns the addresses.
     pub fn choose_ports(&self) -> Vec<String> {
-        let sockets: Vec<_> = self.nodes.iter().map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
-        let addresses: Vec<_> =
-            sockets.iter().map(|socket| socket.local_addr().unwrap().to_string()).collect();
+        let addresses: Vec<_> = self.nodes.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
         self.nodes.iter().zip(&addresses).for_each(|(node, address)| node.wipe(address));
         addresses
     }
 
     /// Gives every node new ports for its next start by rewriting its `node.json`. All nodes must be stopped.
     pub fn change_ports(&self) {
-        // Keep the sockets open until all ports are chosen, so that the ports differ.
-        let free = self.nodes.iter().map(|node| (node, UdpSocket::bind("127.0.0.1:0").unwrap()));
-        for (node, socket) in free.collect::<Vec<_>>().iter() {
-            let address = socket.local_addr().unwrap().to_string();
+        for node in &self.nodes {
+            let address = format!("127.0.0.1:{}", free_port());
             let mut file = node.file();
             (file["quic"], file["http"]) = (address.clone().into(), address.into());
             std::fs::write(node.dir.join("node.json"), file.to_string()).unwrap();

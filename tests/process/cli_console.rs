@@ -9,7 +9,7 @@ use std::time::Duration;
 use nodenomad::cmd::cluster::node_file::NodeFile;
 use serde_json::json;
 
-use crate::support::commands::{eventually, fails, succeeds};
+use crate::support::commands::{eventually, fails, succeeds, wait_for_http_addresses};
 use crate::support::terminal::Terminal;
 use crate::support::{Cluster, NOMAD, UP_LOCK};
 
@@ -77,12 +77,14 @@ fn http_address(cluster: &Cluster, n: usize) -> String {
 fn insecure_cluster() -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.restart_all_with(&["--bootstrap", "--insecure"]);
+    wait_for_http_addresses(&cluster);
     cluster
 }
 
 #[test]
 fn console_admits_one_browser_and_streams_responses() {
     let c = &Cluster::single();
+    wait_for_http_addresses(c);
     let mut console = Console::start(c.command(&["console", "--no-open"]));
     let address = &console.address.clone();
     assert_eq!(http(address, "GET /v1/whoami", &[], "").0, 403);
@@ -160,6 +162,7 @@ fn console_opens_the_browser_for_an_insecure_cluster() {
 #[test]
 fn sdk_context_has_a_token_and_no_private_key() {
     let c = &Cluster::single();
+    wait_for_http_addresses(c);
     succeeds(c, "user add ann --role reader");
     let exported = succeeds(c, "context export --sdk --user ann --ttl 1h");
     let context: toml::Table = exported.text().parse().unwrap();

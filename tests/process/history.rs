@@ -25,8 +25,7 @@ impl Rest {
     /// Adds a user with one role, and authenticates as that user.
     fn new(cluster: &Cluster, user: &str, role: &str) -> Rest {
         succeeds(cluster, &format!("user add {user} --role {role}"));
-        let context = succeeds(cluster, &format!("context export --sdk --user {user}"));
-        let token = context.text().parse::<toml::Table>().unwrap()["token"].as_str().unwrap().to_owned();
+        let token = succeeds(cluster, &format!("user token {user} -o raw")).text().trim().to_owned();
         Rest { node_file: cluster.nodes[0].dir.join("node.json"), token }
     }
 
@@ -70,6 +69,7 @@ async fn history_survives_a_crash() {
     succeeds(&cluster, "kv put k v");
     succeeds(&cluster, "shard split s1 --at m");
     eventually(|| has_load(&rest.get("/v1/history?span=5m"), "write_p99_ms"));
+    eventually(|| !rest.events("kind=shard.split").is_empty());
     let recent = rest.get("/v1/history?span=5m");
     let last = recent["reporting"].as_array().unwrap().iter().rposition(|nodes| nodes == 1).unwrap() as u64;
     let end_ms = recent["start_ms"].as_u64().unwrap() + last * recent["step_ms"].as_u64().unwrap();
@@ -100,7 +100,13 @@ async fn dead_node_is_a_gap_and_an_alert() {
 
     cluster.nodes[2].restart();
     eventually(|| alert().is_some_and(|event| event["alert"]["end_ms"].is_u64()));
-    assert!(has_load(&rest.get("/v1/history?span=5m&node=n3"), "memory_bytes"));
+    // The alert ends when n3 reaches the meta leader. The gateway has its own connection to n3.
+    let mut of_restarted = Value::Null;
+    eventually(|| {
+        of_restarted = rest.get("/v1/history?span=5m&node=n3");
+        of_restarted["missing"] == json!([])
+    });
+    assert!(has_load(&of_restarted, "memory_bytes"), "{of_restarted}");
 
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
     let without_quorum = rest.get("/v1/history?span=5m");

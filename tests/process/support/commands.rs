@@ -64,6 +64,13 @@ pub fn assert_has_fields(value: &Value, names: &str) {
     assert!(missing.is_empty(), "{missing:?} missing in {value}");
 }
 
+/// Waits until all nodes have registered their HTTP addresses, which takes up to two seconds after their first start.
+/// `nomad console` and `nomad context export` wait for only three seconds.
+pub fn wait_for_http_addresses(cluster: &Cluster) {
+    let is_registered = |node: &Value| !node["http"].as_str().unwrap().is_empty();
+    eventually(|| succeeds(cluster, "node ls -o json").json().as_array().unwrap().iter().all(is_registered));
+}
+
 /// Waits until a condition outside this process holds.
 #[track_caller]
 pub fn eventually(mut condition: impl FnMut() -> bool) {

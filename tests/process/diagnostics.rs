@@ -76,7 +76,8 @@ fn a_node_under_load_takes_one_profile_at_a_time() {
             .unwrap()
     };
     let mut load = spawn("bench put --clients 4 --keys 10 --seconds 60");
-    let mut profile = spawn(&format!("debug profile n1 --seconds 3 --file {}", file.display()));
+    // The profile must outlast the next two commands, which compete with the load for the processors.
+    let mut profile = spawn(&format!("debug profile n1 --seconds 10 --file {}", file.display()));
     eventually(|| succeeds(&cluster, "audit").text().contains("start a CPU profile"));
     let second =
         format!("debug profile n1 --seconds 1 --folded --file {}", file.with_extension("txt").display());

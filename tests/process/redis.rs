@@ -108,6 +108,16 @@ fn reply_end(input: &[u8], at: usize) -> Option<usize> {
     (0..parts).try_fold(line + 2, |at, _| (at < input.len()).then(|| reply_end(input, at)).flatten())
 }
 
+/// Asserts that `reply` is what remains of a TTL of `seconds` that was set after `before_set`. `TTL` rounds to the
+/// nearest second.
+#[track_caller]
+fn assert_ttl(reply: &str, seconds: u64, before_set: Instant) {
+    // The margin covers the rounding of the servers' clocks to milliseconds.
+    let passed = (before_set.elapsed() + Duration::from_millis(510)).as_secs();
+    let mut possible = seconds.saturating_sub(passed)..=seconds;
+    assert!(possible.any(|left| reply == format!(r":{left}\r\n")), "{reply} after {passed} of {seconds} s");
+}
+
 /// Starts a node with a Redis gateway whose default user is `user`. Returns the cluster and the gateway's
 /// port.
 fn start_gateway(user: &str) -> (Cluster, u16) {
@@ -159,8 +169,9 @@ fn strings_ttls_and_transactions() {
     assert_eq!(a.request("get k"), r"$5\r\nhello\r\n");
     assert_eq!(cluster.nomad(&["kv", "get", "k"]), "hello");
     assert_eq!(a.request("SET k x NX"), r"$-1\r\n");
+    let before_set = Instant::now();
     assert_eq!(a.request("EXPIRE k 100"), r":1\r\n");
-    assert_eq!(a.request("TTL k"), r":100\r\n");
+    assert_ttl(&a.request("TTL k"), 100, before_set);
     assert_eq!(a.request("MSET a 1 z 2"), r"+OK\r\n");
     assert_eq!(a.request("MGET a nothing z"), r"*3\r\n$1\r\n1\r\n$-1\r\n$1\r\n2\r\n");
     // Another client writes the watched key, so the transaction aborts.
@@ -312,12 +323,11 @@ fn collections_small_and_large() {
     assert!(line.request("LINDEX long 5031").contains("job-50-31-"));
     assert_eq!(line.request("RENAME long longer"), r"+OK\r\n");
     assert!(line.request("LINDEX longer -1").contains("job-99-99-"));
+    let before_set = Instant::now();
     assert_eq!(line.request("EXPIRE longer 100"), r":1\r\n");
     assert!(line.request("LPOP longer").contains("job-00-00-"));
-    assert_eq!(
-        (line.request("LLEN longer"), line.request("TTL longer")),
-        (r":9999\r\n".into(), r":100\r\n".into())
-    );
+    assert_eq!(line.request("LLEN longer"), r":9999\r\n");
+    assert_ttl(&line.request("TTL longer"), 100, before_set);
     // Collection pages are not visible as keys.
     assert_eq!(line.request("SET s 1"), r"+OK\r\n");
     assert_eq!(line.request("KEYS *"), r"*3\r\n$6\r\nlonger\r\n$1\r\nq\r\n$1\r\ns\r\n");
@@ -578,6 +588,7 @@ fn import_copies_the_keys_of_a_redis_server() {
     let (cluster, port) = start_gateway("admin");
     let (mut source, mut target) = (RespConnection::open(redis.1), RespConnection::open(port));
     source.request("SELECT 3");
+    let before_set = Instant::now();
     for n in 0..3000 {
         source.send(&[b"SET", format!("k{n}").as_bytes(), n.to_string().as_bytes(), b"EX", b"1000"]);
     }
@@ -614,8 +625,7 @@ fn import_copies_the_keys_of_a_redis_server() {
         (r"$4\r\n2999\r\n".into(), r":3008\r\n".into())
     );
     assert_eq!(target.request("TTL forever"), r":-1\r\n");
-    let left = target.request("TTL k7");
-    assert!(left.starts_with(":99") || left.starts_with(":1000"), "{left}");
+    assert_ttl(&target.request("TTL k7"), 1000, before_set);
 }
 
 /// Returns a random command, which may be invalid. The commands use few keys, so that they interact.

@@ -76,7 +76,7 @@ pub fn wait_for_http_addresses(cluster: &Cluster) {
 pub fn eventually(mut condition: impl FnMut() -> bool) {
     let begin = std::time::Instant::now();
     while !condition() {
-        assert!(begin.elapsed() < super::EXIT_TIMEOUT, "the condition was not met in time");
+        assert!(begin.elapsed() < super::CONDITION_TIMEOUT, "the condition was not met in time");
         std::thread::sleep(super::POLL_INTERVAL);
     }
 }

@@ -35,6 +35,9 @@ pub static UP_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time within which a process that is expected to exit must do so.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time within which a condition outside this process must hold. Some conditions, such as the replacement of a
+/// node, follow timeouts of 10 s in the nodes.
+const CONDITION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval for polling a condition outside this process.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of lines of each node's log that a failure prints.

@@ -1,7 +1,6 @@
 //! Login, the audit log and access recovery, with real processes at the most verbose log level. The tests
 //! also check that no secret leaks into output, logs or data files.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -88,11 +87,7 @@ impl Recorder<'_> {
 /// Starts a cluster whose nodes log at debug level from startup.
 fn verbose_cluster(count: usize) -> Cluster {
     let mut cluster = Cluster::new(count);
-    let script = cluster.dir().join("talkative");
-    let text = format!("#!/bin/sh\nNODENOMAD_LOG_LEVEL=debug exec {NOMAD} \"$@\"\n");
-    std::fs::write(&script, text).unwrap();
-    std::fs::set_permissions(&script, PermissionsExt::from_mode(0o700)).unwrap();
-    cluster.nodes.iter_mut().for_each(|node| node.program = Some(script.clone()));
+    cluster.nodes.iter_mut().for_each(|node| node.env.push(("NODENOMAD_LOG_LEVEL", "debug".to_owned())));
     cluster.start_all("");
     cluster
 }

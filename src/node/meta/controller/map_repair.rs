@@ -28,7 +28,9 @@ impl Controller {
             let Some(node) = cluster.map.node(NodeId(status.node)) else { continue };
             let label = status.region.as_ref().map(|region| &region.label).filter(|label| !label.is_empty());
             let zone = label.unwrap_or(&node.zone);
-            if node.quic == status.quic && node.http == status.http && node.zone == *zone {
+            // The first reports after a restart come before the node has announced its HTTP address.
+            let http = if status.http.is_empty() { &node.http } else { &status.http };
+            if node.quic == status.quic && node.http == *http && node.zone == *zone {
                 continue;
             }
             let name = SystemKey::Node(node.id);
@@ -36,7 +38,7 @@ impl Controller {
             let mut record =
                 NodeRecord::decode(stored).map_err(|_| MetaError::Damaged(node.id.to_string()))?;
             record.quic = status.quic.clone();
-            record.http = status.http.clone();
+            record.http = http.clone();
             record.zone = zone.clone();
             let change = MetadataBatch::default().put(&name, record.encode_to_vec(), Some(stamp));
             self.metadata.commit(change).await?;

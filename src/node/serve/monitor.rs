@@ -25,6 +25,9 @@ impl NodeRequestHandler {
     pub(super) async fn monitor(&self, request: &MonitorRequest) -> HandlerResult {
         let Some(term) = self.metadata.leader_term() else { return Err(self.not_meta_leader()) };
         self.wait_for_reports(term).await;
+        // The map must include a change that this node has just acknowledged. If the view is stuck, an older map is
+        // more useful than an error.
+        let _ = Box::pin(self.controller.sync_view()).await;
         let (mut nodes, loads) =
             (self.reports.all(term), self.reports.traffic(term, |traffic| traffic.loads()));
         nodes.iter_mut().flat_map(|node| &mut node.replicas).for_each(strip_details);

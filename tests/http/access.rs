@@ -29,7 +29,7 @@ async fn wait_until_refused(http: &Http) {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_and_certificates_authenticate_until_they_are_revoked() {
     let cluster = Cluster::single();
-    let anonymous = Http::anonymous(&cluster, 0);
+    let anonymous = Http::anonymous(&cluster, 0).ready().await;
     succeeds(&cluster, "user add ann --role writer");
     let (secret, file) = (token(&cluster, "ann"), cluster.dir().join("ann.toml"));
     succeeds(&cluster, &format!("user cert ann --file {}", file.display()));
@@ -75,7 +75,9 @@ async fn a_login_lasts_until_its_credential_changes() {
     let cluster = Cluster::single();
     succeeds(&cluster, "user add ann --role writer");
     set_password(&cluster, "ann", "the first password");
-    let http = Http::anonymous(&cluster, 0);
+    let (http, secret) = (Http::anonymous(&cluster, 0), token(&cluster, "ann"));
+    // A login does not wait for a new credential. A gateway that knows the token also knows the earlier password.
+    http.with_token(&secret).accepted().await;
     let log_in = async |http: &Http, body: Value| {
         let reply = http.post("/v1/session").json(body).await.expect(200);
         let header = reply.header("set-cookie").to_owned();
@@ -100,7 +102,7 @@ async fn a_login_lasts_until_its_credential_changes() {
     );
 
     let (by_password, header) = log_in(&http, password("ann", "the first password")).await;
-    let (by_token, _) = log_in(&http, json!({ "token": token(&cluster, "ann") })).await;
+    let (by_token, _) = log_in(&http, json!({ "token": secret })).await;
     let (_, secure) = log_in(&http.with_tls(&cluster, None), password("ann", "the first password")).await;
     assert!(secure.starts_with("__Host-") && secure.contains("; Secure"), "{secure}");
     let (name, ticket) = header.split(';').next().unwrap().split_once('=').unwrap();
@@ -251,7 +253,7 @@ async fn beyond_loopback_only_probes_work_without_tls() {
     let Some(own) = own else { return eprintln!("skipped: this machine has only loopback addresses") };
     let cluster = single_with(&format!("--http {own}:0 --http-user admin"));
     let (advertised, secret) = (Http::anonymous(&cluster, 0), token(&cluster, "admin"));
-    let anonymous = advertised.at_address((own, advertised.address.port()).into());
+    let anonymous = advertised.at_address((own, advertised.address.port()).into()).ready().await;
     let tls = anonymous.with_tls(&cluster, None);
     tls.with_token(&secret).accepted().await;
     tls.get("/v1/whoami").header("host", "localhost").await.problem(401, "unauthenticated");

@@ -40,7 +40,7 @@ struct ReflectionResponse {
 async fn health_checks_and_reflection_need_no_credential() {
     const SERVING: i32 = 1;
     let cluster = Cluster::single();
-    let http = Http::anonymous(&cluster, 0);
+    let http = Http::anonymous(&cluster, 0).ready().await;
     let health = |service: &str| HealthRequest { service: service.to_owned() };
     let check =
         async |service| http.call::<HealthResponse>("/grpc.health.v1.Health/Check", &health(service)).await;

@@ -1,13 +1,13 @@
 //! The HTTP semantics of the data endpoints: validators, byte ranges, compression, batches and errors.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 
 use nodenomad_api::proto;
 use serde_json::json;
 
 use crate::support::process::commands::succeeds;
-use crate::support::{Cluster, Http, single_with, ts};
+use crate::support::{Cluster, Http, eventually, single_with, ts};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_has_validators_ranges_and_conditions() {
@@ -168,9 +168,14 @@ async fn a_batch_keeps_the_order_per_key_and_names_a_wrong_line() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_redis_collection_is_refused_skipped_and_reported() {
-    let redis = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let cluster = single_with(&format!("--redis {redis} --redis-user admin"));
+    let cluster = single_with("--redis 127.0.0.1:0 --redis-user admin");
     let http = Http::admin(&cluster, 0).await;
+    let mut redis = String::new();
+    eventually("the node has reported its Redis address", async || {
+        redis = http.get("/v1/nodes/n1").await.ok()["redis"].as_str().unwrap_or_default().to_owned();
+        !redis.is_empty()
+    })
+    .await;
     let before = ts(&http.put("/v1/kv?key=a").await.ok()["ts"]);
     let (mut connection, mut reply) = (TcpStream::connect(redis).unwrap(), [0; 4]);
     connection.write_all(b"HSET hash field value\r\n").unwrap();

@@ -11,12 +11,17 @@ pub async fn settled_cluster(nodes: usize) -> (Cluster, Http) {
     cluster.start_all_with_settings("m", &[("rebalance", "0"), ("balance_leaders", "0")]);
     cluster.wait_until_replicated(&cluster.client().await, nodes.min(3)).await;
     let http = Http::admin(&cluster, 0).await;
+    wait_until_idle(&http).await;
+    (cluster, http)
+}
+
+/// Waits until the cluster is healthy and has no jobs.
+pub async fn wait_until_idle(http: &Http) {
     eventually("the cluster is healthy and idle", async || {
         let jobs = http.get("/v1/meta?prefix=_/jobs/").await.ok();
         jobs["records"] == json!([]) && http.get("/v1/cluster").await.ok()["healthy"] == true
     })
     .await;
-    (cluster, http)
 }
 
 /// The output of a command with `-o json`.

@@ -78,7 +78,7 @@ async fn users_change_only_their_own_password() {
     send(&ann, r#"PUT /users/ann/password {"password":"second secret","current":"first secret"}"#)
         .await
         .expect(204);
-    assert!(log_in("second secret").await < 300);
+    eventually("the gateway knows the new password", async || log_in("second secret").await < 300).await;
     assert_eq!(log_in("first secret").await, 401);
 }
 

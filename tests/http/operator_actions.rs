@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::operator::{assert_same, cli, items, send, settled_cluster};
+use crate::operator::{assert_same, cli, items, send, settled_cluster, wait_until_idle};
 use crate::support::process::commands::succeeds;
 use crate::support::{Http, eventually};
 
@@ -145,6 +145,8 @@ async fn shards_are_split_merged_and_led() {
     let path = format!("/v1/shards/{}", child.as_str().unwrap());
     eventually("the new shard is healthy", async || http.get(&path).await.json()["status"] == "ok").await;
     assert_eq!(http.get(&path).await.ok()["start_b64"], "dP8=");
+    // The split's job outlasts the start of the new shard, and a merge is refused until it has ended.
+    wait_until_idle(&http).await;
 
     assert_eq!(send(&http, r#"POST /shards/s2/merge {"dry_run":true}"#).await.ok()["shard"], child);
     assert_eq!(http.post("/v1/shards/s2/merge").await.expect(202).json()["shard"], child);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::client::conn::{http1, http2};
-use hyper::header::{HOST, HeaderName};
+use hyper::header::{CONNECTION, HOST, HeaderName};
 use hyper::{HeaderMap, Method};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
@@ -70,9 +70,15 @@ impl Http {
         Http::user(cluster, n, "admin").await
     }
 
-    /// A client of node `n` with a new token of an existing user.
+    /// A client of node `n` with a new token of an existing user. Waits until the node is ready.
     pub async fn user(cluster: &Cluster, n: usize, name: &str) -> Http {
-        Http::anonymous(cluster, n).with_token(&token(cluster, name)).accepted().await
+        Http::anonymous(cluster, n).ready().await.with_token(&token(cluster, name)).accepted().await
+    }
+
+    /// Waits until `/readyz` succeeds. A slow node prints its `ready:` line before it has caught up.
+    pub async fn ready(self) -> Http {
+        eventually("the node is ready", async || self.get("/readyz").await.status == 200).await;
+        self
     }
 
     /// Waits until the node has learned of this client's credential.
@@ -219,7 +225,10 @@ impl Request {
         let connections = self.http.connections.clone();
         let (response, sender) = self.start().await?;
         let reply = response.finish().await?;
-        connections.idle.lock().extend(sender);
+        // The sender of a connection that is about to close can still claim to be ready.
+        if reply.headers.get(CONNECTION).is_none_or(|value| value != "close") {
+            connections.idle.lock().extend(sender);
+        }
         Ok(reply)
     }
 

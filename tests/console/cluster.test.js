@@ -20,9 +20,14 @@ before(async () => {
   for (let joined = 0; joined < 3; joined++) await cluster.join();
   await cluster.nomad(['user', 'add', 'ann', '--role', 'monitor', '--role', 'reader']);
   await cluster.nomad(['user', 'password', 'ann'], `${PASSWORD}\n`);
-  await until('the cluster is healthy', async () => {
+  // A shard counts as healthy before the job that replicates it has ended, but cannot be moved until then.
+  await until('the cluster is healthy and idle', async () => {
     const { cluster: health, migrations } = await cluster.json('v1/monitor');
+    const { replicas: metaReplicas } = await cluster.json('v1/shards/s0');
+    const { records: jobs } = await cluster.json('v1/meta?prefix=_/jobs/');
     return (
+      metaReplicas.length === 4 &&
+      jobs.length === 0 &&
       health.nodes_up === 4 &&
       !health.under_replicated &&
       !health.leaderless &&

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from servers import TIMEOUT, server
+from servers import TIMEOUT, server, wait_until
 from web import Client
 
 # The name under which clients reach the proxies. It is only ever sent as a header, and never resolved.
@@ -25,6 +25,8 @@ class Cluster:
         self._first = self._start("n1", "--bootstrap", *options)
         self.address: str = self._first["http"]
         self.http = Client(self.address)
+        # A slow node prints its `ready:` line before it has caught up.
+        wait_until("the readiness of n1", lambda: self.http.request("GET", "/readyz").status == 200)
         # In this environment, `nomad` is the executable under test, and connects to this cluster.
         (directory / "bin").mkdir()
         (directory / "bin" / "nomad").symlink_to(nomad)

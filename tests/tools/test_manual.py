@@ -78,7 +78,10 @@ def test_every_request_runs_and_succeeds(transcript: Transcript) -> None:
 
 
 def test_the_examples_write_what_the_text_says(transcript: Transcript, cluster: Cluster) -> None:
-    assert cluster.rows("/") == {
+    rows = cluster.rows("/")
+    # The lock may have expired.
+    assert rows.pop(b"/lock", b"ann") == b"ann"
+    assert rows == {
         b"/a": b"1",
         b"/b": b"1",
         b"/greeting": b"hello",
@@ -86,7 +89,7 @@ def test_the_examples_write_what_the_text_says(transcript: Transcript, cluster: 
         b"/orders": b"1",
         b"/owner": b"bob",
         b"/visits": b"1",
-    } | cluster.rows("/lock")  # The lock may have expired.
+    }
     assert transcript.json('"if"')["done"] is True
     first, repeated = transcript.outputs("Idempotency-Key")
     assert first == repeated

@@ -13,6 +13,7 @@ import pytest
 
 from cluster import Cluster
 from proxies import PROXIES, run_proxy
+from servers import wait_until
 from web import Client
 
 SEED = 59
@@ -108,7 +109,9 @@ def test_a_login_sets_a_working_cookie(name: str, proxy: Client, cluster: Cluste
     cluster.command("user", "add", name, "--role=writer")
     cluster.command("user", "password", name, stdin=PASSWORD)
     browser = proxy.with_headers({"Origin": f"http://{proxy.headers['Host']}"})
-    login = browser.request("POST", "/db/v1/session", json.dumps({"user": name, "password": PASSWORD}).encode())
+    body = json.dumps({"user": name, "password": PASSWORD}).encode()
+    wait_until("the password at the gateway", lambda: cluster.http.request("POST", "/v1/session", body).status == 200)
+    login = browser.request("POST", "/db/v1/session", body)
     assert login.json()["user"] == name
     cookie, *attributes = login.headers["Set-Cookie"].split("; ")
     # A browser must send the cookie to this proxy, which does not use TLS.

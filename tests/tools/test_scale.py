@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster import Cluster
-from servers import IS_FULL_SCALE
+from servers import IS_FULL_SCALE, wait_until
 
 KEYS = 5_000_000 if IS_FULL_SCALE else 20_000
 SHARDS = 3_000 if IS_FULL_SCALE else 30
@@ -42,6 +42,8 @@ def test_a_listing_skips_the_keys_of_a_large_folder(cluster: Cluster) -> None:
 def test_a_poll_of_many_shards_returns_only_changes(nomad: Path, tmp_path: Path) -> None:
     with ExitStack() as cleanup:
         cluster = Cluster(nomad, tmp_path, cleanup, "--split-at=" + ",".join(f"k{n:04}" for n in range(1, SHARDS)))
+        # Until the node has reported all its replicas, every shard can change between two polls.
+        wait_until("a healthy cluster", lambda: cluster.http.request("GET", "/v1/cluster").json()["healthy"])
         # The meta shard is counted too.
         assert timed_get(cluster, "/v1/cluster")[0]["shards"] == SHARDS + 1
         first, whole_bytes = timed_get(cluster, "/v1/monitor")

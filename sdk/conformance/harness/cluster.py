@@ -6,6 +6,8 @@ import subprocess
 import time
 import tomllib
 from collections.abc import Callable, Sequence
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +41,7 @@ class Cluster:
         _wait("three replicas of every shard", self._replicated)
         # From now on, replicas move only when a scenario moves them.
         self.command("config", "set", "rebalance", "0")
+        _wait("the migrations that have already started", self._migrations_settled)
         _wait("a healthy cluster", self._healthy)
 
     def stop(self) -> None:
@@ -46,6 +49,11 @@ class Cluster:
 
     def gateway(self, node: str) -> str:
         return str(self._addresses[node]["http"])
+
+    def wait_for_token(self, token: str) -> None:
+        """Waits until every gateway knows a new token. An SDK does not retry a call that is unauthenticated."""
+        headers = {"Authorization": f"Bearer {token}"}
+        _wait("the token at all gateways", lambda: all(self._serves(node, "/v1/whoami", headers) for node in NODES))
 
     def export_context(self, *arguments: str) -> Json:
         return tomllib.loads(self.command("context", "export", "--sdk", *arguments))
@@ -93,9 +101,22 @@ class Cluster:
     def _replicated(self) -> bool:
         return all(sum(r["role"] == "voter" for r in shard["replicas"]) >= 3 for shard in self._json("shard", "ls"))
 
+    def _migrations_settled(self) -> bool:
+        return all(one["state"] not in ("running", "waiting") for one in self._json("migrate", "ls"))
+
     def _healthy(self) -> bool:
+        """The status can come from the reports before a restart, so each node is also asked whether it is ready."""
         status = self._json("status")
-        return bool(status["healthy"] and status["nodes_up"] == len(NODES))
+        is_up = status["healthy"] and status["nodes_up"] == len(NODES)
+        return bool(is_up) and all(self._serves(node, "/readyz", {}) for node in NODES)
+
+    def _serves(self, node: str, path: str, headers: dict[str, str]) -> bool:
+        try:
+            with closing(HTTPConnection(self.gateway(node), timeout=_WAIT_MAX)) as connection:
+                connection.request("GET", path, headers=headers)
+                return connection.getresponse().status == 200
+        except OSError as error:
+            raise ClusterError(f"cannot get {path} from {node}: {error}") from error
 
     def _start_node(self, node: str, *arguments: str) -> None:
         data = self._directory / node

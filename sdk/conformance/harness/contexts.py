@@ -24,6 +24,8 @@ class Contexts:
             "restricted": cluster.export_context("--user=restricted")["token"],
             "invalid": admin[:-8] + ("1" if admin[-8] == "0" else "0") + admin[-7:],
         }
+        # A node applies the metadata in order, so it then knows the earlier token too.
+        cluster.wait_for_token(self._tokens["restricted"])
 
     def write(self, gateways: Sequence[str] | None, user: str, tls: bool | str) -> Path:
         """Returns a variant of the exported context, or the CLI's context if there are no `gateways`."""

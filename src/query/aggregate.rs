@@ -6,8 +6,9 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::budget::{WORK_MAX_BYTES, WorkBudget};
 use super::error::EvalError;
-use super::evaluate::{Scope, WORK_MAX_BYTES};
+use super::evaluate::Scope;
 use super::expr::{Aggregate, AggregateKind, Expr};
 use super::sum::ExactSum;
 use super::value::Value;
@@ -201,8 +202,13 @@ impl Groups {
     }
 
     /// Adds a row to its group.
-    pub fn add(&mut self, grouping: &Grouping, row: &dyn Scope) -> Result<(), EvalError> {
-        let mut keys = evaluate_all(&grouping.by, row)?;
+    pub fn add(
+        &mut self,
+        grouping: &Grouping,
+        row: &dyn Scope,
+        budget: &mut WorkBudget,
+    ) -> Result<(), EvalError> {
+        let mut keys = evaluate_all(&grouping.by, row, budget)?;
         keys.iter_mut().for_each(Value::normalize);
         let group = match self.groups.entry(keys) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -215,7 +221,11 @@ impl Groups {
         let limit = self.bytes + WORK_MAX_BYTES;
         for (accumulator, aggregate) in group.iter_mut().zip(&grouping.aggregates) {
             self.bytes += match &aggregate.argument {
-                Some(argument) => accumulator.add(&*argument.evaluate(row)?)?,
+                Some(argument) => {
+                    let value = argument.evaluate_within(row, budget)?;
+                    budget.read(value.size())?;
+                    accumulator.add(&value)?
+                }
                 None => accumulator.add(&Value::Bool(true))?,
             };
             if self.bytes > limit {
@@ -261,10 +271,14 @@ fn group_size(keys: &[Value], group: &[Accumulator]) -> usize {
 }
 
 /// Evaluates a row of expressions, and limits the size of the whole row.
-pub(super) fn evaluate_all(exprs: &[Expr], row: &dyn Scope) -> Result<Vec<Value>, EvalError> {
+pub(super) fn evaluate_all(
+    exprs: &[Expr],
+    row: &dyn Scope,
+    budget: &mut WorkBudget,
+) -> Result<Vec<Value>, EvalError> {
     let (mut values, mut bytes) = (Vec::with_capacity(exprs.len()), 0);
     for expr in exprs {
-        let value = expr.evaluate(row)?;
+        let value = expr.evaluate_within(row, budget)?;
         bytes += value.size();
         if bytes > WORK_MAX_BYTES {
             return Err(EvalError::TooLarge("a result row"));

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::aggregate::{Accumulator, State};
 use super::error::DecodeError;
 use super::expr::{Aggregate, AggregateKind, BinaryOp, Case, Expr, Function, NESTING_MAX, UnaryOp};
-use super::json::DEPTH_MAX;
+use super::json::{DEPTH_MAX, OBJECT_WEIGHT};
 use super::sum::ExactSum;
 use super::value::Value;
 
@@ -28,7 +28,11 @@ pub struct Encoder(pub Vec<u8>);
 
 /// Reads items from the front of a slice.
 #[derive(Debug)]
-pub struct Decoder<'a>(pub &'a [u8]);
+pub struct Decoder<'a> {
+    rest: &'a [u8],
+    /// The number of values and expressions that can still be built. An item of 1 byte takes 32 or more in memory.
+    items_left: usize,
+}
 
 impl Encoder {
     /// Appends an unsigned integer.
@@ -139,14 +143,34 @@ impl Encoder {
 }
 
 impl<'a> Decoder<'a> {
+    /// Starts to read bytes that a node has encoded.
+    pub fn new(bytes: &'a [u8]) -> Decoder<'a> {
+        Decoder::bounded(bytes, usize::MAX)
+    }
+
+    /// Starts to read bytes that a client has sent.
+    pub(super) fn bounded(bytes: &'a [u8], items_max: usize) -> Decoder<'a> {
+        Decoder { rest: bytes, items_left: items_max }
+    }
+
+    fn count_items(&mut self, items: usize) -> Result<(), DecodeError> {
+        let left = self.items_left.checked_sub(items);
+        self.items_left = left.ok_or(DecodeError("the query and its parameters have too many parts"))?;
+        Ok(())
+    }
+
+    pub(super) fn is_at_end(&self) -> bool {
+        self.rest.is_empty()
+    }
+
     /// Fails unless all input has been read.
     pub fn finish(&self) -> Result<(), DecodeError> {
-        if self.0.is_empty() { Ok(()) } else { Err(DecodeError("trailing bytes")) }
+        if self.is_at_end() { Ok(()) } else { Err(DecodeError("trailing bytes")) }
     }
 
     fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let (first, rest) = self.0.split_first_chunk().ok_or(TRUNCATED)?;
-        self.0 = rest;
+        let (first, rest) = self.rest.split_first_chunk().ok_or(TRUNCATED)?;
+        self.rest = rest;
         Ok(*first)
     }
 
@@ -183,8 +207,8 @@ impl<'a> Decoder<'a> {
     /// Reads bytes.
     pub fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let length = usize::try_from(self.number()?).map_err(|_| TRUNCATED)?;
-        let (bytes, rest) = self.0.split_at_checked(length).ok_or(TRUNCATED)?;
-        self.0 = rest;
+        let (bytes, rest) = self.rest.split_at_checked(length).ok_or(TRUNCATED)?;
+        self.rest = rest;
         Ok(bytes)
     }
 
@@ -207,9 +231,11 @@ impl<'a> Decoder<'a> {
 
     fn nested_value(&mut self, levels: usize) -> Result<Value, DecodeError> {
         let levels = levels.checked_sub(1).ok_or(DecodeError("a value is nested too deeply"))?;
-        Ok(match self.tag()? {
+        let tag = self.tag()?;
+        self.count_items(if tag == 8 { OBJECT_WEIGHT } else { 1 })?;
+        Ok(match tag {
             0 => Value::Null,
-            tag @ (1 | 2) => Value::Bool(tag == 2),
+            1 | 2 => Value::Bool(tag == 2),
             3 => Value::Int(self.signed()?),
             4 => Value::Float(self.float()?),
             5 => Value::Text(self.text()?),
@@ -249,6 +275,7 @@ impl<'a> Decoder<'a> {
     }
 
     pub(super) fn aggregate(&mut self) -> Result<Aggregate, DecodeError> {
+        self.count_items(1)?;
         let (kind, distinct) = (self.choice(AggregateKind::ALL)?, self.choice(&[false, true])?);
         Ok(Aggregate { kind, distinct, argument: self.optional()? })
     }
@@ -259,6 +286,7 @@ impl<'a> Decoder<'a> {
 
     fn nested_expr(&mut self, levels: usize) -> Result<Expr, DecodeError> {
         let levels = levels.checked_sub(1).ok_or(DecodeError("an expression is nested too deeply"))?;
+        self.count_items(1)?;
         let operand = |input: &mut Self| input.nested_expr(levels);
         Ok(match self.tag()? {
             0 => Expr::Literal(self.value()?),

@@ -3,14 +3,15 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use super::budget::WorkBudget;
 use super::error::EvalError;
 use super::expr::{Case, Expr, Function};
-use super::functions::{self, WorkBudget};
+use super::functions;
 use super::operators;
 use super::value::Value;
 
-/// Maximum total size of the intermediate results of one expression on one row, in bytes.
-pub const WORK_MAX_BYTES: usize = 64 << 20;
+/// The budget of [`Expr::constant`], in bytes. It is small, because a planner keeps the constants of many conditions.
+const CONSTANT_WORK_BYTES: usize = 16 << 10;
 
 /// The row on which an expression is evaluated. Whatever a scope does not have is null.
 pub trait Scope {
@@ -85,7 +86,16 @@ impl Scope for Vec<Value> {
 impl Expr {
     /// Evaluates the expression on a row.
     pub fn evaluate<'a>(&'a self, scope: &'a dyn Scope) -> Result<Cow<'a, Value>, EvalError> {
-        Evaluator { scope, budget: WorkBudget(WORK_MAX_BYTES) }.evaluate(self)
+        self.evaluate_within(scope, &mut WorkBudget::default())
+    }
+
+    /// Evaluates one of several expressions that share the budget of a row.
+    pub fn evaluate_within<'a>(
+        &'a self,
+        scope: &'a dyn Scope,
+        budget: &mut WorkBudget,
+    ) -> Result<Cow<'a, Value>, EvalError> {
+        Evaluator { scope, budget }.evaluate(self)
     }
 
     /// Returns whether the expression is true for a row. Null and values of other types are not true.
@@ -93,26 +103,27 @@ impl Expr {
         Ok(self.evaluate(scope)?.as_bool() == Some(true))
     }
 
-    /// Returns the value of an expression that does not depend on a row, unless its evaluation fails.
+    /// Returns the value of an expression that does not depend on a row, unless its evaluation fails or is expensive.
     pub fn constant(&self) -> Option<Value> {
         let has_slot = self.find(&|expr| matches!(expr, Expr::Slot(_))).is_some();
         if has_slot || self.first_column().is_some() {
             return None;
         }
-        self.evaluate(&Value::Null).ok().map(Cow::into_owned)
+        let mut budget = WorkBudget::new(CONSTANT_WORK_BYTES, CONSTANT_WORK_BYTES);
+        self.evaluate_within(&Value::Null, &mut budget).ok().map(Cow::into_owned)
     }
 }
 
-struct Evaluator<'a> {
+struct Evaluator<'a, 'b> {
     scope: &'a dyn Scope,
-    budget: WorkBudget,
+    budget: &'b mut WorkBudget,
 }
 
 fn or_null(value: Option<&Value>) -> Cow<'_, Value> {
     value.map_or(Cow::Owned(Value::Null), Cow::Borrowed)
 }
 
-impl<'a> Evaluator<'a> {
+impl<'a> Evaluator<'a, '_> {
     fn evaluate(&mut self, expr: &'a Expr) -> Result<Cow<'a, Value>, EvalError> {
         let computed = match expr {
             Expr::Literal(value) => return Ok(Cow::Borrowed(value)),
@@ -138,18 +149,25 @@ impl<'a> Evaluator<'a> {
             Expr::Or(terms) => self.connective(terms, true)?,
             Expr::Unary(op, operand) => operators::unary(*op, &*self.evaluate(operand)?)?,
             Expr::Binary(op, left, right) => {
-                operators::binary(*op, &*self.evaluate(left)?, &*self.evaluate(right)?)?
+                operators::binary(*op, &*self.operand(left)?, &*self.operand(right)?)?
             }
             Expr::Call(function, arguments) => self.call(*function, arguments)?,
         };
-        self.budget.spend(computed.size())?;
+        self.budget.build(computed.size())?;
         Ok(Cow::Owned(computed))
+    }
+
+    /// Evaluates a value that an operator or a function is about to read.
+    fn operand(&mut self, expr: &'a Expr) -> Result<Cow<'a, Value>, EvalError> {
+        let value = self.evaluate(expr)?;
+        self.budget.read(value.size())?;
+        Ok(value)
     }
 
     /// Evaluates an element of a list or an object, and pays for the copy before making it.
     fn copy(&mut self, expr: &'a Expr) -> Result<Value, EvalError> {
         let value = self.evaluate(expr)?;
-        self.budget.spend(value.size())?;
+        self.budget.build(value.size())?;
         Ok(value.into_owned())
     }
 
@@ -167,9 +185,9 @@ impl<'a> Evaluator<'a> {
     }
 
     fn call(&mut self, function: Function, arguments: &'a [Expr]) -> Result<Value, EvalError> {
-        let values = arguments.iter().map(|e| self.evaluate(e)).collect::<Result<Vec<_>, _>>()?;
+        let values = arguments.iter().map(|e| self.operand(e)).collect::<Result<Vec<_>, _>>()?;
         let values: Vec<&Value> = values.iter().map(|value| &**value).collect();
-        functions::call(function, &values, &mut self.budget)
+        functions::call(function, &values, self.budget)
     }
 
     fn coalesce(&mut self, arguments: &'a [Expr]) -> Result<Cow<'a, Value>, EvalError> {
@@ -188,7 +206,7 @@ impl<'a> Evaluator<'a> {
             None => Cow::Owned(Value::Bool(true)),
         };
         for (when, then) in &case.branches {
-            if !operand.is_null() && self.evaluate(when)? == operand {
+            if !operand.is_null() && self.operand(when)? == operand {
                 return self.evaluate(then);
             }
         }

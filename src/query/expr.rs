@@ -285,6 +285,17 @@ impl Expr {
         self.find(&|expr| matches!(expr, Expr::Field(_) | Expr::Key | Expr::Document | Expr::Tag))
     }
 
+    /// Estimates the bytes of memory that the tree occupies.
+    pub fn size(&self) -> usize {
+        let own = match self {
+            Expr::Literal(value) => value.size(),
+            Expr::Field(name) | Expr::Member(_, name) => name.len(),
+            Expr::Object(fields) => fields.iter().map(|(name, _)| size_of::<String>() + name.len()).sum(),
+            _ => 0,
+        };
+        size_of::<Expr>() + own + self.children().into_iter().map(Expr::size).sum::<usize>()
+    }
+
     /// The number of levels in the tree.
     pub fn height(&self) -> usize {
         1 + self.children().into_iter().map(Expr::height).max().unwrap_or(0)

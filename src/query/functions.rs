@@ -2,20 +2,11 @@
 
 use std::cmp::Ordering;
 
+use super::budget::WorkBudget;
 use super::error::EvalError;
 use super::expr::Function;
 use super::operators::{all, scalar_text};
 use super::value::Value;
-
-/// The bytes that the evaluation of one expression may still produce or compare.
-pub(super) struct WorkBudget(pub(super) usize);
-
-impl WorkBudget {
-    pub(super) fn spend(&mut self, bytes: usize) -> Result<(), EvalError> {
-        self.0 = self.0.checked_sub(bytes).ok_or(EvalError::TooLarge("an intermediate result"))?;
-        Ok(())
-    }
-}
 
 /// Applies a function. The result is null if the arguments have the wrong types.
 pub(super) fn call(
@@ -44,7 +35,7 @@ pub(super) fn call(
         (Function::Substr, [Text(text), Int(start), Int(length)]) => substr(text, *start, *length).into(),
         (Function::Replace, [Text(text), Text(from), Text(_)]) if from.is_empty() => text.as_str().into(),
         (Function::Replace, [Text(text), Text(from), Text(to)]) => {
-            budget.spend(text.matches(from.as_str()).count().saturating_mul(to.len()))?;
+            budget.build(text.matches(from.as_str()).count().saturating_mul(to.len()))?;
             text.replace(from.as_str(), to).into()
         }
         (Function::Instr, [Text(text), Text(part)]) => {
@@ -105,7 +96,7 @@ fn like(text: &str, pattern: &str, escape: Option<char>, budget: &mut WorkBudget
     let (mut text, mut pattern) = (text.chars(), pattern.chars());
     let mut last_wildcard = None;
     loop {
-        budget.spend(1)?;
+        budget.read(1)?;
         let matches = match pattern.next() {
             Some(c) if Some(c) == escape => pattern.next().is_some_and(|c| text.next() == Some(c)),
             Some('%') if pattern.as_str().is_empty() => return Ok(true),

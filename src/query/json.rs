@@ -14,8 +14,11 @@ use super::value::Value;
 
 /// A document with more levels of arrays and objects is not treated as JSON.
 pub const DEPTH_MAX: usize = 128;
-/// Maximum number of values that one call of [`parse`] builds. A value takes 2 bytes as text and 32 in memory.
+/// Maximum number of values that are built from one document. A value takes as few as 2 bytes as text, but up to 64 in
+/// memory. An array counts as 2 values, and an object as [`OBJECT_WEIGHT`].
 pub const VALUES_MAX: usize = 1 << 20;
+/// The number of values that take as much memory as an object with one field.
+pub const OBJECT_WEIGHT: usize = 10;
 
 /// The bytes at which the scan of a string must stop.
 const ENDS_RUN: [bool; 256] = {
@@ -42,8 +45,14 @@ pub fn parse(document: &[u8]) -> Result<Option<Value>, EvalError> {
 
 /// Like [`parse`], for text.
 pub fn parse_text(text: &str) -> Result<Option<Value>, EvalError> {
-    let mut reader = Reader { text, at: 0, values: 0 };
+    parse_part(text, &mut 0)
+}
+
+/// Parses one of several parts of a document. `values` counts the values of all parts.
+pub(super) fn parse_part(text: &str, values: &mut usize) -> Result<Option<Value>, EvalError> {
+    let mut reader = Reader { text, at: 0, values: *values };
     let value = reader.value(0).filter(|_| reader.peek().is_none());
+    *values = reader.values;
     if reader.values > VALUES_MAX { Err(EvalError::TooLarge("a JSON value")) } else { Ok(value) }
 }
 
@@ -182,8 +191,14 @@ impl<'a> Reader<'a> {
     }
 
     fn value(&mut self, depth: usize) -> Option<Value> {
-        self.values += 1;
-        match self.peek().filter(|_| self.values <= VALUES_MAX)? {
+        let first = self.peek()?;
+        self.values += match first {
+            b'{' => OBJECT_WEIGHT,
+            b'[' => 2,
+            _ => 1,
+        };
+        match first {
+            _ if self.values > VALUES_MAX => None,
             b'"' => self.string().map(|text| Value::Text(text.into_owned())),
             b'[' | b'{' if depth == DEPTH_MAX => None,
             b'[' => {

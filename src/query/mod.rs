@@ -24,11 +24,14 @@
 //!   guarded by `query::tests::extraction_agrees_with_a_full_parse`.
 //! - No text or encoded program can overflow the stack or allocate without bound: guarded by
 //!   `query::tests::deep_and_large_expressions_are_refused`.
+//! - One row takes bounded time and memory, whatever the program and the value: guarded by
+//!   `query::tests::the_work_for_one_row_is_bounded`.
 
 #![warn(missing_docs)]
 #![forbid(unsafe_code)]
 
 mod error;
+mod budget;
 mod value;
 pub mod json;
 mod expr;
@@ -45,8 +48,9 @@ mod grammar;
 mod program;
 
 pub use aggregate::{Accumulator, Grouping, Groups};
+pub use budget::{OPERANDS_MAX_BYTES, WORK_MAX_BYTES, WorkBudget};
 pub use error::{DecodeError, EvalError, SyntaxError};
-pub use evaluate::{Scope, StoredValue, WORK_MAX_BYTES};
+pub use evaluate::{Scope, StoredValue};
 pub use expr::{Aggregate, AggregateKind, BinaryOp, Case, Expr, Function, NESTING_MAX, UnaryOp};
 pub use grammar::Extension;
 pub use lexer::{Dialect, TEXT_MAX_BYTES, Token, TokenKind};

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::aggregate::{Grouping, Groups, evaluate_all};
+use super::budget::WorkBudget;
 use super::codec::{Decoder, Encoder};
 use super::error::{DecodeError, EvalError};
-use super::expr::Expr;
+use super::expr::{Expr, Function};
 use super::json;
 use super::value::Value;
 
@@ -19,6 +20,8 @@ const KEY_SLOT: usize = 0;
 const DOCUMENT_SLOT: usize = 1;
 const TAG_SLOT: usize = 2;
 const FIRST_FIELD_SLOT: usize = 3;
+/// Maximum number of expressions and values in a program. The longest text with the largest parameters has fewer.
+const PROGRAM_ITEMS_MAX: usize = 1 << 18;
 
 /// A filter, and what to compute from the rows that pass it. Its expressions cannot contain slots or aggregates.
 #[derive(Clone, Debug)]
@@ -71,6 +74,9 @@ pub struct PageBuilder {
     uses_document: bool,
     slots: Vec<Value>,
     rows: Encoder,
+    /// The memory that the values of the rows take once they are decoded.
+    rows_memory: usize,
+    work: usize,
     groups: Groups,
     not_json: u64,
 }
@@ -91,7 +97,7 @@ impl Program {
 
     /// Parses the binary form.
     pub fn decode(bytes: &[u8]) -> Result<Program, DecodeError> {
-        let mut input = Decoder(bytes);
+        let mut input = Decoder::bounded(bytes, PROGRAM_ITEMS_MAX);
         let filter = input.optional()?;
         let output = match input.tag()? {
             0 => Output::Rows(input.list(Decoder::expr)?),
@@ -106,11 +112,11 @@ impl Program {
 
     /// Parses a page that a [`PageBuilder`] built with this program.
     pub fn decode_page(&self, page: &Bytes) -> Result<PageData, DecodeError> {
-        let (mut input, mut data) = (Decoder(page), PageData::default());
+        let (mut input, mut data) = (Decoder::new(page), PageData::default());
         let values = |input: &mut Decoder<'_>, count: usize| -> Result<Vec<Value>, DecodeError> {
             (0..count).map(|_| input.value()).collect()
         };
-        while !input.0.is_empty() {
+        while !input.is_at_end() {
             match &self.output {
                 Output::Rows(columns) => {
                     let (tag, key) = (input.number()?, page.slice_ref(input.bytes()?));
@@ -127,6 +133,29 @@ impl Program {
             }
         }
         Ok(data)
+    }
+
+    /// Estimates the bytes of memory that the program occupies.
+    pub fn size(&self) -> usize {
+        self.exprs().into_iter().map(Expr::size).sum()
+    }
+
+    /// Returns false if even a short form of this program can take long on a small row.
+    pub fn has_linear_cost(&self) -> bool {
+        let multiplies = |expr: &Expr| {
+            matches!(expr, Expr::Call(Function::Like | Function::Replace | Function::ToString, _))
+        };
+        self.exprs().into_iter().all(|expr| expr.find(&multiplies).is_none())
+    }
+
+    fn exprs(&self) -> Vec<&Expr> {
+        let outputs: Vec<&Expr> = match &self.output {
+            Output::Rows(columns) => columns.iter().collect(),
+            Output::Groups(Grouping { by, aggregates }) => {
+                by.iter().chain(aggregates.iter().filter_map(|a| a.argument.as_ref())).collect()
+            }
+        };
+        self.filter.iter().chain(outputs).collect()
     }
 
     fn exprs_mut(&mut self) -> Vec<&mut Expr> {
@@ -167,6 +196,8 @@ impl PageBuilder {
             uses_key: is_used[KEY_SLOT],
             uses_document: is_used[DOCUMENT_SLOT],
             rows: Encoder::default(),
+            rows_memory: 0,
+            work: 0,
             groups: Groups::default(),
             not_json: 0,
         }
@@ -190,28 +221,31 @@ impl PageBuilder {
         if !self.fields.is_empty() {
             self.extract_fields(value)?;
         }
-        if let Some(filter) = &self.program.filter
-            && !filter.is_true(&self.slots)?
-        {
-            return Ok(false);
-        }
+        let mut budget = WorkBudget::default();
+        let passes = match &self.program.filter {
+            Some(filter) => filter.evaluate_within(&self.slots, &mut budget)?.as_bool() == Some(true),
+            None => true,
+        };
         match &self.program.output {
+            _ if !passes => {}
             Output::Rows(columns) => {
-                let values = evaluate_all(columns, &self.slots)?;
+                let values = evaluate_all(columns, &self.slots, &mut budget)?;
+                self.rows_memory += values.iter().map(Value::size).sum::<usize>();
                 self.rows.number(tag).bytes(key).number(expires_at_ms.unwrap_or(0));
                 values.iter().fold(&mut self.rows, Encoder::value);
             }
-            Output::Groups(grouping) => self.groups.add(grouping, &self.slots)?,
+            Output::Groups(grouping) => self.groups.add(grouping, &self.slots, &mut budget)?,
         }
-        Ok(true)
+        self.work += budget.spent();
+        Ok(passes)
     }
 
     fn extract_fields(&mut self, value: &[u8]) -> Result<(), EvalError> {
         self.slots[FIRST_FIELD_SLOT..].fill(Value::Null);
-        let mut result = Ok(());
+        let (mut result, mut values) = (Ok(()), 0);
         let is_json = json::for_each_field(value, |name, text| {
             if let Some(slot) = self.fields.get(name) {
-                match json::parse_text(text) {
+                match json::parse_part(text, &mut values) {
                     Ok(value) => self.slots[*slot] = value.unwrap_or_default(),
                     Err(error) => result = Err(error),
                 }
@@ -227,6 +261,16 @@ impl PageBuilder {
     /// The approximate size of the results so far, in bytes.
     pub fn size(&self) -> usize {
         self.rows.0.len() + self.groups.size()
+    }
+
+    /// The approximate memory that the results so far take once they are decoded, in bytes.
+    pub fn decoded_size(&self) -> usize {
+        self.rows_memory + self.groups.size()
+    }
+
+    /// Returns the bytes that expressions have built or read since the last call.
+    pub fn take_work(&mut self) -> usize {
+        std::mem::take(&mut self.work)
     }
 
     /// The number of groups so far.

@@ -108,6 +108,54 @@ fn deep_and_large_expressions_are_refused() {
     assert_eq!(json::parse("[".repeat(100_000).as_bytes()), Ok(None));
 }
 
+#[test]
+fn the_deepest_expressions_fit_half_the_stack_of_a_thread() {
+    let deepest = || {
+        // Each level passes through all rules of the grammar.
+        let open = "n OR n XOR n AND NOT n = n || n + n * n ^ -abs(";
+        assert!(evaluate(&open.repeat(1000), Dialect::Sql).contains("more than 64 levels"));
+        let (open, close) = ("[".repeat(json::DEPTH_MAX), "]".repeat(json::DEPTH_MAX));
+        let lists = format!("{}value{}", "[".repeat(NESTING_MAX - 1), "]".repeat(NESTING_MAX - 1));
+        let program = returning(&[lists.as_str()]);
+        let mut page = PageBuilder::new(Program::decode(&program.encode()).unwrap());
+        page.add(0, b"k", (open + &close).as_bytes(), None).unwrap();
+        let text = program.decode_page(&page.finish()).unwrap().rows[0].values[0].to_string();
+        assert_eq!(text.len(), 2 * (json::DEPTH_MAX + NESTING_MAX - 1));
+    };
+    std::thread::Builder::new().stack_size(1 << 20).spawn(deepest).unwrap().join().unwrap();
+}
+
+fn returning(columns: &[&str]) -> Program {
+    let columns = columns.iter().map(|text| Parser::parse_scalar(text, Dialect::Sql).unwrap());
+    Program { filter: None, output: Output::Rows(columns.collect()) }
+}
+
+#[test]
+fn the_work_for_one_row_is_bounded() {
+    let add = |columns: &[&str], value: &str| {
+        PageBuilder::new(returning(columns)).add(0, b"k", value.as_bytes(), None)
+    };
+    // All columns share one budget, and an operand counts even if the result is small.
+    let text = "x".repeat(1 << 20);
+    assert_eq!(add(&["value = value"; 100], &text), Ok(true));
+    assert_eq!(add(&["value = value"; 200], &text), Err(EvalError::TooLarge("the work for one row")));
+    assert_eq!(add(&["[value] IS NULL"; 40], &text), Err(EvalError::TooLarge("an intermediate result")));
+
+    // An object takes a hundred times as much memory as text, and all fields share one limit.
+    let objects = format!("[{}0]", r#"{"":0},"#.repeat(50_000));
+    let document = format!(r#"{{"a": {objects}, "b": {objects}}}"#);
+    assert_eq!(add(&["a IS NULL"], &document), Ok(true));
+    assert_eq!(add(&["a IS NULL", "b IS NULL"], &document), Err(EvalError::TooLarge("a JSON value")));
+    let object = Value::from_stored(br#"{"":0}"#).unwrap();
+    assert!(object.size() > 600);
+    let filter = Some(Expr::Literal(Value::List(vec![object; 30_000])));
+    assert!(Program::decode(&Program { filter, ..returning(&[]) }.encode()).is_err());
+
+    let constant = |text: &str| Parser::parse_scalar(text, Dialect::Sql).unwrap().constant();
+    assert_eq!(constant("'a' || 1"), Some("a1".into()));
+    assert_eq!(constant(&format!("replace('{0}', 'a', '{0}')", "a".repeat(1000))), None);
+}
+
 fn documents() -> impl Strategy<Value = String> {
     let leaf =
         prop::sample::select(vec!["0", "-12", "1.5", "2e3", "true", "null", r#""é\n\ud83d\ude00""#, r#""""#]);

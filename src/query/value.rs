@@ -11,6 +11,11 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 /// 2^63, the smallest fraction above all integers.
 const INT_END: f64 = 9_223_372_036_854_775_808.0;
 
+/// The size of a node of a `BTreeMap` of fields. Even an object with one field allocates a whole node.
+const MAP_NODE_BYTES: usize = 640;
+/// The typical number of fields in a node. It has room for 11.
+const MAP_NODE_FIELDS: usize = 8;
+
 /// A value.
 ///
 /// `Ord` and `Eq` are the total order of sorting and grouping: null, booleans, numbers, text, bytes, lists,
@@ -110,7 +115,9 @@ impl Value {
                 Value::Bytes(bytes) => bytes.len(),
                 Value::List(items) => items.iter().map(Value::size).sum(),
                 Value::Object(fields) => {
-                    fields.iter().map(|(name, value)| size_of::<String>() + name.len() + value.size()).sum()
+                    let contents =
+                        fields.iter().map(|(name, value)| name.len() + value.size() - size_of::<Value>());
+                    fields.len().div_ceil(MAP_NODE_FIELDS) * MAP_NODE_BYTES + contents.sum::<usize>()
                 }
                 _ => 0,
             }

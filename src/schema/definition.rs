@@ -156,7 +156,11 @@ impl Schema {
                 Err(Violation::new(format!("must be a JSON object, but is {}", excerpt(&other))))
             }
             Ok(None) => Err(Violation::new("is not valid JSON")),
-            Err(_) => Err(Violation::new(format!("has more than {} elements", json::VALUES_MAX))),
+            Err(_) => Err(Violation::new(format!(
+                "has more than {} elements, counting an object as {}",
+                json::VALUES_MAX,
+                json::OBJECT_WEIGHT
+            ))),
         }
     }
 }

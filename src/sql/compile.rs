@@ -12,8 +12,8 @@ use nodenomad_query::{Dialect, Expr, Grouping, Output, Parameters, Parser, Progr
 use super::key_ranges;
 use super::select::{self, AsOf, Column, Direction, Select, Term};
 
-/// Maximum total length of the expressions that replace aliases and column numbers, in bytes.
-const EXPANSION_MAX_BYTES: usize = 1 << 20;
+/// Maximum total memory of the expressions that replace aliases and column numbers, in bytes.
+const EXPANSION_MAX_BYTES: usize = 4 << 20;
 
 /// A parsed `SELECT` statement. It can be run any number of times.
 #[derive(Clone, Debug)]
@@ -81,6 +81,13 @@ impl Query {
         Query { is_explain: true, ..self }
     }
 
+    /// Estimates the bytes of memory that the statement's expressions and key ranges occupy.
+    pub fn memory_bytes(&self) -> usize {
+        let ranges = self.ranges.iter().map(|range| size_of::<KeyRange>() + 2 * range.start.as_bytes().len());
+        let on_groups = self.group_outputs.iter().chain(&self.having).map(Expr::size);
+        self.program.size() + ranges.chain(on_groups).sum::<usize>()
+    }
+
     pub(super) fn grouping(&self) -> Option<&Grouping> {
         if let Output::Groups(grouping) = &self.program.output { Some(grouping) } else { None }
     }
@@ -105,15 +112,16 @@ fn compile(text: &str, select: Select) -> Result<Query, SyntaxError> {
     let having = select.having.as_ref().map(|term| resolver.expand(term)).transpose()?;
 
     let mut outputs: Vec<Term> = select.columns.iter().map(|column| column.term.clone()).collect();
+    let mut texts: Vec<String> = outputs.iter().map(|output| output.expr.to_string()).collect();
     let mut sort_keys = Vec::new();
     for (term, direction) in &select.order_by {
         let term = resolver.reference(term)?;
         let name = term.expr.to_string();
-        let position =
-            outputs.iter().position(|output| output.expr.to_string() == name).unwrap_or_else(|| {
-                outputs.push(term);
-                outputs.len() - 1
-            });
+        let position = texts.iter().position(|text| *text == name).unwrap_or_else(|| {
+            texts.push(name.clone());
+            outputs.push(term);
+            outputs.len() - 1
+        });
         sort_keys.push((position, name, *direction));
     }
     if let Some(extra) = outputs.get(select.columns.len()).filter(|_| select.is_distinct) {
@@ -226,7 +234,7 @@ impl<'a> Resolver<'a> {
     /// Returns a column's expression, or `None` once too much has been copied.
     fn copy(&mut self, column: &Column) -> Option<Expr> {
         (self.expanded_bytes <= EXPANSION_MAX_BYTES).then(|| {
-            self.expanded_bytes += column.term.expr.to_string().len();
+            self.expanded_bytes += column.term.expr.size();
             column.term.expr.clone()
         })
     }

@@ -10,10 +10,11 @@ use tokio::time::{Instant, timeout_at};
 use nodenomad_client::{Client, Error, ScanPage};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
-use nodenomad_query::{Groups, Value};
+use nodenomad_query::{Groups, Value, WorkBudget};
 
 use super::compile::{Order, Query};
 use super::error::QueryError;
+use super::pacing::Pacer;
 use super::plan::{Plan, QueryOptions};
 use super::sorter::{Sorter, row_size};
 
@@ -175,7 +176,9 @@ impl Rows {
         if let Some(page) = page? {
             return self.add_page(page).map(Some);
         }
-        let rows = self.finish()?;
+        // This remains if the caller drops the future, which loses the groups.
+        self.phase = Phase::Failed(QueryError::Refused("the query was interrupted".to_owned()));
+        let rows = self.finish().await?;
         self.buffered_bytes = rows.iter().map(|row| row_size(row)).sum();
         self.phase = Phase::Returning(rows.into_iter());
         Ok(Some(Vec::new()))
@@ -215,8 +218,8 @@ impl Rows {
     }
 
     /// Returns the rows that had to wait for the last page.
-    fn finish(&mut self) -> Result<Vec<Row>, QueryError> {
-        let rows = self.finish_groups()?;
+    async fn finish(&mut self) -> Result<Vec<Row>, QueryError> {
+        let rows = self.finish_groups().await?;
         if self.sorter.is_none() {
             return Ok(rows);
         }
@@ -227,15 +230,20 @@ impl Rows {
         Ok(self.sorter.take().map(Sorter::finish).unwrap_or_default())
     }
 
-    fn finish_groups(&mut self) -> Result<Vec<Row>, QueryError> {
+    async fn finish_groups(&mut self) -> Result<Vec<Row>, QueryError> {
         let (query, limit) = (&self.plan.query, self.plan.options.budget.memory_bytes);
         let Some(grouping) = query.grouping() else { return Ok(Vec::new()) };
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let (mut rows, mut bytes, mut pacer) = (Vec::new(), 0, Pacer::default());
         for slots in std::mem::take(&mut self.groups).finish(grouping)? {
-            if query.having.as_ref().map_or(Ok(true), |having| having.is_true(&slots))? {
+            let mut budget = WorkBudget::default();
+            let passes = match &query.having {
+                Some(having) => having.evaluate_within(&slots, &mut budget)?.as_bool() == Some(true),
+                None => true,
+            };
+            if passes {
                 let mut row = Row::with_capacity(query.group_outputs.len());
                 for output in &query.group_outputs {
-                    let value = output.evaluate(&slots)?;
+                    let value = output.evaluate_within(&slots, &mut budget)?;
                     bytes += value.size();
                     if bytes > limit {
                         return Err(QueryError::Memory { step: "grouping", limit });
@@ -244,6 +252,7 @@ impl Rows {
                 }
                 rows.push(row);
             }
+            pacer.after_group(&budget).await;
         }
         if query.deduplicates {
             rows.sort();

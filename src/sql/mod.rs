@@ -37,6 +37,7 @@ mod key_ranges;
 mod compile;
 mod index_lookup;
 mod sorter;
+mod pacing;
 mod plan;
 mod execute;
 pub mod views;

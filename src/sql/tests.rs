@@ -50,6 +50,15 @@ fn mistakes_are_reported_at_their_position() {
 }
 
 #[test]
+fn aliases_cannot_multiply_a_parameter_without_bound() {
+    let objects = super::Value::from_stored(format!("[{}0]", r#"{"":0},"#.repeat(2000)).as_bytes()).unwrap();
+    let parameters = Parameters::from([("p".to_owned(), objects)]);
+    let copies = |count| format!("SELECT $p AS a FROM '' ORDER BY [{}]", vec!["a"; count].join(","));
+    assert!(Query::parse(&copies(2), &parameters).unwrap().memory_bytes() > 3 << 20);
+    assert!(Query::parse(&copies(50), &parameters).unwrap_err().message.contains("too large"));
+}
+
+#[test]
 fn conditions_on_the_key_narrow_the_scan() {
     for (filter, expected) in [
         ("a = 1", "/u/../u0"),

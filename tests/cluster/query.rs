@@ -17,7 +17,7 @@ use nodenomad_model::wire::{AccessRecord, RoleRecord, RuleRecord, UserRecord};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_node::meta::metadata::MetadataBatch;
-use nodenomad_query::{Dialect, Output, Parser, Program};
+use nodenomad_query::{Dialect, Expr, Output, Parser, Program};
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_seeds};
 use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QueryStats};
@@ -210,6 +210,26 @@ fn results_larger_than_a_page_are_complete() {
             try_query(&client, "SELECT key FROM 'i' LIMIT 5", QueryOptions::default()).await.unwrap();
         assert_eq!(stats.read_rows, 5, "the limit stops the shard");
         assert_eq!(query(&client, "SELECT count(*), sum(n) FROM 'none'").await, json!([[0, null]]));
+    });
+}
+
+#[test]
+fn a_page_is_bounded_by_its_size_in_memory() {
+    for_seeds("a_page_is_bounded_by_its_size_in_memory", [1], |world| async move {
+        let client = world.start_single_node().await;
+        // Each value has 35 kB as text, which is too large for the request's task, and 3 MB in memory.
+        for n in 0..6 {
+            client
+                .put(format!("i{n}").as_bytes(), format!("[{}0]", r#"{"":0},"#.repeat(5000)))
+                .await
+                .unwrap();
+        }
+        let ranges = vec![ScanRange::new(KeyRange::with_prefix(b"i").unwrap())];
+        let program = Program { filter: None, output: Output::Rows(vec![Expr::Document]) };
+        let scan = Scan { ranges, program, reverse: false, options: ReadOptions::default(), parallel: 1 };
+        let pages: Vec<usize> =
+            client.scan_pages(scan).map_ok(|page| page.rows.len()).try_collect().await.unwrap();
+        assert_eq!(pages, [2, 2, 2]);
     });
 }
 

@@ -150,7 +150,7 @@ async fn query(call: Call, request: proto::QueryRequest) -> Result<Messages<prot
         json.map_err(|error| Problem::invalid("`parameters_json` is not a JSON object").because(error))?;
     let at = (request.at != 0).then_some(Timestamp(request.at));
     let max_rows_read = Some(request.max_rows_read).filter(|rows| *rows != 0);
-    let run = QueryRun::start(call, &request.query, &parameters(json), at, max_rows_read).await?;
+    let run = QueryRun::start(call, &request.query, parameters(json), at, max_rows_read).await?;
     let columns = Some(run.columns().to_vec());
     let messages = futures_util::stream::try_unfold((run, columns), |(mut run, columns)| async move {
         let batch = run.next_batch(0).await?;

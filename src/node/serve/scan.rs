@@ -4,7 +4,7 @@
 //! key at which to continue. The node keeps no state between pages, so a client can continue on another replica,
 //! after a split, or not at all. A page ends at the first of four limits: result bytes, groups, rows read and time.
 //!
-//! The first few rows of a small program are evaluated on the request's task, because a graph hop or a lookup would
+//! The first few small rows of a cheap program are evaluated on the request's task, because a graph hop or a lookup would
 //! otherwise spend most of its time changing threads. All other work runs on a blocking thread, and at most one such
 //! thread per processor runs at a time.
 //!
@@ -41,13 +41,15 @@ const RANGES_MAX: usize = 4096;
 const PROGRAM_MAX_BYTES: usize = 1 << 20;
 /// Maximum size of the results of one page, in bytes. Only a single huge row can reach it.
 const RESULT_MAX_BYTES: usize = 17 << 20;
+/// A page ends when its results would take this much memory in the client, in bytes.
+const PAGE_DECODED_BYTES: usize = 4 << 20;
 /// A page ends when it has read this many rows.
 const PAGE_READ_ROWS: usize = 100_000;
 /// A page ends when it has this many groups.
 const PAGE_GROUPS: usize = 1024;
 /// A page ends after this time, which also bounds the work that continues after a client has left.
 const PAGE_TIME: Duration = Duration::from_millis(20);
-/// The clock is read after about this many bytes of rows and program have been processed.
+/// The clock is read after about this many bytes of rows, program and operands have been processed.
 const CLOCK_INTERVAL_BYTES: usize = 32 << 10;
 /// The rows and bytes of one read from the store.
 const BATCH: (usize, usize) = (1024, 256 << 10);
@@ -91,7 +93,6 @@ impl NodeRequestHandler {
         if req.program.len() > PROGRAM_MAX_BYTES {
             return Err(invalid(format!("the query and its parameters exceed {PROGRAM_MAX_BYTES} bytes")));
         }
-        let builder = PageBuilder::new(Program::decode(&req.program).map_err(invalid)?);
         let ranges =
             req.ranges.into_iter().map(PendingRange::from_wire).collect::<Result<VecDeque<_>, _>>()?;
         ranges.iter().try_for_each(|pending| self.check_on_disk(&pending.range))?;
@@ -101,23 +102,32 @@ impl NodeRequestHandler {
             Err(ReadError::Locked(_)) => Box::pin(self.read_past_locks(&replica, request, prepare)).await?,
             prepared => prepared.map_err(|error| self.read_failure(error))?,
         };
+        // A decoded program is many times as large as its request, so a large one waits for its thread first.
+        let wait_for_thread = || self.admission.scan_threads.clone().acquire_owned();
+        let permit =
+            if req.program.len() > INLINE_PROGRAM_BYTES { Some(wait_for_thread().await) } else { None };
+        let program = Program::decode(&req.program).map_err(invalid)?;
+        let starts_inline = permit.is_none() && program.has_linear_cost();
         let mut scan = PageScan {
             replica,
             ranges,
             options: ScanOptions { at: request.at, live_at, limit: 0, max_bytes: 0, reverse: req.reverse },
-            builder,
+            builder: PageBuilder::new(program),
             reply: wire::ScanReply::default(),
             program_bytes: req.program.len(),
             bytes_since_clock: 0,
             deadline: Instant::now() + PAGE_TIME,
             is_full: false,
         };
-        if scan.program_bytes <= INLINE_PROGRAM_BYTES {
-            scan.read_batch(INLINE_BATCH).map_err(|error| self.scan_failure(error))?;
+        if starts_inline {
+            scan.read_batch(INLINE_BATCH, INLINE_BATCH.1).map_err(|error| self.scan_failure(error))?;
         }
         if !scan.is_finished() {
             // The thread holds the permit, because it keeps running if the request times out.
-            let permit = self.admission.scan_threads.clone().acquire_owned().await;
+            let permit = match permit {
+                Some(permit) => permit,
+                None => wait_for_thread().await,
+            };
             let run = self.exec.blocking(move || {
                 let _permit = permit;
                 scan.fill_page().map(|()| scan)
@@ -156,6 +166,9 @@ impl PendingRange {
         if keys.start.database().is_none() {
             return Err(failure(FailureCode::FailureForbidden, "cluster metadata cannot be queried"));
         }
+        if keys.is_empty() {
+            return Err(invalid("a range of a scan must end after its start"));
+        }
         let limit = if range.limit == 0 { u64::MAX } else { range.limit };
         Ok(PendingRange { range: keys, tag: range.tag, limit, matched: 0 })
     }
@@ -169,21 +182,30 @@ impl PageScan {
     fn fill_page(&mut self) -> Result<(), ScanError> {
         self.deadline = Instant::now() + PAGE_TIME;
         while !self.is_finished() {
-            self.read_batch(BATCH)?;
+            self.read_batch(BATCH, usize::MAX)?;
             // A range of deleted keys takes time without yielding any row.
             self.is_full |= Instant::now() >= self.deadline;
         }
         Ok(())
     }
 
-    /// Reads from the first range, and shrinks or removes it. Each call makes progress.
-    fn read_batch(&mut self, (rows, max_bytes): (usize, usize)) -> Result<(), ScanError> {
+    /// Reads from the first range, and shrinks or removes it. Each call makes progress, unless it meets a value above
+    /// `value_max_bytes`.
+    fn read_batch(
+        &mut self,
+        (rows, max_bytes): (usize, usize),
+        value_max_bytes: usize,
+    ) -> Result<(), ScanError> {
         let Some(mut pending) = self.ranges.pop_front() else { return Ok(()) };
         // Read no more than the limit needs, unless the filter has already rejected rows.
         let rejected = self.reply.rows_read - self.reply.matched.iter().sum::<u64>() - pending.matched;
         let wanted = (pending.limit - pending.matched).saturating_add(rejected);
         let options = ScanOptions { limit: wanted.min(rows as u64) as usize, max_bytes, ..self.options };
         let batch = self.replica.scan_batch(&pending.range, &options).map_err(ScanError::Read)?;
+        if batch.rows.iter().any(|(_, row)| row.value.as_ref().is_some_and(|it| it.len() > value_max_bytes)) {
+            self.ranges.push_front(pending);
+            return Ok(());
+        }
         let (mut next, mut rows) = (batch.next, batch.rows.into_iter().peekable());
         while let Some((key, version)) = rows.next() {
             pending.matched += u64::from(self.add_row(pending.tag, &key, &version)?);
@@ -225,12 +247,13 @@ impl PageScan {
         let bytes = key.name().len() + value.len();
         self.reply.rows_read += 1;
         self.reply.bytes_read += bytes as u64;
-        self.bytes_since_clock += bytes + self.program_bytes;
+        self.bytes_since_clock += bytes + self.program_bytes + self.builder.take_work();
         if self.bytes_since_clock >= CLOCK_INTERVAL_BYTES {
             self.bytes_since_clock = 0;
             self.is_full |= Instant::now() >= self.deadline;
         }
         self.is_full |= self.builder.size() >= knob(Knob::ReplyBytes, PAGE_MAX_BYTES)
+            || self.builder.decoded_size() >= PAGE_DECODED_BYTES
             || self.builder.groups() >= PAGE_GROUPS
             || self.reply.rows_read >= knob(Knob::ReplyRows, PAGE_READ_ROWS) as u64;
         Ok(matched)

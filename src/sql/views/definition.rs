@@ -1,9 +1,9 @@
 //! The queries that a view can maintain, and the keys and values of its rows.
 
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_query::{
     Accumulator, Aggregate, AggregateKind, Dialect, EvalError, Expr, Grouping, Output, Parameters, Parser,
-    Program, SyntaxError, Value, json,
+    Program, SyntaxError, Value, WorkBudget, json,
 };
 
 use crate::compile::Query;
@@ -81,13 +81,23 @@ impl ViewQuery {
     }
 
     /// Returns a group's row: a JSON object with the columns in their order.
-    pub(super) fn row_value(&self, keys: &[Value], group: &[Accumulator]) -> Result<String, EvalError> {
+    pub(super) fn row_value(
+        &self,
+        keys: &[Value],
+        group: &[Accumulator],
+        budget: &mut WorkBudget,
+    ) -> Result<String, EvalError> {
         let slots = self.grouping.finish(keys.to_vec(), group.to_vec())?;
-        let fields =
-            self.query.columns.iter().zip(&self.query.group_outputs).map(|(name, output)| {
-                Ok(format!("{}:{}", Value::from(name.as_str()), output.evaluate(&slots)?))
-            });
-        Ok(format!("{{{}}}", fields.collect::<Result<Vec<_>, EvalError>>()?.join(",")))
+        let (mut fields, mut bytes) = (Vec::new(), 0);
+        for (name, output) in self.query.columns.iter().zip(&self.query.group_outputs) {
+            let field = format!("{}:{}", Value::from(name.as_str()), output.evaluate_within(&slots, budget)?);
+            bytes += field.len();
+            if bytes > VALUE_MAX_BYTES {
+                return Err(EvalError::TooLarge("a result row"));
+            }
+            fields.push(field);
+        }
+        Ok(format!("{{{}}}", fields.join(",")))
     }
 }
 

@@ -7,10 +7,11 @@ use nodenomad_model::key::Key;
 use nodenomad_model::materialized::{BUCKETS, bucket_key};
 use nodenomad_model::row::RowKind;
 use nodenomad_query::codec::{Decoder, Encoder};
-use nodenomad_query::{Accumulator, DecodeError, Groups, Value};
+use nodenomad_query::{Accumulator, DecodeError, Groups, Value, WorkBudget};
 
 use super::definition::{ViewQuery, row_key};
 use crate::error::QueryError;
+use crate::pacing::Pacer;
 
 /// Groups by their keys.
 type Bucket = BTreeMap<Vec<Value>, Vec<Accumulator>>;
@@ -52,7 +53,7 @@ pub(super) async fn apply(
             }
         }
     }
-    let mut growth = 0;
+    let (mut growth, mut pacer) = (0, Pacer::default());
     for (key, old) in old {
         let mut new = new.remove(&key).unwrap_or_default();
         new.retain(|_, group| query.has_row(group));
@@ -65,10 +66,13 @@ pub(super) async fn apply(
             .filter(|keys| !new.contains_key(*keys))
             .try_for_each(|keys| txn.remove(row_key(target, keys)))?;
         for (keys, group) in &new {
-            let value = query.row_value(keys, group)?;
-            if old.get(keys).and_then(|old| query.row_value(keys, old).ok()).as_ref() != Some(&value) {
+            let mut budget = WorkBudget::default();
+            let value = query.row_value(keys, group, &mut budget)?;
+            let old_value = old.get(keys).and_then(|old| query.row_value(keys, old, &mut budget).ok());
+            if old_value.as_ref() != Some(&value) {
                 txn.write(row_key(target, keys), value.into(), RowKind::Value, None)?;
             }
+            pacer.after_group(&budget).await;
         }
         if new.is_empty() { txn.remove(key) } else { txn.write(key, encoded.into(), RowKind::Value, None) }?;
     }
@@ -107,7 +111,7 @@ fn encode(bucket: &Bucket) -> Vec<u8> {
 }
 
 fn decode(stored: &[u8]) -> Result<Bucket, DecodeError> {
-    let mut input = Decoder(stored);
+    let mut input = Decoder::new(stored);
     let bucket = input.list(|input| Ok((input.list(Decoder::value)?, input.list(Decoder::accumulator)?)))?;
     input.finish().map(|()| bucket)
 }

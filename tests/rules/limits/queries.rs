@@ -1,7 +1,7 @@
 //! Limits on queries and materialized views.
 
 use nodenomad::model::materialized::{VIEW_ROWS_MAX, VIEWS_MAX};
-use nodenomad::query::{NESTING_MAX, TEXT_MAX_BYTES, WORK_MAX_BYTES, json};
+use nodenomad::query::{NESTING_MAX, OPERANDS_MAX_BYTES, TEXT_MAX_BYTES, WORK_MAX_BYTES, json};
 use nodenomad::sql::{Budget, COLUMNS_MAX, INDEX_ENTRIES_MAX};
 use nodenomad_api::data::query::QUERY_MEMORY_MAX_BYTES;
 use nodenomad_http::rest::QUERY_RESULT_MAX_BYTES;
@@ -10,6 +10,7 @@ use super::{NO_TEST, Row, bytes};
 
 pub fn rows() -> Vec<Row> {
     const DEEP_AND_LARGE: &str = "query::tests::deep_and_large_expressions_are_refused";
+    const ONE_ROW: &str = "query::tests::the_work_for_one_row_is_bounded";
     vec![
         (
             "text of a query; expressions in one clause",
@@ -19,10 +20,10 @@ pub fn rows() -> Vec<Row> {
         ),
         ("levels of an expression", NESTING_MAX.to_string(), "rejected", DEEP_AND_LARGE),
         (
-            "intermediate results of one expression on one row",
-            bytes(WORK_MAX_BYTES),
+            "intermediate results of a query on one row; operands that it reads for one row",
+            format!("{}; {}", bytes(WORK_MAX_BYTES), bytes(OPERANDS_MAX_BYTES)),
             "the query fails",
-            DEEP_AND_LARGE,
+            ONE_ROW,
         ),
         (
             "levels of a JSON value that a query reads",
@@ -31,10 +32,10 @@ pub fn rows() -> Vec<Row> {
             DEEP_AND_LARGE,
         ),
         (
-            "elements of a JSON value that a query uses as a whole",
+            "elements of a JSON value that a query uses; an array counts as 2, and an object as 10",
             json::VALUES_MAX.to_string(),
             "the query fails",
-            NO_TEST,
+            ONE_ROW,
         ),
         (
             "memory for sorting and grouping (`nomad query --max-memory`); in the HTTP gateway",

@@ -9,10 +9,17 @@ use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QuerySt
 /// The memory that one query is allowed to use for sorting and grouping.
 pub const QUERY_MEMORY_MAX_BYTES: usize = 64 << 20;
 
+/// The memory for the pages that the shards have sent and the query has not returned yet.
+const PAGES_BYTES: usize = 4 << 20;
+/// The number of copies of its statement that a running query holds: in the plan, in the scan and in the cursors.
+const STATEMENT_COPIES: usize = 3;
+
 /// A running query. Dropping it stops the query.
 pub struct QueryRun {
     call: Call,
     rows: Rows,
+    /// The memory that is reserved however many rows the query holds.
+    base_bytes: usize,
 }
 
 /// Parses the parameters of a query from a JSON object.
@@ -25,23 +32,26 @@ impl QueryRun {
     pub async fn start(
         call: Call,
         text: &str,
-        parameters: &Parameters,
+        parameters: Parameters,
         at: Option<Timestamp>,
         max_rows_read: Option<u64>,
     ) -> Result<QueryRun, Problem> {
-        let query = Query::parse(text, parameters).map_err(|error| {
+        let query = Query::parse(text, &parameters).map_err(|error| {
             Problem::invalid("invalid query")
                 .because(&error)
                 .hint(error.hint.as_deref().unwrap_or("compare the query with the SQL subset in the manual"))
                 .with("line", error.line)
                 .with("column", error.column)
         })?;
+        drop(parameters);
+        let base_bytes = PAGES_BYTES + STATEMENT_COPIES * query.memory_bytes();
+        call.reserve(base_bytes).await?;
         let options = QueryOptions {
             read: ReadOptions { at, ..ReadOptions::default() },
             budget: Budget { memory_bytes: QUERY_MEMORY_MAX_BYTES, rows_read: max_rows_read, time: None },
         };
         let rows = query.run(call.client(), options).await.map_err(problem)?;
-        Ok(QueryRun { call, rows })
+        Ok(QueryRun { call, rows, base_bytes })
     }
 
     pub fn columns(&self) -> &[String] {
@@ -58,7 +68,8 @@ impl QueryRun {
         let Some(rows) = self.rows.next_batch().await.map_err(problem)? else { return Ok(None) };
         let rows: Vec<String> = rows.into_iter().map(|row| Value::List(row).to_string()).collect();
         // The rows are copied once more, into the response.
-        let bytes = self.rows.memory_bytes() + 2 * (held_bytes + rows.iter().map(String::len).sum::<usize>());
+        let rows_bytes = 2 * (held_bytes + rows.iter().map(String::len).sum::<usize>());
+        let bytes = self.base_bytes + self.rows.memory_bytes() + rows_bytes;
         self.call.memory().shrink(bytes);
         self.call.reserve(bytes).await?;
         Ok(Some(rows))

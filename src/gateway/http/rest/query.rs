@@ -21,6 +21,8 @@ use nodenomad_model::time::Timestamp;
 
 /// The maximum size of the rows of a response that is not streamed.
 pub const QUERY_RESULT_MAX_BYTES: usize = 16 << 20;
+/// The memory that a row takes in addition to its text.
+const ROW_OVERHEAD_BYTES: usize = 24;
 const JSON_LINES: &str = "application/x-ndjson";
 
 #[derive(Deserialize, ToSchema)]
@@ -78,7 +80,7 @@ pub async fn query(
         (call.request_id().to_owned(), parameters(request.parameters.unwrap_or_default()));
     let at = request.at.filter(|at| at.0 != 0).map(|at| Timestamp(at.0));
     let run =
-        QueryRun::start(call, &request.query, &parameters, at, request.max_rows_read.map(NonZeroU64::get));
+        QueryRun::start(call, &request.query, parameters, at, request.max_rows_read.map(NonZeroU64::get));
     match headers::accepts(&headers, JSON_LINES) {
         true => lines(run.await?, request_id).await,
         false => Ok(Json(collect(run.await?).await?).into_response()),
@@ -87,7 +89,7 @@ pub async fn query(
 
 async fn collect(mut run: QueryRun) -> Result<QueryResult, Problem> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
-    while let Some(batch) = run.next_batch(bytes).await? {
+    while let Some(batch) = run.next_batch(bytes + rows.len() * ROW_OVERHEAD_BYTES).await? {
         bytes += batch.iter().map(String::len).sum::<usize>();
         if bytes > QUERY_RESULT_MAX_BYTES {
             return Err(Problem::new(

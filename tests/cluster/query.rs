@@ -9,7 +9,7 @@ use prost::Message;
 use serde_json::{Value as Json, json};
 use tokio::time::sleep;
 
-use nodenomad_client::{BatchOperation, Client, Error, ReadOptions, Scan, ScanRange};
+use nodenomad_client::{BatchOperation, Client, Consistency, Error, ReadOptions, Scan, ScanRange};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::system::SystemKey;
@@ -316,6 +316,21 @@ fn a_query_sees_expiry_at_its_timestamp() {
             query(&client, &format!("SELECT sum(value) FROM '' AS OF {}", written.0)).await,
             json!([[3]])
         );
+    });
+}
+
+#[test]
+fn a_stale_query_skips_expired_keys_of_a_class() {
+    for_seeds("a_stale_query_skips_expired_keys_of_a_class", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.set_class(b"i/", "persistent", &["ttl=5s"]).await.unwrap();
+        client.put(b"i/1", "1").await.unwrap();
+        let read = ReadOptions { consistency: Consistency::Stale, ..ReadOptions::default() };
+        let options = QueryOptions { read, ..QueryOptions::default() };
+        let count = async || try_query(&client, "SELECT count(*) FROM 'i/'", options).await.unwrap().0;
+        assert_eq!(count().await, json!([[1]]));
+        sleep(Duration::from_secs(6)).await;
+        assert_eq!(count().await, json!([[0]]));
     });
 }
 

@@ -23,12 +23,12 @@ use tokio::time::Instant;
 
 use crate::replica::{ReadError, Replica};
 use crate::store::ScanOptions;
-use nodenomad_model::class::Storage;
+use nodenomad_model::class::{Classes, Storage};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::wire::{self, Failure, FailureCode, reply};
+use nodenomad_net::wire::{self, Consistency, Failure, FailureCode, reply};
 use nodenomad_query::{EvalError, PageBuilder, Program};
 
 use super::NodeRequestHandler;
@@ -72,6 +72,8 @@ struct PageScan {
     ranges: VecDeque<PendingRange>,
     /// The limits in these options are replaced for each batch.
     options: ScanOptions,
+    /// For a session or stale scan, the classes and the node's time. See [`PageScan::has_outlived_class_ttl`].
+    class_expiry: Option<(Classes, Timestamp)>,
     builder: PageBuilder,
     reply: wire::ScanReply,
     program_bytes: usize,
@@ -108,10 +110,12 @@ impl NodeRequestHandler {
             if req.program.len() > INLINE_PROGRAM_BYTES { Some(wait_for_thread().await) } else { None };
         let program = Program::decode(&req.program).map_err(invalid)?;
         let starts_inline = permit.is_none() && program.has_linear_cost();
+        let is_weak = request.at.is_none() && request.consistency != Consistency::Linearizable;
         let mut scan = PageScan {
             replica,
             ranges,
             options: ScanOptions { at: request.at, live_at, limit: 0, max_bytes: 0, reverse: req.reverse },
+            class_expiry: is_weak.then(|| (self.view.classes(), self.clock.peek())),
             builder: PageBuilder::new(program),
             reply: wire::ScanReply::default(),
             program_bytes: req.program.len(),
@@ -234,9 +238,16 @@ impl PageScan {
         Ok(())
     }
 
+    /// A weak read evaluates expiry at the shard's last commit, so an idle shard would count an expired login forever.
+    fn has_outlived_class_ttl(&self, key: &Key, row: &Version) -> bool {
+        let expiry = self.class_expiry.as_ref();
+        expiry.is_some_and(|(classes, now)| row.expired_at(*now) && classes.of(key).ttl_ms.is_some())
+    }
+
     /// Returns whether the row passed the filter.
     fn add_row(&mut self, tag: u64, key: &Key, version: &Version) -> Result<bool, ScanError> {
-        let Some(value) = version.value.as_ref().filter(|_| version.kind == RowKind::Value) else {
+        let is_visible = version.kind == RowKind::Value && !self.has_outlived_class_ttl(key, version);
+        let Some(value) = version.value.as_ref().filter(|_| is_visible) else {
             return Ok(false);
         };
         let matched = self.builder.add(tag, key.name(), value, version.expires_at.map(Timestamp::ms));

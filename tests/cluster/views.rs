@@ -288,13 +288,19 @@ fn a_view_needs_permission_for_its_source_and_its_target() {
             let result = View::create(&ann, "v", &ViewQuery::parse(text).unwrap(), target).await;
             assert!(matches!(result, Err(QueryError::Cluster(Error::Forbidden(_)))), "{text}: {result:?}");
         }
-        let view = create(&ann, "SELECT sum(value) FROM 'h/'").await;
+        let view = create(&ann, "SELECT sum(value + 1) - 1 FROM 'h/'").await;
         let reader = restricted_client(&world, "bob", &[("read", "v/")]).await;
         assert_eq!(json!(view.read(&reader).await.unwrap().rows), json!([[5]]));
         assert!(matches!(view.delete(&reader).await, Err(Error::Forbidden(_))));
         let outsider = restricted_client(&world, "cy", &[("read", "h/")]).await;
         assert_eq!(View::list(&outsider).await.unwrap(), []);
         assert!(matches!(view.status(&outsider).await, Err(QueryError::Cluster(Error::Forbidden(_)))));
+        let writer = restricted_client(&world, "dan", &[("write", "v/")]).await;
+        assert!(matches!(view.delete(&writer).await, Err(Error::Forbidden(_))));
+
+        let written = admin.put(b"h/secret", i64::MAX.to_string()).await.unwrap();
+        let error = view.wait_for(&reader, Some(written)).await.unwrap().error.unwrap();
+        assert!(error.contains("numeric overflow") && !error.contains("secret"), "{error}");
     });
 }
 

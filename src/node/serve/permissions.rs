@@ -424,9 +424,13 @@ fn view_permissions(req: &ViewRequest, check: &mut PermissionCheck<'_>) -> Resul
     };
     match &req.body {
         Some(view_request::Body::Create(view)) => {
-            on_prefix(Verb::Read, &view.source).and_then(|()| on_prefix(Verb::Write, &view.target))
+            on_prefix(Verb::Read, &view.source)?;
+            on_prefix(Verb::Read, &view.target).and_then(|()| on_prefix(Verb::Write, &view.target))
         }
-        Some(view_request::Body::Drop(view)) => on_prefix(Verb::Write, &view.target),
+        // The response contains the view's query.
+        Some(view_request::Body::Drop(view)) => {
+            on_prefix(Verb::Read, &view.target).and_then(|()| on_prefix(Verb::Write, &view.target))
+        }
         Some(view_request::Body::List(_)) | None => Ok(()),
     }
 }

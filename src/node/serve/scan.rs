@@ -152,6 +152,7 @@ impl NodeRequestHandler {
     fn scan_failure(&self, error: ScanError) -> Failure {
         match error {
             ScanError::Read(error) => self.read_failure(error),
+            // The maintainer of a view relies on this wording to keep the key from the view's readers.
             ScanError::Row(key, error) => {
                 invalid(format!("{error}, at the key {}", key.name().escape_ascii()))
             }

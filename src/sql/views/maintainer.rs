@@ -224,11 +224,15 @@ impl Maintainer {
     }
 
     async fn record_error(&self, error: &QueryError) -> Result<(), QueryError> {
-        let error = if let QueryError::Cluster(error) = error {
+        let mut error = if let QueryError::Cluster(error) = error {
             error.cause().to_string()
         } else {
             error.to_string()
         };
+        // The readers of the view may have no permission for its source.
+        if let Some(at) = error.find(", at the key ") {
+            error.replace_range(at.., "; run the view's query to find the key");
+        }
         let (txn, current) = self.begin().await?;
         if current.error == error {
             return Ok(());

@@ -14,10 +14,11 @@ use nodenomad_backup::restore::{KeyMapping, RestoreJob};
 use nodenomad_client::{Client, Error, ReadOptions};
 use nodenomad_gateway::local_client;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::materialized::VIEW_ROWS_MAX;
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::{MigrationBegin, admin_request};
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_seeds};
@@ -155,6 +156,40 @@ fn a_view_equals_its_query_during_crashes_and_splits() {
         assert_eq!(assert_catches_up(&client, &view).await.builds, 1);
         disarm();
     });
+}
+
+#[test]
+fn a_view_equals_its_query_while_its_shards_move() {
+    for_seeds("a_view_equals_its_query_while_its_shards_move", [1], |world| async move {
+        let client = start_cluster(&world, 4).await;
+        (0..4).for_each(|n| drop(serve(&world, n)));
+        let (view, resharder) = (create(&client, BY_CITY).await, Resharder::new(&world).await);
+        let moves = async {
+            // Both shards of the source, and the shard of the target and of the hidden rows.
+            for name in ["h/0", "h/9", "v/"] {
+                move_leader_of(&world, &resharder, name).await;
+            }
+            let (left, _) = resharder.merge().await.unwrap();
+            resharder.wait_until_settled(left).await;
+        };
+        assert!(check_during(&world, &client, &view, moves).await >= 5);
+        assert_eq!(assert_catches_up(&client, &view).await.builds, 1);
+    });
+}
+
+/// Migrates the leading replica of a key's shard to the node that has none.
+async fn move_leader_of(world: &World, resharder: &Resharder, name: &str) {
+    let (client, key) = (&resharder.client, Key::from_name(name.as_bytes()).unwrap());
+    let map = client.newest_map().await.unwrap();
+    let route = map.route(&key).unwrap();
+    let (shard, leader) = (route.shard, world.wait_for_leader(route.shard).await);
+    let from = route.replicas.iter().find(|it| world.machine_index(it.node) == leader).unwrap().node;
+    let (to, _) = map.members().find(|(node, _)| route.replicas.iter().all(|it| it.node != *node)).unwrap();
+    let begin = MigrationBegin { shard: shard.0, from_node: from.0, to_node: to.0, ..Default::default() };
+    client.admin(admin_request::Body::MigrationBegin(begin)).await.unwrap();
+    resharder.wait_until_settled(shard).await;
+    let map = client.newest_map().await.unwrap();
+    assert!(map.route(&key).unwrap().replicas.iter().any(|it| it.node == to), "{}", world.describe());
 }
 
 #[test]

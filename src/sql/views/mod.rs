@@ -22,6 +22,8 @@
 //!
 //! - A view equals its query at the timestamp that it reports, under crashes, splits, expiry and transactions: guarded
 //!   by `cluster::views::a_view_equals_its_query_during_crashes_and_splits`.
+//! - The same holds while its shards move and merge: guarded by
+//!   `cluster::views::a_view_equals_its_query_while_its_shards_move`.
 //! - Concurrent maintainers apply each change once: guarded by `cluster::views::two_maintainers_apply_each_change_once`.
 //! - An idle view stays within the history, and a view that falls out of it is rebuilt: guarded by
 //!   `cluster::views::a_view_is_rebuilt_only_if_its_history_is_gone`.

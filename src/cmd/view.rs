@@ -156,13 +156,7 @@ async fn find(client: &Client, name: &str) -> Result<views::View, Failure> {
 }
 
 fn listed(view: views::View, status: ViewStatus) -> Listed {
-    let state = match (&status.error, status.at) {
-        _ if view.dropping => "dropping",
-        (Some(_), _) => "stopped",
-        (None, None) => "building",
-        (None, Some(_)) => "ready",
-    };
-    let age_ms = status.at.map(|at| status.read_at.ms().saturating_sub(at.ms()));
+    let (state, age_ms) = (view.state(&status), status.age_ms());
     Listed {
         view,
         state,

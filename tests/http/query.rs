@@ -1,8 +1,9 @@
-//! SQL queries through REST.
+//! SQL queries and materialized views through REST.
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, Http};
+use crate::support::process::commands::succeeds;
+use crate::support::{Cluster, Http, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_query_returns_one_object_or_a_stream_of_lines() {
@@ -37,4 +38,62 @@ async fn a_query_returns_one_object_or_a_stream_of_lines() {
     let problem = query(json!({ "query": "SELECT key\nFORM '/u/'" })).await.problem(400, "invalid");
     assert_eq!((&problem["line"], &problem["column"]), (&json!(2), &json!(1)));
     query(json!({ "query": "SELECT * FROM '/u/'", "max_rows_read": 3 })).await.problem(413, "too_large");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queries_and_views_stay_within_the_permissions_of_their_user() {
+    let cluster = Cluster::single();
+    let admin = Http::admin(&cluster, 0).await;
+    admin.put("/v1/kv?key=/u/a").body(r#"{"city": "Oslo"}"#).await.expect(200);
+    for (user, rules) in [("ann", "read:/v/"), ("bob", "read:/w/ write:/w/")] {
+        succeeds(&cluster, &format!("role add {user} {rules}"));
+        succeeds(&cluster, &format!("user add {user} --role {user}"));
+    }
+    let (ann, bob) = (Http::user(&cluster, 0, "ann").await, Http::user(&cluster, 0, "bob").await);
+    let text = "SELECT city, count(*) AS n FROM '/u/' GROUP BY city";
+    let into = |target: &str| json!({ "query": text, "target": target });
+
+    bob.put("/v1/views/cities").json(into("/w/")).await.problem(403, "forbidden");
+    admin.put("/v1/views/cities").json(into("/u/")).await.problem(409, "refused");
+    let unsupported = json!({ "query": "SELECT max(age) FROM '/u/'", "target": "/v/" });
+    assert_eq!(admin.put("/v1/views/cities").json(unsupported).await.problem(409, "refused")["column"], 8);
+    for _ in 0..2 {
+        assert_eq!(admin.put("/v1/views/cities").json(into("/v/")).await.ok()["source"], "/u/");
+    }
+    admin.put("/v1/views/cities").json(into("/x/")).await.problem(409, "conflict");
+    eventually("the view is built", async || ann.get("/v1/views/cities").await.ok()["state"] == "ready")
+        .await;
+    assert_eq!(ann.get("/v1/views").await.ok()["views"][0]["rows"], 1);
+
+    let (of_view, of_source) = (json!({ "query": "SELECT city, n FROM '/v/'" }), json!({ "query": text }));
+    assert_eq!(ann.post("/v1/query").json(of_view.clone()).await.ok()["rows"], json!([["Oslo", 1]]));
+    ann.post("/v1/query").json(of_source).await.problem(403, "forbidden");
+    ann.delete("/v1/views/cities").await.problem(403, "forbidden");
+    let streamed = bob.post("/v1/query").json(of_view.clone()).header("accept", "application/x-ndjson");
+    streamed.await.problem(403, "forbidden");
+    assert_eq!(bob.get("/v1/views").await.ok(), json!({ "views": [] }));
+    bob.get("/v1/views/cities").await.problem(404, "not_found");
+
+    admin.delete("/v1/views/cities").await.expect(204);
+    admin.get("/v1/views/cities").await.problem(404, "not_found");
+    assert_eq!(ann.post("/v1/query").json(of_view).await.ok()["rows"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deep_and_huge_queries_fail_without_harming_the_node() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    http.put("/v1/kv?key=/u/deep").body("[".repeat(100_000)).await.expect(200);
+    let select =
+        |expr: String| http.post("/v1/query").json(json!({ "query": format!("SELECT {expr} FROM '/u/'") }));
+    let grow = |text: String| format!("replace({text}, 'a', '{}')", "a".repeat(1000));
+    for (expr, cause) in [
+        ("n OR n XOR n AND NOT n = n || n + n * n ^ -abs(".repeat(1000), "more than 64 levels"),
+        ("1 + ".repeat(100_000), "the maximum is 65536"),
+        (grow(grow(grow("'a'".to_owned()))), "too large to evaluate"),
+    ] {
+        let problem = select(expr).await.problem(400, "invalid");
+        assert!(problem.to_string().contains(cause), "{problem}");
+    }
+    assert_eq!(select("typeof(value)".to_owned()).await.ok()["rows"], json!([["text"]]));
 }

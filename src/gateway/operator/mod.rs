@@ -32,6 +32,7 @@ mod classes;
 mod health;
 mod config;
 mod schemas;
+mod views;
 mod plans;
 mod migration_status;
 mod action;
@@ -73,8 +74,11 @@ pub use values::WAIT_MAX_MS;
 
 /// The REST endpoints and their description. The paths include `/v1`. Call this once per node.
 pub fn rest() -> OpenApiRouter {
-    let mut router =
-        cluster_routes().merge(access_routes()).merge(history::routes()).merge(schemas::routes());
+    let mut router = cluster_routes()
+        .merge(access_routes())
+        .merge(history::routes())
+        .merge(schemas::routes())
+        .merge(views::routes());
     mark_optional_bodies(router.get_openapi_mut());
     router.layer(Extension(Arc::<OperatorState>::default()))
 }

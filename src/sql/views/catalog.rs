@@ -91,7 +91,24 @@ pub(super) async fn check_empty(client: &Client, target: &str) -> Result<(), Que
     }
 }
 
+impl ViewStatus {
+    /// The time from `at` to `read_at`, in milliseconds.
+    pub fn age_ms(&self) -> Option<u64> {
+        self.at.map(|at| self.read_at.ms().saturating_sub(at.ms()))
+    }
+}
+
 impl View {
+    /// Summarizes a status of this view as `building`, `ready`, `stopped` or `dropping`.
+    pub fn state(&self, status: &ViewStatus) -> &'static str {
+        match (&status.error, status.at) {
+            _ if self.dropping => "dropping",
+            (Some(_), _) => "stopped",
+            (None, None) => "building",
+            (None, Some(_)) => "ready",
+        }
+    }
+
     /// Creates a view whose rows are stored under the empty prefix `target`. Succeeds if the same view exists. The rows
     /// are built in the background; see [`View::wait_for`].
     ///

@@ -28,6 +28,7 @@ use crate::element::{
 };
 use crate::error::GraphError;
 use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_query::json::{OBJECT_WEIGHT, VALUES_MAX};
 
 /// The maximum length of a graph's prefix, in bytes.
 pub const PREFIX_MAX_BYTES: usize = 512;
@@ -308,6 +309,10 @@ fn encode_object(
         bytes if bytes > max => Err(GraphError::Invalid(format!(
             "the properties of {what} have {bytes} bytes; the maximum is {max}"
         ))),
+        // What cannot be parsed could never be read again.
+        bytes if bytes > VALUES_MAX / OBJECT_WEIGHT && parse_json(&value).is_none() => {
+            Err(GraphError::Invalid(format!("the properties of {what} contain too many objects")))
+        }
         _ => Ok(value.into()),
     }
 }
@@ -376,6 +381,7 @@ mod tests {
             vertex().with("deep", deep),
             vertex().with("large", u64::MAX),
             vertex().with("long", "x".repeat(VERTEX_MAX_BYTES)),
+            vertex().with("objects", Json::Array(vec![Json::Object(Default::default()); 110_000])),
         ] {
             assert!(encode_vertex(&invalid).is_err());
         }

@@ -85,6 +85,9 @@ impl Controller {
                 }
             };
         }
+        // The commit fails if a class has changed since the check.
+        let classes = Some(self.view.classes().version()).filter(|version| *version != Timestamp::ZERO);
+        let change = change.check_once(&SystemKey::ClassesVersion, classes);
         self.check_new_view(new, &views).map_err(AdminError::Invalid)?;
         let view = ViewRecord { since, dropping: false, ..new.clone() };
         self.metadata

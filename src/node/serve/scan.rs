@@ -4,9 +4,9 @@
 //! key at which to continue. The node keeps no state between pages, so a client can continue on another replica,
 //! after a split, or not at all. A page ends at the first of four limits: result bytes, groups, rows read and time.
 //!
-//! The first few small rows of a cheap program are evaluated on the request's task, because a graph hop or a lookup would
-//! otherwise spend most of its time changing threads. All other work runs on a blocking thread, and at most one such
-//! thread per processor runs at a time.
+//! The first few small rows of a cheap program are evaluated on the request's task, because a graph hop or a lookup
+//! would otherwise spend most of its time changing threads. All other work runs on a blocking thread, and at most one
+//! such thread per processor runs at a time.
 //!
 //! ## Invariants and what guards each
 //!

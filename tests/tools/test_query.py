@@ -9,7 +9,7 @@ import math
 import os
 import random
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -103,7 +103,8 @@ class Generator:
                 return fill("nullif(replace({}, 'b', {}), 'a')", self.text(depth - 1), self.text(0))
 
     def value(self, depth: int) -> Sql:
-        return self.random.choice([self.number, self.text, lambda _: same("m")])(depth)
+        kinds: list[Callable[[int], Sql]] = [self.number, self.text, lambda _: same("m")]
+        return self.random.choice(kinds)(depth)
 
     def comparison(self, left: Sql, operator: str, right: Sql) -> Sql:
         guarded = f"CASE WHEN (typeof({{0}}) = 'text') = (typeof({{1}}) = 'text') THEN {{0}} {operator} {{1}} END"

@@ -28,6 +28,7 @@ type fakeCluster struct {
 
 	get     func(context.Context, *pb.GetRequest) (*pb.GetResponse, error)
 	txn     func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error)
+	graph   func(*pb.GraphWriteRequest) (*pb.GraphWriteResponse, error)
 	rows    func(*pb.RangeRequest, grpc.ServerStreamingServer[pb.RangeResponse]) error
 	query   func(*pb.QueryRequest, grpc.ServerStreamingServer[pb.QueryResponse]) error
 	changes func(*pb.ChangesRequest, grpc.ServerStreamingServer[pb.ChangesResponse]) error
@@ -183,6 +184,10 @@ func (n fakeNode) Get(ctx context.Context, request *pb.GetRequest) (*pb.GetRespo
 
 func (n fakeNode) Txn(ctx context.Context, request *pb.TxnRequest) (*pb.TxnResponse, error) {
 	return n.cluster.txn(ctx, request)
+}
+
+func (n fakeNode) GraphWrite(_ context.Context, request *pb.GraphWriteRequest) (*pb.GraphWriteResponse, error) {
+	return n.cluster.graph(request)
 }
 
 func (n fakeNode) Range(request *pb.RangeRequest, out grpc.ServerStreamingServer[pb.RangeResponse]) error {

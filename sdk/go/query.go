@@ -34,6 +34,7 @@ type query struct {
 	parameters  map[string]any
 	at          Timestamp
 	maxRowsRead uint64
+	graph       string
 }
 
 // QueryRow is one row of a query's result.
@@ -82,7 +83,7 @@ func (q query) run(ctx context.Context, c *Client, sql string, visit func(QueryR
 		return invalid("a parameter cannot be encoded as JSON: %v", err)
 	}
 	request := &pb.QueryRequest{
-		Query: sql, ParametersJson: string(parameters), At: uint64(q.at), MaxRowsRead: q.maxRowsRead,
+		Query: sql, ParametersJson: string(parameters), At: uint64(q.at), MaxRowsRead: q.maxRowsRead, Graph: q.graph,
 	}
 	var columns []string
 	var count uint64

@@ -17,6 +17,7 @@ import {
 } from "./data.js";
 import { systemClock } from "./deadline.js";
 import * as wire from "./generated/nomad/v1/kv.js";
+import { Graph } from "./graph.js";
 import { combineHooks } from "./hooks.js";
 import { type Bytes, type KeyRange, toBounds, toBuffer } from "./keys.js";
 import { type CallOptions, type ClientOptions, toSettings } from "./options.js";
@@ -204,6 +205,11 @@ export class Client {
    */
   query(sql: string, options: QueryOptions = {}): AsyncGenerator<Record<string, Json>, void> {
     return runQuery(this.#retrier, sql, options);
+  }
+
+  /** Returns the graph that `nomad graph create` has created under a key prefix. This sends no request. */
+  graph(prefix: string): Graph {
+    return new Graph(this.#retrier, prefix);
   }
 
   /**

@@ -1,7 +1,18 @@
 // Events for metrics, traces and logs.
 
-/** The name of an RPC of `nomad.v1.Kv`, in lower case. */
-export type Method = "get" | "put" | "delete" | "incr" | "txn" | "snapshot" | "range" | "query" | "changes" | "gateways";
+/** The name of an RPC of `nomad.v1.Kv`, with its first letter in lower case. */
+export type Method =
+  | "get"
+  | "put"
+  | "delete"
+  | "incr"
+  | "txn"
+  | "snapshot"
+  | "range"
+  | "query"
+  | "graphWrite"
+  | "changes"
+  | "gateways";
 
 /** An RPC has ended, after all its retries. A range or a watch ends with its iteration. */
 export interface CallEvent {

@@ -15,6 +15,7 @@ export type {
 export { type Context, parseContext, readContext } from "./context.js";
 export type { Condition, Expiry, Operation, OperationResult, Row } from "./data.js";
 export * from "./errors.js";
+export type { Edge, EdgeId, Graph, Vertex, VertexDeletion } from "./graph.js";
 export type { AttemptEvent, BreakerEvent, CallEvent, Hooks, Method } from "./hooks.js";
 export type { Bytes, KeyRange } from "./keys.js";
 export type { CallOptions, ClientOptions, Timeouts } from "./options.js";

@@ -18,7 +18,7 @@ export interface QueryOptions extends CallOptions {
   maxRowsRead?: number | undefined;
 }
 
-function encode(value: Json): string {
+export function encode(value: Json): string {
   if (typeof value === "bigint") return String(value);
   if (Array.isArray(value)) return `[${value.map(encode).join()}]`;
   if (value !== null && typeof value === "object" && Object.prototype.toString.call(value) === "[object Object]") {
@@ -48,12 +48,13 @@ export async function* runQuery(
   retrier: Retrier,
   query: string,
   options: QueryOptions,
+  graph = "",
 ): AsyncGenerator<Record<string, Json>, void> {
   const { parameters = {}, at = 0n, maxRowsRead } = options;
   if (maxRowsRead !== undefined && !(Number.isSafeInteger(maxRowsRead) && maxRowsRead > 0)) {
     throw new RangeError(`maxRowsRead must be an integer of at least 1, but is ${maxRowsRead}`);
   }
-  const message = { query, parametersJson: encode(parameters), at, maxRowsRead: BigInt(maxRowsRead ?? 0) };
+  const message = { query, parametersJson: encode(parameters), at, maxRowsRead: BigInt(maxRowsRead ?? 0), graph };
   let columns: string[] = [];
   let hasRows = false;
   const request = () => {

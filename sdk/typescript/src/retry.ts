@@ -126,6 +126,27 @@ export class Retrier {
     }
   }
 
+  /** A graph write has no ID, so it is repeated only if it has certainly changed nothing. */
+  async writeGraph(request: Request<"graphWrite">, deadline: Deadline): Promise<Response<"graphWrite">> {
+    const call = this.#begin("graphWrite");
+    let inDoubt = false as boolean;
+    try {
+      for (;;) {
+        try {
+          return await this.#attempt(call, request, deadline);
+        } catch (error) {
+          inDoubt = isInDoubt(error, false);
+          if (inDoubt || !isRetryable(error) || !(await deadline.backOff(advisedMs(error)))) throw error;
+        }
+      }
+    } catch (error) {
+      const report = error instanceof NodeFailure ? error : undefined;
+      throw fail(call, inDoubt ? unknownOutcome(error, report) : publicError(error));
+    } finally {
+      this.#end(call);
+    }
+  }
+
   /** Yields the messages of a stream, and resumes it after failures. Each outage gets the whole timeout. */
   async *stream<M extends "range" | "query" | "changes">(
     method: M,

@@ -90,7 +90,8 @@ test("a query keeps large integers exact, and is retried only before its first r
   const row = { id: -9007199254740993n, text: '"9007199254740993', x: 0.12345678901234566 };
   assert.deepEqual((await rows.next()).value, row);
   await assert.rejects(rows.next(), UnavailableError);
-  const request = { query: "SELECT", parametersJson: '{"ids":[1152921504606846976,"a"]}', at: 0n, maxRowsRead: 0n };
+  const parametersJson = '{"ids":[1152921504606846976,"a"]}';
+  const request = { query: "SELECT", parametersJson, at: 0n, maxRowsRead: 0n, graph: "" };
   assert.deepEqual(
     cluster.sent.map((sent) => sent.request),
     [request, request],

@@ -32,21 +32,25 @@ const (
 type Consistency int32
 
 const (
-	// The read sees every write that was acknowledged before it began.
-	Consistency_CONSISTENCY_LINEARIZABLE Consistency = 0
+	// Stale if the key's data class has `reads=stale`, and otherwise linearizable.
+	Consistency_CONSISTENCY_UNSPECIFIED Consistency = 0
 	// The read sees the state of any replica, which may be out of date. It needs no quorum.
 	Consistency_CONSISTENCY_STALE Consistency = 1
+	// The read sees every write that was acknowledged before it began.
+	Consistency_CONSISTENCY_LINEARIZABLE Consistency = 2
 )
 
 // Enum value maps for Consistency.
 var (
 	Consistency_name = map[int32]string{
-		0: "CONSISTENCY_LINEARIZABLE",
+		0: "CONSISTENCY_UNSPECIFIED",
 		1: "CONSISTENCY_STALE",
+		2: "CONSISTENCY_LINEARIZABLE",
 	}
 	Consistency_value = map[string]int32{
-		"CONSISTENCY_LINEARIZABLE": 0,
+		"CONSISTENCY_UNSPECIFIED":  0,
 		"CONSISTENCY_STALE":        1,
+		"CONSISTENCY_LINEARIZABLE": 2,
 	}
 )
 
@@ -519,7 +523,7 @@ func (x *GetRequest) GetConsistency() Consistency {
 	if x != nil {
 		return x.Consistency
 	}
-	return Consistency_CONSISTENCY_LINEARIZABLE
+	return Consistency_CONSISTENCY_UNSPECIFIED
 }
 
 type GetResponse struct {
@@ -1880,7 +1884,10 @@ type QueryRequest struct {
 	// Reads the state at this timestamp. 0 means a fresh snapshot.
 	At uint64 `protobuf:"varint,3,opt,name=at,proto3" json:"at,omitempty"`
 	// The query fails if the shards read more rows. 0 means no limit.
-	MaxRowsRead   uint64 `protobuf:"varint,4,opt,name=max_rows_read,json=maxRowsRead,proto3" json:"max_rows_read,omitempty"`
+	MaxRowsRead uint64 `protobuf:"varint,4,opt,name=max_rows_read,json=maxRowsRead,proto3" json:"max_rows_read,omitempty"`
+	// The key prefix of a graph. If it is set, `query` is Cypher, `max_rows_read` limits the edges read and is 1,000,000
+	// by default, the result can take at most 16 MiB of memory, and the responses have no counters.
+	Graph         string `protobuf:"bytes,5,opt,name=graph,proto3" json:"graph,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1941,6 +1948,13 @@ func (x *QueryRequest) GetMaxRowsRead() uint64 {
 		return x.MaxRowsRead
 	}
 	return 0
+}
+
+func (x *QueryRequest) GetGraph() string {
+	if x != nil {
+		return x.Graph
+	}
+	return ""
 }
 
 // A batch of rows. There is at least one message, and a message without rows reports progress. The result is complete
@@ -2035,6 +2049,383 @@ func (x *QueryResponse) GetNotJson() uint64 {
 	return 0
 }
 
+type GraphVertex struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Empty if the vertex has no label.
+	Label string `protobuf:"bytes,2,opt,name=label,proto3" json:"label,omitempty"`
+	// A JSON object. Empty if there are no properties.
+	PropertiesJson string `protobuf:"bytes,3,opt,name=properties_json,json=propertiesJson,proto3" json:"properties_json,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *GraphVertex) Reset() {
+	*x = GraphVertex{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GraphVertex) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GraphVertex) ProtoMessage() {}
+
+func (x *GraphVertex) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GraphVertex.ProtoReflect.Descriptor instead.
+func (*GraphVertex) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *GraphVertex) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *GraphVertex) GetLabel() string {
+	if x != nil {
+		return x.Label
+	}
+	return ""
+}
+
+func (x *GraphVertex) GetPropertiesJson() string {
+	if x != nil {
+		return x.PropertiesJson
+	}
+	return ""
+}
+
+// Identifies an edge.
+type GraphEdgeId struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the vertex at which the edge starts.
+	Source   string `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
+	EdgeType string `protobuf:"bytes,2,opt,name=edge_type,json=edgeType,proto3" json:"edge_type,omitempty"`
+	// The ID of the vertex at which the edge ends.
+	Target string `protobuf:"bytes,3,opt,name=target,proto3" json:"target,omitempty"`
+	// Distinguishes edges with the same ends and type.
+	Rank          uint64 `protobuf:"varint,4,opt,name=rank,proto3" json:"rank,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GraphEdgeId) Reset() {
+	*x = GraphEdgeId{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GraphEdgeId) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GraphEdgeId) ProtoMessage() {}
+
+func (x *GraphEdgeId) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GraphEdgeId.ProtoReflect.Descriptor instead.
+func (*GraphEdgeId) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *GraphEdgeId) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *GraphEdgeId) GetEdgeType() string {
+	if x != nil {
+		return x.EdgeType
+	}
+	return ""
+}
+
+func (x *GraphEdgeId) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *GraphEdgeId) GetRank() uint64 {
+	if x != nil {
+		return x.Rank
+	}
+	return 0
+}
+
+type GraphEdge struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    *GraphEdgeId           `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// A JSON object. Empty if there are no properties.
+	PropertiesJson string `protobuf:"bytes,2,opt,name=properties_json,json=propertiesJson,proto3" json:"properties_json,omitempty"`
+	// The time until the edge expires, in milliseconds. 0 means that it does not expire.
+	TtlMs         uint64 `protobuf:"varint,3,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GraphEdge) Reset() {
+	*x = GraphEdge{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GraphEdge) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GraphEdge) ProtoMessage() {}
+
+func (x *GraphEdge) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GraphEdge.ProtoReflect.Descriptor instead.
+func (*GraphEdge) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *GraphEdge) GetId() *GraphEdgeId {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *GraphEdge) GetPropertiesJson() string {
+	if x != nil {
+		return x.PropertiesJson
+	}
+	return ""
+}
+
+func (x *GraphEdge) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+// A graph write has no `WriteId`. Each change is idempotent, but a repeated one can undo a write that came in between.
+type GraphWriteRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key prefix of the graph.
+	Graph string `protobuf:"bytes,1,opt,name=graph,proto3" json:"graph,omitempty"`
+	// Types that are valid to be assigned to Change:
+	//
+	//	*GraphWriteRequest_PutVertex
+	//	*GraphWriteRequest_PutEdge
+	//	*GraphWriteRequest_DeleteVertex
+	//	*GraphWriteRequest_DeleteEdge
+	Change        isGraphWriteRequest_Change `protobuf_oneof:"change"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GraphWriteRequest) Reset() {
+	*x = GraphWriteRequest{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GraphWriteRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GraphWriteRequest) ProtoMessage() {}
+
+func (x *GraphWriteRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GraphWriteRequest.ProtoReflect.Descriptor instead.
+func (*GraphWriteRequest) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *GraphWriteRequest) GetGraph() string {
+	if x != nil {
+		return x.Graph
+	}
+	return ""
+}
+
+func (x *GraphWriteRequest) GetChange() isGraphWriteRequest_Change {
+	if x != nil {
+		return x.Change
+	}
+	return nil
+}
+
+func (x *GraphWriteRequest) GetPutVertex() *GraphVertex {
+	if x != nil {
+		if x, ok := x.Change.(*GraphWriteRequest_PutVertex); ok {
+			return x.PutVertex
+		}
+	}
+	return nil
+}
+
+func (x *GraphWriteRequest) GetPutEdge() *GraphEdge {
+	if x != nil {
+		if x, ok := x.Change.(*GraphWriteRequest_PutEdge); ok {
+			return x.PutEdge
+		}
+	}
+	return nil
+}
+
+func (x *GraphWriteRequest) GetDeleteVertex() string {
+	if x != nil {
+		if x, ok := x.Change.(*GraphWriteRequest_DeleteVertex); ok {
+			return x.DeleteVertex
+		}
+	}
+	return ""
+}
+
+func (x *GraphWriteRequest) GetDeleteEdge() *GraphEdgeId {
+	if x != nil {
+		if x, ok := x.Change.(*GraphWriteRequest_DeleteEdge); ok {
+			return x.DeleteEdge
+		}
+	}
+	return nil
+}
+
+type isGraphWriteRequest_Change interface {
+	isGraphWriteRequest_Change()
+}
+
+type GraphWriteRequest_PutVertex struct {
+	// Creates a vertex, or replaces its label and properties.
+	PutVertex *GraphVertex `protobuf:"bytes,2,opt,name=put_vertex,json=putVertex,proto3,oneof"`
+}
+
+type GraphWriteRequest_PutEdge struct {
+	// Creates an edge, or replaces its properties and expiry time. Both vertices must exist.
+	PutEdge *GraphEdge `protobuf:"bytes,3,opt,name=put_edge,json=putEdge,proto3,oneof"`
+}
+
+type GraphWriteRequest_DeleteVertex struct {
+	// Deletes the vertex with this ID, and its edges.
+	DeleteVertex string `protobuf:"bytes,4,opt,name=delete_vertex,json=deleteVertex,proto3,oneof"`
+}
+
+type GraphWriteRequest_DeleteEdge struct {
+	DeleteEdge *GraphEdgeId `protobuf:"bytes,5,opt,name=delete_edge,json=deleteEdge,proto3,oneof"`
+}
+
+func (*GraphWriteRequest_PutVertex) isGraphWriteRequest_Change() {}
+
+func (*GraphWriteRequest_PutEdge) isGraphWriteRequest_Change() {}
+
+func (*GraphWriteRequest_DeleteVertex) isGraphWriteRequest_Change() {}
+
+func (*GraphWriteRequest_DeleteEdge) isGraphWriteRequest_Change() {}
+
+type GraphWriteResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the vertex or edge that was to be deleted existed.
+	Deleted bool `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The edges of the deleted vertex still occupy space, and its ID cannot be used. Repeat the request to continue.
+	Pending       bool `protobuf:"varint,2,opt,name=pending,proto3" json:"pending,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GraphWriteResponse) Reset() {
+	*x = GraphWriteResponse{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GraphWriteResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GraphWriteResponse) ProtoMessage() {}
+
+func (x *GraphWriteResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GraphWriteResponse.ProtoReflect.Descriptor instead.
+func (*GraphWriteResponse) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *GraphWriteResponse) GetDeleted() bool {
+	if x != nil {
+		return x.Deleted
+	}
+	return false
+}
+
+func (x *GraphWriteResponse) GetPending() bool {
+	if x != nil {
+		return x.Pending
+	}
+	return false
+}
+
 type ChangesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Range *KeyRange              `protobuf:"bytes,1,opt,name=range,proto3" json:"range,omitempty"`
@@ -2048,7 +2439,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	mi := &file_nomad_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2060,7 +2451,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	mi := &file_nomad_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2073,7 +2464,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ChangesRequest) GetRange() *KeyRange {
@@ -2110,7 +2501,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	mi := &file_nomad_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2122,7 +2513,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	mi := &file_nomad_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2135,7 +2526,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ChangesResponse) GetTs() uint64 {
@@ -2166,7 +2557,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	mi := &file_nomad_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2178,7 +2569,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	mi := &file_nomad_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2191,7 +2582,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Change) GetKey() []byte {
@@ -2230,7 +2621,7 @@ type GatewaysRequest struct {
 
 func (x *GatewaysRequest) Reset() {
 	*x = GatewaysRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	mi := &file_nomad_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2242,7 +2633,7 @@ func (x *GatewaysRequest) String() string {
 func (*GatewaysRequest) ProtoMessage() {}
 
 func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	mi := &file_nomad_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2255,7 +2646,7 @@ func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysRequest.ProtoReflect.Descriptor instead.
 func (*GatewaysRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 type GatewaysResponse struct {
@@ -2270,7 +2661,7 @@ type GatewaysResponse struct {
 
 func (x *GatewaysResponse) Reset() {
 	*x = GatewaysResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[32]
+	mi := &file_nomad_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2282,7 +2673,7 @@ func (x *GatewaysResponse) String() string {
 func (*GatewaysResponse) ProtoMessage() {}
 
 func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[32]
+	mi := &file_nomad_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2295,7 +2686,7 @@ func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysResponse.ProtoReflect.Descriptor instead.
 func (*GatewaysResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GatewaysResponse) GetClusterId() string {
@@ -2332,7 +2723,7 @@ type Gateway struct {
 
 func (x *Gateway) Reset() {
 	*x = Gateway{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[33]
+	mi := &file_nomad_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2344,7 +2735,7 @@ func (x *Gateway) String() string {
 func (*Gateway) ProtoMessage() {}
 
 func (x *Gateway) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[33]
+	mi := &file_nomad_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2357,7 +2748,7 @@ func (x *Gateway) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gateway.ProtoReflect.Descriptor instead.
 func (*Gateway) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Gateway) GetNode() string {
@@ -2497,12 +2888,13 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x02at\x18\x05 \x01(\x04R\x02at\"B\n" +
 	"\rRangeResponse\x12!\n" +
 	"\x04rows\x18\x01 \x03(\v2\r.nomad.v1.RowR\x04rows\x12\x0e\n" +
-	"\x02at\x18\x02 \x01(\x04R\x02at\"\x81\x01\n" +
+	"\x02at\x18\x02 \x01(\x04R\x02at\"\x97\x01\n" +
 	"\fQueryRequest\x12\x14\n" +
 	"\x05query\x18\x01 \x01(\tR\x05query\x12'\n" +
 	"\x0fparameters_json\x18\x02 \x01(\tR\x0eparametersJson\x12\x0e\n" +
 	"\x02at\x18\x03 \x01(\x04R\x02at\x12\"\n" +
-	"\rmax_rows_read\x18\x04 \x01(\x04R\vmaxRowsRead\"\xad\x01\n" +
+	"\rmax_rows_read\x18\x04 \x01(\x04R\vmaxRowsRead\x12\x14\n" +
+	"\x05graph\x18\x05 \x01(\tR\x05graph\"\xad\x01\n" +
 	"\rQueryResponse\x12\x18\n" +
 	"\acolumns\x18\x01 \x03(\tR\acolumns\x12\x1b\n" +
 	"\trows_json\x18\x02 \x03(\tR\browsJson\x12\x0e\n" +
@@ -2510,7 +2902,32 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\tread_rows\x18\x04 \x01(\x04R\breadRows\x12\x1d\n" +
 	"\n" +
 	"read_bytes\x18\x05 \x01(\x04R\treadBytes\x12\x19\n" +
-	"\bnot_json\x18\x06 \x01(\x04R\anotJson\"d\n" +
+	"\bnot_json\x18\x06 \x01(\x04R\anotJson\"\\\n" +
+	"\vGraphVertex\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
+	"\x05label\x18\x02 \x01(\tR\x05label\x12'\n" +
+	"\x0fproperties_json\x18\x03 \x01(\tR\x0epropertiesJson\"n\n" +
+	"\vGraphEdgeId\x12\x16\n" +
+	"\x06source\x18\x01 \x01(\tR\x06source\x12\x1b\n" +
+	"\tedge_type\x18\x02 \x01(\tR\bedgeType\x12\x16\n" +
+	"\x06target\x18\x03 \x01(\tR\x06target\x12\x12\n" +
+	"\x04rank\x18\x04 \x01(\x04R\x04rank\"r\n" +
+	"\tGraphEdge\x12%\n" +
+	"\x02id\x18\x01 \x01(\v2\x15.nomad.v1.GraphEdgeIdR\x02id\x12'\n" +
+	"\x0fproperties_json\x18\x02 \x01(\tR\x0epropertiesJson\x12\x15\n" +
+	"\x06ttl_ms\x18\x03 \x01(\x04R\x05ttlMs\"\xfe\x01\n" +
+	"\x11GraphWriteRequest\x12\x14\n" +
+	"\x05graph\x18\x01 \x01(\tR\x05graph\x126\n" +
+	"\n" +
+	"put_vertex\x18\x02 \x01(\v2\x15.nomad.v1.GraphVertexH\x00R\tputVertex\x120\n" +
+	"\bput_edge\x18\x03 \x01(\v2\x13.nomad.v1.GraphEdgeH\x00R\aputEdge\x12%\n" +
+	"\rdelete_vertex\x18\x04 \x01(\tH\x00R\fdeleteVertex\x128\n" +
+	"\vdelete_edge\x18\x05 \x01(\v2\x15.nomad.v1.GraphEdgeIdH\x00R\n" +
+	"deleteEdgeB\b\n" +
+	"\x06change\"H\n" +
+	"\x12GraphWriteResponse\x12\x18\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted\x12\x18\n" +
+	"\apending\x18\x02 \x01(\bR\apending\"d\n" +
 	"\x0eChangesRequest\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.nomad.v1.KeyRangeR\x05range\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x12\n" +
@@ -2532,17 +2949,18 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\aGateway\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone*B\n" +
-	"\vConsistency\x12\x1c\n" +
-	"\x18CONSISTENCY_LINEARIZABLE\x10\x00\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x01*\x8c\x01\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone*_\n" +
+	"\vConsistency\x12\x1b\n" +
+	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11CONSISTENCY_STALE\x10\x01\x12\x1c\n" +
+	"\x18CONSISTENCY_LINEARIZABLE\x10\x02*\x8c\x01\n" +
 	"\n" +
 	"ChangeKind\x12\x1b\n" +
 	"\x17CHANGE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fCHANGE_KIND_PUT\x10\x01\x12\x17\n" +
 	"\x13CHANGE_KIND_DELETED\x10\x02\x12\x17\n" +
 	"\x13CHANGE_KIND_EXPIRED\x10\x03\x12\x1a\n" +
-	"\x16CHANGE_KIND_COLLECTION\x10\x042\xd4\x04\n" +
+	"\x16CHANGE_KIND_COLLECTION\x10\x042\x9d\x05\n" +
 	"\x02Kv\x122\n" +
 	"\x03Get\x12\x14.nomad.v1.GetRequest\x1a\x15.nomad.v1.GetResponse\x122\n" +
 	"\x03Put\x12\x14.nomad.v1.PutRequest\x1a\x15.nomad.v1.PutResponse\x12;\n" +
@@ -2551,7 +2969,9 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x03Txn\x12\x14.nomad.v1.TxnRequest\x1a\x15.nomad.v1.TxnResponse\x12A\n" +
 	"\bSnapshot\x12\x19.nomad.v1.SnapshotRequest\x1a\x1a.nomad.v1.SnapshotResponse\x12:\n" +
 	"\x05Range\x12\x16.nomad.v1.RangeRequest\x1a\x17.nomad.v1.RangeResponse0\x01\x12:\n" +
-	"\x05Query\x12\x16.nomad.v1.QueryRequest\x1a\x17.nomad.v1.QueryResponse0\x01\x12@\n" +
+	"\x05Query\x12\x16.nomad.v1.QueryRequest\x1a\x17.nomad.v1.QueryResponse0\x01\x12G\n" +
+	"\n" +
+	"GraphWrite\x12\x1b.nomad.v1.GraphWriteRequest\x1a\x1c.nomad.v1.GraphWriteResponse\x12@\n" +
 	"\aChanges\x12\x18.nomad.v1.ChangesRequest\x1a\x19.nomad.v1.ChangesResponse0\x01\x12A\n" +
 	"\bGateways\x12\x19.nomad.v1.GatewaysRequest\x1a\x1a.nomad.v1.GatewaysResponseb\x06proto3"
 
@@ -2568,44 +2988,49 @@ func file_nomad_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_nomad_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_nomad_v1_kv_proto_goTypes = []any{
-	(Consistency)(0),         // 0: nomad.v1.Consistency
-	(ChangeKind)(0),          // 1: nomad.v1.ChangeKind
-	(*WriteId)(nil),          // 2: nomad.v1.WriteId
-	(*Row)(nil),              // 3: nomad.v1.Row
-	(*KeyRange)(nil),         // 4: nomad.v1.KeyRange
-	(*Condition)(nil),        // 5: nomad.v1.Condition
-	(*GetRequest)(nil),       // 6: nomad.v1.GetRequest
-	(*GetResponse)(nil),      // 7: nomad.v1.GetResponse
-	(*PutRequest)(nil),       // 8: nomad.v1.PutRequest
-	(*PutResponse)(nil),      // 9: nomad.v1.PutResponse
-	(*DeleteRequest)(nil),    // 10: nomad.v1.DeleteRequest
-	(*DeleteResponse)(nil),   // 11: nomad.v1.DeleteResponse
-	(*IncrRequest)(nil),      // 12: nomad.v1.IncrRequest
-	(*IncrResponse)(nil),     // 13: nomad.v1.IncrResponse
-	(*TxnRequest)(nil),       // 14: nomad.v1.TxnRequest
-	(*TxnCondition)(nil),     // 15: nomad.v1.TxnCondition
-	(*Read)(nil),             // 16: nomad.v1.Read
-	(*Operation)(nil),        // 17: nomad.v1.Operation
-	(*GetOperation)(nil),     // 18: nomad.v1.GetOperation
-	(*PutOperation)(nil),     // 19: nomad.v1.PutOperation
-	(*DeleteOperation)(nil),  // 20: nomad.v1.DeleteOperation
-	(*IncrOperation)(nil),    // 21: nomad.v1.IncrOperation
-	(*TxnResponse)(nil),      // 22: nomad.v1.TxnResponse
-	(*OperationResult)(nil),  // 23: nomad.v1.OperationResult
-	(*SnapshotRequest)(nil),  // 24: nomad.v1.SnapshotRequest
-	(*SnapshotResponse)(nil), // 25: nomad.v1.SnapshotResponse
-	(*RangeRequest)(nil),     // 26: nomad.v1.RangeRequest
-	(*RangeResponse)(nil),    // 27: nomad.v1.RangeResponse
-	(*QueryRequest)(nil),     // 28: nomad.v1.QueryRequest
-	(*QueryResponse)(nil),    // 29: nomad.v1.QueryResponse
-	(*ChangesRequest)(nil),   // 30: nomad.v1.ChangesRequest
-	(*ChangesResponse)(nil),  // 31: nomad.v1.ChangesResponse
-	(*Change)(nil),           // 32: nomad.v1.Change
-	(*GatewaysRequest)(nil),  // 33: nomad.v1.GatewaysRequest
-	(*GatewaysResponse)(nil), // 34: nomad.v1.GatewaysResponse
-	(*Gateway)(nil),          // 35: nomad.v1.Gateway
+	(Consistency)(0),           // 0: nomad.v1.Consistency
+	(ChangeKind)(0),            // 1: nomad.v1.ChangeKind
+	(*WriteId)(nil),            // 2: nomad.v1.WriteId
+	(*Row)(nil),                // 3: nomad.v1.Row
+	(*KeyRange)(nil),           // 4: nomad.v1.KeyRange
+	(*Condition)(nil),          // 5: nomad.v1.Condition
+	(*GetRequest)(nil),         // 6: nomad.v1.GetRequest
+	(*GetResponse)(nil),        // 7: nomad.v1.GetResponse
+	(*PutRequest)(nil),         // 8: nomad.v1.PutRequest
+	(*PutResponse)(nil),        // 9: nomad.v1.PutResponse
+	(*DeleteRequest)(nil),      // 10: nomad.v1.DeleteRequest
+	(*DeleteResponse)(nil),     // 11: nomad.v1.DeleteResponse
+	(*IncrRequest)(nil),        // 12: nomad.v1.IncrRequest
+	(*IncrResponse)(nil),       // 13: nomad.v1.IncrResponse
+	(*TxnRequest)(nil),         // 14: nomad.v1.TxnRequest
+	(*TxnCondition)(nil),       // 15: nomad.v1.TxnCondition
+	(*Read)(nil),               // 16: nomad.v1.Read
+	(*Operation)(nil),          // 17: nomad.v1.Operation
+	(*GetOperation)(nil),       // 18: nomad.v1.GetOperation
+	(*PutOperation)(nil),       // 19: nomad.v1.PutOperation
+	(*DeleteOperation)(nil),    // 20: nomad.v1.DeleteOperation
+	(*IncrOperation)(nil),      // 21: nomad.v1.IncrOperation
+	(*TxnResponse)(nil),        // 22: nomad.v1.TxnResponse
+	(*OperationResult)(nil),    // 23: nomad.v1.OperationResult
+	(*SnapshotRequest)(nil),    // 24: nomad.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),   // 25: nomad.v1.SnapshotResponse
+	(*RangeRequest)(nil),       // 26: nomad.v1.RangeRequest
+	(*RangeResponse)(nil),      // 27: nomad.v1.RangeResponse
+	(*QueryRequest)(nil),       // 28: nomad.v1.QueryRequest
+	(*QueryResponse)(nil),      // 29: nomad.v1.QueryResponse
+	(*GraphVertex)(nil),        // 30: nomad.v1.GraphVertex
+	(*GraphEdgeId)(nil),        // 31: nomad.v1.GraphEdgeId
+	(*GraphEdge)(nil),          // 32: nomad.v1.GraphEdge
+	(*GraphWriteRequest)(nil),  // 33: nomad.v1.GraphWriteRequest
+	(*GraphWriteResponse)(nil), // 34: nomad.v1.GraphWriteResponse
+	(*ChangesRequest)(nil),     // 35: nomad.v1.ChangesRequest
+	(*ChangesResponse)(nil),    // 36: nomad.v1.ChangesResponse
+	(*Change)(nil),             // 37: nomad.v1.Change
+	(*GatewaysRequest)(nil),    // 38: nomad.v1.GatewaysRequest
+	(*GatewaysResponse)(nil),   // 39: nomad.v1.GatewaysResponse
+	(*Gateway)(nil),            // 40: nomad.v1.Gateway
 }
 var file_nomad_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: nomad.v1.GetRequest.consistency:type_name -> nomad.v1.Consistency
@@ -2633,35 +3058,41 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	4,  // 22: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
 	4,  // 23: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
 	3,  // 24: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
-	4,  // 25: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
-	32, // 26: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
-	1,  // 27: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
-	35, // 28: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
-	6,  // 29: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
-	8,  // 30: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
-	10, // 31: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
-	12, // 32: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
-	14, // 33: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
-	24, // 34: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
-	26, // 35: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
-	28, // 36: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
-	30, // 37: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
-	33, // 38: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
-	7,  // 39: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
-	9,  // 40: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
-	11, // 41: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
-	13, // 42: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
-	22, // 43: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
-	25, // 44: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
-	27, // 45: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
-	29, // 46: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
-	31, // 47: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
-	34, // 48: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
-	39, // [39:49] is the sub-list for method output_type
-	29, // [29:39] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	31, // 25: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
+	30, // 26: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
+	32, // 27: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
+	31, // 28: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
+	4,  // 29: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
+	37, // 30: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
+	1,  // 31: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
+	40, // 32: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
+	6,  // 33: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
+	8,  // 34: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
+	10, // 35: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
+	12, // 36: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
+	14, // 37: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
+	24, // 38: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
+	26, // 39: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
+	28, // 40: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
+	33, // 41: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
+	35, // 42: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
+	38, // 43: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
+	7,  // 44: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
+	9,  // 45: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
+	11, // 46: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
+	13, // 47: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
+	22, // 48: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
+	25, // 49: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
+	27, // 50: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
+	29, // 51: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
+	34, // 52: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
+	36, // 53: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
+	39, // 54: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
+	44, // [44:55] is the sub-list for method output_type
+	33, // [33:44] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_nomad_v1_kv_proto_init() }
@@ -2684,13 +3115,19 @@ func file_nomad_v1_kv_proto_init() {
 		(*Operation_Delete)(nil),
 		(*Operation_Incr)(nil),
 	}
+	file_nomad_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
+		(*GraphWriteRequest_PutVertex)(nil),
+		(*GraphWriteRequest_PutEdge)(nil),
+		(*GraphWriteRequest_DeleteVertex)(nil),
+		(*GraphWriteRequest_DeleteEdge)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_nomad_v1_kv_proto_rawDesc), len(file_nomad_v1_kv_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   34,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -26,16 +26,17 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Kv_Get_FullMethodName      = "/nomad.v1.Kv/Get"
-	Kv_Put_FullMethodName      = "/nomad.v1.Kv/Put"
-	Kv_Delete_FullMethodName   = "/nomad.v1.Kv/Delete"
-	Kv_Incr_FullMethodName     = "/nomad.v1.Kv/Incr"
-	Kv_Txn_FullMethodName      = "/nomad.v1.Kv/Txn"
-	Kv_Snapshot_FullMethodName = "/nomad.v1.Kv/Snapshot"
-	Kv_Range_FullMethodName    = "/nomad.v1.Kv/Range"
-	Kv_Query_FullMethodName    = "/nomad.v1.Kv/Query"
-	Kv_Changes_FullMethodName  = "/nomad.v1.Kv/Changes"
-	Kv_Gateways_FullMethodName = "/nomad.v1.Kv/Gateways"
+	Kv_Get_FullMethodName        = "/nomad.v1.Kv/Get"
+	Kv_Put_FullMethodName        = "/nomad.v1.Kv/Put"
+	Kv_Delete_FullMethodName     = "/nomad.v1.Kv/Delete"
+	Kv_Incr_FullMethodName       = "/nomad.v1.Kv/Incr"
+	Kv_Txn_FullMethodName        = "/nomad.v1.Kv/Txn"
+	Kv_Snapshot_FullMethodName   = "/nomad.v1.Kv/Snapshot"
+	Kv_Range_FullMethodName      = "/nomad.v1.Kv/Range"
+	Kv_Query_FullMethodName      = "/nomad.v1.Kv/Query"
+	Kv_GraphWrite_FullMethodName = "/nomad.v1.Kv/GraphWrite"
+	Kv_Changes_FullMethodName    = "/nomad.v1.Kv/Changes"
+	Kv_Gateways_FullMethodName   = "/nomad.v1.Kv/Gateways"
 )
 
 // KvClient is the client API for Kv service.
@@ -58,8 +59,10 @@ type KvClient interface {
 	Snapshot(ctx context.Context, in *SnapshotRequest, opts ...grpc.CallOption) (*SnapshotResponse, error)
 	// Streams the rows of a key range, all read at one timestamp.
 	Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RangeResponse], error)
-	// Runs a SQL query over JSON values at one timestamp, and streams its rows.
+	// Runs a SQL query over JSON values, or a Cypher query on a graph, at one timestamp, and streams its rows.
 	Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[QueryResponse], error)
+	// Writes or deletes one vertex or edge of a graph.
+	GraphWrite(ctx context.Context, in *GraphWriteRequest, opts ...grpc.CallOption) (*GraphWriteResponse, error)
 	// Streams the changes to a key range, in timestamp order.
 	Changes(ctx context.Context, in *ChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ChangesResponse], error)
 	// Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum.
@@ -172,6 +175,16 @@ func (c *kvClient) Query(ctx context.Context, in *QueryRequest, opts ...grpc.Cal
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Kv_QueryClient = grpc.ServerStreamingClient[QueryResponse]
 
+func (c *kvClient) GraphWrite(ctx context.Context, in *GraphWriteRequest, opts ...grpc.CallOption) (*GraphWriteResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GraphWriteResponse)
+	err := c.cc.Invoke(ctx, Kv_GraphWrite_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *kvClient) Changes(ctx context.Context, in *ChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ChangesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[2], Kv_Changes_FullMethodName, cOpts...)
@@ -221,8 +234,10 @@ type KvServer interface {
 	Snapshot(context.Context, *SnapshotRequest) (*SnapshotResponse, error)
 	// Streams the rows of a key range, all read at one timestamp.
 	Range(*RangeRequest, grpc.ServerStreamingServer[RangeResponse]) error
-	// Runs a SQL query over JSON values at one timestamp, and streams its rows.
+	// Runs a SQL query over JSON values, or a Cypher query on a graph, at one timestamp, and streams its rows.
 	Query(*QueryRequest, grpc.ServerStreamingServer[QueryResponse]) error
+	// Writes or deletes one vertex or edge of a graph.
+	GraphWrite(context.Context, *GraphWriteRequest) (*GraphWriteResponse, error)
 	// Streams the changes to a key range, in timestamp order.
 	Changes(*ChangesRequest, grpc.ServerStreamingServer[ChangesResponse]) error
 	// Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum.
@@ -260,6 +275,9 @@ func (UnimplementedKvServer) Range(*RangeRequest, grpc.ServerStreamingServer[Ran
 }
 func (UnimplementedKvServer) Query(*QueryRequest, grpc.ServerStreamingServer[QueryResponse]) error {
 	return status.Error(codes.Unimplemented, "method Query not implemented")
+}
+func (UnimplementedKvServer) GraphWrite(context.Context, *GraphWriteRequest) (*GraphWriteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GraphWrite not implemented")
 }
 func (UnimplementedKvServer) Changes(*ChangesRequest, grpc.ServerStreamingServer[ChangesResponse]) error {
 	return status.Error(codes.Unimplemented, "method Changes not implemented")
@@ -418,6 +436,24 @@ func _Kv_Query_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Kv_QueryServer = grpc.ServerStreamingServer[QueryResponse]
 
+func _Kv_GraphWrite_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GraphWriteRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).GraphWrite(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_GraphWrite_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).GraphWrite(ctx, req.(*GraphWriteRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Kv_Changes_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ChangesRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -477,6 +513,10 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Snapshot",
 			Handler:    _Kv_Snapshot_Handler,
+		},
+		{
+			MethodName: "GraphWrite",
+			Handler:    _Kv_GraphWrite_Handler,
 		},
 		{
 			MethodName: "Gateways",

@@ -17,6 +17,7 @@ from ._errors import (
     UnavailableError,
     UnknownOutcomeError,
 )
+from ._graph import Graph, VertexDeletion
 from ._hooks import Attempt, Call, Hooks
 from ._operations import Condition, Delete, Exists, Get, Incr, Operation, Put, TsIs, ValueIs
 from ._results import DeleteResult, IncrResult, OperationResult, PutResult, Row, TxnResult
@@ -41,6 +42,7 @@ __all__ = [
     "Event",
     "Exists",
     "Get",
+    "Graph",
     "HistoryExpiredError",
     "Hooks",
     "Incr",
@@ -61,6 +63,7 @@ __all__ = [
     "UnavailableError",
     "UnknownOutcomeError",
     "ValueIs",
+    "VertexDeletion",
     "Watch",
     "connect",
 ]

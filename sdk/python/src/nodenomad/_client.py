@@ -8,6 +8,7 @@ from ._batch import Batch
 from ._breaker import Breaker
 from ._context import Context
 from ._errors import ContextError
+from ._graph import Graph
 from ._hooks import Hooks
 from ._operations import Bounds, Condition, Data, Operation, Ttl, encode_condition, encode_operation, to_bytes, ttl_ms
 from ._pool import Pool
@@ -195,6 +196,10 @@ class Client:
         the first row, the iterator raises `UnavailableError`.
         """
         return run_query(self._retrier, query_request(sql, parameters or {}, at or 0, max_rows_read), timeout)
+
+    def graph(self, prefix: str) -> Graph:
+        """Returns the graph that `nomad graph create` has created under a key prefix. This sends no request."""
+        return Graph(self._retrier, prefix)
 
     def watch(
         self,

@@ -149,6 +149,19 @@ class Retrier:
                 if not retry or not attempts.back_off(failure):
                     raise public
 
+    def write_without_id(self, method: str, send: Send[T], deadline: Deadline) -> T:
+        """Repeats a write only after a node has reported that nothing changed."""
+        with self._call(method, deadline) as attempts:
+            while True:
+                try:
+                    return attempts.make(attempts.select_gateway(), send)
+                except AttemptError as error:
+                    report = error.report
+                    if report is None or report.outcome != error_pb2.OUTCOME_NOTHING_CHANGED:
+                        raise _unknown_outcome(error, report.transaction if report else "") from None
+                    if not error.retryable or not attempts.back_off(error):
+                        raise error.public() from None
+
     def _resolve(self, attempts: _Attempts, gateway: Gateway, request: WriteRequest, send: Send[T]) -> T:
         """Sends one write ID. Raises `AttemptError` only if that ID has not been applied and never will be."""
         transaction = ""

@@ -31,18 +31,22 @@ class _Consistency:
 
 class _ConsistencyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], builtins.type):
     DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
-    CONSISTENCY_LINEARIZABLE: _Consistency.ValueType  # 0
-    """The read sees every write that was acknowledged before it began."""
+    CONSISTENCY_UNSPECIFIED: _Consistency.ValueType  # 0
+    """Stale if the key's data class has `reads=stale`, and otherwise linearizable."""
     CONSISTENCY_STALE: _Consistency.ValueType  # 1
     """The read sees the state of any replica, which may be out of date. It needs no quorum."""
+    CONSISTENCY_LINEARIZABLE: _Consistency.ValueType  # 2
+    """The read sees every write that was acknowledged before it began."""
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper):
     """How recent the data of a read must be."""
 
-CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 0
-"""The read sees every write that was acknowledged before it began."""
+CONSISTENCY_UNSPECIFIED: Consistency.ValueType  # 0
+"""Stale if the key's data class has `reads=stale`, and otherwise linearizable."""
 CONSISTENCY_STALE: Consistency.ValueType  # 1
 """The read sees the state of any replica, which may be out of date. It needs no quorum."""
+CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 2
+"""The read sees every write that was acknowledged before it began."""
 global___Consistency = Consistency
 
 class _ChangeKind:
@@ -755,6 +759,7 @@ class QueryRequest(google.protobuf.message.Message):
     PARAMETERS_JSON_FIELD_NUMBER: builtins.int
     AT_FIELD_NUMBER: builtins.int
     MAX_ROWS_READ_FIELD_NUMBER: builtins.int
+    GRAPH_FIELD_NUMBER: builtins.int
     query: builtins.str
     """One SELECT statement, optionally after EXPLAIN."""
     parameters_json: builtins.str
@@ -763,6 +768,10 @@ class QueryRequest(google.protobuf.message.Message):
     """Reads the state at this timestamp. 0 means a fresh snapshot."""
     max_rows_read: builtins.int
     """The query fails if the shards read more rows. 0 means no limit."""
+    graph: builtins.str
+    """The key prefix of a graph. If it is set, `query` is Cypher, `max_rows_read` limits the edges read and is 1,000,000
+    by default, the result can take at most 16 MiB of memory, and the responses have no counters.
+    """
     def __init__(
         self,
         *,
@@ -770,8 +779,9 @@ class QueryRequest(google.protobuf.message.Message):
         parameters_json: builtins.str = ...,
         at: builtins.int = ...,
         max_rows_read: builtins.int = ...,
+        graph: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "max_rows_read", b"max_rows_read", "parameters_json", b"parameters_json", "query", b"query"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "graph", b"graph", "max_rows_read", b"max_rows_read", "parameters_json", b"parameters_json", "query", b"query"]) -> None: ...
 
 global___QueryRequest = QueryRequest
 
@@ -818,6 +828,143 @@ class QueryResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["at", b"at", "columns", b"columns", "not_json", b"not_json", "read_bytes", b"read_bytes", "read_rows", b"read_rows", "rows_json", b"rows_json"]) -> None: ...
 
 global___QueryResponse = QueryResponse
+
+@typing.final
+class GraphVertex(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    LABEL_FIELD_NUMBER: builtins.int
+    PROPERTIES_JSON_FIELD_NUMBER: builtins.int
+    id: builtins.str
+    label: builtins.str
+    """Empty if the vertex has no label."""
+    properties_json: builtins.str
+    """A JSON object. Empty if there are no properties."""
+    def __init__(
+        self,
+        *,
+        id: builtins.str = ...,
+        label: builtins.str = ...,
+        properties_json: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["id", b"id", "label", b"label", "properties_json", b"properties_json"]) -> None: ...
+
+global___GraphVertex = GraphVertex
+
+@typing.final
+class GraphEdgeId(google.protobuf.message.Message):
+    """Identifies an edge."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: builtins.int
+    EDGE_TYPE_FIELD_NUMBER: builtins.int
+    TARGET_FIELD_NUMBER: builtins.int
+    RANK_FIELD_NUMBER: builtins.int
+    source: builtins.str
+    """The ID of the vertex at which the edge starts."""
+    edge_type: builtins.str
+    target: builtins.str
+    """The ID of the vertex at which the edge ends."""
+    rank: builtins.int
+    """Distinguishes edges with the same ends and type."""
+    def __init__(
+        self,
+        *,
+        source: builtins.str = ...,
+        edge_type: builtins.str = ...,
+        target: builtins.str = ...,
+        rank: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["edge_type", b"edge_type", "rank", b"rank", "source", b"source", "target", b"target"]) -> None: ...
+
+global___GraphEdgeId = GraphEdgeId
+
+@typing.final
+class GraphEdge(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    PROPERTIES_JSON_FIELD_NUMBER: builtins.int
+    TTL_MS_FIELD_NUMBER: builtins.int
+    properties_json: builtins.str
+    """A JSON object. Empty if there are no properties."""
+    ttl_ms: builtins.int
+    """The time until the edge expires, in milliseconds. 0 means that it does not expire."""
+    @property
+    def id(self) -> global___GraphEdgeId: ...
+    def __init__(
+        self,
+        *,
+        id: global___GraphEdgeId | None = ...,
+        properties_json: builtins.str = ...,
+        ttl_ms: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["id", b"id"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["id", b"id", "properties_json", b"properties_json", "ttl_ms", b"ttl_ms"]) -> None: ...
+
+global___GraphEdge = GraphEdge
+
+@typing.final
+class GraphWriteRequest(google.protobuf.message.Message):
+    """A graph write has no `WriteId`. Each change is idempotent, but a repeated one can undo a write that came in between."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GRAPH_FIELD_NUMBER: builtins.int
+    PUT_VERTEX_FIELD_NUMBER: builtins.int
+    PUT_EDGE_FIELD_NUMBER: builtins.int
+    DELETE_VERTEX_FIELD_NUMBER: builtins.int
+    DELETE_EDGE_FIELD_NUMBER: builtins.int
+    graph: builtins.str
+    """The key prefix of the graph."""
+    delete_vertex: builtins.str
+    """Deletes the vertex with this ID, and its edges."""
+    @property
+    def put_vertex(self) -> global___GraphVertex:
+        """Creates a vertex, or replaces its label and properties."""
+
+    @property
+    def put_edge(self) -> global___GraphEdge:
+        """Creates an edge, or replaces its properties and expiry time. Both vertices must exist."""
+
+    @property
+    def delete_edge(self) -> global___GraphEdgeId: ...
+    def __init__(
+        self,
+        *,
+        graph: builtins.str = ...,
+        put_vertex: global___GraphVertex | None = ...,
+        put_edge: global___GraphEdge | None = ...,
+        delete_vertex: builtins.str = ...,
+        delete_edge: global___GraphEdgeId | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["change", b"change", "delete_edge", b"delete_edge", "delete_vertex", b"delete_vertex", "put_edge", b"put_edge", "put_vertex", b"put_vertex"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["change", b"change", "delete_edge", b"delete_edge", "delete_vertex", b"delete_vertex", "graph", b"graph", "put_edge", b"put_edge", "put_vertex", b"put_vertex"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["change", b"change"]) -> typing.Literal["put_vertex", "put_edge", "delete_vertex", "delete_edge"] | None: ...
+
+global___GraphWriteRequest = GraphWriteRequest
+
+@typing.final
+class GraphWriteResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DELETED_FIELD_NUMBER: builtins.int
+    PENDING_FIELD_NUMBER: builtins.int
+    deleted: builtins.bool
+    """Whether the vertex or edge that was to be deleted existed."""
+    pending: builtins.bool
+    """The edges of the deleted vertex still occupy space, and its ID cannot be used. Repeat the request to continue."""
+    def __init__(
+        self,
+        *,
+        deleted: builtins.bool = ...,
+        pending: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "pending", b"pending"]) -> None: ...
+
+global___GraphWriteResponse = GraphWriteResponse
 
 @typing.final
 class ChangesRequest(google.protobuf.message.Message):

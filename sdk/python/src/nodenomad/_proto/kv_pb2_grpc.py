@@ -75,6 +75,11 @@ class KvStub(object):
                 request_serializer=nodenomad_dot___proto_dot_kv__pb2.QueryRequest.SerializeToString,
                 response_deserializer=nodenomad_dot___proto_dot_kv__pb2.QueryResponse.FromString,
                 _registered_method=True)
+        self.GraphWrite = channel.unary_unary(
+                '/nomad.v1.Kv/GraphWrite',
+                request_serializer=nodenomad_dot___proto_dot_kv__pb2.GraphWriteRequest.SerializeToString,
+                response_deserializer=nodenomad_dot___proto_dot_kv__pb2.GraphWriteResponse.FromString,
+                _registered_method=True)
         self.Changes = channel.unary_stream(
                 '/nomad.v1.Kv/Changes',
                 request_serializer=nodenomad_dot___proto_dot_kv__pb2.ChangesRequest.SerializeToString,
@@ -141,7 +146,14 @@ class KvServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Query(self, request, context):
-        """Runs a SQL query over JSON values at one timestamp, and streams its rows.
+        """Runs a SQL query over JSON values, or a Cypher query on a graph, at one timestamp, and streams its rows.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GraphWrite(self, request, context):
+        """Writes or deletes one vertex or edge of a graph.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -203,6 +215,11 @@ def add_KvServicer_to_server(servicer, server):
                     servicer.Query,
                     request_deserializer=nodenomad_dot___proto_dot_kv__pb2.QueryRequest.FromString,
                     response_serializer=nodenomad_dot___proto_dot_kv__pb2.QueryResponse.SerializeToString,
+            ),
+            'GraphWrite': grpc.unary_unary_rpc_method_handler(
+                    servicer.GraphWrite,
+                    request_deserializer=nodenomad_dot___proto_dot_kv__pb2.GraphWriteRequest.FromString,
+                    response_serializer=nodenomad_dot___proto_dot_kv__pb2.GraphWriteResponse.SerializeToString,
             ),
             'Changes': grpc.unary_stream_rpc_method_handler(
                     servicer.Changes,
@@ -432,6 +449,33 @@ class Kv(object):
             '/nomad.v1.Kv/Query',
             nodenomad_dot___proto_dot_kv__pb2.QueryRequest.SerializeToString,
             nodenomad_dot___proto_dot_kv__pb2.QueryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GraphWrite(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nomad.v1.Kv/GraphWrite',
+            nodenomad_dot___proto_dot_kv__pb2.GraphWriteRequest.SerializeToString,
+            nodenomad_dot___proto_dot_kv__pb2.GraphWriteResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,7 +73,13 @@ class KvStub:
         nodenomad._proto.kv_pb2.QueryRequest,
         nodenomad._proto.kv_pb2.QueryResponse,
     ]
-    """Runs a SQL query over JSON values at one timestamp, and streams its rows."""
+    """Runs a SQL query over JSON values, or a Cypher query on a graph, at one timestamp, and streams its rows."""
+
+    GraphWrite: grpc.UnaryUnaryMultiCallable[
+        nodenomad._proto.kv_pb2.GraphWriteRequest,
+        nodenomad._proto.kv_pb2.GraphWriteResponse,
+    ]
+    """Writes or deletes one vertex or edge of a graph."""
 
     Changes: grpc.UnaryStreamMultiCallable[
         nodenomad._proto.kv_pb2.ChangesRequest,
@@ -136,7 +142,13 @@ class KvAsyncStub:
         nodenomad._proto.kv_pb2.QueryRequest,
         nodenomad._proto.kv_pb2.QueryResponse,
     ]
-    """Runs a SQL query over JSON values at one timestamp, and streams its rows."""
+    """Runs a SQL query over JSON values, or a Cypher query on a graph, at one timestamp, and streams its rows."""
+
+    GraphWrite: grpc.aio.UnaryUnaryMultiCallable[
+        nodenomad._proto.kv_pb2.GraphWriteRequest,
+        nodenomad._proto.kv_pb2.GraphWriteResponse,
+    ]
+    """Writes or deletes one vertex or edge of a graph."""
 
     Changes: grpc.aio.UnaryStreamMultiCallable[
         nodenomad._proto.kv_pb2.ChangesRequest,
@@ -215,7 +227,15 @@ class KvServicer(metaclass=abc.ABCMeta):
         request: nodenomad._proto.kv_pb2.QueryRequest,
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[nodenomad._proto.kv_pb2.QueryResponse], collections.abc.AsyncIterator[nodenomad._proto.kv_pb2.QueryResponse]]:
-        """Runs a SQL query over JSON values at one timestamp, and streams its rows."""
+        """Runs a SQL query over JSON values, or a Cypher query on a graph, at one timestamp, and streams its rows."""
+
+    @abc.abstractmethod
+    def GraphWrite(
+        self,
+        request: nodenomad._proto.kv_pb2.GraphWriteRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[nodenomad._proto.kv_pb2.GraphWriteResponse, collections.abc.Awaitable[nodenomad._proto.kv_pb2.GraphWriteResponse]]:
+        """Writes or deletes one vertex or edge of a graph."""
 
     @abc.abstractmethod
     def Changes(

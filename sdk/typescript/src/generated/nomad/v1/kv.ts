@@ -20,10 +20,12 @@ export const protobufFileName = "nomad/v1/kv.proto";
 
 /** How recent the data of a read must be. */
 export enum Consistency {
-  /** CONSISTENCY_LINEARIZABLE - The read sees every write that was acknowledged before it began. */
-  CONSISTENCY_LINEARIZABLE = 0,
+  /** CONSISTENCY_UNSPECIFIED - Stale if the key's data class has `reads=stale`, and otherwise linearizable. */
+  CONSISTENCY_UNSPECIFIED = 0,
   /** CONSISTENCY_STALE - The read sees the state of any replica, which may be out of date. It needs no quorum. */
   CONSISTENCY_STALE = 1,
+  /** CONSISTENCY_LINEARIZABLE - The read sees every write that was acknowledged before it began. */
+  CONSISTENCY_LINEARIZABLE = 2,
   UNRECOGNIZED = -1,
 }
 
@@ -305,6 +307,11 @@ export interface QueryRequest {
   at: bigint;
   /** The query fails if the shards read more rows. 0 means no limit. */
   maxRowsRead: bigint;
+  /**
+   * The key prefix of a graph. If it is set, `query` is Cypher, `max_rows_read` limits the edges read and is 1,000,000
+   * by default, the result can take at most 16 MiB of memory, and the responses have no counters.
+   */
+  graph: string;
 }
 
 /**
@@ -324,6 +331,59 @@ export interface QueryResponse {
   readBytes: bigint;
   /** The number of rows so far whose fields were null because their value is not JSON. */
   notJson: bigint;
+}
+
+export interface GraphVertex {
+  id: string;
+  /** Empty if the vertex has no label. */
+  label: string;
+  /** A JSON object. Empty if there are no properties. */
+  propertiesJson: string;
+}
+
+/** Identifies an edge. */
+export interface GraphEdgeId {
+  /** The ID of the vertex at which the edge starts. */
+  source: string;
+  edgeType: string;
+  /** The ID of the vertex at which the edge ends. */
+  target: string;
+  /** Distinguishes edges with the same ends and type. */
+  rank: bigint;
+}
+
+export interface GraphEdge {
+  id:
+    | GraphEdgeId
+    | undefined;
+  /** A JSON object. Empty if there are no properties. */
+  propertiesJson: string;
+  /** The time until the edge expires, in milliseconds. 0 means that it does not expire. */
+  ttlMs: bigint;
+}
+
+/** A graph write has no `WriteId`. Each change is idempotent, but a repeated one can undo a write that came in between. */
+export interface GraphWriteRequest {
+  /** The key prefix of the graph. */
+  graph: string;
+  /** Creates a vertex, or replaces its label and properties. */
+  putVertex?:
+    | GraphVertex
+    | undefined;
+  /** Creates an edge, or replaces its properties and expiry time. Both vertices must exist. */
+  putEdge?:
+    | GraphEdge
+    | undefined;
+  /** Deletes the vertex with this ID, and its edges. */
+  deleteVertex?: string | undefined;
+  deleteEdge?: GraphEdgeId | undefined;
+}
+
+export interface GraphWriteResponse {
+  /** Whether the vertex or edge that was to be deleted existed. */
+  deleted: boolean;
+  /** The edges of the deleted vertex still occupy space, and its ID cannot be used. Repeat the request to continue. */
+  pending: boolean;
 }
 
 export interface ChangesRequest {
@@ -2512,7 +2572,7 @@ export const RangeResponse: MessageFns<RangeResponse> = {
 };
 
 function createBaseQueryRequest(): QueryRequest {
-  return { query: "", parametersJson: "", at: 0n, maxRowsRead: 0n };
+  return { query: "", parametersJson: "", at: 0n, maxRowsRead: 0n, graph: "" };
 }
 
 export const QueryRequest: MessageFns<QueryRequest> = {
@@ -2534,6 +2594,9 @@ export const QueryRequest: MessageFns<QueryRequest> = {
         throw new globalThis.Error("value provided for field message.maxRowsRead of type uint64 too large");
       }
       writer.uint32(32).uint64(message.maxRowsRead);
+    }
+    if (message.graph !== "") {
+      writer.uint32(42).string(message.graph);
     }
     return writer;
   },
@@ -2583,6 +2646,14 @@ export const QueryRequest: MessageFns<QueryRequest> = {
             message.maxRowsRead = reader.uint64() as bigint;
             continue;
           }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.graph = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2606,6 +2677,7 @@ export const QueryRequest: MessageFns<QueryRequest> = {
     message.maxRowsRead = (object.maxRowsRead !== undefined && object.maxRowsRead !== null)
       ? BigInt(object.maxRowsRead)
       : 0n;
+    message.graph = object.graph ?? "";
     return message;
   },
 };
@@ -2733,6 +2805,437 @@ export const QueryResponse: MessageFns<QueryResponse> = {
     message.readRows = (object.readRows !== undefined && object.readRows !== null) ? BigInt(object.readRows) : 0n;
     message.readBytes = (object.readBytes !== undefined && object.readBytes !== null) ? BigInt(object.readBytes) : 0n;
     message.notJson = (object.notJson !== undefined && object.notJson !== null) ? BigInt(object.notJson) : 0n;
+    return message;
+  },
+};
+
+function createBaseGraphVertex(): GraphVertex {
+  return { id: "", label: "", propertiesJson: "" };
+}
+
+export const GraphVertex: MessageFns<GraphVertex> = {
+  encode(message: GraphVertex, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.id !== "") {
+      writer.uint32(10).string(message.id);
+    }
+    if (message.label !== "") {
+      writer.uint32(18).string(message.label);
+    }
+    if (message.propertiesJson !== "") {
+      writer.uint32(26).string(message.propertiesJson);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GraphVertex {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGraphVertex();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.id = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.label = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.propertiesJson = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GraphVertex>): GraphVertex {
+    return GraphVertex.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GraphVertex>): GraphVertex {
+    const message = createBaseGraphVertex();
+    message.id = object.id ?? "";
+    message.label = object.label ?? "";
+    message.propertiesJson = object.propertiesJson ?? "";
+    return message;
+  },
+};
+
+function createBaseGraphEdgeId(): GraphEdgeId {
+  return { source: "", edgeType: "", target: "", rank: 0n };
+}
+
+export const GraphEdgeId: MessageFns<GraphEdgeId> = {
+  encode(message: GraphEdgeId, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.source !== "") {
+      writer.uint32(10).string(message.source);
+    }
+    if (message.edgeType !== "") {
+      writer.uint32(18).string(message.edgeType);
+    }
+    if (message.target !== "") {
+      writer.uint32(26).string(message.target);
+    }
+    if (message.rank !== 0n) {
+      if (BigInt.asUintN(64, message.rank) !== message.rank) {
+        throw new globalThis.Error("value provided for field message.rank of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.rank);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GraphEdgeId {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGraphEdgeId();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.source = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.edgeType = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.target = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.rank = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GraphEdgeId>): GraphEdgeId {
+    return GraphEdgeId.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GraphEdgeId>): GraphEdgeId {
+    const message = createBaseGraphEdgeId();
+    message.source = object.source ?? "";
+    message.edgeType = object.edgeType ?? "";
+    message.target = object.target ?? "";
+    message.rank = (object.rank !== undefined && object.rank !== null) ? BigInt(object.rank) : 0n;
+    return message;
+  },
+};
+
+function createBaseGraphEdge(): GraphEdge {
+  return { id: undefined, propertiesJson: "", ttlMs: 0n };
+}
+
+export const GraphEdge: MessageFns<GraphEdge> = {
+  encode(message: GraphEdge, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.id !== undefined) {
+      GraphEdgeId.encode(message.id, writer.uint32(10).fork()).join();
+    }
+    if (message.propertiesJson !== "") {
+      writer.uint32(18).string(message.propertiesJson);
+    }
+    if (message.ttlMs !== 0n) {
+      if (BigInt.asUintN(64, message.ttlMs) !== message.ttlMs) {
+        throw new globalThis.Error("value provided for field message.ttlMs of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.ttlMs);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GraphEdge {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGraphEdge();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.id = GraphEdgeId.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.propertiesJson = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.ttlMs = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GraphEdge>): GraphEdge {
+    return GraphEdge.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GraphEdge>): GraphEdge {
+    const message = createBaseGraphEdge();
+    message.id = (object.id !== undefined && object.id !== null) ? GraphEdgeId.fromPartial(object.id) : undefined;
+    message.propertiesJson = object.propertiesJson ?? "";
+    message.ttlMs = (object.ttlMs !== undefined && object.ttlMs !== null) ? BigInt(object.ttlMs) : 0n;
+    return message;
+  },
+};
+
+function createBaseGraphWriteRequest(): GraphWriteRequest {
+  return { graph: "", putVertex: undefined, putEdge: undefined, deleteVertex: undefined, deleteEdge: undefined };
+}
+
+export const GraphWriteRequest: MessageFns<GraphWriteRequest> = {
+  encode(message: GraphWriteRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.graph !== "") {
+      writer.uint32(10).string(message.graph);
+    }
+    if (message.putVertex !== undefined) {
+      GraphVertex.encode(message.putVertex, writer.uint32(18).fork()).join();
+    }
+    if (message.putEdge !== undefined) {
+      GraphEdge.encode(message.putEdge, writer.uint32(26).fork()).join();
+    }
+    if (message.deleteVertex !== undefined) {
+      writer.uint32(34).string(message.deleteVertex);
+    }
+    if (message.deleteEdge !== undefined) {
+      GraphEdgeId.encode(message.deleteEdge, writer.uint32(42).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GraphWriteRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGraphWriteRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.graph = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.putVertex = GraphVertex.decode(reader, reader.uint32());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.putEdge = GraphEdge.decode(reader, reader.uint32());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.deleteVertex = reader.string();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.deleteEdge = GraphEdgeId.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GraphWriteRequest>): GraphWriteRequest {
+    return GraphWriteRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GraphWriteRequest>): GraphWriteRequest {
+    const message = createBaseGraphWriteRequest();
+    message.graph = object.graph ?? "";
+    message.putVertex = (object.putVertex !== undefined && object.putVertex !== null)
+      ? GraphVertex.fromPartial(object.putVertex)
+      : undefined;
+    message.putEdge = (object.putEdge !== undefined && object.putEdge !== null)
+      ? GraphEdge.fromPartial(object.putEdge)
+      : undefined;
+    message.deleteVertex = object.deleteVertex ?? undefined;
+    message.deleteEdge = (object.deleteEdge !== undefined && object.deleteEdge !== null)
+      ? GraphEdgeId.fromPartial(object.deleteEdge)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseGraphWriteResponse(): GraphWriteResponse {
+  return { deleted: false, pending: false };
+}
+
+export const GraphWriteResponse: MessageFns<GraphWriteResponse> = {
+  encode(message: GraphWriteResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.deleted !== false) {
+      writer.uint32(8).bool(message.deleted);
+    }
+    if (message.pending !== false) {
+      writer.uint32(16).bool(message.pending);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GraphWriteResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGraphWriteResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.deleted = reader.bool();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.pending = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GraphWriteResponse>): GraphWriteResponse {
+    return GraphWriteResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GraphWriteResponse>): GraphWriteResponse {
+    const message = createBaseGraphWriteResponse();
+    message.deleted = object.deleted ?? false;
+    message.pending = object.pending ?? false;
     return message;
   },
 };
@@ -3264,7 +3767,7 @@ export const KvService = {
     responseSerialize: (value: RangeResponse): Buffer => Buffer.from(RangeResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): RangeResponse => RangeResponse.decode(value),
   },
-  /** Runs a SQL query over JSON values at one timestamp, and streams its rows. */
+  /** Runs a SQL query over JSON values, or a Cypher query on a graph, at one timestamp, and streams its rows. */
   query: {
     path: "/nomad.v1.Kv/Query" as const,
     requestStream: false as const,
@@ -3273,6 +3776,16 @@ export const KvService = {
     requestDeserialize: (value: Buffer): QueryRequest => QueryRequest.decode(value),
     responseSerialize: (value: QueryResponse): Buffer => Buffer.from(QueryResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): QueryResponse => QueryResponse.decode(value),
+  },
+  /** Writes or deletes one vertex or edge of a graph. */
+  graphWrite: {
+    path: "/nomad.v1.Kv/GraphWrite" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: GraphWriteRequest): Buffer => Buffer.from(GraphWriteRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): GraphWriteRequest => GraphWriteRequest.decode(value),
+    responseSerialize: (value: GraphWriteResponse): Buffer => Buffer.from(GraphWriteResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): GraphWriteResponse => GraphWriteResponse.decode(value),
   },
   /** Streams the changes to a key range, in timestamp order. */
   changes: {
@@ -3311,8 +3824,10 @@ export interface KvServer extends UntypedServiceImplementation {
   snapshot: handleUnaryCall<SnapshotRequest, SnapshotResponse>;
   /** Streams the rows of a key range, all read at one timestamp. */
   range: handleServerStreamingCall<RangeRequest, RangeResponse>;
-  /** Runs a SQL query over JSON values at one timestamp, and streams its rows. */
+  /** Runs a SQL query over JSON values, or a Cypher query on a graph, at one timestamp, and streams its rows. */
   query: handleServerStreamingCall<QueryRequest, QueryResponse>;
+  /** Writes or deletes one vertex or edge of a graph. */
+  graphWrite: handleUnaryCall<GraphWriteRequest, GraphWriteResponse>;
   /** Streams the changes to a key range, in timestamp order. */
   changes: handleServerStreamingCall<ChangesRequest, ChangesResponse>;
   /** Lists the nodes' gateway addresses. Any authenticated user can call it, even while the cluster has no quorum. */

@@ -71,7 +71,9 @@ class Parser:
                 self.accept(",")
             return members
         try:
-            return CONSTANTS[token.lower()] if token.lower() in CONSTANTS else ast.literal_eval(token.replace("\n", r"\n"))
+            return (
+                CONSTANTS[token.lower()] if token.lower() in CONSTANTS else ast.literal_eval(token.replace("\n", r"\n"))
+            )
         except (ValueError, SyntaxError) as error:
             raise SkipError("a setup or value that is not constant") from error
 
@@ -115,7 +117,9 @@ def records(statements: list[str]) -> list[dict[str, Any]]:
                 ends.append(ids[vertex.variable])
             for (edge, is_forward), left, right in zip(path.edges, ends, ends[1:], strict=False):
                 start, end = (left, right) if is_forward else (right, left)
-                found.append({"from": start, "type": edge.kind, "to": end, "rank": len(found), "properties": edge.properties})
+                found.append(
+                    {"from": start, "type": edge.kind, "to": end, "rank": len(found), "properties": edge.properties}
+                )
         if parser.tokens[0] not in ("", ";"):
             raise SkipError("a setup or value that is not constant")
     return found

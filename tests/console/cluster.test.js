@@ -225,6 +225,30 @@ test('run a query, explain it, and see the position of a mistake', async (t) => 
     .waitFor();
 });
 
+test('run a Cypher query, and see its result as a drawing unless it is large', async (t) => {
+  await cluster.nomad(['graph', 'create', '--graph', '/people/']);
+  const chain = Array.from({ length: 60 }, (_, n) => `${n},next,${n + 1}\n`).join('');
+  const edges = `from,type,to\n<b>ada</b>,knows,bob\nbob,knows,<b>ada</b>\nbob,knows,bob\n${chain}`;
+  await cluster.nomad(['graph', 'import', '--graph', '/people/', '--create-vertices', '-'], edges);
+  const page = await logIn(t, 'ann', 'query');
+  await button(page, 'Cypher').click();
+  await button(page, 'Run').click();
+  await page.getByText('there is no graph at /graph/').waitFor();
+  await page.getByLabel('Prefix of the graph').fill('/people/');
+  await page.getByLabel('Statement').fill('MATCH p = (a)-[r:knows]->() RETURN p, a, [r]');
+  await button(page, 'Run').click();
+  await page.getByText('2 vertices, 3 edges').waitFor();
+  assert.deepEqual((await page.locator('.vertex text').allTextContents()).sort(), ['<b>ada</b>', 'bob']);
+  assert.equal(await page.locator('.edge path').count(), 3);
+  assert.doesNotMatch(await page.locator('.drawing').innerHTML(), /NaN|Infinity/);
+  await assertSound(page, 'graph');
+  await assertAccessible(page, 'graph');
+  await page.getByLabel('Statement').fill('MATCH (a) RETURN a');
+  await button(page, 'Run').click();
+  await page.getByText('A drawing has at most 50 vertices').waitFor();
+  assert.equal(await page.locator('.result tbody tr').count(), 63);
+});
+
 test('a denied action names the permission, and appears in the audit log', async (t) => {
   await cluster.nomad(['kv', 'put', 'guarded', 'original']);
   const page = await logIn(t, 'ann', 'overview');

@@ -1,19 +1,32 @@
-// The Query screen: runs a statement of the SQL subset, and shows its rows. A statement never runs on its own, because
-// it can read the whole cluster.
+// The Query screen: runs a statement of the SQL or the Cypher subset, and shows its rows. A statement never runs on its
+// own, because it can read the whole cluster.
 import { html, useEffect, useRef, useState } from '../vendor/preact.js';
 import { announce } from '../announce.js';
 import { ApiError, send } from '../api.js';
 import { count, moment, plural, timestampToMs } from '../format.js';
-import { Escaped, Failure, Heading, Panel, table, typed } from '../widgets.js';
+import { Drawing } from '../graph-drawing.js';
+import { Choice, Escaped, Failure, Heading, Panel, table, typed } from '../widgets.js';
 
-/** @typedef {{ columns: string[], rows: unknown[][], read_rows: number, not_json: number, at: string }} Result */
+/** @typedef {{ columns: string[], rows: unknown[][], read_rows?: number, not_json?: number, at: string }} Result */
 
-const EXAMPLE = "SELECT * FROM '' LIMIT 100";
+/** @type {Record<string, string>} */
+const NOTES = {
+  SQL: 'A subset of SQL over JSON values. FROM names a key prefix.',
+  Cypher: 'A read-only subset of Cypher. The vertices, edges and paths of a small result are drawn.',
+};
 const TIMEOUT_MS = 600_000;
 const CELL_MAX = 300;
 
-/** The statement survives a visit to another screen, but it is not stored anywhere. */
-let lastText = EXAMPLE;
+/**
+ * The form, with a statement for each language. It survives a visit to another screen, but it is not stored anywhere.
+ * @type {Record<string, string>}
+ */
+let lastForm = {
+  language: 'SQL',
+  graph: '/graph/',
+  SQL: "SELECT * FROM '' LIMIT 100",
+  Cypher: 'MATCH p = ()-->() RETURN p LIMIT 20',
+};
 
 /**
  * Keeps the digits of an integer that a JavaScript number would round, in browsers that reveal them.
@@ -36,7 +49,8 @@ function cell(value) {
 /** @param {Result} result */
 function summary({ rows, read_rows: read, not_json: notJson, at }) {
   const skipped = notJson ? `; ${count(notJson)} not JSON` : '';
-  return `${plural(rows.length, 'row')}; ${count(read)} read, as of ${moment(timestampToMs(at))}${skipped}`;
+  const cost = read === undefined ? '' : `; ${count(read)} read`;
+  return `${plural(rows.length, 'row')}${cost}, as of ${moment(timestampToMs(at))}${skipped}`;
 }
 
 /** @param {{ result: Result }} props */
@@ -55,11 +69,15 @@ function Rows({ result }) {
 }
 
 export function Query() {
-  const [text, setText] = useState(lastText);
+  const [form, setForm] = useState(lastForm);
+  const { language, graph, [form.language]: text } = form;
+  const isCypher = language === 'Cypher';
   const [outcome, setOutcome] = useState(/** @type {{ result?: Result, error?: Error, running?: true }} */ ({}));
   const request = useRef(new AbortController());
   useEffect(() => () => request.current.abort(), []);
-  lastText = text;
+  lastForm = form;
+  /** @param {string} field */
+  const set = (field) => (/** @type {string} */ value) => setForm((old) => ({ ...old, [field]: value }));
 
   /** @param {string} query */
   async function run(query) {
@@ -67,7 +85,10 @@ export function Query() {
     const { signal } = (request.current = new AbortController());
     setOutcome({ running: true });
     try {
-      const response = await send('POST', 'query', { json: { query }, signal, timeoutMs: TIMEOUT_MS });
+      const options = { json: { query }, signal, timeoutMs: TIMEOUT_MS };
+      const response = await (isCypher
+        ? send('POST', 'graph/query', { ...options, query: { graph } })
+        : send('POST', 'query', options));
       const result = JSON.parse(await response.text(), exact);
       setOutcome({ result });
       announce(summary(result));
@@ -78,28 +99,46 @@ export function Query() {
     }
   }
 
+  const explain = () => run(text.replace(/^(\s*explain\b)?/i, 'EXPLAIN '));
+
   function cancel() {
     request.current.abort();
     setOutcome({});
   }
 
+  /** @param {string} chosen */
+  function choose(chosen) {
+    cancel();
+    set('language')(chosen);
+  }
+
   /** @param {KeyboardEvent} event */
   const runOnControlEnter = (event) => event.key === 'Enter' && (event.ctrlKey || event.metaKey) && run(text);
 
-  return html`<${Heading} title="Query" note="A subset of SQL over JSON values. FROM names a key prefix." />
+  return html`<${Heading} title="Query" note=${NOTES[language]}>
+      <${Choice} label="Language" options=${Object.keys(NOTES)} value=${language} choose=${choose} />
+    <//>
     <div class="statement">
+      ${
+        isCypher &&
+        html`<label>
+          Prefix of the graph
+          <input class="mono" spellcheck=${false} autocapitalize="none" value=${graph} onInput=${typed(set('graph'))} />
+        </label>`
+      }
       <label>
         Statement
         <textarea rows="5" spellcheck=${false} autocapitalize="none" value=${text}
-          onInput=${typed(setText)} onKeyDown=${runOnControlEnter} />
+          onInput=${typed(set(language))} onKeyDown=${runOnControlEnter} />
       </label>
       <div class="tools">
         <button type="button" class="primary" title="Ctrl+Enter" onClick=${() => run(text)}>Run</button>
-        <button type="button" onClick=${() => run(text.replace(/^(\s*explain\b)?/i, 'EXPLAIN '))}>Explain</button>
+        ${!isCypher && html`<button type="button" onClick=${explain}>Explain</button>`}
         ${outcome.running && html`<button type="button" onClick=${cancel}>Cancel</button>`}
         <span class="muted" role="status">${outcome.running && 'Running…'}</span>
       </div>
       ${outcome.error && html`<${Failure} error=${outcome.error} />`}
+      ${outcome.result && isCypher && html`<${Drawing} rows=${outcome.result.rows} />`}
       ${outcome.result && html`<${Rows} result=${outcome.result} />`}
     </div>`;
 }

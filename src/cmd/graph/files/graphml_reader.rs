@@ -17,6 +17,7 @@ use super::property::{PROPERTY_NAMES_MAX, PropertyType};
 use crate::input::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
 use crate::output::failure::Failure;
 use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
+use nodenomad_model::text::BOM;
 
 /// An export declares each property name with up to five types.
 const KEYS_MAX: usize = 5 * PROPERTY_NAMES_MAX + 2;
@@ -179,15 +180,17 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
     /// on a line that has not been read.
     async fn unchecked_token(&mut self) -> Result<Option<Token>, Failure> {
         loop {
+            // The parser would take this character for a byte order mark, and drop it from a value.
+            if self.buffer[self.used..].starts_with(BOM) {
+                self.used += BOM.len_utf8();
+                return Ok(Some(Token::Text(BOM.to_string())));
+            }
             let mut parser = quick_xml::Reader::from_str(&self.buffer[self.used..]);
             parser.config_mut().allow_unmatched_ends = true;
             let unfinished = match parser.read_event() {
                 Ok(Event::Eof) => None,
                 Ok(event) => {
-                    // The parser skips a byte order mark without counting it.
-                    let skipped =
-                        if self.buffer[self.used..].starts_with('\u{feff}') { "\u{feff}" } else { "" };
-                    self.used += skipped.len() + parser.buffer_position() as usize;
+                    self.used += parser.buffer_position() as usize;
                     self.is_empty_element = matches!(event, Event::Empty(_));
                     return to_token(event).map(Some);
                 }

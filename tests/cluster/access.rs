@@ -97,17 +97,19 @@ fn every_rpc_kind_is_authorized_by_peer_and_connection_class() {
                         let what = format!("{shape:?} {kind} on {class:?} by {peer}");
                         let before = refused();
                         let allowed = kind::allows(shape, *kind, class, &peer);
-                        assert_eq!(connection.responds(shape, *kind).await, allowed, "{what}");
+                        // An offer of a table for an unknown replica is accepted, but has no response.
+                        let responds = allowed && *kind != kind::MEMORY_TABLE;
+                        assert_eq!(connection.responds(shape, *kind).await, responds, "{what}");
                         assert_eq!(refused() - before, u64::from(!allowed), "{what}: counted once");
                         answered += usize::from(allowed);
                     }
                 }
             }
         }
-        // Each of the two members is allowed 10 calls on two classes, appends and snapshots on the bulk
-        // class, and a client request. The client is allowed a client request. All four peers may join,
+        // Each of the two members is allowed 11 calls on two classes; appends, snapshots and memory tables on the
+        // bulk class; and a client request. The client is allowed a client request. All four peers may join,
         // request a certificate, authenticate and prove the secret.
-        assert_eq!(answered, 2 * (10 * 2 + 2 + 1) + 1 + 4 * 4);
+        assert_eq!(answered, 2 * (11 * 2 + 3 + 1) + 1 + 4 * 4);
         world.client("after").await.get(b"/a").await.unwrap();
     });
 }

@@ -66,9 +66,10 @@ pub struct DataClasses {
 #[into_params(parameter_in = Query)]
 pub struct ChangeQuery {
     /// The key prefix. Either `prefix` or `prefix_b64` is required.
-    #[param(example = "/login/")]
+    #[param(inline, nullable = false, example = "/login/")]
     prefix: Option<Text>,
     /// The key prefix, in base64.
+    #[param(inline, nullable = false)]
     prefix_b64: Option<Base64>,
     /// Checks the change and reports its effects, but changes nothing.
     #[serde(default)]

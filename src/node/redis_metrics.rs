@@ -29,7 +29,8 @@ pub enum CommandKind {
 
 const KINDS: [&str; 8] = ["read", "write", "transaction", "scan", "script", "waiting", "message", "other"];
 /// The known error codes, which start an error reply. Scripts can invent others.
-const ERRORS: [&str; 12] = [
+const ERRORS: [&str; 13] = [
+    "ACCEPTED",
     "ERR",
     "EXECABORT",
     "LOADING",

@@ -160,10 +160,11 @@ fn available_keys_reply_like_disk_keys_or_say_accepted() {
         (0..2).for_each(|other| world.partition(2, other, true));
         let writes =
             ["INCRBY cart/n 5", "SADD cart/s a", "XADD cart/log * f v", "SET cart/v 1"].map(split_args);
-        assert_eq!(
-            connection.pipeline(&writes).await.unwrap(),
-            vec![RespReply::Status("ACCEPTED".into()); 4]
-        );
+        for reply in connection.pipeline(&writes).await.unwrap() {
+            assert!(matches!(&reply, RespReply::Error(text) if text.starts_with("ACCEPTED ")), "{reply:?}");
+        }
+        // The second key needs a quorum, but the delete of the first will take effect.
+        assert!(error(connection, "DEL cart/x a/first").await.starts_with("UNCERTAIN "));
         assert_eq!(execute(waiter, "INCRBY cart/n 2").await, RespReply::Integer(2));
         (0..2).for_each(|other| world.partition(2, other, false));
         while execute(waiter, "GET cart/v").await != bulk("1") {

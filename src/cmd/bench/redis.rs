@@ -322,7 +322,7 @@ impl RedisWorker {
 fn classify_reply(kind: OpKind, number: u64, reply: RespValue) -> OpOutcome {
     let error = |exit, what: String| OperationError { exit, because: vec![what] };
     match (kind, reply) {
-        (_, RespValue::Error(text)) if text.starts_with("UNCERTAIN") => {
+        (_, RespValue::Error(text)) if text.starts_with("UNCERTAIN") || text.starts_with("ACCEPTED") => {
             OpOutcome::Unknown(error(Exit::Unknown, text))
         }
         (_, RespValue::Error(text)) => OpOutcome::Failed(error(Exit::Unreachable, text)),

@@ -1,7 +1,7 @@
 //! Write commands on prefixes with `writes=available`, which go to the node's outbox.
 //!
-//! A committed command gets its usual reply. A command that is only accepted has no result yet, so it gets the status
-//! reply `ACCEPTED` instead of an invented one.
+//! A committed command gets its usual reply. A command that is only accepted has no result yet, so it gets the error
+//! [`ACCEPTED`]. A status reply would be unsafe, because client libraries return it as the command's result.
 
 use bytes::Bytes;
 
@@ -19,6 +19,9 @@ use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
     AcceptResult, AcceptState, AvailableWrite, DeadLetterReason, Elements, FieldIncrement,
 };
+
+/// The reply to a write that is durable in an outbox. Client libraries do not retry an error with this code.
+pub const ACCEPTED: &str = "ACCEPTED the write is stored but not committed yet; do not repeat it";
 
 /// Translates a command on keys of database 0. Returns `None` if the outbox has no such write or an argument is
 /// invalid; the ordinary path then reports the reason.
@@ -92,7 +95,7 @@ pub fn reply(command: Command, node: NodeId, results: &[AcceptResult]) -> Reply 
         }
     }
     match command {
-        _ if !is_committed => Reply::Status("ACCEPTED"),
+        _ if !is_committed => Reply::error(ACCEPTED),
         Command::Set | Command::Setex | Command::Psetex | Command::Mset | Command::Hmset => Reply::OK,
         Command::Xadd => Reply::bulk(results[0].stream_id.clone()),
         _ => Reply::Integer(sum),

@@ -59,10 +59,13 @@ impl Session {
             };
             let reply = self.reserve_for_reply(reply, held_bytes);
             held_bytes += reply.memory_bytes();
+            if matches!(&reply, Reply::Error(text) if text == available::ACCEPTED) {
+                accepted = Some(reply);
+                continue;
+            }
             match reply {
                 Reply::Array(found) => values.extend(found),
                 Reply::Integer(found) => count += found,
-                Reply::Status(_) => accepted = Some(reply),
                 _ if is_delete && (count > 0 || accepted.is_some()) => return Reply::error(PARTLY_EXECUTED),
                 error_reply => return error_reply,
             }

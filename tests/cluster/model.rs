@@ -6,6 +6,7 @@
 //!
 //! `NODENOMAD_MODEL_SEEDS=100..200` runs other seeds, and `--nocapture` shows each step.
 
+mod available;
 mod classes;
 mod memory_tier;
 mod native;
@@ -61,6 +62,7 @@ const EXPIRY_ERROR_MS: u64 = 3 * SECOND_MS;
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Put,
+    Available,
     Batch,
     Transaction,
     Get,
@@ -167,6 +169,7 @@ impl Run {
     async fn step(&mut self, step: Step) {
         match step {
             Step::Put => _ = self.put(&self.name()).await,
+            Step::Available => self.available_writes().await,
             Step::Batch => self.batch().await,
             Step::Transaction => self.transaction().await,
             Step::Get => self.get().await,
@@ -359,6 +362,14 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 #[test]
 fn the_cluster_matches_the_model() {
     for_seeds("the_cluster_matches_the_model", seeds(SEEDS), |world| compare(world, None, &[]));
+}
+
+#[test]
+fn a_cluster_with_available_writes_matches_the_model() {
+    for_seeds("a_cluster_with_available_writes_matches_the_model", seeds(1..3), |world| {
+        world.outboxes.set(true);
+        compare(world, None, &[(Step::Available, 6)])
+    });
 }
 
 #[test]

@@ -101,6 +101,12 @@ impl Reference {
         self.expiries_ms().filter(|at_ms| period_ms.contains(at_ms)).max()
     }
 
+    /// Whether the newest version of a key expires in a period.
+    pub fn expires_in(&self, name: &str, period_ms: Range<u64>) -> bool {
+        let newest = self.keys.get(name).and_then(|versions| versions.last()?.entry.as_ref()?.expires_at_ms);
+        newest.is_some_and(|at_ms| period_ms.contains(&at_ms))
+    }
+
     /// The timestamps at and just before each past write and expiry, if the model knows the state at them.
     pub fn past_times(&self, present: Timestamp) -> Vec<Timestamp> {
         let expiries = self.expiries_ms().map(|at_ms| exactly(Timestamp::from_ms(at_ms)));

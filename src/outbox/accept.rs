@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::fault::{Bug, planted};
 use crate::keys;
@@ -32,6 +32,9 @@ use nodenomad_net::wire::{AcceptRequest, AcceptResult, AcceptState, Failure, Fai
 
 /// How long a response waits for the second copy.
 const COPY_TIME: Duration = Duration::from_millis(500);
+/// How long after its start a node may delay a write until it has reached a quorum, and how often it checks.
+const FIRST_CONTACT_TIME: Duration = Duration::from_secs(5);
+const FIRST_CONTACT_POLL: Duration = Duration::from_millis(50);
 
 fn invalid(message: impl ToString) -> Failure {
     failure(FailureCode::FailureInvalid, message)
@@ -80,6 +83,8 @@ impl Outbox {
             return Ok(results);
         }
 
+        let offline_max_ms = writes.iter().map(|(key, _)| classes.of(key).offline_max_ms).min();
+        self.wait_for_first_contact(offline_max_ms.unwrap_or(u64::MAX), start + wait / 2).await;
         let mut operations = Vec::new();
         for (key, operation) in writes {
             let operation = self.add_context(&key, classes.of(&key), operation, &operations).await?;
@@ -103,6 +108,17 @@ impl Outbox {
         self.counts().committed.inc_by(count(AcceptState::AcceptCommitted));
         self.counts().accepted.inc_by(count(AcceptState::AcceptAccepted));
         Ok(results)
+    }
+
+    /// Waits briefly for a quorum if the node has just started and its files are old. The files of an idle cluster are
+    /// always old, and a write that took their time as the last contact would be dead-lettered.
+    async fn wait_for_first_contact(&self, offline_max_ms: u64, deadline: Instant) {
+        let deadline = deadline.min(self.started_at + FIRST_CONTACT_TIME);
+        while Instant::now() < deadline
+            && self.now_ms().saturating_sub(self.contact_ms()) > offline_max_ms / 2
+        {
+            sleep(FIRST_CONTACT_POLL).await;
+        }
     }
 
     /// Fails if the operations in memory, which have `bytes`, or the disk leave no space.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, mpsc};
+use tokio::time::Instant;
 
 use crate::lane_file::{self, LaneName, StoredOutbox};
 use crate::lanes::{Lane, Lanes, Pending};
@@ -104,6 +105,7 @@ fn open(node: NodeHandle, rng: Rng, stored: StoredOutbox, jobs: mpsc::Sender<Job
         progressed: Notify::new(),
         finished: Notify::new(),
         stored_contact_ms,
+        started_at: Instant::now(),
         first_number: next,
         client: OnceCell::new(),
     });

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::lanes::{Lane, Lanes, Pending, Usage};
 use nodenomad_client::Client;
@@ -49,6 +50,7 @@ pub struct Outbox {
     pub finished: Notify,
     /// A time at which the node was in contact with a quorum, according to its files.
     pub stored_contact_ms: u64,
+    pub started_at: Instant,
     /// The number of the first lane that this process opens.
     pub first_number: u64,
     pub client: OnceCell<Client>,
@@ -72,9 +74,13 @@ impl Outbox {
         self.node.clock.agreed().ms()
     }
 
-    /// When the node was last in contact with a quorum.
+    /// When the node was last in contact with a quorum. Until the first contact after a start, this is a lower bound.
     pub fn contact_ms(&self) -> u64 {
-        Some(self.counts().contact_ms()).filter(|at_ms| *at_ms > 0).unwrap_or(self.stored_contact_ms)
+        match self.counts().contact_ms() {
+            // The node may have received metadata since it read its files.
+            0 => self.stored_contact_ms.max(self.node.view.current().map.version().ms()),
+            at_ms => at_ms,
+        }
     }
 
     /// A client with the node's privileges, which connects on first use.

@@ -168,6 +168,18 @@ fn the_writes_of_a_node_that_was_away_too_long_are_dead_lettered() {
 }
 
 #[test]
+fn a_node_that_restarts_in_an_idle_cluster_was_not_away() {
+    guard("a_node_that_restarts_in_an_idle_cluster_was_not_away", &[], |world| async move {
+        let cluster = Cluster::with_nodes(world, 1, &["offline_max=1m", "accept_after=0s"]).await;
+        sleep(70 * SECOND).await;
+        cluster.restart(0).await;
+        cluster.send(0, [put("a/x", "new")]).await;
+        cluster.heal().await?;
+        cluster.holds("a/x", "new").await
+    });
+}
+
+#[test]
 fn a_write_from_the_future_is_dead_lettered() {
     guard("a_write_from_the_future_is_dead_lettered", &[Bug::FutureTimeBelieved], |world| async move {
         let cluster = Cluster::start(world, &[]).await;
@@ -216,7 +228,7 @@ fn a_late_delete_removes_only_what_it_observed() {
         let cluster = Cluster::start(world, &[]).await;
         // The simulation's log segments are too small for entries of the usual size.
         let faults = Armed::generate(cluster.world.rng.fork()).without_points();
-        arm(faults.with_knob(Knob::TransactionPartBytes, 32 << 10));
+        arm(faults.with_knob(Knob::TransactionPartBytes, 32 << 10).with_knob(Knob::ProposalWrites, 2));
         for machine in (0..3).map(|n| cluster.world.machine(n)) {
             let (address, rng) = (machine.address.clone(), cluster.world.rng.fork());
             machine.spawn(|node| async move { drop(Host::start(node.handle(address), None, rng)) });

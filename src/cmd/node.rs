@@ -14,6 +14,7 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use crate::output::{format, log, table};
 use nodenomad_client::Client;
+use nodenomad_model::class::Writes;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, plan_get};
@@ -191,6 +192,13 @@ async fn remove(
     }
     request(client, node, NodeRequestKind::NodeRemove, (force, false), "remove").await?;
     ui.note(&format!("{node} was removed; you can delete its data directory once it has stopped"));
+    // The checks above cannot know what the node has accepted since its last report.
+    if client.classes().iter().any(|it| it.class.writes == Writes::Available) {
+        ui.warn(&format!(
+            "{node} may have accepted writes that it has not reported; before you delete its data directory, run \
+             nomad outbox ls --data DIR on its machine"
+        ));
+    }
     Ok(Exit::Done)
 }
 

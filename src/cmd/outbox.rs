@@ -203,7 +203,7 @@ async fn drop_all(ui: &Ui, client: &Client, targets: Vec<Target>) -> CommandResu
 /// Gives up on the lost writes of a lane. Returns false if the user declines.
 async fn skip(ui: &Ui, client: &Client, lane: LaneName) -> Result<bool, Failure> {
     let what = || format!("cannot drop the lost writes of lane {lane}");
-    let lanes = listing::lanes(ui, client).await?;
+    let (lanes, _) = listing::lanes(ui, client).await?;
     if let Some(intact) = lanes.iter().find(|it| it.lane == lane.to_string() && it.lost == 0) {
         return Err(Failure::new(Exit::No, what())
             .because(format!("n{} still has intact writes of it", intact.node))

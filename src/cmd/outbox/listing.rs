@@ -61,6 +61,8 @@ struct LetterView {
 #[derive(Serialize)]
 struct Listing {
     lanes: Vec<LaneView>,
+    /// The nodes that did not respond, and that may have further lanes.
+    unreachable_nodes: Vec<u64>,
     /// `None` if the queue cannot be read.
     dead_letters: Option<Vec<LetterView>>,
 }
@@ -122,14 +124,18 @@ pub fn letters(count: usize) -> String {
     format!("{} dead letter{}", format::count(count as u64), if count == 1 { "" } else { "s" })
 }
 
-/// The lanes of all nodes that respond. Fails if none does.
-pub async fn lanes(ui: &Ui, client: &Client) -> Result<Vec<LaneView>, Failure> {
+/// The lanes of all nodes that respond, and the other nodes. Fails if none responds.
+pub async fn lanes(ui: &Ui, client: &Client) -> Result<(Vec<LaneView>, Vec<u64>), Failure> {
     let nodes: Vec<_> = client.map().members().map(|(node, _)| node).collect();
     let replies = join_all(nodes.iter().map(|node| client.outbox(Some(*node), Body::Lanes(true)))).await;
-    let (any_responded, mut lanes) = (replies.iter().any(Result::is_ok), Vec::new());
+    let (any_responded, mut lanes, mut unreachable) =
+        (replies.iter().any(Result::is_ok), Vec::new(), Vec::new());
     for (node, reply) in nodes.into_iter().zip(replies) {
         match reply.or_fail(|| format!("cannot read the outbox of {node}")) {
-            Err(failure) if any_responded => ui.warn(&failure.error),
+            Err(failure) if any_responded => {
+                ui.warn(&failure.error);
+                unreachable.push(node.0);
+            }
             Err(failure) => return Err(failure),
             Ok(reply) => lanes.extend(reply.lanes.into_iter().map(|lane| LaneView {
                 lane: LaneName::from(lane.lane.unwrap_or_default()).to_string(),
@@ -142,7 +148,7 @@ pub async fn lanes(ui: &Ui, client: &Client) -> Result<Vec<LaneView>, Failure> {
             })),
         }
     }
-    Ok(lanes)
+    Ok((lanes, unreachable))
 }
 
 /// Returns more than `limit` letters if there are more.
@@ -160,7 +166,8 @@ async fn dead_letters(client: &Client, mut from: u64, limit: usize) -> Result<Ve
 
 pub async fn show(ui: &Ui, client: &Client, from: u64, limit: usize) -> Result<(), Failure> {
     let (lanes, letters) = tokio::join!(biased; lanes(ui, client), dead_letters(client, from, limit));
-    let mut listing = Listing { lanes: lanes?, dead_letters: None };
+    let (lanes, unreachable_nodes) = lanes?;
+    let mut listing = Listing { lanes, unreachable_nodes, dead_letters: None };
     // The lanes matter most when there is no quorum, so they are shown even if the queue cannot be read.
     match letters {
         Ok(letters) => listing.dead_letters = Some(letters),
@@ -202,8 +209,11 @@ fn render(ui: &Ui, listing: &Listing) -> String {
         false => table::render(ui.columns(), header, rows).trim_end().to_owned(),
     };
     let rows = listing.lanes.iter().map(lane_row).collect();
-    let mut sections =
-        vec![section(&["LANE", "ON", ">WRITES", "OLDEST", "PROBLEM"], rows, "no undelivered writes")];
+    let none = match listing.unreachable_nodes.is_empty() {
+        true => "no undelivered writes",
+        false => "no undelivered writes on the nodes that responded",
+    };
+    let mut sections = vec![section(&["LANE", "ON", ">WRITES", "OLDEST", "PROBLEM"], rows, none)];
     if let Some(letters) = &listing.dead_letters {
         let rows = letters.iter().map(letter_row).collect();
         sections.push(section(&[">LETTER", "ACCEPTED", "WRITE", "REASON"], rows, "no dead letters"));

@@ -254,7 +254,9 @@ fn read_lane(disk: &dyn Disk, name: LaneName, salt: u32) -> io::Result<StoredLan
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodenomad_net::identity::Secrets;
     use nodenomad_net::rng::Rng;
+    use nodenomad_node::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
     use nodenomad_node::disk::sim::{PowerLoss, SimDisk};
 
     const NAME: LaneName = LaneName { node: 1, number: 7 };
@@ -284,6 +286,35 @@ mod tests {
                 .remove(0);
             assert!([0, 2].contains(&lane.delivered) && lane.header.is_some());
             assert_eq!(lane.pending, (lane.delivered..12).map(|n| Some(operation(n))).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn a_power_cut_during_an_append_loses_nothing_that_was_acknowledged() {
+        let keyring = Arc::new(Keyring::new(vec![WrappingKey::parse(&"01".repeat(32)).unwrap()]));
+        for seed in 0..200 {
+            let (sim, rng, is_encrypted) = (SimDisk::new(), Rng::from_seed(seed), seed % 2 == 0);
+            let mount = |sim: &SimDisk| -> Arc<dyn Disk> {
+                let (stored, secrets) = (Arc::new(sim.clone()), Secrets::Simulated(rng.fork()));
+                if is_encrypted {
+                    Arc::new(EncryptedDisk::new(stored, keyring.clone(), secrets))
+                } else {
+                    stored
+                }
+            };
+            let (disk, mut file, mut acknowledged) = (mount(&sim), LaneFile::new(NAME, 0xabc), 0);
+            sim.stop_after(rng.between(0, 30) as u32);
+            loop {
+                let group: Vec<_> = (acknowledged..acknowledged + 9).map(operation).collect();
+                if file.append(&*disk, &LaneHeader::default(), (0, acknowledged), group.iter()).is_err() {
+                    break;
+                }
+                acknowledged += 9;
+            }
+            let found = export(&*mount(&sim.power_cut_with(PowerLoss::Random, &rng))).unwrap();
+            assert!(found.len() as u64 >= acknowledged, "seed {seed}");
+            // A torn write must not be reported as a lost operation.
+            assert!((0..).zip(found).all(|(n, (_, found))| found == Some(operation(n))), "seed {seed}");
         }
     }
 

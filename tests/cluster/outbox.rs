@@ -1,5 +1,5 @@
-//! Available writes. Each event sequence runs once as it is, and once for each rule that it guards with that rule
-//! switched off.
+//! Available writes. Each event sequence runs once as it is. With `NODENOMAD_TEST_ALL=1`, as in `.ci/search`, it runs
+//! again for each rule that it guards, with that rule switched off.
 
 mod conflicts;
 mod delivery;
@@ -44,6 +44,7 @@ fn expect<T: PartialEq + Debug>(found: T, expected: T) -> Check {
 
 /// Runs a scenario, which must pass, and must fail with each of `bugs`.
 fn guard<F: Future<Output = Check>>(test: &'static str, bugs: &[Bug], scenario: impl Fn(Rc<World>) -> F) {
+    let bugs = if std::env::var_os("NODENOMAD_TEST_ALL").is_some() { bugs } else { &[] };
     for bug in [None].into_iter().chain(bugs.iter().copied().map(Some)) {
         plant(bug);
         for_seeds(test, [1], |world| {

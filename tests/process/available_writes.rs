@@ -1,6 +1,8 @@
 //! Available writes through the command line, on real processes.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -47,6 +49,48 @@ fn commands_print_results_and_say_that_they_are_committed() {
     let line = "bench incr --prefix cart/ --check --keys 20 --clients 2 --seconds 0.3 --warm-up 0 -o json";
     let report = succeeds(&cluster, line).json();
     assert!(report["available"]["exact_counters"].as_u64() > Some(0), "{report}");
+}
+
+/// The only replica of the data is on the third node, which is down. The other nodes keep the metadata available.
+#[test]
+fn an_undelivered_write_is_encrypted_is_reported_and_delays_a_drain() {
+    const MARKER: &str = "marker-5e21d8";
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[1].env = vec![("NODENOMAD_ENCRYPTION_KEY", "01".repeat(32))];
+    cluster.start_all_with_settings("", &[("replicas", "1"), ("rebalance", "0")]);
+    succeeds(&cluster, "class set cart/ persistent writes=available accept_after=0s -y");
+    let (drained, owner) = (cluster.nodes[1].id(), cluster.nodes[2].id());
+    succeeds(&cluster, &format!("migrate --shard 1 --to {owner}"));
+    eventually(|| run(&cluster, "shard ls").text().contains("n1 n2 n3"));
+    cluster.nodes[2].kill();
+
+    let put = format!("kv put cart/k {MARKER} -o json -e {}", cluster.quic(1));
+    assert_eq!(succeeds(&cluster, &put).json()["state"], "accepted");
+    let has_marker = |n: usize| {
+        let Ok(files) = std::fs::read_dir(cluster.nodes[n].dir.join("outbox")) else { return false };
+        let mut contents = files.map(|file| std::fs::read(file.unwrap().path()).unwrap());
+        contents.any(|bytes| bytes.windows(MARKER.len()).any(|it| it == MARKER.as_bytes()))
+    };
+    // The first node has no key, so its copy shows that the search would find the marker.
+    eventually(|| has_marker(0));
+    assert!(cluster.nodes[1].dir.join("outbox").exists() && !has_marker(1));
+    let listed = succeeds(&cluster, "outbox ls -o json").json();
+    assert_eq!(
+        (listed["lanes"].as_array().unwrap().len(), &listed["unreachable_nodes"]),
+        (2, &json!([owner]))
+    );
+    for (line, text) in [("status", "2 undelivered"), ("doctor", "outbox undelivered")] {
+        eventually(|| run(&cluster, line).text().contains(text));
+    }
+
+    let mut drain = cluster.command(&["node", "drain", &drained.to_string(), "--wait"]);
+    let mut drain = drain.stderr(Stdio::piped()).spawn().unwrap();
+    let mut notes = BufReader::new(drain.stderr.take().unwrap()).lines();
+    assert!(notes.any(|note| note.unwrap().contains("to deliver its outbox")));
+    cluster.restart_all();
+    eventually(|| drain.try_wait().unwrap().is_some());
+    assert!(drain.wait().unwrap().success());
+    assert_eq!(succeeds(&cluster, "kv get cart/k").text(), MARKER);
 }
 
 /// What one side of the partition was told.

@@ -112,7 +112,7 @@ fn deep_and_large_expressions_are_refused() {
 fn the_deepest_expressions_fit_half_the_stack_of_a_thread() {
     let deepest = || {
         // Each level passes through all rules of the grammar.
-        let open = "n OR n XOR n AND NOT n = n || n + n * n ^ -abs(";
+        let open = "n OR n XOR n AND NOT n LIKE n || n + n * n ^ -CASE WHEN ";
         assert!(evaluate(&open.repeat(1000), Dialect::Sql).contains("more than 64 levels"));
         let (open, close) = ("[".repeat(json::DEPTH_MAX), "]".repeat(json::DEPTH_MAX));
         let lists = format!("{}value{}", "[".repeat(NESTING_MAX - 1), "]".repeat(NESTING_MAX - 1));

@@ -88,7 +88,7 @@ async fn deep_and_huge_queries_fail_without_harming_the_node() {
         |expr: String| http.post("/v1/query").json(json!({ "query": format!("SELECT {expr} FROM '/u/'") }));
     let grow = |text: String| format!("replace({text}, 'a', '{}')", "a".repeat(1000));
     for (expr, cause) in [
-        ("n OR n XOR n AND NOT n = n || n + n * n ^ -abs(".repeat(1000), "more than 64 levels"),
+        ("n OR n XOR n AND NOT n LIKE n || n + n * n ^ -CASE WHEN ".repeat(1000), "more than 64 levels"),
         ("1 + ".repeat(100_000), "the maximum is 65536"),
         (grow(grow(grow("'a'".to_owned()))), "too large to evaluate"),
     ] {

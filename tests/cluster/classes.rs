@@ -135,7 +135,8 @@ fn boundaries_survive_merges_and_a_failover() {
         client.unset_class(b"/q/").await.unwrap();
         // A shard is not merged while it has rows that moved to another shard, and an idle one keeps them for minutes.
         for machine in (0..3).map(|n| world.machine(n)) {
-            for replica in machine.node().shards.all().iter().cloned() {
+            for replica in machine.node().shards.all().iter() {
+                let replica = replica.clone();
                 machine.spawn(|_| async move { _ = replica.flush().await }).await.unwrap();
             }
         }

@@ -145,8 +145,7 @@ fn columns(names: &[&str]) -> Option<Vec<Column>> {
     let has_explicit =
         |role| explicit.iter().any(|column| matches!(column, Some(Column::Structure(of, _)) if *of == role));
     let has = |role| has_explicit(role) || names.iter().any(|name| plain_role(name) == Some(role));
-    let has_edges =
-        !(has_explicit(Role::Id) && !has_explicit(Role::From)) && has(Role::From) && has(Role::To);
+    let has_edges = (has_explicit(Role::From) || !has_explicit(Role::Id)) && has(Role::From) && has(Role::To);
     let roles: &[Role] =
         if has_edges { &[Role::From, Role::Type, Role::To] } else { &[Role::Id, Role::Label] };
     let columns = names.iter().zip(&explicit).map(|(name, explicit)| {

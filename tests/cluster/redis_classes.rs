@@ -96,7 +96,7 @@ fn commands_that_span_tiers_work_or_name_the_prefix() {
         let (_gateways, mut connection) = start_memory_tier(&world).await;
         let connection = &mut connection;
         // More than one batch, in which the tier changes every few commands.
-        let key = |n: usize| format!("{}{n}", if n % 7 == 0 { "plain/" } else { "mem/" });
+        let key = |n: usize| format!("{}{n}", if n.is_multiple_of(7) { "plain/" } else { "mem/" });
         let commands = (0..700).flat_map(|n| [format!("SET {} {n}", key(n)), format!("INCR {}", key(n))]);
         let replies =
             connection.pipeline(&commands.map(|line| split_args(&line)).collect::<Vec<_>>()).await.unwrap();

@@ -31,10 +31,11 @@
 //!   `node::store::tests::versions::digest_does_not_depend_on_flush_timing`,
 //!   `cluster::faults::full_power_cut_loses_no_write`.
 
-mod fencing;
 mod merging;
 mod operations;
 mod steps;
+
+mod fencing;
 mod tiers;
 
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! The protobuf messages of `proto/model.proto`: the formats of log entries and stored records.
 
 #![allow(clippy::doc_markdown)]
+#![allow(clippy::large_enum_variant, reason = "boxing a released variant would break programs that use it")]
 
 use std::fmt;
 

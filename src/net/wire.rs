@@ -2,6 +2,7 @@
 //! `model.proto`.
 
 #![allow(clippy::doc_markdown)]
+#![allow(clippy::large_enum_variant, reason = "boxing a released variant would break programs that use it")]
 
 use std::fmt;
 

@@ -9,7 +9,7 @@ use nodenomad_net::wire::ClassCounts;
 pub(super) const METRICS: &[Metric] = &[
     labeled(
         Gauge,
-        ("nodenomad_class_used_bytes", "prefix"),
+        ("nodenomad_class_bytes", "prefix"),
         "Size of the keys and values of a disk class that has `max`, in all its shards",
         "every node reports the same total; with `evict=no`, writes are refused at `nodenomad_class_limit_bytes`",
         |scrape, out| {

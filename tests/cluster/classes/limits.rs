@@ -122,7 +122,7 @@ fn a_full_prefix_refuses_writes_until_keys_are_deleted() {
             let reply = execute(&mut redis, "MSET a v q/more v").await;
             assert!(matches!(&reply, RespReply::Error(text) if text.starts_with("OOM")), "{reply:?}");
             let metrics = world.machine(n).node().metrics.text();
-            let used = format!("nodenomad_class_used_bytes{{prefix=\"q/\"}} {}\n", count * 1000);
+            let used = format!("nodenomad_class_bytes{{prefix=\"q/\"}} {}\n", count * 1000);
             assert!(metrics.contains(&used), "node {n} lacks {used}");
         }
         client.put(b"r", "other prefixes are not affected").await.unwrap();

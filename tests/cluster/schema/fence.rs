@@ -168,20 +168,27 @@ fn a_write_below_a_snapshot_from_a_faster_clock_is_not_missed() {
     let test = "a_write_below_a_snapshot_from_a_faster_clock_is_not_missed";
     assert_needs_rule(test, Bug::IndexReadsNewest, async |world, client| {
         client.apply_schema(&person(&[AGE])).await.unwrap();
-        client.put(b"p0", row("a", 1)).await.unwrap();
-        let snapshot = Timestamp::from_ms(client.fresh_snapshot().await.unwrap().at().ms() + 400).0;
-        // The coordinator reads `p0` first, and is still reading the other rows when the small write commits.
-        let then = (0..640).map(|n| put(&format!("p{n}"), &row("a", 2))).collect();
         let (fast, slow) = (WireClient::new(&world, "fast"), WireClient::new(&world, "slow"));
-        let transaction = Some(Transaction { snapshot, then, ..Transaction::default() });
-        let large = CommitRequest { identity: Some(fast.identity(snapshot)), transaction, again: false };
-        let small = commit(&slow, &client, put("p0", &row("a", 3)));
-        let replies =
-            join(fast.send(LAGGING, request::Body::Commit(large)), slow.send(DATA_LEADER, small)).await;
-        assert!(
-            matches!(replies, (Some(reply::Body::Commit(_)), Some(reply::Body::Commit(_)))),
-            "{replies:?}"
-        );
+        // The small write must commit after the large one has read its first row, and before a heartbeat has spread the
+        // faster clock. Several delays make that independent of the latencies.
+        for delay_ms in [2, 5, 9, 14, 20] {
+            sleep(Duration::from_millis(500 + world.rng.between(0, 500))).await;
+            let snapshot = Timestamp::from_ms(client.fresh_snapshot().await.unwrap().at().ms() + 400).0;
+            let name = |n: u32| format!("p{delay_ms}/{n}");
+            let then = (0..320).map(|n| put(&name(n), &row("a", 2))).collect();
+            let transaction = Some(Transaction { snapshot, then, ..Transaction::default() });
+            let large = CommitRequest { identity: Some(fast.identity(snapshot)), transaction, again: false };
+            let small = commit(&slow, &client, put(&name(0), &row("a", 3)));
+            let send_small = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                slow.send(DATA_LEADER, small).await
+            };
+            let replies = join(fast.send(LAGGING, request::Body::Commit(large)), send_small).await;
+            assert!(
+                matches!(replies, (Some(reply::Body::Commit(_)), Some(reply::Body::Commit(_)))),
+                "{replies:?}"
+            );
+        }
         check(&client).await.is_clean()
     });
 }

@@ -58,6 +58,8 @@ fn a_leader_that_missed_the_upgrade_logs_a_fence_step_under_the_new_version() {
     for_seeds(test, [1], |world| async move {
         let client = start_with_new_binaries(&world).await;
         client.put(b"p2", row("b", 2)).await.unwrap();
+        let has_map = || async { world.machine(0).node().view.current().map.shard_of(&key("p1")).is_some() };
+        world.until("the restarted node knows the shards", Duration::from_secs(30), has_map).await;
         let shard = client.map().route(&key("p1")).unwrap().shard;
         let replica = world.replica(world.wait_for_leader(shard).await, shard).unwrap();
         assert_eq!(replica.store.state(|state| state.version), BEFORE);

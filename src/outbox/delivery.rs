@@ -147,6 +147,8 @@ impl Outbox {
         let (txn, batch_keys) = (client.begin(), batch.iter().map(|pending| &pending.key));
         let data =
             batch_keys.clone().min().zip(batch_keys.max()).map(|(first, last)| keys::with_pages(first, last));
+        // The dead letter of a rejected operation must not depend on its key, which may have left the disk tier.
+        let data = data.filter(|_| attempt.rejected.is_none());
         let snapshot =
             txn.snapshot_of(&data.into_iter().chain([keys::all()]).collect::<Vec<_>>()).await?.at();
         // Decided after the snapshot, which may have waited for a partition to end. After a start, the node's metadata
@@ -163,7 +165,11 @@ impl Outbox {
         if progress[0] > known && !planted(Bug::ProgressIgnored) {
             // A lane below the floor has no further operations.
             let delivered = if progress[0] == u64::MAX { lane.length() } else { progress[0] };
-            self.advance(lane, delivered, snapshot);
+            // Overlay reads need the time of the commit: the replica of an idle shard never reaches that of the
+            // snapshot. A lane below the floor has no row, and was delivered long ago.
+            let row = txn.get_many(&[keys::progress(lane.name.node, lane.name.number)]).await?;
+            let stamp = row.into_values().flatten().next().map_or(Timestamp::ZERO, |row| row.value.stamp);
+            self.advance(lane, delivered, stamp);
             return Ok(Step::Overtaken);
         }
         if let Some((earlier, _)) =
@@ -214,7 +220,12 @@ impl Outbox {
         if rows.letters > 0 {
             tracing::warn!(lane = %lane.name, count = rows.letters, "moved writes to the dead-letter queue");
         }
-        batch.iter().zip(outcomes).for_each(|(pending, outcome)| pending.answer(result_of(outcome, stamp)));
+        for (pending, outcome) in batch.iter().zip(outcomes) {
+            if outcome.is_err() {
+                pending.set_refused();
+            }
+            pending.answer(result_of(outcome, stamp));
+        }
         self.advance(lane, delivered, stamp);
         Ok(Step::Delivered)
     }

@@ -133,6 +133,11 @@ impl Pending {
         self.state.lock().times
     }
 
+    /// Hides the operation from overlay reads at once. Its transaction may not have involved the key's shard.
+    pub fn set_refused(&self) {
+        self.state.lock().times.committed = Some(Timestamp::ZERO);
+    }
+
     pub fn set_attempted(&self, snapshot: Timestamp) {
         self.state.lock().times.attempted = Some(snapshot);
     }
@@ -223,7 +228,8 @@ impl Lane {
         state.problem.clear();
         for pending in &done {
             let mut state = pending.state.lock();
-            (state.times.committed, state.client) = (Some(stamp), None);
+            state.times.committed.get_or_insert(stamp);
+            state.client = None;
         }
         done
     }

@@ -136,6 +136,7 @@ fn delivery_authorizes_a_write_again() {
         cluster.heal().await?;
         cluster.holds("a/x", "-").await?;
         cluster.has_letters(&[DeadForbidden]).await?;
+        expect(cluster.overlay(0, "a/x").await.as_str(), "-")?;
 
         let function = MergeFunction { name: "f".to_owned(), source: "return late".to_owned(), version: 0 };
         for request in

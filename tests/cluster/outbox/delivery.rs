@@ -63,7 +63,10 @@ fn two_nodes_deliver_one_lane_once() {
         cluster.holds("a/n", "600").await?;
         cluster.restart(0).await;
         cluster.heal().await?;
-        cluster.holds("a/n", "600").await
+        cluster.holds("a/n", "600").await?;
+        // The owner's local reads stop counting its writes twice, although the shard is idle.
+        sleep(2 * SECOND).await;
+        expect(cluster.overlay(0, "a/n").await.as_str(), "600")
     });
 }
 

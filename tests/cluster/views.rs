@@ -330,10 +330,10 @@ fn a_view_needs_permission_for_its_source_and_its_target() {
         let outsider = restricted_client(&world, "cy", &[("read", "h/")]).await;
         assert_eq!(View::list(&outsider).await.unwrap(), []);
         assert!(matches!(view.status(&outsider).await, Err(QueryError::Cluster(Error::Forbidden(_)))));
-        let writer = restricted_client(&world, "dan", &[("write", "v/")]).await;
+        let writer = restricted_client(&world, "dan", &[("write", "v/"), ("write", "h/")]).await;
         assert!(matches!(view.delete(&writer).await, Err(Error::Forbidden(_))));
 
-        let written = admin.put(b"h/secret", i64::MAX.to_string()).await.unwrap();
+        let written = writer.put(b"h/secret", i64::MAX.to_string()).await.unwrap();
         let error = view.wait_for(&reader, Some(written)).await.unwrap().error.unwrap();
         assert!(error.contains("numeric overflow") && !error.contains("secret"), "{error}");
     });

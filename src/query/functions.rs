@@ -8,6 +8,9 @@ use super::expr::Function;
 use super::operators::{all, scalar_text};
 use super::value::Value;
 
+/// One step of `LIKE` counts as this many bytes, because it is slower than a search or a comparison.
+const LIKE_STEP_BYTES: usize = 4;
+
 /// Applies a function. The result is null if the arguments have the wrong types.
 pub(super) fn call(
     function: Function,
@@ -96,7 +99,7 @@ fn like(text: &str, pattern: &str, escape: Option<char>, budget: &mut WorkBudget
     let (mut text, mut pattern) = (text.chars(), pattern.chars());
     let mut last_wildcard = None;
     loop {
-        budget.read(1)?;
+        budget.read(LIKE_STEP_BYTES)?;
         let matches = match pattern.next() {
             Some(c) if Some(c) == escape => pattern.next().is_some_and(|c| text.next() == Some(c)),
             Some('%') if pattern.as_str().is_empty() => return Ok(true),

@@ -17,16 +17,6 @@ impl Client {
         cluster.claim = claim(owner, since);
         Client(Arc::new(cluster), self.1)
     }
-
-    /// Returns a clone whose writes carry another client number than this client's writes. A leader holds back the readers
-    /// of a key for a waiting writer only if their client numbers differ, so a write through the clone cannot be starved
-    /// by this client's own transactions.
-    #[doc(hidden)]
-    pub fn with_separate_lane(&self) -> Client {
-        let mut cluster = self.0.with_context(self.0.context);
-        cluster.has_separate_lane = true;
-        Client(Arc::new(cluster), self.1)
-    }
 }
 
 impl Error {

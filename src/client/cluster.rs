@@ -102,8 +102,6 @@ pub(super) struct Cluster {
     pub(super) context: RequestContext,
     /// The component whose guarded keys this client writes.
     pub(super) claim: Option<Box<FenceMark>>,
-    /// See [`Client::with_separate_lane`](crate::Client::with_separate_lane).
-    pub(super) has_separate_lane: bool,
 }
 
 impl Deref for Cluster {
@@ -187,15 +185,7 @@ impl Cluster {
             renewing_transport: OnceLock::new(),
         };
         let (shared, context) = (Arc::new(shared), RequestContext::default());
-        Cluster {
-            shared,
-            timeout: options.timeout,
-            delegation: None,
-            write_id: None,
-            context,
-            claim: None,
-            has_separate_lane: false,
-        }
+        Cluster { shared, timeout: options.timeout, delegation: None, write_id: None, context, claim: None }
     }
 
     pub(super) fn delegate(&self, delegation: Delegation) -> Cluster {
@@ -208,7 +198,6 @@ impl Cluster {
             delegation: Some(Arc::new(delegation)),
             write_id: None,
             claim: None,
-            has_separate_lane: false,
         }
     }
 
@@ -225,7 +214,6 @@ impl Cluster {
             write_id: self.write_id,
             context,
             claim: self.claim.clone(),
-            has_separate_lane: self.has_separate_lane,
         }
     }
 

@@ -115,11 +115,7 @@ impl Cluster {
             return Ok((id.identity, None));
         }
         self.refresh_timestamp_if_idle(retry).await;
-        // Writes of user keys do not use the lane of the meta shard otherwise.
-        let shard = match self.has_separate_lane {
-            true => ShardId::META,
-            false => self.map().route(key).map_or(ShardId::META, |route| route.shard),
-        };
+        let shard = self.map().route(key).map_or(ShardId::META, |route| route.shard);
         let begin = self.session.begin(shard, self.caller_id(), retry.deadline());
         let begun = timeout_at(retry.deadline(), begin).await;
         let ticket = begun.map_err(|_| retry.timed_out_locally(Cause::WindowFull))?;

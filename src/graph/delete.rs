@@ -9,7 +9,7 @@ use futures_util::TryStreamExt;
 
 use crate::element::{Element, validate_id};
 use crate::error::GraphError;
-use crate::graph::{Definition, Graph, Lane};
+use crate::graph::{Definition, Graph};
 use crate::layout::{RowKey, key_of};
 use nodenomad_client::{RangeQuery, Row, Txn};
 use nodenomad_model::key::{Key, KeyRange};
@@ -49,8 +49,7 @@ impl Graph {
     pub async fn delete_vertex(&self, id: &str) -> Result<Deletion, GraphError> {
         validate_id(id)?;
         let layout = self.layout();
-        // Each new edge locks the vertex. The edges that this client writes must yield to the deletion too.
-        self.transact_in(Lane::Separate, |txn, definition, attempt| async move {
+        self.transact(|txn, definition, attempt| async move {
             let (vertex, snapshot) = (layout.vertex(id), txn.snapshot_of(&[layout.all()]).await?);
             if !txn.exists(vertex.name()).await? {
                 let is_pending = txn.exists(layout.tombstone(id).name()).await?;

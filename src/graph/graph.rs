@@ -33,13 +33,6 @@ struct Handle {
     definition: Mutex<Arc<Definition>>,
 }
 
-/// Whether a transaction has the client number of the client's other writes; see [`Client::with_separate_lane`].
-#[derive(Clone, Copy)]
-pub(crate) enum Lane {
-    Shared,
-    Separate,
-}
-
 /// One version of a graph's schema.
 pub(crate) struct Definition {
     pub schema: StoredSchema,
@@ -192,18 +185,6 @@ impl Graph {
     where
         W: Future<Output = Result<T, GraphError>>,
     {
-        self.transact_in(Lane::Shared, work).await
-    }
-
-    /// Like [`Graph::transact`], in a chosen lane.
-    pub(crate) async fn transact_in<T, W>(
-        &self,
-        lane: Lane,
-        work: impl Fn(Txn, Arc<Definition>, u32) -> W,
-    ) -> Result<T, GraphError>
-    where
-        W: Future<Output = Result<T, GraphError>>,
-    {
         let work = &work;
         self.with_definition(|definition| async move {
             let mut attempts = 0;
@@ -211,11 +192,7 @@ impl Graph {
                 attempts += 1;
                 work(txn, definition.clone(), attempts - 1)
             };
-            let writer = match lane {
-                Lane::Shared => definition.writer.clone(),
-                Lane::Separate => definition.writer.with_separate_lane(),
-            };
-            writer.txn(attempt).await
+            definition.writer.txn(attempt).await
         })
         .await
     }

@@ -1,19 +1,16 @@
 //! Vertices with more edges than one transaction removes, and reads that exceed their budget.
 
-use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use nodenomad_graph::cypher::Query;
 use nodenomad_graph::{
-    Budget, DELETION_ROWS, Deletion, Direction, Edge, EdgeSelection, GraphError, Limit, Properties, Vertex,
+    Budget, DELETION_ROWS, Direction, Edge, EdgeSelection, GraphError, Limit, Properties, Vertex,
 };
 use nodenomad_simulation::for_seeds;
 use serde_json::json;
-use tokio::time::sleep;
 
-use super::star::{Star, extend};
-use super::{assert_consistent, create, cypher, start};
+use super::star::Star;
+use super::{create, cypher, start};
 
 /// The log of a simulated node accepts only small entries.
 const BATCH: u64 = 300;
@@ -25,27 +22,6 @@ fn a_high_degree_vertex_is_read_extended_and_deleted() {
         Star { edges: DELETION_ROWS as u64 + 100, batch: BATCH }
             .read_extend_and_delete(&client, &graph, 16)
             .await;
-    });
-}
-
-#[test]
-fn a_deletion_is_not_starved_by_the_edges_of_its_own_client() {
-    for_seeds("a_deletion_is_not_starved_by_the_edges_of_its_own_client", 0..3, |world| async move {
-        let (_, graph) = start(&world, 3).await;
-        let (graph, added) = (&graph, &Cell::new(0));
-        Star { edges: 16, batch: BATCH }.load(graph).await;
-        // Most of these edges cross shards, so each holds its lock on the hub for several round trips.
-        let writers = join_all((0..16).map(|writer| extend(graph, writer, u64::MAX, added)));
-        let delete = async {
-            while added.get() < 20 {
-                sleep(Duration::from_millis(5)).await;
-            }
-            let before = added.get();
-            assert_ne!(graph.delete_vertex("hub").await.unwrap(), Deletion::Absent);
-            assert!(added.get() - before < 200, "{} edges overtook the deletion", added.get() - before);
-        };
-        tokio::join!(writers, delete);
-        assert_consistent(graph).await;
     });
 }
 

@@ -24,7 +24,7 @@ pub struct Star {
 }
 
 /// Adds up to `count` edges to the hub, and counts them in `added`. Stops when the hub no longer exists.
-pub async fn extend(graph: &Graph, writer: u64, count: u64, added: &Cell<u64>) {
+async fn extend(graph: &Graph, writer: u64, count: u64, added: &Cell<u64>) {
     for _ in 0..count {
         let id = EdgeId { rank: added.get() + 1, ..EdgeId::new(format!("v{writer}"), "plain", "hub") };
         match graph.put_edge(&Edge { id, ..Edge::default() }).await {

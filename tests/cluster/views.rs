@@ -291,9 +291,11 @@ fn a_view_stops_at_an_error_and_resumes() {
 #[ignore = "slow; .ci/search runs it"]
 fn a_view_can_replace_all_its_rows_but_not_exceed_the_limit() {
     for_seeds("a_view_can_replace_all_its_rows_but_not_exceed_the_limit", [1], |world| async move {
-        let client = start_cluster(&world, 1).await;
+        // The parts of a transaction must fit in the simulation's small log segments. A transaction within one shard is
+        // not divided, so the hidden rows get a shard of their own.
+        world.bootstrap_split_at(vec![b"q".to_vec(), b"w".to_vec()]).await;
+        let client = world.client("alone").await.with_timeout(Duration::from_secs(60));
         drop(serve(&world, 0));
-        // The parts of a transaction must fit in the simulation's small log segments.
         arm(Armed::generate(world.rng.fork())
             .without_points()
             .with_knob(Knob::TransactionPartBytes, 64 << 10));

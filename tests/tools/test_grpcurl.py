@@ -82,6 +82,9 @@ def test_every_kv_method(cluster: Cluster) -> None:
     assert [row for batch in batches for row in batch["rowsJson"]] == ['["/kv/count"]']
     changes = kv.stream("Changes", range=everything, after=at, once=True)
     assert [change["key"] for message in changes for change in message["changes"]] == [count, b, a]
+    assert cluster.http.request("PUT", "/v1/graph?graph=/kv-graph/").status < 300
+    kv.call("GraphWrite", graph="/kv-graph/", put_vertex={"id": "ann"})
+    assert kv.call("GraphWrite", graph="/kv-graph/", delete_vertex="ann")["deleted"]
     assert cluster.address in [gateway["address"] for gateway in kv.call("Gateways")["gateways"]]
     assert not kv.uncalled
 

@@ -81,9 +81,12 @@ def test_the_examples_write_what_the_text_says(transcript: Transcript, cluster: 
     rows = cluster.rows("/")
     # The lock may have expired.
     assert rows.pop(b"/lock", b"ann") == b"ann"
+    # The graph has two vertices, and both halves of an edge, which may have expired too.
+    assert len([rows.pop(key) for key in list(rows) if key.startswith(b"/social/")]) in (2, 4)
     assert rows == {
         b"/a": b"1",
         b"/b": b"1",
+        b"/book/1": b'{"isbn":"0-262-03384-4","copies":1}',
         b"/greeting": b"hello",
         b"/locks": b"1",
         b"/orders": b"1",

@@ -278,6 +278,7 @@ fn a_renewal_never_undoes_a_write() {
 }
 
 #[test]
+#[ignore = "slow; .ci/search runs it"]
 fn a_renewal_that_loses_against_a_write_delays_no_other() {
     for_seeds("a_renewal_that_loses_against_a_write_delays_no_other", [1], |world| async move {
         let client = cluster_with_upkeep(&world).await;

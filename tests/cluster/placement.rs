@@ -165,6 +165,7 @@ fn each_strategy_makes_the_moves_of_its_dry_run() {
 }
 
 #[test]
+#[ignore = "slow; .ci/search runs it"]
 fn filter_holds_against_requests_and_the_loss_of_a_node() {
     for_seeds("filter_holds_against_requests_and_the_loss_of_a_node", [1], |world| async move {
         let client = start(&world, &["a", "a", "b disk=ssd", "b disk=ssd", "b"]).await;
@@ -250,6 +251,7 @@ fn restart_changes_labels_only_with_new_options() {
 }
 
 #[test]
+#[ignore = "slow; .ci/search runs it"]
 fn idle_data_goes_to_cold_nodes_and_returns_when_it_is_used() {
     for_seeds("idle_data_goes_to_cold_nodes_and_returns_when_it_is_used", [1], |world| async move {
         let client = start(&world, &TIERS).await;

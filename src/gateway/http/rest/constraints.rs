@@ -54,6 +54,7 @@ fn add_to_bodies(schemas: &mut Value) {
     schemas["Increment"]["properties"]["by"]["maximum"] = i64::MAX.into();
     schemas["Put"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": exactly_one(&VALUE) }]);
     make_unsigned(&mut schemas["Put"]["properties"]["ttl_ms"]);
+    make_unsigned(&mut schemas["QueryRequest"]["properties"]["max_rows_read"]);
     let tests = exactly_one(&["exists", "value", "value_b64", "ts"]);
     schemas["Condition"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": tests }]);
     schemas["Read"]["anyOf"] = reads();

@@ -90,7 +90,7 @@ pub async fn parse_properties(call: &Call, text: &str) -> Result<Properties, Pro
 /// Needs the `config` permission. Succeeds without a change if the graph exists with the same settings.
 #[utoipa::path(
     put, path = "/v1/graph", tag = "Graphs", operation_id = "create_graph",
-    params(GraphName), request_body = Option<GraphSettings>,
+    params(GraphName), request_body = GraphSettings,
     responses((status = 200, description = "The graph exists.", body = GraphSettings)),
 )]
 pub async fn create(
@@ -113,7 +113,7 @@ pub async fn create(
 /// Creates the vertex, or replaces its label and properties. The vertex keeps its edges.
 #[utoipa::path(
     put, path = "/v1/graph/vertex", tag = "Graphs", operation_id = "put_vertex",
-    params(VertexName), request_body = Option<VertexContent>,
+    params(VertexName), request_body = VertexContent,
     responses((status = 200, description = "The vertex is written.", body = GraphVertex)),
 )]
 pub async fn put_vertex(
@@ -172,7 +172,7 @@ const DELETION_BYTES: usize = 1024 * nodenomad_graph::DELETION_ROWS;
 /// Creates the edge, or replaces its properties and expiry time. Both vertices must exist.
 #[utoipa::path(
     put, path = "/v1/graph/edge", tag = "Graphs", operation_id = "put_edge",
-    params(EdgeName), request_body = Option<EdgeContent>,
+    params(EdgeName), request_body = EdgeContent,
     responses((status = 200, description = "The edge is written.", body = GraphWrites)),
 )]
 pub async fn put_edge(
@@ -217,7 +217,7 @@ pub async fn delete_edge(
 #[utoipa::path(
     post, path = "/v1/graph/batch", tag = "Graphs", operation_id = "write_graph_batch",
     params(GraphName),
-    request_body(content = Option<String>, content_type = "application/x-ndjson", example = r#"{"id":"alice","label":"person"}"#),
+    request_body(content = String, content_type = "application/x-ndjson", example = r#"{"id":"alice","label":"person"}"#),
     responses((status = 200, description = "All lines are written.", body = GraphWrites)),
 )]
 pub async fn batch(

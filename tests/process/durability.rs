@@ -42,7 +42,7 @@ async fn acknowledged_writes_survive_killing_nodes_in_turn() {
     let writers = Writers::start(&client, 8);
     let end = Instant::now() + Duration::from_secs(long_or(60, 12));
     let mut kills = 0;
-    while Instant::now() < end {
+    while kills < 2 || Instant::now() < end {
         let n = kills % cluster.nodes.len();
         cluster.nodes[n].kill();
         writers.wait_for(200, RESUME_TIMEOUT).await;
@@ -54,7 +54,6 @@ async fn acknowledged_writes_survive_killing_nodes_in_turn() {
     let records = writers.stop().await;
     let checked = verify(&client, &records).await;
     cluster.wait_for_equal_digests(&client, Duration::from_secs(30)).await;
-    assert!(kills >= 2, "at least two nodes must be killed");
     println!("{kills} kills, {count} writes acknowledged, {checked} keys checked");
 }
 

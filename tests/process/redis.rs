@@ -20,7 +20,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, free_port};
+use crate::support::{Cluster, free_port, read_uninterrupted};
 use nodenomad::gateway::redis::connection::multi::{QUEUED_MAX, WATCHED_MAX};
 use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
 use nodenomad::net::rng::Rng;
@@ -70,7 +70,7 @@ impl RespConnection {
                 return reply.escape_ascii().to_string();
             }
             let mut more = [0; 1 << 16];
-            let read = self.stream.read(&mut more).expect("a reply arrives");
+            let read = read_uninterrupted(&mut self.stream, &mut more).expect("a reply arrives");
             assert!(read > 0, "the connection was closed after {}", self.input.escape_ascii());
             self.input.extend_from_slice(&more[..read]);
         }
@@ -81,7 +81,7 @@ impl RespConnection {
     fn try_request(&mut self, line: &str) -> Option<String> {
         self.stream.write_all(format!("{line}\r\n").as_bytes()).ok()?;
         let mut reply = [0; 64];
-        let read = self.stream.read(&mut reply).ok().filter(|read| *read > 0)?;
+        let read = read_uninterrupted(&mut self.stream, &mut reply).ok().filter(|read| *read > 0)?;
         Some(reply[..read].escape_ascii().to_string()).filter(|reply| !reply.contains("max number"))
     }
 

@@ -1,13 +1,13 @@
 //! A connection to a RESP server, which can be a real `redis-server` started on a free port.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::Executor;
 use super::value::Value;
-use crate::support::free_port;
+use crate::support::{free_port, read_uninterrupted};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -64,7 +64,7 @@ impl Executor for RespServer {
                 return value;
             }
             let mut more = [0; 1 << 16];
-            let read = self.stream.read(&mut more).expect("a reply arrives");
+            let read = read_uninterrupted(&mut self.stream, &mut more).expect("a reply arrives");
             assert!(read > 0, "the connection was closed");
             self.input.extend_from_slice(&more[..read]);
         }

@@ -86,6 +86,17 @@ pub fn free_port() -> u16 {
     std::iter::repeat_with(next_candidate).take(TEST_PORTS.len()).find(is_free).expect("a port is free")
 }
 
+/// Reads from a socket that has a timeout. The kernel does not restart such a read after a signal, and the test process
+/// receives SIGCHLD all the time.
+pub fn read_uninterrupted(stream: &mut impl Read, buffer: &mut [u8]) -> std::io::Result<usize> {
+    loop {
+        match stream.read(buffer) {
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
 impl Node {
     fn start(&mut self, args: &[&str]) {
         let lines = self.spawn(args);
@@ -158,10 +169,15 @@ impl Node {
         None
     }
 
-    /// Pauses or resumes the process with SIGSTOP or SIGCONT.
+    /// Pauses or resumes the process with SIGSTOP or SIGCONT. A paused process has stopped when this returns.
     pub fn pause(&self, paused: bool) {
         let (signal, pid) = (if paused { "-STOP" } else { "-CONT" }, self.pid().to_string());
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
+        if paused {
+            // The other threads continue, and can accept a request, until one thread is scheduled and takes the signal.
+            let state = || Command::new("ps").args(["-o", "stat=", "-p", &pid]).output().unwrap().stdout;
+            commands::eventually(|| state().trim_ascii().starts_with(b"T"));
+        }
     }
 
     /// Empties the data directory of a stopped node, except for a `node.json` that makes it listen at `address`.

@@ -9,6 +9,7 @@
 //!
 //! `NODENOMAD_SOAK_S` sets another duration. The resources do not level off within less than half an hour.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,8 @@ use crate::travel::{NODES, Resharder};
 
 const REQUESTS_PER_S: u32 = 500;
 const KEYS: u64 = 20_000;
-const VALUE_BYTES: usize = 256;
+/// Large enough that each node's WAL reaches the size at which it is compacted within the first half.
+const VALUE_BYTES: usize = 1024;
 const COUNTER: &[u8] = b"counter";
 /// The time between two operations on shards, and between two samples of the resources.
 const STEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,13 +37,15 @@ struct Tally {
     requests: u64,
     /// Requests that failed, or took more than a second from the time at which they were due.
     missed: u64,
+    /// The same requests, by the second of the run in which they were due.
+    missed_by_second: BTreeMap<u64, u64>,
     longest: Duration,
     increments_acknowledged: i64,
     increments_failed: i64,
 }
 
 /// Sends 45% gets, 45% puts and 10% increments, whether or not earlier requests have been answered.
-async fn load(client: Client, until: Instant) -> Tally {
+async fn load(client: Client, begin: Instant, until: Instant) -> Tally {
     let (rng, tally, mut requests) =
         (Rng::from_seed(60), Arc::new(Mutex::new(Tally::default())), JoinSet::new());
     let mut ticks = interval(Duration::from_secs(1) / REQUESTS_PER_S);
@@ -57,7 +61,10 @@ async fn load(client: Client, until: Instant) -> Tally {
             };
             let (mut tally, took) = (tally.lock(), due.elapsed());
             tally.requests += 1;
-            tally.missed += u64::from(result.is_err() || took > Duration::from_secs(1));
+            if result.is_err() || took > Duration::from_secs(1) {
+                tally.missed += 1;
+                *tally.missed_by_second.entry((due - begin).as_secs()).or_default() += 1;
+            }
             tally.longest = tally.longest.max(took);
             tally.increments_acknowledged += i64::from(kind < 2 && result.is_ok());
             tally.increments_failed += i64::from(kind < 2 && result.is_err());
@@ -103,18 +110,20 @@ async fn requests_stay_fast_and_resources_level_off() {
     cluster.wait_until_replicated(&client, 3).await;
 
     let (begin, duration) = (Instant::now(), Duration::from_secs(seconds));
-    let load = tokio::spawn(load(client.clone(), begin + duration));
+    let load = tokio::spawn(load(client.clone(), begin, begin + duration));
     let (mut resharder, mut steps) = (Resharder::new(Rng::from_seed(60)), interval(STEP_INTERVAL));
     let (mut peaks, mut faults) = ([[0; RESOURCES.len()]; 4], 0);
     loop {
         steps.tick().await;
         let progress = begin.elapsed().div_duration_f64(duration);
         let Some(quarter) = peaks.get_mut((4.0 * progress) as usize) else { break };
-        for (peak, now) in quarter.iter_mut().zip(resources(&cluster)) {
+        let (second, used) = (begin.elapsed().as_secs(), resources(&cluster));
+        for (peak, now) in quarter.iter_mut().zip(used) {
             *peak = now.max(*peak);
         }
-        resharder.step(&cluster);
+        println!("{second} s: {used:?} {}", resharder.step(&cluster).unwrap_or_default());
         if faults <= 2 * NODES && progress > 0.04 * (faults + 1) as f64 {
+            println!("{} s: restart {}", begin.elapsed().as_secs(), faults + 1);
             let node = &mut cluster.nodes[faults % NODES];
             match faults < 2 * NODES {
                 true => assert_eq!(node.terminate(), Some(0), "{}", node.log()),

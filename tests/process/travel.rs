@@ -65,9 +65,9 @@ impl Resharder {
         &all[self.rng.between(0, all.len() as u64) as usize]
     }
 
-    /// Runs one random operation and waits for it to end. A temporary refusal changes nothing and is not a
-    /// failure.
-    pub fn step(&mut self, cluster: &Cluster) {
+    /// Runs one random operation, waits for it to end, and returns its command. A temporary refusal changes nothing
+    /// and is not a failure.
+    pub fn step(&mut self, cluster: &Cluster) -> Option<String> {
         let shards = shards(cluster);
         let shard = self.pick(&shards);
         let holders = nodes_of(shard);
@@ -83,7 +83,7 @@ impl Resharder {
             1 => ("transferred leadership", format!("shard lead {id} --to {}", self.pick(&holders))),
             2 if shards.len() < SHARDS_MAX => ("split", format!("shard split {id}")),
             _ if at + 1 < shards.len() => ("merged", format!("shard merge {id}")),
-            _ => return,
+            _ => return None,
         };
         let output = run(cluster, &line);
         // Exit code 1: the migration rolled back. 2: too few keys to split, or the intended leader no longer
@@ -94,6 +94,7 @@ impl Resharder {
         if output.code == 1 {
             println!("{line}: {}", output.text().lines().last().unwrap_or(&output.err));
         }
+        Some(line)
     }
 }
 

@@ -178,11 +178,19 @@ mod tests {
         }
     }
 
-    /// The samples whose stacks have this test above the function that computes.
+    /// Adds a frame that stays on the stack. The compiler may inline a test function into its caller.
+    #[inline(never)]
+    fn call_computation(count: usize) {
+        compute_for_samples(count);
+        // Prevents a tail call.
+        black_box(count);
+    }
+
+    /// The samples whose stacks have the function that computes below its caller.
     fn busy_samples(profile: &Profile) -> u64 {
         let is_busy = |stack: &&ProfileStack| {
             let mut names = stack.functions.iter().map(|index| &profile.functions[*index as usize]);
-            names.any(|name| name.contains("a_profile_names_the_busy_function"))
+            names.any(|name| name.ends_with("::tests::call_computation"))
                 && names.any(|name| name.ends_with("::tests::compute_for_samples"))
         };
         profile.stacks.iter().filter(is_busy).map(|stack| stack.samples).sum()
@@ -192,7 +200,7 @@ mod tests {
     fn a_profile_names_the_busy_function_and_excludes_another_profile() {
         let profiler = Profiler::start().unwrap();
         assert!(matches!(Profiler::start(), Err(ProfileError::Running)));
-        compute_for_samples(50);
+        call_computation(50);
         let profile = profiler.finish();
         assert!(busy_samples(&profile) > 0 && profile.dropped == 0, "{profile:?}");
         drop(Profiler::start().unwrap());

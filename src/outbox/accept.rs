@@ -91,17 +91,17 @@ impl Outbox {
             operations.push(Pending::new(operation, &self.own_usage));
         }
         self.check_space(self.own_usage.load(Ordering::Relaxed))?;
-        let patience =
+        let accept_after =
             |pending: &Pending| Duration::from_millis(classes.of(&pending.key).accept_after_ms).min(wait);
         let clients: Vec<_> =
-            operations.iter().map(|it| (!patience(it).is_zero()).then(|| it.wait())).collect();
+            operations.iter().map(|it| (!accept_after(it).is_zero()).then(|| it.wait())).collect();
         let places = self.submit(|done| Job::Append(operations.clone(), done)).await;
         let places =
             places.ok_or_else(|| failure(FailureCode::FailureUnknown, "cannot write to the outbox"))?;
 
         let mut results = Vec::new();
         for ((pending, client), (lane, _)) in operations.iter().zip(clients).zip(&places) {
-            results.push(self.wait_for_delivery(pending, lane, client, start, patience(pending)).await);
+            results.push(self.wait_for_delivery(pending, lane, client, start, accept_after(pending)).await);
         }
         self.count_copies(&mut results, &places).await;
         let count = |state| results.iter().filter(|result| result.state() == state).count() as u64;
@@ -189,15 +189,15 @@ impl Outbox {
         lane: &Lane,
         mut client: Option<oneshot::Receiver<AcceptResult>>,
         start: Instant,
-        patience: Duration,
+        accept_after: Duration,
     ) -> AcceptResult {
         // Otherwise every write in a long partition would wait for the whole of `accept_after`.
-        let is_stalled = lane.state.lock().progressed_at + patience <= start;
+        let is_stalled = lane.state.lock().progressed_at + accept_after <= start;
         if let Some(receiver) = client.as_mut().filter(|_| !is_stalled) {
             let answer = tokio::select! {
                 biased;
                 answer = receiver => Some(answer),
-                () = sleep_until(start + patience) => None,
+                () = sleep_until(start + accept_after) => None,
                 () = self.node.stopping() => None,
             };
             match answer {

@@ -309,7 +309,7 @@ struct Delivery<'a> {
 }
 
 impl Delivery<'_> {
-    /// Executes an operation. If it is refused and no client waits to be told, it becomes a dead letter.
+    /// Executes an operation. If it is refused and no client waits for the result, it becomes a dead letter.
     fn execute(
         &self,
         rows: &mut Rows,

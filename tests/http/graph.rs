@@ -32,8 +32,8 @@ async fn a_graph_is_written_and_read_with_the_callers_permissions() {
 
     succeeds(&cluster, "role add viewer read:/g/");
     succeeds(&cluster, "user add ann --role viewer");
-    succeeds(&cluster, "role add stranger read:/other/");
-    succeeds(&cluster, "user add eve --role stranger");
+    succeeds(&cluster, "role add other read:/other/");
+    succeeds(&cluster, "user add eve --role other");
     let (ann, eve) = (Http::user(&cluster, 0, "ann").await, Http::user(&cluster, 0, "eve").await);
     let query = json!({ "query": "MATCH (a {name: $name})-[*]->(b) RETURN b.id ORDER BY b.id", "parameters": { "name": "=Alice" } });
     assert_eq!(ann.post(&path("/query", "")).json(query.clone()).await.ok()["rows"], json!([["b"], ["c"]]));

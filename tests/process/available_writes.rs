@@ -93,7 +93,7 @@ fn an_undelivered_write_is_encrypted_is_reported_and_delays_a_drain() {
     assert_eq!(succeeds(&cluster, "kv get cart/k").text(), MARKER);
 }
 
-/// What one side of the partition was told.
+/// The results that the clients on one side of the partition received.
 #[derive(Debug, Default)]
 struct Outcomes {
     committed: i64,

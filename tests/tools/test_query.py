@@ -143,27 +143,27 @@ class Generator:
 
     def query(self) -> tuple[Sql, bool]:
         """Returns a query, and whether its order is defined."""
-        chance = self.random.random
+        draw = self.random.random
         kind = self.random.choice(["rows", "wide", "distinct", "groups", "groups"])
         columns = [self.value(2) for _ in range(self.random.randint(kind != "groups", 2))]
-        columns += [same("id")] if chance() < 0.2 else []
-        clauses = fill(" WHERE {}", self.condition(2)) if chance() < 0.7 else same("")
+        columns += [same("id")] if draw() < 0.2 else []
+        clauses = fill(" WHERE {}", self.condition(2)) if draw() < 0.7 else same("")
         if kind == "groups":
             if columns:
                 clauses = fill("{} GROUP BY " + ", ".join(str(n + 1) for n in range(len(columns))), clauses)
-                if chance() < 0.3:
+                if draw() < 0.3:
                     clauses = fill("{} HAVING {}", clauses, self.comparison(self.aggregate(), ">", same("1")))
             columns += [self.aggregate() for _ in range(self.random.randint(1, 3))]
         elif kind == "wide":
             columns += [same("key"), same("pad")]
-        elif chance() < 0.5:
+        elif draw() < 0.5:
             columns.append(self.condition(1))
-        is_ordered = chance() < 0.6
+        is_ordered = draw() < 0.6
         if is_ordered:
             directions = ["", " DESC", " NULLS LAST", " DESC NULLS FIRST"]
             order = self.random.sample(range(len(columns)), len(columns))
             clauses = fill("{} ORDER BY " + ", ".join(f"c{n}{self.random.choice(directions)}" for n in order), clauses)
-            if chance() < 0.5:
+            if draw() < 0.5:
                 limit, offset = self.random.choice([0, 1, 10, 1500]), self.random.choice([0, 0, 3, 1100])
                 clauses = fill(f"{{}} LIMIT {limit} OFFSET {offset}", clauses)
         named = join([fill(f"{{}} AS c{n}", column) for n, column in enumerate(columns)])

@@ -92,7 +92,7 @@ pub struct ShortestPath {
 }
 
 /// The number of results that a limit still allows.
-fn room(limit: Option<u64>, used: u64) -> usize {
+fn remaining(limit: Option<u64>, used: u64) -> usize {
     limit.map_or(usize::MAX, |limit| usize::try_from(limit - used).unwrap_or(usize::MAX))
 }
 
@@ -131,10 +131,11 @@ impl Find {
         }
         let mut listing = Listing::new(&ui, &snapshot, &["id", "label", "properties"]);
         let printed = async {
-            while room(self.limit, listing.rows) > 0
+            while remaining(self.limit, listing.rows) > 0
                 && let Some(page) = listing.wait(vertices.next_page()).await.or_graph_fail(WHAT)?
             {
-                listing.print(page.iter().take(room(self.limit, listing.rows)).map(vertex_row).collect())?;
+                listing
+                    .print(page.iter().take(remaining(self.limit, listing.rows)).map(vertex_row).collect())?;
             }
             Ok(())
         };
@@ -195,11 +196,11 @@ impl Walk {
             (Listing::new(ui, snapshot, &columns), Drawing::default(), 0);
         drawing.add_vertex(&self.id)?;
         let printed = async {
-            while room(self.limit, taken) > 0
+            while remaining(self.limit, taken) > 0
                 && let Some(mut page) =
                     listing.wait(neighbors.next_page()).await.or_graph_fail("cannot read the edges")?
             {
-                page.truncate(room(self.limit, taken));
+                page.truncate(remaining(self.limit, taken));
                 taken += page.len() as u64;
                 match self.draw {
                     true => page.iter().try_for_each(|neighbor| drawing.add_edge(&neighbor.edge.id))?,

@@ -45,7 +45,7 @@ pub(super) struct Projection<'s> {
     outputs: Vec<Output>,
     to_skip: u64,
     /// The number of rows that `LIMIT` still allows.
-    room: u64,
+    remaining: u64,
     /// The memory of `groups` and `seen`, and that of `outputs`.
     state_bytes: usize,
     output_bytes: usize,
@@ -104,9 +104,9 @@ impl<'s> Projection<'s> {
             // Aggregates without a grouping key return a row even if nothing matches.
             groups.insert(vec![Value::Null; statement.columns.len()], accumulators(statement));
         }
-        let (to_skip, room) = (statement.skip, statement.limit.unwrap_or(u64::MAX));
+        let (to_skip, remaining) = (statement.skip, statement.limit.unwrap_or(u64::MAX));
         let (seen, outputs) = (BTreeSet::new(), Vec::new());
-        Projection { statement, groups, seen, outputs, to_skip, room, state_bytes: 0, output_bytes: 0 }
+        Projection { statement, groups, seen, outputs, to_skip, remaining, state_bytes: 0, output_bytes: 0 }
     }
 
     pub fn bytes(&self) -> usize {
@@ -115,7 +115,7 @@ impl<'s> Projection<'s> {
 
     /// Whether further matches cannot change the result.
     pub fn is_full(&self) -> bool {
-        self.room == 0
+        self.remaining == 0
     }
 
     pub fn add(&mut self, slots: &[Value], weight: u64, meter: &Meter) -> Result<(), GraphError> {
@@ -194,7 +194,7 @@ impl<'s> Projection<'s> {
         let sort_key = sort_key.collect::<Result<Row, _>>()?;
         self.output_bytes += row_bytes(&sort_key) + row_bytes(&row);
         self.outputs.push(Output { sort_key, row, weight });
-        let needed = usize::try_from(self.to_skip.saturating_add(self.room)).unwrap_or(usize::MAX);
+        let needed = usize::try_from(self.to_skip.saturating_add(self.remaining)).unwrap_or(usize::MAX);
         if !statement.order.is_empty() && self.outputs.len() / 2 > needed {
             self.sort();
             self.outputs.truncate(needed);
@@ -207,9 +207,9 @@ impl<'s> Projection<'s> {
     /// Applies `SKIP` and `LIMIT` to the next `rows` rows, and returns how many of them are in the result.
     fn admit(&mut self, rows: u64) -> u64 {
         let skipped = rows.min(self.to_skip);
-        let admitted = (rows - skipped).min(self.room);
+        let admitted = (rows - skipped).min(self.remaining);
         self.to_skip -= skipped;
-        self.room -= admitted;
+        self.remaining -= admitted;
         admitted
     }
 

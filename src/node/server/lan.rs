@@ -1,6 +1,6 @@
 //! Announces a member on the local network with multicast DNS, and finds the announcements of others.
 //!
-//! Anybody can announce anything, so an announcement is only an address to try. The join token, the shared secret or
+//! Any host can announce anything, so an announcement is only an address to try. The join token, the shared secret or
 //! the members' certificates authenticate the peer afterwards.
 
 use std::collections::BTreeSet;

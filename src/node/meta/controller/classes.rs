@@ -75,7 +75,7 @@ impl Controller {
         Ok(AdminReply { plan: Some(outlook.plan), ..class_reply(reply) })
     }
 
-    /// Refuses a change that the cluster cannot carry out.
+    /// Refuses a change that the cluster cannot satisfy.
     fn check_class_change(&self, change: &ProposedChange<'_>, liveness: &Liveness) -> Result<(), AdminError> {
         let map = &change.cluster.map;
         for stored in change.cluster.schemas.overlaps(change.prefix) {

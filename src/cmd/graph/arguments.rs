@@ -62,6 +62,7 @@ pub struct EdgeArgs {
     types: Vec<String>,
 
     /// Follow outgoing edges [default]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "this is help text for a terminal")]
     #[arg(long, group = "direction")]
     out: bool,
 

@@ -32,6 +32,7 @@ const WHAT: &str = "the query failed";
 /// a pipe gets JSON lines.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
+#[allow(rustdoc::broken_intra_doc_links, reason = "this is help text for a terminal")]
 pub struct CypherQuery {
     /// The query, or - to read it from stdin
     #[arg(value_name = "CYPHER")]

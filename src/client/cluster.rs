@@ -17,13 +17,14 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cert_renewal::RenewingTransport;
+use super::congestion::{self, CongestionControl, Flow};
 use super::error::{Cause, Error};
 use super::local_node::{CallerWriteId, Delegation, LocalNode};
 use super::map::{ClusterMap, Route};
 use super::pool::Pool;
-use super::retry::AttemptError;
+use super::retry::{ATTEMPT_MS, AttemptError};
 use super::session::Session;
-use nodenomad_model::admission::{CallerId, TrafficClass};
+use nodenomad_model::admission::{CallerId, Overload, TrafficClass};
 use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::time::Timestamp;
@@ -121,6 +122,7 @@ pub(super) struct SharedState {
     endpoints: Vec<Address>,
     local_node: Option<LocalNode>,
     pool: Pool,
+    congestion: CongestionControl,
     map: ArcSwap<ClusterMap>,
     hints: Mutex<RoutingHints>,
     /// For each shard of the memory tier: the ID of its last known table, and a timestamp of that table.
@@ -173,6 +175,7 @@ impl Cluster {
             endpoints: options.endpoints,
             local_node,
             pool: Pool::new(options.transport, options.exec),
+            congestion: CongestionControl::default(),
             map: ArcSwap::default(),
             hints: Mutex::default(),
             tables: Mutex::default(),
@@ -318,7 +321,37 @@ impl Cluster {
         if let Some(Delegation { authorizer, .. }) = self.delegation.as_deref() {
             authorizer.authorize(&body).map_err(|refusal| AttemptError::Failure(node, refusal))?;
         }
-        let end = Instant::now() + within;
+        let (mut sent_at, flow) = (Instant::now(), Flow::of(node, self.caller_id(), &body));
+        let (end, mut _permit) = (sent_at + within, None);
+        if let Some(permits) = flow.and_then(|flow| self.congestion.permits(flow)) {
+            // Boxed, so that requests to a healthy cluster don't each carry this future.
+            let acquired = Box::pin(congestion::acquire(permits, end)).await;
+            let busy = || AttemptError::Unsent(Cause::Call { node, source: CallError::Busy });
+            (_permit, sent_at) = (Some(acquired.ok_or_else(busy)?), Instant::now());
+        }
+        let left = end.saturating_duration_since(sent_at);
+        let response = self.send_now(node, body, left, end).await;
+        match (flow, &response) {
+            (Some(flow), Ok(_)) => self.congestion.record_success(flow),
+            (Some(flow), Err(AttemptError::Failure(_, failure)))
+                if Overload::is_message(&failure.message) =>
+            {
+                let was_late = left < self.timeout.min(Duration::from_millis(ATTEMPT_MS)) / 2;
+                self.congestion.record_refusal(flow, sent_at, was_late);
+            }
+            _ => {}
+        }
+        response
+    }
+
+    /// Sends a request that has `within` left until `end`.
+    async fn send_now(
+        &self,
+        node: NodeId,
+        body: request::Body,
+        within: Duration,
+        end: Instant,
+    ) -> Result<reply::Body, AttemptError> {
         let Some(address) = self.map.load().member(node).map(|member| member.address.clone()) else {
             return Err(AttemptError::Unsent(Cause::NoMember { node }));
         };

@@ -150,6 +150,7 @@ pub mod error;
 pub mod map;
 mod session;
 mod pool;
+mod congestion;
 mod retry;
 mod cert_renewal;
 pub mod local_node;

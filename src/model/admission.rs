@@ -18,8 +18,10 @@
 //! All times are in microseconds. This module neither waits nor reads a clock.
 
 mod fair_queue;
+mod send_window;
 
 pub use fair_queue::{CallerId, FairQueue, Position, TrafficClass, address_id, user_id};
+pub use send_window::{SEND_WINDOW_MIN, SendWindow};
 
 /// The lowest limit on concurrent requests. Group commit needs about this many writes to reach its throughput.
 pub const CONCURRENCY_MIN: usize = 256;
@@ -59,6 +61,13 @@ pub enum Overload {
     /// The queue has no space for this caller.
     #[error("the node is overloaded: too many requests are waiting, and this caller has used its share")]
     Share,
+}
+
+impl Overload {
+    /// Whether a `busy` failure has the message of such a refusal. The failure code also has other causes.
+    pub fn is_message(message: &str) -> bool {
+        message.starts_with("the node is overloaded: ")
+    }
 }
 
 /// The measured latency of one kind of request, and the concurrency limit that follows from it.
@@ -127,13 +136,15 @@ impl ServiceEstimate {
         if needed_us > left_us { Err(Overload::Deadline { needed_us }) } else { Ok(()) }
     }
 
-    /// Records the latency of a request that found `running` others when it started.
+    /// Records the latency of a request that found `running` others when it started, and `remaining` when it ended.
     ///
     /// The limit is reviewed once per `limit` samples. It grows while more concurrency costs little latency, as on a
     /// long link, and shrinks when the requests only wait for each other.
-    pub fn record(&mut self, took_us: u64, running: usize) {
+    pub fn record(&mut self, took_us: u64, running: usize, remaining: usize) {
         let service_us = average(&mut self.service_us, took_us, 16);
-        if running < UNLOADED_BELOW {
+        // The first request of a burst starts alone, but shares the latency of the burst.
+        let is_faster = self.unloaded_us.is_none_or(|unloaded_us| took_us < unloaded_us);
+        if running < UNLOADED_BELOW && (remaining < UNLOADED_BELOW || is_faster) {
             average(&mut self.unloaded_us, took_us, 4);
         }
         self.was_saturated |= running + 1 >= self.limit;
@@ -172,7 +183,7 @@ mod tests {
 
     fn measured(service_us: u64) -> ServiceEstimate {
         let mut estimate = ServiceEstimate::new(LIMIT);
-        estimate.record(service_us, 0);
+        estimate.record(service_us, 0, 0);
         estimate
     }
 
@@ -197,7 +208,7 @@ mod tests {
         assert!(estimate.check(load(UNLOADED_BELOW), 0, 100 * MS).is_err());
         for _ in 0..100 {
             assert_eq!(estimate.check(load(UNLOADED_BELOW - 1), 0, 0), Ok(()));
-            estimate.record(MS, 0);
+            estimate.record(MS, 0, 0);
         }
         assert_eq!(estimate.check(load(UNLOADED_BELOW), 0, 100 * MS), Ok(()));
     }
@@ -217,21 +228,36 @@ mod tests {
     #[test]
     fn the_limit_grows_on_a_long_link_and_shrinks_on_a_busy_processor() {
         let mut estimate = measured(80 * MS);
-        (0..20_000).for_each(|_| estimate.record(160 * MS, LIMIT / 2));
+        (0..20_000).for_each(|_| estimate.record(160 * MS, LIMIT / 2, LIMIT));
         assert_eq!(estimate.limit(), LIMIT, "a limit that is not reached does not grow");
-        (0..20_000).for_each(|_| estimate.record(160 * MS, estimate.limit() - 1));
+        (0..20_000).for_each(|_| estimate.record(160 * MS, estimate.limit() - 1, LIMIT));
         assert_eq!(estimate.limit(), LIMIT * CONCURRENCY_GROWTH_MAX);
         // Each concurrent request now adds half a millisecond.
-        (0..50_000).for_each(|_| estimate.record(estimate.limit() as u64 * MS / 2, estimate.limit() - 1));
+        (0..50_000)
+            .for_each(|_| estimate.record(estimate.limit() as u64 * MS / 2, estimate.limit() - 1, LIMIT));
         assert!((400..=600).contains(&estimate.limit()), "{estimate:?}");
-        (0..20_000).for_each(|_| estimate.record(1000 * MS, estimate.limit() - 1));
+        (0..20_000).for_each(|_| estimate.record(1000 * MS, estimate.limit() - 1, LIMIT));
         assert_eq!(estimate.limit(), LIMIT);
+    }
+
+    #[test]
+    fn bursts_do_not_raise_the_unloaded_latency() {
+        let mut estimate = measured(MS);
+        (0..20_000).for_each(|n| estimate.record(20 * MS, n % LIMIT, LIMIT - 1 - n % LIMIT));
+        assert_eq!(estimate.limit(), LIMIT);
+    }
+
+    #[test]
+    fn a_client_recognizes_every_refusal() {
+        for refusal in [Overload::Share, Overload::Deadline { needed_us: 1 }] {
+            assert!(Overload::is_message(&refusal.to_string()));
+        }
     }
 
     #[test]
     fn a_few_blocked_requests_hardly_change_the_estimate() {
         let mut estimate = measured(10 * MS);
-        (0..1000).for_each(|n| estimate.record(if n % 10 == 0 { 2000 * MS } else { 10 * MS }, 100));
+        (0..1000).for_each(|n| estimate.record(if n % 10 == 0 { 2000 * MS } else { 10 * MS }, 100, 100));
         assert!(estimate.service_us() < 13 * MS, "{estimate:?}");
         assert_eq!(estimate.lease_us(), LEASE_MIN_US);
     }

@@ -77,6 +77,11 @@ impl FairSemaphore {
         permit
     }
 
+    /// The number of permits in use.
+    pub fn running(&self) -> usize {
+        self.0.lock().running
+    }
+
     /// Changes the number of permits. Permits that are in use stay valid.
     pub fn set_limit(&self, limit: usize) {
         let mut state = self.0.lock();

@@ -141,6 +141,18 @@ fn a_request_that_cannot_meet_its_deadline_is_refused_at_once() {
     });
 }
 
+#[test]
+fn a_client_slows_down_after_refusals() {
+    for_seeds("a_client_slows_down_after_refusals", [1], |world| async move {
+        let (client, _capacity) = start(&world).await;
+        // The shard needs longer than this timeout for the requests that one connection can have in progress.
+        let goodput = open_loop(&client.with_timeout(2 * SECOND), 3000, 10 * SECOND).await;
+        let refused = world.machine(0).node().requests.admission.refused_late.get();
+        println!("{goodput} puts/s, {refused} refusals");
+        assert!(goodput >= 500 && refused < 5000);
+    });
+}
+
 /// The heavy caller has more writes than the gateway's client sends to one shard or over one connection.
 #[test]
 fn callers_of_one_gateway_take_turns() {

@@ -2,12 +2,12 @@
 //! throughput. With a whole processor, the nodes would serve more than a tenth of what another one can generate.
 //!
 //! Run it on a quiet Linux machine with `cargo test --release --test process overload:: -- --ignored --nocapture`. It
-//! needs `taskset` and two processors, and takes about a minute. The targets for puts are:
+//! needs `taskset` and two processors, and takes about two minutes. The targets for puts are:
 //!
 //! - The requests that succeed within their timeout are at least 80% of the peak throughput.
 //! - The p99 latency of a client that sends one request at a time is at most 5 times its value on the idle cluster.
 //!
-//! Gets are only measured. They cost the nodes so little that one processor cannot generate ten times their peak.
+//! Gets have only the first target. They cost so little that one processor cannot always generate ten times their peak.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::support::{Cluster, LOAD_LOCK};
 
-const MEASUREMENT: Duration = Duration::from_secs(5);
+/// Over 5 s, the throughput varies by more than the 20% that the test allows.
+const MEASUREMENT: Duration = Duration::from_secs(15);
 /// The timeout of the heavy client. The load also runs this long before a measurement, so that the queues are full.
 const TIMEOUT: Duration = Duration::from_secs(1);
 const KEYS: u64 = 1000;
@@ -136,8 +137,8 @@ async fn open_loop(client: &Client, operation: Operation, per_s: f64) -> (f64, f
     )
 }
 
-/// The p99 latency of a new client on its own runtime, where it does not wait for the load generator's tasks.
-fn light_p99(cluster: &Cluster, operation: Operation) -> Duration {
+/// The p50 and p99 of a new client on its own runtime, where it does not wait for the load generator's tasks.
+fn light_latency(cluster: &Cluster, operation: Operation) -> [Duration; 2] {
     runtime().block_on(async {
         let (client, mut latencies) = (cluster.client().await, Vec::new());
         assert!(operation.run(&client, 0).await);
@@ -149,13 +150,19 @@ fn light_p99(cluster: &Cluster, operation: Operation) -> Duration {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         latencies.sort_unstable();
-        latencies[latencies.len() * 99 / 100]
+        [50, 99].map(|percent| latencies[latencies.len() * percent / 100])
     })
 }
 
-#[test]
-#[ignore = "needs an optimized build and a quiet machine"]
-fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
+struct Measured {
+    peak: f64,
+    offered: f64,
+    goodput: f64,
+    idle_p99: Duration,
+    loaded_p99: Duration,
+}
+
+fn overload(operation: Operation) -> Measured {
     let _alone = LOAD_LOCK.blocking_lock();
     let processors = std::thread::available_parallelism().unwrap().get();
     assert!(processors >= 2, "the nodes and the load need separate processors");
@@ -173,33 +180,42 @@ fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
         move || enforce_quota(&pids, &is_done)
     });
 
-    let mut missed = Vec::new();
-    for operation in [Operation::Put, Operation::Get] {
-        let idle = light_p99(&cluster, operation);
-        let peaks = [256, 1024].map(|clients| load.block_on(closed_loop(&client, operation, clients)));
-        let (peak, heavy) = (peaks[0].max(peaks[1]), client.with_timeout(TIMEOUT));
-        let ((offered, goodput), loaded) = std::thread::scope(|scope| {
-            let generator = scope.spawn(|| load.block_on(open_loop(&heavy, operation, 10.0 * peak)));
-            std::thread::sleep(TIMEOUT);
-            let loaded = light_p99(&cluster, operation);
-            (generator.join().unwrap(), loaded)
-        });
-        println!(
-            "{operation:?}: peak {peak:.0}/s, offered {offered:.0}/s, succeeded {goodput:.0}/s; p99 of the light \
-             client {idle:.1?} idle, {loaded:.1?} overloaded"
-        );
-        let targets = [
-            ("load", offered >= 9.0 * peak),
-            ("throughput", goodput >= 0.8 * peak),
-            ("p99", loaded <= 5 * idle),
-        ];
-        if matches!(operation, Operation::Put) {
-            missed.extend(targets.into_iter().filter(|(_, is_met)| !is_met).map(|(target, _)| target));
-        }
-        load.block_on(async { tokio::time::sleep(3 * TIMEOUT).await });
-    }
+    // New nodes preallocate their logs, which would inflate the idle latency.
+    std::thread::sleep(5 * TIMEOUT);
+    let idle = light_latency(&cluster, operation);
+    let peaks = [256, 1024].map(|clients| load.block_on(closed_loop(&client, operation, clients)));
+    let (peak, heavy) = (peaks[0].max(peaks[1]), client.with_timeout(TIMEOUT));
+    let ((offered, goodput), loaded) = std::thread::scope(|scope| {
+        let generator = scope.spawn(|| load.block_on(open_loop(&heavy, operation, 10.0 * peak)));
+        std::thread::sleep(TIMEOUT);
+        let loaded = light_latency(&cluster, operation);
+        (generator.join().unwrap(), loaded)
+    });
     is_done.store(true, Relaxed);
     quota.join().unwrap();
     pin(std::process::id(), &format!("0-{}", processors - 1));
-    assert!(missed.is_empty(), "missed targets (`load` means that the generator was too slow): {missed:?}");
+    let series = r#"nodenomad_admission_refused_total{reason="deadline"} "#;
+    let refused: f64 = cluster.nodes.iter().map(|node| node.metric(series)).sum();
+    println!(
+        "{operation:?}: peaks {peaks:.0?}/s, offered {offered:.0}/s, succeeded {goodput:.0}/s, {refused} refusals; p50 \
+         and p99 of the light client {idle:.1?} idle, {loaded:.1?} overloaded"
+    );
+    Measured { peak, offered, goodput, idle_p99: idle[1], loaded_p99: loaded[1] }
+}
+
+#[test]
+#[ignore = "needs an optimized build and a quiet machine"]
+fn ten_times_the_puts_keep_throughput_and_a_light_clients_latency() {
+    let Measured { peak, offered, goodput, idle_p99, loaded_p99 } = overload(Operation::Put);
+    assert!(offered >= 9.0 * peak, "the generator is too slow");
+    assert!(goodput >= 0.8 * peak);
+    assert!(loaded_p99 <= 5 * idle_p99);
+}
+
+#[test]
+#[ignore = "needs an optimized build and a quiet machine"]
+fn too_many_gets_keep_throughput() {
+    let Measured { peak, offered, goodput, .. } = overload(Operation::Get);
+    assert!(offered >= 5.0 * peak, "the generator is too slow");
+    assert!(goodput >= 0.8 * peak);
 }

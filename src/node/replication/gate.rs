@@ -86,9 +86,10 @@ impl Slot {
 
     fn record(self, at_least_us: fn(&ServiceEstimate) -> u64) {
         let took_us = self.admitted.elapsed().as_micros() as u64;
+        let remaining = self.permit.semaphore().running() - 1;
         let mut estimate = self.estimate.lock();
         let (limit, took_us) = (estimate.limit(), took_us.max(at_least_us(&estimate)));
-        estimate.record(took_us, self.permit.others_running());
+        estimate.record(took_us, self.permit.others_running(), remaining);
         if estimate.limit() != limit {
             self.permit.semaphore().set_limit(estimate.limit());
         }

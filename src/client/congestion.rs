@@ -1,0 +1,197 @@
+//! Congestion control: after a node has refused a request as overloaded, the caller sends it fewer at a time.
+//!
+//! [`SendWindow`] has the rule. A window exists from the first refusal until it has grown back to the limit of the
+//! connection. Each caller of a gateway has its own windows, one for each admission gate of a node, so that a refusal
+//! slows down neither other callers nor other shards.
+//!
+//! ## Invariants and what guards each
+//!
+//! - The refusals of requests that were in progress together shrink the window once: guarded by
+//!   `tests::one_burst_of_refusals_shrinks_the_window_once`.
+//! - An overloaded shard refuses only a small part of a client's requests: guarded by
+//!   `cluster::overload::a_client_slows_down_after_refusals`.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use nodenomad_model::admission::{CallerId, SendWindow};
+use nodenomad_model::id::NodeId;
+use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
+use nodenomad_net::rpc::ServeLimits;
+use nodenomad_net::transport::Class;
+use nodenomad_net::wire::{Consistency, ReadOptions, request};
+
+/// Maximum number of windows of one client. Further flows are limited only by their connection.
+const WINDOWS_MAX: usize = 4096;
+/// A window without a response for this long is dropped, because the load has probably changed.
+const WINDOW_IDLE: Duration = Duration::from_secs(10);
+
+/// The queue of a node in which a request waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Gate {
+    Reads { shard: u64 },
+    Writes { shard: u64 },
+    Commits,
+    Scans,
+}
+
+/// The requests of one caller to one gate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Flow {
+    node: NodeId,
+    gate: Gate,
+    user: u64,
+    connection: u64,
+}
+
+/// The windows of one client.
+#[derive(Default)]
+pub(super) struct CongestionControl {
+    /// Spares the requests to a healthy cluster the lock.
+    has_windows: AtomicBool,
+    windows: Mutex<BTreeMap<Flow, Window>>,
+}
+
+struct Window {
+    size: SendWindow,
+    permits: Arc<FairSemaphore>,
+    shrunk_at: Instant,
+    responded_at: Instant,
+}
+
+impl Flow {
+    /// Returns `None` for a request that is never limited.
+    pub(super) fn of(node: NodeId, caller: CallerId, body: &request::Body) -> Option<Flow> {
+        let needs_leader = |options: Option<ReadOptions>| {
+            options
+                .is_none_or(|options| options.at != 0 || options.consistency() == Consistency::Linearizable)
+        };
+        let gate = match body {
+            request::Body::Get(get) if needs_leader(get.options) => Gate::Reads { shard: get.shard },
+            request::Body::Range(range) if needs_leader(range.options) => Gate::Reads { shard: range.shard },
+            request::Body::Memory(request) => Gate::Reads { shard: request.shard },
+            request::Body::Write(write) => Gate::Writes { shard: write.shard },
+            request::Body::Commit(_) => Gate::Commits,
+            request::Body::Scan(_) => Gate::Scans,
+            _ => return None,
+        };
+        Some(Flow { node, gate, user: caller.user, connection: caller.connection })
+    }
+}
+
+impl CongestionControl {
+    /// The semaphore from which a request needs a permit, if its flow has a window.
+    pub(super) fn permits(&self, flow: Flow) -> Option<Arc<FairSemaphore>> {
+        if !self.has_windows.load(Ordering::Relaxed) {
+            return None;
+        }
+        let mut windows = self.windows.lock();
+        if windows.get(&flow).or(windows.values().next())?.is_idle() {
+            self.retain(&mut windows, |window| !window.is_idle());
+        }
+        windows.get(&flow).map(|window| Arc::clone(&window.permits))
+    }
+
+    pub(super) fn record_success(&self, flow: Flow) {
+        if !self.has_windows.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut windows = self.windows.lock();
+        let Some(window) = windows.get_mut(&flow) else { return };
+        window.size.grow();
+        window.responded_at = Instant::now();
+        window.permits.set_limit(window.size.limit());
+        let limit_max = ServeLimits::for_class(Class::Client).calls_in_flight;
+        if window.size.limit() >= limit_max {
+            self.retain(&mut windows, |window| window.size.limit() < limit_max);
+        }
+    }
+
+    /// Records that the node has refused, as overloaded, a request that passed the window at `sent_at`. A request that
+    /// `was_late` had spent most of its time before that, so its refusal says little about the window's size.
+    pub(super) fn record_refusal(&self, flow: Flow, sent_at: Instant, was_late: bool) {
+        let (mut windows, now) = (self.windows.lock(), Instant::now());
+        if let Some(window) = windows.get_mut(&flow) {
+            window.responded_at = now;
+            if sent_at > window.shrunk_at && !was_late {
+                window.size.shrink();
+                window.shrunk_at = now;
+                window.permits.set_limit(window.size.limit());
+            }
+        } else if windows.len() < WINDOWS_MAX {
+            let size = SendWindow::default();
+            let permits = FairSemaphore::new(size.limit());
+            windows.insert(flow, Window { size, permits, shrunk_at: now, responded_at: now });
+            self.has_windows.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn retain(&self, windows: &mut BTreeMap<Flow, Window>, keep: impl Fn(&Window) -> bool) {
+        windows.retain(|_, window| keep(window));
+        self.has_windows.store(!windows.is_empty(), Ordering::Relaxed);
+    }
+}
+
+/// Waits for a place in a window. The newest request goes first as soon as the oldest has used a quarter of its time,
+/// so that the node gets requests that can still wait there.
+pub(super) async fn acquire(permits: Arc<FairSemaphore>, deadline: Instant) -> Option<Permit> {
+    let now = Instant::now();
+    let stale_at = now + deadline.saturating_duration_since(now) / 4;
+    let Ok(mut permit) = permits.request(CallerId::default, Some(stale_at), |_| Ok::<(), Infallible>(()));
+    timeout_at(deadline, permit.granted()).await.ok()?;
+    Some(permit)
+}
+
+impl Window {
+    fn is_idle(&self) -> bool {
+        self.responded_at.elapsed() >= WINDOW_IDLE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::advance;
+
+    const FLOW: Flow = Flow { node: NodeId(1), gate: Gate::Writes { shard: 2 }, user: 0, connection: 0 };
+
+    fn limit(control: &CongestionControl, flow: Flow) -> Option<usize> {
+        let permits = control.permits(flow)?;
+        let request = || permits.request(CallerId::default, None, |_| Ok::<(), ()>(())).unwrap();
+        Some(std::iter::repeat_with(request).take_while(|it| !it.is_waiting()).collect::<Vec<_>>().len())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_burst_of_refusals_shrinks_the_window_once() {
+        let control = CongestionControl::default();
+        for expected in [512, 384] {
+            advance(Duration::from_millis(1)).await;
+            let sent_at = Instant::now();
+            (0..100).for_each(|_| control.record_refusal(FLOW, sent_at, false));
+            assert_eq!(limit(&control, FLOW), Some(expected));
+        }
+        advance(Duration::from_millis(1)).await;
+        control.record_refusal(FLOW, Instant::now(), true);
+        assert_eq!(limit(&control, FLOW), Some(384));
+        assert_eq!(limit(&control, Flow { gate: Gate::Writes { shard: 3 }, ..FLOW }), None);
+        assert_eq!(limit(&control, Flow { connection: 7, ..FLOW }), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn window_ends_when_it_has_grown_back_or_is_idle() {
+        let control = CongestionControl::default();
+        control.record_refusal(FLOW, Instant::now(), false);
+        (0..20_000).for_each(|_| control.record_success(FLOW));
+        assert_eq!(limit(&control, FLOW), None);
+        control.record_refusal(FLOW, Instant::now(), false);
+        advance(WINDOW_IDLE).await;
+        assert_eq!(limit(&control, Flow { user: 1, ..FLOW }), None);
+        assert!(!control.has_windows.load(Ordering::Relaxed), "any request drops an idle window");
+    }
+}

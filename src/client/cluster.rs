@@ -24,6 +24,7 @@ use super::map::{ClusterMap, Route};
 use super::pool::Pool;
 use super::retry::{ATTEMPT_MS, AttemptError};
 use super::session::Session;
+use super::write_queue::WriteQueues;
 use nodenomad_model::admission::{CallerId, Overload, TrafficClass};
 use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
@@ -103,6 +104,8 @@ pub(super) struct Cluster {
     pub(super) context: RequestContext,
     /// The component whose guarded keys this client writes.
     pub(super) claim: Option<Box<FenceMark>>,
+    /// Allocated by the first write to the memory tier, because a gateway creates a client for each request.
+    pub(super) write_queues: OnceLock<Arc<WriteQueues>>,
 }
 
 impl Deref for Cluster {
@@ -188,7 +191,15 @@ impl Cluster {
             renewing_transport: OnceLock::new(),
         };
         let (shared, context) = (Arc::new(shared), RequestContext::default());
-        Cluster { shared, timeout: options.timeout, delegation: None, write_id: None, context, claim: None }
+        Cluster {
+            shared,
+            timeout: options.timeout,
+            delegation: None,
+            write_id: None,
+            context,
+            claim: None,
+            write_queues: OnceLock::new(),
+        }
     }
 
     pub(super) fn delegate(&self, delegation: Delegation) -> Cluster {
@@ -201,6 +212,7 @@ impl Cluster {
             delegation: Some(Arc::new(delegation)),
             write_id: None,
             claim: None,
+            write_queues: OnceLock::new(),
         }
     }
 
@@ -217,6 +229,7 @@ impl Cluster {
             write_id: self.write_id,
             context,
             claim: self.claim.clone(),
+            write_queues: OnceLock::new(),
         }
     }
 

@@ -8,9 +8,14 @@
 //!
 //! - A write in doubt is never sent to another table: guarded by
 //!   `cluster::memory_tier::requests::write_in_doubt_is_not_repeated_on_the_next_table`.
+//! - Concurrent writes that share a request keep their own results and errors: guarded by
+//!   `cluster::memory_tier::requests::concurrent_writes_share_requests_and_keep_their_own_results`.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use tokio::time::timeout;
 
 use super::cluster::Cluster;
 use super::error::{Cause, Error};
@@ -19,9 +24,10 @@ use super::map::Route;
 use super::retry::{Retry, RetryKind};
 use super::routing::{ReplicaChoice, ShardResponse};
 use super::write::WriteOutcome;
+use super::write_queue::{Entry, Sender, WriteResult};
 use nodenomad_model::class::Storage;
 use nodenomad_model::evaluate::OPERATIONS_MAX;
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::tier::unsupported;
 use nodenomad_model::time::Timestamp;
@@ -89,24 +95,13 @@ impl Client {
         operations: &[Operation],
         mut deliver: impl FnMut(Result<MemoryOutcome, Error>),
     ) {
-        let (mut rest, mut is_alone) = (operations, false);
-        while !rest.is_empty() {
-            let run = &rest[..if is_alone { 1 } else { self.0.leading_run(rest) }];
-            let mut done = run.len();
-            match self.0.execute_in_memory(run, false).await {
-                Ok(Some((node, results))) => {
-                    done = results.len();
-                    for (operation, result) in run.iter().zip(results) {
-                        deliver(outcome(node, operation, result));
-                    }
-                }
-                Ok(None) => run.iter().for_each(|_| deliver(Ok(MemoryOutcome::OnDisk))),
-                // One operation is at fault, and must not fail its neighbours.
-                Err(Error::Invalid(_) | Error::Forbidden(_)) if run.len() > 1 => (done, is_alone) = (0, true),
-                Err(error) => run.iter().for_each(|_| deliver(Err(error.clone()))),
-            }
-            rest = &rest[done..];
-        }
+        let convert = |operation: &Operation, result: WriteResult| {
+            deliver(result.and_then(|executed| match executed {
+                Some((node, result)) => outcome(node, operation, result),
+                None => Ok(MemoryOutcome::OnDisk),
+            }));
+        };
+        self.0.execute_each(operations, convert).await;
     }
 }
 
@@ -152,7 +147,14 @@ impl Cluster {
                 classes.find(&Key::from_internal(operations[0].key.clone())?).map(|it| &it.prefix[..]);
             return Err(self.refusal_by_class(unsupported("transactions", prefix.unwrap_or_default())));
         }
-        let Some((node, executed)) = self.execute_in_memory(operations, true).await? else { return Ok(None) };
+        let executed = match operations {
+            // A write with an identity from a gateway's caller needs its own request.
+            [operation] if operation.condition.is_none() && self.write_id.is_none() => {
+                self.write_combined(operation).await?.map(|(node, result)| (node, vec![result]))
+            }
+            _ => self.execute_in_memory(operations, true).await?,
+        };
+        let Some((node, executed)) = executed else { return Ok(None) };
         let (mut stamp, mut results) = (Timestamp::ZERO, Vec::with_capacity(executed.len()));
         for result in executed {
             match result.status() {
@@ -177,14 +179,74 @@ impl Cluster {
         Ok(Some(WriteOutcome::Applied { stamp, results }))
     }
 
-    /// The number of leading operations that belong to one shard and fit into one request.
+    /// Executes a write, in one request with the concurrent writes to its shard if there are any.
+    async fn write_combined(&self, operation: &Operation) -> WriteResult {
+        let key = Key::from_internal(operation.key.clone())?;
+        let shard = self.map().route(&key).map_or(ShardId::META, |route| route.shard);
+        let queues = self.write_queues.get_or_init(Arc::default);
+        let (mut write, sender) = match queues.enter(shard, operation) {
+            Entry::Queued(write, sender) => (write, sender),
+            Entry::Direct(_guard) => {
+                let executed = self.execute_in_memory(std::slice::from_ref(operation), true).await?;
+                return Ok(executed.map(|(node, mut results)| (node, results.swap_remove(0))));
+            }
+        };
+        if let Some(sender) = sender {
+            self.exec.spawn(self.with_context(self.context).send_queued(sender));
+        }
+        if let Ok(Ok(result)) = timeout(self.timeout, &mut write.result).await {
+            return result;
+        }
+        if queues.withdraw(shard, write) {
+            return Err(Error::TimedOut(Cause::WindowFull));
+        }
+        let (who, waited_ms) = (format!("shard {shard}"), self.timeout.as_millis() as u64);
+        Err(Error::Unknown(Cause::NoAnswer { who, waited_ms }))
+    }
+
+    async fn send_queued(self, mut sender: Sender) {
+        while let Some((operations, callers)) = sender.next_batch() {
+            let mut callers = callers.into_iter();
+            let respond = |_: &Operation, result: WriteResult| {
+                // The caller may have timed out.
+                let _ = callers.next().expect("each operation has one result").send(result);
+            };
+            self.execute_each(&operations, respond).await;
+        }
+    }
+
+    /// Executes operations in order and independently of each other, and delivers one result for each.
+    async fn execute_each(&self, operations: &[Operation], mut deliver: impl FnMut(&Operation, WriteResult)) {
+        let (mut rest, mut is_alone) = (operations, false);
+        while !rest.is_empty() {
+            let run = &rest[..if is_alone { 1 } else { self.leading_run(rest) }];
+            let mut done = run.len();
+            match self.execute_in_memory(run, false).await {
+                Ok(Some((node, results))) => {
+                    done = results.len();
+                    run.iter().zip(results).for_each(|(it, result)| deliver(it, Ok(Some((node, result)))));
+                }
+                Ok(None) => run.iter().for_each(|it| deliver(it, Ok(None))),
+                // One operation is at fault, and must not fail its neighbours.
+                Err(Error::Invalid(_) | Error::Forbidden(_)) if run.len() > 1 => (done, is_alone) = (0, true),
+                Err(error) => run.iter().for_each(|it| deliver(it, Err(error.clone()))),
+            }
+            rest = &rest[done..];
+        }
+    }
+
+    /// The number of leading operations that belong to one shard and fit into one request. They also have one class,
+    /// because the node applies the class of the first key, and a new class shares a shard until that is split.
     fn leading_run(&self, operations: &[Operation]) -> usize {
         let map = self.map();
         let route = Key::from_internal(operations[0].key.clone()).ok().and_then(|key| map.route(&key));
-        let mut bytes = 0;
+        let (classes, mut bytes) = (self.classes(), 0);
+        let class = classes.of_stored(&operations[0].key);
         let fits = |operation: &&Operation| {
             bytes += operation.encoded_len();
-            bytes <= REQUEST_BYTES && route.is_some_and(|route| route.range.contains_stored(&operation.key))
+            bytes <= REQUEST_BYTES
+                && route.is_some_and(|route| route.range.contains_stored(&operation.key))
+                && classes.of_stored(&operation.key) == class
         };
         operations.iter().take(knob(Knob::BatchOperations, OPERATIONS_MAX)).take_while(fits).count().max(1)
     }

@@ -151,6 +151,7 @@ pub mod map;
 mod session;
 mod pool;
 mod congestion;
+mod write_queue;
 mod retry;
 mod cert_renewal;
 pub mod local_node;

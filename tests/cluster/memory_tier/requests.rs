@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use nodenomad_client::{
     BatchOperation, Cas, Consistency, Error, Expected, MemoryOutcome, PutOptions, RangeQuery, ReadOptions,
@@ -12,7 +13,7 @@ use nodenomad_net::fault::{Armed, Point, arm, disarm};
 use nodenomad_net::wire::ClassChange;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_simulation::for_seeds;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{LIMIT, discard, fill, key, names_in, prefix, shard_of, split_at, start, value_of};
 
@@ -132,6 +133,36 @@ fn pipeline_keeps_its_order_and_shares_a_leadership_check() {
         };
         client.memory_pipeline_with(&reads, deliver).await;
         assert_eq!(responses, [1, 1, 2, 2, 3], "large values are passed on response by response");
+    });
+}
+
+#[test]
+fn concurrent_writes_share_requests_and_keep_their_own_results() {
+    for_seeds("concurrent_writes_share_requests_and_keep_their_own_results", [1], |world| async move {
+        let client = start(&world, 3, &[]).await;
+        let shard = shard_of(&client, "/cache/").await;
+        client.put(b"/cache/text", "text").await.unwrap();
+        let leader = world.replica(world.leader_of(shard).unwrap(), shard).unwrap();
+        let before = leader.counts.write_seconds.count();
+        let increment = |n| client.incr(if n == 500 { &b"/cache/text"[..] } else { b"/cache/n" }, 1);
+        let mut results = join_all((0..=1_000).map(increment)).await;
+        assert!(matches!(results.remove(500), Err(Error::Invalid(_))));
+        let mut numbers: Vec<i64> = results.into_iter().map(Result::unwrap).collect();
+        numbers.sort_unstable();
+        assert!(numbers.into_iter().eq(1..=1_000));
+        assert!(leader.counts.write_seconds.count() - before <= 10);
+
+        // Every write ends by its own timeout, and one that is reported as not applied never is.
+        let (hasty, begin) = (client.with_timeout(Duration::from_secs(1)), Instant::now());
+        arm(Armed::generate(world.rng.fork()).without_points().with_points(&[(Point::LostAnswer, 1000)]));
+        let results = join_all((0..3_000).map(|_| hasty.incr(b"/cache/late", 1))).await;
+        disarm();
+        assert!(begin.elapsed() < Duration::from_millis(1_100));
+        let unknown = results.iter().filter(|it| matches!(it, Err(Error::Unknown(_)))).count();
+        let unsent = results.iter().filter(|it| matches!(it, Err(Error::TimedOut(_)))).count();
+        assert!(unknown + unsent == 3_000 && unsent > 0, "{unknown} and {unsent}");
+        sleep(Duration::from_secs(5)).await;
+        assert!((1..=unknown as i64).contains(&client.incr(b"/cache/late", 0).await.unwrap()));
     });
 }
 

@@ -25,8 +25,8 @@ use crate::travel::{NODES, Resharder};
 
 const REQUESTS_PER_S: u32 = 500;
 const KEYS: u64 = 20_000;
-/// Large enough that each node's WAL reaches the size at which it is compacted within the first half.
-const VALUE_BYTES: usize = 1024;
+/// Large enough that each node's WAL reaches the size at which it is compacted after about half an hour.
+const VALUE_BYTES: usize = 1536;
 const COUNTER: &[u8] = b"counter";
 /// The time between two operations on shards, and between two samples of the resources.
 const STEP_INTERVAL: Duration = Duration::from_secs(10);

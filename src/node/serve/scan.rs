@@ -55,6 +55,10 @@ const CLOCK_INTERVAL_BYTES: usize = 32 << 10;
 const BATCH: (usize, usize) = (1024, 256 << 10);
 /// The rows and bytes that are read on the request's task.
 const INLINE_BATCH: (usize, usize) = (128, 32 << 10);
+/// The number of ranges that are read on the request's task.
+const INLINE_RANGES: usize = 16;
+/// No further range is started on the request's task after this time, which deleted keys and disk reads can use up.
+const INLINE_TIME: Duration = Duration::from_micros(500);
 /// A larger program always runs on a blocking thread.
 const INLINE_PROGRAM_BYTES: usize = 128;
 
@@ -124,7 +128,7 @@ impl NodeRequestHandler {
             is_full: false,
         };
         if starts_inline {
-            scan.read_batch(INLINE_BATCH, INLINE_BATCH.1).map_err(|error| self.scan_failure(error))?;
+            scan.read_inline().map_err(|error| self.scan_failure(error))?;
         }
         if !scan.is_finished() {
             // The thread holds the permit, because it keeps running if the request times out.
@@ -182,6 +186,24 @@ impl PendingRange {
 impl PageScan {
     fn is_finished(&self) -> bool {
         self.is_full || self.ranges.is_empty()
+    }
+
+    /// Reads leading ranges while they fit in [`INLINE_BATCH`] together.
+    fn read_inline(&mut self) -> Result<(), ScanError> {
+        let end = Instant::now() + INLINE_TIME;
+        for _ in 0..INLINE_RANGES {
+            let rows = INLINE_BATCH.0.saturating_sub(self.reply.rows_read as usize);
+            let bytes = INLINE_BATCH.1.saturating_sub(self.reply.bytes_read as usize);
+            if rows == 0 || bytes == 0 {
+                break;
+            }
+            let pending = self.ranges.len();
+            self.read_batch((rows, bytes), bytes)?;
+            if self.is_finished() || self.ranges.len() == pending || Instant::now() >= end {
+                break;
+            }
+        }
+        Ok(())
     }
 
     fn fill_page(&mut self) -> Result<(), ScanError> {

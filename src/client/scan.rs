@@ -112,8 +112,11 @@ impl Client {
             })
             .boxed()
         });
-        let streams: Vec<_> = streams.collect();
-        stream::iter(streams).flatten_unordered(parallel.max(1)).boxed()
+        match <[_; 1]>::try_from(streams.collect::<Vec<_>>()) {
+            // Merging costs allocations and a wake-up, which a short scan would notice.
+            Ok([only]) => only,
+            Err(streams) => stream::iter(streams).flatten_unordered(parallel.max(1)).boxed(),
+        }
     }
 }
 

@@ -331,13 +331,23 @@ impl Txn {
     /// Like [`Txn::snapshot`], for a transaction that will read only `keys`. If the transaction has no
     /// snapshot yet, takes one as [`Client::fresh_snapshot_of`] does.
     pub async fn snapshot_of(&self, keys: &[KeyRange]) -> Result<Snapshot, Error> {
-        let client = &self.0.client;
-        let at = *self.0.at.get_or_try_init(|| client.0.fresh_timestamp(client.0.timeout, keys)).await?;
+        let cluster = &self.0.client.0;
+        self.snapshot_from(|| cluster.fresh_timestamp(cluster.timeout, keys)).await
+    }
+
+    /// Like [`Txn::snapshot_of`], for a caller that has its own source of timestamps. `fresh` must return one that
+    /// covers every write to the transaction's keys that was acknowledged before this call.
+    #[doc(hidden)]
+    pub async fn snapshot_from<F>(&self, fresh: impl FnOnce() -> F) -> Result<Snapshot, Error>
+    where
+        F: Future<Output = Result<Timestamp, Error>>,
+    {
+        let at = *self.0.at.get_or_try_init(fresh).await?;
         self.with_draft(|draft| {
             draft.at = at;
             Ok(())
         })?;
-        Ok(client.snapshot(at))
+        Ok(self.0.client.snapshot(at))
     }
 
     /// Returns the ID with which any client can query the transaction's outcome

@@ -50,7 +50,7 @@ impl Graph {
         validate_id(id)?;
         let layout = self.layout();
         self.transact(|txn, definition, attempt| async move {
-            let (vertex, snapshot) = (layout.vertex(id), txn.snapshot_of(&[layout.all()]).await?);
+            let (vertex, snapshot) = (layout.vertex(id), self.snapshot_for(&txn).await?);
             if !txn.exists(vertex.name()).await? {
                 let is_pending = txn.exists(layout.tombstone(id).name()).await?;
                 return Ok(if is_pending { Deletion::Pending } else { Deletion::Absent });
@@ -101,7 +101,7 @@ impl Graph {
         from: Option<&Position>,
     ) -> Result<Option<(Position, u64)>, GraphError> {
         let (layout, lists) = (self.layout(), self.layout().lists(id));
-        let snapshot = txn.snapshot_of(&[layout.all()]).await?;
+        let snapshot = self.snapshot_for(txn).await?;
         let (markers, vertex) = ([layout.deletion(id), layout.tombstone(id)], layout.vertex(id));
         // While the markers are unchanged, no edge can be added, so the lists need not be in the read set.
         let found = txn.get_many(&[markers[0].clone(), markers[1].clone(), vertex.clone()]).await?;

@@ -1,24 +1,23 @@
 //! Reads the adjacency lists of many vertices, with one request per shard and batch.
 //!
-//! The shards select the edges by type, direction and filter. The first batch has 32 vertices and each later one twice
-//! as many, so a caller that stops early has read little.
+//! The shards select the edges by type, direction and filter. The first batch is small and each later one twice as
+//! large, so a caller that stops early has read little.
 
 use std::collections::VecDeque;
 
 use futures_util::TryStreamExt;
 
 use crate::budget::Meter;
-use crate::element::{Direction, Edge, to_json, validate_id, validate_name};
+use crate::element::{Direction, Edge, validate_id, validate_name};
 use crate::error::GraphError;
 use crate::filter::Filter;
 use crate::layout::{EdgeKey, List, RowKey, decode_edge, key_of};
-use crate::snapshot::{GraphSnapshot, Pages};
+use crate::snapshot::{GraphSnapshot, Pages, document_of, rows_output};
 use nodenomad_client::ScanRange;
 use nodenomad_model::key::KeyRange;
-use nodenomad_query::{Aggregate, Expr, Grouping, Groups, Output, Program, ScannedRow};
+use nodenomad_query::{Aggregate, Grouping, Groups, Output, Program, ScannedRow};
 
-/// The number of vertices in the first batch of a read, and in the largest.
-pub(crate) const FIRST_BATCH: usize = 32;
+/// The number of vertices in the largest batch of a read.
 pub(crate) const BATCH_MAX: usize = 4096;
 /// The number of shards that a read uses at once.
 pub(crate) const PARALLEL_SHARDS: usize = 4;
@@ -55,7 +54,8 @@ pub(crate) struct EdgeCursor {
     selection: EdgeSelection,
     origins: VecDeque<Origin>,
     batch: usize,
-    /// The ranges of the current scan, by their tags.
+    needs_properties: bool,
+    /// The ranges of the current scan, by their tags. Empty unless some of them may have to be continued.
     ranges: Vec<RangeProgress>,
     pages: Option<Pages>,
     rows: VecDeque<ScannedRow>,
@@ -167,7 +167,8 @@ impl GraphSnapshot {
             snapshot,
             selection,
             origins,
-            batch: FIRST_BATCH,
+            batch: self.first_batch,
+            needs_properties: true,
             ranges: vec![],
             pages: None,
             rows: [].into(),
@@ -217,6 +218,11 @@ impl GraphSnapshot {
 }
 
 impl EdgeCursor {
+    /// Unless they are needed, the shards neither parse nor send the properties, and the edges have none.
+    pub fn with_properties(self, needs_properties: bool) -> EdgeCursor {
+        EdgeCursor { needs_properties, ..self }
+    }
+
     /// Returns the next edges, or `None` at the end. The edges of a single vertex arrive in key order.
     pub async fn next(&mut self, meter: &mut Meter) -> Result<Option<Vec<Link>>, GraphError> {
         while self.rows.is_empty() {
@@ -232,9 +238,10 @@ impl EdgeCursor {
                 }
             }
         }
-        let mut links = Vec::new();
-        for mut row in self.rows.drain(..self.rows.len().min(PAGE_EDGES)) {
-            let value = row.values.pop().unwrap_or_default();
+        let count = self.rows.len().min(PAGE_EDGES);
+        let mut links = Vec::with_capacity(count);
+        for mut row in self.rows.drain(..count) {
+            let value = document_of(&mut row);
             let key = self.snapshot.edge_key(&row)?;
             let is_hidden = self.snapshot.hides(key.owner, key.other);
             if let Some(range) = self.ranges.get_mut(row.tag as usize) {
@@ -243,7 +250,7 @@ impl EdgeCursor {
             }
             if !is_hidden && !self.selection.repeats(&key) {
                 meter.count_edge(key.owner)?;
-                let edge = decode_edge(key.id(), to_json(value), row.expires_at_ms);
+                let edge = decode_edge(key.id(), value, row.expires_at_ms);
                 let edge = edge.ok_or_else(|| GraphError::damaged(&row.key))?;
                 links.push(Link { edge, is_outgoing: key.list.is_outgoing() });
             }
@@ -268,12 +275,12 @@ impl EdgeCursor {
             return false;
         }
         let reverse = self.selection.newest.is_some();
-        if reverse {
+        if reverse && !self.snapshot.deleted.is_empty() {
             ranges.iter_mut().zip(0..).for_each(|(range, tag)| range.tag = tag);
             self.ranges =
                 ranges.iter().map(|range| RangeProgress { rest: range.clone(), hidden: 0 }).collect();
         }
-        let program = self.selection.program(Output::Rows(vec![Expr::Document]));
+        let program = self.selection.program(rows_output(self.needs_properties));
         self.pages =
             Some(self.snapshot.scan(ranges, program, reverse, if count > 1 { PARALLEL_SHARDS } else { 1 }));
         true

@@ -3,18 +3,23 @@
 //! A graph exists while a graph schema covers its prefix. Every write names the version of that schema, and the fence
 //! refuses an outdated one. The handle then reloads the schema and repeats the write, so all writers agree on which edge
 //! types are ordered, and none can write to a graph that has been dropped.
+//!
+//! The clones of a handle share their concurrent requests for a timestamp, for the header and for the schema.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 
 use crate::element::{Edge, EdgeId, GraphOptions, Properties, Vertex, validate_name};
 use crate::error::GraphError;
 use crate::layout::{Layout, RowKey};
+use crate::rounds::{Rounds, SharedFuture};
 use nodenomad_client::schema::{ApplyOptions, GraphSchema, Shape, StoredSchema};
-use nodenomad_client::{BatchOperation, Client, RangeQuery, Txn};
+use nodenomad_client::{BatchOperation, Client, Error, RangeQuery, Snapshot, Txn};
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
 use nodenomad_query::Value;
 
@@ -31,6 +36,24 @@ struct Handle {
     client: Client,
     layout: Layout,
     definition: Mutex<Arc<Definition>>,
+    timestamps: Rounds<Result<Present, Error>>,
+    reloads: Rounds<Result<Option<Arc<Definition>>, Error>>,
+}
+
+/// What the `C` and `D` rows say at one timestamp.
+#[derive(Clone)]
+pub(crate) enum Header {
+    Dropped,
+    /// The vertices that are deleted, but whose edges may still be stored.
+    Deletions(Arc<BTreeSet<String>>),
+}
+
+/// A fresh timestamp of the graph.
+#[derive(Clone)]
+pub(crate) struct Present {
+    pub at: Timestamp,
+    /// The header at that timestamp. It is read once, and only if a caller awaits it.
+    pub header: SharedFuture<Result<Header, Error>>,
 }
 
 /// One version of a graph's schema.
@@ -85,6 +108,8 @@ impl Graph {
             client: client.clone(),
             layout,
             definition: Mutex::new(Arc::new(definition)),
+            timestamps: Rounds::new(),
+            reloads: Rounds::new(),
         }))
     }
 
@@ -144,9 +169,44 @@ impl Graph {
     }
 
     pub(crate) async fn reload(&self) -> Result<Arc<Definition>, GraphError> {
-        let definition = Arc::new(Definition::load(self.client(), self.prefix()).await?);
+        let round = self.0.reloads.join(|| {
+            let graph = self.clone();
+            async move { Ok(Definition::find(graph.client(), graph.prefix()).await?.map(Arc::new)) }.boxed()
+        });
+        let definition = round.await?.ok_or_else(|| GraphError::NoGraph(self.prefix().to_owned()))?;
         *self.0.definition.lock() = definition.clone();
         Ok(definition)
+    }
+
+    /// Returns a timestamp that covers every write to the graph that was acknowledged before this call.
+    pub(crate) fn present(&self) -> SharedFuture<Result<Present, Error>> {
+        self.0.timestamps.join(|| {
+            let graph = self.clone();
+            async move {
+                let at = graph.client().fresh_snapshot_of(&[graph.layout().all()]).await?.at();
+                Ok(Present { at, header: async move { graph.header_at(at).await }.boxed().shared() })
+            }
+            .boxed()
+        })
+    }
+
+    /// Returns the snapshot of a transaction that may read any row of the graph.
+    pub(crate) async fn snapshot_for(&self, txn: &Txn) -> Result<Snapshot, Error> {
+        txn.snapshot_from(|| async { Ok(self.present().await?.at) }).await
+    }
+
+    pub(crate) async fn header_at(&self, at: Timestamp) -> Result<Header, Error> {
+        let mut rows = self.client().snapshot(at).range(RangeQuery::new(self.layout().header()));
+        let mut deleted = BTreeSet::new();
+        while let Some(row) = rows.try_next().await? {
+            match self.layout().parse(&row.key) {
+                Some(RowKey::Deletion(id)) => _ = deleted.insert(id.to_owned()),
+                Some(RowKey::Dropped) => return Ok(Header::Dropped),
+                // Only a check reports foreign rows.
+                _ => {}
+            }
+        }
+        Ok(Header::Deletions(Arc::new(deleted)))
     }
 
     /// Runs a write, and repeats it if the schema has changed.
@@ -225,10 +285,14 @@ impl Definition {
     }
 
     async fn load(client: &Client, prefix: &str) -> Result<Definition, GraphError> {
+        Definition::find(client, prefix).await?.ok_or_else(|| GraphError::NoGraph(prefix.to_owned()))
+    }
+
+    async fn find(client: &Client, prefix: &str) -> Result<Option<Definition>, Error> {
         let is_graph =
             |found: &StoredSchema| found.record.prefix == prefix.as_bytes() && found.schema.graph().is_some();
         let schema = client.schema_of(prefix.as_bytes()).await?.filter(is_graph);
-        Ok(Definition::new(client, schema.ok_or_else(|| GraphError::NoGraph(prefix.to_owned()))?))
+        Ok(schema.map(|schema| Definition::new(client, schema)))
     }
 
     fn rules(&self) -> &GraphSchema {

@@ -39,6 +39,7 @@
 #![forbid(unsafe_code)]
 
 mod budget;
+mod rounds;
 mod error;
 mod element;
 mod record;

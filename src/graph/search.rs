@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use crate::budget::Meter;
 use crate::edges::{EdgeCursor, EdgeSelection, Link};
-use crate::element::{Direction, Edge, OVERHEAD_BYTES, Path, Vertex};
+use crate::element::{Direction, Edge, OVERHEAD_BYTES, Path, Vertex, validate_id};
 use crate::error::GraphError;
 use crate::snapshot::GraphSnapshot;
 
@@ -135,19 +135,30 @@ impl GraphSnapshot {
                 "a shortest path cannot be limited to the newest edges".to_owned(),
             ));
         }
-        futures_util::future::try_join(self.require_vertex(from), self.require_vertex(to)).await?;
-        let mut meter = self.meter("the search for a path");
-        let Some(edges) = self.connect(from, to, selection, max_edges, &mut meter).await? else {
-            return Ok(None);
+        validate_id(from)?;
+        validate_id(to)?;
+        let (mut meter, mut sides) = (self.meter("the search for a path"), self.sides(from, to, selection));
+        let found = meet(&mut sides, max_edges, &mut meter).await;
+        // An edge proves that its vertices exist, so most searches need not read their ends.
+        let has_edges = sides.map(|side| side.visited.len() > 1);
+        let checks_ends = match &found {
+            Ok(Some(edges)) => edges.is_empty(),
+            Ok(None) => true,
+            Err(error) => !matches!(error, GraphError::Client(_)),
         };
+        for (id, has_edges) in [from, to].into_iter().zip(has_edges) {
+            if checks_ends && !has_edges {
+                self.require_vertex(id).await?;
+            }
+        }
+        let Some(edges) = found? else { return Ok(None) };
         let ends = edges.iter().flat_map(|edge| [edge.id.from.clone(), edge.id.to.clone()]);
         let ids = ends.chain([from.to_owned()]).collect();
         let vertices = self.fetch(ids, None, &mut meter).await?;
         Ok(Some(Path::along(from, edges, |id| vertices.get(id).cloned().unwrap_or_else(|| Vertex::new(id)))))
     }
 
-    /// Returns the edges of a shortest path. Each round expands the smaller frontier by a whole level, so the first
-    /// vertex that both searches have visited is on a shortest path.
+    /// Returns the edges of a shortest path between two vertices that exist.
     pub(crate) async fn connect(
         &self,
         from: &str,
@@ -156,33 +167,46 @@ impl GraphSnapshot {
         max_edges: u32,
         meter: &mut Meter,
     ) -> Result<Option<Vec<Edge>>, GraphError> {
-        if from == to {
-            return Ok(Some(Vec::new()));
-        }
-        let backwards = EdgeSelection { direction: selection.direction.reversed(), ..selection.clone() };
-        let mut sides =
-            [Search::new(self, from, selection, u32::MAX), Search::new(self, to, &backwards, u32::MAX)];
-        let (mut parents, mut bytes) = ([HashMap::new(), HashMap::new()], 0);
-        for _ in 0..max_edges {
-            let side = usize::from(sides[1].frontier.len() < sides[0].frontier.len());
-            if !sides[side].start_level()? {
-                break;
-            }
-            while let Some(links) = sides[side].next_in_level(meter).await? {
-                for link in links {
-                    let id = link.far().to_owned();
-                    bytes += link.edge.bytes() + id.len();
-                    parents[side].insert(id.clone(), link.edge);
-                    if sides[1 - side].visited.contains_key(&id) {
-                        let [first, second] = parents.map(|parents| edges_to_start(parents, &id));
-                        return Ok(Some(first.into_iter().rev().chain(second).collect()));
-                    }
-                }
-                meter.check_memory(bytes + sides[0].bytes + sides[1].bytes)?;
-            }
-        }
-        Ok(None)
+        meet(&mut self.sides(from, to, selection), max_edges, meter).await
     }
+
+    /// The searches from both ends of a path.
+    fn sides(&self, from: &str, to: &str, selection: &EdgeSelection) -> [Search; 2] {
+        let backwards = EdgeSelection { direction: selection.direction.reversed(), ..selection.clone() };
+        [Search::new(self, from, selection, u32::MAX), Search::new(self, to, &backwards, u32::MAX)]
+    }
+}
+
+/// Returns the edges of a shortest path. Each round expands the smaller frontier by a whole level, so the first vertex
+/// that both searches have visited is on a shortest path.
+async fn meet(
+    sides: &mut [Search; 2],
+    max_edges: u32,
+    meter: &mut Meter,
+) -> Result<Option<Vec<Edge>>, GraphError> {
+    if sides[0].start == sides[1].start {
+        return Ok(Some(Vec::new()));
+    }
+    let (mut parents, mut bytes) = ([HashMap::new(), HashMap::new()], 0);
+    for _ in 0..max_edges {
+        let side = usize::from(sides[1].frontier.len() < sides[0].frontier.len());
+        if !sides[side].start_level()? {
+            break;
+        }
+        while let Some(links) = sides[side].next_in_level(meter).await? {
+            for link in links {
+                let id = link.far().to_owned();
+                bytes += link.edge.bytes() + id.len();
+                parents[side].insert(id.clone(), link.edge);
+                if sides[1 - side].visited.contains_key(&id) {
+                    let [first, second] = parents.map(|parents| edges_to_start(parents, &id));
+                    return Ok(Some(first.into_iter().rev().chain(second).collect()));
+                }
+            }
+            meter.check_memory(bytes + sides[0].bytes + sides[1].bytes)?;
+        }
+    }
+    Ok(None)
 }
 
 fn edges_to_start(mut parents: HashMap<String, Edge>, id: &str) -> Vec<Edge> {

@@ -6,18 +6,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
+use serde_json::Value as Json;
 
 use crate::budget::{Budget, Meter, ReadCounter};
-use crate::element::{Edge, EdgeId, Element, Vertex, validate_id};
+use crate::element::{Edge, EdgeId, Element, Properties, Vertex, to_json, validate_id};
 use crate::error::GraphError;
-use crate::graph::{Definition, Graph};
-use crate::layout::{Layout, RowKey};
-use nodenomad_client::{Error, RangeQuery, ReadOptions, Scan, ScanPage, ScanRange, Snapshot};
+use crate::graph::{Definition, Graph, Header, Present};
+use crate::layout::Layout;
+use nodenomad_client::{Error, ReadOptions, Scan, ScanPage, ScanRange, Snapshot};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_query::Program;
+use nodenomad_query::{Expr, Output, Program, ScannedRow};
+
+/// The number of vertices in the first batch of a read that may stop early.
+const FIRST_BATCH: usize = 32;
 
 pub(crate) type Pages = BoxStream<'static, Result<ScanPage, Error>>;
 
@@ -32,34 +35,34 @@ pub struct GraphSnapshot {
     pub(crate) deleted: Arc<BTreeSet<String>>,
     pub(crate) budget: Budget,
     pub(crate) counter: ReadCounter,
+    /// The number of vertices in the first batch of each read.
+    pub(crate) first_batch: usize,
 }
 
 impl Graph {
     /// Returns a snapshot that includes every write that was acknowledged before this call.
     pub async fn snapshot(&self) -> Result<GraphSnapshot, GraphError> {
-        self.snapshot_at(self.client().fresh_snapshot_of(&[self.layout().all()]).await?.at()).await
+        let Present { at, header } = self.present().await?;
+        self.snapshot_with(at, header.await?)
     }
 
     /// Returns the graph as it was at a timestamp.
     pub async fn snapshot_at(&self, at: Timestamp) -> Result<GraphSnapshot, GraphError> {
-        let (rows, mut deleted) = (self.client().snapshot(at), BTreeSet::new());
-        let mut header = rows.range(RangeQuery::new(self.layout().header()));
-        while let Some(row) = header.try_next().await? {
-            match self.layout().parse(&row.key) {
-                Some(RowKey::Deletion(id)) => _ = deleted.insert(id.to_owned()),
-                Some(RowKey::Dropped) => return Err(GraphError::NoGraph(self.prefix().to_owned())),
-                // Only a check reports foreign rows.
-                _ => {}
-            }
-        }
-        let (graph, definition, deleted) = (self.clone(), self.definition(), Arc::new(deleted));
+        self.snapshot_with(at, self.header_at(at).await?)
+    }
+
+    fn snapshot_with(&self, at: Timestamp, header: Header) -> Result<GraphSnapshot, GraphError> {
+        let Header::Deletions(deleted) = header else {
+            return Err(GraphError::NoGraph(self.prefix().to_owned()));
+        };
         Ok(GraphSnapshot {
-            graph,
-            definition,
-            rows,
+            graph: self.clone(),
+            definition: self.definition(),
+            rows: self.client().snapshot(at),
             deleted,
             budget: Budget::default(),
             counter: <_>::default(),
+            first_batch: FIRST_BATCH,
         })
     }
 
@@ -69,6 +72,16 @@ impl Graph {
         let key = self.layout().vertex(id);
         self.client().get(key.name()).await?.map(|found| self.layout().vertex_in(&key, &found)).transpose()
     }
+}
+
+/// The output of a scan that returns keys, and their values if these are needed.
+pub(crate) fn rows_output(needs_values: bool) -> Output {
+    Output::Rows(if needs_values { vec![Expr::Document] } else { Vec::new() })
+}
+
+/// Takes the value of a row from [`rows_output`]. A value that was not requested is an empty object.
+pub(crate) fn document_of(row: &mut ScannedRow) -> Json {
+    row.values.pop().map_or_else(|| Json::Object(Properties::new()), to_json)
 }
 
 impl Layout {

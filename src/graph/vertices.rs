@@ -11,12 +11,12 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
 use crate::budget::Meter;
-use crate::edges::{BATCH_MAX, FIRST_BATCH, PARALLEL_SHARDS};
-use crate::element::{Vertex, to_json, validate_id};
+use crate::edges::{BATCH_MAX, PARALLEL_SHARDS};
+use crate::element::{Vertex, validate_id};
 use crate::error::GraphError;
 use crate::filter::Filter;
 use crate::layout::{RowKey, decode_vertex, key_of};
-use crate::snapshot::{GraphSnapshot, Pages};
+use crate::snapshot::{GraphSnapshot, Pages, document_of, rows_output};
 use nodenomad_client::{Error, ScanRange};
 use nodenomad_model::key::KeyRange;
 use nodenomad_query::{BinaryOp, Expr, Output, Program, ScannedRow, Value};
@@ -75,6 +75,12 @@ impl Lookup {
         }
     }
 
+    /// The valid IDs that the lookup names, if it checks nothing but their existence.
+    pub fn plain_ids(&self) -> Option<Vec<String>> {
+        let (Method::Ids(ids), None) = (&self.method, &self.filter) else { return None };
+        Some(ids.iter().filter(|id| validate_id(id).is_ok()).cloned().collect())
+    }
+
     pub fn is_scan(&self) -> bool {
         matches!(&self.method, Method::Scan(prefix) if prefix.is_empty())
     }
@@ -109,7 +115,7 @@ impl GraphSnapshot {
         let lookup = self.with_indexes().await?.plan_lookup(filter);
         Ok(Vertices {
             is_scan: lookup.is_scan(),
-            cursor: self.vertex_cursor(lookup),
+            cursor: self.vertex_cursor(lookup, true),
             meter: self.meter("the search"),
         })
     }
@@ -156,13 +162,15 @@ impl GraphSnapshot {
         Some(Method::Index { name: format!("{label}.{field}"), entries, is_exact: op == BinaryOp::Equal })
     }
 
-    pub(crate) fn vertex_cursor(&self, lookup: Lookup) -> VertexCursor {
+    /// Without `needs_content`, the vertices may lack their labels and properties.
+    pub(crate) fn vertex_cursor(&self, lookup: Lookup, needs_content: bool) -> VertexCursor {
         let (mut terms, residual) = lookup.filter.as_ref().map(Filter::split).unwrap_or_default();
         if matches!(lookup.method, Method::Scan(_)) {
             // This keeps nearly all edges on the shard. The cursor skips the rest.
             terms.insert(0, Expr::binary(BinaryOp::EndsWith, Expr::Key, Expr::literal("\0\u{1}")));
         }
-        let program = Program { filter: Expr::all(terms), output: Output::Rows(vec![Expr::Document]) };
+        let program =
+            Program { filter: Expr::all(terms), output: rows_output(needs_content || residual.is_some()) };
         let (keys, pages) = match lookup.method {
             Method::Ids(ids) => {
                 let valid = ids.iter().filter(|id| validate_id(id).is_ok());
@@ -181,7 +189,7 @@ impl GraphSnapshot {
             program,
             residual,
             keys,
-            batch: FIRST_BATCH,
+            batch: self.first_batch,
             pages,
             rows: [].into(),
         }
@@ -215,7 +223,7 @@ impl GraphSnapshot {
     ) -> Result<BTreeMap<String, Vertex>, GraphError> {
         let mut cursor = VertexCursor {
             batch: BATCH_MAX,
-            ..self.vertex_cursor(Lookup { method: Method::Ids(ids), filter })
+            ..self.vertex_cursor(Lookup { method: Method::Ids(ids), filter }, true)
         };
         let (mut vertices, mut bytes) = (BTreeMap::new(), 0);
         while let Some(page) = cursor.next(meter).await? {
@@ -256,9 +264,9 @@ impl VertexCursor {
         }
         let mut vertices = Vec::new();
         for mut row in self.rows.drain(..self.rows.len().min(PAGE_VERTICES)) {
+            let value = document_of(&mut row);
             let Some(RowKey::Vertex(id)) = self.snapshot.layout().parse(&row.key) else { continue };
-            let vertex = decode_vertex(id, to_json(row.values.pop().unwrap_or_default()));
-            let vertex = vertex.ok_or_else(|| GraphError::damaged(&row.key))?;
+            let vertex = decode_vertex(id, value).ok_or_else(|| GraphError::damaged(&row.key))?;
             if self.residual.as_ref().map_or(Ok(true), |filter| filter.accepts(&vertex))? {
                 vertices.push(vertex);
             }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
@@ -111,7 +111,7 @@ impl Graph {
 
     async fn write_vertex_chunk(&self, rows: &[VertexRow<'_>], replace: bool) -> Outcome<u64> {
         self.transact(|txn, _, _| async move {
-            txn.snapshot_of(&[self.layout().all()]).await?;
+            self.snapshot_for(&txn).await?;
             for marker in txn.range(RangeQuery::new(self.layout().header())).await? {
                 if let Some(RowKey::Deletion(id)) = self.layout().parse(&marker.key)
                     && rows.binary_search_by(|row| row.id.cmp(id)).is_ok()
@@ -220,7 +220,7 @@ impl Graph {
     async fn check_ends(&self, txn: &Txn, definition: &Definition, edges: &[&Edge]) -> Outcome {
         let ids: BTreeSet<String> =
             edges.iter().flat_map(|edge| [edge.id.from.clone(), edge.id.to.clone()]).collect();
-        let snapshot = self.snapshot_at(txn.snapshot_of(&[self.layout().all()]).await?.at()).await?;
+        let snapshot = self.snapshot_at(self.snapshot_for(txn).await?.at()).await?;
         let labels = snapshot.labels(ids).await?;
         for edge in edges {
             let label = |id: &String| labels.get(id).ok_or_else(|| GraphError::NoVertex(id.clone()));
@@ -238,7 +238,7 @@ impl Graph {
         if ids.is_empty() {
             return Ok(0);
         }
-        txn.snapshot_of(&[self.layout().all()]).await?;
+        self.snapshot_for(txn).await?;
         let keys: Vec<Key> = ids.iter().map(|id| self.layout().edge(id)).collect();
         let mut removed = 0;
         for (key, found) in txn.get_many(&keys).await? {
@@ -257,10 +257,12 @@ impl Graph {
     pub async fn delete_edge(&self, id: &EdgeId) -> Outcome<bool> {
         id.validate()?;
         self.transact(|txn, definition, _| async move {
+            if self.remove_edges(&txn, &definition, &[id]).await? == 0 {
+                return Ok(false);
+            }
             // The rows of an edge can outlast the deletion of one of its vertices.
-            Ok(self.remove_edges(&txn, &definition, &[id]).await? > 0
-                && txn.exists(self.layout().vertex(&id.from).name()).await?
-                && txn.exists(self.layout().vertex(&id.to).name()).await?)
+            let (from, to) = (self.layout().vertex(&id.from), self.layout().vertex(&id.to));
+            Ok(try_join(txn.exists(from.name()), txn.exists(to.name())).await? == (true, true))
         })
         .await
     }

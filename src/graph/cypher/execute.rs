@@ -1,8 +1,9 @@
 //! Runs a plan as a depth-first pipeline of batches.
 //!
 //! Matches that have passed a step wait in front of the next one, where equal matches merge. They move on when enough
-//! of them have gathered, or when no earlier step has work left. The threshold starts at 32 and doubles, so a query with
-//! a `LIMIT` reads little. The work is on an explicit stack, so the length of a path does not depend on the call stack.
+//! of them have gathered, or when no earlier step has work left. With a `LIMIT`, the threshold starts at 32 and doubles,
+//! so the query reads little. The work is on an explicit stack, so the length of a path does not depend on the call
+//! stack.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,13 +19,14 @@ use super::pushdown;
 use super::syntax::{Expr, Probe, Statement, edge_slot, vertex_slot};
 use super::value::Value;
 use crate::budget::Meter;
-use crate::edges::FIRST_BATCH;
 use crate::element::{Path, Vertex};
 use crate::error::GraphError;
 use crate::snapshot::GraphSnapshot;
 
 /// The maximum number of rows in a page of the result.
 const PAGE_ROWS: usize = 1024;
+/// The first batch of a query without a `LIMIT`, for which small batches would only add round trips.
+const UNLIMITED_FIRST_BATCH: usize = 1024;
 /// The maximum memory of the matches that wait in front of all steps.
 const WAITING_MAX_BYTES: usize = 64 << 20;
 /// Up to this many targets of one vertex are probed one by one. For more, the whole adjacency list is cheaper.
@@ -70,8 +72,11 @@ pub struct Execution<'q> {
 impl<'q> Execution<'q> {
     pub(super) fn new(
         statement: &'q Statement,
-        snapshot: GraphSnapshot,
+        mut snapshot: GraphSnapshot,
     ) -> Result<Execution<'q>, GraphError> {
+        if statement.limit.is_none() {
+            snapshot.first_batch = UNLIMITED_FIRST_BATCH;
+        }
         let plan = Arc::new(plan(statement, &snapshot));
         let report =
             |description: &String| StepReport { description: description.clone(), ..StepReport::default() };
@@ -177,7 +182,8 @@ impl<'q> Execution<'q> {
         let waiting = &self.waiting[step];
         let streams = self.statement.aggregates.is_empty() && self.statement.order.is_empty();
         let share = (self.meter.max_bytes() / 4).min(WAITING_MAX_BYTES) / (self.waiting.len() - 1);
-        waiting.bytes > share || (streams && waiting.weights.len() >= FIRST_BATCH << waiting.rounds.min(16))
+        let batch = self.snapshot.first_batch << waiting.rounds.min(16);
+        waiting.bytes > share || (streams && waiting.weights.len() >= batch)
     }
 
     /// Moves the matches that wait in front of a step into a frame.

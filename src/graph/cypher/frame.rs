@@ -29,6 +29,8 @@ pub(super) struct Match {
 
 enum Source {
     Vertices(VertexCursor),
+    /// The IDs of vertices that need not be read, until they have been returned.
+    Implied(Option<Vec<String>>),
     Edges(EdgeCursor),
     /// The vertices from which to search, and the search in progress.
     Searches(Vec<String>, Option<Box<Search>>),
@@ -125,9 +127,13 @@ impl Frame {
         }
         let origins = matches.keys().cloned();
         let source = match &planned.access {
-            Access::Lookup(lookup) => Source::Vertices(snapshot.vertex_cursor(lookup.clone())),
+            Access::Lookup(lookup) => match planned.is_implied.then(|| lookup.plain_ids()).flatten() {
+                Some(ids) => Source::Implied(Some(ids)),
+                None => Source::Vertices(snapshot.vertex_cursor(lookup.clone(), planned.needs_vertex)),
+            },
             Access::Expand(leg) => {
-                Source::Edges(snapshot.edge_cursor(origins.map(|id| (id, None)).collect(), &leg.selection)?)
+                let cursor = snapshot.edge_cursor(origins.map(|id| (id, None)).collect(), &leg.selection)?;
+                Source::Edges(cursor.with_properties(leg.needs_properties))
             }
             Access::Reach(_) => Source::Searches(origins.rev().collect(), None),
         };
@@ -186,6 +192,11 @@ impl Source {
                     edge: None,
                 };
                 page.into_iter().map(arrive).collect()
+            })),
+            Source::Implied(ids) => Ok(ids.take().map(|ids| {
+                let arrive =
+                    |id: &String| Arrival { origin: String::new(), vertex: unread_vertex(id), edge: None };
+                ids.iter().map(arrive).collect()
             })),
             Source::Edges(cursor) => Ok(cursor.next(meter).await?.map(|page| {
                 let arrivals = page.into_iter().map(|link| Arrival {

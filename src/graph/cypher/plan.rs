@@ -36,6 +36,8 @@ pub(super) struct Leg {
     pub is_reversed: bool,
     /// The edge slots of earlier legs that may hold the same edge.
     pub distinct_from: Vec<usize>,
+    /// Whether more than the identity of the edges is used.
+    pub needs_properties: bool,
 }
 
 /// Whether later steps need a slot.
@@ -55,6 +57,8 @@ pub(super) struct Step {
     /// Whether the label or the properties of that vertex are needed, and what a shard can check about them.
     pub needs_vertex: bool,
     pub filter: Option<Filter>,
+    /// The next step follows an edge from the vertex, which proves that it exists, and nothing else about it matters.
+    pub is_implied: bool,
     pub conditions: Vec<Expr>,
     /// The pattern predicates to evaluate next, by their index.
     pub probes: Vec<usize>,
@@ -76,7 +80,8 @@ pub(super) fn plan(statement: &Statement, snapshot: &GraphSnapshot) -> Plan {
     let filter = |position| pushdown::filter(&statement.conditions, vertex_slot(position), true);
     let lookup = |position| snapshot.plan_lookup(filter(position));
     let count = statement.vertices.len();
-    let start = (0..count).min_by_key(|position| lookup(*position).cost()).unwrap_or(0);
+    let mut lookups: Vec<Option<Lookup>> = (0..count).map(|position| Some(lookup(position))).collect();
+    let start = (0..count).min_by_key(|position| lookups[*position].as_ref().map(Lookup::cost)).unwrap_or(0);
     let order: Vec<usize> = (start..count).chain((0..start).rev()).collect();
     let uses = || statement.conditions.iter().chain(outputs(statement));
     let needs_path = uses().any(|expr| expr.uses_slot(statement.path_slot()));
@@ -84,7 +89,7 @@ pub(super) fn plan(statement: &Statement, snapshot: &GraphSnapshot) -> Plan {
     for &position in &order {
         let (to, shown) = (vertex_slot(position), &statement.vertices[position]);
         let (access, description) = if position == start || statement.is_shortest {
-            let lookup = lookup(position);
+            let lookup = lookups[position].take().expect("each position has one step");
             let description = format!("find {shown} {lookup}");
             (Access::Lookup(lookup), description)
         } else {
@@ -92,13 +97,14 @@ pub(super) fn plan(statement: &Statement, snapshot: &GraphSnapshot) -> Plan {
         };
         let needs_vertex = uses().any(|expr| needs_content(expr, to));
         let (conditions, probes, late_conditions, retention) = Default::default();
-        let filter = filter(position).filter(|_| needs_vertex);
+        let filter = if needs_vertex { filter(position) } else { None };
         steps.push(Step {
             description,
             access,
             to,
             needs_vertex,
             filter,
+            is_implied: false,
             conditions,
             probes,
             late_conditions,
@@ -106,6 +112,16 @@ pub(super) fn plan(statement: &Statement, snapshot: &GraphSnapshot) -> Plan {
         });
     }
     schedule(statement, &mut steps);
+    for step in steps.iter_mut().filter(|step| step.leg().is_none()) {
+        // Testing each vertex against the list of IDs that found it would take quadratic time.
+        step.conditions.retain(|condition| !pushdown::is_id_test(condition, step.to));
+    }
+    if let [first, next, ..] = &mut steps[..] {
+        let is_checked =
+            !(first.conditions.is_empty() && first.probes.is_empty() && first.late_conditions.is_empty());
+        let needs_edge = next.leg().is_some_and(|leg| leg.length.is_none_or(|(min, _)| min > 0));
+        first.is_implied = needs_edge && !is_checked && !first.needs_vertex;
+    }
     for index in 0..steps.len() {
         let of_slot =
             |slot| if needs_path { Retention::Keep } else { retention(statement, &steps, index, slot) };
@@ -150,6 +166,7 @@ fn leg(statement: &Statement, index: usize, is_reversed: bool) -> Leg {
         length: hop.length,
         is_reversed,
         distinct_from: Vec::new(),
+        needs_properties: true,
     }
 }
 
@@ -169,6 +186,7 @@ fn follow(
     leg.distinct_from =
         before.iter().filter_map(Step::leg).map(|leg| leg.edges).filter(|at| shared.contains(at)).collect();
     let is_used = statement.conditions.iter().chain(outputs(statement)).any(|expr| expr.uses_slot(leg.edges));
+    leg.needs_properties = is_used || needs_path;
     let ignores_repeats = match &statement.aggregates[..] {
         [] => statement.distinct,
         all => all.iter().all(|of| of.distinct || matches!(of.fold, Fold::Min | Fold::Max)),

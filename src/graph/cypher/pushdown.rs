@@ -1,7 +1,7 @@
 //! Finds the conditions that a shard or a lookup can apply to one vertex or edge.
 //!
-//! A condition from `WHERE` is pushed down only to save transfer: the client evaluates the original too. The properties
-//! in an edge pattern are checked by the shards alone.
+//! A condition from `WHERE` is pushed down only to save transfer: the client evaluates the original too, except
+//! for a test of an ID. The properties in an edge pattern are checked by the shards alone.
 
 use super::syntax::{Binary, Expr, Function, Hop};
 use super::value::Value;
@@ -29,6 +29,23 @@ pub(super) fn selection(hop: &Hop, conditions: &[Expr], slot: usize) -> EdgeSele
     let all = wanted.chain(filter(conditions, slot, false).map(|filter| filter.0));
     let filter = shared::Expr::all(all.collect()).map(Filter);
     EdgeSelection { direction: hop.direction, types: hop.types.clone(), filter, newest: None }
+}
+
+/// Whether a condition compares the ID of the vertex in `slot` with a string or a list of strings. SQL and Cypher agree
+/// on such a test, so it holds for every vertex that a lookup with [`filter`] returns.
+pub(super) fn is_id_test(condition: &Expr, slot: usize) -> bool {
+    let Expr::Binary(operator, left, right) = condition else { return false };
+    let is_id = match &**left {
+        Expr::Property(of, name) => **of == Expr::Slot(slot) && name == "id",
+        Expr::Call(Function::Id, of) => of[0] == Expr::Slot(slot),
+        _ => false,
+    };
+    let is_text = |value: &Value| matches!(value, Value::Text(_));
+    match (operator, &**right) {
+        (Binary::Equal, Expr::Literal(value)) => is_id && is_text(value),
+        (Binary::In, Expr::Literal(Value::List(items))) => is_id && items.iter().all(is_text),
+        _ => false,
+    }
 }
 
 fn translate(condition: &Expr, slot: usize, is_vertex: bool) -> Option<shared::Expr> {

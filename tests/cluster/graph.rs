@@ -4,12 +4,13 @@ mod faults;
 mod large;
 mod lifecycle;
 mod model;
+mod shortcuts;
 mod star;
 
 use nodenomad_client::Client;
 use nodenomad_graph::cypher::Query;
 use nodenomad_graph::{Graph, GraphOptions, GraphSnapshot, Properties};
-use nodenomad_simulation::World;
+use nodenomad_simulation::{World, for_seeds};
 
 const PREFIX: &str = "/g/";
 
@@ -35,4 +36,15 @@ async fn cypher(snapshot: &GraphSnapshot, text: &str) -> serde_json::Value {
 async fn assert_consistent(graph: &Graph) {
     let report = graph.snapshot().await.unwrap().check().await.unwrap();
     assert_eq!(report.problems, 0, "{report:#?}");
+}
+
+#[test]
+fn shared_and_skipped_requests_change_no_result() {
+    for_seeds("shared_and_skipped_requests_change_no_result", 0..2, |world| async move {
+        let (client, graph) = start(&world, 3).await;
+        shortcuts::concurrent_snapshots_are_fresh(&graph, &Graph::open(&client, PREFIX).await.unwrap()).await;
+        shortcuts::many_short_lists_are_complete(&graph).await;
+        shortcuts::absent_vertices_start_no_path(&graph).await;
+        assert_consistent(&graph).await;
+    });
 }

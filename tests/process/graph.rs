@@ -1,18 +1,64 @@
-//! A vertex with a million edges, on a real node.
+//! Graphs on real nodes: concurrent use of a handle, the size of small vertices, and a vertex with a million edges.
 
+#[path = "../cluster/graph/shortcuts.rs"]
+mod shortcuts;
 #[path = "../cluster/graph/star.rs"]
 mod star;
 
-use nodenomad_graph::{Graph, GraphOptions};
+use futures_util::future::try_join_all;
+
+use nodenomad_client::Client;
+use nodenomad_graph::{Graph, GraphOptions, Vertex};
 
 use crate::support::Cluster;
+
+async fn create(client: &Client) -> Graph {
+    Graph::create(client, "/g/", &GraphOptions::default().order_by("ordered", "w")).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_and_skipped_requests_change_no_result() {
+    let cluster = Cluster::start(1, "/g/Vv7");
+    let graph = create(&cluster.client().await).await;
+    let reader = Graph::open(&cluster.client().await, "/g/").await.unwrap();
+    shortcuts::concurrent_snapshots_are_fresh(&graph, &reader).await;
+    shortcuts::many_short_lists_are_complete(&graph).await;
+    shortcuts::absent_vertices_start_no_path(&graph).await;
+    assert_eq!(graph.snapshot().await.unwrap().check().await.unwrap().problems, 0);
+}
+
+#[tokio::test]
+async fn concurrent_snapshots_share_their_requests() {
+    let cluster = Cluster::single();
+    let graph = create(&cluster.client().await).await;
+    let requests = || cluster.nodes[0].metric(r#"nodenomad_request_seconds_count{operation="fresh"}"#);
+    graph.snapshot().await.unwrap();
+    let before = requests();
+    try_join_all((0..30).map(|_| graph.snapshot())).await.unwrap();
+    assert!(requests() - before < 10.0, "{} requests", requests() - before);
+}
+
+#[tokio::test]
+async fn ten_thousand_small_vertices_take_less_than_ten_megabytes() {
+    let cluster = Cluster::single();
+    let graph = create(&cluster.client().await).await;
+    let person = |n: u64| {
+        Vertex::new(format!("person/{n}"))
+            .labeled("person")
+            .with("name", format!("Person {n}"))
+            .with("age", n % 90)
+    };
+    graph.put_vertices(&Vec::from_iter((0..10_000).map(person))).await.unwrap();
+    let bytes = cluster.nodes[0].metric("nodenomad_memtable_bytes ");
+    println!("the memtables hold {bytes} bytes");
+    assert!(bytes < 10e6);
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
 async fn a_million_edges_are_read_extended_and_deleted() {
     let cluster = Cluster::start(1, "/g/Vv,/g/Vv5");
     let client = cluster.client().await;
-    let graph =
-        Graph::create(&client, "/g/", &GraphOptions::default().order_by("ordered", "w")).await.unwrap();
+    let graph = create(&client).await;
     star::Star { edges: 1_000_000, batch: 8192 }.read_extend_and_delete(&client, &graph, 64).await;
 }

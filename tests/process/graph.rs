@@ -11,6 +11,7 @@ use nodenomad_client::Client;
 use nodenomad_graph::{Graph, GraphOptions, Vertex};
 
 use crate::support::Cluster;
+use crate::support::commands::eventually;
 
 async fn create(client: &Client) -> Graph {
     Graph::create(client, "/g/", &GraphOptions::default().order_by("ordered", "w")).await.unwrap()
@@ -39,7 +40,7 @@ async fn concurrent_snapshots_share_their_requests() {
 }
 
 #[tokio::test]
-async fn ten_thousand_small_vertices_take_less_than_ten_megabytes() {
+async fn ten_thousand_small_vertices_take_less_than_ten_megabytes_of_memtable() {
     let cluster = Cluster::single();
     let graph = create(&cluster.client().await).await;
     let person = |n: u64| {
@@ -49,9 +50,10 @@ async fn ten_thousand_small_vertices_take_less_than_ten_megabytes() {
             .with("age", n % 90)
     };
     graph.put_vertices(&Vec::from_iter((0..10_000).map(person))).await.unwrap();
-    let bytes = cluster.nodes[0].metric("nodenomad_memtable_bytes ");
-    println!("the memtables hold {bytes} bytes");
-    assert!(bytes < 10e6);
+    let bytes = || cluster.nodes[0].metric("nodenomad_memtable_bytes ");
+    // The gauge is updated periodically.
+    eventually(|| bytes() > 1e6);
+    assert!(bytes() < 10e6, "the memtables hold {} bytes", bytes());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

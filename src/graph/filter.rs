@@ -12,14 +12,18 @@ pub struct Filter(pub(crate) Expr);
 impl Filter {
     /// Parses a condition.
     pub fn parse(text: &str) -> Result<Filter, GraphError> {
-        let mut expr = Parser::parse_scalar(text, Dialect::Sql)?;
+        Ok(Filter::from_expr(Parser::parse_scalar(text, Dialect::Sql)?))
+    }
+
+    /// Uses a parsed condition, for example one that had parameters.
+    pub fn from_expr(mut expr: Expr) -> Filter {
         // A graph hides its rows, so these two words name properties like any other.
         expr.rewrite(&mut |part| match part {
             Expr::Key => Some(Expr::Field("key".to_owned())),
             Expr::Document => Some(Expr::Field("value".to_owned())),
             _ => None,
         });
-        Ok(Filter(expr))
+        Filter(expr)
     }
 
     /// Selects the vertices with this label.

@@ -25,7 +25,7 @@ use nodenomad_query::{BinaryOp, Expr, Output, Program, ScannedRow, Value};
 const PAGE_VERTICES: usize = 1024;
 
 #[derive(Clone, Debug)]
-enum Method {
+pub(crate) enum Method {
     Ids(BTreeSet<String>),
     Index {
         name: String,
@@ -39,7 +39,7 @@ enum Method {
 /// How to find the vertices that pass a filter.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
-    method: Method,
+    pub method: Method,
     filter: Option<Filter>,
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_query::{Dialect, Expr, Grouping, Output, Parameters, Parser, Program, SyntaxError};
 
 use super::key_ranges;
@@ -79,6 +79,15 @@ impl Query {
     /// Returns the statement with `EXPLAIN` in front of it.
     pub fn explained(self) -> Query {
         Query { is_explain: true, ..self }
+    }
+
+    /// Restricts the statement to the keys after this one. Unlike the condition `key > $after`, this also works among
+    /// keys that are not UTF-8.
+    pub fn after(mut self, key: &Key) -> Query {
+        let rest = KeyRange::new(key.successor(), None);
+        self.ranges.iter_mut().for_each(|range| *range = range.intersection(&rest));
+        self.ranges.retain(|range| !range.is_empty());
+        self
     }
 
     /// Estimates the bytes of memory that the statement's expressions and key ranges occupy.

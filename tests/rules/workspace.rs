@@ -20,7 +20,9 @@ fn metadata() -> Value {
 
 /// The packages that this selection compiles, each with its version and features.
 fn compiled(selection: &str) -> BTreeSet<String> {
-    let tree = cargo(&format!("tree --prefix none --format {{p}}:{{f}} {selection}"));
+    // Without a target, Cargo lists a package only once if a build script and the program use it with the same features.
+    // It then omits the dependencies of one of the two builds.
+    let tree = cargo(&format!("tree --target host-tuple --prefix none --format {{p}}:{{f}} {selection}"));
     tree.lines()
         .filter(|line| !line.is_empty())
         .map(|line| line.trim_end_matches(" (*)").to_owned())

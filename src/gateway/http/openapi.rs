@@ -45,16 +45,41 @@ pub(super) fn complete(generated: &utoipa::openapi::OpenApi) -> Value {
         "description": "The time limit of the request, in milliseconds. The default is 10 s.",
         "schema": { "type": "integer", "minimum": 1, "maximum": TIMEOUT_MAX.as_millis() as u64 }
     });
+    let schemas = components["schemas"].clone();
     let paths = description["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
     for operation in paths.filter_map(Value::as_object_mut).flat_map(|path| path.values_mut()) {
         for statuses in ["4XX", "5XX"] {
             operation["responses"][statuses] = json!({ "$ref": "#/components/responses/Problem" });
+        }
+        if let Some(body) = operation.get_mut("requestBody") {
+            body["required"] = (!can_be_empty(body, &schemas)).into();
         }
         let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
         parameters.push(json!({ "$ref": "#/components/parameters/Timeout" }));
         operation["parameters"] = parameters.into();
     }
     description
+}
+
+/// An empty body is an empty value or batch, and counts as `{}` in JSON. A JSON body that has no named schema is a
+/// document of the user, which cannot be empty.
+fn can_be_empty(body: &Value, schemas: &Value) -> bool {
+    let json = &body["content"]["application/json"]["schema"];
+    json.is_null() || json["$ref"].is_string() && accepts_empty_object(json, schemas)
+}
+
+fn accepts_empty_object(schema: &Value, schemas: &Value) -> bool {
+    if let Some(name) = schema["$ref"].as_str().and_then(|reference| reference.rsplit('/').next()) {
+        return accepts_empty_object(&schemas[name], schemas);
+    }
+    let accepts = |part: &Value| accepts_empty_object(part, schemas);
+    schema["required"].as_array().is_none_or(Vec::is_empty)
+        && schema["minProperties"].as_u64().unwrap_or(0) == 0
+        && schema["allOf"].as_array().is_none_or(|parts| parts.iter().all(accepts))
+        && schema["anyOf"].as_array().is_none_or(|parts| parts.iter().any(accepts))
+        && schema["oneOf"]
+            .as_array()
+            .is_none_or(|parts| parts.iter().filter(|part| accepts(part)).count() == 1)
 }
 
 fn problem_schema() -> Value {

@@ -58,8 +58,6 @@ mod service;
 use std::sync::Arc;
 
 use axum::Extension;
-use utoipa::ToSchema;
-use utoipa::openapi::{Content, OpenApi, RefOr, Required};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -74,13 +72,12 @@ pub use values::WAIT_MAX_MS;
 
 /// The REST endpoints and their description. The paths include `/v1`. Call this once per node.
 pub fn rest() -> OpenApiRouter {
-    let mut router = cluster_routes()
+    cluster_routes()
         .merge(access_routes())
         .merge(history::routes())
         .merge(schemas::routes())
-        .merge(views::routes());
-    mark_optional_bodies(router.get_openapi_mut());
-    router.layer(Extension(Arc::<OperatorState>::default()))
+        .merge(views::routes())
+        .layer(Extension(Arc::<OperatorState>::default()))
 }
 
 /// The methods of `nomad.v1.Cluster`. Call this once per node.
@@ -152,27 +149,6 @@ fn access_routes() -> OpenApiRouter {
         .routes(routes!(access::post_enforce))
         .routes(routes!(access::post_open))
         .routes(routes!(audit::get))
-}
-
-/// An empty body counts as `{}`, so a body without required fields can be omitted.
-fn mark_optional_bodies(api: &mut OpenApi) {
-    let optional = [
-        values::NoOptions::name(),
-        action::ActionOptions::name(),
-        nodes::NodeOptions::name(),
-        shard_actions::SplitRequest::name(),
-        users::RoleChange::name(),
-        roles::RoleDefinition::name(),
-    ];
-    let operations = api.paths.paths.values_mut().flat_map(|path| [&mut path.post, &mut path.put]).flatten();
-    for body in operations.filter_map(|operation| operation.request_body.as_mut()) {
-        let RefOr::T(body) = body else { continue };
-        if let Some(RefOr::T(Content { schema: Some(RefOr::Ref(schema)), .. })) = body.content.values().next()
-            && optional.iter().any(|name| schema.ref_location.rsplit('/').next() == Some(name))
-        {
-            body.required = Some(Required::False);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -28,15 +28,6 @@ pub fn add(description: &mut Value) {
             }
         }
     }
-    // An empty body is an empty value, batch or transaction.
-    for (path, method) in [("/v1/kv", "put"), ("/v1/batch", "post"), ("/v1/txn", "post")] {
-        paths[path][method]["requestBody"]["required"] = false.into();
-    }
-    // An empty body has no members or lines. An `Option` in the handler's description would also allow `null`.
-    for path in ["/v1/graph", "/v1/graph/vertex", "/v1/graph/edge"] {
-        paths[path]["put"]["requestBody"]["required"] = false.into();
-    }
-    paths["/v1/graph/batch"]["post"]["requestBody"]["required"] = false.into();
 }
 
 fn add_to_bodies(schemas: &mut Value) {

@@ -27,7 +27,7 @@
 //! | `node` | the server; `machine`, `wal`, `store`, `memory_table` and `replication` inside it are crates of their own |
 //! | `sql` | the SQL subset: parser, planner and executor, and materialized views |
 //! | `view` | view models and their wording, for the command line, the monitor and the HTTP gateway |
-//! | `gateway` | the Redis protocol, REST, gRPC and the web console; the folders inside it are crates of their own |
+//! | `gateway` | the Redis protocol, REST, gRPC, GraphQL and the web console; the folders inside it are crates of their own |
 //! | `outbox` | writes without a quorum: their storage, delivery and CRDT rules; it builds on `gateway` |
 //! | `backup` | backup and restore |
 //! | `tui` | the terminal monitor |

@@ -11,6 +11,7 @@
 //! | `redis` | the Redis gateway |
 //! | `api` | what REST and gRPC share: errors, request context, messages and the data operations |
 //! | `operator` | the REST and gRPC endpoints for operators |
+//! | `graphql` | the read-only GraphQL API that is generated from a schema |
 //! | `http` | the HTTP gateway: its server, the endpoints for data, and the web console |
 //!
 //! This crate is the only interface between a protocol and its node. A protocol crate does not depend on

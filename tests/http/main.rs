@@ -9,6 +9,7 @@ mod available_writes;
 mod changes;
 mod classes;
 mod graph;
+mod graphql;
 mod grpc;
 mod idempotency;
 mod keys;

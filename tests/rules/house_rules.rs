@@ -57,6 +57,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("redis", &["gateway", "redis"]),
     ("api", &["gateway", "api"]),
     ("operator", &["gateway", "operator"]),
+    ("graphql", &["gateway", "graphql"]),
     ("http", &["gateway", "http"]),
     ("outbox", &["outbox"]),
     ("backup", &["backup"]),

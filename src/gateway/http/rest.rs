@@ -12,6 +12,7 @@ mod query;
 mod changes;
 mod batch;
 mod graph;
+mod graphql;
 pub(super) mod session;
 pub(super) mod constraints;
 
@@ -38,4 +39,5 @@ pub(super) fn router() -> OpenApiRouter {
         .routes(routes!(session::whoami))
         .routes(routes!(session::log_in, session::log_out))
         .merge(graph::router())
+        .routes(routes!(graphql::graphql))
 }

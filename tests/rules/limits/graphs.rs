@@ -7,6 +7,7 @@ use nodenomad::graph::{
     Budget, DELETION_ROWS, EDGE_MAX_BYTES, ID_MAX_BYTES, NAME_MAX_BYTES, NESTING_MAX, PENDING_DELETIONS_MAX,
     POSITION_MAX_BYTES, PREFIX_MAX_BYTES, TYPES_MAX, VERTEX_MAX_BYTES,
 };
+use nodenomad_graphql as graphql;
 use nodenomad_http::rest::GRAPH_READ_MAX_BYTES;
 
 use super::{NO_TEST, Row, bytes, duration};
@@ -65,6 +66,30 @@ pub fn rows() -> Vec<Row> {
             DRAWN_MAX.to_string(),
             "rejected",
             "cmd::graph::draw::a_large_result_is_refused",
+        ),
+        (
+            "GraphQL query: its text; its variables; its depth; its fields, aliases and arguments; its cost",
+            format!(
+                "{0}; {0}; {1}; {2}; {3}",
+                bytes(graphql::TEXT_MAX_BYTES),
+                graphql::DEPTH_MAX,
+                graphql::SELECTIONS_MAX,
+                graphql::COST_MAX
+            ),
+            "rejected",
+            "gateway::graphql::oversized_queries_are_refused",
+        ),
+        (
+            "items in a GraphQL page; memory of a GraphQL request",
+            format!("{}; {}", graphql::PAGE_MAX, bytes(graphql::MEMORY_MAX_BYTES)),
+            "the response has an error and no data",
+            "http::graphql::errors_and_limits_return_no_data",
+        ),
+        (
+            "memory of the items in a GraphQL page",
+            bytes(graphql::PAGE_MAX_BYTES),
+            "the response has an error and no data",
+            NO_TEST,
         ),
     ]
 }

@@ -8,6 +8,7 @@ mod rpc;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+pub use model::problem;
 pub use read::GRAPH_READ_MAX_BYTES;
 pub use rpc::{query_graph, write_graph};
 

@@ -18,12 +18,14 @@ const END: [&str; 2] = ["end", "end_b64"];
 pub fn add(description: &mut Value) {
     add_to_bodies(&mut description["components"]["schemas"]);
     let paths = &mut description["paths"];
-    for (path, method) in [("/v1/kv", "get"), ("/v1/kv", "put"), ("/v1/kv", "delete"), ("/v1/range", "get")] {
+    let methods =
+        ["/v1/kv", "/v1/graph/edge"].map(|path| ["get", "put", "delete"].map(|method| (path, method)));
+    for (path, method) in methods.into_iter().flatten().chain([("/v1/range", "get")]) {
         for parameter in paths[path][method]["parameters"].as_array_mut().into_iter().flatten() {
             match parameter["name"].as_str() {
                 Some("key") => parameter["schema"] = reference("Key"),
                 Some("key_b64") => parameter["schema"] = reference("KeyBase64"),
-                Some("ttl_ms" | "limit") => make_unsigned(&mut parameter["schema"]),
+                Some("ttl_ms" | "limit" | "rank") => make_unsigned(&mut parameter["schema"]),
                 _ => {}
             }
         }
@@ -51,6 +53,12 @@ fn add_to_bodies(schemas: &mut Value) {
     schemas["Put"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": exactly_one(&VALUE) }]);
     make_unsigned(&mut schemas["Put"]["properties"]["ttl_ms"]);
     make_unsigned(&mut schemas["QueryRequest"]["properties"]["max_rows_read"]);
+    make_unsigned(&mut schemas["EdgeContent"]["properties"]["ttl_ms"]);
+    make_unsigned(&mut schemas["GraphEdge"]["properties"]["rank"]);
+    for member in ["newest", "depth", "limit"] {
+        make_unsigned_32(&mut schemas["NeighborsRequest"]["properties"][member]);
+    }
+    make_unsigned_32(&mut schemas["PathRequest"]["properties"]["max"]);
     let tests = exactly_one(&["exists", "value", "value_b64", "ts"]);
     schemas["Condition"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": tests }]);
     schemas["Read"]["anyOf"] = reads();
@@ -119,6 +127,12 @@ fn variant(present: &[&str], absent: &[&str]) -> Value {
 fn make_unsigned(schema: &mut Value) {
     schema["format"] = "uint64".into();
     schema["maximum"] = u64::MAX.into();
+}
+
+/// Like [`make_unsigned`], for a `u32`.
+fn make_unsigned_32(schema: &mut Value) {
+    schema["format"] = "uint32".into();
+    schema["maximum"] = u32::MAX.into();
 }
 
 fn reference(name: &str) -> Value {

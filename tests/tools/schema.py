@@ -40,9 +40,11 @@ class Gateway:
     url: str
     token: str
 
-    def request(self, path: str, body: object = None) -> Any:
+    def request(self, path: str, body: object = None, method: str | None = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(self.url + path, data, {"Authorization": f"Bearer {self.token}"})
+        request = urllib.request.Request(
+            self.url + path, data, {"Authorization": f"Bearer {self.token}"}, method=method
+        )
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=WAIT_MAX_S) as response:
             return json.load(response)
 
@@ -79,7 +81,13 @@ def check(gateway: Gateway, directory: Path, options: list[str]) -> bool:
     # The examples in the description name these objects.
     gateway.request("/v1/users", {"name": "ann", "roles": ["reader"]})
     gateway.request("/v1/txn", {"then": [{"put": {"key": "/greeting", "value": "hello"}}]})
+    gateway.request("/v1/graph?graph=/graph/", {}, "PUT")
+    for vertex in ("alice", "bob"):
+        gateway.request(f"/v1/graph/vertex?graph=/graph/&id={vertex}", {"label": "person"}, "PUT")
+    gateway.request("/v1/graph/edge?graph=/graph/&from=alice&type=knows&to=bob", {}, "PUT")
     own = [gateway.request("/v1/whoami")["user"], *(it["id"] for it in gateway.request("/v1/tokens")["tokens"])]
+    # The schema of the graph must not be removed either.
+    own.append("graph")
     environment = os.environ | {
         "SCHEMATHESIS_HOOKS": str(HERE / "schema_hooks.py"),
         "SCHEMA_TOKEN": gateway.token,

@@ -10,6 +10,11 @@ TIMEOUT = "Nomad-Timeout-Ms"
 TIMEOUT_MIN_MS = 30_000
 OWN_NAMES = os.environ["SCHEMA_OWN_NAMES"].split()
 SERIAL = itertools.count()
+GRAPH_ELEMENTS = {"id": "alice", "from": "alice", "type": "knows", "to": "bob"}
+GRAPH_QUERIES = {
+    "/v1/graph/query": "MATCH (a)-[e]->(b) RETURN a, e, b.id",
+    "/v1/graphql": "{ vertices { nodes { id out { edges { to properties } } } } }",
+}
 # OpenAPI cannot say that two query parameters exclude each other.
 EXCLUSIVE = [
     *((name, f"{name}_b64") for name in ("key", "prefix", "start", "end")),
@@ -30,6 +35,7 @@ def before_call(_context: schemathesis.HookContext, case: schemathesis.Case[Any]
     if case.meta is not None and case.meta.generation.mode.is_positive:
         choose_parameters(case)
         choose_headers(case)
+        choose_graph(case)
     # A request that runs out of time correctly fails with 503 or 504, which would count as a server error.
     timeout = str(case.headers.get(TIMEOUT, ""))
     if timeout.isascii() and timeout.isdigit() and 0 < int(timeout) < TIMEOUT_MIN_MS:
@@ -51,6 +57,22 @@ def choose_parameters(case: schemathesis.Case[Any]) -> None:
             del case.query[pair[len(str(case.query)) % 2]]
     if case.path == "/v1/kv" and not {"key", "key_b64"} & case.query.keys():
         case.query["key"] = "/greeting"
+
+
+def choose_graph(case: schemathesis.Case[Any]) -> None:
+    """Names the graph that schema.py has created. A random name would end every request with 400 or 404."""
+    if case.path == "/v1/graphql":
+        case.query["schema"] = "graph"
+    elif case.path.startswith("/v1/graph"):
+        case.query["graph"] = "/graph/"
+        # A vertex that is deleted keeps its random ID, so that the other requests still find theirs.
+        if (case.method, case.path) != ("DELETE", "/v1/graph/vertex"):
+            for members in (case.query, case.body if isinstance(case.body, dict) else {}):
+                members.update({name: value for name, value in GRAPH_ELEMENTS.items() if name in members})
+
+    # Random text is never a valid query, so half of the requests get one.
+    if case.path in GRAPH_QUERIES and isinstance(case.body, dict) and len(str(case.body)) % 2:
+        case.body["query"] = GRAPH_QUERIES[case.path]
 
 
 def choose_headers(case: schemathesis.Case[Any]) -> None:

@@ -84,7 +84,7 @@ async fn a_graph_is_read_in_pages_at_one_snapshot() {
         person(id: "p01") { first_name knows { totalCount edges { since from node { age knowsIn { totalCount } } } } }
         vertex(id: "p00") { out(type: "likes") { nodes { __typename id properties } edges { node { ... on Person { age } } } } }
         robot: person(id: "robot") { id }
-        nobody: vertex(id: 7) { id }
+        absent: vertex(id: 7) { id }
     }"#;
     let edge = json!({ "since": null, "from": "p01", "node": { "age": 0, "knowsIn": { "totalCount": 2 } } });
     let robot = json!({ "__typename": "OtherVertex", "id": "robot", "properties": {} });
@@ -92,7 +92,7 @@ async fn a_graph_is_read_in_pages_at_one_snapshot() {
         "person": { "first_name": "N1", "knows": { "totalCount": 1, "edges": [edge] } },
         "vertex": { "out": { "nodes": [robot], "edges": [{ "node": {} }] } },
         "robot": null,
-        "nobody": null,
+        "absent": null,
     });
     assert_eq!(data(&http, "social", query).await, expected);
 

@@ -23,7 +23,7 @@ def connect(cluster: Cluster, schema: str) -> Client:
 
 @pytest.fixture(scope="module", autouse=True)
 def data(cluster: Cluster) -> Iterator[None]:
-    """Applies the schemas of the manual, and writes a row and a graph in which Alice knows everybody."""
+    """Applies the schemas of the manual, and writes a row and a graph in which Alice knows all others."""
     for text in manual.code_blocks(manual.ROOT / "docs/schemas.md", "json"):
         cluster.http.request("PUT", f"/v1/schemas/{json.loads(text)['title']}", text.encode()).json()
     cluster.command("kv", "put", "/person/1", '{"email": "ada@example.com", "age": 36}')

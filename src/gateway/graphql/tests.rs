@@ -151,14 +151,14 @@ async fn wrong_queries_are_refused_by_name() {
         ("query($id: Nothing = 1) { vertex(id: $id) { id } }", "Nothing"),
         ("{ at } fragment f on Query { ...f }", "f is not used"),
         ("{ ...f }", "\"f\""),
-        ("{ nobody }", "nobody"),
+        ("{ unknown }", "unknown"),
         ("{ vertices(first: \"1\") { nodes { id } } }", "first"),
         ("{ vertex(id: \"a) { id } }", "closing quote"),
         ("{ at", "expected"),
     ] {
         assert_refused(&query(&schema, text).await, "invalid", reason);
     }
-    let response = query(&schema, "{\n  nobody }").await;
+    let response = query(&schema, "{\n  unknown }").await;
     assert_eq!(response["errors"][0]["locations"], json!([{ "line": 2, "column": 3 }]));
 }
 

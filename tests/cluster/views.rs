@@ -19,6 +19,7 @@ use nodenomad_model::materialized::VIEW_ROWS_MAX;
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{MigrationBegin, admin_request};
+use nodenomad_node::wal::SEGMENT_BYTES;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::{World, for_seeds};
@@ -291,14 +292,12 @@ fn a_view_stops_at_an_error_and_resumes() {
 #[ignore = "slow; .ci/search runs it"]
 fn a_view_can_replace_all_its_rows_but_not_exceed_the_limit() {
     for_seeds("a_view_can_replace_all_its_rows_but_not_exceed_the_limit", [1], |world| async move {
-        // The parts of a transaction must fit in the simulation's small log segments. A transaction within one shard is
-        // not divided, so the hidden rows get a shard of their own.
-        world.bootstrap_split_at(vec![b"q".to_vec(), b"w".to_vec()]).await;
+        let machine = world.first_machine();
+        // The transaction of a build is larger than the simulation's usual segments allow.
+        machine.segment_bytes.set(SEGMENT_BYTES);
+        assert!(machine.start().await);
         let client = world.client("alone").await.with_timeout(Duration::from_secs(60));
         drop(serve(&world, 0));
-        arm(Armed::generate(world.rng.fork())
-            .without_points()
-            .with_knob(Knob::TransactionPartBytes, 64 << 10));
         let rows =
             |first: usize| (0..VIEW_ROWS_MAX).map(move |n| (format!("h/{n}"), (first + n).to_string()));
         load(&client, rows(0)).await;
@@ -309,7 +308,6 @@ fn a_view_can_replace_all_its_rows_but_not_exceed_the_limit() {
         client.delete(b"h/more").await.unwrap();
         sleep(Duration::from_secs(90)).await;
         assert_eq!(assert_catches_up(&client, &view).await.rows, VIEW_ROWS_MAX as u64);
-        disarm();
     });
 }
 

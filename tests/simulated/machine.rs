@@ -59,6 +59,8 @@ pub struct Machine {
     pub has_outbox: Cell<bool>,
     /// The memory limit from which the node derives its budgets. A change takes effect at the next start.
     pub memory_bytes: Cell<u64>,
+    /// The size of a WAL segment, which also limits a log entry. A change takes effect at the next start.
+    pub segment_bytes: Cell<u64>,
     /// The cluster versions that the machine's binary supports. A change takes effect at the next start.
     pub supports: Cell<VersionRange>,
     /// The label of the node's region and zone. A change takes effect at the next start.
@@ -83,13 +85,8 @@ struct Process {
 type Tasks = Rc<RefCell<Option<LocalSet>>>;
 
 /// Returns small limits, so that segment rolls, memtable flushes and cache misses happen within seconds.
-fn wal_options() -> WalOptions {
-    WalOptions {
-        segment_bytes: 512 << 10,
-        cache_bytes: 128 << 10,
-        spare_segments: 1,
-        ..WalOptions::default()
-    }
+fn wal_options(segment_bytes: u64) -> WalOptions {
+    WalOptions { segment_bytes, cache_bytes: 128 << 10, spare_segments: 1, ..WalOptions::default() }
 }
 
 /// The memory budget for unflushed data on one machine.
@@ -119,6 +116,7 @@ impl Machine {
             lost: Cell::new(false),
             has_outbox: Cell::new(false),
             memory_bytes: Cell::new(16 << 30),
+            segment_bytes: Cell::new(512 << 10),
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
             labels: RefCell::default(),
@@ -141,6 +139,7 @@ impl Machine {
             lost: Cell::new(false),
             has_outbox: self.has_outbox.clone(),
             memory_bytes: self.memory_bytes.clone(),
+            segment_bytes: self.segment_bytes.clone(),
             supports: self.supports.clone(),
             zone: self.zone.clone(),
             labels: self.labels.clone(),
@@ -185,7 +184,7 @@ impl Machine {
             secrets: Secrets::Simulated(self.rng.fork()),
             authority: None,
             formation: None,
-            wal: wal_options(),
+            wal: wal_options(self.segment_bytes.get()),
             store: store_options(self.supports.get()),
             budgets: Budgets::of(self.memory_bytes.get()),
             release_memory: || MEMORY_RELEASES.set(MEMORY_RELEASES.get() + 1),

@@ -302,6 +302,28 @@ fn plan_is_executed_despite_a_full_power_cut() {
     });
 }
 
+/// Clients show a plan as done at its last cutover, which precedes the controller's next round.
+#[test]
+fn a_plan_that_is_shown_as_done_does_not_block_the_next() {
+    for_seeds("a_plan_that_is_shown_as_done_does_not_block_the_next", [1], |world| async move {
+        let client = world.start_cluster(4).await;
+        let operator = Operator::new(&world).await;
+        world.until("the cluster is balanced", LIMIT, || operator.migrations_finished()).await;
+        world.configure(&client, "rebalance", "0").await;
+        let plan = operator.drain_plan(world.machine(1).id()).await;
+        let (before, begin) = (operator.migrations().await.len(), tokio::time::Instant::now());
+        operator.apply(&plan).await.unwrap();
+        // Without a pause, so that the next request precedes the round.
+        while operator.migrations().await[before..].iter().filter(|it| it.state == "done").count()
+            < plan.moves.len()
+        {
+            assert!(begin.elapsed() < LIMIT, "the plan does not finish");
+        }
+        let stale = operator.apply(&plan).await.unwrap_err();
+        assert!(stale.contains("have changed since the plan was made"), "{stale}");
+    });
+}
+
 /// One node leads all shards. Leader balancing spreads the leaders by load, and then they stay where they
 /// are.
 #[test]

@@ -6,9 +6,13 @@
 use prost::Message;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
+use nodenomad_model::config::Settings;
 use nodenomad_model::id::{MigrationId, PlanId, ShardId};
 use nodenomad_model::job::plan::{self, PLANS_MAX, PlanRefusal, PlanStep, PlannedMoveStatus};
+use nodenomad_model::map::ShardMap;
+use nodenomad_model::placement::Liveness;
 use nodenomad_model::system::{Counter, Listing, SystemKey};
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{JobRecord, MigrationEnd, MigrationRecord, PlanRecord, PlannedMove};
 use nodenomad_net::wire::{self, AdminReply};
 
@@ -22,6 +26,7 @@ impl Controller {
         request: &wire::PlanApply,
         user: &str,
     ) -> Result<AdminReply, AdminError> {
+        self.end_completed_plan().await?;
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let (map, settings, now_ms) = (&cluster.map, &cluster.settings, self.clock.wall_ms());
         let plan = plan::begin(map, settings, &liveness, &request.made_for, &request.moves, now_ms)?;
@@ -35,6 +40,25 @@ impl Controller {
         self.metadata.commit(change.put(&name, plan.encode_to_vec(), None)).await?;
         tracing::info!(plan = %PlanId(id), moves = plan.moves.len(), "starting a plan");
         Ok(AdminReply { plans: vec![plan], ..AdminReply::default() })
+    }
+
+    /// Records the end of the active plan if all its moves have cut over. Clients show such a plan as done at once, so
+    /// it must not block the next plan until the controller's next round.
+    async fn end_completed_plan(&self) -> Result<(), AdminError> {
+        let (cluster, liveness) = self.cluster_and_liveness()?;
+        let Some(active) = plan::active(&cluster.map) else { return Ok(()) };
+        let name = SystemKey::Plan(PlanId(active.id));
+        let (stored, stamp) = self.metadata.read(&name)?.ok_or(MetaError::Conflict)?;
+        if stored != active.encode_to_vec() {
+            return Err(MetaError::Conflict.into());
+        }
+        if let PlanStep::Rewrite(record) = self.next_step(active, &cluster.map, &cluster.settings, &liveness)
+            && record.ended_at_ms != 0
+        {
+            self.commit_plan(MetadataBatch::default(), &record, stamp).await?;
+            self.sync_view().await?;
+        }
+        Ok(())
     }
 
     /// Lists the running plans and the most recently ended ones, oldest first.
@@ -69,16 +93,7 @@ impl Controller {
         if stored != active.encode_to_vec() {
             return Ok(true); // the plan changed after this view was taken; the next round sees the change
         }
-        let now_ms = self.clock.wall_ms();
-        // Read the job first, because one write deletes the job and adds the record of its outcome.
-        let status_of = |planned: &PlannedMove| match self.job_of(planned) {
-            Ok(Some(job)) if plan::is_served(&job) => PlannedMoveStatus::Served,
-            Ok(Some(_)) | Err(_) => PlannedMoveStatus::UnderWay,
-            Ok(None) => self
-                .migration_end(MigrationId(planned.migration))
-                .map_or(PlannedMoveStatus::Forgotten, PlannedMoveStatus::Ended),
-        };
-        let (change, record) = match plan::next(active, map, settings, round.liveness, status_of, now_ms) {
+        let (change, record) = match self.next_step(active, map, settings, round.liveness) {
             PlanStep::Wait(None) => return Ok(true),
             PlanStep::Wait(Some(because)) => {
                 tracing::debug!(plan = %PlanId(active.id), because, "a plan is waiting");
@@ -99,18 +114,48 @@ impl Controller {
             PlanStep::Begin { index, proposed } => {
                 let (id, change) = self.metadata.allocate_ids(MetadataBatch::default(), Counter::Job, 1)?;
                 let (target, change) = self.metadata.allocate_replica_id(map, change)?;
-                let job = proposed.job(id, target, settings.undo_window_ms, now_ms);
+                let job = proposed.job(id, target, settings.undo_window_ms, self.clock.wall_ms());
                 let job = JobRecord { requested_by: active.requested_by.clone(), ..job };
                 let mut record = active.clone();
                 record.moves[index].migration = id;
                 (self.metadata.add_job(change, map, &job)?, record)
             }
         };
-        self.metadata.commit(change.put(&name, record.encode_to_vec(), Some(stamp))).await?;
+        self.commit_plan(change, &record, stamp).await?;
+        Ok(true)
+    }
+
+    fn next_step(
+        &self,
+        active: &PlanRecord,
+        map: &ShardMap,
+        settings: &Settings,
+        liveness: &Liveness,
+    ) -> PlanStep {
+        // Read the job first, because one write deletes the job and adds the record of its outcome.
+        let status_of = |planned: &PlannedMove| match self.job_of(planned) {
+            Ok(Some(job)) if plan::is_served(&job) => PlannedMoveStatus::Served,
+            Ok(Some(_)) | Err(_) => PlannedMoveStatus::UnderWay,
+            Ok(None) => self
+                .migration_end(MigrationId(planned.migration))
+                .map_or(PlannedMoveStatus::Forgotten, PlannedMoveStatus::Ended),
+        };
+        plan::next(active, map, settings, liveness, status_of, self.clock.wall_ms())
+    }
+
+    /// Commits `change` together with a plan's new record, if the stored record still has the timestamp `read_at`.
+    async fn commit_plan(
+        &self,
+        change: MetadataBatch,
+        record: &PlanRecord,
+        read_at: Timestamp,
+    ) -> Result<(), MetaError> {
+        let name = SystemKey::Plan(PlanId(record.id));
+        self.metadata.commit(change.put(&name, record.encode_to_vec(), Some(read_at))).await?;
         if record.ended_at_ms != 0 {
             tracing::info!(plan = %PlanId(record.id), stopped = record.stopped, "a plan has ended");
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Returns the job that executes a planned move, if that job is running.

@@ -12,7 +12,6 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 use nodenomad_model::evaluate::{from_row, to_row};
 use nodenomad_model::key::{Key, KeyRange};
@@ -20,6 +19,7 @@ use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire;
 
+use super::order_key::{INLINE_KEY_BYTES, OrderKey};
 use super::recent_writes::RecentWrites;
 use super::record::BadRecord;
 use super::row_arena::{RowArena, RowIndex};
@@ -29,16 +29,12 @@ use super::version_chain::{VersionChain, version_bytes};
 /// the row arena.
 const KEY_OVERHEAD_BYTES: usize = 184;
 
-/// Key bytes stored inline in the tree. With millions of keys stored out of line, cache misses during
-/// comparisons took half of the time needed to publish applied rows.
-const INLINE_KEY_BYTES: usize = 24;
-
 /// Keys with their recent versions, in key order.
 #[derive(Clone, Default)]
 pub struct Memtable {
     rows: RowArena,
     /// Maps each key to its id in `rows`, in key order.
-    order: BTreeMap<SmallVec<[u8; INLINE_KEY_BYTES]>, u32>,
+    order: BTreeMap<OrderKey, u32>,
     /// Maps the hash of each key to its id in `rows`.
     index: RowIndex,
     /// A keyed hash, because clients choose the keys.
@@ -244,7 +240,7 @@ impl Memtable {
 
     /// Adds a new key and returns the id of its row.
     fn insert(&mut self, key: Key, hash: u64, versions: VersionChain) -> u32 {
-        let inline = SmallVec::from_slice(key.as_bytes());
+        let inline = OrderKey::new(key.as_bytes());
         let row = self.rows.push((key, versions));
         self.order.insert(inline, row);
         self.index.insert(hash, row);
@@ -260,10 +256,13 @@ impl Memtable {
     pub fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Key, &VersionChain)> {
         // An empty range may have its start after its end, which makes `BTreeMap::range` panic.
         let bounds = (!range.is_empty()).then(|| {
-            let end = range.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(end.as_bytes()));
-            (Bound::Included(range.start.as_bytes()), end)
+            let end = range
+                .end
+                .as_ref()
+                .map_or(Bound::Unbounded, |end| Bound::Excluded(OrderKey::new(end.as_bytes())));
+            (Bound::Included(OrderKey::new(range.start.as_bytes())), end)
         });
-        let rows = bounds.into_iter().flat_map(|bounds| self.order.range::<[u8], _>(bounds));
+        let rows = bounds.into_iter().flat_map(|bounds| self.order.range(bounds));
         rows.map(|(_, row)| self.row(*row))
     }
 
@@ -321,7 +320,7 @@ impl Memtable {
 
 fn key_bytes(key: &Key) -> usize {
     let bytes = key.as_bytes().len();
-    KEY_OVERHEAD_BYTES + if bytes > INLINE_KEY_BYTES { 2 * bytes } else { bytes }
+    KEY_OVERHEAD_BYTES + bytes + bytes.saturating_sub(INLINE_KEY_BYTES)
 }
 
 fn value_len(version: &Version) -> u64 {

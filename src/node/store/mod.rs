@@ -124,6 +124,7 @@ mod row_arena;
 
 pub mod record;
 mod recent_writes;
+mod order_key;
 mod memtable;
 mod memtable_stack;
 

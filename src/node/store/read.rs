@@ -124,6 +124,12 @@ impl Store {
     /// # Errors
     /// Those of [`Store::get`].
     pub fn range(&self, range: &KeyRange, options: &ScanOptions) -> Result<ScanPage, StoreError> {
+        let key = &range.start;
+        // A range of one key needs no search of the memtables' trees, and no cursor in the file.
+        if range.end.as_ref().is_some_and(|end| end.as_bytes().strip_suffix(&[0]) == Some(key.as_bytes())) {
+            let live = self.get(key, options.at)?.filter(|found| found.live_at(options.live_at).is_some());
+            return Ok(ScanPage { rows: Vec::from_iter(live.map(|found| (key.clone(), found))), next: None });
+        }
         let (range, gathered) = {
             let view = self.shared.view.read();
             view.check_watermark(options.at)?;

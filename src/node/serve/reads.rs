@@ -52,17 +52,54 @@ impl NodeRequestHandler {
                 .div_ceil(largest.max(1))
                 .min(knob(Knob::ParallelReads, PARALLEL_READS_MAX))
                 .min(remaining.len());
+            let keys = &remaining[..concurrency];
+            remaining = &remaining[concurrency..];
+            if let Some(rows) = self.get_many_at(&get, keys, max_bytes - bytes).await? {
+                for row in rows {
+                    (bytes, largest) = (bytes + value_bytes(&row), largest.max(value_bytes(&row)));
+                    more.push(wire::GetReply { row, more: Vec::new() });
+                }
+                continue;
+            }
             // Rows are taken one by one, because small values can be followed by very large ones.
-            let reads: Vec<_> = remaining[..concurrency].iter().map(get_one).collect();
+            let reads: Vec<_> = keys.iter().map(get_one).collect();
             let mut rows = stream::iter(reads).buffered(concurrency);
             while bytes < max_bytes {
                 let Some(row) = rows.try_next().await? else { break };
                 (bytes, largest) = (bytes + value_bytes(&row), largest.max(value_bytes(&row)));
                 more.push(wire::GetReply { row, more: Vec::new() });
             }
-            remaining = &remaining[concurrency..];
         }
         Ok(reply::Body::Get(wire::GetReply { row: first, more }))
+    }
+
+    /// Reads keys of a snapshot in one pass, until their values reach `max_bytes`. Returns `None` if they must be read
+    /// one by one, because the request has no timestamp or a key is locked.
+    async fn get_many_at(
+        &self,
+        get: &wire::Get,
+        keys: &[Bytes],
+        max_bytes: usize,
+    ) -> Result<Option<Vec<Option<wire::Row>>>, Failure> {
+        // Without `collections`, pages are dropped from the result, and their size must not end it early.
+        let Some(at) = read_request(get.options).at.filter(|_| get.collections) else { return Ok(None) };
+        let keys = keys.iter().map(|key| self.readable_key(key.clone())).collect::<Result<Vec<Key>, _>>()?;
+        let found = match self.shard(get.shard)?.get_many_at(&keys, at, max_bytes).await {
+            Err(ReadError::Locked(_)) => return Ok(None),
+            found => found.map_err(|error| self.read_failure(error))?,
+        };
+        Ok(Some(keys.iter().zip(found).map(|(key, found)| found.map(|version| row(key, version))).collect()))
+    }
+
+    fn readable_key(&self, key: Bytes) -> Result<Key, Failure> {
+        self.check_hidden_keyspace_exists(&key)?;
+        let key = Key::from_internal(key).map_err(invalid)?;
+        match is_secret(&key) {
+            true => {
+                Err(failure(FailureCode::FailureForbidden, "this system key is secret and cannot be read"))
+            }
+            false => Ok(key),
+        }
     }
 
     async fn get_one(
@@ -72,14 +109,7 @@ impl NodeRequestHandler {
         options: Option<wire::ReadOptions>,
         collections: bool,
     ) -> Result<Option<wire::Row>, Failure> {
-        self.check_hidden_keyspace_exists(&key)?;
-        let key = Key::from_internal(key).map_err(invalid)?;
-        if is_secret(&key) {
-            return Err(failure(
-                FailureCode::FailureForbidden,
-                "this system key is secret and cannot be read",
-            ));
-        }
+        let key = self.readable_key(key)?;
         let replica = self.shard(shard)?;
         let request = read_request(options);
         let found = match replica.get(&key, request).await {

@@ -106,6 +106,39 @@ impl Replica {
         found
     }
 
+    /// Like [`Replica::get`] for several keys at the timestamp `at`, with one check that this replica may serve them.
+    /// Returns the results for the leading keys, up to the one at which the values reach `max_bytes`.
+    pub async fn get_many_at(
+        &self,
+        keys: &[Key],
+        at: Timestamp,
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Version>>, ReadError> {
+        let begin = Instant::now();
+        let request =
+            ReadRequest { consistency: Consistency::Linearizable, at: Some(at), seen: Timestamp::ZERO };
+        let owns_keys = || self.check_bounds(|range| keys.iter().all(|key| range.contains(key)));
+        self.prepare(request).await?;
+        owns_keys()?;
+        let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        for key in keys {
+            if bytes >= max_bytes {
+                break;
+            }
+            self.check_key_lock(key, &request)?;
+            let version = self.store.get(key, request.at)?.filter(|version| version.live_at(at).is_some());
+            bytes +=
+                version.as_ref().and_then(|version| version.value.as_ref()).map_or(0, |value| value.len());
+            found.push(version);
+        }
+        self.check_history(request.at)?;
+        owns_keys()?;
+        self.key_sample.record(found.len(), |n| keys[n].as_bytes());
+        let elapsed = begin.elapsed();
+        found.iter().for_each(|_| self.counts.read_seconds.observe_time(elapsed));
+        Ok(found)
+    }
+
     /// Returns a page of rows, and the timestamp at which expiry was evaluated.
     pub async fn range(
         &self,

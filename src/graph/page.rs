@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::TryStreamExt;
 
-use crate::element::{Direction, Edge, Vertex, to_json, validate_id, validate_name};
+use crate::element::{Direction, Edge, Vertex, validate_id, validate_name};
 use crate::error::GraphError;
 use crate::filter::Filter;
 use crate::layout::{List, RowKey, decode_edge, decode_vertex, key_of};
-use crate::snapshot::GraphSnapshot;
+use crate::snapshot::{GraphSnapshot, document_of};
 use crate::vertices::Method;
 use nodenomad_client::ScanRange;
 use nodenomad_model::key::{Key, KeyRange};
@@ -64,8 +64,9 @@ impl GraphSnapshot {
         terms.insert(0, Expr::binary(BinaryOp::EndsWith, Expr::Key, Expr::literal("\0\u{1}")));
         let listing = Listing { ranges, filter: Expr::all(terms), reverse: false };
         self.page(listing, after, limit, Vertex::bytes, |mut row| {
+            let value = document_of(&mut row);
             let Some(RowKey::Vertex(id)) = self.layout().parse(&row.key) else { return Ok(None) };
-            let vertex = decode_vertex(id, to_json(row.values.pop().unwrap_or_default()));
+            let vertex = decode_vertex(id, value);
             let vertex = vertex.ok_or_else(|| GraphError::damaged(&row.key))?;
             Ok(residual.as_ref().map_or(Ok(true), |filter| filter.accepts(&vertex))?.then_some(vertex))
         })
@@ -101,13 +102,13 @@ impl GraphSnapshot {
         let listing =
             Listing { ranges: vec![range], filter: filter.map(|filter| filter.0), reverse: is_ordered };
         self.page(listing, after, limit, Edge::bytes, |mut row| {
+            let value = document_of(&mut row);
             let Some(RowKey::Edge(key)) = self.layout().parse(&row.key) else {
                 return Err(GraphError::damaged(&row.key));
             };
             if self.hides(key.owner, key.other) {
                 return Ok(None);
             }
-            let value = to_json(row.values.pop().unwrap_or_default());
             decode_edge(key.id(), value, row.expires_at_ms)
                 .map(Some)
                 .ok_or_else(|| GraphError::damaged(&row.key))

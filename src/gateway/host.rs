@@ -339,6 +339,15 @@ impl Host {
         self.0.node.requests.messages.notices()
     }
 
+    /// Runs `work` when it is this node's turn on a contended key. Turns are advisory and guarantee no exclusion.
+    pub async fn in_turn<T>(&self, key: &Key, work: impl Future<Output = T>) -> T {
+        let messages = Arc::clone(&self.0.node.requests.messages);
+        let turn = messages.take_turn(key.to_bytes()).await;
+        let result = work.await;
+        self.exec().spawn(async move { messages.end_turn(turn).await });
+        result
+    }
+
     /// When each of these keys was last written, by a stale read. Absent keys are left out.
     pub async fn versions(&self, keys: &[Key]) -> Result<BTreeMap<Key, Timestamp>, Error> {
         let (memory, total_bytes) = (self.0.execution_memory.reservation(), parking_lot::Mutex::new(0));

@@ -40,9 +40,11 @@
 mod dedup;
 mod subscribers;
 mod peers;
+mod turns;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -57,7 +59,8 @@ use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::wire::{
-    KeyNotice, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish, message_request::Body,
+    KeyNotice, KeyTurn, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
+    message_request::Body,
 };
 
 use super::meta::view::ClusterView;
@@ -68,6 +71,7 @@ pub use peers::CONTROL_MAX_BYTES;
 pub use subscribers::{
     BACKLOG_MAX, BACKLOG_MAX_BYTES, CHANNELS_MAX, Delivery, PATTERNS_MAX, Subscriber, SubscriptionLimit,
 };
+pub use turns::{TURN_KEYS_MAX, TURN_MAX};
 
 /// Maximum size of a message: the same as that of a value.
 pub const MESSAGE_MAX_BYTES: usize = VALUE_MAX_BYTES;
@@ -87,6 +91,15 @@ pub struct PubSub {
     seen: Mutex<SeenMessages>,
     broadcast_locks: [tokio::sync::Mutex<()>; LOCK_STRIPES],
     notices: broadcast::Sender<KeyNotice>,
+    arbiter: turns::Arbiter,
+    last_ticket: AtomicU64,
+}
+
+/// This node's turn on a key, which must be passed to [`PubSub::end_turn`].
+pub struct Turn {
+    /// `None` if this node is the arbiter.
+    arbiter: Option<NodeId>,
+    request: KeyTurn,
 }
 
 impl PubSub {
@@ -108,6 +121,8 @@ impl PubSub {
             seen: Mutex::default(),
             broadcast_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             notices: broadcast::Sender::new(NOTICES_MAX),
+            arbiter: turns::Arbiter::default(),
+            last_ticket: AtomicU64::new(0),
         }
     }
 
@@ -166,6 +181,29 @@ impl PubSub {
         self.notices.subscribe()
     }
 
+    /// Waits until the nodes that asked earlier have had their turns on a key (`turns`).
+    pub async fn take_turn(&self, key: Bytes) -> Turn {
+        let ticket = self.last_ticket.fetch_add(1, Ordering::Relaxed);
+        let request = KeyTurn { key, node: self.node.0, ticket, ends: false };
+        for arbiter in self.sequencers(&request.key) {
+            if self.remote.request(arbiter, Body::Turn(request.clone())).await.is_ok() {
+                return Turn { arbiter: Some(arbiter), request };
+            }
+        }
+        self.arbiter.handle(&request).await;
+        Turn { arbiter: None, request }
+    }
+
+    /// Lets the next node have its turn.
+    pub async fn end_turn(&self, Turn { arbiter, request }: Turn) {
+        let request = KeyTurn { ends: true, ..request };
+        match arbiter {
+            // If the request is lost, the turn expires.
+            Some(arbiter) => drop(self.remote.request(arbiter, Body::Turn(request)).await),
+            None => self.arbiter.handle(&request).await,
+        }
+    }
+
     /// Collects subscription statistics from the whole cluster: the subscriber count of each given channel,
     /// the number of patterns, and the active channels that match `pattern`.
     pub async fn subscriptions(&self, channels: &[Bytes], pattern: Option<Bytes>) -> ListenersReply {
@@ -200,6 +238,10 @@ impl PubSub {
             }
             Some(Body::Notice(notice)) => {
                 let _ = self.notices.send(notice); // this node may have no gateway
+                empty
+            }
+            Some(Body::Turn(turn)) => {
+                self.arbiter.handle(&turn).await;
                 empty
             }
             Some(Body::Missed(MissedMessage { ago_ms })) => {

@@ -19,6 +19,7 @@ mod feed;
 mod formation;
 mod gateway;
 mod graph;
+mod group_commit;
 mod growth;
 mod handover;
 mod hidden_keyspace;

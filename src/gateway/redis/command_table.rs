@@ -359,6 +359,35 @@ pub fn find(name: &[u8]) -> Option<&'static CommandEntry> {
     TABLE.binary_search_by(|entry| entry.name.as_bytes().cmp(&name)).ok().map(|at| &TABLE[at])
 }
 
+/// Finds commands by name, ignoring case. Each command is looked up several times on its way through the gateway, so
+/// names are compared as integers and nothing is allocated.
+pub struct CommandIndex(Vec<(PackedName, &'static CommandEntry)>);
+
+/// A name in lower case, padded with zeros, and its length.
+type PackedName = (u64, u64, u64, usize);
+
+impl CommandIndex {
+    pub fn new(entries: impl IntoIterator<Item = &'static CommandEntry>) -> CommandIndex {
+        let packed = |entry: &CommandEntry| pack(entry.name.as_bytes()).expect("command names are short");
+        let mut index: Vec<_> = entries.into_iter().map(|entry| (packed(entry), entry)).collect();
+        index.sort_unstable_by_key(|(name, _)| *name);
+        CommandIndex(index)
+    }
+
+    pub fn find(&self, name: &[u8]) -> Option<&'static CommandEntry> {
+        let at = self.0.binary_search_by_key(&pack(name)?, |(name, _)| *name).ok()?;
+        Some(self.0[at].1)
+    }
+}
+
+fn pack(name: &[u8]) -> Option<PackedName> {
+    let mut words = [[0; 8]; 3];
+    words.as_flattened_mut().get_mut(..name.len())?.copy_from_slice(name);
+    words.as_flattened_mut().make_ascii_lowercase();
+    let [first, second, third] = words.map(u64::from_le_bytes);
+    Some((first, second, third, name.len()))
+}
+
 impl CommandEntry {
     /// Whether the command accepts this number of arguments, including its name.
     pub fn accepts_arity(&self, arg_count: usize) -> bool {

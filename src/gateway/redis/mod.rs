@@ -9,7 +9,7 @@
 //! | commands on keys | [`commands::strings`] and [`commands::keys`] operate on a [`commands::keyspace`]; [`commands::fast_path`] needs no transaction |
 //! | commands on collections | [`collections`] dispatches to [`collections::hashes`], [`collections::lists`], [`collections::sets`], [`collections::sorted_sets`], [`collections::streams`] and [`collections::object_encoding`], which operate on a [`collections::view`] and share [`collections::arguments`]; [`commands::page_cache`] |
 //! | one command in a transaction | [`commands::dispatch`] |
-//! | several commands in a transaction | [`txn::job`]; [`txn::contention_queue`] for contended keys; [`connection::pipeline`] |
+//! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::contention_queue`] for group commit; [`connection::pipeline`] |
 //! | blocking commands | [`commands::blocking`] parses them, [`txn::wait_queue`] orders the clients, `blocked_client` waits |
 //! | permissions and memory | [`commands::permissions`]; [`memory_usage`] estimates a transaction's memory |
 //! | Lua scripts | [`script`]; `script_txn` runs a connection's scripts in a transaction |
@@ -138,7 +138,7 @@ impl RedisGateway {
         host.ready().await;
         let (exec, waiters) = (host.exec(), WaitQueues::new(host.clone()));
         Arc::new(RedisGateway {
-            contention_queues: ContentionQueues::new(Arc::clone(&waiters), exec, rng.fork()),
+            contention_queues: ContentionQueues::new(Arc::clone(&waiters), host.clone(), rng.fork()),
             waiters,
             interpreters: ScriptRuntime::new(exec, rng.fork(), host.budgets().gateway_scripts as usize),
             guest,
@@ -174,6 +174,7 @@ impl RedisGateway {
     async fn run_background_tasks(self: &Arc<RedisGateway>) {
         tokio::join!(
             close_revoked_connections(self),
+            self.contention_queues.receive_notices(),
             self.waiters.receive_notices(),
             self.waiters.poll_periodically()
         );

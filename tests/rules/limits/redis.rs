@@ -100,6 +100,12 @@ pub fn rows() -> Vec<Row> {
             "node::pubsub::subscribers::patterns_on_one_node_are_bounded",
         ),
         (
+            "time for which other nodes wait for a node's turn on a contended key; keys for which a node arbitrates",
+            format!("{}; {}", duration(pubsub::TURN_MAX), pubsub::TURN_KEYS_MAX),
+            "the nodes compete without turns, and retry after conflicts",
+            "node::pubsub::turns::turns_on_too_many_keys_are_granted_without_a_queue",
+        ),
+        (
             "random elements returned by a command that allows repeats; their total size",
             format!("{}; {}", arguments::SAMPLE_MAX, bytes(arguments::SAMPLE_MAX_BYTES)),
             "rejected",

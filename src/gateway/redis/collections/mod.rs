@@ -13,10 +13,12 @@ pub mod sorted_sets;
 pub mod streams;
 pub mod object_encoding;
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 
 use crate::collections::view::{AttemptError, CommandError, KeyView, WriteBuffer, attempt};
-use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
+use crate::command_table::{Command, CommandEntry, CommandIndex, KeyAccess, KeyPositions};
 use crate::reply::Reply;
 use Command::*;
 use nodenomad_model::collection::rng::Rng;
@@ -144,8 +146,8 @@ pub struct CommandContext {
 
 /// Looks up a collection command by name, ignoring case.
 pub fn find(name: &[u8]) -> Option<&'static CommandEntry> {
-    let name = name.to_ascii_lowercase();
-    TABLE.binary_search_by(|entry| entry.name.as_bytes().cmp(&name)).ok().map(|at| &TABLE[at])
+    static INDEX: LazyLock<CommandIndex> = LazyLock::new(|| CommandIndex::new(TABLE));
+    INDEX.find(name)
 }
 
 /// The arguments of a command that are keys.

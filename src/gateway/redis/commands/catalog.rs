@@ -1,13 +1,15 @@
 //! Command lookup across the three command tables.
 
+use std::sync::LazyLock;
+
 use crate::collections;
-use crate::command_table::{CommandEntry, TABLE};
+use crate::command_table::{CommandEntry, CommandIndex, TABLE};
 use crate::commands::blocking;
 
 /// Looks up a command by name, ignoring case.
 pub fn find(name: &[u8]) -> Option<&'static CommandEntry> {
-    let name = name.to_ascii_lowercase();
-    crate::command_table::find(&name).or_else(|| collections::find(&name)).or_else(|| blocking::find(&name))
+    static INDEX: LazyLock<CommandIndex> = LazyLock::new(|| CommandIndex::new(all()));
+    INDEX.find(name)
 }
 
 /// All supported commands.

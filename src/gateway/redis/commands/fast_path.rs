@@ -2,17 +2,22 @@
 //!
 //! The reply is the same as the one that [`crate::commands::strings`] or [`crate::commands::keys`] would return.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::command_table::Command;
+use crate::commands::permissions::storage_key;
 use crate::commands::strings::{Expiry, SetCondition, SetOptions};
-use crate::memory_usage::WRITE_COPIES;
+use crate::error_replies::WRONG_TYPE;
+use crate::memory_usage::{ReadLimit, WRITE_COPIES};
 use crate::number::parse_integer;
 use crate::reply::Reply;
-use nodenomad_client::{Cas, Client, Error, Expected, PutOptions};
+use nodenomad_client::{Cas, Client, Error, Expected, FoundRow, PutOptions, ReadOptions};
 use nodenomad_gateway::memory::Reservation;
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::row::RowKind;
 
 /// Executes a command, or returns `None` if it needs a transaction. The command's key must be a valid storage
 /// key.
@@ -36,6 +41,37 @@ pub async fn run(
         Err(Error::Invalid(_)) => Ok(None),
         result => result,
     }
+}
+
+/// Answers pipelined `GET` commands from one snapshot, which keeps them in order without a transaction.
+pub async fn get_all(
+    names: &[&Bytes],
+    database: Database,
+    client: &Client,
+    memory: &Reservation,
+) -> Result<Vec<Reply>, Error> {
+    let wanted: Vec<Option<Key>> = names.iter().map(|name| storage_key(database, name)).collect();
+    let keys: Vec<Key> = wanted.iter().flatten().cloned().collect();
+    let mut found = BTreeMap::new();
+    if !keys.is_empty() {
+        let at = client.fresh_snapshot_of(&Vec::from_iter(keys.iter().map(KeyRange::of))).await?.at();
+        let read_limit = ReadLimit::default();
+        let meter = |rows: &[Option<FoundRow>]| {
+            let bytes = read_limit.add(rows.iter().flatten().map(|row| row.value.value.len()).sum())?;
+            Ok(memory.try_grow(bytes)?)
+        };
+        found =
+            client.get_rows(&keys, &ReadOptions { at: Some(at), ..ReadOptions::default() }, &meter).await?;
+    }
+    let reply = |key: Option<Key>| match key.and_then(|key| found.get(&key)?.as_ref()) {
+        Some(FoundRow { kind: RowKind::Value, value }) => Reply::Bulk(value.value.clone()),
+        Some(_) => Reply::error(WRONG_TYPE),
+        None => Reply::Nil,
+    };
+    let replies: Vec<Reply> = wanted.into_iter().map(reply).collect();
+    // A key can be requested many times.
+    memory.try_grow(ReadLimit::default().add(replies.iter().map(Reply::memory_bytes).sum())?)?;
+    Ok(replies)
 }
 
 async fn attempt(command: Command, args: &[Bytes], client: &Client) -> Result<Option<Reply>, Error> {

@@ -10,19 +10,20 @@
 //! All commands see the same time, that of the snapshot. This module does not commit the transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::collections::view::{AttemptError, KeyContent, KeyRow, KeyView, KeyWrite, MissingRow, NotLoaded};
 use crate::collections::{self, CommandContext};
-use crate::command_table::{CommandEntry, KeyAccess};
-use crate::commands::page_cache::{PageCache, PageCacheKey};
+use crate::command_table::CommandEntry;
+use crate::commands::page_cache::{HeadVersion, PageCache, PageWrites};
 use crate::commands::permissions::storage_key;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, TxnMemory};
 use crate::reply::Reply;
 use nodenomad_client::{
-    Cause, Client, Error, FoundRow, ReadOptions, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn,
+    Cause, Client, Error, FoundRow, ReadOptions, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn, Value,
 };
 use nodenomad_gateway::page_gc::DeadGeneration;
 use nodenomad_model::collection::{Kind, PageNumber, may_have_pages};
@@ -33,6 +34,8 @@ use nodenomad_net::rng::Rng;
 
 /// The number of keys in one read request.
 const READ_BATCH_KEYS: usize = 64;
+/// One attempt of a command takes at most this many pages from the cache before their memory is accounted for.
+const UNACCOUNTED_PAGES_MAX: usize = 16;
 const GENERATION_BYTES: usize = 8;
 
 /// The value of a key, with its type and expiry time.
@@ -60,6 +63,8 @@ pub struct PostCommit {
     pub garbage: Vec<DeadGeneration>,
     /// The collections that may have received new elements.
     pub ready_keys: Vec<Bytes>,
+    /// For the page cache.
+    pub page_writes: Vec<PageWrites>,
 }
 
 /// One transaction's view of the keys.
@@ -80,8 +85,10 @@ pub struct Keyspace {
     /// For generations, and for commands that choose random elements.
     rng: Rng,
     cache: Option<Arc<PageCache>>,
-    /// Replaces the time of the snapshot, which is then never taken.
-    fixed_now_ms: Option<u64>,
+    /// The pages that the current attempt of a command has taken from the cache.
+    cache_hits: Mutex<Vec<(Key, Bytes)>>,
+    /// The time of the snapshot. If it is set in advance, no snapshot is taken.
+    now_ms: OnceLock<u64>,
 }
 
 impl StoredValue {
@@ -129,7 +136,8 @@ impl Keyspace {
             usage: TxnMemory::default(),
             rng,
             cache: None,
-            fixed_now_ms: None,
+            cache_hits: Mutex::default(),
+            now_ms: OnceLock::new(),
         }
     }
 
@@ -139,7 +147,7 @@ impl Keyspace {
 
     /// Lets commands on `key` run on a row that was read outside the transaction, which stays unused.
     pub fn with_only_row(self, key: Key, row: Option<FoundRow>, now_ms: u64) -> Keyspace {
-        Keyspace { found: BTreeMap::from([(key, row)]), fixed_now_ms: Some(now_ms), ..self }
+        Keyspace { found: BTreeMap::from([(key, row)]), now_ms: now_ms.into(), ..self }
     }
 
     /// Removes and returns the buffered write of a key. `Some(None)` is a deletion.
@@ -153,10 +161,12 @@ impl Keyspace {
 
     /// The current time for all commands of this transaction, in milliseconds since the Unix epoch.
     pub async fn now_ms(&self) -> Result<u64, Error> {
-        match self.fixed_now_ms {
-            Some(now_ms) => Ok(now_ms),
-            None => Ok(self.txn.snapshot_of(&self.ranges).await?.at().ms()),
+        if let Some(now_ms) = self.now_ms.get() {
+            return Ok(*now_ms);
         }
+        // Boxed, because every command would otherwise copy this large future, which runs only once.
+        let snapshot = Box::pin(self.txn.snapshot_of(&self.ranges)).await?;
+        Ok(*self.now_ms.get_or_init(|| snapshot.at().ms()))
     }
 
     /// Reads several keys in a batch, so that later accesses do not each need a round trip.
@@ -171,7 +181,8 @@ impl Keyspace {
         keys.dedup();
         for chunk in keys.chunks(READ_BATCH_KEYS) {
             self.now_ms().await?;
-            let found = self.txn.get_rows(chunk, &|rows| self.count_read(rows)).await?;
+            // Boxed, because most commands find their rows prefetched and need not carry this future.
+            let found = Box::pin(self.txn.get_rows(chunk, &|rows| self.count_read(rows))).await?;
             self.found.extend(found);
         }
         Ok(())
@@ -281,7 +292,8 @@ impl Keyspace {
         if may_have_pages(&head) {
             let range = source.pages(old);
             self.now_ms().await?;
-            let stored_pages = self.txn.snapshot().await?.pages(range.clone()).await?;
+            let stored_pages =
+                Box::pin(async { self.txn.snapshot().await?.pages(range.clone()).await }).await?;
             let own = self.pages.keys().filter(|key| range.contains(key)).cloned();
             let all: BTreeSet<Key> = stored_pages.into_iter().chain(own).collect();
             self.read(all.iter().filter(|key| !self.pages.contains_key(*key)).cloned().collect()).await?;
@@ -313,7 +325,11 @@ impl Keyspace {
     ) -> Result<Reply, Error> {
         let context = CommandContext { now_ms: self.now_ms().await?, seed: self.rng.number() };
         loop {
-            let missing = match collections::run(entry, args, self, context) {
+            let result = collections::run(entry, args, self, context);
+            for (key, page) in std::mem::take(self.cache_hits.get_mut()) {
+                self.keep_cached(key, page)?;
+            }
+            let missing = match result {
                 Ok(reply) => return Ok(reply),
                 Err(AttemptError::Missing(missing)) => missing,
                 Err(AttemptError::Damaged(reason)) => return Ok(corruption_reply(reason)),
@@ -322,8 +338,7 @@ impl Keyspace {
             if keys.iter().all(|key| self.found.contains_key(key)) {
                 return Ok(corruption_reply("a page is missing"));
             }
-            // Only read-only commands use the cache, because a write would make the cached pages obsolete.
-            match self.cache.clone().filter(|_| matches!(entry.access, KeyAccess::Read)) {
+            match self.cache.clone() {
                 Some(cache) => self.read_through(&cache, &missing, keys).await?,
                 None => self.read(keys).await?,
             }
@@ -357,25 +372,44 @@ impl Keyspace {
         missing: &BTreeSet<MissingRow>,
         keys: Vec<Key>,
     ) -> Result<(), Error> {
-        let mut unknown: Vec<PageCacheKey> = Vec::new();
+        let mut unknown = Vec::new();
         for (missing, key) in missing.iter().zip(&keys).filter(|(missing, _)| missing.page.is_some()) {
-            let Some(Some(head)) = self.found.get(&self.database.key(&missing.key)?) else { continue };
-            let name = (key.clone(), head.value.stamp);
-            match cache.get(&name) {
-                Some(page) => {
-                    let row = Some(page);
-                    self.count_read(std::slice::from_ref(&row))?;
-                    self.found.insert(name.0, row);
-                }
-                None => unknown.push(name),
+            let Some(head) = self.head_version(self.database.key(&missing.key)?) else { continue };
+            match cache.get(&head, key) {
+                Some(page) => self.keep_cached(key.clone(), page)?,
+                None => unknown.push((head, key.clone())),
             }
         }
         self.read(keys).await?;
-        for name in unknown {
-            if let Some(Some(page)) = self.found.get(&name.0) {
-                cache.put(name, page.clone());
+        for (head, key) in unknown {
+            if let Some(Some(page)) = self.found.get(&key) {
+                cache.put(&head, key, page.value.value.clone());
             }
         }
+        Ok(())
+    }
+
+    /// The version of a key in the read set.
+    fn head_version(&self, key: Key) -> Option<HeadVersion> {
+        let stamp = self.found.get(&key)?.as_ref()?.value.stamp;
+        Some((key, stamp))
+    }
+
+    /// Takes a page from the cache without restarting the command that needs it.
+    fn cached_page(&self, owner: Key, key: Key) -> Option<Bytes> {
+        let mut hits = self.cache_hits.lock();
+        let is_unknown = !self.pages.contains_key(&key) && !self.found.contains_key(&key);
+        let cache = self.cache.as_ref().filter(|_| is_unknown && hits.len() < UNACCOUNTED_PAGES_MAX)?;
+        let page = cache.get(&self.head_version(owner)?, &key)?;
+        hits.push((key, page.clone()));
+        Some(page)
+    }
+
+    fn keep_cached(&mut self, key: Key, page: Bytes) -> Result<(), Error> {
+        let value = Value { value: page, stamp: Timestamp::ZERO, expires_at_ms: None };
+        let row = Some(FoundRow { value, kind: RowKind::Page });
+        self.count_read(std::slice::from_ref(&row))?;
+        self.found.insert(key, row);
         Ok(())
     }
 
@@ -409,7 +443,7 @@ impl Keyspace {
 
     /// Passes all buffered writes to the transaction.
     pub async fn finish(self) -> Result<PostCommit, Error> {
-        let (mut garbage, mut ready_keys) = (Vec::new(), Vec::new());
+        let (mut garbage, mut ready_keys, mut page_writes) = (Vec::new(), Vec::new(), Vec::new());
         for (name, stored) in &self.written {
             let key = self.database.key(name)?;
             // The shard's leader garbage-collects the pages of a deleted collection, so only overwritten ones
@@ -421,6 +455,7 @@ impl Keyspace {
             {
                 garbage.push(DeadGeneration { owner: key.clone(), generation });
             }
+            page_writes.extend(stored.as_ref().and_then(|stored| self.page_writes(&key, stored)));
             let Some(StoredValue { value, kind, expires_at_ms }) = stored else {
                 self.txn.remove(key)?;
                 continue;
@@ -443,7 +478,15 @@ impl Keyspace {
                 None => self.txn.remove(key)?,
             }
         }
-        Ok(PostCommit { garbage, ready_keys })
+        Ok(PostCommit { garbage, ready_keys, page_writes })
+    }
+
+    /// The buffered writes to the pages of a collection, if its previous head is in the read set.
+    fn page_writes(&self, key: &Key, stored: &StoredValue) -> Option<PageWrites> {
+        stored.collection().filter(|(_, head)| may_have_pages(head))?;
+        let KeyRange { start, end } = key.pages(stored.generation()?);
+        let pages = self.pages.range(start..end?).map(|(key, page)| (key.clone(), page.clone()));
+        Some(PageWrites { read: self.head_version(key.clone())?, pages: pages.collect() })
     }
 }
 
@@ -464,7 +507,9 @@ impl KeyView for Keyspace {
 
     fn page(&self, name: &Bytes, number: PageNumber) -> Option<Bytes> {
         let generation = self.loaded(name).ok()??.generation()?;
-        self.page_at(&self.database.key(name).ok()?.page(generation, number))
+        let owner = self.database.key(name).ok()?;
+        let key = owner.page(generation, number);
+        self.page_at(&key).or_else(|| self.cached_page(owner, key))
     }
 
     fn write(&mut self, name: Bytes, KeyWrite { row, is_new, pages }: KeyWrite) {

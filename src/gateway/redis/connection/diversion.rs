@@ -13,7 +13,7 @@ use crate::commands::permissions::read_purpose;
 use crate::commands::route::Route;
 use crate::connection::session::Session;
 use crate::reply::Reply;
-use crate::txn::contention_queue::may_be_job_specific;
+use crate::txn::batch::may_be_job_specific;
 use nodenomad_client::Error;
 use nodenomad_gateway::ReadPurpose;
 

@@ -11,12 +11,14 @@ use crate::cluster_errors::to_error_reply;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
+use crate::commands::fast_path;
 use crate::commands::route::Route;
 use crate::connection::session::{Response, Session};
 use crate::reply::Reply;
-use crate::txn::contention_queue::may_be_job_specific;
+use crate::txn::batch::may_be_job_specific;
 use crate::txn::job::JobOutcome;
-use nodenomad_gateway::CommandKind;
+use nodenomad_client::Error;
+use nodenomad_gateway::{CommandKind, ReadPurpose};
 
 /// The maximum number of commands in one batch, and (below) the maximum size of their arguments.
 pub const BATCH_MAX: usize = 256;
@@ -81,12 +83,25 @@ impl Session {
 
     async fn execute_in_transaction(&self, batch: &Batch) -> Option<Vec<Reply>> {
         // The batch does not wait for memory, because single commands may need none.
-        match self.gateway.contention_queues.try_execute(self.job(batch.commands.clone())).await {
-            Ok(JobOutcome::Done(replies)) => Some(replies.into_iter().flatten().collect()),
+        let result = if batch.commands.iter().all(|(command, _)| *command == Command::Get) {
+            let names = Vec::from_iter(batch.commands.iter().map(|(_, args)| &args[1]));
+            let client = self.cluster(ReadPurpose::ForCaller);
+            Box::pin(fast_path::get_all(&names, self.database, &client, &self.memory)).await.map(Some)
+        } else {
+            let outcome = self.gateway.contention_queues.try_execute(self.job(batch.commands.clone())).await;
+            outcome.map(|outcome| match outcome {
+                JobOutcome::Done(replies) => Some(replies.into_iter().flatten().collect()),
+                JobOutcome::WatchFailed => None,
+            })
+        };
+        match result {
+            Ok(replies) => replies,
+            // The snapshot has been garbage-collected.
+            Err(Error::TooOld(_)) => None,
             Err(error) if !may_be_job_specific(&error) => {
                 Some(vec![to_error_reply(&error); batch.commands.len()])
             }
-            Ok(JobOutcome::WatchFailed) | Err(_) => None,
+            Err(_) => None,
         }
     }
 }

@@ -1,120 +1,167 @@
-//! Contention queues, which batch the transactions on hot keys (group commit).
+//! Group commit: queues that combine the jobs of many connections into few transactions.
 //!
-//! An optimistic transaction aborts if it conflicts with another write. When hundreds of connections write
-//! the same few keys, as with a work queue or a lock, most transactions would abort. So a job that aborts on
-//! a conflict joins the *queue* of the contended key, and for a while so does every job that names that key.
-//! Queued jobs run in batches: sequentially in one transaction per user, each seeing the writes of the
-//! earlier ones. The longer a commit takes, the larger the next batch is.
+//! ```text
+//! job --> the shard's queue --conflict on a key--> that key's queue
+//!     \-> alone, if it only reads or spans shards --^
+//! ```
 //!
-//! Each job is executed at most once and gets a result. A job that fails in a batch is retried alone. No
-//! order is guaranteed between connections or between nodes: the queues of different nodes conflict like any
-//! other transactions.
+//! **Shard queues.** A job that writes to a single shard joins that shard's queue. Whatever has queued up during one
+//! commit runs as the next batch ([`super::batch`]), so an idle queue adds no delay, and the longer a commit takes, the
+//! larger the next batch is. A batch is tried once. If it aborts, its jobs continue individually, so that one contended
+//! key cannot make the others fail.
+//!
+//! **Key queues.** A job that aborts on a conflict joins the queue of the contended key, and for a while so does every
+//! job that may write that key. The queues of different nodes take turns ([`Host::in_turn`]), so they rarely abort each
+//! other, and each node gets an equal share of the commits.
+//!
+//! Jobs are not forwarded to the shard's leader. If that node failed after a commit, the replies would be lost with it.
+//! Here they stay with the client's own gateway, which learns the outcome of its commit from the next leader.
+//!
+//! Each job takes effect at most once and gets a result. No order is guaranteed between connections.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::commands::keyspace::{Keyspace, PostCommit};
-use crate::commands::page_cache::PageCache;
+use crate::txn::batch::{BatchRunner, can_share, may_be_job_specific};
 use crate::txn::job::{Job, JobOutcome};
-use crate::txn::small_reads::SmallReads;
 use crate::txn::wait_queue::WaitQueues;
-use nodenomad_client::{Cause, Client, Error, Txn};
-use nodenomad_gateway::memory::Exhausted;
-use nodenomad_gateway::{ReadPurpose, page_gc};
-use nodenomad_model::key::Database;
-use nodenomad_model::wire::Owner;
-use nodenomad_net::exec::Exec;
+use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::{Host, ReadPurpose};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Database, Key};
 use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::KeyNotice;
 
-/// The maximum number of keys that have a queue. Jobs on further keys retry individually.
+/// The maximum number of queues. Further jobs run individually.
 pub const QUEUES_MAX: usize = 4096;
 /// The maximum number of jobs in a batch, and (below) the maximum size of their arguments.
 pub const BATCH_MAX: usize = 256;
 pub const BATCH_MAX_BYTES: usize = 1 << 20;
 /// A queue is removed after it has been idle for this long.
 const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A shard's queue waits at most this long for a batch before it starts the next one, so that a slow script or a
+/// distant leader does not hold up unrelated keys.
+const OVERLAP_AFTER: Duration = Duration::from_millis(20);
 
-type DatabaseKey = (Database, Bytes);
-
-/// A queued job, and the channel for its result.
-struct QueuedJob {
-    job: Job,
-    result_sender: oneshot::Sender<Result<JobOutcome, Error>>,
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum QueueName {
+    Shard(Database, ShardId),
+    Key(Key),
 }
 
-/// The contention queues of one gateway.
+type Queue = mpsc::UnboundedSender<QueuedJob>;
+/// The channel for a job's result. `None` means that the job had no effect and must run alone.
+type ResultSender = oneshot::Sender<Option<Result<JobOutcome, Error>>>;
+
+struct QueuedJob {
+    job: Job,
+    result_sender: ResultSender,
+}
+
+/// The queues of one gateway.
 pub struct ContentionQueues {
-    exec: Exec,
-    rng: Rng,
-    waiters: Arc<WaitQueues>,
-    pages: Arc<PageCache>,
-    small_reads: SmallReads,
-    queues: Mutex<HashMap<DatabaseKey, mpsc::UnboundedSender<QueuedJob>>>,
+    host: Host,
+    runner: BatchRunner,
+    queues: Mutex<HashMap<QueueName, Queue>>,
 }
 
 impl ContentionQueues {
-    pub fn new(waiters: Arc<WaitQueues>, exec: Exec, rng: Rng) -> Arc<ContentionQueues> {
-        let (pages, small_reads) = Default::default();
-        Arc::new(ContentionQueues { exec, rng, waiters, pages, small_reads, queues: Mutex::default() })
+    pub fn new(waiters: Arc<WaitQueues>, host: Host, rng: Rng) -> Arc<ContentionQueues> {
+        let runner = BatchRunner::new(waiters, host.exec(), rng);
+        Arc::new(ContentionQueues { host, runner, queues: Mutex::default() })
     }
 
     /// Executes a job, retrying on conflicts and waiting for memory if necessary.
     pub fn execute(self: &Arc<ContentionQueues>, job: Job) -> BoxFuture<'static, Result<JobOutcome, Error>> {
         // Boxed, because the compiler cannot otherwise prove that the future is `Send`.
         let queues = Arc::clone(self);
-        Box::pin(async move { job.memory.retry(|| queues.run_or_enqueue(job.clone())).await })
+        Box::pin(async move { job.memory.retry(|| queues.try_execute(job.clone())).await })
     }
 
     /// Like [`ContentionQueues::execute`], but fails at once if there is too little memory.
     pub fn try_execute(self: &Arc<ContentionQueues>, job: Job) -> BoxFuture<'_, Result<JobOutcome, Error>> {
-        Box::pin(self.run_or_enqueue(job))
+        Box::pin(async move {
+            job.memory.try_grow(job.overhead_bytes())?;
+            // A job that only reads never conflicts, and has no commit to share.
+            let keys: Vec<Key> = match job.may_write() {
+                true => job.keys().filter_map(|name| job.database.key(name).ok()).collect(),
+                false => Vec::new(),
+            };
+            let contended = match self.contended_among(&keys) {
+                Some(key) => Some(key),
+                None => match self.first_attempt(&job, &keys).await {
+                    Err(Error::Conflict(Cause::Changed { key } | Cause::Held { key })) => {
+                        job.database.key(&key).ok()
+                    }
+                    // The transaction's snapshot has been garbage-collected.
+                    Err(Error::TooOld(_)) => None,
+                    result => return result,
+                },
+            };
+            match self.submit(contended.map(QueueName::Key), &job).await {
+                Some(result) => result,
+                None => Box::pin(self.runner.run_alone(&job)).await,
+            }
+        })
     }
 
-    async fn run_or_enqueue(self: &Arc<ContentionQueues>, job: Job) -> Result<JobOutcome, Error> {
-        job.memory.try_grow(job.overhead_bytes())?;
-        let queue = match self.queue_for(&job) {
-            Some(queue) => queue,
-            None => match self.run_alone(&job).await {
-                Err(Error::Conflict(Cause::Changed { key } | Cause::Held { key })) => {
-                    match self.open_queue((job.database, Bytes::copy_from_slice(&key))) {
-                        Some(queue) => queue,
-                        None => return self.run_batch(vec![job]).await.map(single_outcome),
+    /// Opens queues for the keys that other gateways report as contended.
+    pub async fn receive_notices(self: &Arc<ContentionQueues>) {
+        let mut notices = self.host.notices();
+        loop {
+            match notices.recv().await {
+                Ok(KeyNotice { database, key, contended: true, .. }) => {
+                    let database = u8::try_from(database).ok().and_then(Database::new);
+                    if let Some(key) = database.and_then(|database| database.key(&key).ok()) {
+                        self.open_queue(QueueName::Key(key));
                     }
                 }
-                // The transaction's snapshot has been garbage-collected.
-                Err(Error::TooOld(_)) => return self.run_batch(vec![job]).await.map(single_outcome),
-                result => return result,
-            },
-        };
-        let (result_sender, result) = oneshot::channel();
-        // A queue that has just closed returns the job.
-        if let Err(mpsc::error::SendError(returned)) = queue.send(QueuedJob { job, result_sender }) {
-            return self.run_batch(vec![returned.job]).await.map(single_outcome);
+                Ok(_) | Err(RecvError::Lagged(_)) => {}
+                Err(RecvError::Closed) => return,
+            }
         }
-        result.await.unwrap_or(Err(Error::Unknown(Cause::Senseless {
-            what: "the task that executed the command has stopped",
-        })))
     }
 
-    fn queue_for(&self, job: &Job) -> Option<mpsc::UnboundedSender<QueuedJob>> {
-        let queues = self.queues.lock();
-        if queues.is_empty() {
-            return None;
-        }
-        job.keys().find_map(|key| queues.get(&(job.database, key.clone())).cloned())
-    }
-
-    fn open_queue(
+    async fn first_attempt(
         self: &Arc<ContentionQueues>,
-        name: DatabaseKey,
-    ) -> Option<mpsc::UnboundedSender<QueuedJob>> {
+        job: &Job,
+        keys: &[Key],
+    ) -> Result<JobOutcome, Error> {
+        match self.submit(shard_queue(job, keys), job).await {
+            Some(result) => result,
+            None => Box::pin(self.runner.try_alone(job)).await,
+        }
+    }
+
+    fn contended_among(&self, keys: &[Key]) -> Option<Key> {
+        let queues = self.queues.lock();
+        keys.iter()
+            .find(|key| !queues.is_empty() && queues.contains_key(&QueueName::Key((*key).clone())))
+            .cloned()
+    }
+
+    /// Runs a job in a queue. Returns `None` if the job had no effect and must run alone.
+    async fn submit(
+        self: &Arc<ContentionQueues>,
+        name: Option<QueueName>,
+        job: &Job,
+    ) -> Option<Result<JobOutcome, Error>> {
+        let (result_sender, result) = oneshot::channel();
+        // A queue that has just closed refuses the job.
+        self.open_queue(name?)?.send(QueuedJob { job: job.clone(), result_sender }).ok()?;
+        result.await.unwrap_or(Some(Err(Error::Unknown(Cause::Senseless {
+            what: "the task that executed the command has stopped",
+        }))))
+    }
+
+    fn open_queue(self: &Arc<ContentionQueues>, name: QueueName) -> Option<Queue> {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(&name) {
             return Some(queue.clone());
@@ -125,159 +172,150 @@ impl ContentionQueues {
         // Each connection has one job at a time, so the number of connections bounds the queue.
         let (queue, receiver) = mpsc::unbounded_channel();
         queues.insert(name.clone(), queue.clone());
-        self.exec.spawn(Arc::clone(self).serve(name, receiver));
+        self.host.exec().spawn(Arc::clone(self).serve(name, Backlog { receiver, next: None }));
         Some(queue)
     }
 
     /// Executes the jobs of a queue until it becomes idle.
-    async fn serve(
-        self: Arc<ContentionQueues>,
-        name: DatabaseKey,
-        mut receiver: mpsc::UnboundedReceiver<QueuedJob>,
-    ) {
-        let (mut next, mut is_open) = (None, true);
+    async fn serve(self: Arc<ContentionQueues>, name: QueueName, mut backlog: Backlog) {
         loop {
-            let first = match next.take() {
-                Some(first) => Some(first),
-                None => timeout(QUEUE_IDLE_TIMEOUT, receiver.recv()).await.ok().flatten(),
-            };
-            let first = match first {
-                Some(first) => first,
-                None if is_open => {
-                    // Jobs that were sent before the queue closed are still executed.
+            match timeout(QUEUE_IDLE_TIMEOUT, backlog.wait()).await {
+                Ok(true) => {}
+                Ok(false) => return,
+                // Jobs that were sent before the queue closed are still executed.
+                Err(_) => {
                     self.queues.lock().remove(&name);
-                    receiver.close();
-                    is_open = false;
+                    backlog.receiver.close();
                     continue;
                 }
-                None => return,
-            };
-            let (mut batch, mut bytes) = (vec![first], 0);
-            while batch.len() < BATCH_MAX {
-                let Ok(queued) = receiver.try_recv() else { break };
-                bytes += queued.job.bytes();
-                if bytes > BATCH_MAX_BYTES {
-                    next = Some(queued);
-                    break;
-                }
-                batch.push(queued);
             }
-            // The node authorizes a transaction for one user.
-            while let Some(user) = batch.first().map(|queued| queued.job.caller.clone()) {
-                self.complete_batch(
-                    batch.extract_if(.., |queued| queued.job.caller.is_same_user(&user)).collect(),
-                )
-                .await;
+            match &name {
+                QueueName::Shard(..) => {
+                    let (done_sender, mut done) = mpsc::channel::<()>(1);
+                    for batch in backlog.take_batches() {
+                        let (queues, done_sender) = (Arc::clone(&self), done_sender.clone());
+                        self.host.exec().spawn(async move {
+                            queues.try_batch(batch).await;
+                            drop(done_sender);
+                        });
+                    }
+                    drop(done_sender);
+                    let _ = timeout(OVERLAP_AFTER, done.recv()).await;
+                }
+                QueueName::Key(key) => {
+                    // The batches include the jobs that arrive during the wait for the turn.
+                    let work = async {
+                        for batch in backlog.take_batches() {
+                            self.complete_batch(key, batch).await;
+                        }
+                    };
+                    self.host.in_turn(key, work).await;
+                }
             }
         }
     }
 
-    async fn complete_batch(&self, batch: Vec<QueuedJob>) {
-        let (jobs, senders): (Vec<Job>, Vec<_>) =
-            batch.into_iter().map(|queued| (queued.job, queued.result_sender)).unzip();
-        let outcomes = match self.run_batch(jobs.clone()).await {
+    /// Tries a batch of a shard's queue once.
+    async fn try_batch(&self, batch: Vec<QueuedJob>) {
+        let (jobs, senders) = split(batch);
+        let results: Vec<_> = match self.runner.try_once(&jobs).await {
+            Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),
+            Err(error) => jobs
+                .iter()
+                .map(|job| (jobs.len() == 1 || concerns(&error, job)).then(|| Err(error.clone())))
+                .collect(),
+        };
+        for (sender, result) in senders.into_iter().zip(results) {
+            let _ = sender.send(result); // the client may have disconnected
+        }
+    }
+
+    /// Runs a batch of a key's queue until it commits or fails.
+    async fn complete_batch(&self, key: &Key, batch: Vec<QueuedJob>) {
+        let (jobs, senders) = split(batch);
+        let mut result = self.runner.try_once(&jobs).await;
+        if matches!(result, Err(Error::Conflict(_) | Error::TooOld(_))) {
+            // A node that wins every race has no conflict that would make it take turns.
+            let database = jobs[0].database.number().into();
+            let notice = KeyNotice { database, key: key.to_name(), contended: true, ..KeyNotice::default() };
+            self.host.notify(notice).await;
+            result = self.runner.run(&jobs).await;
+        }
+        let results = match result {
             Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),
             Err(error) if jobs.len() > 1 && may_be_job_specific(&error) => vec![None; jobs.len()],
             Err(error) => vec![Some(Err(error)); jobs.len()],
         };
-        for ((job, sender), outcome) in jobs.iter().zip(senders).zip(outcomes) {
-            let outcome = match outcome {
-                Some(outcome) => outcome,
-                None => self.run_batch(vec![job.clone()]).await.map(single_outcome),
+        for ((job, sender), result) in jobs.iter().zip(senders).zip(results) {
+            // Jobs on this key would abort each other if their connections ran them.
+            let result = match result {
+                Some(result) => result,
+                None => self.runner.run_alone(job).await,
             };
-            let _ = sender.send(outcome); // the client may have disconnected
+            let _ = sender.send(Some(result)); // the client may have disconnected
         }
     }
+}
 
-    /// Tries a job once, in its own transaction.
-    async fn run_alone(&self, job: &Job) -> Result<JobOutcome, Error> {
-        let client = client_for(std::slice::from_ref(job));
-        if let Some(reply) = self.small_reads.attempt(job, &client, &self.rng).await? {
-            return Ok(JobOutcome::Done(vec![Some(reply)]));
+/// The jobs that wait in a queue.
+struct Backlog {
+    receiver: mpsc::UnboundedReceiver<QueuedJob>,
+    /// The first of them, if it has been received.
+    next: Option<QueuedJob>,
+}
+
+impl Backlog {
+    /// Waits for a job. Returns false if the queue is closed and empty.
+    async fn wait(&mut self) -> bool {
+        if self.next.is_none() {
+            self.next = self.receiver.recv().await;
         }
-        let txn = client.begin();
-        let mut keyspace =
-            Keyspace::new(txn.clone(), job.database, job.ranges(), self.rng.fork()).with_cache(&self.pages);
-        let outcomes = job.run(&mut keyspace).await?;
-        let post_commit = keyspace.finish().await?;
-        txn.commit().await?;
-        self.after_commit(client, job.database, post_commit);
-        Ok(outcomes)
+        self.next.is_some()
     }
 
-    /// Executes jobs in order in one transaction, and retries it on conflicts. A result is `None` if that job
-    /// failed in the batch and was rolled back.
-    async fn run_batch(&self, jobs: Vec<Job>) -> Result<Vec<Option<JobOutcome>>, Error> {
-        let jobs = &jobs;
-        let database = jobs[0].database;
-        let ranges: Vec<_> = jobs.iter().flat_map(Job::ranges).collect();
-        let work = |txn: Txn| {
-            let ranges = ranges.clone();
-            async move {
-                let mut keyspace = Keyspace::new(txn, database, ranges, self.rng.fork());
-                let mut outcomes = Vec::with_capacity(jobs.len());
-                for job in jobs {
-                    keyspace.set_savepoint();
-                    outcomes.push(match job.run(&mut keyspace).await {
-                        Ok(outcome) => Some(outcome),
-                        Err(error) if jobs.len() > 1 && may_be_job_specific(&error) => {
-                            keyspace.rollback_to_savepoint();
-                            None
-                        }
-                        Err(error) => return Err(error),
-                    });
-                }
-                Ok((outcomes, keyspace.finish().await?))
+    /// Takes as many jobs as fit in a batch, grouped into transactions.
+    fn take_batches(&mut self) -> Vec<Vec<QueuedJob>> {
+        let (mut batches, mut bytes) = (Vec::<Vec<QueuedJob>>::new(), 0);
+        for count in 0..BATCH_MAX {
+            let Some(queued) = self.next.take().or_else(|| self.receiver.try_recv().ok()) else { break };
+            bytes += queued.job.bytes();
+            if bytes > BATCH_MAX_BYTES && count > 0 {
+                self.next = Some(queued);
+                break;
             }
-        };
-        let client = client_for(jobs);
-        let (outcomes, post_commit) = client.txn(work).await?;
-        self.after_commit(client, database, post_commit);
-        Ok(outcomes)
-    }
-
-    /// Wakes blocked clients, and starts garbage-collecting the pages of overwritten collections.
-    fn after_commit(
-        &self,
-        client: Client,
-        database: Database,
-        PostCommit { garbage: garbage_list, ready_keys: came }: PostCommit,
-    ) {
-        self.waiters.signal_ready(database, &came);
-        if !garbage_list.is_empty() {
-            let committed_by = client.seen();
-            self.exec.spawn(async move {
-                for garbage in garbage_list {
-                    if let Err(error) = page_gc::remove(&client, &garbage, committed_by).await {
-                        tracing::debug!(%error, "cannot remove the pages of an overwritten collection; the next scan will \
-                             remove them");
-                    }
-                }
-            });
+            // A blocked client that has disconnected must not pop an element.
+            if queued.result_sender.is_closed() {
+                continue;
+            }
+            match batches.iter_mut().find(|batch| can_share(&batch[0].job, &queued.job)) {
+                Some(batch) => batch.push(queued),
+                None => batches.push(vec![queued]),
+            }
         }
+        batches
     }
 }
 
-/// The client for jobs of one user in one database.
-fn client_for(jobs: &[Job]) -> Client {
-    let reads =
-        if jobs.iter().any(Job::reads_for_update) { ReadPurpose::ForUpdate } else { ReadPurpose::ForCaller };
-    let client = jobs[0].caller.client(reads).database(jobs[0].database);
-    // A pop cannot be delivered late, so it is the one transaction that may write a prefix with `writes=available`.
-    match jobs.iter().all(|job| job.is_pop() && job.keys().any(|key| client.has_available_writes(key))) {
-        true => client.with_claim(Owner::Outbox, 0),
-        false if jobs.iter().all(Job::only_inspects) => client.peeking(),
-        false => client,
+fn split(batch: Vec<QueuedJob>) -> (Vec<Job>, Vec<ResultSender>) {
+    batch.into_iter().map(|queued| (queued.job, queued.result_sender)).unzip()
+}
+
+/// The queue for a job whose keys are all in one shard.
+fn shard_queue(job: &Job, keys: &[Key]) -> Option<QueueName> {
+    if job.bytes() > BATCH_MAX_BYTES {
+        return None;
     }
+    let map = job.caller.client(ReadPurpose::ForCaller).map();
+    let route = map.route(keys.first()?)?;
+    keys.iter().all(|key| route.range.contains(key)).then_some(QueueName::Shard(job.database, route.shard))
 }
 
-/// Whether the error may be caused by a single job, so that the others might succeed alone. Nothing was
-/// written.
-pub fn may_be_job_specific(error: &Error) -> bool {
-    matches!(error, Error::Invalid(_) | Error::Forbidden(_)) || Exhausted::from_error(error).is_some()
-}
-
-/// The result of a batch with one job.
-fn single_outcome(outcomes: Vec<Option<JobOutcome>>) -> JobOutcome {
-    outcomes.into_iter().next().flatten().expect("a job that runs alone has a result or an error")
+/// Whether the error of a whole batch is also the result of this job. Otherwise the job may succeed alone.
+fn concerns(error: &Error, job: &Job) -> bool {
+    match error {
+        Error::Conflict(Cause::Changed { key } | Cause::Held { key }) => job.keys().any(|own| own == key),
+        // A full disk still accepts deletes.
+        Error::Conflict(_) | Error::TooOld(_) | Error::Full(_) => false,
+        _ => !may_be_job_specific(error),
+    }
 }

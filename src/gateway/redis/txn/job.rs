@@ -20,7 +20,7 @@ use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use nodenomad_client::Error;
 use nodenomad_gateway::memory::Reservation;
-use nodenomad_gateway::{Caller, ReadPurpose};
+use nodenomad_gateway::{Caller, CommandKind, ReadPurpose};
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, planted};
@@ -61,6 +61,16 @@ impl Job {
             find(&args[0]).is_some_and(|entry| read_purpose(entry, args) == ReadPurpose::ForUpdate)
         };
         self.scripts.is_some() || self.commands.iter().any(|(_, args)| is_update(args))
+    }
+
+    /// Whether a command or a script of the job can write.
+    pub fn may_write(&self) -> bool {
+        self.commands.iter().any(|(_, args)| {
+            find(&args[0]).is_some_and(|entry| {
+                matches!(entry.access, KeyAccess::Write | KeyAccess::ReadWrite)
+                    || entry.kind() == CommandKind::Script
+            })
+        })
     }
 
     /// Whether the job only pops elements of lists and sets.
@@ -156,7 +166,7 @@ impl Job {
     }
 
     /// The keys that will be read regardless of what earlier commands do.
-    fn keys_to_prefetch(&self) -> Vec<Bytes> {
+    pub fn keys_to_prefetch(&self) -> Vec<Bytes> {
         let reading = self.commands.iter().filter_map(|(_, args)| {
             let entry = find(&args[0])?;
             let reads = matches!(entry.access, KeyAccess::Read | KeyAccess::ReadWrite)

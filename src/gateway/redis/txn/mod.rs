@@ -3,4 +3,5 @@
 pub mod job;
 pub(crate) mod small_reads;
 pub mod wait_queue;
+pub mod batch;
 pub mod contention_queue;

@@ -171,6 +171,7 @@ impl WaitQueues {
         let mut notices = self.host.notices();
         loop {
             match notices.recv().await {
+                Ok(notice) if notice.contended => {}
                 Ok(notice) => self.handle_notice(notice),
                 Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
@@ -178,7 +179,7 @@ impl WaitQueues {
         }
     }
 
-    fn handle_notice(&self, KeyNotice { database, key, came, more }: KeyNotice) {
+    fn handle_notice(&self, KeyNotice { database, key, came, more, .. }: KeyNotice) {
         let Some(database) = u8::try_from(database).ok().and_then(Database::new) else { return };
         let (mut table, until) = (self.table.lock(), Instant::now() + ANNOUNCEMENT_TTL);
         for name in [key].into_iter().chain(more).map(|key| (database, key)) {
@@ -234,7 +235,7 @@ fn batches(names: &[DatabaseKey]) -> Vec<&[DatabaseKey]> {
 fn notice(names: &[DatabaseKey], has_data: bool) -> KeyNotice {
     let ((database, key), more) = names.split_first().expect("no batch is empty");
     let more = more.iter().map(|(_, key)| key.clone()).collect();
-    KeyNotice { database: database.number().into(), key: key.clone(), came: has_data, more }
+    KeyNotice { database: database.number().into(), key: key.clone(), came: has_data, more, contended: false }
 }
 
 impl Waiter {

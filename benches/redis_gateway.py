@@ -1,0 +1,138 @@
+#!/usr/bin/env python3
+"""Compares the Redis gateway with one Redis server that runs with `appendfsync always`, in alternating runs.
+
+    cargo build --release
+    benches/redis_gateway.py --nomad target/release/nomad [--nodes 1] [ROW ...]
+
+Needs `redis-server` and `redis-benchmark` on the path. Repeat `--nomad` to compare builds. With three nodes,
+the row `queue` also compares one list that is used through one node with one that is used through all nodes.
+"""
+
+import argparse
+import contextlib
+import csv
+import json
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+VALUE = "v" * 128
+RANDOM = "__rand_int__"
+# The arguments of redis-benchmark, and the number of requests in one run.
+ROWS: dict[str, tuple[list[str], int]] = {
+    "set": (["-t", "set"], 30_000),
+    "get": (["-t", "get"], 60_000),
+    "set-pipelined": (["-P", "16", "-t", "set"], 150_000),
+    "get-pipelined": (["-P", "16", "-t", "get"], 300_000),
+    "lpush": (["-t", "lpush"], 20_000),
+    "rpop": (["-t", "rpop"], 20_000),
+    "hset": (["-t", "hset"], 15_000),
+    "zadd": (["zadd", "scores", RANDOM, f"member:{RANDOM}"], 10_000),
+    "hset-small": (["hset", f"hash:{RANDOM}", "field", VALUE], 15_000),
+    "eval": (["eval", "return redis.call('incr', KEYS[1])", "1", f"counter:{RANDOM}"], 10_000),
+}
+QUEUE_CLIENTS = 66
+QUEUE_REQUESTS = 24_000
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+@contextlib.contextmanager
+def running(command: list[str], log: Path, ready: str) -> Iterator[None]:
+    """Runs a server, from when its output contains `ready` until the context ends."""
+    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+        try:
+            while ready not in log.read_text():
+                if process.poll() is not None:
+                    sys.exit(f"{command[0]} did not start:\n{log.read_text()}")
+                time.sleep(0.05)
+            yield
+        finally:
+            process.kill()
+
+
+def start_cluster(stack: contextlib.ExitStack, nomad: str, nodes: int) -> list[int]:
+    """Returns the ports of the gateways."""
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    ports = [free_port() for _ in range(nodes)]
+    context = ["-c", str(folder / "0" / "admin.toml")]
+    join = ["--bootstrap"]
+    for number, port in enumerate(ports):
+        command = [nomad, "serve", "--data", str(folder / str(number)), "--listen", "127.0.0.1:0", "--no-context"]
+        command += ["--memory", "2GiB", "--redis", f"127.0.0.1:{port}", "--redis-user", "admin", *join]
+        stack.enter_context(running(command, folder / f"{number}.log", "ready:"))
+        token = subprocess.check_output([nomad, "token", "new", "-o", "raw", *context], text=True).strip()
+        join = ["--join", json.loads((folder / "0" / "node.json").read_text())["quic"], "--token", token]
+    while subprocess.run([nomad, "status", "-q", *context], capture_output=True).returncode != 0:
+        time.sleep(0.2)
+    return ports
+
+
+def start_redis(stack: contextlib.ExitStack) -> int:
+    folder, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
+    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
+    command += ["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "2gb"]
+    stack.enter_context(running(command, folder / "log", "Ready to accept"))
+    return port
+
+
+def start_load(port: int, clients: int, requests: int, args: list[str]) -> "subprocess.Popen[str]":
+    command = ["redis-benchmark", "-p", str(port), "-c", str(clients), "-n", str(requests), "-r", "100000", "-d", "128"]
+    return subprocess.Popen([*command, "--csv", *args], stdout=subprocess.PIPE, text=True)
+
+
+def result_of(load: "subprocess.Popen[str]") -> dict[str, str]:
+    """Waits for redis-benchmark, which stops at the first error reply."""
+    output = load.communicate()[0]
+    if load.returncode != 0:
+        sys.exit(f"redis-benchmark failed: {output}")
+    return list(csv.DictReader(output.splitlines()))[-1]
+
+
+def measure_queue(ports: list[int]) -> str:
+    """Half of the clients push to one list, and half pop from it."""
+    commands = [["lpush", "queue", VALUE], ["rpop", "queue"]]
+    parts = len(ports) * len(commands)
+    started = time.monotonic()
+    loads = [start_load(port, QUEUE_CLIENTS // parts, QUEUE_REQUESTS // parts, args) for port in ports for args in commands]
+    results = [result_of(load) for load in loads]
+    rate = QUEUE_REQUESTS / (time.monotonic() - started)
+    p99, slowest = (max(float(result[name]) for result in results) for name in ["p99_latency_ms", "max_latency_ms"])
+    return f"{rate:,.0f}/s, p99 {p99:.1f} ms, slowest {slowest:.0f} ms"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--nomad", action="append", required=True)
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join([*ROWS, "queue"]))
+    options = parser.parse_args()
+    rows = options.rows or [*ROWS, "queue"]
+    if unknown := set(rows) - {*ROWS, "queue"}:
+        parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
+    with contextlib.ExitStack() as stack:
+        clusters = [start_cluster(stack, nomad, options.nodes) for nomad in options.nomad]
+        ports = [start_redis(stack), *(gateways[0] for gateways in clusters)]
+        for row in filter(ROWS.__contains__, rows):
+            args, requests = ROWS[row]
+            rounds = [[result_of(start_load(port, 50, requests, args)) for port in ports] for _ in range(options.rounds)]
+            redis, *ours = (statistics.median(float(run["rps"]) for run in runs) for runs in zip(*rounds))
+            print(f"{row:14} Redis {redis:9,.0f}", *(f"{rate:9,.0f} ({rate / redis:.2f})" for rate in ours), flush=True)
+        for nomad, gateways in zip(options.nomad, clusters):
+            if "queue" in rows and len(gateways) > 1:
+                print(f"queue, {nomad}, through one node:  {measure_queue(gateways[:1])}", flush=True)
+                print(f"queue, {nomad}, through all nodes: {measure_queue(gateways)}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -73,6 +73,15 @@ pub(super) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
+/// Encodes a number as its length in bytes followed by those bytes in big-endian order, which preserves the
+/// order of numbers.
+pub(super) fn put_sortable(out: &mut Vec<u8>, number: u64) {
+    let bytes = number.to_be_bytes();
+    let needed = &bytes[number.leading_zeros() as usize / 8..];
+    out.push(needed.len() as u8);
+    out.extend_from_slice(needed);
+}
+
 /// Returns the encoded size of a number in bytes.
 #[inline]
 pub(super) fn number_bytes(number: u64) -> usize {

@@ -9,8 +9,8 @@
 //! |---|---|
 //! | encoding | `encoding` (numbers and strings), `entry` (a key and its value), `page` (page format) |
 //! | trees | `pager` (page reads, buffered changes), `tree` (lookups, updates), `balance` (splits, merges) |
-//! | orderings | `name_index` (by name), `sequence` (by position, with both ends in the head) |
-//! | types | [`dict`] (hashes and sets), [`list`], [`sorted_set`], [`stream`] |
+//! | orderings | `name_index` (by name), `sequence` (by position, with both ends in the head), `record_map` (by key) |
+//! | types | [`dict`] (hashes and sets), [`list`], [`sorted_set`], [`stream`] with its [`consumer_groups`] |
 //! | random sampling | [`rng`] |
 //!
 //! **Usage.** Pass the head to [`Collection::open`], call methods to read and modify the collection, and call
@@ -28,6 +28,7 @@
 //! | list | a sequence |
 //! | sorted set | a tree that maps names to scores; a sequence ordered by score |
 //! | stream | the last id, the highest deleted id, the number of entries ever added; a sequence |
+//! | stream with consumer groups | a 0 byte; a string with the last group or consumer number and a sequence of records; the contents of a stream |
 //!
 //! A *tree* is encoded as its entry count. Unless the count is 0, two fields follow: one byte with the number
 //! of levels above the leaves, and the root's page number times two, plus 1 if the tree has overflow values.
@@ -67,10 +68,12 @@ mod tree;
 pub mod rng;
 mod name_index;
 mod sequence;
+mod record_map;
 pub mod dict;
 pub mod list;
 pub mod sorted_set;
 pub mod stream;
+pub mod consumer_groups;
 
 // Aliases for the names in earlier releases.
 #[doc(hidden)]

@@ -167,6 +167,38 @@ impl Sequence {
         self.middle.prefetch(keys.into_iter().filter(is_between), pager)
     }
 
+    /// Returns the entry with this key, if it exists.
+    pub fn get(&mut self, key: &[u8], pager: &mut Pager) -> Result<Option<Entry>, CollectionError> {
+        let end = match (self.front.back(), self.back.front()) {
+            (Some(last), _) if *key <= last.key[..] => &self.front,
+            (_, Some(first)) if *key >= first.key[..] => &self.back,
+            _ => return self.middle.get(TreePosition::Key(key), pager),
+        };
+        Ok(end.binary_search_by(|entry| entry.key[..].cmp(key)).ok().map(|at| end[at].clone()))
+    }
+
+    /// Returns the entry of each key, if it exists. Reports the missing pages together.
+    pub fn get_each(
+        &mut self,
+        keys: &[Bytes],
+        pager: &mut Pager,
+    ) -> Result<Vec<Option<Entry>>, CollectionError> {
+        self.prefetch(keys, pager)?;
+        pager.check_missing()?;
+        keys.iter().map(|key| self.get(key, pager)).collect()
+    }
+
+    /// Like [`Sequence::get_each`], but returns the contents of the values.
+    pub fn values(
+        &mut self,
+        keys: &[Bytes],
+        pager: &mut Pager,
+    ) -> Result<Vec<Option<Bytes>>, CollectionError> {
+        let entries = self.get_each(keys, pager)?;
+        let mut values = pager.values(entries.iter().flatten().map(|entry| &entry.value))?.into_iter();
+        Ok(entries.iter().map(|entry| entry.as_ref().and_then(|_| values.next())).collect())
+    }
+
     /// Returns the number of entries that sort before `key`.
     pub fn rank(&mut self, key: &[u8], pager: &mut Pager) -> Result<u64, CollectionError> {
         let before = |end: &VecDeque<Entry>| end.partition_point(|entry| entry.key < *key) as u64;

@@ -3,15 +3,19 @@
 //! An id is stored as two numbers: milliseconds and a sequence number. Each is encoded as its length in bytes
 //! followed by those bytes in big-endian order. This encoding preserves the order of ids and typically takes
 //! half of the 16 bytes of a fixed-width encoding.
+//!
+//! The head of a stream with [consumer groups](super::consumer_groups) has an empty string in place of the last
+//! id. Releases that do not know groups reject that head, so they cannot drop the groups by rewriting it.
 
 use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::encoding::{Reader, put_number, put_string};
+use super::encoding::{Reader, put_number, put_sortable, put_string};
 use super::entry::{Entry, TreeLayout, Value};
 use super::pager::Pager;
+use super::record_map::RecordMap;
 use super::sequence::Sequence;
 use super::{Changes, Collection, CollectionError, Kind, Pages, decode_head, encode_head};
 
@@ -28,8 +32,10 @@ pub struct Id {
 
 /// An open stream. Unlike other collections, a stream continues to exist when it has no entries.
 pub struct Stream<'a> {
-    pager: Pager<'a>,
+    pub(super) pager: Pager<'a>,
     entries: Sequence,
+    /// The records of the consumer groups.
+    pub(super) records: RecordMap,
     /// The highest id that the stream has ever had.
     pub last: Id,
     /// The highest id that was explicitly deleted. Trimming does not affect it.
@@ -64,18 +70,14 @@ impl Id {
         }
     }
 
-    fn key(self) -> Bytes {
+    pub(super) fn key(self) -> Bytes {
         let mut key = Vec::with_capacity(16);
-        for number in [self.ms, self.sequence] {
-            let bytes = number.to_be_bytes();
-            let needed = &bytes[number.leading_zeros() as usize / 8..];
-            key.push(needed.len() as u8);
-            key.extend_from_slice(needed);
-        }
+        put_sortable(&mut key, self.ms);
+        put_sortable(&mut key, self.sequence);
         key.into()
     }
 
-    fn read(key: &Bytes) -> Result<Id, CollectionError> {
+    pub(super) fn read(key: &Bytes) -> Result<Id, CollectionError> {
         let mut reader = Reader::new(key);
         let mut number = || {
             let length = reader.byte()?;
@@ -90,24 +92,48 @@ impl Id {
     }
 }
 
+fn read_fields(value: &Bytes) -> Result<Vec<Bytes>, CollectionError> {
+    let (mut reader, mut fields) = (Reader::new(value), Vec::new());
+    while !reader.is_done() {
+        fields.push(reader.string()?);
+    }
+    Ok(fields)
+}
+
 impl<'a> Collection<'a> for Stream<'a> {
     const KIND: Kind = Kind::Stream;
 
     fn open(head: Option<&Bytes>, pages: Box<dyn Pages + 'a>) -> Result<Self, CollectionError> {
         let (mut reader, pager) = decode_head(Self::KIND, head, pages)?;
+        let mut records = RecordMap::new();
         if reader.is_done() {
-            let entries = Sequence::new(LAYOUT);
-            return Ok(Stream { pager, entries, last: Id::default(), last_deleted: Id::default(), added: 0 });
+            let (entries, zero) = (Sequence::new(LAYOUT), Id::default());
+            return Ok(Stream { pager, entries, records, last: zero, last_deleted: zero, added: 0 });
         }
-        let mut id = || Id::read(&reader.string()?);
-        let (last, last_deleted) = (id()?, id()?);
+        let mut last = reader.string()?;
+        if last.is_empty() {
+            records = RecordMap::read(&reader.string()?)?;
+            last = reader.string()?;
+        }
+        let (last, last_deleted) = (Id::read(&last)?, Id::read(&reader.string()?)?);
         let added = reader.number()?;
-        Ok(Stream { pager, entries: Sequence::read(LAYOUT, &mut reader)?, last, last_deleted, added })
+        Ok(Stream {
+            pager,
+            entries: Sequence::read(LAYOUT, &mut reader)?,
+            records,
+            last,
+            last_deleted,
+            added,
+        })
     }
 
     fn finish(mut self) -> Result<Changes, CollectionError> {
         self.entries.balance(&mut self.pager)?;
         let mut rest = Vec::new();
+        if let Some(records) = self.records.finish(&mut self.pager)? {
+            put_string(&mut rest, &[]);
+            put_string(&mut rest, &records);
+        }
         put_string(&mut rest, &self.last.key());
         put_string(&mut rest, &self.last_deleted.key());
         put_number(&mut rest, self.added);
@@ -148,15 +174,26 @@ impl Stream<'_> {
     pub fn range(&mut self, range: Range<u64>) -> Result<Vec<(Id, Vec<Bytes>)>, CollectionError> {
         let entries = self.entries.range(range, &mut self.pager)?;
         let values = self.pager.values(entries.iter().map(|entry| &entry.value))?;
-        let mut found = Vec::with_capacity(entries.len());
-        for (entry, value) in entries.iter().zip(values) {
-            let (mut reader, mut fields) = (Reader::new(&value), Vec::new());
-            while !reader.is_done() {
-                fields.push(reader.string()?);
-            }
-            found.push((Id::read(&entry.key)?, fields));
-        }
-        Ok(found)
+        let read = |(entry, value): (&Entry, &Bytes)| Ok((Id::read(&entry.key)?, read_fields(value)?));
+        entries.iter().zip(&values).map(read).collect()
+    }
+
+    /// Returns the id of the oldest entry.
+    pub fn first_id(&mut self) -> Result<Option<Id>, CollectionError> {
+        self.entries.range(0..1, &mut self.pager)?.first().map(|entry| Id::read(&entry.key)).transpose()
+    }
+
+    /// Returns whether each of these entries exists.
+    pub fn contains(&mut self, ids: &[Id]) -> Result<Vec<bool>, CollectionError> {
+        let keys: Vec<Bytes> = ids.iter().map(|id| id.key()).collect();
+        Ok(self.entries.get_each(&keys, &mut self.pager)?.iter().map(Option::is_some).collect())
+    }
+
+    /// Returns the fields and values of each of these entries, if it exists.
+    pub fn get(&mut self, ids: &[Id]) -> Result<Vec<Option<Vec<Bytes>>>, CollectionError> {
+        let keys: Vec<Bytes> = ids.iter().map(|id| id.key()).collect();
+        let values = self.entries.values(&keys, &mut self.pager)?;
+        values.iter().map(|value| value.as_ref().map(read_fields).transpose()).collect()
     }
 
     /// Removes the entries at these positions, for trimming. Does not update `last_deleted`.

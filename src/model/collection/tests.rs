@@ -2,6 +2,7 @@
 //! step, an independent decoder that follows the format documentation checks all stored data.
 
 mod costs;
+mod groups;
 mod golden;
 mod models;
 mod walk;

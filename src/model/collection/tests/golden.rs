@@ -78,6 +78,17 @@ fn storage_format_is_stable() {
         assert_matches_golden(&format!("stream-{size}"), stream, |stream| {
             Ok((stream.range(0..stream.len())?, stream.last, stream.last_deleted, stream.added))
         });
+        let with_groups = |with_groups: &mut Stream| {
+            stream(with_groups)?;
+            with_groups.create_group(&name(0), with_groups.last, Some(2))?;
+            (0..count).try_for_each(|n| {
+                let id = Id { ms: 1_700_000_000_000, sequence: n.into() };
+                groups::deliver(with_groups, (&name(n % 2), &name(n % 3)), &[id], n.into())
+            })
+        };
+        assert_matches_golden(&format!("stream-groups-{size}"), with_groups, |stream| {
+            Ok((stream.range(0..stream.len())?, stream.groups()?, groups::read_groups(stream)?))
+        });
     }
 }
 
@@ -138,5 +149,10 @@ fn read_all(row: &Row) {
     all(row, |stream: &mut Stream| {
         stream.range(0..stream.len())?;
         stream.remove(0..stream.len() / 2)
+    });
+    all(row, |stream: &mut Stream| {
+        groups::deliver(stream, (&name(0), &name(1)), &[Id { ms: 1_700_000_000_000, sequence: 2 }], 1)?;
+        groups::read_groups(stream)?;
+        stream.groups()?.iter().take(1).try_for_each(|group| stream.remove_group(group))
     });
 }

@@ -60,7 +60,14 @@ pub fn walk(head: &Bytes, pages: &BTreeMap<PageNumber, Bytes>, sizes: Sizes) -> 
             assert_eq!(named, if is_inline { 0 } else { all });
         }
         0x15 => {
-            _ = (string(&mut head), string(&mut head), number(&mut head));
+            if string(&mut head).is_empty() {
+                let mut records = string(&mut head);
+                assert!(number(&mut records) > 0);
+                let layout = TreeLayout { keys: true, values: true, counts: true };
+                assert!(walk.sequence(&layout, &mut records).0 > 0 && records.is_empty());
+                string(&mut head);
+            }
+            _ = (string(&mut head), number(&mut head));
             walk.sequence(&TreeLayout { keys: true, values: true, counts: true }, &mut head);
         }
         _ => panic!("unknown kind: {kind:x}"),

@@ -201,6 +201,12 @@ impl Txn {
         self.with_draft(|draft| draft.add_read_dependency(key, false, ends_at_ms))
     }
 
+    /// Adds a range to the read set, for keys that the caller has listed with [`Snapshot::keys`].
+    #[doc(hidden)]
+    pub fn add_range_dependency(&self, range: KeyRange) -> Result<(), Error> {
+        self.with_draft(|draft| draft.add_range_dependency(range.within_keyspace()))
+    }
+
     /// Makes the commit conflict unless the key exists at that time. Unlike [`Txn::exists`], this reads nothing.
     pub fn require_exists(&self, key: Key) -> Result<(), Error> {
         self.with_draft(|draft| draft.add_read_dependency(key, true, None))
@@ -360,6 +366,11 @@ impl Txn {
     /// Returns the commit timestamp, or `None` if the transaction has not committed.
     pub fn committed_at(&self) -> Option<Timestamp> {
         self.0.committed_at.get().copied()
+    }
+
+    /// Returns the client that runs this transaction.
+    pub fn client(&self) -> &Client {
+        &self.0.client
     }
 
     /// Commits the transaction. Returns `None` if it had already ended.

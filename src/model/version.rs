@@ -109,6 +109,9 @@ pub const RATE_LIMITS_SINCE: ClusterVersion = ClusterVersion(3);
 /// backups ([`super::backup_runs`]), and the users who requested jobs and node states.
 pub const OPERATION_HISTORY_SINCE: ClusterVersion = ClusterVersion(3);
 
+/// The first version in which a stream can have consumer groups.
+pub const CONSUMER_GROUPS_SINCE: ClusterVersion = ClusterVersion(3);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -135,6 +135,11 @@ impl Draft {
         self.check_keys()
     }
 
+    pub(super) fn add_range_dependency(&mut self, range: KeyRange) -> Result<(), Cause> {
+        self.spans.entry((range.start, range.end)).or_insert(0);
+        self.check_keys()
+    }
+
     /// Merges the buffered writes into the rows that the cluster returned, and adds the scanned range to the
     /// read set. `stored` must contain as many rows as [`Draft::rows_to_fetch`] returns, or all rows of the
     /// range.

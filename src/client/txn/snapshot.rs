@@ -11,7 +11,7 @@ use futures_util::stream::BoxStream;
 
 use crate::error::Error;
 use crate::kv::{Client, Consistency, FoundRow, ReadOptions, Value};
-use crate::range::{RangeQuery, RangeStream, StoredRow};
+use crate::range::{ListedKey, RangeQuery, RangeStream, StoredRow};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 
@@ -62,6 +62,12 @@ impl Snapshot {
         let start = range.start.clone();
         let query = RangeQuery { options: self.options(), ..RangeQuery::new(range) };
         self.client.keys_and_pages(query).map_ok(|listed| start.sibling(&listed.key)).try_collect().await
+    }
+
+    /// Like [`Client::keys`], in the snapshot. The query's `options` are ignored.
+    #[doc(hidden)]
+    pub fn keys(&self, query: RangeQuery) -> BoxStream<'static, Result<ListedKey, Error>> {
+        self.client.keys(RangeQuery { options: self.options(), ..query })
     }
 
     /// Scans the rows of a range in the snapshot. The query's `options` are ignored.

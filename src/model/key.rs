@@ -23,6 +23,9 @@
 //! |---|---|
 //! | `01`: idempotency keys | 16 bytes of the hash of the user's name, and the 32-byte digest of the user's key |
 //! | `10`: index entries | see the module `index` of the crate `nodenomad-schema` |
+//! | `30` to `35`: available writes | see the module `keys` of the crate `nodenomad-outbox` |
+//! | `48`: Redis functions | see the module `function_store` of the crate `nodenomad-gateway` |
+//! | `60`: materialized views | see [`super::materialized`] |
 //!
 //! Older programs cannot parse hidden keys, so nodes remove them from the shard maps that those programs request.
 

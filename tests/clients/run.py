@@ -4,8 +4,8 @@
     run.py [PROGRAM ...]                              run these programs, or all of them
     run.py --gateways HOST:PORT[,...] [PROGRAM ...]   use running servers, such as Redis, and kill no node
 
-NOMAD is the path of the executable. NODE_PATH, PYTHON and REDIS_CLI locate the client libraries. A program whose
-libraries are missing is reported as skipped.
+NOMAD is the path of the executable. NODE_PATH, PYTHON, JARS (a folder), REDIS_CLI and REDIS_EXPORTER locate the client
+libraries. A program whose libraries are missing is reported as skipped.
 """
 
 import argparse
@@ -23,6 +23,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 PROGRAMS = ["redis_py.py", "django_cache.py", "locks.py", "ioredis.js", "node_redis.js", "redlock.js", "rate_limits.js"]
 PROGRAMS += ["bullmq.js", "connect_redis.js", "socketio.js", "redis_cli.sh", "celery_tasks.py", "rq_jobs.py", "redis_rs"]
+PROGRAMS += ["sidekiq_jobs.rb", "spring_session", "django_channels.py", "python_limits.py", "redis_exporter.py"]
 NAME, PASSWORD = "app", "open sesame"
 # How long a program runs before the node is killed, while it is down, and after it has restarted, in seconds.
 BEFORE, DOWNTIME, AFTER = 2, 4, 2
@@ -108,13 +109,24 @@ class Cluster:
 
 def command_for(program):
     """Returns (command, None) for a program, or (None, reason) if its dependencies are missing."""
+    if program == "redis_exporter.py" and not shutil.which(os.environ.setdefault("REDIS_EXPORTER", "prometheus-redis-exporter")):
+        return None, "redis_exporter is not installed"
     if program.endswith(".py"):
         python = os.environ.get("PYTHON", sys.executable)
-        available = subprocess.run([python, "-c", "import redis, django_redis, celery, rq"], capture_output=True).returncode == 0
+        imports = "import redis, django_redis, celery, rq, channels_redis, limits"
+        available = subprocess.run([python, "-c", imports], capture_output=True).returncode == 0
         return ([python, program], None) if available else (None, "the packages in requirements.txt are not installed")
     if program.endswith(".js"):
         available = shutil.which("node") and (HERE / "node_modules" / "ioredis").exists()
         return (["node", program], None) if available else (None, "Node.js or its packages are not installed")
+    if program.endswith(".rb"):
+        return (["ruby", program], None) if shutil.which("sidekiq") else (None, "Sidekiq is not installed")
+    if program == "spring_session":
+        jars = Path(os.environ.get("JARS", HERE / program / "target" / "dependency")).resolve()
+        available = shutil.which("java") and any(jars.glob("spring-session-*.jar"))
+        # The optimizing compiler only slows down so short a run.
+        command = ["java", "-XX:TieredStopAtLevel=1", "-Xmx256m", "-cp", f"{jars}/*", f"{program}/Sessions.java"]
+        return (command, None) if available else (None, "Java or the libraries in pom.xml are not installed")
     if program == "redis_rs":
         options = ["--quiet", "--manifest-path", HERE / program / "Cargo.toml"]
         available = subprocess.run(["cargo", "fetch", *options], capture_output=True).returncode == 0

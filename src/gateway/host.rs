@@ -2,7 +2,8 @@
 //!
 //! A few services use the node's own privileges, because they work for many callers at once. None of them changes data
 //! or returns a value: [`Host::versions`], [`Host::estimated_keys`] and the notices between gateways. The shared change
-//! feeds ([`Host::changes`]) check each subscriber's permission themselves.
+//! feeds ([`Host::changes`]) check each subscriber's permission themselves, and [`FunctionStore`] checks the permission
+//! to change functions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,6 +20,7 @@ use tokio_rustls::server::TlsStream;
 use super::caller::Caller;
 use super::changes::{ChangeHub, ChangeStream};
 use super::class_upkeep::ClassUpkeep;
+use super::function_store::FunctionStore;
 use super::local_client;
 use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
@@ -204,6 +206,11 @@ impl Host {
     ) -> Result<ChangeStream, Error> {
         let feed_client = if follow { Some(self.client().await) } else { None };
         self.0.changes.subscribe(feed_client, caller, self.access_changes(), range, after).await
+    }
+
+    /// The storage of the Redis gateway's function libraries.
+    pub async fn function_store(&self) -> FunctionStore {
+        FunctionStore::new(&self.0.node.requests, self.client().await)
     }
 
     /// Returns once the cluster is reachable.

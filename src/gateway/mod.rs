@@ -45,6 +45,7 @@ pub mod tls;
 pub mod page_gc;
 mod class_upkeep;
 mod caller;
+pub mod function_store;
 mod subscription;
 pub mod changes;
 pub mod ticket;

@@ -13,6 +13,7 @@ mod pipelines;
 mod secure;
 mod programs;
 mod scripts;
+mod functions;
 mod tools;
 
 use std::io::{Read, Write};

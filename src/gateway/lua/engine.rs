@@ -1,14 +1,17 @@
 //! A node's pool of Lua interpreters, and the registry of running scripts.
 //!
 //! A semaphore limits the number of concurrent scripts; further scripts wait. A user can kill their own
-//! scripts.
+//! scripts. An inline run needs no permit: it uses little memory, and each thread has at most one at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 
+use super::functions::{Declaration, Library};
 use super::interpreter::{Interpreter, MEMORY_MAX_BYTES};
 use super::library::CALL_BUDGET_BYTES;
 use super::source::Script;
@@ -34,6 +37,17 @@ pub struct ScriptEngine {
 struct RunningScript {
     user: String,
     kill: Arc<AtomicBool>,
+    /// `None` unless the script is a function.
+    function: Option<RunningFunction>,
+}
+
+/// A running call of a function.
+#[derive(Clone, Debug)]
+pub struct RunningFunction {
+    pub name: Bytes,
+    /// The command that called the function.
+    pub command: Vec<Bytes>,
+    pub started_at: Instant,
 }
 
 /// A permit to run one script. Dropping it admits the next script.
@@ -51,11 +65,11 @@ impl ScriptEngine {
         ScriptEngine { exec, rng, permits, idle, running }
     }
 
-    /// Waits for a permit to run a script as `user`.
-    pub async fn acquire(&self, user: &str) -> ScriptPermit<'_> {
+    /// Waits for a permit to run a script or a function as `user`.
+    pub async fn acquire(&self, user: &str, function: Option<RunningFunction>) -> ScriptPermit<'_> {
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let kill = Arc::<AtomicBool>::default();
-        self.running.lock().push(RunningScript { user: user.to_owned(), kill: Arc::clone(&kill) });
+        self.running.lock().push(RunningScript { user: user.to_owned(), kill: Arc::clone(&kill), function });
         ScriptPermit { engine: self, kill, _permit: permit }
     }
 
@@ -79,11 +93,28 @@ impl ScriptEngine {
     ///
     /// Returns the compile error, worded as in Redis.
     pub async fn check(&self, script: &Arc<Script>) -> Result<(), String> {
+        let script = Arc::clone(script);
+        self.on_thread(move |interpreter| interpreter.check(&script, COMPUTE_TIME_MAX)).await
+    }
+
+    /// Runs the top level of a library, and returns the functions that it registers.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error, worded as in Redis.
+    pub async fn declarations(&self, library: &Arc<Library>) -> Result<Vec<Declaration>, String> {
+        let library = Arc::clone(library);
+        self.on_thread(move |interpreter| interpreter.declarations(&library, COMPUTE_TIME_MAX)).await
+    }
+
+    async fn on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Interpreter) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let mut interpreter = self.take_interpreter().map_err(|error| format!("ERR {error}"))?;
-        let script = Arc::clone(script);
         let compile = move || {
-            let checked = interpreter.check(&script, COMPUTE_TIME_MAX);
+            let checked = work(&mut interpreter);
             (checked, interpreter.prepare_for_reuse().then_some(interpreter))
         };
         let (checked, interpreter) = self.exec.blocking(compile).await;
@@ -91,10 +122,20 @@ impl ScriptEngine {
         checked
     }
 
-    /// Kills the user's scripts on this node and returns their number.
-    pub fn kill_all(&self, user: &str) -> usize {
+    /// The user's function that has been running longest on this node.
+    pub fn running_function(&self, user: &str) -> Option<RunningFunction> {
+        self.running
+            .lock()
+            .iter()
+            .filter(|running| running.user == user)
+            .find_map(|running| running.function.clone())
+    }
+
+    /// Kills either the user's functions or their other scripts on this node, and returns their number.
+    pub fn kill_all(&self, user: &str, functions: bool) -> usize {
         let running = self.running.lock();
-        let owned = running.iter().filter(|running| running.user == user);
+        let owned =
+            running.iter().filter(|running| running.user == user && running.function.is_some() == functions);
         owned.map(|running| running.kill.store(true, Ordering::Relaxed)).count()
     }
 }
@@ -113,18 +154,19 @@ mod tests {
     #[test]
     fn concurrency_is_limited_and_users_can_kill_their_scripts() {
         let engine = ScriptEngine::new(Exec::Threads, Rng::from_seed(1), 2 * BYTES_PER_SCRIPT - 1);
-        let only = engine.acquire("ann").now_or_never();
-        assert!(only.is_some() && engine.acquire("ann").now_or_never().is_none());
+        let only = engine.acquire("ann", None).now_or_never();
+        assert!(only.is_some() && engine.acquire("ann", None).now_or_never().is_none());
         let engine = ScriptEngine::new(Exec::Threads, Rng::from_seed(1), usize::MAX);
-        let acquire = |user| engine.acquire(user).now_or_never();
+        let acquire = |user| engine.acquire(user, None).now_or_never();
         let mut permits: Vec<ScriptPermit<'_>> =
             (0..CONCURRENT_SCRIPTS_MAX).map(|_| acquire("ann").unwrap()).collect();
         assert!(acquire("bob").is_none());
         permits.pop();
         let bobs_permit = acquire("bob").unwrap();
-        assert_eq!((engine.kill_all("bob"), engine.kill_all("eve")), (1, 0));
+        assert_eq!(engine.kill_all("bob", true), 0);
+        assert_eq!((engine.kill_all("bob", false), engine.kill_all("eve", false)), (1, 0));
         assert!(bobs_permit.kill.load(Ordering::Relaxed) && !permits[0].kill.load(Ordering::Relaxed));
         drop(bobs_permit);
-        assert_eq!(engine.kill_all("bob"), 0);
+        assert_eq!(engine.kill_all("bob", false), 0);
     }
 }

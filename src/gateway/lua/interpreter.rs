@@ -8,6 +8,9 @@
 //!
 //! A script stops shortly after its time limit, whatever it does. Its memory is bounded, and it leaves no
 //! state that a later script can see. The interpreter knows nothing about keys or users.
+//!
+//! An inline run ([`ScriptTimer::start_inline`]) has low limits on time and memory. It either returns what an ordinary
+//! run would, or stops.
 
 use std::ffi::c_int;
 use std::ptr::{self, NonNull};
@@ -19,12 +22,13 @@ use mlua::ffi::{self, lua_State};
 use mlua::{Lua, LuaOptions, StdLib};
 
 use super::conversion::to_reply;
-use super::library::{CALL_BUDGET_BYTES, ScriptHost, ScriptRun, constants};
+use super::functions::{Declaration, Library};
+use super::library::{INLINE_MEMORY_MAX_BYTES, ScriptHost, ScriptRun, constants};
 use super::natives::{self, Context};
 use super::source::Script;
 use super::time_limit::{ScriptTimer, StopReason};
-use super::value::{MemoryBudget, NO_MEMORY, Value};
-use super::{numeral, overrides, sandbox, stack};
+use super::value::{NO_MEMORY, Value};
+use super::{numeral, overrides, registration, sandbox, stack};
 use nodenomad_resp::reply::Reply;
 
 /// Memory limit of one script in bytes, in addition to what the interpreter already uses.
@@ -32,11 +36,16 @@ pub const MEMORY_MAX_BYTES: usize = 32 << 20;
 /// An interpreter that uses more than this is garbage-collected after a script. If more than half of this
 /// amount remains (mostly compiled scripts), the interpreter is discarded.
 const RETAINED_MAX_BYTES: usize = 16 << 20;
-/// The chunk name that Lua shows in error messages.
-const CHUNK_NAME: &std::ffi::CStr = c"@user_script";
+const COMPILE_ERROR: &str = "ERR Error compiling script (new function)";
 
-/// Registry key of the cache of compiled scripts.
-static COMPILED_KEY: u8 = 0;
+/// The bottom of the Lua stack while a script runs.
+const GLOBALS: c_int = 1;
+const ERROR_HANDLER: c_int = 2;
+const CHUNK: c_int = 3;
+
+/// Registry keys of the caches of compiled scripts and libraries.
+static SCRIPTS_KEY: u8 = 0;
+static LIBRARIES_KEY: u8 = 0;
 
 /// A sandboxed Lua state.
 pub struct Interpreter {
@@ -61,8 +70,28 @@ impl Drop for ContextBox {
 /// A script and its inputs.
 struct Invocation<'a> {
     script: &'a Script,
+    task: Task<'a>,
     keys: &'a [Bytes],
     arguments: &'a [Bytes],
+}
+
+/// What to do with a script or library.
+#[derive(Clone, Copy)]
+enum Task<'a> {
+    Compile,
+    Run,
+    /// Collects the functions that a library registers.
+    Declare,
+    /// Calls the library's function with this name.
+    Call(&'a str),
+}
+
+/// How a script ended, unless it was stopped.
+struct Ending {
+    outcome: Outcome,
+    /// The return value or the error.
+    value: Value,
+    error_location: Option<(String, i32)>,
 }
 
 /// The host for a script that is only compiled.
@@ -98,9 +127,11 @@ impl Interpreter {
         unsafe {
             lua.exec_raw::<()>((), |state| {
                 sandbox::prepare(state, context_ptr, &constants);
-                ffi::lua_newtable(state);
-                ffi::lua_rawsetp(state, ffi::LUA_REGISTRYINDEX, (&raw const COMPILED_KEY).cast());
-                natives::set_hook(state, context_ptr);
+                for key in [&raw const SCRIPTS_KEY, &raw const LIBRARIES_KEY] {
+                    ffi::lua_newtable(state);
+                    ffi::lua_rawsetp(state, ffi::LUA_REGISTRYINDEX, key.cast());
+                }
+                natives::register_context(state, context_ptr);
                 ffi::lua_settop(state, 0);
             })?;
         }
@@ -119,37 +150,22 @@ impl Interpreter {
         arguments: &[Bytes],
         run: &mut ScriptRun<'_>,
     ) -> Result<Reply, StopReason> {
-        let (invocation, mut outcome) = (Invocation { script, keys, arguments }, Outcome::NoMemory);
-        let context = self.context.0.as_ptr();
-        let limit_bytes = self.limit_memory();
-        // SAFETY: the context belongs to this interpreter, `run` is not used until `end`, and the closure
-        // only borrows, so a `longjmp` skips no destructor.
-        let (done, context) = unsafe {
-            (*context).begin(run);
-            let done = self.lua.exec_raw::<()>((), |state| {
-                (*context).reset_gc(state, limit_bytes);
-                execute(state, context, &invocation, &mut outcome);
-            });
-            (*context).end();
-            (done, &mut *context)
-        };
-        if let Some(panic) = context.panic.take() {
-            let message =
-                panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-            tracing::error!(script = script.sha.as_str(), panic = message, "a Lua library function panicked");
-            return Err(StopReason::Panicked);
-        }
-        if let Some(stop) = run.timer.stopped() {
-            return Err(stop);
-        }
-        let value = context.buffer.values.pop().unwrap_or(Value::Nil);
-        let sha = script.sha.as_str();
-        Ok(match if done.is_ok() { outcome } else { Outcome::NoMemory } {
-            Outcome::Succeeded => to_reply(value, run.protocol),
-            Outcome::Failed => Reply::error(format_runtime_error(&value, context.error_location.take(), sha)),
-            Outcome::CompileError => Reply::error(format_compile_error(&value)),
-            Outcome::NoMemory => Reply::error(format!("ERR Error running script {sha}, {NO_MEMORY}")),
-        })
+        let ending = self.perform(&Invocation { script, task: Task::Run, keys, arguments }, run)?;
+        Ok(ending.into_reply(script.sha.as_str(), run))
+    }
+
+    /// Calls the function of a library that was registered under exactly this name. Otherwise like
+    /// [`Interpreter::run`].
+    pub fn call(
+        &mut self,
+        library: &Library,
+        name: &str,
+        keys: &[Bytes],
+        arguments: &[Bytes],
+        run: &mut ScriptRun<'_>,
+    ) -> Result<Reply, StopReason> {
+        let invocation = Invocation { script: &library.code, task: Task::Call(name), keys, arguments };
+        Ok(self.perform(&invocation, run)?.into_reply(name, run))
     }
 
     /// Checks that a script compiles within `time_limit`.
@@ -158,36 +174,89 @@ impl Interpreter {
     ///
     /// Returns the compile error, worded as in Redis.
     pub fn check(&mut self, script: &Script, time_limit: Duration) -> Result<(), String> {
-        let (context, mut outcome) = (self.context.0.as_ptr(), Outcome::NoMemory);
-        self.limit_memory();
         let mut host = NoCommands;
         let mut run = ScriptRun::new(&mut host, ScriptTimer::start(time_limit, Arc::default()), 0);
-        // SAFETY: as in `run`.
-        let context = unsafe {
-            (*context).begin(&mut run);
-            // If the call fails, `outcome` keeps its initial value, `NoMemory`.
-            let _ = self.lua.exec_raw::<()>((), |state| {
-                outcome = push_compiled(state, context, script);
-                ffi::lua_settop(state, 0);
-            });
-            (*context).end();
-            &mut *context
+        let invocation = Invocation { script, task: Task::Compile, keys: &[], arguments: &[] };
+        let why = match self.perform(&invocation, &mut run) {
+            Ok(Ending { outcome: Outcome::Succeeded, .. }) => return Ok(()),
+            Ok(Ending { outcome: Outcome::NoMemory, .. }) => NO_MEMORY.to_owned(),
+            Ok(ending) => text(&ending.value),
+            Err(_) => "time limit exceeded".to_owned(),
         };
-        match outcome {
-            _ if run.timer.stopped().is_some() => {
-                Err("ERR Error compiling script (new function): time limit exceeded".to_owned())
-            }
-            Outcome::Succeeded => Ok(()),
-            Outcome::NoMemory => Err(format!("ERR Error compiling script (new function): {NO_MEMORY}")),
-            _ => Err(format_compile_error(&context.buffer.values.pop().unwrap_or(Value::Nil))),
-        }
+        Err(format!("{COMPILE_ERROR}: {why}"))
     }
 
-    /// Sets the memory limit for the next script and returns it, in bytes.
-    fn limit_memory(&self) -> usize {
-        let limit = self.lua.used_memory() + MEMORY_MAX_BYTES;
-        self.lua.set_memory_limit(limit).expect("Lua was created with an allocator that tracks memory use");
-        limit
+    /// Runs the top level of a library within `time_limit`, and returns the functions that it registers.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error, worded as in Redis.
+    pub fn declarations(
+        &mut self,
+        library: &Library,
+        time_limit: Duration,
+    ) -> Result<Vec<Declaration>, String> {
+        let mut host = NoCommands;
+        let mut run = ScriptRun::new(&mut host, ScriptTimer::start(time_limit, Arc::default()), 0);
+        let invocation = Invocation { script: &library.code, task: Task::Declare, keys: &[], arguments: &[] };
+        let why = match self.perform(&invocation, &mut run) {
+            Ok(Ending { outcome, value, .. }) => match outcome {
+                Outcome::Succeeded if run.declared.is_empty() => {
+                    return Err("ERR No functions registered".to_owned());
+                }
+                Outcome::Succeeded => return Ok(run.declared),
+                Outcome::CompileError => {
+                    return Err(format!("ERR Error compiling function: {}", text(&value)));
+                }
+                Outcome::Failed => error_text(&value),
+                Outcome::NoMemory => format!("ERR {NO_MEMORY}"),
+            },
+            Err(StopReason::Panicked) => "ERR internal error; see the node's log".to_owned(),
+            Err(_) => "ERR FUNCTION LOAD timeout".to_owned(),
+        };
+        Err(format!("ERR Error registering functions: {why}"))
+    }
+
+    fn perform(
+        &mut self,
+        invocation: &Invocation<'_>,
+        run: &mut ScriptRun<'_>,
+    ) -> Result<Ending, StopReason> {
+        let (context, mut outcome) = (self.context.0.as_ptr(), Outcome::NoMemory);
+        let is_inline = run.timer.is_inline();
+        let limit_bytes =
+            self.lua.used_memory() + if is_inline { INLINE_MEMORY_MAX_BYTES } else { MEMORY_MAX_BYTES };
+        self.lua
+            .set_memory_limit(limit_bytes)
+            .expect("Lua was created with an allocator that tracks memory use");
+        // SAFETY: the context belongs to this interpreter, `run` is not used until `end`, and the closure
+        // only borrows, so a `longjmp` skips no destructor.
+        let (done, context) = unsafe {
+            (*context).begin(run);
+            let done = self.lua.exec_raw::<()>((), |state| {
+                (*context).reset(state, limit_bytes);
+                execute(state, context, invocation, &mut outcome);
+            });
+            (*context).end();
+            (done, &mut *context)
+        };
+        if let Some(panic) = context.panic.take() {
+            let message =
+                panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+            let script = invocation.script.sha.as_str();
+            tracing::error!(script, panic = message, "a Lua library function panicked");
+            return Err(StopReason::Panicked);
+        }
+        if let Some(stop) = run.timer.stopped() {
+            return Err(stop);
+        }
+        let outcome = if done.is_ok() { outcome } else { Outcome::NoMemory };
+        // Any error may be due to the low memory limit.
+        if is_inline && outcome != Outcome::Succeeded {
+            return Err(StopReason::NeedsThread);
+        }
+        let value = context.buffer.values.pop().unwrap_or(Value::Nil);
+        Ok(Ending { outcome, value, error_location: context.error_location.take() })
     }
 
     /// Frees the last script's garbage if memory use is high. Returns false if the interpreter should be
@@ -198,25 +267,58 @@ impl Interpreter {
     }
 }
 
-/// Compiles and runs a script, and stores its result in the context's value buffer.
+impl Ending {
+    /// `name` identifies the script or function in an error.
+    fn into_reply(self, name: &str, run: &ScriptRun<'_>) -> Reply {
+        Reply::error(match (self.outcome, self.error_location) {
+            (Outcome::Succeeded, _) => return to_reply(self.value, run.protocol),
+            (Outcome::Failed, Some((source, line))) => {
+                format!("{} script: {name}, on {source}:{line}.", error_text(&self.value))
+            }
+            // The error handler did not record a location, which means that memory ran out.
+            (Outcome::Failed, None) => format!("ERR Error running script {name}, {}", text(&self.value)),
+            (Outcome::CompileError, _) => format!("{COMPILE_ERROR}: {}", text(&self.value)),
+            (Outcome::NoMemory, _) => format!("ERR Error running script {name}, {NO_MEMORY}"),
+        })
+    }
+}
+
+/// Compiles a script, performs its task, and stores the result in the context's value buffer.
 unsafe fn execute(
     state: *mut lua_State,
     context: *mut Context,
     invocation: &Invocation<'_>,
     outcome: &mut Outcome,
 ) {
-    // SAFETY: each stack index refers to a value pushed above, and this frame holds nothing with a
-    // destructor.
+    let &Invocation { script, task, keys, arguments } = invocation;
+    // SAFETY: the stack is laid out as the constants say, and this frame holds nothing with a destructor.
     unsafe {
         ffi::lua_settop(state, 0);
-        sandbox::push_script_globals(state, context, invocation.keys, invocation.arguments);
+        sandbox::push_empty_globals(state, script.globals.count() + 2);
         natives::push_native(state, context, natives::record_error_location, 0);
-        *outcome = push_compiled(state, context, invocation.script);
+        *outcome = push_compiled(state, context, script, task);
         if *outcome == Outcome::Succeeded {
-            ffi::lua_pushvalue(state, 1);
-            ffi::lua_setfenv(state, 3);
-            ffi::lua_pushvalue(state, 3);
-            if ffi::lua_pcall(state, 0, 1, 2) != ffi::LUA_OK {
+            ffi::lua_pushvalue(state, GLOBALS);
+            ffi::lua_setfenv(state, CHUNK);
+            let status = match task {
+                Task::Compile => ffi::LUA_OK,
+                Task::Run => {
+                    sandbox::add_builtins(state, GLOBALS, script.globals);
+                    for (name, texts) in [(b"KEYS", keys), (b"ARGV", arguments)] {
+                        stack::push_text(state, name);
+                        sandbox::push_list(state, context, texts);
+                        ffi::lua_rawset(state, GLOBALS);
+                    }
+                    ffi::lua_pushvalue(state, CHUNK);
+                    ffi::lua_pcall(state, 0, 1, ERROR_HANDLER)
+                }
+                Task::Declare => {
+                    registration::push_validator(state, context);
+                    run_top_level(state)
+                }
+                Task::Call(name) => call_function(state, context, invocation, name),
+            };
+            if status != ffi::LUA_OK {
                 *outcome = Outcome::Failed;
             }
             capture_result(state, context, -1, outcome);
@@ -224,26 +326,74 @@ unsafe fn execute(
             // arguments alive.
             ffi::lua_newtable(state);
             sandbox::set_globals(state);
-            ffi::lua_setfenv(state, 3);
+            ffi::lua_setfenv(state, CHUNK);
         }
         ffi::lua_settop(state, 0);
     }
 }
 
+/// Runs the top level of a library, with the function on top of the stack as `redis.register_function`. Pops that
+/// function, pushes the error if there is one, and returns Lua's status.
+unsafe fn run_top_level(state: *mut lua_State) -> c_int {
+    // SAFETY: as in `execute`.
+    unsafe {
+        sandbox::add_loading_library(state, GLOBALS);
+        ffi::lua_pushvalue(state, CHUNK);
+        ffi::lua_pcall(state, 0, 0, ERROR_HANDLER)
+    }
+}
+
+/// Creates a library's closures and local variables again, so that a call sees nothing of an earlier one, and calls one
+/// function. Pushes its result or the error, and returns Lua's status.
+unsafe fn call_function(
+    state: *mut lua_State,
+    context: *mut Context,
+    invocation: &Invocation<'_>,
+    name: &str,
+) -> c_int {
+    // SAFETY: as in `execute`.
+    unsafe {
+        let set_reloading = |is_reloading| (*context).run().map(|run| run.is_reloading = is_reloading);
+        registration::push_selector(state, context, name);
+        ffi::lua_pushvalue(state, -1);
+        set_reloading(true);
+        let status = run_top_level(state);
+        set_reloading(false);
+        if status != ffi::LUA_OK {
+            return status;
+        }
+        sandbox::add_builtins(state, GLOBALS, invocation.script.globals);
+        registration::push_selected(state);
+        sandbox::push_list(state, context, invocation.keys);
+        sandbox::push_list(state, context, invocation.arguments);
+        ffi::lua_pcall(state, 2, 1, ERROR_HANDLER)
+    }
+}
+
 /// Pushes the script as a function, compiling it unless it is cached. On failure, stores the error in the
 /// value buffer.
-unsafe fn push_compiled(state: *mut lua_State, context: *mut Context, script: &Script) -> Outcome {
+unsafe fn push_compiled(
+    state: *mut lua_State,
+    context: *mut Context,
+    script: &Script,
+    task: Task<'_>,
+) -> Outcome {
+    // Separate caches, so that a script cannot stand in for a library, even with the same digest.
+    let (cache_key, chunk_name) = match task {
+        Task::Compile | Task::Run => (&raw const SCRIPTS_KEY, c"@user_script"),
+        Task::Declare | Task::Call(_) => (&raw const LIBRARIES_KEY, c"@user_function"),
+    };
     // SAFETY: as in `execute`.
     unsafe {
         ffi::luaL_checkstack(state, 8, ptr::null());
-        ffi::lua_rawgetp(state, ffi::LUA_REGISTRYINDEX, (&raw const COMPILED_KEY).cast());
+        ffi::lua_rawgetp(state, ffi::LUA_REGISTRYINDEX, cache_key.cast());
         let compiled = ffi::lua_gettop(state);
         stack::push_text(state, script.sha.as_str().as_bytes());
         ffi::lua_rawget(state, compiled);
         let mut outcome = Outcome::Succeeded;
         if ffi::lua_type(state, -1) == ffi::LUA_TNIL {
             stack::push_text(state, script.lua());
-            if overrides::compile(state, context, compiled + 2, CHUNK_NAME.as_ptr()) == 1 {
+            if overrides::compile(state, context, compiled + 2, chunk_name.as_ptr()) == 1 {
                 stack::push_text(state, script.sha.as_str().as_bytes());
                 ffi::lua_pushvalue(state, -2);
                 ffi::lua_rawset(state, compiled);
@@ -262,36 +412,22 @@ unsafe fn push_compiled(state: *mut lua_State, context: *mut Context, script: &S
 unsafe fn capture_result(state: *mut lua_State, context: *mut Context, index: c_int, outcome: &mut Outcome) {
     // SAFETY: `index` is valid, and nothing else is using the value buffer.
     unsafe {
+        let mut budget = (*context).call_budget();
         let gathered = &mut (*context).buffer;
         gathered.clear();
-        stack::read(
-            state,
-            index,
-            stack::CopyMode::ReplyOnly,
-            gathered,
-            &mut MemoryBudget::new(CALL_BUDGET_BYTES),
-        );
+        stack::read(state, index, stack::CopyMode::ReplyOnly, gathered, &mut budget);
         if gathered.is_truncated {
             *outcome = Outcome::NoMemory;
         }
     }
 }
 
-fn format_compile_error(error: &Value) -> String {
-    format!("ERR Error compiling script (new function): {}", text(error))
-}
-
-/// Formats the error reply of a failed script, with the cause and the source location.
-fn format_runtime_error(error: &Value, location: Option<(String, i32)>, sha: &str) -> String {
-    let Some((source, line)) = location else {
-        // The error handler did not record a location, which means that memory ran out.
-        return format!("ERR Error running script {sha}, {}", text(error));
-    };
-    let why = match error {
+/// The text of an error that a script has raised, starting with an error code.
+fn error_text(error: &Value) -> String {
+    match error {
         Value::Table(table) => table.get("err").map_or_else(|| "ERR unknown error".to_owned(), text),
         other => format!("ERR {}", text(other)),
-    };
-    format!("{why} script: {sha}, on {source}:{line}.")
+    }
 }
 
 fn text(value: &Value) -> String {

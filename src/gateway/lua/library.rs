@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::conversion;
+use super::functions::{self, Declaration};
 use super::random::Random;
 use super::source::ScriptSha;
 use super::time_limit::{ScriptTimer, StopReason};
@@ -20,6 +21,8 @@ pub const LOG_LINES_MAX: usize = 10;
 pub const LOG_LINE_MAX_BYTES: usize = 1024;
 /// Maximum number of bytes that one library call can allocate outside Lua's heap.
 pub const CALL_BUDGET_BYTES: usize = 32 << 20;
+/// An inline run's limit both for its heap and for one library call. No single operation on so little data is slow.
+pub const INLINE_MEMORY_MAX_BYTES: usize = 256 << 10;
 
 const WARNING: f64 = 3.0;
 
@@ -44,6 +47,10 @@ pub struct ScriptRun<'a> {
     pub protocol: Protocol,
     /// The number of lines that the script has written to the node's log.
     pub(super) log_lines: usize,
+    /// The functions that a library has registered while it is being loaded.
+    pub(super) declared: Vec<Declaration>,
+    /// A library's top level is running again for a call, and must not repeat its log lines.
+    pub(super) is_reloading: bool,
 }
 
 /// A library function that scripts can call.
@@ -67,7 +74,14 @@ impl<'a> ScriptRun<'a> {
             random: Random::from_state(random),
             protocol: Protocol::default(),
             log_lines: 0,
+            declared: Vec::new(),
+            is_reloading: false,
         }
+    }
+
+    /// The budget with which each library call starts.
+    pub(super) fn call_budget(&self) -> MemoryBudget {
+        MemoryBudget::new(if self.timer.is_inline() { INLINE_MEMORY_MAX_BYTES } else { CALL_BUDGET_BYTES })
     }
 }
 
@@ -83,8 +97,17 @@ const fn plain(
 /// The library name of functions that only the sandbox's own functions call.
 pub const HIDDEN: &str = "";
 
+/// The position of `redis.register_function` in [`FUNCTIONS`].
+pub(super) const REGISTER_FUNCTION: usize = 0;
+
 /// All library functions.
 pub const FUNCTIONS: &[LibraryFunction] = &[
+    LibraryFunction {
+        library: HIDDEN,
+        name: "register_function",
+        reads_tables: true,
+        run: |run, arguments| functions::register(&mut run.declared, arguments),
+    },
     plain("redis", "call", |run, arguments| match call(run, arguments)? {
         Reply::Error(text) => Err(LibraryError::Reply(conversion::with_code(&text))),
         reply => Ok(vec![conversion::from_reply(reply, run.protocol)]),
@@ -269,8 +292,13 @@ fn log(run: &mut ScriptRun<'_>, arguments: Arguments<'_>) -> LibraryResult {
     if !(0.0..=WARNING).contains(&level) {
         return refused("Invalid debug level.");
     }
-    if run.log_lines == LOG_LINES_MAX {
+    if run.log_lines == LOG_LINES_MAX || run.is_reloading {
         return Ok(Vec::new());
+    }
+    // An inline run is often repeated, and a log line cannot be rolled back.
+    if run.timer.is_inline() {
+        run.timer.stop(StopReason::NeedsThread);
+        return Err(LibraryError::Aborted);
     }
     run.log_lines += 1;
     let texts = (2..=arguments.count()).filter_map(|number| arguments.text(number).ok());

@@ -4,9 +4,10 @@
 //!
 //! | subject | modules |
 //! |---|---|
-//! | a script and its digest | [`source`] |
+//! | a script and its digest, and the globals that it needs | [`source`], [`globals`] |
+//! | a function library and its declarations | [`functions`] |
 //! | the pool of interpreters | [`engine`] |
-//! | one interpreter | [`interpreter`], its [`sandbox`] and [`time_limit`]; functions written against Lua's C API: `natives`, `overrides`, `matching` |
+//! | one interpreter | [`interpreter`], its [`sandbox`] and [`time_limit`]; functions written against Lua's C API: `natives`, `overrides`, `matching`, `registration` |
 //! | libraries | [`library`] registers `cjson` ([`json`]), `cmsgpack` ([`msgpack`]), `struct` ([`packing`]), `bit` ([`bits`]), and Lua's string ([`strings`], [`pattern`]) and [`random`] functions |
 //! | passing values between Rust and Lua | [`value`], [`conversion`], [`numeral`], [`stack`] |
 //!
@@ -15,7 +16,9 @@
 
 pub mod numeral;
 pub mod value;
+pub mod globals;
 pub mod source;
+pub mod functions;
 pub mod json;
 pub mod msgpack;
 pub mod packing;
@@ -30,6 +33,7 @@ pub mod stack;
 mod natives;
 mod overrides;
 mod matching;
+mod registration;
 pub mod sandbox;
 pub mod interpreter;
 pub mod engine;

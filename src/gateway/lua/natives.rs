@@ -12,13 +12,15 @@ use std::ptr::{self, NonNull};
 
 use mlua::ffi::{self, lua_CFunction, lua_Debug, lua_State, lua_upvalueindex};
 
-use super::library::{CALL_BUDGET_BYTES, FUNCTIONS, ScriptRun};
+use super::library::{FUNCTIONS, ScriptRun};
 use super::stack::{self, CopyMode, ValueBuffer};
+use super::time_limit::StopReason;
 use super::value::{Arguments, LibraryError, MemoryBudget, NO_MEMORY};
 
 /// Number of instructions between two time checks. A single instruction can take a millisecond, because it
 /// can concatenate long strings.
 pub const HOOK_INSTRUCTIONS: c_int = 1000;
+const INLINE_HOOK_INSTRUCTIONS: c_int = 100;
 
 /// The garbage collector runs when the heap has grown to this percentage of the live data: normally, and once a script
 /// has used half of its memory. Lua 5.1 does not collect when an allocation fails, so garbage must never fill the limit.
@@ -70,15 +72,18 @@ impl Context {
         self.run = None;
     }
 
-    /// Resets the garbage collector for a script with this memory limit.
+    /// Resets the garbage collector and the hook for a script with this memory limit.
     ///
     /// # Safety
     ///
     /// `state` is this context's interpreter.
-    pub unsafe fn reset_gc(&mut self, state: *mut lua_State, limit_bytes: usize) {
-        self.gc_threshold_bytes = Some(limit_bytes / 2);
+    pub unsafe fn reset(&mut self, state: *mut lua_State, limit_bytes: usize) {
+        let is_inline = self.is_inline();
+        self.gc_threshold_bytes = (!is_inline).then_some(limit_bytes / 2);
+        let instructions = if is_inline { INLINE_HOOK_INSTRUCTIONS } else { HOOK_INSTRUCTIONS };
         // SAFETY: these calls only store settings.
         unsafe {
+            ffi::lua_sethook(state, Some(time_limit_hook), ffi::LUA_MASKCOUNT, instructions);
             ffi::lua_gc(state, ffi::LUA_GCSETPAUSE, GC_PAUSE);
             // Whole cycles: an incremental step does the same small work after any allocation, however large.
             ffi::lua_gc(state, ffi::LUA_GCSETSTEPMUL, 0);
@@ -97,7 +102,7 @@ impl Context {
         }
     }
 
-    fn run(&mut self) -> Option<&mut ScriptRun<'static>> {
+    pub fn run(&mut self) -> Option<&mut ScriptRun<'static>> {
         // SAFETY: the pointer is valid until `end`, and only the thread that runs the script uses it.
         self.run.map(|mut run| unsafe { run.as_mut() })
     }
@@ -105,6 +110,23 @@ impl Context {
     /// Checks the kill flag and the deadlines, and returns whether the script must stop.
     pub fn should_stop(&mut self) -> bool {
         self.run().is_some_and(|run| run.timer.should_stop())
+    }
+
+    fn is_inline(&mut self) -> bool {
+        self.run().is_some_and(|run| run.timer.is_inline())
+    }
+
+    /// Called for every error that is caught. It ends an inline run, because the error may be due to that run's low
+    /// memory limit, which a script must not be able to observe.
+    pub fn note_error(&mut self) {
+        if let Some(run) = self.run().filter(|run| run.timer.is_inline()) {
+            run.timer.stop(StopReason::NeedsThread);
+        }
+    }
+
+    /// The budget with which each library call starts.
+    pub fn call_budget(&mut self) -> MemoryBudget {
+        self.run().map_or(MemoryBudget::new(0), |run| run.call_budget())
     }
 
     fn is_stopped(&mut self) -> bool {
@@ -178,22 +200,21 @@ pub unsafe fn call_upvalue(state: *mut lua_State, number: c_int, results: c_int)
     }
 }
 
-/// Installs the hook that periodically checks the time limit.
+/// Lets the hook that periodically checks the time limit find the context.
 ///
 /// # Safety
 ///
 /// As for [`push_native`].
-pub unsafe fn set_hook(state: *mut lua_State, context: *mut Context) {
+pub unsafe fn register_context(state: *mut lua_State, context: *mut Context) {
     // SAFETY: guaranteed by the caller.
     unsafe {
         ffi::lua_pushlightuserdata(state, context.cast());
         ffi::lua_rawsetp(state, ffi::LUA_REGISTRYINDEX, (&raw const CONTEXT_KEY).cast());
-        ffi::lua_sethook(state, Some(time_limit_hook), ffi::LUA_MASKCOUNT, HOOK_INSTRUCTIONS);
     }
 }
 
 unsafe extern "C-unwind" fn time_limit_hook(state: *mut lua_State, _: *mut lua_Debug) {
-    // SAFETY: `set_hook` stored the context in the registry.
+    // SAFETY: `register_context` stored the context in the registry.
     unsafe {
         ffi::lua_rawgetp(state, ffi::LUA_REGISTRYINDEX, (&raw const CONTEXT_KEY).cast());
         let context = ffi::lua_touserdata(state, -1).cast::<Context>();
@@ -219,10 +240,13 @@ pub unsafe fn abort(state: *mut lua_State) -> ! {
     }
 }
 
-/// Raises the abort error again if the script has been stopped. Called after catching an error.
-unsafe fn propagate_abort(state: *mut lua_State) {
+/// Raises the abort error again if the script has been stopped. Called after a protected call.
+unsafe fn propagate_abort(state: *mut lua_State, has_failed: bool) {
     // SAFETY: every caller was created with a context upvalue.
     unsafe {
+        if has_failed {
+            context(state).note_error();
+        }
         if context(state).is_stopped() {
             abort(state);
         }
@@ -240,7 +264,7 @@ pub unsafe extern "C-unwind" fn library(state: *mut lua_State) -> c_int {
         let count = ffi::lua_gettop(state);
         context.buffer.clear();
         context.failure = None;
-        let mut budget = MemoryBudget::new(CALL_BUDGET_BYTES);
+        let mut budget = context.call_budget();
         if FUNCTIONS[number].reads_tables {
             for index in 1..=count {
                 if ffi::lua_type(state, index) == ffi::LUA_TTABLE {
@@ -274,7 +298,7 @@ pub unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
     unsafe {
         ffi::luaL_checkany(state, 1);
         let status = ffi::lua_pcall(state, ffi::lua_gettop(state) - 1, ffi::LUA_MULTRET, 0);
-        propagate_abort(state);
+        propagate_abort(state, status != ffi::LUA_OK);
         ffi::luaL_checkstack(state, 2, ptr::null());
         if status != ffi::LUA_OK && ffi::lua_type(state, -1) == ffi::LUA_TTABLE {
             ffi::lua_getfield(state, -1, c"err".as_ptr());
@@ -298,7 +322,7 @@ pub unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
         push_native(state, context(state), call_error_handler, 1);
         ffi::lua_insert(state, 1);
         let status = ffi::lua_pcall(state, 0, ffi::LUA_MULTRET, 1);
-        propagate_abort(state);
+        propagate_abort(state, status != ffi::LUA_OK);
         ffi::lua_pushboolean(state, (status == ffi::LUA_OK).into());
         ffi::lua_replace(state, 1);
         ffi::lua_gettop(state)
@@ -311,6 +335,7 @@ pub unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
 unsafe extern "C-unwind" fn call_error_handler(state: *mut lua_State) -> c_int {
     // SAFETY: Lua calls this function with the error on the stack.
     unsafe {
+        context(state).note_error();
         if !context(state).is_stopped() {
             call_upvalue(state, 2, 1);
         }
@@ -326,7 +351,7 @@ pub unsafe extern "C-unwind" fn resume(state: *mut lua_State) -> c_int {
             ffi::luaL_argerror(state, 1, c"coroutine expected".as_ptr());
         }
         call_upvalue(state, 2, ffi::LUA_MULTRET);
-        propagate_abort(state);
+        propagate_abort(state, ffi::lua_toboolean(state, 1) == 0);
         ffi::lua_gettop(state)
     }
 }

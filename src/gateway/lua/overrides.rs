@@ -202,6 +202,9 @@ pub unsafe fn compile(
         }
         let mut source = Source { rest: std::slice::from_raw_parts(text.cast(), length), context };
         let status = ffi::lua_load(state, read_source, (&raw mut source).cast(), name);
+        if status != ffi::LUA_OK {
+            (*context).note_error();
+        }
         // The source may have been cut short, and still be valid.
         if (*context).should_stop() {
             abort(state);

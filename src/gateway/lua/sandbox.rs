@@ -2,7 +2,8 @@
 //! replacements for unsafe ones, and the Redis libraries.
 //!
 //! No state leaks from one script to the next, because a script cannot reach any shared table or modify any
-//! shared function. A script can modify its own copies; as in Redis, only new keys are rejected.
+//! shared function. A script can modify its own copies; as in Redis, only new keys are rejected. Only the
+//! globals that the script can reach are copied ([`super::globals`]).
 
 use std::ffi::{CStr, c_int};
 use std::ptr;
@@ -10,35 +11,24 @@ use std::ptr;
 use bytes::Bytes;
 use mlua::ffi::{self, lua_CFunction, lua_State};
 
+use super::globals::{GlobalSet, LUA_LIBRARIES, SAFE_BUILTINS};
 use super::library::{FUNCTIONS, HIDDEN};
 use super::natives::{self, Context, push_native};
 use super::value::Value;
 use super::{matching, overrides, stack};
 
-/// Lua built-ins that are exposed unchanged.
-const SAFE_BUILTINS: &[&CStr] = &[
-    c"assert",
-    c"error",
-    c"getfenv",
-    c"getmetatable",
-    c"ipairs",
-    c"next",
-    c"pairs",
-    c"rawequal",
-    c"rawget",
-    c"rawset",
-    c"select",
-    c"setfenv",
-    c"setmetatable",
-    c"tonumber",
-    c"tostring",
-    c"type",
-    c"_VERSION",
+/// The members of `redis` that the top level of a function library can use, besides `register_function`.
+const LOADING_MEMBERS: &[&CStr] = &[
+    c"log",
+    c"LOG_DEBUG",
+    c"LOG_VERBOSE",
+    c"LOG_NOTICE",
+    c"LOG_WARNING",
+    c"REDIS_VERSION",
+    c"REDIS_VERSION_NUM",
 ];
-/// Lua's standard libraries.
-const LIBRARIES: &[&CStr] = &[c"coroutine", c"math", c"string", c"table"];
-/// The libraries that Redis adds.
-const REDIS_LIBRARIES: &[&CStr] = &[c"bit", c"cjson", c"cmsgpack", c"redis", c"struct"];
+/// The copy of a library is created with space for this many members, so that it need not grow step by step.
+const LIBRARY_MEMBERS: c_int = 32;
 
 /// A function that replaces a Lua built-in.
 struct Replacement {
@@ -117,7 +107,7 @@ pub unsafe fn prepare(state: *mut lua_State, context: *mut Context, constants: &
         ffi::luaL_checkstack(state, 20, ptr::null());
         ffi::lua_newtable(state);
         let originals = ffi::lua_gettop(state);
-        for name in SAFE_BUILTINS.iter().chain(LIBRARIES) {
+        for name in SAFE_BUILTINS.iter().chain(LUA_LIBRARIES) {
             ffi::lua_getglobal(state, name.as_ptr());
             ffi::lua_setfield(state, originals, name.as_ptr());
         }
@@ -228,50 +218,96 @@ unsafe fn push_guard_metatable(
     }
 }
 
-/// Pushes fresh globals for a script, including `KEYS` and `ARGV`, and makes them the interpreter's
-/// environment.
+/// Pushes a table for this many globals, and makes it the interpreter's environment.
 ///
 /// # Safety
 ///
 /// `state` was set up by [`prepare`]. May exit by `longjmp`.
-pub unsafe fn push_script_globals(
-    state: *mut lua_State,
-    context: *mut Context,
-    keys: &[Bytes],
-    arguments: &[Bytes],
-) {
+pub unsafe fn push_empty_globals(state: *mut lua_State, capacity: c_int) {
     // SAFETY: each stack index refers to a value pushed above.
     unsafe {
         ffi::luaL_checkstack(state, 12, ptr::null());
-        push_from_registry(state, &ORIGINALS_KEY);
-        push_copy(state);
-        let globals = ffi::lua_gettop(state);
-        for library in LIBRARIES.iter().chain(REDIS_LIBRARIES) {
-            ffi::lua_getfield(state, globals, library.as_ptr());
-            push_copy(state);
-            push_from_registry(state, &LIBRARY_KEY);
-            ffi::lua_setmetatable(state, -2);
-            ffi::lua_setfield(state, globals, library.as_ptr());
-        }
-        ffi::lua_pushvalue(state, globals);
-        ffi::lua_setfield(state, globals, c"_G".as_ptr());
-        for (name, texts) in [(c"KEYS", keys), (c"ARGV", arguments)] {
-            ffi::lua_createtable(state, texts.len() as c_int, 0);
-            let mut number = 0;
-            for text in texts {
-                number += 1;
-                // Lua 5.1 hashes only a sample of a long string, so many similar ones take quadratic time.
-                if number % 64 == 0 && (*context).should_stop() {
-                    natives::abort(state);
-                }
-                stack::push_text(state, text);
-                ffi::lua_rawseti(state, -2, number);
-            }
-            ffi::lua_setfield(state, globals, name.as_ptr());
-        }
+        ffi::lua_createtable(state, 0, capacity);
         push_from_registry(state, &GLOBALS_KEY);
-        ffi::lua_setmetatable(state, globals);
+        ffi::lua_setmetatable(state, -2);
         set_globals(state);
+    }
+}
+
+/// Adds these built-ins, and fresh copies of these libraries, to the table at `globals`.
+///
+/// # Safety
+///
+/// `globals` is the absolute index of a table from [`push_empty_globals`]. May exit by `longjmp`.
+pub unsafe fn add_builtins(state: *mut lua_State, globals: c_int, set: GlobalSet) {
+    // SAFETY: each stack index refers to a value pushed above, and the iterator has no destructor.
+    unsafe {
+        push_from_registry(state, &ORIGINALS_KEY);
+        for name in set.names() {
+            stack::push_text(state, name.to_bytes());
+            ffi::lua_pushvalue(state, -1);
+            ffi::lua_rawget(state, -3);
+            if name == c"_G" {
+                ffi::lua_pushvalue(state, globals);
+                ffi::lua_replace(state, -2);
+            } else if ffi::lua_type(state, -1) == ffi::LUA_TTABLE {
+                push_copy(state);
+                push_from_registry(state, &LIBRARY_KEY);
+                ffi::lua_setmetatable(state, -2);
+            }
+            ffi::lua_rawset(state, globals);
+        }
+        ffi::lua_pop(state, 1);
+    }
+}
+
+/// Pops a function, and adds the table `redis` for the top level of a function library to the table at `globals`. The
+/// function becomes `redis.register_function`.
+///
+/// # Safety
+///
+/// As for [`add_builtins`].
+pub unsafe fn add_loading_library(state: *mut lua_State, globals: c_int) {
+    // SAFETY: each stack index refers to a value pushed above.
+    unsafe {
+        let register = ffi::lua_gettop(state);
+        push_from_registry(state, &ORIGINALS_KEY);
+        ffi::lua_getfield(state, -1, c"redis".as_ptr());
+        stack::push_text(state, b"redis");
+        ffi::lua_createtable(state, 0, LOADING_MEMBERS.len() as c_int + 1);
+        for name in LOADING_MEMBERS {
+            ffi::lua_getfield(state, register + 2, name.as_ptr());
+            ffi::lua_setfield(state, -2, name.as_ptr());
+        }
+        ffi::lua_pushvalue(state, register);
+        ffi::lua_setfield(state, -2, c"register_function".as_ptr());
+        // As in Redis, a missing member is reported like a missing global.
+        push_from_registry(state, &GLOBALS_KEY);
+        ffi::lua_setmetatable(state, -2);
+        ffi::lua_rawset(state, globals);
+        ffi::lua_settop(state, register - 1);
+    }
+}
+
+/// Pushes a list of strings, such as `KEYS`.
+///
+/// # Safety
+///
+/// `context` belongs to `state`, and the stack has space for two more values. May exit by `longjmp`.
+pub unsafe fn push_list(state: *mut lua_State, context: *mut Context, texts: &[Bytes]) {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        ffi::lua_createtable(state, texts.len() as c_int, 0);
+        let mut number = 0;
+        for text in texts {
+            number += 1;
+            // Lua 5.1 hashes only a sample of a long string, so many similar ones take quadratic time.
+            if number % 64 == 0 && (*context).should_stop() {
+                natives::abort(state);
+            }
+            stack::push_text(state, text);
+            ffi::lua_rawseti(state, -2, number);
+        }
     }
 }
 
@@ -279,7 +315,7 @@ pub unsafe fn push_script_globals(
 unsafe fn push_copy(state: *mut lua_State) {
     // SAFETY: a table is on top of the stack.
     unsafe {
-        ffi::lua_newtable(state);
+        ffi::lua_createtable(state, 0, LIBRARY_MEMBERS);
         ffi::lua_pushnil(state);
         while ffi::lua_next(state, -3) != 0 {
             ffi::lua_pushvalue(state, -2);

@@ -3,18 +3,24 @@
 //! A first line such as `#!lua flags=no-writes` is not Lua code. Of the flags, only `no-writes` has an
 //! effect.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+
 use bytes::Bytes;
 
+use super::globals::GlobalSet;
 use nodenomad_model::system::{SystemKey, script_digest};
 
-/// The flags that are valid in a shebang line.
-const FLAGS: &[&str] = &["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+/// The flags that are valid in a shebang line, and for a function.
+pub const FLAGS: &[&str] = &["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 /// Length of a digest in hexadecimal digits.
 const SHA_LENGTH: usize = 40;
+/// After a failed inline run, this many runs go to a thread directly.
+const INLINE_BACKOFF_RUNS: u8 = 8;
 
 /// A script's identifier: the SHA-1 of its text, in lower-case hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ScriptSha(String);
+pub struct ScriptSha(Arc<str>);
 
 /// Whether a script declares that it writes keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,24 +34,41 @@ pub enum WriteMode {
 }
 
 /// A script's source text and metadata.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Script {
     pub sha: ScriptSha,
     pub writes: WriteMode,
+    pub backoff: InlineBackoff,
+    pub(super) globals: GlobalSet,
     text: Bytes,
     /// Length of the shebang line in bytes, or 0 if there is none.
     shebang_len: usize,
 }
 
+/// Spares code that does not finish inline most of its futile attempts.
+#[derive(Debug, Default)]
+pub struct InlineBackoff(AtomicU8);
+
+impl InlineBackoff {
+    /// Counts a run, and returns whether it should be tried inline.
+    pub fn should_try(&self) -> bool {
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |runs| runs.checked_sub(1)).is_err()
+    }
+
+    pub fn record_failure(&self) {
+        self.0.store(INLINE_BACKOFF_RUNS, Ordering::Relaxed);
+    }
+}
+
 impl ScriptSha {
     pub fn of(text: &[u8]) -> ScriptSha {
-        ScriptSha(script_digest(text))
+        ScriptSha(script_digest(text).into())
     }
 
     /// Parses a digest supplied by a client, in upper or lower case.
     pub fn parse(text: &[u8]) -> Option<ScriptSha> {
         let is_valid = text.len() == SHA_LENGTH && text.iter().all(u8::is_ascii_hexdigit);
-        is_valid.then(|| ScriptSha(String::from_utf8_lossy(text).to_ascii_lowercase()))
+        is_valid.then(|| ScriptSha(String::from_utf8_lossy(text).to_ascii_lowercase().into()))
     }
 
     pub fn as_str(&self) -> &str {
@@ -54,7 +77,7 @@ impl ScriptSha {
 
     /// The cluster metadata key under which a loaded script is stored.
     pub fn system_key(&self) -> SystemKey {
-        SystemKey::Script(self.0.clone())
+        SystemKey::Script(self.0.to_string())
     }
 }
 
@@ -73,7 +96,13 @@ impl Script {
                 (end, parse_shebang(&String::from_utf8_lossy(&text[..end]))?)
             }
         };
-        Ok(Script { sha: ScriptSha::of(&text), writes, text, shebang_len })
+        Ok(Script::with_shebang(text, shebang_len, writes))
+    }
+
+    /// Creates a script whose first `shebang_len` bytes the caller has parsed.
+    pub(super) fn with_shebang(text: Bytes, shebang_len: usize, writes: WriteMode) -> Script {
+        let (sha, globals) = (ScriptSha::of(&text), GlobalSet::named_in(&text[shebang_len..]));
+        Script { sha, writes, backoff: InlineBackoff::default(), globals, text, shebang_len }
     }
 
     /// The full text as the client sent it.
@@ -138,7 +167,7 @@ mod tests {
             ("#!lua flags=fast\n", "ERR Unexpected flag in script shebang: fast"),
             ("#!lua name=x\n", "ERR Unknown lua shebang option: name=x"),
         ] {
-            assert_eq!(read(text), Err(message.to_owned()));
+            assert_eq!(read(text).unwrap_err(), message);
         }
     }
 }

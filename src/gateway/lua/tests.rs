@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::functions::{FUNCTIONS_MAX, Library, TEXT_MAX_BYTES};
 use super::interpreter::{Interpreter, MEMORY_MAX_BYTES};
 use super::library::{LOG_LINES_MAX, ScriptHost, ScriptRun};
 use super::source::Script;
@@ -302,4 +303,136 @@ fn fields_that_are_not_part_of_the_reply_may_be_cyclic() {
         run(&mut interpreter, "return {map = {a = {1, 2}}}"),
         Reply::Map(vec![(Reply::bulk("a"), numbers)])
     );
+}
+
+#[test]
+fn a_script_finds_every_global_by_name_and_by_reflection() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let Reply::Array(names) =
+        run(&mut interpreter, "local t = {} for k in pairs(_G) do t[#t + 1] = k end return t")
+    else {
+        panic!("the reply is a list");
+    };
+    assert_eq!(names.len(), 36);
+    for name in names {
+        let Reply::Bulk(name) = name else { panic!("{name:?}") };
+        let name = name.escape_ascii().to_string();
+        let (start, end) = name.split_at(1);
+        for global in [
+            name.clone(),
+            format!("_G['{start}' .. '{end}']"),
+            format!("getfenv()['{start}' .. '{end}']"),
+            format!("loadstring('return {start}' .. '{end}')()"),
+        ] {
+            assert_eq!(
+                run(&mut interpreter, &format!("return {global} ~= nil")),
+                Reply::Integer(1),
+                "{global}"
+            );
+        }
+    }
+}
+
+/// The time limit is generous, so that only the other limits can end a run.
+#[test]
+fn an_inline_run_gives_the_ordinary_result_or_stops() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let mut inline = |text: &str| {
+        let (script, mut host) = (Script::new(Bytes::from(text.to_owned())).unwrap(), Echo);
+        let mut run = ScriptRun::new(&mut host, ScriptTimer::start_inline(100 * STOP_TIMEOUT), 7);
+        interpreter.run(&script, &[], &[], &mut run)
+    };
+    let large = "function() local s = 'x' for i = 1, 22 do s = s .. s end end";
+    for text in [
+        "while true do end".to_owned(),
+        "while true do redis.call('echo', 'x') end".to_owned(),
+        "redis.log(redis.LOG_DEBUG, 'x')".to_owned(),
+        "error('x')".to_owned(),
+        format!("return pcall({large})"),
+        format!("return xpcall({large}, function() return 1 end)"),
+        format!("return coroutine.resume(coroutine.create({large}))"),
+        format!("return pcall(coroutine.wrap({large}))"),
+        "return pcall(string.rep, 'x', 1e6)".to_owned(),
+        "return loadstring(('x = function() end '):rep(5000))".to_owned(),
+        "local t = {} for i = 1, 20 do t = {t, t} end return t".to_owned(),
+    ] {
+        assert_eq!(inline(&text), Err(StopReason::NeedsThread), "{text}");
+        assert_eq!(inline("return select(2, pcall(redis.call, 'echo', 'x'))"), Ok(Reply::bulk("x")));
+    }
+    assert_eq!(run(&mut interpreter, &format!("return pcall({large})")), Reply::Integer(1));
+}
+
+fn library(body: &str) -> Library {
+    Library::new(format!("#!lua name=test\n{body}").into()).unwrap()
+}
+
+fn call(
+    interpreter: &mut Interpreter,
+    library: &Library,
+    name: &str,
+    limit: Duration,
+) -> Result<Reply, StopReason> {
+    let mut host = Echo;
+    let mut run = ScriptRun::new(&mut host, ScriptTimer::start(limit, Arc::default()), 7);
+    interpreter.call(library, name, &["k".into()], &["a".into()], &mut run)
+}
+
+#[test]
+fn functions_are_sandboxed_and_keep_no_state() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let library = library(
+        "local calls, seen, register = 0, {}, redis.register_function
+         register('count', function(keys, args)
+             calls, seen[#seen + 1] = calls + 1, 1
+             local before = string.format('%s%s%d%d', keys[1], args[1], calls, #seen)
+             string.format = nil
+             return before
+         end)
+         register{CALLBACK = function() while true do pcall(error) end end, Function_Name = 7}
+         register('large', function() return ('x'):rep(1e9) end)
+         register('late', function() register('x', print) end)
+         register('later', function() register('x', type) end)",
+    );
+    let declared = interpreter.declarations(&library, STOP_TIMEOUT).unwrap();
+    let names: Vec<&str> = declared.iter().map(|one| one.name.as_str()).collect();
+    assert_eq!(names, ["count", "7", "large", "late", "later"]);
+    for _ in 0..2 {
+        assert_eq!(call(&mut interpreter, &library, "count", STOP_TIMEOUT), Ok(Reply::bulk("ka11")));
+    }
+    assert_eq!(call(&mut interpreter, &library, "7", Duration::from_millis(30)), Err(StopReason::TimedOut));
+    for (name, why) in [
+        ("large", "not enough memory"),
+        ("late", "nonexistent global variable 'print' script: late, on @user_function:11."),
+        ("later", "can only be called on FUNCTION LOAD"),
+    ] {
+        let reply = call(&mut interpreter, &library, name, STOP_TIMEOUT);
+        assert!(matches!(&reply, Ok(Reply::Error(error)) if error.contains(why)), "{reply:?}");
+    }
+    assert_eq!(run(&mut interpreter, "return type(redis.register_function)"), Reply::bulk("nil"));
+}
+
+#[test]
+fn loading_a_library_is_bounded() {
+    let mut interpreter = Interpreter::new().unwrap();
+    let many = |count| format!("for i = 1, {count} do redis.register_function('f' .. i, function() end) end");
+    let declared = interpreter.declarations(&library(&many(FUNCTIONS_MAX)), STOP_TIMEOUT);
+    assert_eq!(declared.unwrap().len(), FUNCTIONS_MAX);
+    let long = format!("('x'):rep({TEXT_MAX_BYTES} + 1)");
+    for (body, why) in [
+        (many(FUNCTIONS_MAX + 1), "a library can have at most"),
+        (format!("redis.register_function({long}, redis.log)"), "a name can have at most"),
+        (
+            format!(
+                "redis.register_function{{function_name = 'f', callback = redis.log, description = {long}}}"
+            ),
+            "a description can have at most",
+        ),
+        ("local s = 'x' while true do s = s .. s end".to_owned(), "not enough memory"),
+        ("redis.call('echo', 'x')".to_owned(), "nonexistent global variable 'call'"),
+    ] {
+        let error = interpreter.declarations(&library(&body), STOP_TIMEOUT).unwrap_err();
+        assert!(error.contains(why), "{body}: {error}");
+    }
+    let endless = interpreter.declarations(&library("while true do end"), Duration::from_millis(30));
+    assert_eq!(endless.unwrap_err(), "ERR Error registering functions: ERR FUNCTION LOAD timeout");
 }

@@ -1,4 +1,6 @@
 //! Time limits for scripts: one on computation, and one on total time including waits for commands.
+//!
+//! An *inline* run, which occupies a thread that serves other connections too, has much lower limits instead.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,6 +13,10 @@ use tokio::time::Instant;
 pub const COMPUTE_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum total run time of a script.
 pub const TOTAL_TIME_MAX: Duration = Duration::from_secs(60);
+/// Maximum time of an inline run, including its commands.
+pub const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
+/// Maximum number of time checks in an inline run. It ends the run in a simulation, whose clock stands still.
+const INLINE_CHECKS_MAX: u32 = 5000;
 
 /// Why a script was aborted. None of its writes take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +29,8 @@ pub enum StopReason {
     NoReply,
     /// A library function panicked, which is a bug in NodeNomad.
     Panicked,
+    /// An inline run cannot finish the script, which must run again with the full limits.
+    NeedsThread,
 }
 
 /// Tracks the deadlines and the kill flag of one script.
@@ -30,8 +38,9 @@ pub enum StopReason {
 pub struct ScriptTimer {
     compute_deadline: Instant,
     total_deadline: Instant,
-    /// Set by another task to kill the script.
-    kill: Arc<AtomicBool>,
+    /// Set by another task to kill the script. `None` for an inline run, which is too short to be killed.
+    kill: Option<Arc<AtomicBool>>,
+    inline_checks: Cell<u32>,
     stopped: Cell<Option<StopReason>>,
 }
 
@@ -41,9 +50,26 @@ impl ScriptTimer {
         ScriptTimer {
             compute_deadline: now + computing,
             total_deadline: now + TOTAL_TIME_MAX,
-            kill,
+            kill: Some(kill),
+            inline_checks: Cell::new(0),
             stopped: Cell::new(None),
         }
+    }
+
+    /// Starts the timer of an inline run.
+    pub fn start_inline(time_limit: Duration) -> ScriptTimer {
+        let deadline = Instant::now() + time_limit;
+        ScriptTimer {
+            compute_deadline: deadline,
+            total_deadline: deadline,
+            kill: None,
+            inline_checks: Cell::new(0),
+            stopped: Cell::new(None),
+        }
+    }
+
+    pub fn is_inline(&self) -> bool {
+        self.kill.is_none()
     }
 
     /// Why the script must stop, if it must. Once set, the reason never changes.
@@ -57,18 +83,24 @@ impl ScriptTimer {
 
     /// Checks the kill flag and the deadlines, and returns whether the script must stop.
     pub fn should_stop(&self) -> bool {
-        if self.kill.load(Ordering::Relaxed) {
-            self.stop(StopReason::Killed);
+        match &self.kill {
+            Some(kill) if kill.load(Ordering::Relaxed) => self.stop(StopReason::Killed),
+            Some(_) => {}
+            None if self.inline_checks.get() == INLINE_CHECKS_MAX => self.stop(StopReason::NeedsThread),
+            None => self.inline_checks.set(self.inline_checks.get() + 1),
         }
         let now = Instant::now();
         if now >= self.compute_deadline || now >= self.total_deadline {
-            self.stop(StopReason::TimedOut);
+            self.stop(if self.is_inline() { StopReason::NeedsThread } else { StopReason::TimedOut });
         }
         self.stopped().is_some()
     }
 
     /// Runs `work` without counting its duration as the script's computation time.
     pub fn exclude_wait<T>(&mut self, work: impl FnOnce() -> T) -> T {
+        if self.is_inline() {
+            return work();
+        }
         let begin = Instant::now();
         let done = work();
         self.compute_deadline += begin.elapsed();

@@ -32,6 +32,9 @@ pub enum Command {
     EvalRo,
     Evalsha,
     EvalshaRo,
+    Fcall,
+    FcallRo,
+    Function,
     Script,
     // Pub/sub.
     Psubscribe,
@@ -197,7 +200,7 @@ pub enum Command {
 impl Command {
     /// Whether the command runs or manages scripts.
     pub fn is_scripting(self) -> bool {
-        matches!(self, Eval | EvalRo | Evalsha | EvalshaRo | Script)
+        matches!(self, Eval | EvalRo | Evalsha | EvalshaRo | Fcall | FcallRo | Function | Script)
     }
 
     /// Whether the command can end a `MULTI`, a watch or a subscription.
@@ -219,7 +222,7 @@ impl CommandEntry {
     pub fn kind(&self) -> CommandKind {
         match (self.command, self.access) {
             (Exec, _) => CommandKind::Transaction,
-            (Eval | EvalRo | Evalsha | EvalshaRo, _) => CommandKind::Script,
+            (Eval | EvalRo | Evalsha | EvalshaRo | Fcall | FcallRo, _) => CommandKind::Script,
             (Blmove | Blmpop | Blpop | Brpop | Brpoplpush | Bzmpop | Bzpopmax | Bzpopmin | Xread, _) => {
                 CommandKind::Blocking
             }
@@ -300,8 +303,11 @@ pub const TABLE: &[CommandEntry] = &[
     entry("expire", Expire, -3, ONE, KeyAccess::Write),
     entry("expireat", Expireat, -3, ONE, KeyAccess::Write),
     entry("expiretime", Expiretime, 2, ONE, KeyAccess::Read),
+    entry("fcall", Fcall, -3, NONE, KeyAccess::None),
+    entry("fcall_ro", FcallRo, -3, NONE, KeyAccess::None),
     entry("flushall", Flushall, -1, NONE, KeyAccess::None),
     entry("flushdb", Flushdb, -1, NONE, KeyAccess::None),
+    entry("function", Function, -2, NONE, KeyAccess::None),
     entry("get", Get, 2, ONE, KeyAccess::Read),
     entry("getdel", Getdel, 2, ONE, KeyAccess::ReadWrite),
     entry("getex", Getex, -2, ONE, KeyAccess::ReadWrite),

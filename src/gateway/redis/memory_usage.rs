@@ -36,6 +36,14 @@ pub struct TxnMemory {
 }
 
 impl ReadLimit {
+    pub fn total(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub fn reset_to(&mut self, bytes: usize) {
+        *self.0.get_mut() = bytes;
+    }
+
     /// Adds `bytes` to the count and returns the total, or fails if it exceeds the limit.
     pub fn add(&self, bytes: usize) -> Result<usize, Error> {
         let total = self.0.fetch_add(bytes, Ordering::Relaxed) + bytes;

@@ -136,11 +136,17 @@ pub async fn open(listen: SocketAddr, guest: Option<String>, host: &Host) -> io:
 impl RedisGateway {
     async fn new(host: Host, guest: Option<String>, address: SocketAddr, rng: Rng) -> Arc<RedisGateway> {
         host.ready().await;
+        let functions = host.function_store().await;
         let (exec, waiters) = (host.exec(), WaitQueues::new(host.clone()));
         Arc::new(RedisGateway {
             contention_queues: ContentionQueues::new(Arc::clone(&waiters), host.clone(), rng.fork()),
             waiters,
-            interpreters: ScriptRuntime::new(exec, rng.fork(), host.budgets().gateway_scripts as usize),
+            interpreters: ScriptRuntime::new(
+                exec,
+                rng.fork(),
+                host.budgets().gateway_scripts as usize,
+                functions,
+            ),
             guest,
             cursors: Cursors::new(host.node()),
             connections: Connections::new(host.clone()),

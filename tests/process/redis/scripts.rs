@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
 use nodenomad::gateway::redis::script::calls::PUBLISHED_MAX;
 use nodenomad::net::rng::Rng;
 
@@ -61,6 +62,50 @@ fn a_script_is_atomic() {
                   for i = 1, 1e7 do end local b = redis.call('time') \
                   return {a[1] == b[1] and a[2] == b[2], redis.call('pttl', 'c')}";
     assert_eq!(eval(&mut line, script, "0"), r"*2\r\n:1\r\n:50\r\n");
+}
+
+/// A short script runs inline, and starts again whenever it must wait or has outgrown its inline limits.
+#[test]
+fn a_script_that_starts_again_takes_effect_once() {
+    let (_cluster, port) = start_gateway("admin");
+    let (mut subscriber, mut line) = (RespConnection::open(port), RespConnection::open(port));
+    subscriber.request("SUBSCRIBE c");
+    let elements: String = (0..500).map(|n| format!(" {n:050}")).collect();
+    line.request(&format!("RPUSH paged{elements}"));
+    let obstacles = [
+        ("return 0", 0),
+        ("return redis.call('exists', 'x1') + redis.call('exists', 'z1')", 0),
+        ("local n = 0 for i = 1, 9 do n = n + redis.call('incr', 'x' .. i) end return n", 9),
+        ("return tonumber(redis.call('lindex', 'paged', 250))", 250),
+        ("for i = 1, 1e6 do end return 1", 1),
+        ("return select(2, pcall(function() return #('x'):rep(1e6) end))", 1_000_000),
+        ("return pcall(redis.call, 'incr', 'paged') and 1 or 2", 2),
+        ("redis.log(redis.LOG_DEBUG, 'x') return redis.acl_check_cmd('get', 'a') and 3", 3),
+        ("return redis.call('publish', 'c', 'once')", 1),
+    ];
+    for (number, (obstacle, result)) in obstacles.into_iter().enumerate() {
+        let script = format!(
+            "redis.call('set', 'blind', 1) redis.call('incr', KEYS[1]) redis.call('rpush', 'paged', 'x') {obstacle}"
+        );
+        // The rollback must keep the write that precedes the script.
+        line.request("MULTI");
+        line.request("INCRBY a 10");
+        eval(&mut line, &script, "1 a");
+        assert_eq!(
+            line.request("EXEC"),
+            format!(r"*2\r\n:{}\r\n:{result}\r\n", 11 * number + 10),
+            "{obstacle}"
+        );
+        assert_eq!(line.request("LLEN paged"), format!(r":{}\r\n", 501 + number), "{obstacle}");
+    }
+    line.request("PUBLISH c end");
+    assert!(subscriber.reply().ends_with(r"once\r\n") && subscriber.reply().ends_with(r"end\r\n"));
+    // Values that an abandoned run has read do not count against the limit of the transaction.
+    line.request("SETRANGE long 99999 x");
+    let reads = READ_MAX_BYTES / 100_000;
+    let script =
+        format!("for i = 1, {reads} do redis.call('mget', 'long') redis.call('exists', 'y' .. i % 4) end");
+    assert_eq!(eval(&mut line, &script, "0"), r"$-1\r\n");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Limits on Lua scripts in the Redis gateway.
 
 use nodenomad::gateway::redis::script::{
-    cache, calls, engine, interpreter, json, library, pattern, time_limit, value,
+    cache, calls, engine, functions, interpreter, json, libraries, library, pattern, time_limit, value,
 };
 use nodenomad::node::meta::controller::scripts;
 
@@ -48,6 +48,18 @@ pub fn rows() -> Vec<Row> {
             format!("{}, {}", cache::CACHED_MAX, bytes(cache::CACHED_MAX_BYTES)),
             "the least recently used script is evicted",
             "gateway::redis::script::cache::least_recently_used_script_is_evicted_first",
+        ),
+        (
+            "function libraries; their total size",
+            format!("{}; {}", libraries::LIBRARIES_MAX, bytes(libraries::LIBRARIES_MAX_BYTES)),
+            "rejected",
+            "gateway::redis::script::libraries::number_and_size_of_libraries_are_bounded",
+        ),
+        (
+            "functions in a library; length of a name or description",
+            format!("{}; {}", functions::FUNCTIONS_MAX, bytes(functions::TEXT_MAX_BYTES)),
+            "rejected",
+            "gateway::lua::tests::loading_a_library_is_bounded",
         ),
         (
             "messages published per script run",

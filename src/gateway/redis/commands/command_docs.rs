@@ -51,7 +51,7 @@ const NAMES_MAX: usize = 1000;
 pub fn full_name(entry: &'static CommandEntry, args: &[Bytes]) -> &'static str {
     use Command::*;
     let has_subcommands =
-        matches!(entry.command, Client | CommandInfo | Config | Object | Pubsub | Script | Xinfo);
+        matches!(entry.command, Client | CommandInfo | Config | Function | Object | Pubsub | Script | Xinfo);
     let named = |arg: &Bytes| {
         subcommands(entry.name).find(|part| is_keyword(arg, &part.name[entry.name.len() + 1..]))
     };
@@ -149,6 +149,8 @@ fn has_movable_keys(command: Command) -> bool {
             | EvalRo
             | Evalsha
             | EvalshaRo
+            | Fcall
+            | FcallRo
             | Lmpop
             | Sintercard
             | Xread

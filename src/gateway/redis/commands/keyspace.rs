@@ -56,6 +56,13 @@ struct Savepoint {
     written_bytes: usize,
 }
 
+/// The state that a nested savepoint restores when it ends.
+#[must_use]
+pub struct NestedSavepoint {
+    outer: Savepoint,
+    returned_bytes: usize,
+}
+
 /// Work to do after a transaction commits.
 #[derive(Debug, Default)]
 pub struct PostCommit {
@@ -439,6 +446,24 @@ impl Keyspace {
         restore(&mut self.written, &mut self.savepoint.rows);
         restore(&mut self.pages, &mut self.savepoint.pages);
         self.usage.written_bytes = self.savepoint.written_bytes;
+    }
+
+    /// Sets a savepoint within the current one.
+    pub fn set_nested_savepoint(&mut self) -> NestedSavepoint {
+        let outer = std::mem::take(&mut self.savepoint);
+        self.set_savepoint();
+        NestedSavepoint { outer, returned_bytes: self.returned_limit.total() }
+    }
+
+    /// Keeps or discards the writes made since a nested savepoint, and returns to the outer savepoint.
+    pub fn end_nested_savepoint(&mut self, nested: NestedSavepoint, keeps_writes: bool) {
+        if !keeps_writes {
+            self.rollback_to_savepoint();
+            self.returned_limit.reset_to(nested.returned_bytes);
+        }
+        let Savepoint { rows, pages, .. } = std::mem::replace(&mut self.savepoint, nested.outer);
+        rows.into_iter().for_each(|(name, before)| _ = self.savepoint.rows.entry(name).or_insert(before));
+        pages.into_iter().for_each(|(key, before)| _ = self.savepoint.pages.entry(key).or_insert(before));
     }
 
     /// Passes all buffered writes to the transaction.

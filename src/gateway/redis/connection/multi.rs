@@ -13,6 +13,7 @@ use crate::commands::catalog::find;
 use crate::commands::permissions::storage_key;
 use crate::connection::session::Session;
 use crate::reply::Reply;
+use crate::script::changes_libraries;
 use crate::txn::job::{Job, JobOutcome};
 use nodenomad_client::{Client, Error, ReadOptions};
 use nodenomad_gateway::ReadPurpose;
@@ -45,6 +46,9 @@ impl Session {
             | Command::Psubscribe
             | Command::Unsubscribe
             | Command::Punsubscribe => Some(format!("ERR {} is not supported inside MULTI", entry.name)),
+            Command::Function if changes_libraries(&args[1]) => {
+                Some("ERR changing functions is not supported inside MULTI".to_owned())
+            }
             _ if queue.commands.len() >= QUEUED_MAX || queue.bytes > QUEUED_MAX_BYTES => {
                 Some("ERR too many commands or bytes queued in MULTI".to_owned())
             }

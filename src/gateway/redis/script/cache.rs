@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::source::{Script, ScriptSha};
@@ -33,9 +34,26 @@ impl ScriptCache {
     /// Looks up a script in this node's cache only.
     pub fn get(&self, sha: &ScriptSha) -> Option<Arc<Script>> {
         let mut cached = self.0.lock();
-        let found = cached.scripts.get(sha)?.0.clone();
-        cached.touch(&found);
+        let (found, last_use) = cached.scripts.get(sha)?.clone();
+        if last_use != cached.last {
+            cached.touch(&found);
+        }
         Some(found)
+    }
+
+    /// Returns the script with this text, and caches it.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Script::new`].
+    pub fn get_or_parse(&self, text: &[u8]) -> Result<Arc<Script>, String> {
+        if let Some(cached) = self.get(&ScriptSha::of(text)) {
+            return Ok(cached);
+        }
+        // The cache keeps the text, which must not keep a read buffer in memory.
+        let script = Arc::new(Script::new(Bytes::copy_from_slice(text))?);
+        self.insert(&script);
+        Ok(script)
     }
 
     pub fn insert(&self, script: &Arc<Script>) {
@@ -84,7 +102,6 @@ impl Lru {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
 
     fn script(text: String) -> Arc<Script> {
         Arc::new(Script::new(Bytes::from(text)).unwrap())

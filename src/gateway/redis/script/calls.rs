@@ -5,11 +5,13 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
-use super::engine::ScriptEngine;
+use super::engine::{RunningFunction, ScriptEngine};
 use super::interpreter::Interpreter;
+use super::libraries::Function;
 use super::library::{ScriptHost, ScriptRun};
-use super::source::{Script, WriteMode};
+use super::source::{InlineBackoff, Script, WriteMode};
 use super::time_limit::{COMPUTE_TIME_MAX, ScriptTimer, StopReason};
 use crate::collections;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
@@ -31,13 +33,20 @@ pub const PUBLISHED_MAX: usize = 10_000;
 /// The maximum total size of those messages.
 pub const PUBLISHED_MAX_BYTES: usize = 17 << 20;
 
-/// A script with its keys and arguments.
+/// What a command runs.
+#[derive(Clone, Debug)]
+pub enum Code {
+    Script(Arc<Script>),
+    Function(Arc<Function>),
+}
+
+/// A script or function with its keys and arguments.
 #[derive(Clone, Debug)]
 pub struct ScriptCall {
-    pub script: Arc<Script>,
+    pub code: Code,
     pub keys: Vec<Bytes>,
     pub arguments: Vec<Bytes>,
-    /// The script was sent with `EVAL_RO` or `EVALSHA_RO`.
+    /// The script was sent with `EVAL_RO`, `EVALSHA_RO` or `FCALL_RO`.
     pub is_read_only: bool,
 }
 
@@ -64,6 +73,48 @@ impl From<Error> for ScriptAbort {
     }
 }
 
+impl Code {
+    pub(super) fn writes(&self) -> WriteMode {
+        match self {
+            Code::Script(script) => script.writes,
+            Code::Function(function) => function.declaration.writes(),
+        }
+    }
+
+    pub(super) fn backoff(&self) -> &InlineBackoff {
+        match self {
+            Code::Script(script) => &script.backoff,
+            Code::Function(function) => &function.backoff,
+        }
+    }
+}
+
+impl ScriptCall {
+    pub(super) fn run_in(
+        &self,
+        interpreter: &mut Interpreter,
+        run: &mut ScriptRun<'_>,
+    ) -> Result<Reply, StopReason> {
+        let ScriptCall { keys, arguments, .. } = self;
+        match &self.code {
+            Code::Script(script) => interpreter.run(script, keys, arguments, run),
+            Code::Function(function) => {
+                interpreter.call(&function.library, &function.declaration.name, keys, arguments, run)
+            }
+        }
+    }
+
+    /// What `FUNCTION STATS` shows about this call.
+    fn as_running_function(&self) -> Option<RunningFunction> {
+        let Code::Function(function) = &self.code else { return None };
+        let name = Bytes::from(function.declaration.name.clone());
+        let command = Bytes::from(if self.is_read_only { "fcall_ro" } else { "fcall" });
+        let head = [command, name.clone(), self.keys.len().to_string().into()];
+        let command = [&head[..], &self.keys, &self.arguments].concat();
+        Some(RunningFunction { name, command, started_at: Instant::now() })
+    }
+}
+
 /// A request from a running script.
 enum ScriptRequest {
     Command(Vec<Bytes>),
@@ -71,30 +122,19 @@ enum ScriptRequest {
     CheckPermission(Vec<Bytes>),
 }
 
-/// Runs a script against `keys`, which buffers its writes. An error that the script raises is returned as a
-/// reply.
-///
-/// # Errors
-///
-/// If a request to the cluster fails, or the script is stopped.
-pub async fn run(
+/// Runs a script on a thread that can block, under the full limits.
+pub(super) async fn run_on_thread(
     engine: &ScriptEngine,
-    invocation: ScriptCall,
-    keys: &mut Keyspace,
-    caller: &Caller,
-    effects: &mut ScriptEffects,
+    invocation: &ScriptCall,
+    mut commands: CommandExecutor<'_>,
+    random: u64,
 ) -> Result<Reply, ScriptAbort> {
-    if invocation.is_read_only && invocation.script.writes == WriteMode::ReadWrite {
-        return Ok(Reply::error("ERR Can not execute a script with write flag using *_ro command."));
-    }
-    let permit = engine.acquire(caller.name().unwrap_or_default()).await;
+    let user = commands.caller.name().unwrap_or_default();
+    let permit = engine.acquire(user, invocation.as_running_function()).await;
     let Ok(interpreter) = engine.take_interpreter() else {
         return Ok(Reply::error("ERR not enough memory to run a script"));
     };
-    let is_read_only = invocation.is_read_only || invocation.script.writes == WriteMode::ReadOnly;
-    let declared_keys = invocation.keys.clone();
-    let mut commands = CommandExecutor { keys, caller, effects, declared_keys, is_read_only, error: None };
-    let (kill, random) = (Arc::clone(&permit.kill), engine.rng.number());
+    let (kill, invocation) = (Arc::clone(&permit.kill), invocation.clone());
     let work =
         move |send_request: RequestFn<'_>| interpret(interpreter, &invocation, send_request, kill, random);
     let (result, interpreter) = engine.exec.blocking_with_requests(work, &mut commands).await;
@@ -119,7 +159,7 @@ fn interpret(
 ) -> (Result<Reply, StopReason>, Option<Interpreter>) {
     let mut host = CallbackHost(send_request);
     let mut run = ScriptRun::new(&mut host, ScriptTimer::start(COMPUTE_TIME_MAX, kill), random);
-    let result = interpreter.run(&invocation.script, &invocation.keys, &invocation.arguments, &mut run);
+    let result = invocation.run_in(&mut interpreter, &mut run);
     let is_reusable = interpreter.prepare_for_reuse();
     (result, is_reusable.then_some(interpreter))
 }
@@ -140,12 +180,12 @@ impl ScriptHost for CallbackHost<'_> {
 }
 
 /// Executes the commands of one script.
-struct CommandExecutor<'a> {
-    keys: &'a mut Keyspace,
-    caller: &'a Caller,
+pub(super) struct CommandExecutor<'a> {
+    pub keys: &'a mut Keyspace,
+    pub caller: &'a Caller,
     effects: &'a mut ScriptEffects,
     /// The keys declared in `KEYS`.
-    declared_keys: Vec<Bytes>,
+    declared_keys: &'a [Bytes],
     is_read_only: bool,
     /// The error that made a command fail.
     error: Option<Error>,
@@ -171,8 +211,18 @@ impl Responder<ScriptRequest, Option<Reply>> for CommandExecutor<'_> {
     }
 }
 
-impl CommandExecutor<'_> {
-    async fn execute(&mut self, args: &[Bytes]) -> Result<Reply, Error> {
+impl<'a> CommandExecutor<'a> {
+    pub fn new(
+        invocation: &'a ScriptCall,
+        keys: &'a mut Keyspace,
+        caller: &'a Caller,
+        effects: &'a mut ScriptEffects,
+    ) -> CommandExecutor<'a> {
+        let is_read_only = invocation.is_read_only || invocation.code.writes() == WriteMode::ReadOnly;
+        CommandExecutor { keys, caller, effects, declared_keys: &invocation.keys, is_read_only, error: None }
+    }
+
+    pub async fn execute(&mut self, args: &[Bytes]) -> Result<Reply, Error> {
         let entry = match self.validate(args) {
             Ok(entry) => entry,
             Err(rejected) => return Ok(Reply::error(format!("ERR {rejected}"))),

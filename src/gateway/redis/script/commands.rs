@@ -1,4 +1,4 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`. Scripts are looked up before the transaction begins, and then run inside
+//! `EVAL`, `EVALSHA`, `FCALL` and `SCRIPT`. Scripts and functions are looked up before the transaction begins, and then run inside
 //! it ([`ScriptPlan`]).
 
 use std::collections::BTreeMap;
@@ -9,8 +9,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::cache::ScriptCache;
-use super::calls::{ScriptAbort, ScriptCall, ScriptEffects, run};
+use super::calls::{Code, ScriptAbort, ScriptCall, ScriptEffects};
 use super::engine::ScriptEngine;
+use super::function_commands::{FunctionCommand, FunctionOutcome, NOT_BUSY, Report};
+use super::inline::run;
+use super::libraries::{FunctionError, Libraries, LibraryCache};
 use super::source::{Script, ScriptSha};
 use super::time_limit::{COMPUTE_TIME_MAX, StopReason};
 use crate::collections::arguments::is_flush_mode;
@@ -22,6 +25,7 @@ use crate::commands::strings::NOT_AN_INTEGER;
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_client::{Cause, Error};
+use nodenomad_gateway::function_store::FunctionStore;
 use nodenomad_gateway::{Caller, ReadPurpose, SCRIPT_MAX_BYTES};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::KeyRange;
@@ -31,10 +35,11 @@ use nodenomad_net::wire::{ScriptFlush, ScriptLoad, admin_request::Body};
 
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
-/// A gateway's Lua engine and script cache.
+/// A gateway's Lua engine, and its caches of scripts and functions.
 pub struct ScriptRuntime {
     pub engine: ScriptEngine,
     pub cache: ScriptCache,
+    libraries: LibraryCache,
 }
 
 /// The scripts among the commands of one transaction. Clones share their state.
@@ -58,11 +63,23 @@ struct PlanState {
 enum Step {
     /// The command accesses no keys, and its reply is already known.
     Replied(Reply),
+    Report(Report, Arc<Libraries>),
     Run(ScriptCall),
 }
 
+impl Step {
+    /// The step for a command whose arguments, after the first, are `numkeys key ... arg ...`.
+    fn run(code: Code, command: Command, args: &[Bytes]) -> Step {
+        let is_read_only = matches!(command, Command::EvalRo | Command::EvalshaRo | Command::FcallRo);
+        match split_keys(&args[2..]) {
+            Ok((keys, arguments)) => Step::Run(ScriptCall { code, keys, arguments, is_read_only }),
+            Err(error) => Step::Replied(error),
+        }
+    }
+}
+
 impl ScriptPlan {
-    /// Looks up the scripts among these commands, and executes any `SCRIPT` commands. Returns `None` if there
+    /// Looks up the scripts among these commands, and executes any `SCRIPT` and `FUNCTION` commands. Returns `None` if there
     /// are no scripting commands.
     ///
     /// # Errors
@@ -76,10 +93,10 @@ impl ScriptPlan {
         if !commands.iter().any(|(command, _)| command.is_scripting()) {
             return Ok(None);
         }
-        let mut steps = BTreeMap::new();
+        let (mut steps, mut libraries) = (BTreeMap::new(), None);
         for (number, (command, args)) in commands.iter().enumerate() {
             if command.is_scripting() {
-                steps.insert(number, runtime.step(caller, *command, args).await?);
+                steps.insert(number, runtime.step(caller, *command, args, &mut libraries).await?);
             }
         }
         Ok(Some(ScriptPlan(Arc::new(PlanState {
@@ -97,7 +114,7 @@ impl ScriptPlan {
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.0.steps.values().flat_map(|step| match step {
             Step::Run(invocation) => &invocation.keys[..],
-            Step::Replied(_) => &[],
+            Step::Replied(_) | Step::Report(..) => &[],
         })
     }
 
@@ -122,7 +139,8 @@ impl ScriptPlan {
         let invocation = match state.steps.get(&number) {
             None => return Ok(None),
             Some(Step::Replied(reply)) => return Ok(Some(reply.clone())),
-            Some(Step::Run(invocation)) => invocation.clone(),
+            Some(Step::Report(report, libraries)) => return Ok(Some(report.to_reply(libraries))),
+            Some(Step::Run(invocation)) => invocation,
         };
         if state.stop_reply.lock().is_some() {
             return Err(abort_error());
@@ -172,7 +190,7 @@ fn stop_error(why: StopReason) -> Reply {
         StopReason::Panicked => {
             "ERR internal error in a Lua library; nothing changed; see the node's log".to_owned()
         }
-        StopReason::TimedOut | StopReason::NoReply => {
+        StopReason::TimedOut | StopReason::NoReply | StopReason::NeedsThread => {
             let seconds = COMPUTE_TIME_MAX.as_secs();
             format!(
                 "ERR the script exceeded its compute limit of {seconds} s or its total time limit; nothing \
@@ -184,30 +202,65 @@ fn stop_error(why: StopReason) -> Reply {
 
 impl ScriptRuntime {
     /// `budget_bytes` bounds the memory of concurrently running scripts.
-    pub fn new(exec: Exec, rng: Rng, budget_bytes: usize) -> Arc<ScriptRuntime> {
+    pub fn new(exec: Exec, rng: Rng, budget_bytes: usize, functions: FunctionStore) -> Arc<ScriptRuntime> {
         Arc::new(ScriptRuntime {
             engine: ScriptEngine::new(exec, rng, budget_bytes),
             cache: ScriptCache::default(),
+            libraries: LibraryCache::new(functions),
         })
     }
 
-    async fn step(&self, caller: &Caller, command: Command, args: &[Bytes]) -> Result<Step, Error> {
-        let is_read_only = matches!(command, Command::EvalRo | Command::EvalshaRo);
+    /// `libraries` keeps the libraries for the transaction's later commands, once they have been read.
+    async fn step(
+        &self,
+        caller: &Caller,
+        command: Command,
+        args: &[Bytes],
+        libraries: &mut Option<Arc<Libraries>>,
+    ) -> Result<Step, Error> {
         let script = match command {
             Command::Script => return self.script_command(caller, args).await.map(Step::Replied),
-            // The cache keeps the text, which must not keep a read buffer in memory.
-            Command::Eval | Command::EvalRo => match Script::new(Bytes::copy_from_slice(&args[1])) {
-                Ok(script) => Some(Arc::new(script)),
+            Command::Function | Command::Fcall | Command::FcallRo => {
+                let step = Box::pin(self.function_step(caller, command, args, libraries)).await;
+                return step.or_else(|error| error.into_reply().map(Step::Replied));
+            }
+            Command::Eval | Command::EvalRo => match self.cache.get_or_parse(&args[1]) {
+                Ok(script) => Some(script),
                 Err(error) => return Ok(Step::Replied(Reply::error(error))),
             },
             _ => self.find(caller, &args[1]).await?,
         };
-        let Some(script) = script else { return Ok(Step::Replied(Reply::error(NO_SCRIPT))) };
-        self.cache.insert(&script);
-        Ok(match split_keys(&args[2..]) {
-            Ok((keys, arguments)) => Step::Run(ScriptCall { script, keys, arguments, is_read_only }),
-            Err(error) => Step::Replied(error),
-        })
+        Ok(script.map_or_else(
+            || Step::Replied(Reply::error(NO_SCRIPT)),
+            |script| Step::run(Code::Script(script), command, args),
+        ))
+    }
+
+    async fn function_step(
+        &self,
+        caller: &Caller,
+        command: Command,
+        args: &[Bytes],
+        libraries: &mut Option<Arc<Libraries>>,
+    ) -> Result<Step, FunctionError> {
+        let mut report = None;
+        if command == Command::Function {
+            let function_command = FunctionCommand { engine: &self.engine, cache: &self.libraries, caller };
+            match function_command.execute(args).await? {
+                FunctionOutcome::Replied(reply) => return Ok(Step::Replied(reply)),
+                FunctionOutcome::Report(wanted) => report = Some(wanted),
+            }
+        }
+        let libraries = match libraries {
+            Some(libraries) => libraries,
+            None => libraries.insert(self.libraries.current().await?),
+        };
+        if let Some(report) = report {
+            return Ok(Step::Report(report, Arc::clone(libraries)));
+        }
+        let function = libraries.function(&args[1]).ok_or("ERR Function not found")?;
+        parse_integer(&args[2]).ok_or("ERR Bad number of keys provided")?;
+        Ok(Step::run(Code::Function(Arc::clone(function)), command, args))
     }
 
     async fn find(&self, caller: &Caller, digest: &[u8]) -> Result<Option<Arc<Script>>, Error> {
@@ -239,8 +292,8 @@ impl ScriptRuntime {
                 self.cache.clear();
                 Ok(Reply::OK)
             }
-            (b"KILL", []) => Ok(match self.engine.kill_all(caller.name().unwrap_or_default()) {
-                0 => Reply::error("NOTBUSY No scripts in execution right now."),
+            (b"KILL", []) => Ok(match self.engine.kill_all(caller.name().unwrap_or_default(), false) {
+                0 => Reply::error(NOT_BUSY),
                 _ => Reply::OK,
             }),
             (b"HELP", []) => Ok(help("script")),

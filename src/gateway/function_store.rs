@@ -1,0 +1,146 @@
+//! The storage of the Redis gateway's function libraries, in two rows of the hidden keyspace.
+//!
+//! One row holds the *catalog*: all libraries, in a format that the Redis gateway defines. The other holds the digest
+//! of the catalog, so that one small linearizable read shows whether a cached catalog is current. One transaction
+//! writes both rows.
+//!
+//! Every user can call functions, so the catalog is read with the node's privileges. A function runs with the
+//! permissions of its caller, so a change needs the permission to read and write all keys, which are all that a function
+//! can reach, and the permission to change the cluster's configuration.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::caller::{Caller, OPERATION_TIMEOUT};
+use nodenomad_client::local_node::{Authorizer, Delegation};
+use nodenomad_client::{Client, Error, ReadOptions, Txn};
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
+use nodenomad_net::wire::{Failure, request};
+use nodenomad_node::audit::AuditOutcome;
+use nodenomad_node::serve::{NodeRequestHandler, RequiredPermission};
+
+const DIGEST_ROW: [u8; 2] = [0x48, 0x00];
+const CATALOG_ROW: [u8; 2] = [0x48, 0x01];
+
+/// Reads and changes the catalog.
+pub struct FunctionStore {
+    requests: Arc<NodeRequestHandler>,
+    client: Client,
+}
+
+/// Why the catalog was not read or changed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum FunctionStoreError {
+    #[error("functions require cluster version {HIDDEN_KEYSPACE_SINCE}")]
+    NotYet,
+    /// The refusal is in the audit log.
+    #[error("changing functions requires the permissions `config`, and `read` and `write` on all keys")]
+    Denied,
+    #[error(transparent)]
+    Cluster(#[from] Error),
+}
+
+/// The delegation exists only for its time limit.
+struct NodePrivileges;
+
+impl Authorizer for NodePrivileges {
+    fn authorize(&self, _: &request::Body) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+impl FunctionStore {
+    pub(super) fn new(requests: &Arc<NodeRequestHandler>, node_client: &Client) -> FunctionStore {
+        let client = node_client.delegate(Delegation {
+            authorizer: Box::new(NodePrivileges),
+            timeout: OPERATION_TIMEOUT,
+            timeout_per_mib: Duration::ZERO,
+        });
+        FunctionStore { requests: Arc::clone(requests), client }
+    }
+
+    /// Returns the current catalog and its digest, or `None` if the digest is still `cached`. Both are empty if
+    /// there are no libraries.
+    pub async fn read_if_changed(&self, cached: &[u8]) -> Result<Option<(Bytes, Bytes)>, FunctionStoreError> {
+        self.check_version()?;
+        if self.read(DIGEST_ROW).await? == cached {
+            return Ok(None);
+        }
+        // The catalog may be newer than the digest that was just read.
+        let catalog = self.read(CATALOG_ROW).await?;
+        Ok(Some((catalog.clone(), digest(&catalog))))
+    }
+
+    /// Checks that the caller is allowed to change the catalog. `action` describes the change for the audit log.
+    pub fn authorize(&self, caller: &Caller, action: &str) -> Result<(), FunctionStoreError> {
+        let on_all_keys = |verb| caller.is_allowed_on_range(verb, &KeyRange::user());
+        if !(caller.is_allowed(RequiredPermission::Cluster(Verb::Config))
+            && on_all_keys(Verb::Read)
+            && on_all_keys(Verb::Write))
+        {
+            caller.deny(action);
+            return Err(FunctionStoreError::Denied);
+        }
+        self.check_version()
+    }
+
+    /// Atomically replaces the catalog with what `edit` makes of it, unless `edit` refuses. `edit` is called again
+    /// after a conflict.
+    pub async fn change<R>(
+        &self,
+        caller: &Caller,
+        action: &str,
+        edit: impl Fn(&Bytes) -> Result<Bytes, R>,
+    ) -> Result<Result<(), R>, FunctionStoreError> {
+        self.authorize(caller, action)?;
+        let edit = &edit;
+        let work = |txn: Txn| async move {
+            let key = row_key(CATALOG_ROW);
+            txn.snapshot_of(&[KeyRange::of(&key)]).await?;
+            let found = txn.get_many(&[key]).await?.into_values().flatten().next();
+            let old = found.map(|found| found.value.value).unwrap_or_default();
+            let new = match edit(&old) {
+                Ok(new) => new,
+                Err(refusal) => return Ok(Err(refusal)),
+            };
+            // Applications commonly load the same library at every start.
+            if new != old {
+                txn.write(row_key(DIGEST_ROW), digest(&new), RowKind::Value, None)?;
+                txn.write(row_key(CATALOG_ROW), new, RowKind::Value, None)?;
+            }
+            Ok::<_, Error>(Ok(()))
+        };
+        let result = self.client.txn(work).await;
+        let outcome = match &result {
+            Ok(Ok(())) => AuditOutcome::Done,
+            Ok(Err(_)) => AuditOutcome::Refused("invalid".to_owned()),
+            Err(Error::Unknown(_)) => AuditOutcome::Unknown,
+            Err(_) => AuditOutcome::Refused("failed".to_owned()),
+        };
+        self.requests.audit.record_limited(&caller.identity().audit_actor(), action, &outcome, None);
+        Ok(result?)
+    }
+
+    async fn read(&self, row: [u8; 2]) -> Result<Bytes, Error> {
+        let found = self.client.get_many(&[row_key(row)], &ReadOptions::default()).await?;
+        Ok(found.into_values().flatten().next().map(|found| found.value.value).unwrap_or_default())
+    }
+
+    fn check_version(&self) -> Result<(), FunctionStoreError> {
+        let version = self.requests.view.current().map.cluster_version();
+        if version >= HIDDEN_KEYSPACE_SINCE { Ok(()) } else { Err(FunctionStoreError::NotYet) }
+    }
+}
+
+fn row_key(row: [u8; 2]) -> Key {
+    Key::FIRST_HIDDEN.sibling(&row)
+}
+
+fn digest(catalog: &[u8]) -> Bytes {
+    if catalog.is_empty() { Bytes::new() } else { Bytes::copy_from_slice(blake3::hash(catalog).as_bytes()) }
+}

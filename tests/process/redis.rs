@@ -15,6 +15,7 @@ mod programs;
 mod scripts;
 mod functions;
 mod tools;
+mod values;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

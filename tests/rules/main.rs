@@ -6,5 +6,6 @@ mod house_rules;
 mod limits;
 mod placement_scale;
 mod public_api;
+mod redis_commands;
 mod scenario_language;
 mod workspace;

@@ -8,12 +8,13 @@
 //! | supported commands | [`command_table`], [`commands::catalog`] |
 //! | commands on keys | [`commands::strings`] and [`commands::keys`] operate on a [`commands::keyspace`]; [`commands::fast_path`] needs no transaction |
 //! | commands on collections | [`collections`] dispatches to [`collections::hashes`], [`collections::lists`], [`collections::sets`], [`collections::sorted_sets`], [`collections::streams`] and [`collections::object_encoding`], which operate on a [`collections::view`] and share [`collections::arguments`]; [`commands::page_cache`] |
+//! | bitmaps, HyperLogLogs, locations, `SORT`, `DUMP` | [`values`] |
 //! | one command in a transaction | [`commands::dispatch`] |
 //! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::contention_queue`] for group commit; [`connection::pipeline`] |
 //! | blocking commands | [`commands::blocking`] parses them, [`txn::wait_queue`] orders the clients, `blocked_client` waits |
 //! | permissions and memory | [`commands::permissions`]; [`memory_usage`] estimates a transaction's memory |
 //! | Lua scripts | [`script`]; `script_txn` runs a connection's scripts in a transaction |
-//! | iterating over all keys | [`commands::scan`] |
+//! | iterating over all keys | [`commands::scan`], [`commands::scan_in_transaction`] |
 //! | connected clients | [`connection::peer`], [`connection::connections`] |
 //! | one connection | [`connection::session`]; TCP and TLS: `handshake`, `transport`; I/O: `request_loop`, `output`; authentication: `auth` |
 //! | connection state | `MULTI` and `WATCH`: [`connection::multi`]; subscriptions: `pubsub` |
@@ -45,6 +46,7 @@ mod cluster_errors;
 pub mod memory_usage;
 pub mod command_table;
 pub mod collections;
+pub mod values;
 pub mod commands;
 pub mod script;
 pub mod txn;
@@ -91,7 +93,7 @@ pub struct RedisGateway {
     interpreters: Arc<ScriptRuntime>,
     /// The default user for unauthenticated connections from localhost, if there is one.
     guest: Option<String>,
-    cursors: Cursors,
+    cursors: Arc<Cursors>,
     connections: Connections,
     statistics: Statistics,
     started_at: Instant,
@@ -148,7 +150,7 @@ impl RedisGateway {
                 functions,
             ),
             guest,
-            cursors: Cursors::new(host.node()),
+            cursors: Arc::new(Cursors::new(host.node())),
             connections: Connections::new(host.clone()),
             statistics: Statistics::default(),
             started_at: Instant::now(),

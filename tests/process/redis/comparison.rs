@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::edges::{GROUPS, HELP, generate_args};
+use super::edges::{GROUPS, HELP, generate_args, is_blocking};
 use super::*;
 use crate::support::commands::eventually;
 
 /// Runs `compare` with a connection to a node and one to Redis, unless Redis is not installed.
-fn with_both(compare: impl FnOnce(&Cluster, [u16; 2])) {
+pub(super) fn with_both(compare: impl FnOnce(&Cluster, [u16; 2])) {
     let Some(redis) = RedisServer::start() else {
         return eprintln!("skipped: redis-server is not installed");
     };
@@ -29,7 +29,7 @@ fn commands() -> Vec<(&'static str, &'static str, &'static str)> {
     }
     // Blocking commands would wait, and the others are not about named keys.
     all.retain(|(name, syntax, _)| {
-        (syntax.contains("key") || syntax.contains("source")) && !name.starts_with('b')
+        (syntax.contains("key") || syntax.contains("source")) && !is_blocking(name)
     });
     all
 }
@@ -116,7 +116,9 @@ fn a_user_with_partial_permissions_is_allowed_no_more_than_by_redis() {
                     }
                 }
                 let [ours, theirs] = both.each_mut().map(|line| call(line, &args));
-                let has_everything = [*first, second] == ["rw/"; 2];
+                // A role's prefixes apply only to database 0, and the patterns of Redis to all databases.
+                let has_everything =
+                    [*first, second] == ["rw/"; 2] && name != "move" && !args.contains(&"DB");
                 let is_more = !ours.starts_with('-') && theirs.starts_with("-NOPERM");
                 // A malformed command can get either error.
                 let is_less = ours.starts_with("-NOPERM") && !theirs.starts_with('-');

@@ -9,15 +9,22 @@ const EDGES: &str = "0 1 1 2 -1 -2 2147483648 4294967296 4611686018427387904 922
     -9223372036854775807 -9223372036854775808 18446744073709551615 18446744073709551615-18446744073709551615 \
     1e308 -1e308 1e-400 inf -inf nan (1 ( [ [a - + * 0-0 (0-0 1-* a \u{e4}\r\n ";
 /// Each command group, with a command that creates a key of the group's type.
-pub(super) const GROUPS: [(&str, &str); 7] = [
+pub(super) const GROUPS: [(&str, &str); 10] = [
     ("string", "SET # 1"),
     ("generic", "SET # 1 EX 1000"),
+    ("bitmap", "SET # 1"),
+    ("hyperloglog", "PFADD # 1 a"),
+    ("geo", "GEOADD # 1 1 1 -180 -85 a"),
     ("hash", "HSET # 1 1 a 9223372036854775807"),
     ("list", "RPUSH # 1 a 1"),
     ("set", "SADD # 1 a"),
     ("sorted_set", "ZADD # 1 1 inf a -inf 2"),
     ("stream", "XADD # 1-1 a 1"),
 ];
+
+pub(super) fn is_blocking(name: &str) -> bool {
+    name.starts_with('b') && !name.starts_with("bit")
+}
 
 /// Splits `syntax` at each `at` that is outside all brackets.
 fn split_outside_brackets(syntax: &str, at: char) -> Vec<&str> {
@@ -37,6 +44,8 @@ pub(super) fn generate_args<'f>(syntax: &'f str, rng: &Rng, args: &mut Vec<&'f s
             part if part.starts_with('[') && rng.between(0, 2) == 0 => {}
             part if part.starts_with(['[', '(']) => generate_args(&part[1..part.len() - 1], rng, args),
             "key" | "newkey" | "source" | "destination" => args.push(pick(&["a", "z"])),
+            "encoding" if rng.between(0, 4) > 0 => args.push(pick(&["i1", "i64", "u1", "u63"])),
+            "longitude" | "latitude" if rng.between(0, 4) > 0 => args.push(pick(&["1", "-85.05112878"])),
             "numkeys" if rng.between(0, 4) > 0 => args.push("1"),
             part if part.starts_with(char::is_lowercase) => {
                 args.push(pick(&EDGES.split(' ').collect::<Vec<_>>()))
@@ -67,7 +76,7 @@ fn every_command_gets_a_reply_for_extreme_arguments() {
                 }
                 line.request(&args.join(" "));
                 (sent, succeeded) = (sent + 1, succeeded + usize::from(!line.request("EXEC").contains("-E")));
-                if !name.starts_with('b') && !args.contains(&"BLOCK") {
+                if !is_blocking(name) && !args.contains(&"BLOCK") {
                     line.request(&args.join(" "));
                 }
             }

@@ -126,7 +126,7 @@ fn forbidden_calls_from_scripts_are_refused() {
         ("return redis.call('multi')", "This Redis command is not allowed from script"),
         ("return redis.call('subscribe', 'c')", "This Redis command is not allowed from script"),
         ("return redis.call('eval', 'return 1', 0)", "This Redis command is not allowed from script"),
-        ("return redis.call('keys', '*')", "This Redis command is not allowed from script"),
+        ("return redis.call('keys', '*')", "ACL failure in script: User ann has no permissions"),
         ("return redis.call('select', 1)", "a script cannot select another database"),
         (
             "return redis.call('xread', 'block', 0, 'streams', 'app/s', 0)",

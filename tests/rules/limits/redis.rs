@@ -1,8 +1,10 @@
 //! Limits on the Redis gateway.
 
+use nodenomad::client::TRANSACTION_KEYS_MAX;
 use nodenomad::gateway::redis::collections::arguments;
 use nodenomad::gateway::redis::commands::scan;
 use nodenomad::gateway::redis::connection::multi;
+use nodenomad::gateway::redis::values::{budget, lcs};
 use nodenomad::gateway::redis::{self, memory_usage, request};
 use nodenomad::gateway::{OPERATION_TIMEOUT, memory, tls};
 use nodenomad::model::memory::{BYTES_PER_CONNECTION, GATEWAY_CONNECTIONS_MAX};
@@ -112,10 +114,32 @@ pub fn rows() -> Vec<Row> {
             "gateway::redis::collections::oversized_random_samples_are_rejected",
         ),
         (
+            "strings that one `BITOP` combines, one `SORT` looks up, or one `RESTORE` unpacks",
+            format!(
+                "{}, with {} added for each string",
+                bytes(budget::PROCESSED_MAX_BYTES),
+                bytes(budget::STRING_OVERHEAD_BYTES)
+            ),
+            "rejected",
+            "process::redis::values::commands_are_refused_beyond_their_limits",
+        ),
+        (
+            "product of the lengths of the two strings of `LCS`",
+            lcs::CELLS_MAX.to_string(),
+            "rejected",
+            "process::redis::values::commands_are_refused_beyond_their_limits",
+        ),
+        (
+            "keys that `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` examine in a script or `MULTI` block that also writes",
+            TRANSACTION_KEYS_MAX.to_string(),
+            "rejected",
+            "process::redis::values::transactions_list_keys_with_their_own_writes",
+        ),
+        (
             "scan cursors per node",
             format!("{}, holding up to {} of keys", scan::CURSORS_MAX, bytes(scan::CURSORS_MAX_BYTES)),
             "the oldest cursor expires; using it returns `invalid cursor`",
-            "gateway::redis::commands::scan::cursors_resolve_to_positions_until_evicted",
+            "gateway::redis::commands::cursors::cursors_resolve_to_positions_until_evicted",
         ),
         (
             "keys examined by one `SCAN` call",

@@ -12,6 +12,7 @@ pub mod sets;
 pub mod sorted_sets;
 pub mod streams;
 pub mod object_encoding;
+pub mod store_option;
 
 use std::sync::LazyLock;
 
@@ -161,6 +162,10 @@ pub fn keys<'w>(entry: &CommandEntry, args: &'w [Bytes]) -> Vec<&'w Bytes> {
         Zdiffstore | Zinterstore | Zunionstore => args.iter().skip(1).take(1).chain(counted(2)).collect(),
         Blmpop | Bzmpop => counted(2).collect(),
         Object | Xinfo => args.iter().skip(2).take(1).collect(),
+        Memory => args.iter().skip(2).take(1).collect(),
+        Sort | Georadius | Georadiusbymember => {
+            entry.keys(args).chain(store_option::destination(entry.command, args)).collect()
+        }
         Xread => streams::read::keys(args).iter().collect(),
         _ => entry.keys(args).collect(),
     }

@@ -201,6 +201,11 @@ impl WriteBuffer<'_> {
         self.written.insert(key.clone(), KeyWrite { row, is_new: true, pages: changes.pages });
     }
 
+    /// Replaces the key's value and TTL. `pages` are those of a new collection.
+    pub fn put(&mut self, key: &Bytes, row: KeyRow, pages: BTreeMap<PageNumber, Option<Bytes>>) {
+        self.written.insert(key.clone(), KeyWrite { row: Some(row), is_new: true, pages });
+    }
+
     pub fn remove(&mut self, key: &Bytes) {
         self.replace(key, Changes::default());
     }

@@ -51,7 +51,7 @@ const NAMES_MAX: usize = 1000;
 pub fn full_name(entry: &'static CommandEntry, args: &[Bytes]) -> &'static str {
     use Command::*;
     let has_subcommands =
-        matches!(entry.command, Client | CommandInfo | Config | Function | Object | Pubsub | Script | Xinfo);
+        matches!(entry.command, Client | CommandInfo | Config | Function | Memory | Object | Pubsub | Script | Xinfo);
     let named = |arg: &Bytes| {
         subcommands(entry.name).find(|part| is_keyword(arg, &part.name[entry.name.len() + 1..]))
     };
@@ -151,8 +151,11 @@ fn has_movable_keys(command: Command) -> bool {
             | EvalshaRo
             | Fcall
             | FcallRo
+            | Georadius
+            | Georadiusbymember
             | Lmpop
             | Sintercard
+            | Sort
             | Xread
             | Zdiff
             | Zdiffstore

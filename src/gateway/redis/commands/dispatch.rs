@@ -9,8 +9,9 @@ use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::command_docs::help;
 use crate::commands::keyspace::Keyspace;
-use crate::commands::{keys, strings};
+use crate::commands::{keys, scan_in_transaction, strings};
 use crate::reply::Reply;
+use crate::values;
 use nodenomad_client::Error;
 
 /// Executes a command. Returns `None` if it does not access keys.
@@ -38,7 +39,7 @@ async fn execute(
         Some(Err(error_reply)) => return Ok(Some(error_reply)),
         None => {}
     }
-    if matches!((entry.command, args), (Command::Object | Command::Xinfo, [_, arg]) if is_keyword(arg, "HELP"))
+    if matches!((entry.command, args), (Command::Memory | Command::Object | Command::Xinfo, [_, arg]) if is_keyword(arg, "HELP"))
     {
         return Ok(Some(help(entry.name)));
     }
@@ -47,6 +48,12 @@ async fn execute(
     }
     match strings::run(entry.command, args, keyspace).await? {
         Some(reply) => Ok(Some(reply)),
-        None => keys::run(entry.command, args, keyspace).await,
+        None => match keys::run(entry.command, args, keyspace).await? {
+            Some(reply) => Ok(Some(reply)),
+            None if values::find(&args[0]).is_some() => {
+                Box::pin(keyspace.run_value_command(entry, args)).await.map(Some)
+            }
+            None => Box::pin(scan_in_transaction::run(entry.command, args, keyspace)).await,
+        },
     }
 }

@@ -6,12 +6,15 @@ use bytes::Bytes;
 
 use crate::command_table::Command;
 use crate::commands::keyspace::{Keyspace, StoredValue};
-use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX, invalid_time};
+use crate::commands::permissions::storage_key;
+use crate::commands::strings::{NOT_AN_INTEGER, invalid_time};
+use crate::commands::unnamed_keys::Destination;
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_client::Error;
 
 const NO_SUCH_KEY: &str = "ERR no such key";
+const RESERVED_KEY: &str = "ERR keys that start with `_/` are reserved in database 0";
 
 /// Executes a generic key command. Returns `None` for any other command.
 pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Result<Option<Reply>, Error> {
@@ -45,7 +48,7 @@ pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Resul
             _ => Reply::Integer(0),
         },
         Rename | Renamenx => rename(command, keys, &key, &args[2]).await?,
-        Copy => copy(keys, &key, &args[2..]).await?,
+        Copy | Move => Box::pin(copy_or_move(command, keys, args)).await?,
         _ => return Ok(None),
     }))
 }
@@ -147,27 +150,29 @@ async fn rename(command: Command, keys: &mut Keyspace, from: &Bytes, to: &Bytes)
         return Ok(Reply::Integer(0));
     }
     if from != to {
-        keys.copy(from, to, stored).await?;
+        keys.copy(from, keys.database().key(to)?, stored).await?;
         keys.delete(from);
     }
     Ok(if only_if_absent { Reply::Integer(1) } else { Reply::OK })
 }
 
-async fn copy(keys: &mut Keyspace, from: &Bytes, args: &[Bytes]) -> Result<Reply, Error> {
-    let (to, options) = (&args[0], &args[1..]);
-    let replaces = match options {
-        [] => false,
-        [arg] if arg.eq_ignore_ascii_case(b"REPLACE") => true,
-        _ => return Ok(Reply::error(SYNTAX)),
+async fn copy_or_move(command: Command, keys: &mut Keyspace, args: &[Bytes]) -> Result<Reply, Error> {
+    let (from, to) = match Destination::parse(command, args, keys.database()) {
+        Ok(destination) => (&args[1], destination),
+        Err(error_reply) => return Ok(error_reply),
     };
-    if from == to {
+    if (keys.database(), from) == (to.database, to.name) {
         return Ok(Reply::error("ERR source and destination objects are the same"));
     }
+    let Some(target) = storage_key(to.database, to.name) else { return Ok(Reply::error(RESERVED_KEY)) };
     let Some(stored) = keys.get(from).await? else { return Ok(Reply::Integer(0)) };
-    if !replaces && keys.exists(to).await? {
+    if keys.exists_at(&target).await? && !to.replaces {
         return Ok(Reply::Integer(0));
     }
-    keys.copy(from, to, stored).await?;
+    keys.copy(from, target, stored).await?;
+    if command == Command::Move {
+        keys.delete(from);
+    }
     Ok(Reply::Integer(1))
 }
 

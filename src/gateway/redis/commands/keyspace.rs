@@ -9,6 +9,9 @@
 //!
 //! All commands see the same time, that of the snapshot. This module does not commit the transaction.
 
+mod listing;
+mod other_databases;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
@@ -18,13 +21,16 @@ use parking_lot::Mutex;
 use crate::collections::view::{AttemptError, KeyContent, KeyRow, KeyView, KeyWrite, MissingRow, NotLoaded};
 use crate::collections::{self, CommandContext};
 use crate::command_table::CommandEntry;
+use crate::commands::cursors::Cursors;
 use crate::commands::page_cache::{HeadVersion, PageCache, PageWrites};
 use crate::commands::permissions::storage_key;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, TxnMemory};
 use crate::reply::Reply;
+use crate::values;
 use nodenomad_client::{
     Cause, Client, Error, FoundRow, ReadOptions, TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, Txn, Value,
 };
+use nodenomad_gateway::Caller;
 use nodenomad_gateway::page_gc::DeadGeneration;
 use nodenomad_model::collection::{Kind, PageNumber, may_have_pages};
 use nodenomad_model::key::{Database, Key, KeyRange};
@@ -53,6 +59,7 @@ pub struct StoredValue {
 struct Savepoint {
     rows: BTreeMap<Bytes, Option<Option<StoredValue>>>,
     pages: BTreeMap<Key, Option<Option<Bytes>>>,
+    in_other_databases: BTreeMap<Key, Option<Option<StoredValue>>>,
     written_bytes: usize,
 }
 
@@ -74,6 +81,15 @@ pub struct PostCommit {
     pub page_writes: Vec<PageWrites>,
 }
 
+/// What a few commands need from the job that is running.
+pub struct JobContext {
+    pub caller: Caller,
+    pub cursors: Arc<Cursors>,
+}
+
+/// [`collections::run`] or [`values::run`].
+type Attempt = fn(&CommandEntry, &[Bytes], &mut dyn KeyView, CommandContext) -> Result<Reply, AttemptError>;
+
 /// One transaction's view of the keys.
 pub struct Keyspace {
     txn: Txn,
@@ -85,8 +101,11 @@ pub struct Keyspace {
     /// The rows read from the cluster, and (below) the limit on their size.
     found: BTreeMap<Key, Option<FoundRow>>,
     read_limit: ReadLimit,
+    /// The number of keys in the ranges that have joined the read set.
+    listed_keys: usize,
     written: BTreeMap<Bytes, Option<StoredValue>>,
     pages: BTreeMap<Key, Option<Bytes>>,
+    in_other_databases: BTreeMap<Key, Option<StoredValue>>,
     savepoint: Savepoint,
     pub usage: TxnMemory,
     /// For generations, and for commands that choose random elements.
@@ -96,6 +115,8 @@ pub struct Keyspace {
     cache_hits: Mutex<Vec<(Key, Bytes)>>,
     /// The time of the snapshot. If it is set in advance, no snapshot is taken.
     now_ms: OnceLock<u64>,
+    /// `None` outside a job.
+    pub job: Option<JobContext>,
 }
 
 impl StoredValue {
@@ -137,14 +158,17 @@ impl Keyspace {
             returned_limit: ReadLimit::default(),
             found: BTreeMap::new(),
             read_limit: ReadLimit::default(),
+            listed_keys: 0,
             written: BTreeMap::new(),
             pages: BTreeMap::new(),
+            in_other_databases: BTreeMap::new(),
             savepoint: Savepoint::default(),
             usage: TxnMemory::default(),
             rng,
             cache: None,
             cache_hits: Mutex::default(),
             now_ms: OnceLock::new(),
+            job: None,
         }
     }
 
@@ -164,6 +188,10 @@ impl Keyspace {
 
     pub fn database(&self) -> Database {
         self.database
+    }
+
+    pub fn rng(&self) -> &Rng {
+        &self.rng
     }
 
     /// The current time for all commands of this transaction, in milliseconds since the Unix epoch.
@@ -203,8 +231,9 @@ impl Keyspace {
     /// Fails as soon as the writes exceed a transaction limit or the memory that can be reserved. `reply` is
     /// the reply of the command that has just run.
     pub fn check_limits(&self, reply: &Reply) -> Result<(), Error> {
-        let rows = self.written.len() + self.pages.len();
-        if rows > TRANSACTION_KEYS_MAX {
+        let rows = self.written.len() + self.pages.len() + self.in_other_databases.len();
+        // A commit validates the listed ranges key by key, and delays the other writes of their shards meanwhile.
+        if rows > TRANSACTION_KEYS_MAX || rows > 0 && self.listed_keys > TRANSACTION_KEYS_MAX {
             return Err(Error::Invalid(Cause::TransactionKeys { max: TRANSACTION_KEYS_MAX }));
         }
         if self.usage.written_bytes > TRANSACTION_MAX_BYTES {
@@ -253,7 +282,7 @@ impl Keyspace {
 
     /// Whether no command has written anything.
     pub fn is_unchanged(&self) -> bool {
-        self.written.is_empty() && self.pages.is_empty()
+        self.written.is_empty() && self.pages.is_empty() && self.in_other_databases.is_empty()
     }
 
     /// The timestamp of a key's last committed write, ignoring this transaction's own writes.
@@ -289,13 +318,13 @@ impl Keyspace {
         self.savepoint.pages.entry(key).or_insert(before);
     }
 
-    /// Copies a value to another key. For a collection, the cost is proportional to its size.
-    pub async fn copy(&mut self, from: &Bytes, to: &Bytes, stored: StoredValue) -> Result<(), Error> {
+    /// Copies a value to another key, in any database. For a collection, the cost is proportional to its size.
+    pub async fn copy(&mut self, from: &Bytes, target: Key, stored: StoredValue) -> Result<(), Error> {
         let (Some(old), Some((_, head))) = (stored.generation(), stored.collection()) else {
-            self.put(to, stored);
+            self.put_at(target, stored);
             return Ok(());
         };
-        let (source, target, new) = (self.database.key(from)?, self.database.key(to)?, self.rng.number());
+        let (source, new) = (self.database.key(from)?, self.rng.number());
         if may_have_pages(&head) {
             let range = source.pages(old);
             self.now_ms().await?;
@@ -312,7 +341,7 @@ impl Keyspace {
             }
         }
         let value = [&head[..], &new.to_be_bytes()].concat();
-        self.put(to, StoredValue { value: value.into(), ..stored });
+        self.put_at(target, StoredValue { value: value.into(), ..stored });
         Ok(())
     }
 
@@ -330,9 +359,25 @@ impl Keyspace {
         entry: &CommandEntry,
         args: &[Bytes],
     ) -> Result<Reply, Error> {
+        self.run_restarting(collections::run, entry, args).await
+    }
+
+    /// Like [`Keyspace::run_collection_command`], for the commands of [`values`].
+    pub async fn run_value_command(&mut self, entry: &CommandEntry, args: &[Bytes]) -> Result<Reply, Error> {
+        // Some of them compute for milliseconds. A long transaction of those must not stall the node's other tasks.
+        tokio::task::yield_now().await;
+        self.run_restarting(values::run, entry, args).await
+    }
+
+    async fn run_restarting(
+        &mut self,
+        attempt: Attempt,
+        entry: &CommandEntry,
+        args: &[Bytes],
+    ) -> Result<Reply, Error> {
         let context = CommandContext { now_ms: self.now_ms().await?, seed: self.rng.number() };
         loop {
-            let result = collections::run(entry, args, self, context);
+            let result = attempt(entry, args, self, context);
             for (key, page) in std::mem::take(self.cache_hits.get_mut()) {
                 self.keep_cached(key, page)?;
             }
@@ -445,6 +490,7 @@ impl Keyspace {
         }
         restore(&mut self.written, &mut self.savepoint.rows);
         restore(&mut self.pages, &mut self.savepoint.pages);
+        restore(&mut self.in_other_databases, &mut self.savepoint.in_other_databases);
         self.usage.written_bytes = self.savepoint.written_bytes;
     }
 
@@ -461,16 +507,25 @@ impl Keyspace {
             self.rollback_to_savepoint();
             self.returned_limit.reset_to(nested.returned_bytes);
         }
-        let Savepoint { rows, pages, .. } = std::mem::replace(&mut self.savepoint, nested.outer);
-        rows.into_iter().for_each(|(name, before)| _ = self.savepoint.rows.entry(name).or_insert(before));
-        pages.into_iter().for_each(|(key, before)| _ = self.savepoint.pages.entry(key).or_insert(before));
+        fn merge<K: Ord, V>(outer: &mut BTreeMap<K, V>, inner: BTreeMap<K, V>) {
+            inner.into_iter().for_each(|(key, before)| _ = outer.entry(key).or_insert(before));
+        }
+        let Savepoint { rows, pages, in_other_databases, written_bytes: _ } =
+            std::mem::replace(&mut self.savepoint, nested.outer);
+        merge(&mut self.savepoint.rows, rows);
+        merge(&mut self.savepoint.pages, pages);
+        merge(&mut self.savepoint.in_other_databases, in_other_databases);
     }
 
     /// Passes all buffered writes to the transaction.
     pub async fn finish(self) -> Result<PostCommit, Error> {
         let (mut garbage, mut ready_keys, mut page_writes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut rows = Vec::with_capacity(self.written.len());
         for (name, stored) in &self.written {
-            let key = self.database.key(name)?;
+            rows.push((self.database.key(name)?, Some(name), stored));
+        }
+        rows.extend(self.in_other_databases.iter().map(|(key, stored)| (key.clone(), None, stored)));
+        for (key, own_name, stored) in rows {
             // The shard's leader garbage-collects the pages of a deleted collection, so only overwritten ones
             // are listed here.
             if let Some(old) = self.found.get(&key).cloned().flatten().map(StoredValue::from)
@@ -494,7 +549,7 @@ impl Keyspace {
                 Some(at_ms) => self.txn.write_until(key, value.clone(), *kind, at_ms).await?,
             }
             if *kind == RowKind::Collection {
-                ready_keys.push(name.clone());
+                ready_keys.extend(own_name.cloned());
             }
         }
         for (key, page) in self.pages {

@@ -9,7 +9,9 @@ use bytes::Bytes;
 
 use crate::collections;
 use crate::collections::arguments::is_keyword;
+use crate::collections::store_option;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
+use crate::commands::unnamed_keys;
 use crate::reply::Reply;
 use nodenomad_gateway::{Caller, ReadPurpose, RequiredPermission};
 use nodenomad_model::access::Verb;
@@ -33,6 +35,13 @@ pub fn read_purpose(entry: &CommandEntry, args: &[Bytes]) -> ReadPurpose {
 pub fn is_allowed(caller: &Caller, database: Database, entry: &CommandEntry, args: &[Bytes]) -> bool {
     let (reads, writes) =
         (returns_data(entry, args), matches!(entry.access, KeyAccess::Write | KeyAccess::ReadWrite));
+    let writes = writes
+        && (!store_option::is_accepted(entry.command)
+            || store_option::destination(entry.command, args).is_some());
+    let unnamed = unnamed_keys::ranges(entry.command, args, database);
+    if !unnamed.iter().all(|(verb, range)| caller.is_allowed_on_range(*verb, range)) {
+        return false;
+    }
     collections::keys(entry, args).into_iter().all(|name| match storage_key(database, name) {
         Some(key) => {
             let has_permission =

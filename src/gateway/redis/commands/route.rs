@@ -10,6 +10,7 @@ use crate::command_table::{Command, CommandEntry};
 use crate::commands::available;
 use crate::commands::permissions::storage_key;
 use crate::reply::Reply;
+use crate::values;
 use nodenomad_model::class::{Classes, Storage, Writes};
 use nodenomad_model::key::Database;
 use nodenomad_model::tier;
@@ -42,7 +43,9 @@ pub fn route(
         let owner = storage_key(database, name).and_then(|key| classes.find(&key));
         let own = match owner {
             Some(owner) if owner.class.storage == Storage::Memory => {
-                if is_in_multi || !works_in_memory(entry.command) {
+                if is_in_multi
+                    || !(works_in_memory(entry.command) || values::fits_one_string(entry.command, args))
+                {
                     let name = if is_in_multi { "multi" } else { entry.name };
                     let what = format!("{} commands", name.to_uppercase());
                     return Err(Reply::error(format!("ERR {}", tier::unsupported(&what, &owner.prefix))));

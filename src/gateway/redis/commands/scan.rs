@@ -1,19 +1,14 @@
-//! Commands that iterate over all keys: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
-//!
-//! A Redis cursor is a number, but a scan position is a key. So the gateway stores the position and returns a
-//! number that refers to it. The position is kept until newer cursors evict it.
+//! Commands that iterate over all keys: `SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY`, `FLUSHDB` and `FLUSHALL`.
 //!
 //! A key that exists from the first call of a scan to the last is returned. A scan does not read from a
 //! single snapshot.
-
-use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::future::ready;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
-use parking_lot::Mutex;
 
+use crate::commands::random_key;
 use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::number::parse_integer;
@@ -23,62 +18,24 @@ use nodenomad_gateway::memory::Reservation;
 use nodenomad_model::class::Writes;
 use nodenomad_model::collection::Kind;
 use nodenomad_model::glob;
-use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::wire::{Delete, Operation, operation::Change};
+use nodenomad_net::rng::Rng;
 
-/// The maximum number of stored cursors. The oldest is evicted first.
-pub const CURSORS_MAX: usize = 16_384;
-/// The maximum total size of the keys stored for cursors.
-pub const CURSORS_MAX_BYTES: usize = 8 << 20;
+pub use crate::commands::cursors::{CURSORS_MAX, CURSORS_MAX_BYTES, Cursors};
+
 /// The maximum number of keys that one `SCAN` call examines.
 pub const COUNT_MAX: u64 = 10_000;
 const DEFAULT_COUNT: u64 = 10;
+pub const INVALID_CURSOR: &str = "ERR invalid cursor";
 /// The number of keys deleted per transaction. This many fit even if they have the maximum length.
 const DELETE_BATCH_KEYS: u64 = 2000;
-/// The bit position of the node ID in a cursor, which lets other nodes reject the cursor.
-const NODE_SHIFT: u32 = 40;
-
-/// Maps cursors to scan positions.
-pub struct Cursors {
-    node: NodeId,
-    table: Mutex<CursorTable>,
-}
-
-#[derive(Default)]
-struct CursorTable {
-    last: u64,
-    positions: BTreeMap<u64, Key>,
-    bytes: usize,
-}
-
-impl Cursors {
-    pub fn new(node: NodeId) -> Cursors {
-        Cursors { node, table: Mutex::default() }
-    }
-
-    fn insert(&self, next: Key) -> u64 {
-        let mut table = self.table.lock();
-        table.last += 1;
-        table.bytes += next.name().len();
-        let cursor = (self.node.0 << NODE_SHIFT) + table.last;
-        table.positions.insert(cursor, next);
-        while table.positions.len() > CURSORS_MAX || table.bytes > CURSORS_MAX_BYTES {
-            table.bytes -= table.positions.pop_first().map_or(0, |(_, oldest)| oldest.name().len());
-        }
-        cursor
-    }
-
-    fn find(&self, cursor: u64) -> Option<Key> {
-        self.table.lock().positions.get(&cursor).cloned()
-    }
-}
 
 /// The arguments of `SCAN`.
 pub struct ScanArgs {
     cursor: u64,
     pattern: Option<Bytes>,
-    count: u64,
+    pub count: u64,
     /// Return only keys of this type, named as `TYPE` names it.
     kind: Option<Bytes>,
 }
@@ -86,7 +43,7 @@ pub struct ScanArgs {
 impl ScanArgs {
     pub fn parse(args: &[Bytes]) -> Result<ScanArgs, Reply> {
         let cursor = std::str::from_utf8(&args[0]).ok().and_then(|text| text.parse().ok());
-        let cursor = cursor.ok_or_else(|| Reply::error("ERR invalid cursor"))?;
+        let cursor = cursor.ok_or_else(|| Reply::error(INVALID_CURSOR))?;
         let mut scan = ScanArgs { cursor, pattern: None, count: DEFAULT_COUNT, kind: None };
         for option in args[1..].chunks(2) {
             let [name, value] = option else { return Err(Reply::error(SYNTAX)) };
@@ -116,23 +73,28 @@ impl ScanArgs {
         cursors: &Cursors,
         memory: &Reservation,
     ) -> Result<Reply, Error> {
-        let mut range = range;
-        if self.cursor != 0 {
-            match cursors.find(self.cursor).filter(|next| range.contains(next)) {
-                Some(next) => range.start = next,
-                None => return Ok(Reply::error("ERR invalid cursor")),
-            }
-        }
+        let Some(range) = self.remaining(range, cursors) else { return Ok(Reply::error(INVALID_CURSOR)) };
         let query = RangeQuery { limit: Some(self.count), ..RangeQuery::new(range.clone()) };
         let listed = collect(client.keys(query), memory).await?;
-        let next = match listed.last() {
-            Some(last) if listed.len() as u64 == self.count => {
-                cursors.insert(range.start.in_same_keyspace(&last.key)?.successor())
-            }
-            _ => 0,
-        };
+        let last = listed.last().filter(|_| listed.len() as u64 == self.count);
+        let next = last.map(|last| range.start.sibling(&last.key).successor());
+        Ok(self.reply(listed, next, cursors))
+    }
+
+    /// The part of the range from the cursor on, or `None` if the cursor is invalid.
+    pub fn remaining(&self, range: KeyRange, cursors: &Cursors) -> Option<KeyRange> {
+        if self.cursor == 0 {
+            return Some(range);
+        }
+        let next = cursors.find(self.cursor).filter(|next| range.contains(next))?;
+        Some(KeyRange::new(next, range.end))
+    }
+
+    /// The reply for one page of keys. `next` is where the scan continues.
+    pub fn reply(&self, listed: Vec<ListedKey>, next: Option<Key>, cursors: &Cursors) -> Reply {
+        let cursor = next.map_or(0, |next| cursors.insert(next));
         let found = listed.into_iter().filter(|item| self.matches(item)).map(|item| Reply::Bulk(item.key));
-        Ok(Reply::Array(vec![Reply::bulk(next.to_string()), Reply::Array(found.collect())]))
+        Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found.collect())])
     }
 
     fn matches(&self, listed: &ListedKey) -> bool {
@@ -177,6 +139,18 @@ pub async fn count(client: &Client, range: KeyRange) -> Result<Reply, Error> {
     Ok(Reply::Integer(counted.try_fold(0, |count, _| async move { Ok(count + 1) }).await?))
 }
 
+/// `RANDOMKEY`: one of the keys in a range.
+pub async fn random(client: &Client, range: KeyRange, rng: &Rng) -> Result<Reply, Error> {
+    let (_, candidates) = random_key::candidates(|query| client.keys(query), range, rng).await?;
+    Ok(any_of(&candidates, rng))
+}
+
+/// A random one of these keys, or nil if there are none.
+pub fn any_of(keys: &[ListedKey], rng: &Rng) -> Reply {
+    let chosen = keys.get(rng.between(0, keys.len().max(1) as u64) as usize);
+    Reply::bulk_or_nil(chosen.map(|listed| listed.key.clone()))
+}
+
 /// Deletes all keys in a range, one batch at a time. This is not atomic: other clients see the range empty
 /// gradually, and their concurrent writes may survive.
 pub async fn remove_all(client: &Client, range: KeyRange, memory: &Reservation) -> Result<Reply, Error> {
@@ -213,20 +187,6 @@ pub async fn remove_all(client: &Client, range: KeyRange, memory: &Reservation) 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn cursors_resolve_to_positions_until_evicted() {
-        let cursors = Cursors::new(NodeId(3));
-        let key = |n: usize| Key::from_name(format!("k{n}").as_bytes()).unwrap();
-        let first = cursors.insert(key(0));
-        assert_eq!(cursors.find(first), Some(key(0)));
-        assert_eq!(Cursors::new(NodeId(4)).find(first), None);
-        let last = (1..=CURSORS_MAX).map(|n| cursors.insert(key(n))).last().unwrap();
-        assert_eq!((cursors.find(first), cursors.find(last)), (None, Some(key(CURSORS_MAX))));
-        let long = Key::from_name(&[b'k'; 4096]).unwrap();
-        (0..CURSORS_MAX_BYTES / 4096).for_each(|_| _ = cursors.insert(long.clone()));
-        assert_eq!(cursors.find(last), None);
-    }
 
     #[test]
     fn pattern_prefix_narrows_the_scanned_range() {

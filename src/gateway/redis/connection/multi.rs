@@ -36,7 +36,7 @@ impl Session {
         let queue = self.queue.as_mut().expect("the caller has checked that MULTI is active");
         queue.bytes += args.iter().map(Bytes::len).sum::<usize>();
         let error_reply = match entry.command {
-            Command::Scan | Command::Keys | Command::Dbsize | Command::Flushall | Command::Flushdb => {
+            Command::Flushall | Command::Flushdb => {
                 Some(format!("ERR {} iterates over all keys and is not supported inside MULTI", entry.name))
             }
             Command::Hello

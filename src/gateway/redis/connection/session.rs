@@ -191,6 +191,7 @@ impl Session {
             commands: Arc::new(commands),
             scripts: None,
             has_waited: false,
+            cursors: Arc::clone(&self.gateway.cursors),
         }
     }
 
@@ -353,7 +354,7 @@ impl Session {
         let (verb, range) = match (entry.command, &scan) {
             (_, Some(scan)) => (Verb::Read, scan.range(self.database)),
             (Command::Keys, _) => (Verb::Read, glob::range(self.database, &args[1])),
-            (Command::Dbsize, _) => (Verb::Read, all),
+            (Command::Dbsize | Command::Randomkey, _) => (Verb::Read, all),
             (Command::Flushdb | Command::Flushall, _) if !is_flush_mode(&args[1..]) => {
                 return Ok(Reply::error(SYNTAX));
             }
@@ -384,6 +385,7 @@ impl Session {
             }
             (Command::Keys, _) => memory.retry(|| scan::keys(client, range.clone(), &args[1], memory)).await,
             (Command::Dbsize, _) => scan::count(client, range).await,
+            (Command::Randomkey, _) => scan::random(client, range, &self.gateway.host.rng().fork()).await,
             (Command::Flushall, _) => {
                 for database in (0..Database::COUNT).filter_map(Database::new) {
                     let client = client.database(database);

@@ -18,7 +18,7 @@ use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::keyspace::Keyspace;
-use crate::commands::{dispatch, permissions};
+use crate::commands::{dispatch, permissions, unnamed_keys};
 use crate::error_replies::oversized_message;
 use crate::memory_usage::WRITE_COPIES;
 use crate::number::parse_integer;
@@ -229,6 +229,8 @@ impl<'a> CommandExecutor<'a> {
         };
         self.effects.used_undeclared_keys |=
             !collections::keys(entry, args).iter().all(|key| self.declared_keys.contains(key));
+        self.effects.used_undeclared_keys |=
+            !unnamed_keys::ranges(entry.command, args, self.keys.database()).is_empty();
         match entry.command {
             Command::Ping => Ok(args.get(1).map_or(Reply::Status("PONG"), |arg| Reply::Bulk(arg.clone()))),
             Command::Echo => Ok(Reply::Bulk(args[1].clone())),
@@ -309,6 +311,7 @@ fn is_allowed_in_scripts(entry: &CommandEntry) -> bool {
     match entry.command {
         Command::Watch => false,
         Command::Ping | Command::Echo | Command::Time | Command::Publish | Command::Select => true,
+        Command::Keys | Command::Scan | Command::Dbsize | Command::Randomkey => true,
         _ => entry.access != KeyAccess::None,
     }
 }

@@ -35,7 +35,7 @@ use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::{Host, ReadPurpose};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Database, Key};
+use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::KeyNotice;
 
@@ -307,7 +307,9 @@ fn shard_queue(job: &Job, keys: &[Key]) -> Option<QueueName> {
     }
     let map = job.caller.client(ReadPurpose::ForCaller).map();
     let route = map.route(keys.first()?)?;
-    keys.iter().all(|key| route.range.contains(key)).then_some(QueueName::Shard(job.database, route.shard))
+    // The ranges also cover keys that the job reaches through a pattern or in another database.
+    let is_inside = |range: &KeyRange| route.range.intersection(range) == *range;
+    job.ranges().iter().all(is_inside).then_some(QueueName::Shard(job.database, route.shard))
 }
 
 /// Whether the error of a whole batch is also the result of this job. Otherwise the job may succeed alone.

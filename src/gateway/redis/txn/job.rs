@@ -12,9 +12,10 @@ use crate::collections;
 use crate::command_table::{Command, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
-use crate::commands::dispatch;
-use crate::commands::keyspace::Keyspace;
+use crate::commands::cursors::Cursors;
+use crate::commands::keyspace::{JobContext, Keyspace};
 use crate::commands::permissions::{read_purpose, storage_key};
+use crate::commands::{dispatch, unnamed_keys};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use crate::reply::Reply;
 use crate::script::ScriptPlan;
@@ -39,6 +40,7 @@ pub struct Job {
     pub scripts: Option<ScriptPlan>,
     /// The only command is a blocking one that has already waited.
     pub has_waited: bool,
+    pub cursors: Arc<Cursors>,
 }
 
 /// Commands, each with all its arguments.
@@ -93,6 +95,7 @@ impl Job {
                     | Exists
                     | Type
                     | Object
+                    | Memory
                     | Expire
                     | Pexpire
                     | Expireat
@@ -121,11 +124,16 @@ impl Job {
 
     /// The job's keys as ranges. The job reads nothing outside them.
     pub fn ranges(&self) -> Vec<KeyRange> {
+        let unnamed = self
+            .commands
+            .iter()
+            .flat_map(|(command, args)| unnamed_keys::ranges(*command, args, self.database));
+        let unnamed = unnamed.map(|(_, range)| range).filter(|range| !range.is_empty());
         if self.scripts.as_ref().is_some_and(ScriptPlan::uses_undeclared_keys) {
-            return vec![self.database.range()];
+            return unnamed.chain([self.database.range()]).collect();
         }
         let keys = self.keys().filter_map(|key| storage_key(self.database, key));
-        keys.map(|key| KeyRange::of(&key)).collect()
+        keys.map(|key| KeyRange::of(&key)).chain(unnamed).collect()
     }
 
     /// The total size of the commands' arguments.
@@ -136,6 +144,7 @@ impl Job {
     /// Executes the job in a transaction, without committing it.
     pub async fn run(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
         keyspace.usage.charge_to(&self.memory);
+        keyspace.job = Some(JobContext { caller: self.caller.clone(), cursors: Arc::clone(&self.cursors) });
         keyspace.usage.retain(self.overhead_bytes())?;
         let watched: Vec<Bytes> = self.watched.iter().map(|(key, _)| key.clone()).collect();
         keyspace.prefetch(&watched).await?;
@@ -170,6 +179,7 @@ impl Job {
         let reading = self.commands.iter().filter_map(|(_, args)| {
             let entry = find(&args[0])?;
             let reads = matches!(entry.access, KeyAccess::Read | KeyAccess::ReadWrite)
+                || matches!(entry.command, Command::Geoadd | Command::Pfadd | Command::Restore)
                 || collections::find(&args[0]).is_some();
             reads.then(|| collections::keys(entry, args))
         });

@@ -1,0 +1,113 @@
+//! The compact sequences that Redis embeds in RDB strings: listpacks, the ziplists that preceded them, and intsets.
+//! Integer elements are returned as text.
+
+use bytes::Bytes;
+
+use super::rdb::{Reader, malformed, require};
+use crate::collections::view::CommandError;
+use crate::number::parse_integer;
+use crate::values::budget::Budget;
+
+const END: u8 = 0xff;
+const LISTPACK_HEADER_BYTES: usize = 6;
+/// The element count in a header stops at this value.
+const COUNT_UNKNOWN: u16 = u16::MAX;
+
+pub fn read_intset(bytes: Bytes, budget: &mut Budget) -> Result<Vec<Bytes>, CommandError> {
+    let mut reader = Reader(bytes);
+    let (width, count) = (reader.little_endian(4)?, reader.little_endian(4)?);
+    require(matches!(width, 2 | 4 | 8) && width * count == reader.0.len() as u64)?;
+    (0..count).map(|_| budget.charge(width as usize).and_then(|()| reader.integer(width))).collect()
+}
+
+pub fn read_listpack(bytes: Bytes, budget: &mut Budget) -> Result<Vec<Bytes>, CommandError> {
+    read_sequence(bytes, 0, budget, |first, reader| {
+        let before = reader.0.len();
+        let element = match first {
+            ..0x80 => first.to_string().into(),
+            0x80..0xc0 => reader.take((first & 0x3f).into())?,
+            // A 13-bit integer. The shifts extend its sign.
+            0xc0..0xe0 => (i16::from_be_bytes([first, reader.byte()?]) << 3 >> 3).to_string().into(),
+            0xe0..0xf0 => {
+                reader.byte().and_then(|low| reader.take(u16::from_be_bytes([first & 0xf, low]).into()))?
+            }
+            0xf0 => reader.little_endian(4).and_then(|bytes| reader.take(bytes))?,
+            0xf1..=0xf3 => reader.integer(u64::from(first - 0xf1) + 2)?,
+            0xf4 => reader.integer(8)?,
+            _ => return Err(malformed()),
+        };
+        let expected = back_length(1 + before - reader.0.len());
+        require(reader.take(expected.len() as u64)? == expected)?;
+        Ok(element)
+    })
+}
+
+pub fn read_ziplist(bytes: Bytes, budget: &mut Budget) -> Result<Vec<Bytes>, CommandError> {
+    // The header also has the offset of the last element, and each element starts with the length of the previous one.
+    read_sequence(bytes, 4, budget, |previous_length, reader| {
+        reader.take(if previous_length == 0xfe { 4 } else { 0 })?;
+        match reader.byte()? {
+            first @ ..=0x80 => reader.length_from(first).and_then(|bytes| reader.take(bytes)),
+            0xfe => reader.integer(1),
+            0xc0 => reader.integer(2),
+            0xf0 => reader.integer(3),
+            0xd0 => reader.integer(4),
+            0xe0 => reader.integer(8),
+            first @ 0xf1..=0xfd => Ok((first - 0xf1).to_string().into()),
+            _ => Err(malformed()),
+        }
+    })
+}
+
+/// Reads the total size, skips `skipped_bytes`, and reads the count and the elements. `read_element` gets an
+/// element's first byte.
+fn read_sequence(
+    bytes: Bytes,
+    skipped_bytes: u64,
+    budget: &mut Budget,
+    read_element: impl Fn(u8, &mut Reader) -> Result<Bytes, CommandError>,
+) -> Result<Vec<Bytes>, CommandError> {
+    let (total_bytes, mut reader, mut elements) = (bytes.len() as u64, Reader(bytes), Vec::new());
+    require(reader.little_endian(4)? == total_bytes)?;
+    reader.take(skipped_bytes)?;
+    let count = reader.little_endian(2)?;
+    while let Some(first) = Some(reader.byte()?).filter(|byte| *byte != END) {
+        // The bytes of the elements were charged with the enclosing string.
+        budget.charge(0)?;
+        elements.push(read_element(first, &mut reader)?);
+    }
+    require(reader.0.is_empty() && (count == u64::from(COUNT_UNKNOWN) || count == elements.len() as u64))?;
+    Ok(elements)
+}
+
+pub fn write_listpack(elements: &[Bytes]) -> Vec<u8> {
+    let mut bytes = vec![0; LISTPACK_HEADER_BYTES];
+    for element in elements {
+        let start = bytes.len();
+        match (Some(&element[..]).filter(|text| text.len() <= 20).and_then(parse_integer), element.len()) {
+            (Some(number @ 0..0x80), _) => bytes.push(number as u8),
+            (Some(number @ -0x1000..0x1000), _) => {
+                bytes.extend((0xc000 | number as u16 & 0x1fff).to_be_bytes())
+            }
+            (Some(number), _) => bytes.extend([0xf4].into_iter().chain(number.to_le_bytes())),
+            (None, length @ ..0x40) => bytes.extend([0x80 | length as u8].iter().chain(element)),
+            (None, length) => {
+                bytes.extend([0xf0].iter().chain(&(length as u32).to_le_bytes()).chain(element))
+            }
+        }
+        bytes.extend(back_length(bytes.len() - start));
+    }
+    bytes.push(END);
+    let (total_bytes, count) = (bytes.len() as u32, u16::try_from(elements.len()).unwrap_or(COUNT_UNKNOWN));
+    bytes[..4].copy_from_slice(&total_bytes.to_le_bytes());
+    bytes[4..LISTPACK_HEADER_BYTES].copy_from_slice(&count.to_le_bytes());
+    bytes
+}
+
+/// The size that follows a listpack element, in groups of seven bits, for reading backward.
+fn back_length(bytes: usize) -> Vec<u8> {
+    // From two groups on, Redis does not use the highest value that would fit.
+    let groups = 1 + [128, 16_383, 2_097_151, 268_435_455].iter().filter(|limit| bytes >= **limit).count();
+    let group = |at: usize| (bytes >> (7 * at) & 0x7f) as u8 | if at + 1 < groups { 0x80 } else { 0 };
+    (0..groups).rev().map(group).collect()
+}

@@ -1,0 +1,55 @@
+//! HyperLogLog commands, which estimate the number of distinct elements in a string of at most 12 KiB.
+//!
+//! The hash function, the estimator and the string format are those of Redis, so values can be copied in both
+//! directions and give the same estimates. Unlike in Redis, `PFCOUNT` never writes its result into the value,
+//! because a read would then need a commit.
+
+mod estimate;
+mod sketch;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::string_value;
+use crate::collections::view::{CommandError, WriteBuffer};
+use crate::reply::Reply;
+use sketch::Sketch;
+
+/// `PFADD key [element ...]`
+pub fn add(args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
+    let stored = string_value::read(&args[1], keys)?;
+    let mut sketch = stored.as_deref().map_or(Ok(Sketch::default()), Sketch::decode)?;
+    let mut is_changed = stored.is_none();
+    for element in &args[2..] {
+        let (index, rank) = estimate::register_of(element);
+        is_changed |= sketch.raise(index, rank);
+    }
+    if is_changed {
+        string_value::update(&args[1], sketch.encode(), keys)?;
+    }
+    Ok(Reply::flag(is_changed))
+}
+
+/// `PFCOUNT key ...`
+pub fn count(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
+    let histogram = union(&args[1..], keys)?.histogram();
+    Ok(Reply::Integer(estimate::cardinality(&histogram)))
+}
+
+/// `PFMERGE destination [key ...]`. The destination is one of the sources.
+pub fn merge(args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
+    let union = union(&args[1..], keys)?;
+    string_value::update(&args[1], union.encode(), keys)?;
+    Ok(Reply::OK)
+}
+
+fn union(names: &[Bytes], keys: &WriteBuffer) -> Result<Sketch, CommandError> {
+    let (mut union, mut seen) = (Sketch::default(), BTreeSet::new());
+    for name in names.iter().filter(|name| seen.insert(*name)) {
+        if let Some(stored) = string_value::read(name, keys)? {
+            union.merge(&Sketch::decode(&stored)?);
+        }
+    }
+    Ok(union)
+}

@@ -127,7 +127,7 @@ impl FunctionCommand<'_> {
         Ok(Reply::OK)
     }
 
-    async fn restore(&self, payload: &[u8], policy: &Bytes) -> Result<Reply, FunctionError> {
+    async fn restore(&self, payload: &Bytes, policy: &Bytes) -> Result<Reply, FunctionError> {
         const ACTION: &str = "restore function libraries";
         self.cache.store.authorize(self.caller, ACTION)?;
         let [appends, replaces, flushes] =

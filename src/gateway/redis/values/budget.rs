@@ -10,7 +10,7 @@ pub const STRING_OVERHEAD_BYTES: usize = 32;
 
 /// The bytes that a command has processed so far.
 #[derive(Default)]
-pub(super) struct Budget(usize);
+pub(crate) struct Budget(usize);
 
 impl Budget {
     /// Accounts for one string, before it is allocated.

@@ -12,7 +12,7 @@ mod hyperloglog;
 pub mod lcs;
 mod geo;
 pub mod sort;
-mod dump;
+pub(crate) mod dump;
 mod stored_size;
 
 use bytes::Bytes;

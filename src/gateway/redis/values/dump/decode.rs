@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::packed::{read_intset, read_listpack, read_ziplist};
 use super::rdb::{self, Reader, malformed, require};
-use super::stream;
+use super::{groups, stream};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
 use crate::error_replies::TOO_LONG;
 use crate::number::parse_score;
@@ -65,6 +65,7 @@ pub fn value(payload: &Bytes, keys: &WriteBuffer) -> Result<Value, CommandError>
         rdb::STREAM | rdb::STREAM_7_0 => {
             let mut new = keys.create::<Stream>()?;
             stream::read(reader, budget, &mut new)?;
+            groups::read(encoding, reader, budget, &mut new)?;
             finish(new)?
         }
         _ => return Err(malformed()),

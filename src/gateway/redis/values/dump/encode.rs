@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::rdb::{self, Writer};
-use super::stream;
+use super::{groups, stream};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
 use nodenomad_model::collection::Kind;
 use nodenomad_model::collection::dict::{Hash, Set};
@@ -57,7 +57,9 @@ fn collection(kind: Kind, key: &Bytes, keys: &WriteBuffer, writer: &mut Writer) 
         }
         Kind::Stream => {
             writer.raw(&[rdb::STREAM]);
-            stream::write(&mut keys.open(key)?, writer)?;
+            let mut opened = keys.open(key)?;
+            stream::write(&mut opened, writer)?;
+            groups::write(&mut opened, writer)?;
         }
     }
     Ok(())

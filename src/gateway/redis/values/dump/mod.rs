@@ -4,9 +4,10 @@
 //! plainest encoding of each type, which Redis converts when it loads the value. `RESTORE` also reads the compact
 //! encodings that Redis writes.
 
-mod rdb;
+pub(crate) mod rdb;
 mod packed;
 mod stream;
+mod groups;
 mod decode;
 mod encode;
 

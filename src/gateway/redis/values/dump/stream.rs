@@ -1,4 +1,5 @@
-//! The RDB encoding of a stream: nodes of entries, followed by the stream's counters and its consumer groups.
+//! The RDB encoding of a stream: nodes of entries, followed by the stream's counters. Its consumer groups come next
+//! ([`super::groups`]).
 //!
 //! A node is a base ID and a listpack. The listpack starts with the numbers of live and deleted entries, and with the
 //! field names that entries can share. Each entry has flags, its ID as a difference from the base, its fields, and the
@@ -24,14 +25,13 @@ pub fn write(stream: &mut Stream, writer: &mut Writer) -> Result<(), CommandErro
         writer.string(&[node[0].0.ms.to_be_bytes(), node[0].0.sequence.to_be_bytes()].concat());
         writer.string(&packed::write_listpack(&node_elements(node)));
     }
-    let (first, groups) = (entries.first().map_or(Id::default(), |(id, _)| *id), 0);
+    let first = entries.first().map_or(Id::default(), |(id, _)| *id);
     writer.length(stream.len());
     for id in [stream.last, first, stream.last_deleted] {
         writer.length(id.ms);
         writer.length(id.sequence);
     }
     writer.length(stream.added);
-    writer.length(groups);
     Ok(())
 }
 
@@ -73,10 +73,7 @@ pub fn read(reader: &mut Reader, budget: &mut Budget, stream: &mut Stream) -> Re
         last >= stream.last && last >= last_deleted && (stream.len()..=i64::MAX as u64).contains(&added),
     )?;
     (stream.last, stream.last_deleted, stream.added) = (last, last_deleted, added);
-    match reader.length()? {
-        0 => Ok(()),
-        _ => Err(CommandError::reject("ERR RESTORE does not support streams with consumer groups")),
-    }
+    Ok(())
 }
 
 fn read_node(

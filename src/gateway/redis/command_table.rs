@@ -215,12 +215,18 @@ pub enum Command {
     Zunion,
     Zunionstore,
     // Streams.
+    Xack,
     Xadd,
+    Xautoclaim,
+    Xclaim,
     Xdel,
+    Xgroup,
     Xinfo,
     Xlen,
+    Xpending,
     Xrange,
     Xread,
+    Xreadgroup,
     Xrevrange,
     Xsetid,
     Xtrim,
@@ -255,6 +261,7 @@ impl CommandEntry {
             (Blmove | Blmpop | Blpop | Brpop | Brpoplpush | Bzmpop | Bzpopmax | Bzpopmin | Xread, _) => {
                 CommandKind::Blocking
             }
+            (Xreadgroup, _) => CommandKind::Blocking,
             (Command::Keys | Dbsize | Flushall | Flushdb | Randomkey | Scan, _) => CommandKind::Scan,
             (Psubscribe | Publish | Pubsub | Punsubscribe | Subscribe | Unsubscribe, _) => {
                 CommandKind::Message

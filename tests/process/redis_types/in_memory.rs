@@ -41,7 +41,7 @@ impl InMemory {
             return Reply::error(format!("ERR wrong number of arguments for '{}' command", entry.name));
         }
         self.seed += 1;
-        let moment = CommandContext { now_ms: 5, seed: self.seed };
+        let moment = CommandContext { now_ms: 1_700_000_000_000, seed: self.seed };
         self.memory.evict_all();
         loop {
             match collections::run(entry, args, &mut self.memory, moment) {

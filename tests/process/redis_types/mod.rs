@@ -10,6 +10,7 @@ mod server;
 mod in_memory;
 mod random;
 mod value;
+mod groups;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,12 +94,24 @@ struct Report {
 impl Report {
     /// Runs the commands of one seed on both implementations.
     fn run_seed(&mut self, seed: u64, steps: usize, subject: &mut dyn Executor, reference: &mut RespServer) {
+        self.run_commands(seed, steps, |rng, _| random::command(rng, seed), subject, reference);
+    }
+
+    /// Like `run_seed`, with the commands that `generate` returns for each step.
+    fn run_commands(
+        &mut self,
+        seed: u64,
+        steps: usize,
+        generate: impl Fn(&mut Rng, usize) -> Vec<String>,
+        subject: &mut dyn Executor,
+        reference: &mut RespServer,
+    ) {
         let mut rng = Rng::new(seed);
         reference.execute(&["HELLO".to_owned(), if uses_resp3(seed) { "3" } else { "2" }.to_owned()]);
         reference.clear();
         let mut history = Vec::new();
         for step in 0..steps {
-            let args = random::command(&mut rng, seed);
+            let args = generate(&mut rng, step);
             history.push(args.join(" "));
             let mut done = compare(subject, reference, &args);
             if done == Ok(true) {
@@ -191,6 +204,8 @@ fn in_memory_replies_match_redis() {
     let (mut report, seeds) = (Report::default(), seeds(12));
     for seed in &seeds {
         report.run_seed(*seed, STEPS, &mut InMemory::new(uses_resp3(*seed), *seed), &mut reference);
+        let mut subject = InMemory::new(uses_resp3(*seed), *seed);
+        report.run_commands(*seed, STEPS, random::group_command, &mut subject, &mut reference);
     }
     let succeeded = report.finish();
     let never_succeeded =
@@ -225,6 +240,8 @@ fn gateway_replies_match_redis() {
         subject.execute(&["HELLO".to_owned(), if uses_resp3(seed) { "3" } else { "2" }.to_owned()]);
         subject.clear();
         report.run_seed(seed, STEPS / 3, &mut subject, &mut reference);
+        subject.clear();
+        report.run_commands(seed, STEPS / 8, random::group_command, &mut subject, &mut reference);
     }
     report.finish();
 }

@@ -132,6 +132,45 @@ const STREAMS: &str = "XADD %k %d %nn|XADD %k %d %nn*|XADD %k %d %nn|XADD %k ?NO
     XTRIM %k ?MAXLEN/MINID/nope ?/= %i|XREAD ?/COUNT_%c STREAMS %k %k %d %d|XREAD STREAMS %k ?$/0/>|\
     XSETID %k %d ?/ENTRIESADDED_%i ?/MAXDELETEDID_%d|XINFO STREAM %k ?/FULL|XINFO GROUPS %k|XADD %k %d %n";
 
+/// `%g` is a stream and a group, `%u` a consumer, `%p` an ID that may be pending, and `%t` an idle time that is either
+/// zero or far from every idle time in the test.
+const GROUPS: &str = "XGROUP CREATE %g ?0/$/%p/- ?/MKSTREAM/MKSTREAM_ENTRIESREAD_%c/ENTRIESREAD_%c/nope|\
+    XGROUP CREATE %g 0 MKSTREAM|XGROUP SETID %g ?0/$/%p/%p/-/+/x ?//ENTRIESREAD_%c/MKSTREAM|\
+    XGROUP ?CREATECONSUMER/CREATECONSUMER/DELCONSUMER/DESTROY/nope %g ?%u/%u/%u/|\
+    XREADGROUP GROUP ?g/g/h %u ?/COUNT_%c ?///NOACK STREAMS ?a/a/b >|XREADGROUP GROUP g %u COUNT 3 STREAMS a >|\
+    XREADGROUP COUNT %c GROUP ?g/h %u STREAMS a ?b_>/b_0/ ?>/0/%p/%p/$/x|XACK %g %p*|XACK %g %p ?/x|XPENDING %g|\
+    XPENDING %g ?/IDLE_%t ?-/-/%p/%e ?+/+/%p/%e %c ?/%u|\
+    XCLAIM %g %u %t %p* ?/IDLE_9000000/TIME_5/IDLE_-9000000/IDLE_x ?/RETRYCOUNT_%c ?/FORCE ?/JUSTID ?////LASTID_%p/nope|\
+    XAUTOCLAIM %g %u %t ?0/-/%p/%e ?/COUNT_%c/COUNT_1 ?/JUSTID|XINFO GROUPS ?a/b|XINFO CONSUMERS %g|\
+    XINFO STREAM ?a/b ?/FULL/FULL_COUNT_%c|XDEL ?a/b %p|XTRIM ?a/b ?MINID_%p/MAXLEN_40/MAXLEN_20/MAXLEN_%c";
+
+/// Returns a command for consumer groups, or one that appends to their streams. IDs grow with `step`.
+pub fn group_command(rng: &mut Rng, step: usize) -> Vec<String> {
+    let mut generator = Generator(rng);
+    let patterns: Vec<&str> = GROUPS.split('|').collect();
+    let pattern = match generator.below(300) {
+        0 => "?DEL_a/DEL_b/SET_b_x",
+        1..80 => "XADD ?a/a/b %a %nn",
+        _ => patterns[generator.below(patterns.len())],
+    };
+    let mut args = Vec::new();
+    for arg in generator.line(pattern) {
+        match arg.as_str() {
+            "%g" => args.extend([generator.pick("a a a b"), generator.pick("g g h")]),
+            "%u" => args.push(generator.pick("ann bob STREAMS longer-than-what-lies-with-others")),
+            "%p" => args.push(format!(
+                "{}-{}",
+                (step / 8).saturating_sub(generator.below(20)),
+                generator.below(2)
+            )),
+            "%a" => args.push(format!("{}-*", step / 8)),
+            "%t" => args.push(generator.pick("0 0 0 -1 5000000 5000000 x")),
+            _ => args.push(arg),
+        }
+    }
+    args
+}
+
 /// Returns the next command. Each seed mostly uses one data type, and occasionally another.
 pub fn command(rng: &mut Rng, seed: u64) -> Vec<String> {
     let types = [HASHES, LISTS, SETS, SORTED, NAMES, STREAMS];
@@ -159,7 +198,7 @@ pub fn read_all_commands(mut execute: impl FnMut(&[String]) -> Value) -> Vec<Vec
             Some("list") => format!("LRANGE {key} 0 -1"),
             Some("set") => format!("SMEMBERS {key}"),
             Some("zset") => format!("ZRANGE {key} 0 -1 WITHSCORES"),
-            Some("stream") => format!("XRANGE {key} - +"),
+            Some("stream") => format!("XINFO STREAM {key} FULL COUNT 0"),
             _ => continue,
         };
         all.push(line.split(' ').map(str::to_owned).collect());

@@ -14,6 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub struct RespServer {
     /// `None` if the server was started elsewhere.
     child: Option<Child>,
+    pub port: u16,
     stream: TcpStream,
     input: Vec<u8>,
 }
@@ -43,21 +44,28 @@ impl RespServer {
         };
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
-        RespServer { child: None, stream, input: Vec::new() }
-    }
-}
-
-impl Executor for RespServer {
-    fn clear(&mut self) {
-        self.execute(&["FLUSHALL".to_owned()]);
+        RespServer { child: None, port, stream, input: Vec::new() }
     }
 
-    fn execute(&mut self, args: &[String]) -> Value {
+    /// Executes a command given as space-separated arguments.
+    pub fn request(&mut self, line: &str) -> Value {
+        self.send_line(line);
+        self.reply()
+    }
+
+    pub fn send_line(&mut self, line: &str) {
+        self.send(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+    }
+
+    fn send(&mut self, args: &[String]) {
         let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
         for arg in args {
             bytes.extend_from_slice(format!("${}\r\n{arg}\r\n", arg.len()).as_bytes());
         }
         self.stream.write_all(&bytes).unwrap();
+    }
+
+    pub fn reply(&mut self) -> Value {
         loop {
             if let Some((value, end)) = Value::read(&self.input, 0) {
                 self.input.drain(..end);
@@ -68,6 +76,17 @@ impl Executor for RespServer {
             assert!(read > 0, "the connection was closed");
             self.input.extend_from_slice(&more[..read]);
         }
+    }
+}
+
+impl Executor for RespServer {
+    fn clear(&mut self) {
+        self.request("FLUSHALL");
+    }
+
+    fn execute(&mut self, args: &[String]) -> Value {
+        self.send(args);
+        self.reply()
     }
 }
 

@@ -76,8 +76,13 @@ impl Value {
         }
     }
 
-    /// Sorts the reply if the command does not guarantee an order.
-    pub fn normalized(self, args: &[String]) -> Value {
+    /// Sorts the reply if the command does not guarantee an order, and hides what depends on the time.
+    pub fn normalized(mut self, args: &[String]) -> Value {
+        match args[0].as_str() {
+            "XINFO" => self.hide_stream_details(),
+            "XPENDING" if args.len() > 3 => self.hide_in_each(|_| 2),
+            _ => {}
+        }
         let is_pairs = matches!(args[0].as_str(), "HGETALL");
         let is_unordered =
             matches!(args[0].as_str(), "HKEYS" | "HVALS" | "SMEMBERS" | "SUNION" | "SINTER" | "SDIFF");
@@ -85,6 +90,39 @@ impl Value {
             Value::Aggregate(kind, all) if is_pairs => Value::Aggregate(kind, sorted(all, 2)),
             Value::Aggregate(kind, all) if is_unordered => Value::Aggregate(kind, sorted(all, 1)),
             other => other,
+        }
+    }
+
+    /// Hides the times and the sizes of the radix tree in a reply of `XINFO`.
+    fn hide_stream_details(&mut self) {
+        let Value::Aggregate(_, all) = self else { return };
+        for at in 1..all.len() {
+            let (before, rest) = all.split_at_mut(at);
+            match before[at - 1].text() {
+                Some("idle" | "inactive" | "seen-time" | "active-time") => rest[0].hide(),
+                Some("radix-tree-keys" | "radix-tree-nodes") => rest[0].hide(),
+                Some("pending") => rest[0].hide_in_each(|length| length - 2),
+                _ => {}
+            }
+        }
+        all.iter_mut().for_each(Value::hide_stream_details);
+    }
+
+    /// Hides one element in each row of an array. `position` maps the length of the row to that element.
+    fn hide_in_each(&mut self, position: fn(usize) -> usize) {
+        let Value::Aggregate(_, rows) = self else { return };
+        for row in rows {
+            if let Value::Aggregate(_, row) = row {
+                let at = position(row.len());
+                row[at].hide();
+            }
+        }
+    }
+
+    /// Replaces an integer, unless it is negative.
+    fn hide(&mut self) {
+        if matches!(self, Value::Scalar(text) if text.starts_with(':') && !text.starts_with(":-")) {
+            *self = Value::Scalar(":hidden".to_owned());
         }
     }
 

@@ -1,7 +1,7 @@
 //! Limits on the Redis gateway.
 
 use nodenomad::client::TRANSACTION_KEYS_MAX;
-use nodenomad::gateway::redis::collections::arguments;
+use nodenomad::gateway::redis::collections::{arguments, range_removal, streams};
 use nodenomad::gateway::redis::commands::scan;
 use nodenomad::gateway::redis::connection::multi;
 use nodenomad::gateway::redis::values::{budget, lcs};
@@ -134,6 +134,18 @@ pub fn rows() -> Vec<Row> {
             TRANSACTION_KEYS_MAX.to_string(),
             "rejected",
             "process::redis::values::transactions_list_keys_with_their_own_writes",
+        ),
+        (
+            "entries that one `XREADGROUP` returns from a stream, or one `XAUTOCLAIM` claims",
+            streams::groups::DELIVERED_MAX.to_string(),
+            "the next call returns the following entries",
+            "gateway::redis::collections::long_backlog_is_delivered_in_parts",
+        ),
+        (
+            "entries that remain when a trim or range removal copies the remainder of a collection",
+            format!("{}, and a quarter of the removed entries", range_removal::COPIED_MAX),
+            "the range is removed in place, within the limits of a transaction",
+            "gateway::redis::collections::long_ranges_are_removed_by_copying_the_remainder",
         ),
         (
             "scan cursors per node",

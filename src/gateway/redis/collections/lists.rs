@@ -6,6 +6,7 @@ use crate::collections::arguments::{
     count_option, counted_keys, index_range, integer_arg, integer_at_least, is_keyword, pop_count,
     signed_count, syntax_error, wrong_arity,
 };
+use crate::collections::range_removal::trim_list;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::reply::Reply;
@@ -213,16 +214,14 @@ fn remove(key: &Bytes, count: i64, item: &Bytes, keys: &mut WriteBuffer) -> Resu
 }
 
 fn trim(key: &Bytes, first: i64, last: i64, keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
-    let mut list: List = keys.open(key)?;
+    let list: List = keys.open(key)?;
     let length = list.len();
     let kept = index_range(first, last, length);
     if kept.is_empty() && length > 0 {
         drop(list);
         keys.remove(key);
     } else if kept != (0..length) {
-        list.remove(kept.end..length)?;
-        list.remove(0..kept.start)?;
-        keys.update(key, list.finish()?)?;
+        trim_list(list, kept, keys)?.write(key, keys)?;
     }
     Ok(Reply::OK)
 }

@@ -6,6 +6,7 @@
 
 pub mod view;
 pub mod arguments;
+pub mod range_removal;
 pub mod hashes;
 pub mod lists;
 pub mod sets;
@@ -93,12 +94,18 @@ pub const TABLE: &[CommandEntry] = &[
     entry("sscan", Sscan, -3, ONE, KeyAccess::Read),
     entry("sunion", Sunion, -2, ALL, KeyAccess::Read),
     entry("sunionstore", Sunionstore, -3, ALL, KeyAccess::ReadWrite),
+    entry("xack", Xack, -4, ONE, KeyAccess::Write),
     entry("xadd", Xadd, -5, ONE, KeyAccess::Write),
+    entry("xautoclaim", Xautoclaim, -6, ONE, KeyAccess::ReadWrite),
+    entry("xclaim", Xclaim, -6, ONE, KeyAccess::ReadWrite),
     entry("xdel", Xdel, -3, ONE, KeyAccess::Write),
+    entry("xgroup", Xgroup, -2, NONE, KeyAccess::Write),
     entry("xinfo", Xinfo, -2, NONE, KeyAccess::Read),
     entry("xlen", Xlen, 2, ONE, KeyAccess::Read),
+    entry("xpending", Xpending, -3, ONE, KeyAccess::Read),
     entry("xrange", Xrange, -4, ONE, KeyAccess::Read),
     entry("xread", Xread, -4, NONE, KeyAccess::Read),
+    entry("xreadgroup", Xreadgroup, -7, NONE, KeyAccess::ReadWrite),
     entry("xrevrange", Xrevrange, -4, ONE, KeyAccess::Read),
     entry("xsetid", Xsetid, -3, ONE, KeyAccess::Write),
     entry("xtrim", Xtrim, -4, ONE, KeyAccess::Write),
@@ -161,12 +168,12 @@ pub fn keys<'w>(entry: &CommandEntry, args: &'w [Bytes]) -> Vec<&'w Bytes> {
         Lmpop | Sintercard | Zdiff | Zinter | Zintercard | Zmpop | Zunion => counted(1).collect(),
         Zdiffstore | Zinterstore | Zunionstore => args.iter().skip(1).take(1).chain(counted(2)).collect(),
         Blmpop | Bzmpop => counted(2).collect(),
-        Object | Xinfo => args.iter().skip(2).take(1).collect(),
-        Memory => args.iter().skip(2).take(1).collect(),
+        Memory | Object | Xgroup | Xinfo => args.iter().skip(2).take(1).collect(),
         Sort | Georadius | Georadiusbymember => {
             entry.keys(args).chain(store_option::destination(entry.command, args)).collect()
         }
         Xread => streams::read::keys(args).iter().collect(),
+        Xreadgroup => streams::read_group::keys(args).iter().collect(),
         _ => entry.keys(args).collect(),
     }
 }
@@ -201,7 +208,7 @@ pub fn execute(
         b'h' => hashes::run(command, args, keys, &mut rng),
         b'o' => object_encoding::run(args, keys),
         b's' => sets::run(command, args, keys, &mut rng),
-        b'x' => streams::run(command, args, keys, context.now_ms),
+        b'x' => streams::run(entry, args, keys, context.now_ms),
         b'z' => sorted_sets::run(command, args, keys, &mut rng),
         _ => lists::run(command, args, keys),
     }
@@ -213,8 +220,12 @@ mod tests {
 
     use super::*;
     use crate::collections::arguments::{SAMPLE_MAX, SAMPLE_MAX_BYTES};
-    use crate::collections::view::{KeyRow, KeyWrite, MemoryView};
-    use nodenomad_model::collection::Sizes;
+    use crate::collections::streams::groups::DELIVERED_MAX;
+    use crate::collections::view::{KeyContent, KeyRow, KeyWrite, MemoryView};
+    use nodenomad_model::collection::list::List;
+    use nodenomad_model::collection::sorted_set::SortedSet;
+    use nodenomad_model::collection::stream::{Id, Stream};
+    use nodenomad_model::collection::{Changes, Collection, End, Sizes};
 
     const CONTEXT: CommandContext = CommandContext { now_ms: 1_700_000_000_000, seed: 1 };
 
@@ -310,6 +321,115 @@ mod tests {
         assert!(refused(run_line(&mut memory, "HRANDFIELD h -1001 WITHVALUES")));
     }
 
+    /// Stores the collection that `fill` returns under the key `k`, with a TTL.
+    fn filled(fill: impl FnOnce(&WriteBuffer) -> Result<Changes, CommandError>) -> MemoryView {
+        let (mut memory, key) = (MemoryView::default(), Bytes::from("k"));
+        let created = attempt(&mut memory, |keys| keys.update(&key, fill(keys)?).map(|()| Reply::OK));
+        assert_eq!(created, Ok(Reply::OK));
+        let row = memory.row(&key).ok().flatten().map(|row| KeyRow { expires_at_ms: Some(5), ..row });
+        memory.write(key, KeyWrite { row, is_new: false, pages: BTreeMap::new() });
+        memory
+    }
+
+    /// A stream with the entries `1-0` to `count-0`.
+    fn long_stream(count: u64) -> MemoryView {
+        filled(|keys| {
+            let mut stream: Stream = keys.create()?;
+            (1..=count)
+                .try_for_each(|ms| stream.append(Id { ms, sequence: 0 }, &["f".into(), "v".into()]))?;
+            Ok(stream.finish()?)
+        })
+    }
+
+    /// Runs a removal on `k`, and checks that it reads few pages and keeps the TTL. Each pair of `queries` runs
+    /// before and after the removal, and must have equal replies.
+    fn assert_removed_by_copying(memory: &mut MemoryView, line: &str, reply: Reply, queries: [[&str; 2]; 2]) {
+        let expected = queries.map(|[before, _]| run_line(memory, before));
+        let args: Vec<Bytes> = line.split(' ').map(|arg| Bytes::from(arg.to_owned())).collect();
+        let mut pages = 0;
+        memory.is_cold = true;
+        let found = loop {
+            match run(find(&args[0]).unwrap(), &args, memory, CONTEXT) {
+                Err(AttemptError::Missing(missing)) => {
+                    pages += missing.len();
+                    memory.read(missing);
+                }
+                result => break result,
+            }
+        };
+        memory.is_cold = false;
+        assert_eq!((found, queries.map(|[_, after]| run_line(memory, after))), (Ok(reply), expected));
+        let row = memory.row(&args[1]).ok().flatten().unwrap();
+        assert!(row.expires_at_ms == Some(5) && pages < 40, "{line}: {pages} pages");
+        // A new generation numbers its pages from the start.
+        let KeyContent::Collection { head, .. } = row.content else { panic!("{row:?}") };
+        assert!(head[1] < 40, "{line}");
+    }
+
+    #[test]
+    fn long_ranges_are_removed_by_copying_the_remainder() {
+        let count = range_removal::IN_PLACE_MAX + 1000;
+        let memory = &mut filled(|keys| {
+            let mut list: List = keys.create()?;
+            (0..count).try_for_each(|n| list.push(End::Last, n.to_string().into()))?;
+            Ok(list.finish()?)
+        });
+        let queries = [["LRANGE k 500 999", "LRANGE k 0 -1"], ["LINDEX k 999", "LINDEX k 499"]];
+        assert_removed_by_copying(memory, "LTRIM k 500 999", Reply::OK, queries);
+
+        let memory = &mut filled(|keys| {
+            let mut set: SortedSet = keys.create()?;
+            (0..count).try_for_each(|n| set.put(&n.to_string().into(), n as f64).map(drop))?;
+            Ok(set.finish()?)
+        });
+        let queries = [["ZRANGE k -100 -1", "ZRANGE k 100 -1"], ["ZMSCORE k 0 99 x", "ZMSCORE k 0 99 100"]];
+        let removed = Reply::Integer(count as i64 - 200);
+        assert_removed_by_copying(memory, "ZREMRANGEBYRANK k 100 -101", removed, queries);
+
+        let memory = &mut long_stream(count);
+        for line in [
+            "XGROUP CREATE k idle $",
+            "XGROUP CREATE k g 0",
+            "XREADGROUP GROUP g b COUNT 90 STREAMS k >",
+            "XCLAIM k g a 0 7 IDLE 50",
+        ] {
+            assert!(!matches!(run_line(memory, line), Reply::Error(_)), "{line}");
+        }
+        let queries = [["XREVRANGE k + - COUNT 300", "XREVRANGE k + -"], ["XPENDING k g - + 100"; 2]];
+        assert_removed_by_copying(memory, "XTRIM k MAXLEN 300", Reply::Integer(count as i64 - 300), queries);
+        assert_eq!(run_line(memory, "XGROUP DELCONSUMER k g b"), Reply::Integer(89));
+        assert_eq!(run_line(memory, "XGROUP DESTROY k idle"), Reply::Integer(1));
+    }
+
+    #[test]
+    fn long_backlog_is_delivered_in_parts() {
+        let mut memory = long_stream(DELIVERED_MAX + 7);
+        run_line(&mut memory, "XGROUP CREATE k g 0");
+        for expected in [DELIVERED_MAX, 7] {
+            let reply = run_line(&mut memory, "XREADGROUP GROUP g c NOACK STREAMS k >");
+            let Reply::Named(streams) = reply else { panic!("{reply:?}") };
+            assert!(matches!(&streams[0].1, Reply::Array(entries) if entries.len() as u64 == expected));
+        }
+    }
+
+    #[test]
+    fn polling_a_group_rarely_writes() {
+        let mut memory = long_stream(1);
+        run_line(&mut memory, "XGROUP CREATE k g $");
+        let args = ["XREADGROUP", "GROUP", "g", "c", "STREAMS", "k", ">"].map(Bytes::from);
+        let (first, retry) = (find(b"xreadgroup").unwrap(), &streams::read_group::RETRY);
+        for (entry, now_ms, writes) in
+            [(first, 0, true), (first, 999, false), (retry, 5000, false), (first, 5000, true)]
+        {
+            let before = memory.row(&args[5]).ok();
+            assert_eq!(
+                run(entry, &args, &mut memory, CommandContext { now_ms, seed: 1 }),
+                Ok(Reply::NilArray)
+            );
+            assert_eq!(memory.row(&args[5]).ok() != before, writes, "{} at {now_ms}", entry.name);
+        }
+    }
+
     #[test]
     fn key_arguments_are_extracted() {
         assert!(TABLE.is_sorted_by_key(|entry| entry.name), "lookup uses binary search");
@@ -325,6 +445,8 @@ mod tests {
             ("xread COUNT 2 STREAMS a b 0 0", "a b"),
             ("xread COUNT 2 a b", ""),
             ("xinfo STREAM a", "a"),
+            ("xgroup CREATE a g 0", "a"),
+            ("xreadgroup GROUP STREAMS STREAMS NOACK STREAMS a b > 0", "a b"),
         ] {
             let args: Vec<Bytes> = line.split(' ').map(|arg| Bytes::from(arg.to_owned())).collect();
             let entry = find(&args[0]).unwrap();

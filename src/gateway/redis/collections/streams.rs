@@ -1,13 +1,19 @@
-//! Stream commands. Consumer groups are not supported.
+//! Stream commands: dispatch, IDs, and the commands that add, delete and list entries.
 
 pub mod trim;
 pub mod read;
+pub mod groups;
+pub mod read_group;
+mod pending;
+pub mod claim;
+mod info;
 
 use bytes::Bytes;
 
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, wrong_arity};
+use crate::collections::range_removal::trim_stream;
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::command_table::Command;
+use crate::command_table::{Command, CommandEntry};
 use crate::reply::Reply;
 use nodenomad_model::collection::Collection;
 use nodenomad_model::collection::stream::{Id, Stream};
@@ -18,26 +24,31 @@ const NO_SUCH_KEY: &str = "ERR no such key";
 const EXHAUSTED: &str = "ERR The stream has exhausted the last possible ID, unable to add more items";
 /// The number of entries in a radix tree node of Redis. Clients can observe it through approximate trimming.
 const NODE_ENTRIES: u64 = 100;
-/// The default number of entries in `XINFO STREAM key FULL`.
-const DEFAULT_INFO_ENTRIES: u64 = 10;
 /// The error for an unknown subcommand repeats this many bytes of it.
 const ECHOED_ARG_BYTES: usize = 128;
 
-/// Executes a stream command. `now_ms` is used to generate IDs.
+/// Executes a stream command. `now_ms` is used to generate IDs and to measure idle times.
 pub fn run(
-    command: Command,
+    entry: &CommandEntry,
     args: &[Bytes],
     keys: &mut WriteBuffer,
     now_ms: u64,
 ) -> Result<Reply, CommandError> {
     use Command::*;
-    match command {
+    match entry.command {
         Xread => return read::run(args, keys),
-        Xinfo => return xinfo(&args[1..], keys),
+        Xreadgroup => return read_group::run(entry, args, keys, now_ms),
+        Xgroup => return groups::run(&args[1..], keys, now_ms),
+        Xinfo => return info::run(&args[1..], keys, now_ms),
         _ => {}
     }
     let (key, rest) = (&args[1], &args[2..]);
-    match command {
+    match entry.command {
+        Xack => pending::acknowledge(key, rest, keys),
+        Xpending => pending::list(key, rest, keys, now_ms),
+        Xclaim if entry.name == claim::RESTORE.name => claim::restore(key, rest, keys, now_ms),
+        Xclaim => claim::claim(key, rest, keys, now_ms),
+        Xautoclaim => claim::claim_idle(key, rest, keys, now_ms),
         Xadd => add(key, rest, keys, now_ms),
         Xdel => delete(key, rest, keys),
         Xtrim => {
@@ -47,9 +58,9 @@ pub fn run(
             }
             let trim = options.trim()?.ok_or_else(syntax_error)?;
             let mut stream: Stream = keys.open(key)?;
-            let removed = trim.run(&mut stream)?;
+            let removed = trim.count(&mut stream)?;
             if removed > 0 {
-                keys.update(key, stream.finish()?)?;
+                trim_stream(stream, removed, keys)?.write(key, keys)?;
             }
             Ok(Reply::Integer(removed as i64))
         }
@@ -74,9 +85,28 @@ fn parse_id(arg: &[u8], sequence: u64) -> Result<Id, CommandError> {
     ms.zip(sequence).map(|(ms, sequence)| Id { ms, sequence }).ok_or_else(|| CommandError::reject(INVALID_ID))
 }
 
+fn echoed(arg: &Bytes) -> &[u8] {
+    &arg[..arg.len().min(ECHOED_ARG_BYTES)]
+}
+
+fn unknown_subcommand(command: &str, subcommand: &Bytes) -> CommandError {
+    CommandError::Rejected(Reply::unknown_subcommand(command, echoed(subcommand)))
+}
+
+fn subcommand_syntax_error(command: &str, subcommand: &Bytes) -> CommandError {
+    let subcommand = String::from_utf8_lossy(echoed(subcommand));
+    CommandError::reject(format!(
+        "ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."
+    ))
+}
+
+fn id_reply(id: Id) -> Reply {
+    Reply::bulk(id.to_string())
+}
+
 fn entry_reply((id, fields): (Id, Vec<Bytes>)) -> Reply {
     let fields = fields.into_iter().map(Reply::Bulk).collect();
-    Reply::Array(vec![Reply::bulk(id.to_string()), Reply::Array(fields)])
+    Reply::Array(vec![id_reply(id), Reply::Array(fields)])
 }
 
 /// `XADD key [NOMKSTREAM] [MAXLEN|MINID ...] *|id field value ...`
@@ -112,11 +142,9 @@ fn add(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Resu
         return Err(CommandError::reject(message));
     }
     stream.append(id, fields)?;
-    if let Some(trim) = trim {
-        trim.run(&mut stream)?;
-    }
-    keys.update(key, stream.finish()?)?;
-    Ok(Reply::bulk(id.to_string()))
+    let removed = trim.map_or(Ok(0), |trim| trim.count(&mut stream))?;
+    trim_stream(stream, removed, keys)?.write(key, keys)?;
+    Ok(id_reply(id))
 }
 
 fn delete(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
@@ -224,70 +252,4 @@ fn set_id(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, 
 
 fn too_small(than: &str) -> CommandError {
     CommandError::reject(format!("ERR The ID specified in XSETID is smaller than {than}"))
-}
-
-/// `XINFO STREAM key [FULL [COUNT count]]`, and `XINFO GROUPS key`, whose reply is always empty.
-fn xinfo(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
-    let (subcommand, rest) = (&args[0], &args[1..]);
-    let name = String::from_utf8_lossy(subcommand).to_ascii_lowercase();
-    let (key, options) = match (name.as_str(), rest) {
-        ("stream" | "groups", []) => return Err(wrong_arity(&format!("xinfo|{name}"))),
-        ("stream", [key, options @ ..]) => (key, options),
-        ("groups", [key]) => (key, &[][..]),
-        _ => {
-            let truncated = String::from_utf8_lossy(&subcommand[..subcommand.len().min(ECHOED_ARG_BYTES)]);
-            return Err(CommandError::reject(format!(
-                "ERR unknown subcommand '{truncated}'. Try XINFO HELP."
-            )));
-        }
-    };
-    let exists = keys.row(key)?.is_some();
-    let stream: Stream = keys.open(key)?;
-    match options {
-        _ if !exists => Err(CommandError::reject(NO_SUCH_KEY)),
-        _ if name == "groups" => Ok(Reply::Array(Vec::new())),
-        [] => stream_info(stream, None),
-        [full] if is_keyword(full, "FULL") => stream_info(stream, Some(DEFAULT_INFO_ENTRIES)),
-        [full, name, count] if is_keyword(full, "FULL") && is_keyword(name, "COUNT") => {
-            let count = u64::try_from(integer_arg(count)?).unwrap_or(DEFAULT_INFO_ENTRIES);
-            stream_info(stream, Some(if count == 0 { u64::MAX } else { count }))
-        }
-        _ => {
-            let message = "ERR unknown subcommand or wrong number of arguments for 'STREAM'. Try XINFO HELP.";
-            Err(CommandError::reject(message))
-        }
-    }
-}
-
-/// The reply to `XINFO STREAM`. It includes `shown` entries, or the first and last entry if `shown` is
-/// `None`.
-fn stream_info(mut stream: Stream, shown: Option<u64>) -> Result<Reply, CommandError> {
-    let length = stream.len();
-    let (first, last) = (stream.range(0..1)?.pop(), stream.range(length.saturating_sub(1)..length)?.pop());
-    let first_id = first.as_ref().map_or(Id::default(), |(id, _)| *id);
-    // The number of nodes that Redis would have if all entries were small and none had been deleted.
-    let nodes = length.div_ceil(NODE_ENTRIES) as i64;
-    let id = |id: Id| Reply::bulk(id.to_string());
-    let mut fields = vec![
-        ("length", Reply::Integer(length as i64)),
-        ("radix-tree-keys", Reply::Integer(nodes)),
-        ("radix-tree-nodes", Reply::Integer(nodes + 1)),
-        ("last-generated-id", id(stream.last)),
-        ("max-deleted-entry-id", id(stream.last_deleted)),
-        ("entries-added", Reply::Integer(stream.added as i64)),
-        ("recorded-first-entry-id", id(first_id)),
-    ];
-    match shown {
-        Some(shown) => {
-            let entries = stream.range(0..length.min(shown))?;
-            fields.push(("entries", Reply::Array(entries.into_iter().map(entry_reply).collect())));
-            fields.push(("groups", Reply::Array(Vec::new())));
-        }
-        None => {
-            fields.push(("groups", Reply::Integer(0)));
-            fields.push(("first-entry", first.map_or(Reply::Nil, entry_reply)));
-            fields.push(("last-entry", last.map_or(Reply::Nil, entry_reply)));
-        }
-    }
-    Ok(Reply::Map(fields.into_iter().map(|(name, value)| (Reply::bulk(name), value)).collect()))
 }

@@ -206,6 +206,14 @@ impl WriteBuffer<'_> {
         self.written.insert(key.clone(), KeyWrite { row: Some(row), is_new: true, pages });
     }
 
+    /// Like [`WriteBuffer::replace`], for a collection that is a modified copy of the key's value.
+    pub fn replace_keeping_ttl(&mut self, key: &Bytes, changes: Changes) -> Result<(), CommandError> {
+        let expires_at_ms = self.row(key)?.and_then(|row| row.expires_at_ms);
+        let row = changes.head.map(|head| KeyRow { content: content(head), expires_at_ms });
+        self.written.insert(key.clone(), KeyWrite { row, is_new: true, pages: changes.pages });
+        Ok(())
+    }
+
     pub fn remove(&mut self, key: &Bytes) {
         self.replace(key, Changes::default());
     }

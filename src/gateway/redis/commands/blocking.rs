@@ -1,4 +1,4 @@
-//! Blocking commands: `BLPOP` and its relatives, and `XREAD BLOCK`.
+//! Blocking commands: `BLPOP` and its relatives, `XREAD BLOCK` and `XREADGROUP BLOCK`.
 //!
 //! Each blocking command is translated into a non-blocking one, which is retried whenever data may have
 //! arrived. Inside `MULTI` or a script it is tried only once.
@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::collections;
 use crate::collections::arguments::is_keyword;
+use crate::collections::streams::read_group::{self, GroupQuery};
 use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
 use crate::commands::keyspace::Keyspace;
 use crate::number::parse_integer;
@@ -24,7 +25,7 @@ const fn entry(name: &'static str, command: Command, arity: i32, keys: KeyPositi
 /// Every argument except the last is a key.
 const ALL_BUT_LAST: KeyPositions = KeyPositions(1, -2, 1);
 
-/// The blocking commands, sorted by name. `XREAD` is in the table of collection commands.
+/// The blocking commands, sorted by name. `XREAD` and `XREADGROUP` are in the table of collection commands.
 pub const TABLE: &[CommandEntry] = &[
     entry("blmove", Blmove, 6, KeyPositions(1, 2, 1)),
     entry("blmpop", Blmpop, -5, KeyPositions(0, 0, 0)),
@@ -56,6 +57,8 @@ pub struct BlockingCommand {
     /// The keys to wait on.
     pub keys: Vec<Bytes>,
     pub timeout: BlockTimeout,
+    /// The consumer group of an `XREADGROUP`.
+    pub group: Option<Bytes>,
     shape: ReplyShape,
 }
 
@@ -83,6 +86,7 @@ impl BlockingCommand {
             Blmpop => translate("lmpop", &args[2..], &args[1], cloned_keys(entry, args)),
             Bzmpop => translate("zmpop", &args[2..], &args[1], cloned_keys(entry, args)),
             Xread => return translate_xread(entry, args),
+            Xreadgroup => return translate_xreadgroup(args).map(Ok),
             _ => return None,
         })
     }
@@ -91,13 +95,29 @@ impl BlockingCommand {
     pub async fn attempt(&self, keys: &mut Keyspace) -> Result<Option<Reply>, Error> {
         let entry = collections::find(&self.args[0])
             .expect("every blocking command translates to a collection command");
+        self.attempt_as(entry, keys).await
+    }
+
+    async fn attempt_as(&self, entry: &CommandEntry, keys: &mut Keyspace) -> Result<Option<Reply>, Error> {
         let reply = keys.run_collection_command(entry, &self.args).await?;
         Ok(Some(self.convert_reply(reply)).filter(|reply| !matches!(reply, Reply::Nil | Reply::NilArray)))
     }
 
+    /// Tries the command again after the client has waited. Returns `None` if it must keep waiting.
+    pub async fn retry(&self, keyspace: &mut Keyspace) -> Result<Option<Reply>, Error> {
+        // A group does not outlive its stream, so its readers get an error if the key was replaced.
+        if self.group.is_some() {
+            return self.attempt_as(&read_group::RETRY, keyspace).await;
+        }
+        match self.without_replaced(keyspace).await? {
+            Some(remaining) => remaining.attempt(keyspace).await,
+            None => Ok(None),
+        }
+    }
+
     /// The command without the keys that now hold another type, or `None` if no key is left. A client that is already
     /// waiting gets no error for such a key.
-    pub async fn without_replaced(&self, keyspace: &mut Keyspace) -> Result<Option<BlockingCommand>, Error> {
+    async fn without_replaced(&self, keyspace: &mut Keyspace) -> Result<Option<BlockingCommand>, Error> {
         let name = &self.args[0][..];
         let expected_kind = match name {
             b"xread" => Kind::Stream,
@@ -122,7 +142,7 @@ impl BlockingCommand {
             }
             _ => self.args.clone(),
         };
-        Ok((!keys.is_empty()).then_some(BlockingCommand { args, keys, ..*self }))
+        Ok((!keys.is_empty()).then_some(BlockingCommand { args, keys, group: None, ..*self }))
     }
 
     /// The reply when the timeout expires.
@@ -161,7 +181,13 @@ fn translate_pop(
 ) -> Result<BlockingCommand, Reply> {
     let head = [Bytes::from_static(name.as_bytes()), Bytes::from(keys.len().to_string())];
     let args = head.into_iter().chain(keys.iter().cloned()).chain([Bytes::from_static(side.as_bytes())]);
-    Ok(BlockingCommand { args: args.collect(), keys: keys.to_vec(), timeout: parse_timeout(time)?, shape })
+    Ok(BlockingCommand {
+        args: args.collect(),
+        keys: keys.to_vec(),
+        timeout: parse_timeout(time)?,
+        group: None,
+        shape,
+    })
 }
 
 fn translate(
@@ -171,7 +197,13 @@ fn translate(
     keys: Vec<Bytes>,
 ) -> Result<BlockingCommand, Reply> {
     let args = [Bytes::from_static(name.as_bytes())].into_iter().chain(rest.iter().cloned()).collect();
-    Ok(BlockingCommand { args, keys, timeout: parse_timeout(time)?, shape: ReplyShape::Unchanged })
+    Ok(BlockingCommand {
+        args,
+        keys,
+        timeout: parse_timeout(time)?,
+        group: None,
+        shape: ReplyShape::Unchanged,
+    })
 }
 
 /// Translates `XREAD` by removing its `BLOCK` option. Returns `None` if it has no such option.
@@ -182,12 +214,29 @@ fn translate_xread(entry: &CommandEntry, args: &[Bytes]) -> Option<Result<Blocki
     let timeout = match parse_integer(time) {
         None => return Some(Err(Reply::error("ERR timeout is not an integer or out of range"))),
         Some(..0) => return Some(Err(Reply::error("ERR timeout is negative"))),
-        Some(0) => BlockTimeout::Never,
-        Some(ms) => BlockTimeout::After(Duration::from_millis(ms as u64)),
+        Some(ms) => timeout_from_ms(ms as u64),
     };
     let args = [&[Bytes::from_static(b"xread")], &args[1..at], &args[at + 2..]].concat();
     let keys = cloned_keys(entry, &args);
-    Some(Ok(BlockingCommand { args, keys, timeout, shape: ReplyShape::Unchanged }))
+    Some(Ok(BlockingCommand { args, keys, timeout, group: None, shape: ReplyShape::Unchanged }))
+}
+
+/// Returns `None` if the command has no `BLOCK` option, or has invalid options and fails at once. The arguments stay
+/// as they are, because the collection command ignores `BLOCK`.
+fn translate_xreadgroup(args: &[Bytes]) -> Option<BlockingCommand> {
+    let GroupQuery { group, keys, block_ms, .. } = GroupQuery::parse(args).ok()?;
+    let (timeout, group) = (timeout_from_ms(block_ms?), Some(group.clone()));
+    Some(BlockingCommand {
+        args: args.to_vec(),
+        keys: keys.to_vec(),
+        timeout,
+        group,
+        shape: ReplyShape::Unchanged,
+    })
+}
+
+fn timeout_from_ms(ms: u64) -> BlockTimeout {
+    if ms == 0 { BlockTimeout::Never } else { BlockTimeout::After(Duration::from_millis(ms)) }
 }
 
 fn parse_timeout(seconds: &Bytes) -> Result<BlockTimeout, Reply> {
@@ -234,6 +283,9 @@ mod tests {
             assert_eq!(blocking.timeout, timeout, "{line}");
         }
         assert_eq!(blocking("xread STREAMS a 0"), None);
+        assert_eq!(blocking("xreadgroup GROUP BLOCK 5 STREAMS a >"), None);
+        let reader = blocking("xreadgroup BLOCK 0 GROUP STREAMS c STREAMS a >").unwrap().unwrap();
+        assert_eq!((reader.group, reader.keys), (Some("STREAMS".into()), vec!["a".into()]));
         assert_eq!(blocking("lpop a"), None);
         for invalid in
             ["blpop a x", "blpop a -1", "blpop a nan", "blpop a 1e30", "xread BLOCK 1.5 STREAMS a 0"]

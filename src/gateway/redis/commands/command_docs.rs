@@ -50,8 +50,10 @@ const NAMES_MAX: usize = 1000;
 /// The name of a command, with its subcommand if it has a known one: `client list`.
 pub fn full_name(entry: &'static CommandEntry, args: &[Bytes]) -> &'static str {
     use Command::*;
-    let has_subcommands =
-        matches!(entry.command, Client | CommandInfo | Config | Function | Memory | Object | Pubsub | Script | Xinfo);
+    let has_subcommands = matches!(
+        entry.command,
+        Client | CommandInfo | Config | Function | Memory | Object | Pubsub | Script | Xgroup | Xinfo
+    );
     let named = |arg: &Bytes| {
         subcommands(entry.name).find(|part| is_keyword(arg, &part.name[entry.name.len() + 1..]))
     };
@@ -157,6 +159,7 @@ fn has_movable_keys(command: Command) -> bool {
             | Sintercard
             | Sort
             | Xread
+            | Xreadgroup
             | Zdiff
             | Zdiffstore
             | Zinter

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::collections;
 use crate::collections::arguments::is_keyword;
+use crate::collections::streams::groups::creates_group;
 use crate::command_table::{Command, CommandEntry};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
@@ -13,6 +14,7 @@ use crate::commands::{keys, scan_in_transaction, strings};
 use crate::reply::Reply;
 use crate::values;
 use nodenomad_client::Error;
+use nodenomad_model::version::CONSUMER_GROUPS_SINCE;
 
 /// Executes a command. Returns `None` if it does not access keys.
 ///
@@ -39,9 +41,15 @@ async fn execute(
         Some(Err(error_reply)) => return Ok(Some(error_reply)),
         None => {}
     }
-    if matches!((entry.command, args), (Command::Memory | Command::Object | Command::Xinfo, [_, arg]) if is_keyword(arg, "HELP"))
+    if matches!((entry.command, args), (Command::Memory | Command::Object | Command::Xgroup | Command::Xinfo, [_, arg]) if is_keyword(arg, "HELP"))
     {
         return Ok(Some(help(entry.name)));
+    }
+    let may_create_group = creates_group(entry, args) || values::dump::restores_stream(entry, args);
+    if may_create_group && !keyspace.has_cluster_version(CONSUMER_GROUPS_SINCE).await? {
+        let message =
+            "ERR consumer groups need cluster version 3; upgrade all nodes and run `nomad upgrade finish`";
+        return Ok(Some(Reply::error(message)));
     }
     if let Some(entry) = collections::find(&args[0]) {
         return keyspace.run_collection_command(entry, args).await.map(Some);

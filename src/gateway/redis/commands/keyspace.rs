@@ -36,6 +36,7 @@ use nodenomad_model::collection::{Kind, PageNumber, may_have_pages};
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::rng::Rng;
 
 /// The number of keys in one read request.
@@ -76,7 +77,7 @@ pub struct PostCommit {
     /// The paged collections that the transaction overwrote, as far as it had read them.
     pub garbage: Vec<DeadGeneration>,
     /// The collections that may have received new elements.
-    pub ready_keys: Vec<Bytes>,
+    pub ready_keys: Vec<Key>,
     /// For the page cache.
     pub page_writes: Vec<PageWrites>,
 }
@@ -192,6 +193,11 @@ impl Keyspace {
 
     pub fn rng(&self) -> &Rng {
         &self.rng
+    }
+
+    /// Asks the meta shard whether the cluster has at least this version, which must be 3 or higher.
+    pub async fn has_cluster_version(&self, version: ClusterVersion) -> Result<bool, Error> {
+        Ok(self.txn.client().cluster_version().await? >= Some(version))
     }
 
     /// The current time for all commands of this transaction, in milliseconds since the Unix epoch.
@@ -408,7 +414,7 @@ impl Keyspace {
     ) -> Result<Option<Reply>, Error> {
         let options = ReadOptions { consistency: client.classes().of(&key).reads.into(), at: None };
         self.found = client.get_rows(&[key], &options, &|rows| self.count_read(rows)).await?;
-        // Only `XADD` uses the time.
+        // No command that runs here uses the time.
         let context = CommandContext { now_ms: 0, seed: self.rng.number() };
         let Ok(reply) = collections::run(entry, args, &mut self, context) else { return Ok(None) };
         self.check_limits(&reply)?;
@@ -522,10 +528,10 @@ impl Keyspace {
         let (mut garbage, mut ready_keys, mut page_writes) = (Vec::new(), Vec::new(), Vec::new());
         let mut rows = Vec::with_capacity(self.written.len());
         for (name, stored) in &self.written {
-            rows.push((self.database.key(name)?, Some(name), stored));
+            rows.push((self.database.key(name)?, stored));
         }
-        rows.extend(self.in_other_databases.iter().map(|(key, stored)| (key.clone(), None, stored)));
-        for (key, own_name, stored) in rows {
+        rows.extend(self.in_other_databases.iter().map(|(key, stored)| (key.clone(), stored)));
+        for (key, stored) in rows {
             // The shard's leader garbage-collects the pages of a deleted collection, so only overwritten ones
             // are listed here.
             if let Some(old) = self.found.get(&key).cloned().flatten().map(StoredValue::from)
@@ -541,15 +547,15 @@ impl Keyspace {
                 continue;
             };
             match *expires_at_ms {
-                None => self.txn.write(key, value.clone(), *kind, None)?,
+                None => self.txn.write(key.clone(), value.clone(), *kind, None)?,
                 Some(at_ms) if at_ms <= self.now_ms().await? => {
                     self.txn.remove(key)?;
                     continue;
                 }
-                Some(at_ms) => self.txn.write_until(key, value.clone(), *kind, at_ms).await?,
+                Some(at_ms) => self.txn.write_until(key.clone(), value.clone(), *kind, at_ms).await?,
             }
             if *kind == RowKind::Collection {
-                ready_keys.extend(own_name.cloned());
+                ready_keys.push(key);
             }
         }
         for (key, page) in self.pages {

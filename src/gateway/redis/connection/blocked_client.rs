@@ -53,23 +53,30 @@ impl Session {
                     )
                 }
             };
-            // Common case: data is available and no other client is waiting for it.
-            if !self.gateway.waiters.has_waiters(database, keys)
+            // Common case: data is available and no other client is waiting for it. A reader in a group always
+            // tries once, which creates its consumer, returns its pending entries, or finds that there is no group.
+            let is_in_group = blocking.group.is_some();
+            if (is_in_group || !self.gateway.waiters.has_waiters(database, keys))
                 && let Some(reply) = attempt(false).await?
             {
                 return Ok(reply);
             }
             // The wait queues of the keys take memory for as long as the command waits.
             self.memory.try_grow(job.overhead_bytes())?;
-            let mode = if command == Command::Xread { WaitMode::Read } else { WaitMode::Consume };
+            let mode = match &blocking.group {
+                // The queue can outlive this command, and must not keep the command's buffer in memory.
+                Some(group) => WaitMode::ConsumeInGroup(Bytes::copy_from_slice(group)),
+                None if command == Command::Xread => WaitMode::Read,
+                None => WaitMode::Consume,
+            };
             let waiter = self.gateway.waiters.enter(database, keys, mode).await;
-            let mut has_waited = false;
+            let mut has_waited = is_in_group;
             loop {
                 if let Some(error_reply) = self.key_error(entry, &args) {
                     return Ok(error_reply);
                 }
                 // Only the client that has waited longest may take an element. All stream readers may read.
-                if (mode == WaitMode::Read || waiter.is_first())
+                if (command == Command::Xread || waiter.is_first())
                     && let Some(reply) = attempt(has_waited).await?
                 {
                     return Ok(reply);

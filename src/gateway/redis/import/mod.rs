@@ -2,14 +2,17 @@
 //! gateway's own commands.
 //!
 //! Memory is bounded by one page and one transaction, and no command blocks the source server for long. A
-//! large collection is not copied from a consistent snapshot, and consumer groups are not copied.
+//! large collection is not copied from a consistent snapshot.
 
 pub mod resp_client;
+mod groups;
 
 use bytes::Bytes;
 
+use crate::collections::streams::claim::RESTORE;
 use crate::commands::dispatch;
 use crate::commands::keyspace::Keyspace;
+use crate::import::groups::{GroupCopy, field, option};
 use crate::import::resp_client::{RespClient, RespClientError, RespValue, encode_command};
 use crate::reply::Reply;
 use nodenomad_client::{Client, Error, Txn};
@@ -44,6 +47,7 @@ enum Step {
     List { from: usize },
     Stream { after: Option<Bytes> },
     LastId { is_empty: bool },
+    Groups(GroupCopy),
     TimeToLive,
 }
 
@@ -62,6 +66,11 @@ pub struct Importer {
 
 fn command(name: &'static str, key: &Bytes, rest: impl IntoIterator<Item = Bytes>) -> Args {
     [name.into(), key.clone()].into_iter().chain(rest).collect()
+}
+
+/// The key of a command that the import has queued.
+fn key_of(args: &Args) -> &Bytes {
+    &args[if args[0] == "xgroup" { 2 } else { 1 }]
 }
 
 fn texts(value: RespValue) -> Result<Args, RespClientError> {
@@ -93,6 +102,10 @@ impl Step {
         }
     }
 
+    fn after(copy: GroupCopy) -> Step {
+        if copy.is_done() { Step::TimeToLive } else { Step::Groups(copy) }
+    }
+
     fn request(&self, key: &Bytes) -> Args {
         let number = |number: usize| Bytes::from(number.to_string());
         match self {
@@ -106,6 +119,7 @@ impl Step {
                 command("XRANGE", key, [start, "+".into(), "COUNT".into(), number(PAGE_SIZE)])
             }
             Step::LastId { .. } => vec!["XINFO".into(), "STREAM".into(), key.clone()],
+            Step::Groups(copy) => copy.request(key),
             Step::TimeToLive => command("PTTL", key, []),
         }
     }
@@ -162,6 +176,10 @@ impl Importer {
                 self.enqueue(command("del", key, []));
                 None
             }
+            (Step::Groups(mut copy), RespValue::Error(error)) if error.starts_with("NOGROUP") => {
+                self.enqueue(copy.discard_group(key));
+                Some(Step::after(copy))
+            }
             (_, RespValue::Error(error)) => return Err(RespClientError::Refused(error)),
             (Step::Type, RespValue::Text(kind)) => {
                 let first = Step::first_for_type(&kind);
@@ -192,6 +210,10 @@ impl Importer {
             (Step::LastId { is_empty }, RespValue::Array(fields)) => {
                 Some(self.handle_last_id(key, is_empty, &fields)?)
             }
+            (Step::Groups(mut copy), RespValue::Array(items)) => {
+                copy.handle_reply(key, &items)?.into_iter().for_each(|args| self.enqueue(args));
+                Some(Step::after(copy))
+            }
             (Step::TimeToLive, RespValue::Integer(ms)) => {
                 // -1 means no TTL. -2 means that the key no longer exists, and `PEXPIRE` then deletes the
                 // copy.
@@ -220,23 +242,24 @@ impl Importer {
         Ok(if is_last { Step::LastId { is_empty: after.is_none() } } else { Step::Stream { after } })
     }
 
-    /// Copies the stream's last ID, so that the IDs of deleted entries are not reused. Also creates the
-    /// stream if it has no entries.
+    /// Copies the stream's last ID, so that the IDs of deleted entries are not reused, and the counters from
+    /// which the lag of a group follows. Also creates the stream if it has no entries.
     fn handle_last_id(
         &mut self,
         key: &Bytes,
         is_empty: bool,
         fields: &[RespValue],
     ) -> Result<Step, RespClientError> {
-        let last = fields.chunks(2).find_map(|field| match field {
-            [RespValue::Text(name), RespValue::Text(id)] if name == "last-generated-id" => Some(id.clone()),
-            _ => None,
-        });
+        let last = field(fields, "last-generated-id").ok_or(RespClientError::InvalidReply)?;
         if is_empty {
             self.enqueue(command("xadd", key, ["MAXLEN", "0", "0-1", "", ""].map(Bytes::from)));
         }
-        self.enqueue(command("xsetid", key, [last.ok_or(RespClientError::InvalidReply)?]));
-        Ok(Step::TimeToLive)
+        // Redis has these counters since version 7.
+        let added = option("ENTRIESADDED", field(fields, "entries-added"));
+        let deleted = option("MAXDELETEDID", field(fields, "max-deleted-entry-id"));
+        self.enqueue(command("xsetid", key, [last].into_iter().chain(added).chain(deleted)));
+        let has_groups = field(fields, "groups").is_some_and(|count| count != "0");
+        Ok(if has_groups { Step::Groups(GroupCopy::default()) } else { Step::TimeToLive })
     }
 
     fn add(&mut self, name: &'static str, key: &Bytes, entries: Args) {
@@ -255,10 +278,14 @@ impl Importer {
         let Importer { client, database, rng, pending, .. } = &*self;
         let work = |txn: Txn| async move {
             let mut keyspace = Keyspace::new(txn, *database, vec![database.range()], rng.fork());
-            keyspace.prefetch(&pending.iter().map(|args| args[1].clone()).collect::<Vec<_>>()).await?;
+            keyspace.prefetch(&pending.iter().map(|args| key_of(args).clone()).collect::<Vec<_>>()).await?;
             for args in pending {
-                if let Some(Reply::Error(why)) = dispatch::run(args, &mut keyspace).await? {
-                    return Err(ImportError::Refused { key: args[1].clone(), why });
+                let reply = match args[0] == RESTORE.name {
+                    true => Some(keyspace.run_collection_command(&RESTORE, args).await?),
+                    false => dispatch::run(args, &mut keyspace).await?,
+                };
+                if let Some(Reply::Error(why)) = reply {
+                    return Err(ImportError::Refused { key: key_of(args).clone(), why });
                 }
             }
             keyspace.finish().await?;

@@ -255,8 +255,11 @@ impl<'a> CommandExecutor<'a> {
         if !is_allowed_in_scripts(entry) {
             return Err("This Redis command is not allowed from script".to_owned());
         }
-        if entry.command == Command::Xread && BlockingCommand::parse(entry, args).is_some() {
-            return Err("xread command is not allowed with BLOCK option from scripts".to_owned());
+        if matches!(entry.command, Command::Xread | Command::Xreadgroup)
+            && BlockingCommand::parse(entry, args).is_some()
+        {
+            let name = String::from_utf8_lossy(&args[0]);
+            return Err(format!("{name} command is not allowed with BLOCK option from scripts"));
         }
         if let Some(reason) = self.rejection(entry, args) {
             return Err(reason);

@@ -13,7 +13,6 @@ use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Client, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_gateway::{ReadPurpose, page_gc};
-use nodenomad_model::key::Database;
 use nodenomad_model::wire::Owner;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
@@ -65,7 +64,7 @@ impl BatchRunner {
         let client = client_for(jobs);
         let (outcomes, post_commit, txn) = self.execute(jobs, client.begin()).await?;
         txn.commit().await?;
-        self.after_commit(client, &txn, jobs[0].database, post_commit);
+        self.after_commit(client, &txn, post_commit);
         Ok(outcomes)
     }
 
@@ -73,7 +72,7 @@ impl BatchRunner {
     pub async fn run(&self, jobs: &[Job]) -> Result<Outcomes, Error> {
         let client = client_for(jobs);
         let (outcomes, post_commit, txn) = client.txn(|txn| self.execute(jobs, txn)).await?;
-        self.after_commit(client, &txn, jobs[0].database, post_commit);
+        self.after_commit(client, &txn, post_commit);
         Ok(outcomes)
     }
 
@@ -108,12 +107,12 @@ impl BatchRunner {
 
     /// Updates the page cache, wakes blocked clients, and starts garbage-collecting the pages of overwritten
     /// collections.
-    fn after_commit(&self, client: Client, txn: &Txn, database: Database, post_commit: PostCommit) {
+    fn after_commit(&self, client: Client, txn: &Txn, post_commit: PostCommit) {
         let PostCommit { garbage: garbage_list, ready_keys, page_writes } = post_commit;
         if let Some(committed_at) = txn.committed_at() {
             page_writes.into_iter().for_each(|writes| self.pages.commit(writes, committed_at));
         }
-        self.waiters.signal_ready(database, &ready_keys);
+        self.waiters.signal_ready(&ready_keys);
         if !garbage_list.is_empty() {
             let committed_by = client.seen();
             self.exec.spawn(async move {

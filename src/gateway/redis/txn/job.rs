@@ -192,8 +192,5 @@ async fn resume(args: &[Bytes], keyspace: &mut Keyspace) -> Result<Option<Reply>
     let Some(Ok(blocking)) = find(&args[0]).and_then(|entry| BlockingCommand::parse(entry, args)) else {
         return Ok(None);
     };
-    match blocking.without_replaced(keyspace).await? {
-        Some(blocking) => blocking.attempt(keyspace).await,
-        None => Ok(None),
-    }
+    blocking.retry(keyspace).await
 }

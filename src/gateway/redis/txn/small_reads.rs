@@ -35,8 +35,9 @@ impl SmallReads {
         let ([(command, args)], [], None) = (&job.commands[..], &job.watched[..], &job.scripts) else {
             return Ok(None);
         };
-        // These three can block or print help, which `dispatch::run` handles.
-        let is_special = matches!(command, Command::Xread | Command::Xinfo | Command::Object);
+        // These can block or print help, which `dispatch::run` handles, or need the time of a snapshot.
+        let is_special =
+            matches!(command, Command::Xread | Command::Xinfo | Command::Object | Command::Xpending);
         let Some(entry) =
             collections::find(&args[0]).filter(|it| it.access == KeyAccess::Read && !is_special)
         else {

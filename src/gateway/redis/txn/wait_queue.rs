@@ -3,7 +3,7 @@
 //! Each gateway has one queue per key. A client retries its command only if it is first in one of its queues:
 //! when data arrives, and when it becomes the first. So the client that has waited longest is served first,
 //! and the other waiters cost nothing. Stream readers consume no entries and may each want different ones, so
-//! all of them are woken.
+//! all of them are woken. Each consumer group receives every entry, so it has its own order of waiters.
 //!
 //! After a write, a gateway sends a notice to the other gateways if it knows that they have waiters for the
 //! key. A gateway announces a key when its queue is created, and repeats that while the queue exists. Notices
@@ -24,7 +24,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_gateway::{CONTROL_MAX_BYTES, Host};
-use nodenomad_model::key::{Database, KEY_MAX_BYTES};
+use nodenomad_model::key::{Database, KEY_MAX_BYTES, Key};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::KeyNotice;
 
@@ -61,17 +61,18 @@ struct QueueTable {
 /// The clients that wait for one key.
 #[derive(Default)]
 struct KeyQueue {
-    /// In order of arrival.
-    consumers: BTreeMap<u64, Arc<Notify>>,
-    readers: BTreeMap<u64, Arc<Notify>>,
+    /// The waiters of each mode, in order of arrival. No mode is empty.
+    waiters: BTreeMap<WaitMode, BTreeMap<u64, Arc<Notify>>>,
     /// The key's version when the gateway last polled it.
     seen: Option<Timestamp>,
 }
 
 /// Whether a blocked client consumes the data or only reads it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitMode {
     Consume,
+    /// Competes only with the other clients in this consumer group.
+    ConsumeInGroup(Bytes),
     Read,
 }
 
@@ -79,6 +80,7 @@ pub enum WaitMode {
 pub struct Waiter {
     queues: Arc<WaitQueues>,
     id: u64,
+    mode: WaitMode,
     names: Vec<DatabaseKey>,
     wakeup: Arc<Notify>,
 }
@@ -91,12 +93,31 @@ impl QueueTable {
 }
 
 impl KeyQueue {
-    fn is_first(&self, id: u64) -> bool {
-        self.consumers.keys().next() == Some(&id)
+    fn is_first(&self, mode: &WaitMode, id: u64) -> bool {
+        self.waiters.get(mode).and_then(|waiters| waiters.keys().next()) == Some(&id)
+    }
+
+    fn has_groups(&self) -> bool {
+        self.waiters.keys().any(|mode| matches!(mode, WaitMode::ConsumeInGroup(_)))
     }
 
     fn wake(&self) {
-        self.consumers.values().take(1).chain(self.readers.values()).for_each(|wakeup| wakeup.notify_one());
+        for (mode, waiters) in &self.waiters {
+            let count = if *mode == WaitMode::Read { waiters.len() } else { 1 };
+            waiters.values().take(count).for_each(|wakeup| wakeup.notify_one());
+        }
+    }
+
+    fn remove(&mut self, mode: &WaitMode, id: u64) {
+        let was_first = self.is_first(mode, id);
+        let Some(waiters) = self.waiters.get_mut(mode) else { return };
+        waiters.remove(&id);
+        match waiters.values().next() {
+            None => drop(self.waiters.remove(mode)),
+            // More elements may be available for the next waiter.
+            Some(next) if was_first && *mode != WaitMode::Read => next.notify_one(),
+            Some(_) => {}
+        }
     }
 }
 
@@ -136,10 +157,9 @@ impl WaitQueues {
         let new = names.iter().filter(|name| !table.local.contains_key(name)).cloned().collect();
         for name in &names {
             let queue = table.local.entry(name.clone()).or_default();
-            let members = if mode == WaitMode::Consume { &mut queue.consumers } else { &mut queue.readers };
-            members.insert(id, Arc::clone(&wakeup));
+            queue.waiters.entry(mode.clone()).or_default().insert(id, Arc::clone(&wakeup));
         }
-        (Waiter { queues: Arc::clone(self), id, names, wakeup }, new)
+        (Waiter { queues: Arc::clone(self), id, mode, names, wakeup }, new)
     }
 
     /// The number of blocked clients.
@@ -154,10 +174,9 @@ impl WaitQueues {
     }
 
     /// Wakes the local and remote waiters of keys that may have received data.
-    pub fn signal_ready(&self, database: Database, keys: &[Bytes]) {
+    pub fn signal_ready(&self, keys: &[Key]) {
         let table = self.table.lock();
-        for key in keys {
-            let name = (database, key.clone());
+        for name in keys.iter().filter_map(|key| Some((key.database()?, key.to_name()))) {
             table.local.get(&name).into_iter().for_each(KeyQueue::wake);
             if table.remote.get(&name).is_some_and(|until| Instant::now() < *until) {
                 let (host, notice) = (self.host.clone(), notice(&[name], true));
@@ -217,8 +236,10 @@ impl WaitQueues {
         for key in keys {
             let Some(queue) = table.local.get_mut(&(names[0].0, key.to_name())) else { continue };
             let version = found.as_ref().ok().and_then(|found| found.get(&key).copied());
+            // The stream of a group existed when its readers began to wait, even if no poll has seen it.
+            let is_deleted = version.is_none() && queue.has_groups();
             // If the read failed, wake the waiters so that they check the key themselves.
-            if std::mem::replace(&mut queue.seen, version) != version || found.is_err() {
+            if std::mem::replace(&mut queue.seen, version) != version || is_deleted || found.is_err() {
                 queue.wake();
             }
         }
@@ -242,7 +263,8 @@ impl Waiter {
     /// Whether this client is first in the queue of at least one of its keys.
     pub fn is_first(&self) -> bool {
         let table = self.queues.table.lock();
-        self.names.iter().any(|name| table.local.get(name).is_some_and(|queue| queue.is_first(self.id)))
+        let mut queues = self.names.iter().filter_map(|name| table.local.get(name));
+        queues.any(|queue| queue.is_first(&self.mode, self.id))
     }
 
     /// Waits until the command should be retried.
@@ -257,14 +279,9 @@ impl Drop for Waiter {
         table.waiter_count -= 1;
         for name in &self.names {
             let Some(queue) = table.local.get_mut(name) else { continue };
-            let was_first = queue.is_first(self.id);
-            queue.consumers.remove(&self.id);
-            queue.readers.remove(&self.id);
-            if queue.consumers.is_empty() && queue.readers.is_empty() {
+            queue.remove(&self.mode, self.id);
+            if queue.waiters.is_empty() {
                 table.local.remove(name);
-            } else if was_first {
-                // More elements may be available for the next waiter.
-                queue.wake();
             }
         }
     }

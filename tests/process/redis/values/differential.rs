@@ -194,6 +194,11 @@ fn dump_payloads_are_interchangeable() {
             (stream + ";XDEL k 1-0 9-0", "XRANGE k - +;XLEN k;XADD k 1-0 f v;XADD k 84-* f v"),
         ]);
     }
+    let groups = "XGROUP CREATE k idle $;XGROUP CREATE k g 0;XGROUP CREATECONSUMER k g cy;\
+        XREADGROUP GROUP g ann COUNT 200 STREAMS k >;XREADGROUP GROUP g bob COUNT 3 STREAMS k >;XACK k g 2-0";
+    let read_groups =
+        "XINFO GROUPS k;XPENDING k g;XREADGROUP GROUP g bob STREAMS k 0;XREADGROUP GROUP g cy STREAMS k >";
+    cases.push(((0..250).map(entry).chain([groups.to_owned()]).collect::<Vec<_>>().join(";"), read_groups));
     // The size of a listpack element has more bytes from 128 and from 16,383 on.
     for bytes in [100, 125, 126, 4095, 4096, 16_377, 16_378, 16_379] {
         cases.push((format!("RPUSH k a {0} b", long(bytes)), "LRANGE k 0 -1"));

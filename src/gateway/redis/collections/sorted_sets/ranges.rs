@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::members_reply;
 use crate::collections::arguments::{index_range, integer_arg, syntax_error};
+use crate::collections::range_removal::remove_members;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::reply::Reply;
@@ -187,8 +188,7 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
     let range = resolve(&from, &to, false, &mut set)?;
     let count = (range.end - range.start) as i64;
     if count > 0 && !matches!(command, Zcount | Zlexcount) {
-        set.remove_range(range)?;
-        keys.update(key, set.finish()?)?;
+        remove_members(set, range, keys)?.write(key, keys)?;
     }
     Ok(Reply::Integer(count))
 }

@@ -25,6 +25,13 @@ pub fn keys(args: &[Bytes]) -> &[Bytes] {
     &args[begin..begin + (args.len() - begin) / 2]
 }
 
+/// Parses the value of a `BLOCK` option.
+pub(super) fn parse_block_ms(arg: &Bytes) -> Result<u64, CommandError> {
+    let message = "ERR timeout is not an integer or out of range";
+    let ms = parse_integer(arg).ok_or_else(|| CommandError::reject(message))?;
+    u64::try_from(ms).map_err(|_| CommandError::reject("ERR timeout is negative"))
+}
+
 /// Reads once, ignoring any `BLOCK` option.
 pub fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
     let query = XreadQuery::parse(args, keys)?;
@@ -43,13 +50,15 @@ impl XreadQuery {
                     options = rest;
                 }
                 [name, value, rest @ ..] if is_keyword(name, "BLOCK") => {
-                    let message = "ERR timeout is not an integer or out of range";
-                    let ms = parse_integer(value).ok_or_else(|| CommandError::reject(message))?;
-                    block_ms =
-                        Some(u64::try_from(ms).map_err(|_| CommandError::reject("ERR timeout is negative"))?);
+                    block_ms = Some(parse_block_ms(value)?);
                     options = rest;
                 }
                 [name, streams @ ..] if is_keyword(name, "STREAMS") && !streams.is_empty() => break streams,
+                [name, _, _, ..] if is_keyword(name, "GROUP") => {
+                    return Err(CommandError::reject(
+                        "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.",
+                    ));
+                }
                 [name, ..] if is_keyword(name, "NOACK") => {
                     return Err(CommandError::reject(
                         "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.",

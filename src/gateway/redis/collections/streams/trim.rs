@@ -91,14 +91,14 @@ impl TrimOptions {
 }
 
 impl Trim {
-    /// Trims the stream and returns the number of entries removed.
-    pub fn run(&self, stream: &mut Stream) -> Result<u64, CommandError> {
+    /// The number of oldest entries to remove from the stream.
+    pub fn count(&self, stream: &mut Stream) -> Result<u64, CommandError> {
         let length = stream.len();
         let excess = match self.strategy {
             TrimStrategy::MaxLen(count) => length.saturating_sub(count),
             TrimStrategy::MinId(id) => stream.below(id)?,
         };
-        let removed = match self.approximate {
+        Ok(match self.approximate {
             None => excess,
             Some(max) => {
                 // Like Redis, remove only whole nodes. The stream's last node may be smaller than the others.
@@ -107,11 +107,7 @@ impl Trim {
                 let max = max.unwrap_or(u64::MAX);
                 if excess <= max { whole_nodes(excess) } else { max - max % NODE_ENTRIES }
             }
-        };
-        if removed > 0 {
-            stream.remove(0..removed)?;
-        }
-        Ok(removed)
+        })
     }
 }
 

@@ -22,8 +22,10 @@ pub fn write(stream: &mut Stream, writer: &mut Writer) -> Result<(), CommandErro
         writer.string(group.name());
         let Id { ms, sequence } = group.last_delivered;
         [ms, sequence, group.entries_read.unwrap_or(UNKNOWN)].into_iter().for_each(|it| writer.length(it));
-        let (pending, mut owned) =
-            (stream.pending_range(group, None, Id::default()..=LAST_ID, u64::MAX)?, BTreeMap::<_, Vec<Id>>::new());
+        let (pending, mut owned) = (
+            stream.pending_range(group, None, Id::default()..=LAST_ID, u64::MAX)?,
+            BTreeMap::<_, Vec<Id>>::new(),
+        );
         writer.length(pending.len() as u64);
         for entry in pending {
             write_id(entry.id, writer);
@@ -50,7 +52,12 @@ fn write_id(id: Id, writer: &mut Writer) {
 }
 
 /// Adds the groups of a payload to a stream that has none.
-pub fn read(encoding: u8, reader: &mut Reader, budget: &mut Budget, stream: &mut Stream) -> Result<(), CommandError> {
+pub fn read(
+    encoding: u8,
+    reader: &mut Reader,
+    budget: &mut Budget,
+    stream: &mut Stream,
+) -> Result<(), CommandError> {
     for _ in 0..reader.length()? {
         let name = reader.string(budget)?;
         let last_delivered = Id { ms: reader.length()?, sequence: reader.length()? };
@@ -72,14 +79,16 @@ fn read_members(
     let mut unowned = BTreeMap::new();
     for _ in 0..reader.length()? {
         budget.charge(size_of::<PendingEntry>())?;
-        let (id, delivered_ms, deliveries) = (read_id(reader)?, signed(reader.little_endian(8)?)?, signed(reader.length()?)?);
+        let (id, delivered_ms, deliveries) =
+            (read_id(reader)?, signed(reader.little_endian(8)?)?, signed(reader.length()?)?);
         require(unowned.insert(id, (delivered_ms, deliveries)).is_none())?;
     }
     for _ in 0..reader.length()? {
         let (name, seen_ms) = (reader.string(budget)?, signed(reader.little_endian(8)?)?);
         let (mut consumer, is_new) = stream.ensure_consumer(group, &name, seen_ms)?;
         require(is_new)?;
-        consumer.active_ms = if encoding == rdb::STREAM { optional(reader.little_endian(8)?)? } else { Some(seen_ms) };
+        consumer.active_ms =
+            if encoding == rdb::STREAM { optional(reader.little_endian(8)?)? } else { Some(seen_ms) };
         stream.update_consumer(group, &consumer)?;
         let mut owned = Vec::new();
         for _ in 0..reader.length()? {

@@ -15,7 +15,13 @@ use bytes::Bytes;
 
 use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, KeyRow, WriteBuffer};
+use crate::command_table::{Command, CommandEntry};
 use crate::reply::Reply;
+
+/// Whether the command is a `RESTORE` of a stream, which may have consumer groups.
+pub fn restores_stream(entry: &CommandEntry, args: &[Bytes]) -> bool {
+    entry.command == Command::Restore && matches!(args[3].first(), Some(&(rdb::STREAM | rdb::STREAM_7_0)))
+}
 
 /// `DUMP key`
 pub fn dump(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {

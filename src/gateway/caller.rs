@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::channels::name_for_permissions;
 use nodenomad_client::Client;
 use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_model::access::Verb;
@@ -115,6 +116,7 @@ impl Caller {
 
     /// A channel needs the permission for the key of the same name, or for all keys if no key can have that name.
     pub fn is_allowed_on_channel(&self, verb: Verb, channel: &[u8]) -> bool {
+        let Some(channel) = name_for_permissions(channel) else { return false };
         self.is_allowed_on_range(
             verb,
             &Key::from_name(channel).map_or_else(|_| KeyRange::user(), |key| KeyRange::of(&key)),

@@ -1,9 +1,9 @@
 //! The interface that a node offers to its gateways. Only this module can create a [`Caller`].
 //!
 //! A few services use the node's own privileges, because they work for many callers at once. None of them changes data
-//! or returns a value: [`Host::versions`], [`Host::estimated_keys`] and the notices between gateways. The shared change
-//! feeds ([`Host::changes`]) check each subscriber's permission themselves, and [`FunctionStore`] checks the permission
-//! to change functions.
+//! or returns a value: [`Host::versions`], [`Host::estimated_keys`], [`Host::watch_keys`], and the notices and
+//! relayed messages between gateways. The shared change feeds ([`Host::changes`]) check each subscriber's permission
+//! themselves, and [`FunctionStore`] checks the permission to change functions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
+use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::net::TcpStream;
 use tokio::sync::{OnceCell, broadcast, watch};
@@ -19,8 +20,10 @@ use tokio_rustls::server::TlsStream;
 
 use super::caller::Caller;
 use super::changes::{ChangeHub, ChangeStream};
+use super::channels::{RELAY_CHANNEL, RelayReceiver};
 use super::class_upkeep::ClassUpkeep;
 use super::function_store::FunctionStore;
+use super::key_watch::KeyWatch;
 use super::local_client;
 use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
@@ -30,10 +33,12 @@ use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::access::directory::key_id;
 use nodenomad_model::class::Classes;
+use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::memory::Budgets;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{KnownKeys, UserToken};
 use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPermit, Listener};
@@ -44,6 +49,7 @@ use nodenomad_node::audit::AuditCaller;
 use nodenomad_node::authentication::{AuthError, PresentedSecret};
 use nodenomad_node::http_metrics::HttpMetrics;
 use nodenomad_node::meta::authority;
+use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::redis_metrics::RedisMetrics;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential};
 use nodenomad_node::server::NodeHandle;
@@ -68,6 +74,18 @@ pub enum TlsRefusal {
     Handshake(TlsError),
     /// The client certificate is not valid. The stream is open, so that the protocol can send the reason.
     Certificate(Box<TlsStream<TcpStream>>, &'static str),
+}
+
+/// Signals the changes of this node's copy of the cluster metadata.
+pub struct MetadataChanges(watch::Receiver<Arc<ClusterMetadata>>);
+
+impl MetadataChanges {
+    /// Waits for a change since the last call. The first call may return at once.
+    pub async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
 }
 
 impl Host {
@@ -186,6 +204,27 @@ impl Host {
     /// The data classes in this node's copy of the cluster metadata.
     pub fn classes(&self) -> Classes {
         self.0.node.requests.view.classes()
+    }
+
+    /// The settings in this node's copy of the cluster metadata.
+    pub fn settings(&self) -> Settings {
+        self.0.node.requests.view.current().settings.clone()
+    }
+
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.0.node.requests.view.current().map.cluster_version()
+    }
+
+    pub fn metadata_changes(&self) -> MetadataChanges {
+        MetadataChanges(self.0.node.requests.view.watch())
+    }
+
+    /// The size of the smallest quorum among the shards of user keys. Every acknowledged write to disk is on at least
+    /// this many nodes.
+    pub fn smallest_quorum(&self) -> usize {
+        let view = self.0.node.requests.view.current();
+        let shards = view.map.shards().filter(|shard| shard.id != ShardId::META);
+        shards.map(|shard| shard.voters().count() / 2 + 1).min().unwrap_or(1)
     }
 
     pub fn rng(&self) -> &Rng {
@@ -353,6 +392,24 @@ impl Host {
         let result = work.await;
         self.exec().spawn(async move { messages.end_turn(turn).await });
         result
+    }
+
+    /// Sends a message to the gateways of all nodes, including this one, with the guarantees of pub/sub.
+    pub async fn relay(&self, message: Bytes) {
+        self.0.node.requests.messages.publish(RELAY_CHANNEL, message).await;
+    }
+
+    /// The messages that are relayed from now on.
+    pub fn relayed(&self) -> RelayReceiver {
+        RelayReceiver::new(&self.0.node.requests.messages)
+    }
+
+    /// Watches all databases for the changes after a timestamp, or from now on.
+    ///
+    /// # Errors
+    /// As for [`Client::watch`].
+    pub async fn watch_keys(&self, after: Option<Timestamp>) -> Result<KeyWatch, Error> {
+        KeyWatch::start(self.client().await, after).await
     }
 
     /// When each of these keys was last written, by a stale read. Absent keys are left out.

@@ -22,6 +22,8 @@
 //! | [`Host`] | listens, terminates TLS ([`tls`]) and authenticates; all gateways of a node share its limits |
 //! | [`Caller`] | one authenticated client; the node authorizes and audits every request that is made through it |
 //! | [`Subscription`] | a caller's channels, which end when its permission does |
+//! | [`channels`] | shard channels, and the relay between gateways |
+//! | [`key_watch`] | the names of the keys that change |
 //! | [`changes`] | change streams that share watches |
 //! | [`ticket`] | signed proofs of a login, for cookies |
 //! | [`memory`] | the budgets for requests and replies |
@@ -44,6 +46,8 @@ pub mod operator_certificate;
 pub mod tls;
 pub mod page_gc;
 mod class_upkeep;
+pub mod channels;
+pub mod key_watch;
 mod caller;
 pub mod function_store;
 mod subscription;
@@ -53,7 +57,7 @@ pub mod views;
 mod host;
 
 pub use caller::{Caller, Denied, OPERATION_TIMEOUT};
-pub use host::{Host, TlsRefusal};
+pub use host::{Host, MetadataChanges, TlsRefusal};
 pub use subscription::{SubscribeError, Subscription};
 
 // Plain data and limits of the node, which grant no access to it.

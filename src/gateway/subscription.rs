@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 
 use super::caller::{Caller, Denied};
+use super::channels::{is_reserved, shard_channel_name};
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::pubsub::{Delivery, Subscriber, SubscriptionLimit};
 
@@ -14,6 +15,7 @@ use nodenomad_node::pubsub::{Delivery, Subscriber, SubscriptionLimit};
 pub struct Subscription {
     caller: Caller,
     listener: Subscriber,
+    shard_channels: usize,
     metadata: watch::Receiver<Arc<ClusterMetadata>>,
 }
 
@@ -31,6 +33,7 @@ impl Subscription {
         Subscription {
             caller: caller.clone(),
             listener: requests.messages.new_subscriber(evicted),
+            shard_channels: 0,
             metadata: requests.view.watch(),
         }
     }
@@ -49,11 +52,20 @@ impl Subscription {
         if !self.allows(name, is_pattern) {
             return Err(SubscribeError::Denied(self.caller.deny("subscribe to messages")));
         }
-        self.listener.subscribe(name, is_pattern).map_err(SubscribeError::TooMany)
+        let before = self.count();
+        self.listener.subscribe(name, is_pattern).map_err(SubscribeError::TooMany)?;
+        if !is_pattern && shard_channel_name(name).is_some() {
+            self.shard_channels += self.count() - before;
+        }
+        Ok(())
     }
 
     pub fn remove(&mut self, name: &Bytes, is_pattern: bool) {
+        let before = self.count();
         self.listener.unsubscribe(name, is_pattern);
+        if !is_pattern && shard_channel_name(name).is_some() {
+            self.shard_channels -= before - self.count();
+        }
     }
 
     /// The subscribed patterns if `is_pattern` is set, otherwise the subscribed channels.
@@ -70,6 +82,11 @@ impl Subscription {
         self.listener.patterns()
     }
 
+    /// The number of channels that carry [shard channels](crate::channels::shard_channel).
+    pub fn shard_channels(&self) -> usize {
+        self.shard_channels
+    }
+
     /// The next message. `None` means that the connection must close: messages were lost, or the caller is no longer
     /// allowed to receive them.
     pub async fn next(&mut self) -> Option<Delivery> {
@@ -77,7 +94,10 @@ impl Subscription {
             tokio::select! {
                 biased;
                 Ok(()) = self.metadata.changed() => {}
-                message = self.listener.next() => return message,
+                message = self.listener.next() => match message {
+                    Some(Delivery { pattern: Some(_), channel, .. }) if is_reserved(&channel) => continue,
+                    message => return message,
+                },
             }
             let is_allowed =
                 |is_pattern| self.names(is_pattern).iter().all(|name| self.allows(name, is_pattern));

@@ -84,6 +84,8 @@ pub struct Settings {
     pub member_certificate_ms: u64,
     /// Lifetime of a client certificate.
     pub client_certificate_ms: u64,
+    /// The flags of the Redis parameter `notify-keyspace-events`, one bit for each letter.
+    pub redis_keyspace_events: u64,
 }
 
 /// The unit of a setting, which determines the suffixes that its value accepts.
@@ -318,6 +320,14 @@ pub const TABLE: &[Setting] = &[
         field: |all| &mut all.rebalance,
     },
     Setting {
+        name: "redis_keyspace_events",
+        default: 0,
+        unit: Unit::Count,
+        allowed: Allowed::Between(0, 8191),
+        doc: "keyspace notifications of the Redis gateway, as bits; change it with CONFIG SET notify-keyspace-events",
+        field: |all| &mut all.redis_keyspace_events,
+    },
+    Setting {
         name: "replicas",
         default: 3,
         unit: Unit::Count,
@@ -533,6 +543,7 @@ impl Default for Settings {
             upgrade_settle_ms: 0,
             member_certificate_ms: 0,
             client_certificate_ms: 0,
+            redis_keyspace_events: 0,
         };
         for setting in TABLE {
             *(setting.field)(&mut all) = setting.default;

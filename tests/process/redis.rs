@@ -16,6 +16,10 @@ mod scripts;
 mod functions;
 mod tools;
 mod values;
+mod pushes;
+mod notifications;
+mod tracking;
+mod server_commands;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

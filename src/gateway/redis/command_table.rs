@@ -18,14 +18,21 @@ pub enum Command {
     Exec,
     Hello,
     Info,
+    Lastsave,
+    Latency,
+    Monitor,
     Multi,
     Ping,
     Quit,
     Readonly,
     Reset,
+    Role,
     Select,
+    Slowlog,
     Time,
     Unwatch,
+    Wait,
+    Waitaof,
     Watch,
     // Scripting.
     Eval,
@@ -41,7 +48,10 @@ pub enum Command {
     Publish,
     Pubsub,
     Punsubscribe,
+    Spublish,
+    Ssubscribe,
     Subscribe,
+    Sunsubscribe,
     Unsubscribe,
     // Generic key commands.
     Copy,
@@ -240,7 +250,7 @@ impl Command {
 
     /// Whether the command can end a `MULTI`, a watch or a subscription.
     pub fn releases_memory(self) -> bool {
-        matches!(self, Discard | Exec | Punsubscribe | Unsubscribe | Unwatch)
+        matches!(self, Discard | Exec | Punsubscribe | Sunsubscribe | Unsubscribe | Unwatch)
     }
 
     /// Whether the command can change the connection state that other clients see.
@@ -248,7 +258,7 @@ impl Command {
         matches!(
             self,
             Auth | Client | Hello | Psubscribe | Punsubscribe | Reset | Select | Subscribe | Unsubscribe
-        )
+        ) || matches!(self, Monitor | Ssubscribe | Sunsubscribe)
     }
 }
 
@@ -266,6 +276,7 @@ impl CommandEntry {
             (Psubscribe | Publish | Pubsub | Punsubscribe | Subscribe | Unsubscribe, _) => {
                 CommandKind::Message
             }
+            (Spublish | Ssubscribe | Sunsubscribe, _) => CommandKind::Message,
             (_, KeyAccess::Read) => CommandKind::Read,
             (_, KeyAccess::Write | KeyAccess::ReadWrite) => CommandKind::Write,
             (_, KeyAccess::None) => CommandKind::Other,
@@ -355,7 +366,10 @@ pub const TABLE: &[CommandEntry] = &[
     entry("incrbyfloat", Incrbyfloat, 3, ONE, KeyAccess::ReadWrite),
     entry("info", Info, -1, NONE, KeyAccess::None),
     entry("keys", Command::Keys, 2, NONE, KeyAccess::None),
+    entry("lastsave", Lastsave, 1, NONE, KeyAccess::None),
+    entry("latency", Latency, -2, NONE, KeyAccess::None),
     entry("mget", Mget, -2, ALL, KeyAccess::Read),
+    entry("monitor", Monitor, 1, NONE, KeyAccess::None),
     entry("move", Move, 3, ONE, KeyAccess::ReadWrite),
     entry("mset", Mset, -3, PAIRS, KeyAccess::Write),
     entry("msetnx", Msetnx, -3, PAIRS, KeyAccess::ReadWrite),
@@ -377,6 +391,7 @@ pub const TABLE: &[CommandEntry] = &[
     entry("rename", Rename, 3, TWO, KeyAccess::ReadWrite),
     entry("renamenx", Renamenx, 3, TWO, KeyAccess::ReadWrite),
     entry("reset", Reset, 1, NONE, KeyAccess::None),
+    entry("role", Role, 1, NONE, KeyAccess::None),
     entry("scan", Scan, -2, NONE, KeyAccess::None),
     entry("script", Script, -2, NONE, KeyAccess::None),
     entry("select", Select, 2, NONE, KeyAccess::None),
@@ -384,9 +399,13 @@ pub const TABLE: &[CommandEntry] = &[
     entry("setex", Setex, 4, ONE, KeyAccess::Write),
     entry("setnx", Setnx, 3, ONE, KeyAccess::ReadWrite),
     entry("setrange", Setrange, 4, ONE, KeyAccess::ReadWrite),
+    entry("slowlog", Slowlog, -2, NONE, KeyAccess::None),
+    entry("spublish", Spublish, 3, NONE, KeyAccess::None),
+    entry("ssubscribe", Ssubscribe, -2, NONE, KeyAccess::None),
     entry("strlen", Strlen, 2, ONE, KeyAccess::Read),
     entry("subscribe", Subscribe, -2, NONE, KeyAccess::None),
     entry("substr", Substr, 4, ONE, KeyAccess::Read),
+    entry("sunsubscribe", Sunsubscribe, -1, NONE, KeyAccess::None),
     entry("time", Time, 1, NONE, KeyAccess::None),
     entry("touch", Touch, -2, ALL, KeyAccess::Read),
     entry("ttl", Ttl, 2, ONE, KeyAccess::Read),
@@ -394,6 +413,8 @@ pub const TABLE: &[CommandEntry] = &[
     entry("unlink", Unlink, -2, ALL, KeyAccess::Write),
     entry("unsubscribe", Unsubscribe, -1, NONE, KeyAccess::None),
     entry("unwatch", Unwatch, 1, NONE, KeyAccess::None),
+    entry("wait", Wait, 3, NONE, KeyAccess::None),
+    entry("waitaof", Waitaof, 4, NONE, KeyAccess::None),
     entry("watch", Watch, -2, ALL, KeyAccess::Read),
 ];
 

@@ -18,6 +18,10 @@
 //! | connected clients | [`connection::peer`], [`connection::connections`] |
 //! | one connection | [`connection::session`]; TCP and TLS: `handshake`, `transport`; I/O: `request_loop`, `output`; authentication: `auth` |
 //! | connection state | `MULTI` and `WATCH`: [`connection::multi`]; subscriptions: `pubsub` |
+//! | out-of-band messages | [`connection::mailbox`] queues them, `mail_delivery` sends them |
+//! | keyspace notifications | [`notifications`] produces them, `event_subscribers` delivers them |
+//! | client-side caching | `client_tracking`, [`connection::tracking_table`] |
+//! | diagnostics | `diagnostics` with [`connection::monitors`], [`connection::slow_log`] and `command_stats` |
 //! | introspection | `client_command`, `info`, `server_commands`; `command_docs` with [`commands::syntax`] |
 //! | importing from a Redis server | [`import::resp_client`]; [`import`] for collections |
 //!
@@ -47,6 +51,7 @@ pub mod memory_usage;
 pub mod command_table;
 pub mod collections;
 pub mod values;
+pub mod notifications;
 pub mod commands;
 pub mod script;
 pub mod txn;
@@ -69,12 +74,17 @@ use nodenomad_net::rng::Rng;
 
 use commands::scan::Cursors;
 pub use connection::client_command::NAME_MAX_BYTES as CLIENT_NAME_MAX_BYTES;
+use connection::command_stats::CommandStats;
 use connection::connections::Connections;
+use connection::event_subscribers::EventSubscribers;
 use connection::info::Statistics;
+use connection::monitors::Monitors;
 use connection::peer::Peer;
 use connection::request_loop::CloseReason;
 pub use connection::request_loop::{AUTH_TIMEOUT, READ_AHEAD_MAX_BYTES, STALLED_INPUT_TIMEOUT};
 use connection::session::Session;
+use connection::slow_log::SlowLog;
+use connection::tracking_table::TrackingTable;
 use connection::transport::Transport;
 pub use connection::transport::WRITE_TIMEOUT;
 use reply::{Protocol, Reply};
@@ -96,6 +106,11 @@ pub struct RedisGateway {
     cursors: Arc<Cursors>,
     connections: Connections,
     statistics: Statistics,
+    command_stats: CommandStats,
+    slow_log: SlowLog,
+    monitors: Arc<Monitors>,
+    events: Arc<EventSubscribers>,
+    tracking: Arc<TrackingTable>,
     started_at: Instant,
     address: SocketAddr,
 }
@@ -153,6 +168,11 @@ impl RedisGateway {
             cursors: Arc::new(Cursors::new(host.node())),
             connections: Connections::new(host.clone()),
             statistics: Statistics::default(),
+            command_stats: CommandStats::default(),
+            slow_log: SlowLog::default(),
+            monitors: Arc::default(),
+            events: EventSubscribers::new(host.clone()),
+            tracking: TrackingTable::new(host.clone()),
             started_at: Instant::now(),
             address,
             host,
@@ -183,6 +203,7 @@ impl RedisGateway {
         tokio::join!(
             close_revoked_connections(self),
             self.contention_queues.receive_notices(),
+            self.events.run(),
             self.waiters.receive_notices(),
             self.waiters.poll_periodically()
         );

@@ -4,6 +4,8 @@ use nodenomad::client::TRANSACTION_KEYS_MAX;
 use nodenomad::gateway::redis::collections::{arguments, range_removal, streams};
 use nodenomad::gateway::redis::commands::scan;
 use nodenomad::gateway::redis::connection::multi;
+use nodenomad::gateway::redis::connection::{mailbox, monitors, slow_log, tracking_table};
+use nodenomad::gateway::redis::notifications::publisher;
 use nodenomad::gateway::redis::values::{budget, lcs};
 use nodenomad::gateway::redis::{self, memory_usage, request};
 use nodenomad::gateway::{OPERATION_TIMEOUT, memory, tls};
@@ -188,6 +190,36 @@ pub fn rows() -> Vec<Row> {
             duration(redis::STALLED_INPUT_TIMEOUT),
             "the connection is closed",
             NO_TEST,
+        ),
+        (
+            "unread notifications, invalidations and `MONITOR` lines of a connection",
+            bytes(mailbox::MAILBOX_MAX_BYTES),
+            "the connection is closed",
+            "gateway::redis::connection::mailbox::an_overflow_closes_the_connection_and_nothing_follows_the_gap",
+        ),
+        (
+            "keyspace events that a node has not relayed yet",
+            bytes(publisher::QUEUED_MAX_BYTES),
+            "the subscribers' connections are closed",
+            "process::redis::notifications::a_blocked_pop_has_events_and_lost_events_close_the_subscribers",
+        ),
+        (
+            "keys that a node tracks for client-side caching; `BCAST` prefixes",
+            format!("{}; {}", bytes(tracking_table::TRACKED_MAX_BYTES), tracking_table::PREFIXES_MAX),
+            "other keys are invalidated; rejected",
+            "process::redis::tracking::tracked_keys_and_prefixes_are_bounded",
+        ),
+        (
+            "length of a `MONITOR` line",
+            bytes(monitors::LINE_MAX_BYTES),
+            "the line is cut off",
+            "gateway::redis::connection::monitors::arguments_are_escaped_and_long_lines_are_cut_off",
+        ),
+        (
+            "entries of the slow log (`slowlog-max-len`)",
+            slow_log::ENTRIES_MAX.to_string(),
+            "rejected",
+            "process::redis::server_commands::monitor_and_slow_log_show_no_credentials_and_no_commands_of_other_users",
         ),
         (
             "time for a client to accept pending replies",

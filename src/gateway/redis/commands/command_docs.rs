@@ -52,7 +52,18 @@ pub fn full_name(entry: &'static CommandEntry, args: &[Bytes]) -> &'static str {
     use Command::*;
     let has_subcommands = matches!(
         entry.command,
-        Client | CommandInfo | Config | Function | Memory | Object | Pubsub | Script | Xgroup | Xinfo
+        Client
+            | CommandInfo
+            | Config
+            | Function
+            | Latency
+            | Memory
+            | Object
+            | Pubsub
+            | Script
+            | Slowlog
+            | Xgroup
+            | Xinfo
     );
     let named = |arg: &Bytes| {
         subcommands(entry.name).find(|part| is_keyword(arg, &part.name[entry.name.len() + 1..]))

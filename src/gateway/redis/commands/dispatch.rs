@@ -23,7 +23,13 @@ use nodenomad_model::version::CONSUMER_GROUPS_SINCE;
 /// If a request to the cluster fails, or the transaction has become too large.
 pub async fn run(args: &[Bytes], keyspace: &mut Keyspace) -> Result<Option<Reply>, Error> {
     let Some(entry) = find(&args[0]) else { return Ok(None) };
+    if keyspace.journal.as_ref().is_some_and(|journal| journal.needs_old_rows()) {
+        keyspace.prefetch(&collections::keys(entry, args).into_iter().cloned().collect::<Vec<_>>()).await?;
+    }
     let reply = execute(entry, args, keyspace).await?;
+    if let (Some(journal), Some(reply)) = (&mut keyspace.journal, &reply) {
+        journal.end_command(args, reply);
+    }
     reply.iter().try_for_each(|reply| keyspace.check_limits(reply))?;
     Ok(reply)
 }

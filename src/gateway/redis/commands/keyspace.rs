@@ -25,6 +25,7 @@ use crate::commands::cursors::Cursors;
 use crate::commands::page_cache::{HeadVersion, PageCache, PageWrites};
 use crate::commands::permissions::storage_key;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, TxnMemory};
+use crate::notifications::journal::Journal;
 use crate::reply::Reply;
 use crate::values;
 use nodenomad_client::{
@@ -62,6 +63,7 @@ struct Savepoint {
     pages: BTreeMap<Key, Option<Option<Bytes>>>,
     in_other_databases: BTreeMap<Key, Option<Option<StoredValue>>>,
     written_bytes: usize,
+    journal_position: usize,
 }
 
 /// The state that a nested savepoint restores when it ends.
@@ -80,6 +82,8 @@ pub struct PostCommit {
     pub ready_keys: Vec<Key>,
     /// For the page cache.
     pub page_writes: Vec<PageWrites>,
+    /// The keyspace events to publish.
+    pub journal: Option<Box<Journal>>,
 }
 
 /// What a few commands need from the job that is running.
@@ -109,6 +113,8 @@ pub struct Keyspace {
     in_other_databases: BTreeMap<Key, Option<StoredValue>>,
     savepoint: Savepoint,
     pub usage: TxnMemory,
+    /// Set while keyspace notifications are on.
+    pub journal: Option<Box<Journal>>,
     /// For generations, and for commands that choose random elements.
     rng: Rng,
     cache: Option<Arc<PageCache>>,
@@ -165,6 +171,7 @@ impl Keyspace {
             in_other_databases: BTreeMap::new(),
             savepoint: Savepoint::default(),
             usage: TxnMemory::default(),
+            journal: None,
             rng,
             cache: None,
             cache_hits: Mutex::default(),
@@ -307,6 +314,8 @@ impl Keyspace {
     }
 
     fn write_row(&mut self, name: &Bytes, stored: Option<StoredValue>) {
+        let was_absent = self.journal.is_some() && matches!(self.loaded(name), Ok(None));
+        self.journal.iter_mut().for_each(|journal| journal.record_write(name, was_absent, stored.is_none()));
         let bytes = |stored: &Option<StoredValue>| {
             name.len() + stored.as_ref().map_or(0, |stored| stored.value.len())
         };
@@ -481,7 +490,9 @@ impl Keyspace {
 
     /// Sets a savepoint, to which later writes can be rolled back.
     pub fn set_savepoint(&mut self) {
-        self.savepoint = Savepoint { written_bytes: self.usage.written_bytes, ..Savepoint::default() };
+        let journal_position = self.journal.as_ref().map_or(0, |journal| journal.position());
+        self.savepoint =
+            Savepoint { written_bytes: self.usage.written_bytes, journal_position, ..Savepoint::default() };
     }
 
     /// Discards the writes made since the savepoint.
@@ -494,6 +505,7 @@ impl Keyspace {
                 };
             }
         }
+        self.journal.iter_mut().for_each(|journal| journal.roll_back_to(self.savepoint.journal_position));
         restore(&mut self.written, &mut self.savepoint.rows);
         restore(&mut self.pages, &mut self.savepoint.pages);
         restore(&mut self.in_other_databases, &mut self.savepoint.in_other_databases);
@@ -516,7 +528,7 @@ impl Keyspace {
         fn merge<K: Ord, V>(outer: &mut BTreeMap<K, V>, inner: BTreeMap<K, V>) {
             inner.into_iter().for_each(|(key, before)| _ = outer.entry(key).or_insert(before));
         }
-        let Savepoint { rows, pages, in_other_databases, written_bytes: _ } =
+        let Savepoint { rows, pages, in_other_databases, written_bytes: _, journal_position: _ } =
             std::mem::replace(&mut self.savepoint, nested.outer);
         merge(&mut self.savepoint.rows, rows);
         merge(&mut self.savepoint.pages, pages);
@@ -564,7 +576,7 @@ impl Keyspace {
                 None => self.txn.remove(key)?,
             }
         }
-        Ok(PostCommit { garbage, ready_keys, page_writes })
+        Ok(PostCommit { garbage, ready_keys, page_writes, journal: self.journal })
     }
 
     /// The buffered writes to the pages of a collection, if its previous head is in the read set.

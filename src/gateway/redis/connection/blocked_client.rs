@@ -90,6 +90,7 @@ impl Session {
                                 break;
                             },
                             () = waiter.wait() => break,
+                            () = self.connection.unblock.requested() => break,
                         }
                     }
                 };
@@ -104,6 +105,9 @@ impl Session {
                 };
                 if timed_out {
                     return Ok(blocking.timeout_reply());
+                }
+                if let Some(reply) = self.connection.unblock.honor(blocking.timeout_reply()) {
+                    return Ok(reply);
                 }
                 has_waited = true;
             }

@@ -1,16 +1,18 @@
 //! The `CLIENT` command, which names, lists and kills connections.
 //!
 //! Without the `monitor` permission, a user sees only their own connections. Without `operate`, they can kill
-//! only their own. Connections to other nodes are never included.
+//! or unblock only their own. Connections to other nodes are never included.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::commands::command_docs::help;
-use crate::commands::strings::SYNTAX;
+use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
 use crate::connection::connections::{Connection, ConnectionState};
-use crate::connection::session::Session;
+use crate::connection::session::{ReplyMode, Session};
+use crate::connection::subcommands::wrong_subcommand;
+use crate::connection::unblock::UnblockReason;
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
 use nodenomad_gateway::RequiredPermission;
@@ -18,6 +20,22 @@ use nodenomad_model::access::Verb;
 
 /// The maximum length of a connection name or library name, in bytes.
 pub const NAME_MAX_BYTES: usize = 256;
+
+const SUBCOMMANDS: &[&str] = &[
+    "caching",
+    "getname",
+    "getredir",
+    "help",
+    "id",
+    "info",
+    "kill",
+    "reply",
+    "setinfo",
+    "setname",
+    "tracking",
+    "trackinginfo",
+    "unblock",
+];
 
 /// The `TYPE` of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,7 +60,7 @@ struct Filter {
 }
 
 impl Session {
-    pub(crate) fn client_command(&mut self, args: &[Bytes]) -> Reply {
+    pub(crate) async fn client_command(&mut self, args: &[Bytes]) -> Reply {
         let subcommand = args[1].to_ascii_uppercase();
         match (subcommand.as_slice(), &args[2..]) {
             (b"ID", []) => Reply::Integer(self.connection.id as i64),
@@ -73,8 +91,23 @@ impl Session {
             }
             (b"NO-EVICT" | b"NO-TOUCH", [is_on]) if is_one_of(is_on, &["on", "off"]) => Reply::OK,
             (b"NO-EVICT" | b"NO-TOUCH", _) => Reply::error(SYNTAX),
-            (b"TRACKING", [is_on]) if is_one_of(is_on, &["off"]) => Reply::OK,
-            (b"TRACKING", _) => Reply::error("ERR client-side caching (CLIENT TRACKING) is not supported"),
+            (b"TRACKING", [mode, options @ ..]) => {
+                self.client_tracking(mode, options).await.err().unwrap_or(Reply::OK)
+            }
+            (b"CACHING", [answer]) => self.client_caching(answer),
+            (b"GETREDIR", []) => Reply::Integer(self.connection.state().redirect_id()),
+            (b"TRACKINGINFO", []) => self.tracking_info(),
+            (b"REPLY", [mode]) => {
+                self.reply_mode = match (mode.to_ascii_uppercase().as_slice(), self.reply_mode) {
+                    (b"ON", _) => ReplyMode::On,
+                    (b"OFF", _) | (b"SKIP", ReplyMode::Off) => ReplyMode::Off,
+                    // The reply to this command, and the next one.
+                    (b"SKIP", _) => ReplyMode::Skip(2),
+                    _ => return Reply::error(SYNTAX),
+                };
+                Reply::OK
+            }
+            (b"UNBLOCK", [id, reason @ ..]) if reason.len() <= 1 => self.unblock(id, reason.first()).await,
             (b"INFO", []) => Reply::Text(format_connection(&self.connection)),
             (b"LIST", options) => match Filter::default().with_options(options) {
                 Ok(filter) => {
@@ -97,7 +130,22 @@ impl Session {
                 }
             }
             (b"HELP", []) => help("client"),
-            _ => Reply::unknown_subcommand("CLIENT", &args[1]),
+            _ => wrong_subcommand("client", SUBCOMMANDS, &args[1]),
+        }
+    }
+
+    /// `CLIENT UNBLOCK id [TIMEOUT|ERROR]`
+    async fn unblock(&self, id: &Bytes, reason: Option<&Bytes>) -> Reply {
+        let reason = match reason.map(|reason| reason.to_ascii_uppercase()).as_deref() {
+            None | Some(b"TIMEOUT") => UnblockReason::Timeout,
+            Some(b"ERROR") => UnblockReason::Error,
+            Some(_) => return Reply::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
+        };
+        let Some(id) = parse_integer(id) else { return Reply::error(NOT_AN_INTEGER) };
+        let filter = Filter { ids: Some(vec![id as u64]), ..Filter::default() };
+        match self.matching_connections(&filter, Verb::Operate).pop() {
+            Some(connection) => Reply::flag(connection.unblock.request(reason).await),
+            None => Reply::flag(false),
         }
     }
 
@@ -185,10 +233,7 @@ impl Filter {
 }
 
 fn kind_of(state: &ConnectionState) -> ConnectionKind {
-    match state.channels + state.patterns {
-        0 => ConnectionKind::Normal,
-        _ => ConnectionKind::Pubsub,
-    }
+    if state.is_subscribed() { ConnectionKind::Pubsub } else { ConnectionKind::Normal }
 }
 
 /// The connection's user, or `default`, which Redis clients expect for an unauthenticated connection.
@@ -200,18 +245,23 @@ fn user_of(state: &ConnectionState) -> &str {
 fn format_connection(connection: &Connection) -> String {
     let state = connection.state();
     let (age, idle) = connection.age_and_idle();
-    let flags = match (kind_of(&state), state.queued) {
-        (ConnectionKind::Pubsub, _) => "P",
-        (_, Some(_)) => "x",
-        _ => "N",
-    };
+    let flags = [
+        ('O', state.is_monitor),
+        ('P', state.is_subscribed()),
+        ('x', state.queued.is_some()),
+        ('b', connection.unblock.is_blocked()),
+        ('t', state.tracking.is_some()),
+        ('B', state.tracking.as_ref().is_some_and(|tracking| tracking.is_broadcast)),
+    ];
+    let flags: String = flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect();
+    let flags = if flags.is_empty() { "N" } else { &flags };
     let (queued, queued_bytes) = state.queued.map_or((-1, 0), |(count, bytes)| (count as i64, bytes));
     let [library, version] = &state.library;
     // Clients parse every field of Redis. Those about its buffers and event loop have no equivalent, and are constant.
     format!(
-        "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub=0 multi={queued} \
+        "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub={} multi={queued} \
          qbuf=0 qbuf-free=0 argv-mem=0 multi-mem={queued_bytes} rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={queued_bytes} \
-         events=r cmd={} user={} redir=-1 resp={} lib-name={} lib-ver={}\n",
+         events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={}\n",
         connection.id,
         connection.peer.from,
         connection.peer.to,
@@ -221,8 +271,10 @@ fn format_connection(connection: &Connection) -> String {
         state.database.number(),
         state.channels,
         state.patterns,
+        state.shard_channels,
         connection.last_command().unwrap_or("NULL").replace(' ', "|"),
         user_of(&state),
+        state.redirect_id(),
         if state.protocol == Protocol::Resp3 { 3 } else { 2 },
         lossy_string(library),
         lossy_string(version),

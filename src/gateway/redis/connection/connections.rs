@@ -5,8 +5,8 @@
 //! close it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,10 +14,16 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::connection::mailbox::Mailbox;
 use crate::connection::peer::Peer;
+use crate::connection::unblock::Unblock;
 use crate::reply::Protocol;
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::key::Database;
+
+/// Each node numbers its connections from another multiple of this. A command that names a connection and reaches the
+/// wrong node, as through a load balancer, then finds no connection instead of the wrong one.
+const IDS_PER_NODE: u64 = 1_000_000_000_000;
 
 /// All open connections of a gateway.
 pub struct Connections {
@@ -38,6 +44,8 @@ pub struct Connection {
     state: Mutex<ConnectionState>,
     /// Notified to end the connection.
     pub close_signal: Arc<Notify>,
+    pub(crate) mailbox: Mailbox,
+    pub(crate) unblock: Unblock,
 }
 
 /// The connection state that the client's own commands have set.
@@ -52,11 +60,48 @@ pub struct ConnectionState {
     pub protocol: Protocol,
     pub channels: usize,
     pub patterns: usize,
+    pub shard_channels: usize,
+    pub is_monitor: bool,
+    pub tracking: Option<TrackingOptions>,
     /// The number of commands queued since `MULTI`, and their size in bytes.
     pub queued: Option<(usize, usize)>,
 }
 
+/// The options of `CLIENT TRACKING ON`.
+#[derive(Clone, Default)]
+pub struct TrackingOptions {
+    pub redirect: Option<Redirect>,
+    pub is_broadcast: bool,
+    pub is_opt_in: bool,
+    pub is_opt_out: bool,
+    /// `NOLOOP`
+    pub skips_own_writes: bool,
+}
+
+/// The connection that receives another connection's invalidations.
+#[derive(Clone)]
+pub struct Redirect {
+    pub id: u64,
+    pub target: Weak<Connection>,
+}
+
+impl Redirect {
+    /// The target, if it is open and belongs to this user. Another user must not learn the names of the keys.
+    pub fn target_for(&self, user: Option<&str>) -> Option<Arc<Connection>> {
+        self.target.upgrade().filter(|target| target.state.lock().user() == user)
+    }
+}
+
 impl ConnectionState {
+    pub fn is_subscribed(&self) -> bool {
+        self.channels + self.patterns + self.shard_channels > 0
+    }
+
+    /// The ID of the connection that receives the invalidations: 0 for this one, and -1 if tracking is off.
+    pub fn redirect_id(&self) -> i64 {
+        self.tracking.as_ref().map_or(-1, |tracking| tracking.redirect.as_ref().map_or(0, |to| to.id as i64))
+    }
+
     pub fn user(&self) -> Option<&str> {
         self.caller.as_ref()?.name()
     }
@@ -67,10 +112,12 @@ pub struct Registration<'a>(&'a Connections, pub Arc<Connection>);
 
 impl Connections {
     pub fn new(host: Host) -> Connections {
-        Connections { host, last_id: AtomicU64::new(0), open: Mutex::default() }
+        let last_id = host.node().0.saturating_sub(1).wrapping_mul(IDS_PER_NODE);
+        Connections { host, last_id: AtomicU64::new(last_id), open: Mutex::default() }
     }
 
     pub fn register(&self, peer: Peer) -> Registration<'_> {
+        let close_signal = Arc::<Notify>::default();
         let connection = Arc::new(Connection {
             id: self.last_id.fetch_add(1, Ordering::Relaxed) + 1,
             peer,
@@ -78,11 +125,17 @@ impl Connections {
             last_ms: AtomicU64::new(0),
             last_command: Mutex::default(),
             state: Mutex::default(),
-            close_signal: Arc::default(),
+            mailbox: Mailbox::new(self.host.request_memory().reservation(), Arc::clone(&close_signal)),
+            unblock: Unblock::default(),
+            close_signal,
         });
         self.open.lock().insert(connection.id, Arc::clone(&connection));
         self.host.redis_counts().opened();
         Registration(self, connection)
+    }
+
+    pub fn get(&self, id: u64) -> Option<Arc<Connection>> {
+        self.open.lock().get(&id).cloned()
     }
 
     /// All open connections, oldest first.

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::collections::arguments::is_keyword;
 use crate::connection::session::Session;
 use nodenomad_client::{Error, Snapshot};
 use nodenomad_gateway::{ReadPurpose, RedisMetrics, usage};
@@ -85,6 +86,15 @@ impl Session {
         if wants("Keyspace") {
             sections.push(("Keyspace", self.keyspace().await));
         }
+        // As in Redis, these two long sections are not among the default ones.
+        let wants_long = |section: &str| {
+            requested
+                .iter()
+                .any(|arg| [section, "all", "everything"].iter().any(|name| is_keyword(arg, name)))
+        };
+        let stats = &self.gateway.command_stats;
+        sections.extend(wants_long("Commandstats").then(|| ("Commandstats", stats.command_fields())));
+        sections.extend(wants_long("Latencystats").then(|| ("Latencystats", stats.latency_fields())));
         let section = |(name, fields): (&str, Vec<(String, String)>)| {
             let lines = fields.into_iter().map(|(name, value)| format!("{name}:{value}\r\n"));
             format!("# {name}\r\n{}", lines.collect::<String>())
@@ -101,6 +111,10 @@ impl Session {
         };
         let number = |number: u64| number.to_string();
         let text = str::to_owned;
+        let [tracking_clients, tracked_keys, tracked_prefixes] =
+            gateway.tracking.counts().map(|count| count.to_string());
+        let tracked =
+            fields(&[("tracking_total_items", tracked_keys), ("tracking_total_prefixes", tracked_prefixes)]);
         vec![
             (
                 "Server",
@@ -123,6 +137,7 @@ impl Session {
                     ("connected_clients", number(counts.open())),
                     ("maxclients", number(gateway.host.budgets().gateway_connections as u64)),
                     ("blocked_clients", number(gateway.waiters.count() as u64)),
+                    ("tracking_clients", tracking_clients),
                 ]),
             ),
             (
@@ -143,12 +158,15 @@ impl Session {
                 fields(&[
                     ("loading", number(0)),
                     ("rdb_bgsave_in_progress", number(0)),
+                    ("rdb_changes_since_last_save", number(0)),
+                    ("rdb_last_save_time", number(gateway.host.now_ms() / 1000)),
                     ("aof_enabled", number(1)),
                     ("aof_rewrite_in_progress", number(0)),
                 ]),
             ),
-            ("Stats", gateway.statistics.since_reset(counts)),
+            ("Stats", [gateway.statistics.since_reset(counts), tracked].concat()),
             ("Replication", fields(&[("role", text("master")), ("connected_slaves", number(0))])),
+            ("Errorstats", gateway.command_stats.error_fields()),
             ("Cluster", fields(&[("cluster_enabled", number(0))])),
         ]
     }

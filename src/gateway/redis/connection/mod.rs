@@ -1,11 +1,23 @@
 //! Client connections: the handshake, session state, pipelining, and the commands that act on a connection.
 
 pub mod peer;
+pub mod mailbox;
+pub(crate) mod unblock;
 pub mod connections;
+pub(crate) mod mail_delivery;
+pub(crate) mod event_subscribers;
+pub mod tracking_table;
+pub mod monitors;
+pub mod slow_log;
+pub(crate) mod command_stats;
 pub mod session;
+pub(crate) mod subcommands;
 pub(crate) mod auth;
 pub mod multi;
+pub(crate) mod client_tracking;
 pub(crate) mod client_command;
+pub(crate) mod config_command;
+pub(crate) mod diagnostics;
 pub(crate) mod info;
 pub(crate) mod server_commands;
 pub(crate) mod pubsub;

@@ -8,6 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::cluster_errors::to_error_reply;
 use crate::collections;
+use crate::collections::arguments::is_keyword;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::catalog::find;
 use crate::commands::permissions::storage_key;
@@ -42,12 +43,18 @@ impl Session {
             Command::Hello
             | Command::Auth
             | Command::Select
+            | Command::Monitor
+            | Command::Ssubscribe
+            | Command::Sunsubscribe
             | Command::Subscribe
             | Command::Psubscribe
             | Command::Unsubscribe
             | Command::Punsubscribe => Some(format!("ERR {} is not supported inside MULTI", entry.name)),
             Command::Function if changes_libraries(&args[1]) => {
                 Some("ERR changing functions is not supported inside MULTI".to_owned())
+            }
+            Command::Client if is_keyword(&args[1], "REPLY") => {
+                Some("ERR client reply is not supported inside MULTI".to_owned())
             }
             _ if queue.commands.len() >= QUEUED_MAX || queue.bytes > QUEUED_MAX_BYTES => {
                 Some("ERR too many commands or bytes queued in MULTI".to_owned())
@@ -142,6 +149,7 @@ impl Session {
             replies.push(match (txn_reply, command) {
                 (Some(txn_reply), _) => txn_reply,
                 (None, Command::Publish) => self.publish(&args[1], &args[2]).await,
+                (None, Command::Spublish) => self.publish_to_shard_channel(&args[1], &args[2]).await,
                 (None, _) => {
                     let reply = match command {
                         Command::Pubsub => self.pubsub(args).await,

@@ -1,7 +1,7 @@
 //! Cluster-wide pub/sub: `SUBSCRIBE`, `PUBLISH` and related commands.
 //!
 //! A channel requires the same permissions as a key of the same name: `read` to subscribe and `write` to
-//! publish.
+//! publish. Shard channels are a second namespace of channels, and work in the same way.
 
 use std::sync::Arc;
 
@@ -12,23 +12,55 @@ use crate::cluster_errors::to_error_reply;
 use crate::command_table::Command;
 use crate::commands::command_docs::help;
 use crate::commands::permissions::{deny, no_permission};
-use crate::connection::session::Session;
+use crate::connection::mail_delivery::message_reply;
+use crate::connection::session::{Session, SubscriptionKind};
 use crate::error_replies::oversized_message;
 use crate::memory_usage::WRITE_COPIES;
 use crate::reply::{Protocol, Reply};
 use crate::request::ARG_OVERHEAD_BYTES;
+use nodenomad_gateway::channels::{shard_channel, shard_channel_name};
 use nodenomad_gateway::memory::WAIT_MAX;
-use nodenomad_gateway::{Delivery, Denied, SubscribeError, Subscription};
+use nodenomad_gateway::{Denied, SubscribeError, Subscription};
+use nodenomad_model::access::Verb;
 
 /// The next message, if there is a subscription. `None` means that the connection must close.
 pub async fn next_message(subscription: &mut Option<Subscription>) -> Option<Reply> {
     let Some(subscription) = subscription else { return std::future::pending().await };
-    let Delivery { pattern, channel, message } = subscription.next().await?;
-    let (channel, message) = (Reply::Bulk(channel), Reply::Bulk(message));
-    Some(Reply::Push(match pattern {
-        Some(pattern) => vec![Reply::bulk("pmessage"), Reply::Bulk(pattern), channel, message],
-        None => vec![Reply::bulk("message"), channel, message],
-    }))
+    subscription.next().await.map(message_reply)
+}
+
+impl SubscriptionKind {
+    /// The names of the commands that subscribe and unsubscribe.
+    fn commands(self) -> (&'static str, &'static str) {
+        match self {
+            SubscriptionKind::Channel => ("subscribe", "unsubscribe"),
+            SubscriptionKind::Pattern => ("psubscribe", "punsubscribe"),
+            SubscriptionKind::ShardChannel => ("ssubscribe", "sunsubscribe"),
+        }
+    }
+
+    /// The name under which the node knows a subscription.
+    fn node_name(self, name: &Bytes) -> Bytes {
+        if self == SubscriptionKind::ShardChannel { shard_channel(name) } else { name.clone() }
+    }
+
+    /// The subscribed names of this kind.
+    fn names(self, subscription: &Subscription) -> Vec<Bytes> {
+        let names = subscription.names(self == SubscriptionKind::Pattern).into_iter();
+        match self {
+            SubscriptionKind::Channel => names.filter(|name| shard_channel_name(name).is_none()).collect(),
+            SubscriptionKind::Pattern => names.collect(),
+            SubscriptionKind::ShardChannel => names.filter_map(|name| shard_channel_name(&name)).collect(),
+        }
+    }
+
+    /// The count in a confirmation. Shard channels are counted apart from channels and patterns.
+    fn count(self, subscription: &Subscription) -> usize {
+        match self {
+            SubscriptionKind::ShardChannel => subscription.shard_channels(),
+            _ => subscription.count() - subscription.shard_channels(),
+        }
+    }
 }
 
 impl Session {
@@ -36,8 +68,18 @@ impl Session {
     /// few commands, because it could not distinguish other replies from messages.
     pub(crate) fn pubsub_mode_allows(&self, command: Command) -> bool {
         use Command::*;
-        let is_pubsub_command =
-            matches!(command, Subscribe | Unsubscribe | Psubscribe | Punsubscribe | Ping | Quit | Reset);
+        let is_pubsub_command = matches!(
+            command,
+            Subscribe
+                | Unsubscribe
+                | Psubscribe
+                | Punsubscribe
+                | Ssubscribe
+                | Sunsubscribe
+                | Ping
+                | Quit
+                | Reset
+        );
         !self.is_subscribed() || self.protocol == Protocol::Resp3 || is_pubsub_command
     }
 
@@ -45,55 +87,82 @@ impl Session {
         self.subscription.as_ref().is_some_and(|subscription| subscription.count() > 0)
     }
 
-    /// `SUBSCRIBE` and `PSUBSCRIBE`. Sends one reply for each name.
-    pub(crate) fn subscribe(&mut self, names: &[Bytes], is_pattern: bool) -> Reply {
-        let command = if is_pattern { "psubscribe" } else { "subscribe" };
+    /// `SUBSCRIBE`, `PSUBSCRIBE` and `SSUBSCRIBE`. Sends one reply for each name.
+    pub(crate) fn subscribe(&mut self, names: &[Bytes], kind: SubscriptionKind) -> Reply {
+        let ((command, _), is_pattern) = (kind.commands(), kind == SubscriptionKind::Pattern);
         if let Err(exhausted) = self.retain(names) {
             return to_error_reply(&exhausted.into());
         }
         let new = || Subscription::new(&self.caller, Arc::clone(&self.connection.close_signal));
         let subscription = self.subscription.get_or_insert_with(new);
-        if !names.iter().all(|name| subscription.allows(name, is_pattern)) {
+        if !names.iter().all(|name| subscription.allows(&kind.node_name(name), is_pattern)) {
             return deny(&self.caller, command);
         }
         let add_one = |name: &Bytes| {
-            let before = subscription.count();
-            match subscription.add(name, is_pattern) {
-                Ok(()) => {
-                    self.subscribed_bytes +=
-                        (subscription.count() - before) * (name.len() + ARG_OVERHEAD_BYTES);
-                    subscription_reply(command, Some(name), subscription.count())
-                }
-                Err(SubscribeError::Denied(Denied)) => no_permission(&self.caller, command),
-                Err(SubscribeError::TooMany(too_many)) => Reply::error(format!("ERR {too_many}")),
+            let (before, node_name) = (subscription.count(), kind.node_name(name));
+            match subscription.add(&node_name, is_pattern) {
+                Ok(()) => {}
+                Err(SubscribeError::Denied(Denied)) => return no_permission(&self.caller, command),
+                Err(SubscribeError::TooMany(too_many)) => return Reply::error(format!("ERR {too_many}")),
             }
+            if subscription.count() > before {
+                self.subscribed_bytes += node_name.len() + ARG_OVERHEAD_BYTES;
+                if let Some(events) = self.gateway.events.subscribe(&self.connection, &node_name, is_pattern)
+                {
+                    self.event_subscriptions.insert((events.name(), is_pattern), events);
+                }
+            }
+            subscription_reply(command, Some(name), kind.count(subscription))
         };
         Reply::Several(names.iter().map(add_one).collect())
     }
 
-    /// `UNSUBSCRIBE` and `PUNSUBSCRIBE`. Without names, removes all subscriptions of that kind.
-    pub(crate) fn unsubscribe(&mut self, names: &[Bytes], is_pattern: bool) -> Reply {
-        let kind = if is_pattern { "punsubscribe" } else { "unsubscribe" };
+    /// `UNSUBSCRIBE`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`. Without names, removes all subscriptions of that kind.
+    pub(crate) fn unsubscribe(&mut self, names: &[Bytes], kind: SubscriptionKind) -> Reply {
+        let ((_, command), is_pattern) = (kind.commands(), kind == SubscriptionKind::Pattern);
         let Some(subscription) = &mut self.subscription else {
-            let names = names.iter().map(|name| subscription_reply(kind, Some(name), 0));
+            let names = names.iter().map(|name| subscription_reply(command, Some(name), 0));
             let all: Vec<Reply> = names.collect();
             return Reply::Several(if all.is_empty() {
-                vec![subscription_reply(kind, None, 0)]
+                vec![subscription_reply(command, None, 0)]
             } else {
                 all
             });
         };
-        let names = if names.is_empty() { subscription.names(is_pattern) } else { names.to_vec() };
+        let names = if names.is_empty() { kind.names(subscription) } else { names.to_vec() };
         if names.is_empty() {
-            return subscription_reply(kind, None, subscription.count());
+            return subscription_reply(command, None, kind.count(subscription));
         }
         let remove_one = |name: &Bytes| {
-            let before = subscription.count();
-            subscription.remove(name, is_pattern);
-            self.subscribed_bytes -= (before - subscription.count()) * (name.len() + ARG_OVERHEAD_BYTES);
-            subscription_reply(kind, Some(name), subscription.count())
+            let (before, node_name) = (subscription.count(), kind.node_name(name));
+            subscription.remove(&node_name, is_pattern);
+            self.subscribed_bytes -= (before - subscription.count()) * (node_name.len() + ARG_OVERHEAD_BYTES);
+            self.event_subscriptions.remove(&(node_name, is_pattern));
+            subscription_reply(command, Some(name), kind.count(subscription))
         };
-        Reply::Several(names.iter().map(remove_one).collect())
+        let confirmations: Vec<Reply> = names.iter().map(remove_one).collect();
+        // After the last confirmation, a RESP2 client would take a notification for the reply to its next command.
+        let mail = self.connection.deliver_mail(usize::MAX);
+        Reply::Several(mail.into_iter().chain(confirmations).collect())
+    }
+
+    /// `SPUBLISH`. The receivers are counted separately, because the node's count includes the patterns that match the
+    /// reserved channel, although they do not get the message.
+    pub(crate) async fn publish_to_shard_channel(&self, name: &Bytes, message: &Bytes) -> Reply {
+        let channel = [shard_channel(name)];
+        if !self.caller.is_allowed_on_channel(Verb::Write, &channel[0]) {
+            return deny(&self.caller, "spublish");
+        }
+        if let Some(error_reply) = oversized_message(&channel[0], message) {
+            return error_reply;
+        }
+        let found = self.caller.subscribers(&channel, None).await;
+        match self.publish(&channel[0], message).await {
+            Reply::Integer(_) => {
+                Reply::Integer(found.map_or(0, |found| found.counts.iter().sum::<u64>() as i64))
+            }
+            error_reply => error_reply,
+        }
     }
 
     pub(crate) async fn publish(&self, channel: &Bytes, message: &Bytes) -> Reply {
@@ -111,20 +180,32 @@ impl Session {
         }
     }
 
-    /// `PUBSUB CHANNELS [pattern]`, `NUMSUB [channel ...]`, `NUMPAT`.
+    /// `PUBSUB CHANNELS [pattern]`, `NUMSUB [channel ...]`, `NUMPAT`, `SHARDCHANNELS`, `SHARDNUMSUB`.
     pub(crate) async fn pubsub(&self, args: &[Bytes]) -> Reply {
         let (subcommand, caller) = (args[1].to_ascii_lowercase(), &self.caller);
+        let kind = match subcommand.starts_with(b"shard") {
+            true => SubscriptionKind::ShardChannel,
+            false => SubscriptionKind::Channel,
+        };
         let found = match (subcommand.as_slice(), &args[2..]) {
-            (b"channels", [] | [_]) => {
+            (b"channels" | b"shardchannels", [] | [_]) => {
                 let pattern = args.get(2).cloned().unwrap_or_else(|| Bytes::from_static(b"*"));
-                let found = caller.subscribers(&[], Some(pattern)).await;
-                found.map(|found| Reply::Array(found.channels.into_iter().map(Reply::Bulk).collect()))
+                let listed = |channel: Bytes| match (shard_channel_name(&channel), kind) {
+                    (name, SubscriptionKind::ShardChannel) => name,
+                    (name, _) => name.is_none().then_some(channel),
+                };
+                let found = caller.subscribers(&[], Some(kind.node_name(&pattern))).await;
+                found.map(|found| {
+                    Reply::Array(found.channels.into_iter().filter_map(listed).map(Reply::Bulk).collect())
+                })
             }
-            (b"numsub", channels) => caller.subscribers(channels, None).await.map(|found| {
+            (b"numsub" | b"shardnumsub", names) => {
+                let channels: Vec<Bytes> = names.iter().map(|name| kind.node_name(name)).collect();
                 let pair =
                     |(name, count): (&Bytes, u64)| [Reply::Bulk(name.clone()), Reply::Integer(count as i64)];
-                Reply::Array(channels.iter().zip(found.counts).flat_map(pair).collect())
-            }),
+                let found = caller.subscribers(&channels, None).await;
+                found.map(|found| Reply::Array(names.iter().zip(found.counts).flat_map(pair).collect()))
+            }
             (b"numpat", []) => {
                 caller.subscribers(&[], None).await.map(|found| Reply::Integer(found.patterns as i64))
             }

@@ -13,6 +13,7 @@
 //! the command is rejected and the rest of it is discarded as it arrives.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -20,13 +21,14 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster_errors::{to_error_reply, without_retry};
+use crate::connection::connections::Connection;
 use crate::connection::output::OutputBuffer;
 use crate::connection::peer::is_local;
 use crate::connection::pipeline::Batch;
 use crate::connection::pubsub::next_message;
-use crate::connection::session::{NextAction, Response, Session};
+use crate::connection::session::{NextAction, ReplyMode, Response, Session};
 use crate::connection::transport::{READ_BYTES, Transport};
-use crate::reply::{Reply, SHARED_MIN_BYTES};
+use crate::reply::{Protocol, Reply, SHARED_MIN_BYTES};
 use crate::request::{AuthState, ProtocolError, RequestParser};
 use nodenomad_gateway::CommandKind;
 use nodenomad_gateway::memory::{FREE_BYTES, Reservation, WAIT_MAX};
@@ -82,7 +84,11 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
         let sender =
             if session.is_unauthenticated() { AuthState::Unauthenticated } else { AuthState::Authenticated };
         // The large futures are boxed, so that idle connections don't each carry them.
-        match conn.parser.next(&mut conn.input, sender) {
+        let parsed = conn.parser.next(&mut conn.input, sender);
+        if let Ok(Some(args)) = &parsed {
+            session.announce(args);
+        }
+        match parsed {
             Ok(Some(args)) => match session.batchable(&args) {
                 Some((command, route)) => {
                     if route != conn.batch.route && !conn.batch.commands.is_empty() {
@@ -102,7 +108,13 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
             Ok(None) if !conn.batch.commands.is_empty() => {
                 Box::pin(conn.execute_batch(session, false)).await?
             }
-            Ok(None) if conn.output.has_remaining() => conn.write().await?,
+            Ok(None) if conn.output.has_remaining() => {
+                // The invalidations for a client's own writes go out with the replies. Redirected ones must follow them.
+                if session.tracking.as_ref().is_some_and(|tracking| tracking.options.redirect.is_none()) {
+                    conn.append_mail(&session.connection, session.protocol);
+                }
+                conn.write().await?;
+            }
             Ok(None) => {
                 let must_authenticate =
                     sender == AuthState::Unauthenticated && !is_local(session.connection.peer.to);
@@ -119,6 +131,16 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
                 return Ok(CloseReason::ProtocolViolation(error));
             }
         }
+    }
+}
+
+/// Counts the commands of a batch. They all took the same time, so only the first enters the slow log.
+fn record_batch(session: &Session, batch: &Batch, responses: &[Response]) {
+    let (Some((first, args)), Some(response)) = (batch.commands.first(), responses.first()) else { return };
+    let took = response.started_at.elapsed();
+    session.log_if_slow(*first, args, args.len(), took);
+    for ((command, _), response) in batch.commands.iter().zip(responses) {
+        session.gateway.command_stats.record(*command, took, &response.reply);
     }
 }
 
@@ -151,7 +173,7 @@ impl ConnectionIo<'_> {
         true
     }
 
-    /// Waits for more input or for a published message.
+    /// Waits for more input, a published message or mail.
     async fn wait(
         &mut self,
         session: &mut Session,
@@ -171,11 +193,24 @@ impl ConnectionIo<'_> {
                 Some(message) => message.encode(session.protocol, &mut self.output),
                 None => return Ok(NextAction::Close),
             },
+            () = session.connection.mailbox.arrived() => {
+                self.append_mail(&session.connection, session.protocol);
+                // A steady stream of mail must not keep the client's commands waiting.
+                if matches!(self.stream.read(&mut self.input).now_or_never().transpose()?, Some(0)) {
+                    return Ok(NextAction::Close);
+                }
+            }
             read = self.stream.read(&mut self.input) => if read? == 0 {
                 return Ok(NextAction::Close);
             },
         }
         Ok(NextAction::Continue)
+    }
+
+    fn append_mail(&mut self, connection: &Connection, protocol: Protocol) {
+        for reply in connection.deliver_mail(FLUSH_BYTES) {
+            reply.encode(protocol, &mut self.output);
+        }
     }
 
     async fn write(&mut self) -> io::Result<()> {
@@ -189,6 +224,7 @@ impl ConnectionIo<'_> {
     async fn execute_batch(&mut self, session: &mut Session, is_followed: bool) -> io::Result<()> {
         let batch = std::mem::take(&mut self.batch);
         if let Some(responses) = session.execute_batch(&batch).await {
+            record_batch(session, &batch, &responses);
             return self.send(session, responses, is_followed).await;
         }
         let count = batch.commands.len();
@@ -225,6 +261,7 @@ impl ConnectionIo<'_> {
     ) -> io::Result<Option<(Response, NextAction)>> {
         self.write().await?;
         let (protocol, mut subscription) = (session.protocol, session.subscription.take());
+        let connection = Arc::clone(&session.connection);
         let result = {
             let mut executed = std::pin::pin!(session.execute(args));
             loop {
@@ -241,6 +278,10 @@ impl ConnectionIo<'_> {
                         message.encode(protocol, &mut self.output);
                         self.write().await?;
                     }
+                    () = connection.mailbox.arrived() => {
+                        self.append_mail(&connection, protocol);
+                        self.write().await?;
+                    }
                 }
             }
         };
@@ -251,7 +292,7 @@ impl ConnectionIo<'_> {
     /// Queues the replies of one transaction, writes them if they are large or late, and releases their memory.
     async fn send(
         &mut self,
-        session: &Session,
+        session: &mut Session,
         responses: impl IntoIterator<Item = Response>,
         is_followed: bool,
     ) -> io::Result<()> {
@@ -273,11 +314,27 @@ impl ConnectionIo<'_> {
     }
 
     /// Queues and counts a reply. Returns how long its command took.
-    fn append(&mut self, session: &Session, Response { reply, kind, started_at }: Response) -> Duration {
+    fn append(&mut self, session: &mut Session, Response { reply, kind, started_at }: Response) -> Duration {
         let (elapsed, error) =
             (started_at.elapsed(), if let Reply::Error(text) = &reply { Some(text.as_str()) } else { None });
         session.gateway.host.redis_counts().record_command(kind, elapsed, error);
-        reply.encode(session.protocol, &mut self.output);
+        if let Some(error) = error {
+            session.gateway.command_stats.record_error(error);
+            if let Some(tracking) = &session.tracking
+                && tracking.options.skips_own_writes
+                && matches!(kind, CommandKind::Write | CommandKind::Other)
+            {
+                tracking.tracker.cancel_own_writes();
+            }
+        }
+        let mode = session.reply_mode;
+        if let ReplyMode::Skip(count) = mode {
+            session.reply_mode = if count > 1 { ReplyMode::Skip(count - 1) } else { ReplyMode::On };
+        }
+        // `CLIENT REPLY` does not suppress the confirmations of subscriptions.
+        if mode == ReplyMode::On || matches!(reply, Reply::Push(_) | Reply::Several(_)) {
+            reply.encode(session.protocol, &mut self.output);
+        }
         elapsed
     }
 

@@ -1,18 +1,17 @@
-//! Server commands that access no keys: `PING`, `ECHO`, `TIME`, `CONFIG` and the reply to `HELLO`. Clients
-//! query the version and the settings when they connect, and some choose their behavior from them.
+//! Server commands that access no keys: `PING`, `ECHO`, `TIME`, `WAIT`, `ROLE` and the reply to `HELLO`. Clients
+//! query the version when they connect, and some choose their behavior from it.
 //!
 //! The replies describe NodeNomad truthfully: there is no eviction and no Redis Cluster mode.
 
 use bytes::Bytes;
 
-use crate::collections::arguments::is_keyword;
 use crate::command_table::Command;
-use crate::commands::command_docs::{self, help};
+use crate::commands::command_docs;
+use crate::commands::strings::NOT_AN_INTEGER;
 use crate::connection::info::REDIS_VERSION;
 use crate::connection::session::Session;
+use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
-use nodenomad_model::glob;
-use nodenomad_model::key::{Database, VALUE_MAX_BYTES};
 
 const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
 
@@ -34,16 +33,41 @@ impl Session {
                 Reply::Array(vec![Reply::bulk(seconds.to_string()), Reply::bulk(micros.to_string())])
             }
             Info => Reply::Text(self.info(&args[1..]).await),
-            Client => self.client_command(args),
-            Config if args.len() == 2 && is_keyword(&args[1], "RESETSTAT") => {
-                self.gateway.statistics.reset(self.gateway.host.redis_counts());
-                Reply::OK
+            Client => {
+                let reply = Box::pin(self.client_command(args)).await;
+                // Inside `MULTI`, too, other connections must see the new state.
+                self.publish_state();
+                reply
             }
-            Config => config(args),
+            Config => Box::pin(self.config(args)).await,
+            Slowlog => self.slowlog(args),
+            Latency => self.latency(args),
+            Wait | Waitaof => self.wait(&args[1..]).unwrap_or_else(|error_reply| error_reply),
+            Role => Reply::Array(vec![Reply::bulk("master"), Reply::Integer(0), Reply::Array(Vec::new())]),
+            // Every write is on disk before it is acknowledged.
+            Lastsave => Reply::Integer((self.gateway.host.now_ms() / 1000) as i64),
             CommandInfo => command_docs::describe(args),
             Cluster | Readonly => Reply::error(NO_CLUSTER),
             _ => return None,
         })
+    }
+
+    /// `WAIT numreplicas timeout` and `WAITAOF numlocal numreplicas timeout`. A write is acknowledged only after a
+    /// quorum has it on disk, so there is nothing to wait for. The reply counts the copies that this guarantees.
+    fn wait(&self, args: &[Bytes]) -> Result<Reply, Reply> {
+        let replicas = Reply::Integer(self.gateway.host.smallest_quorum() as i64 - 1);
+        let integer = |arg: &Bytes| parse_integer(arg).ok_or_else(|| Reply::error(NOT_AN_INTEGER));
+        if let [local, wanted, timeout] = args {
+            if !matches!(integer(local)?, 0 | 1) {
+                return Err(Reply::error("ERR value is out of range, value must between 0 and 1"));
+            }
+            if parse_integer(wanted).is_none_or(|wanted| wanted < 0) {
+                return Err(Reply::error("ERR value is out of range, must be positive"));
+            }
+            return check_timeout(timeout).map(|()| Reply::Array(vec![Reply::Integer(1), replicas]));
+        }
+        integer(&args[0])?;
+        check_timeout(&args[1]).map(|()| replicas)
     }
 
     /// The reply to `HELLO` after the protocol version has been negotiated.
@@ -62,41 +86,11 @@ impl Session {
     }
 }
 
-/// Executes `CONFIG` on the fixed settings that clients commonly query.
-fn config(args: &[Bytes]) -> Reply {
-    let settings = [
-        ("appendfsync", "always".to_owned()),
-        ("appendonly", "yes".to_owned()),
-        ("databases", Database::COUNT.to_string()),
-        ("maxmemory", "0".to_owned()),
-        ("maxmemory-policy", "noeviction".to_owned()),
-        ("proto-max-bulk-len", VALUE_MAX_BYTES.to_string()),
-        ("save", String::new()),
-        ("timeout", "0".to_owned()),
-    ];
-    match args[1].to_ascii_uppercase().as_slice() {
-        b"GET" if args.len() > 2 => {
-            let is_requested = |name: &str| {
-                args[2..].iter().any(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
-            };
-            let found = settings.into_iter().filter(|(name, _)| is_requested(name));
-            Reply::Map(found.map(|(name, value)| (Reply::bulk(name), Reply::bulk(value))).collect())
-        }
-        b"RESETSTAT" => Reply::error("ERR wrong number of arguments for 'config|resetstat' command"),
-        b"HELP" => help("config"),
-        b"SET" if args.len() < 4 || !args.len().is_multiple_of(2) => {
-            Reply::error("ERR wrong number of arguments for 'config|set' command")
-        }
-        // Setup scripts often set a parameter to the value that it already has.
-        b"SET" => {
-            let is_current = |pair: &[Bytes]| {
-                settings.iter().any(|(name, value)| is_keyword(&pair[0], name) && is_keyword(&pair[1], value))
-            };
-            match args[2..].chunks(2).all(is_current) {
-                true => Reply::OK,
-                false => Reply::error("ERR CONFIG SET accepts only the values that CONFIG GET returns"),
-            }
-        }
-        _ => Reply::unknown_subcommand("CONFIG", &args[1]),
+/// Validates the timeout of `WAIT` or `WAITAOF`.
+fn check_timeout(arg: &[u8]) -> Result<(), Reply> {
+    match parse_integer(arg) {
+        Some(0..) => Ok(()),
+        Some(_) => Err(Reply::error("ERR timeout is negative")),
+        None => Err(Reply::error("ERR timeout is not an integer or out of range")),
     }
 }

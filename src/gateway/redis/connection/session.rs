@@ -5,6 +5,7 @@
 //!
 //! A command that the user is not allowed to run is rejected before it has any effect.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use crate::RedisGateway;
 use crate::cluster_errors::to_error_reply;
 use crate::collections::arguments::is_flush_mode;
-use crate::command_table::{Command, CommandEntry};
+use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::command_docs::full_name;
@@ -21,7 +22,12 @@ use crate::commands::route::{Route, route};
 use crate::commands::scan::ScanArgs;
 use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
 use crate::commands::{fast_path, permissions, scan};
-use crate::connection::connections::{Connection, ConnectionState};
+use crate::connection::connections::{Connection, ConnectionState, TrackingOptions};
+use crate::connection::event_subscribers::EventSubscription;
+use crate::connection::monitors::Monitor;
+use crate::connection::slow_log;
+use crate::connection::tracking_table::Tracker;
+use crate::notifications::journal::Journal;
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
 use crate::request::ARG_OVERHEAD_BYTES;
@@ -74,11 +80,42 @@ pub struct Session {
     pub(crate) subscription: Option<Subscription>,
     /// The memory that the subscribed channel names and patterns take.
     pub(crate) subscribed_bytes: usize,
+    /// The subscriptions that can match keyspace notifications, by name and by whether the name is a pattern.
+    pub(crate) event_subscriptions: BTreeMap<(Bytes, bool), EventSubscription>,
+    pub(crate) tracking: Option<Box<Tracking>>,
+    pub(crate) monitor: Option<Monitor>,
+    pub(crate) reply_mode: ReplyMode,
     pub(crate) queue: Option<MultiQueue>,
     pub(crate) watched: Vec<(Bytes, Option<Timestamp>)>,
     pub(crate) watched_bytes: usize,
     /// This connection has itself written a watched key since `WATCH`.
     pub(crate) is_watch_dirty: bool,
+}
+
+/// The kinds of names that a connection can subscribe to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SubscriptionKind {
+    Channel,
+    Pattern,
+    ShardChannel,
+}
+
+/// The state of `CLIENT REPLY`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplyMode {
+    On,
+    Off,
+    /// This many further replies are dropped.
+    Skip(u8),
+}
+
+/// The state of client-side caching.
+pub(crate) struct Tracking {
+    pub tracker: Tracker,
+    pub options: TrackingOptions,
+    pub prefixes: Vec<Bytes>,
+    /// `CLIENT CACHING` applies to the next command.
+    pub is_marked: bool,
 }
 
 /// The commands queued since `MULTI`.
@@ -106,6 +143,10 @@ impl Session {
             database: Database::default(),
             subscription: None,
             subscribed_bytes: 0,
+            event_subscriptions: BTreeMap::new(),
+            tracking: None,
+            monitor: None,
+            reply_mode: ReplyMode::On,
             queue: None,
             watched: Vec::new(),
             watched_bytes: 0,
@@ -113,6 +154,22 @@ impl Session {
         };
         session.publish_state();
         session
+    }
+
+    /// Reports a command to the monitors and to client-side caching. Must be called once for each command, before the
+    /// command is executed alone or in a batch.
+    pub(crate) fn announce(&mut self, args: &[Bytes]) {
+        let is_monitored = self.gateway.monitors.is_active();
+        if !is_monitored && self.tracking.is_none() {
+            return;
+        }
+        let Some(entry) = find(&args[0]).filter(|entry| entry.accepts_arity(args.len())) else { return };
+        if self.is_allowed(entry, args) || matches!(entry.command, Command::Auth | Command::Hello) {
+            if is_monitored {
+                self.show_to_monitors(entry, args);
+            }
+            self.track_command(entry, args);
+        }
     }
 
     /// Executes one command.
@@ -130,9 +187,14 @@ impl Session {
         }
         let entry = match self.validate(&args) {
             Ok(entry) => entry,
-            Err(error_reply) => return (self.reject(error_reply), NextAction::Continue),
+            Err(error_reply) => {
+                find(&args[0]).inspect(|entry| self.gateway.command_stats.record_rejection(entry.command));
+                return (self.reject(error_reply), NextAction::Continue);
+            }
         };
-        self.connection.record_command(full_name(entry, &args));
+        let (name, arg_count) = (full_name(entry, &args), args.len());
+        let first_args = args[..arg_count.min(slow_log::ARGS_MAX)].to_vec();
+        self.connection.record_command(name);
         let reply = match self.route(entry, &args) {
             Ok(Route::Ordinary) => self.dispatch(entry, args).await,
             Ok(route) => {
@@ -141,8 +203,19 @@ impl Session {
                 Box::pin(self.check_watched(watched)).await;
                 reply
             }
-            Err(error_reply) => return (self.reject(error_reply), NextAction::Continue),
+            Err(error_reply) => {
+                self.gateway.command_stats.record_rejection(entry.command);
+                return (self.reject(error_reply), NextAction::Continue);
+            }
         };
+        let took = started_at.elapsed();
+        match name.len() == entry.name.len() {
+            true => self.gateway.command_stats.record(entry.command, took, &reply),
+            false => self.gateway.command_stats.record_subcommand(name, took, &reply),
+        }
+        if entry.kind() != CommandKind::Blocking {
+            self.log_if_slow(entry.command, &first_args, arg_count, took);
+        }
         if entry.command.changes_connection_state() {
             self.publish_state();
         }
@@ -192,7 +265,14 @@ impl Session {
             scripts: None,
             has_waited: false,
             cursors: Arc::clone(&self.gateway.cursors),
+            journal: self.journal(),
         }
+    }
+
+    /// An empty journal for keyspace events, unless notifications are off. A write outside a job must record its events
+    /// itself.
+    pub(crate) fn journal(&self) -> Option<Box<Journal>> {
+        Journal::new(&self.gateway.events.publisher, self.database)
     }
 
     /// Reserves memory for a reply that was built outside a transaction, or replaces it with an error.
@@ -205,9 +285,10 @@ impl Session {
     }
 
     /// Publishes this connection's state to the registry.
-    fn publish_state(&self) {
+    pub(crate) fn publish_state(&self) {
         let patterns = self.subscription.as_ref().map_or(0, Subscription::patterns);
-        let channels = self.subscription.as_ref().map_or(0, Subscription::count) - patterns;
+        let shard_channels = self.subscription.as_ref().map_or(0, Subscription::shard_channels);
+        let channels = self.subscription.as_ref().map_or(0, Subscription::count) - patterns - shard_channels;
         self.connection.set_state(ConnectionState {
             caller: Some(self.caller.clone()),
             name: self.name.clone(),
@@ -216,6 +297,9 @@ impl Session {
             protocol: self.protocol,
             channels,
             patterns,
+            shard_channels,
+            is_monitor: self.monitor.is_some(),
+            tracking: self.tracking.as_ref().map(|tracking| tracking.options.clone()),
             queued: self.queued(),
         });
         // The credential may have been revoked before the registry knew that this connection uses it.
@@ -269,6 +353,7 @@ impl Session {
             Quit => Reply::OK,
             Reset => {
                 *self = Session::new(Arc::clone(&self.gateway), Arc::clone(&self.connection));
+                self.connection.mailbox.take(usize::MAX);
                 Reply::Status("RESET")
             }
             Multi if self.queue.is_some() => Reply::error("ERR MULTI calls can not be nested"),
@@ -291,17 +376,24 @@ impl Session {
                 self.unwatch();
                 Reply::OK
             }
-            Subscribe => self.subscribe(&args[1..], false),
-            Psubscribe => self.subscribe(&args[1..], true),
-            Unsubscribe => self.unsubscribe(&args[1..], false),
-            Punsubscribe => self.unsubscribe(&args[1..], true),
+            Subscribe => self.subscribe(&args[1..], SubscriptionKind::Channel),
+            Psubscribe => self.subscribe(&args[1..], SubscriptionKind::Pattern),
+            Ssubscribe => self.subscribe(&args[1..], SubscriptionKind::ShardChannel),
+            Unsubscribe => self.unsubscribe(&args[1..], SubscriptionKind::Channel),
+            Punsubscribe => self.unsubscribe(&args[1..], SubscriptionKind::Pattern),
+            Sunsubscribe => self.unsubscribe(&args[1..], SubscriptionKind::ShardChannel),
+            Command::Monitor => self.monitor(),
+            Spublish => Box::pin(self.publish_to_shard_channel(&args[1], &args[2])).await,
             Publish => Box::pin(self.publish(&args[1], &args[2])).await,
             Pubsub => self.reserve_for_reply(Box::pin(self.pubsub(&args)).await, 0),
             Select => self.select(&args[1]),
             Hello => Box::pin(self.hello(&args[1..])).await,
             Auth => Box::pin(self.authenticate(&args[1..])).await,
             _ => match BlockingCommand::parse(entry, &args) {
-                Some(Ok(blocking)) => Box::pin(self.execute_blocking(entry, args, blocking)).await,
+                Some(Ok(blocking)) => {
+                    let _blocked = self.connection.unblock.block();
+                    Box::pin(self.execute_blocking(entry, args, blocking)).await
+                }
                 Some(Err(error_reply)) => error_reply,
                 None => Box::pin(self.execute_non_blocking(entry, args)).await,
             },
@@ -362,9 +454,14 @@ impl Session {
             (Command::Flushall, _) => (Verb::Write, KeyRange::user()),
             _ => {
                 let client = self.cluster(permissions::read_purpose(entry, &args));
+                let journal = self.journal().filter(|_| entry.access != KeyAccess::Read);
                 if permissions::storage_key(self.database, &args[1]).is_some()
+                    && !journal.as_ref().is_some_and(|journal| journal.needs_old_rows())
                     && let Some(reply) = fast_path::run(entry.command, &args, &client, memory).await?
                 {
+                    journal
+                        .into_iter()
+                        .for_each(|journal| journal.publish_fast_path(entry.command, &args, &reply));
                     return Ok(reply);
                 }
                 return Ok(match self.run_transaction(self.job(vec![(entry.command, args)])).await {

@@ -25,6 +25,7 @@ use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_client::Error;
 use nodenomad_gateway::Caller;
+use nodenomad_gateway::channels::shard_channel;
 use nodenomad_model::access::Verb;
 use nodenomad_net::exec::Responder;
 
@@ -240,6 +241,7 @@ impl<'a> CommandExecutor<'a> {
                 Ok(Reply::Array(parts.map(|part| Reply::bulk(part.to_string())).to_vec()))
             }
             Command::Publish => self.publish(&args[1], &args[2]).await,
+            Command::Spublish => self.publish(&shard_channel(&args[1]), &args[2]).await,
             // `validate` has rejected any database other than the connection's.
             Command::Select => Ok(Reply::OK),
             _ => Ok(dispatch::run(args, self.keys).await?.unwrap_or(Reply::Nil)),
@@ -265,7 +267,7 @@ impl<'a> CommandExecutor<'a> {
             return Err(reason);
         }
         let writes = matches!(entry.access, KeyAccess::Write | KeyAccess::ReadWrite)
-            || entry.command == Command::Publish;
+            || matches!(entry.command, Command::Publish | Command::Spublish);
         if self.is_read_only && writes {
             return Err("Write commands are not allowed from read-only scripts.".to_owned());
         }
@@ -278,7 +280,9 @@ impl<'a> CommandExecutor<'a> {
         let rejected = match entry.command {
             Command::Select if parse_integer(&args[1]) == Some(database.number().into()) => return None,
             Command::Select => Reply::error("ERR a script cannot select another database"),
-            Command::Publish if !self.caller.is_allowed_on_channel(Verb::Write, &args[1]) => {
+            Command::Publish | Command::Spublish
+                if !self.caller.is_allowed_on_channel(Verb::Write, &args[1]) =>
+            {
                 permissions::deny(self.caller, entry.name)
             }
             _ => permissions::rejection(self.caller, database, entry, args)?,
@@ -313,6 +317,7 @@ impl<'a> CommandExecutor<'a> {
 fn is_allowed_in_scripts(entry: &CommandEntry) -> bool {
     match entry.command {
         Command::Watch => false,
+        Command::Spublish => true,
         Command::Ping | Command::Echo | Command::Time | Command::Publish | Command::Select => true,
         Command::Keys | Command::Scan | Command::Dbsize | Command::Randomkey => true,
         _ => entry.access != KeyAccess::None,

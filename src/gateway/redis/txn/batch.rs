@@ -105,10 +105,11 @@ impl BatchRunner {
         Ok((outcomes, keyspace.finish().await?, txn))
     }
 
-    /// Updates the page cache, wakes blocked clients, and starts garbage-collecting the pages of overwritten
-    /// collections.
+    /// Publishes keyspace events, updates the page cache, wakes blocked clients, and starts garbage-collecting the pages
+    /// of overwritten collections.
     fn after_commit(&self, client: Client, txn: &Txn, post_commit: PostCommit) {
-        let PostCommit { garbage: garbage_list, ready_keys, page_writes } = post_commit;
+        let PostCommit { garbage: garbage_list, ready_keys, page_writes, journal } = post_commit;
+        journal.iter().for_each(|journal| journal.publish());
         if let Some(committed_at) = txn.committed_at() {
             page_writes.into_iter().for_each(|writes| self.pages.commit(writes, committed_at));
         }

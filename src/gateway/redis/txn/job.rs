@@ -17,6 +17,7 @@ use crate::commands::keyspace::{JobContext, Keyspace};
 use crate::commands::permissions::{read_purpose, storage_key};
 use crate::commands::{dispatch, unnamed_keys};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
+use crate::notifications::journal::Journal;
 use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use nodenomad_client::Error;
@@ -41,6 +42,8 @@ pub struct Job {
     /// The only command is a blocking one that has already waited.
     pub has_waited: bool,
     pub cursors: Arc<Cursors>,
+    /// An empty journal, if keyspace notifications are on.
+    pub journal: Option<Box<Journal>>,
 }
 
 /// Commands, each with all its arguments.
@@ -106,7 +109,10 @@ impl Job {
 
     /// The memory that the job needs regardless of the stored values: for lists of keys, and for messages.
     pub fn overhead_bytes(&self) -> usize {
-        let messages = self.commands.iter().filter(|(command, _)| *command == Command::Publish);
+        let messages = self
+            .commands
+            .iter()
+            .filter(|(command, _)| matches!(command, Command::Publish | Command::Spublish));
         let largest_message = messages.map(|(_, args)| args[2].len()).max().unwrap_or(0);
         self.keys().map(|key| KEY_OVERHEAD_BYTES + 4 * key.len()).sum::<usize>()
             + (1 + WRITE_COPIES) * largest_message
@@ -143,6 +149,7 @@ impl Job {
 
     /// Executes the job in a transaction, without committing it.
     pub async fn run(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
+        keyspace.journal = keyspace.journal.take().or_else(|| self.journal.clone());
         keyspace.usage.charge_to(&self.memory);
         keyspace.job = Some(JobContext { caller: self.caller.clone(), cursors: Arc::clone(&self.cursors) });
         keyspace.usage.retain(self.overhead_bytes())?;
@@ -192,5 +199,9 @@ async fn resume(args: &[Bytes], keyspace: &mut Keyspace) -> Result<Option<Reply>
     let Some(Ok(blocking)) = find(&args[0]).and_then(|entry| BlockingCommand::parse(entry, args)) else {
         return Ok(None);
     };
-    blocking.retry(keyspace).await
+    let reply = blocking.retry(keyspace).await?;
+    if let (Some(journal), Some(reply)) = (&mut keyspace.journal, &reply) {
+        journal.end_command(args, reply);
+    }
+    Ok(reply)
 }

@@ -1,0 +1,293 @@
+//! Delivers [keyspace notifications](crate::notifications) to the subscribers on this node.
+//!
+//! The events of commands arrive through the relay. Nothing is written when a key expires, so `expired` events come from
+//! the change feed. Each node reads the feed for its own subscribers, which needs no election and yields no duplicates.
+//! A node without such subscribers does not read the feed.
+//!
+//! If events are known to be lost, the subscribers' connections are closed, as for any other pub/sub message.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::task::yield_now;
+
+use crate::connection::connections::Connection;
+use crate::connection::mailbox::Mail;
+use crate::notifications::encoding::decode;
+use crate::notifications::events::Event;
+use crate::notifications::flags::{EVENTS_SINCE, EventFlags};
+use crate::notifications::publisher::EventPublisher;
+use nodenomad_client::Error;
+use nodenomad_gateway::channels::RelayReceiver;
+use nodenomad_gateway::{Delivery, Host};
+use nodenomad_model::glob;
+use nodenomad_model::time::Timestamp;
+
+const KEYSPACE_PREFIX: &str = "__keyspace@";
+const KEYEVENT_PREFIX: &str = "__keyevent@";
+/// The number of events after which the subscribers' connections get a turn to write.
+const EVENTS_PER_TURN: usize = 256;
+/// The pause before a change feed that has failed is started again.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// Connections by ID, for each channel or pattern.
+type Subscriptions = BTreeMap<Bytes, BTreeMap<u64, Arc<Connection>>>;
+
+/// The keyspace notifications of one gateway.
+pub struct EventSubscribers {
+    host: Host,
+    pub publisher: Arc<EventPublisher>,
+    registry: Mutex<Registry>,
+    /// Notified when the first subscription begins or the last one ends.
+    relay_demand: Notify,
+    /// The time since which subscribers have wanted `expired` events, if they do.
+    expirations_since: watch::Sender<Option<Timestamp>>,
+}
+
+/// The subscriptions that can match a notification's channel.
+#[derive(Default)]
+struct Registry {
+    channels: Subscriptions,
+    patterns: Subscriptions,
+    /// Created with the first subscription, which must not miss an event while the background task is woken.
+    new_relay: Option<RelayReceiver>,
+}
+
+/// One subscription to notifications. Dropping it ends the subscription.
+pub struct EventSubscription {
+    subscribers: Arc<EventSubscribers>,
+    connection: u64,
+    name: Bytes,
+    is_pattern: bool,
+}
+
+impl EventSubscribers {
+    pub fn new(host: Host) -> Arc<EventSubscribers> {
+        let (publisher, registry, relay_demand, expirations_since) = Default::default();
+        let subscribers =
+            Arc::new(EventSubscribers { host, publisher, registry, relay_demand, expirations_since });
+        subscribers.load_flags();
+        subscribers
+    }
+
+    /// Subscribes a connection, unless the channel or pattern cannot match a notification's channel. The connection must
+    /// not have this subscription yet.
+    pub fn subscribe(
+        self: &Arc<EventSubscribers>,
+        connection: &Arc<Connection>,
+        name: &[u8],
+        is_pattern: bool,
+    ) -> Option<EventSubscription> {
+        let literal = if is_pattern { &glob::prefix(name) } else { name };
+        let may_match = |prefix: &str| {
+            literal.starts_with(prefix.as_bytes()) || is_pattern && prefix.as_bytes().starts_with(literal)
+        };
+        if !may_match(KEYSPACE_PREFIX) && !may_match(KEYEVENT_PREFIX) {
+            return None;
+        }
+        let (name, mut registry) = (Bytes::copy_from_slice(name), self.registry.lock());
+        if registry.is_empty() {
+            registry.new_relay = Some(self.host.relayed());
+            self.relay_demand.notify_one();
+        }
+        registry
+            .of_kind(is_pattern)
+            .entry(name.clone())
+            .or_default()
+            .insert(connection.id, Arc::clone(connection));
+        self.update_demand(&registry);
+        Some(EventSubscription { subscribers: Arc::clone(self), connection: connection.id, name, is_pattern })
+    }
+
+    /// Applies the flags in this node's copy of the cluster settings, and returns them.
+    pub fn load_flags(&self) -> EventFlags {
+        let registry = self.registry.lock();
+        let flags = match self.host.cluster_version() >= EVENTS_SINCE {
+            true => EventFlags::from_bits(self.host.settings().redis_keyspace_events as u16),
+            false => EventFlags::default(),
+        };
+        self.publisher.set_flags(flags);
+        self.update_demand(&registry);
+        flags
+    }
+
+    fn update_demand(&self, registry: &Registry) {
+        let flags = self.publisher.flags();
+        let is_wanted = flags.is_on() && flags.contains(EventFlags::EXPIRED) && !registry.is_empty();
+        if self.expirations_since.borrow().is_some() != is_wanted {
+            self.expirations_since.send_replace(is_wanted.then(|| Timestamp::from_ms(self.host.now_ms())));
+        }
+    }
+
+    /// Publishes and delivers events, and follows the setting. Never returns.
+    pub async fn run(&self) {
+        let follow_setting = async {
+            let mut metadata = self.host.metadata_changes();
+            loop {
+                self.load_flags();
+                metadata.changed().await;
+            }
+        };
+        tokio::join!(
+            follow_setting,
+            self.follow_relay(),
+            self.publisher.run(&self.host),
+            self.follow_expirations()
+        );
+    }
+
+    /// Delivers relayed events whenever there are subscribers.
+    async fn follow_relay(&self) {
+        let mut relayed = None;
+        loop {
+            tokio::select! {
+                biased;
+                () = self.relay_demand.notified() => {}
+                () = self.deliver_relayed(&mut relayed) => {}
+            }
+            let mut registry = self.registry.lock();
+            relayed = registry.new_relay.take().or(relayed).filter(|_| !registry.is_empty());
+        }
+    }
+
+    async fn deliver_relayed(&self, relayed: &mut Option<RelayReceiver>) {
+        let Some(relayed) = relayed else { return std::future::pending().await };
+        loop {
+            let Some(message) = relayed.next().await else {
+                *relayed = self.host.relayed();
+                self.close_all();
+                continue;
+            };
+            let (mut rest, mut count) = (&message[..], 0);
+            while !rest.is_empty() {
+                let Some((flags, event)) = decode(&mut rest) else {
+                    self.close_all();
+                    break;
+                };
+                self.deliver(flags, event);
+                count += 1;
+                if count % EVENTS_PER_TURN == 0 {
+                    yield_now().await;
+                }
+            }
+        }
+    }
+
+    /// Delivers `expired` events whenever subscribers want them.
+    async fn follow_expirations(&self) {
+        let mut demand = self.expirations_since.subscribe();
+        loop {
+            let since = *demand.borrow_and_update();
+            tokio::select! {
+                biased;
+                _ = demand.changed() => {}
+                () = self.deliver_expirations(since.unwrap_or_default()), if since.is_some() => {}
+            }
+        }
+    }
+
+    async fn deliver_expirations(&self, mut since: Timestamp) {
+        loop {
+            let Err(error) = self.watch_expirations(since).await;
+            tracing::warn!(%error, "cannot watch for expired keys; closing the subscribers of keyspace notifications");
+            since = Timestamp::from_ms(self.host.now_ms());
+            self.close_all();
+            tokio::time::sleep(RESTART_DELAY).await;
+        }
+    }
+
+    async fn watch_expirations(&self, since: Timestamp) -> Result<Infallible, Error> {
+        let mut watch = self.host.watch_keys(Some(since)).await?;
+        loop {
+            let changes = match watch.next().await {
+                // The watch resumes when the shard has a leader again.
+                Err(error) if error.retryable() => continue,
+                changes => changes?,
+            };
+            for turn in changes.chunks(EVENTS_PER_TURN) {
+                for key in turn.iter().filter(|change| change.is_expiration()).map(|change| change.key()) {
+                    let Some(database) = key.database() else { continue };
+                    self.deliver(
+                        self.publisher.flags(),
+                        Event { database, name: "expired", key: key.name() },
+                    );
+                }
+                yield_now().await;
+            }
+        }
+    }
+
+    fn deliver(&self, flags: EventFlags, Event { database, name, key: key_name }: Event<'_>) {
+        let Ok(key) = database.key(key_name) else { return };
+        let registry = self.registry.lock();
+        for (flag, prefix, subject, message) in [
+            (EventFlags::KEYSPACE_CHANNEL, KEYSPACE_PREFIX, key_name, name.as_bytes()),
+            (EventFlags::KEYEVENT_CHANNEL, KEYEVENT_PREFIX, name.as_bytes(), key_name),
+        ] {
+            if !flags.contains(flag) {
+                continue;
+            }
+            let channel =
+                Bytes::from([format!("{prefix}{}__:", database.number()).as_bytes(), subject].concat());
+            let message = Bytes::copy_from_slice(message);
+            let direct = registry.channels.get(&channel).map(|connections| (None, connections));
+            let matching = registry.patterns.iter().filter(|(pattern, _)| glob::matches(pattern, &channel));
+            for (pattern, connections) in
+                direct.into_iter().chain(matching.map(|(pattern, all)| (Some(pattern), all)))
+            {
+                let event = Delivery {
+                    pattern: pattern.cloned(),
+                    channel: channel.clone(),
+                    message: message.clone(),
+                };
+                for connection in connections.values() {
+                    connection.mailbox.send(Mail::Event(key.clone(), event.clone()));
+                }
+            }
+        }
+    }
+
+    fn close_all(&self) {
+        let registry = self.registry.lock();
+        let all = registry.channels.values().chain(registry.patterns.values()).flat_map(BTreeMap::values);
+        all.for_each(|connection| connection.close());
+    }
+}
+
+impl Registry {
+    fn of_kind(&mut self, is_pattern: bool) -> &mut Subscriptions {
+        if is_pattern { &mut self.patterns } else { &mut self.channels }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.channels.is_empty() && self.patterns.is_empty()
+    }
+}
+
+impl EventSubscription {
+    pub fn name(&self) -> Bytes {
+        self.name.clone()
+    }
+}
+
+impl Drop for EventSubscription {
+    fn drop(&mut self) {
+        let mut registry = self.subscribers.registry.lock();
+        let all = registry.of_kind(self.is_pattern);
+        if let Some(connections) = all.get_mut(&self.name) {
+            connections.remove(&self.connection);
+            if connections.is_empty() {
+                all.remove(&self.name);
+            }
+        }
+        if registry.is_empty() {
+            self.subscribers.relay_demand.notify_one();
+        }
+        self.subscribers.update_demand(&registry);
+    }
+}

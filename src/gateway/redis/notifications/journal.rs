@@ -1,0 +1,84 @@
+//! The keyspace events of one attempt of a transaction. They are published only if that attempt commits.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::encoding::encode;
+use super::events::{RowWrite, derive};
+use super::flags::EventFlags;
+use super::publisher::{EventPublisher, QUEUED_MAX_BYTES};
+use crate::command_table::Command;
+use crate::reply::Reply;
+use nodenomad_model::key::Database;
+
+/// Collects the events of commands as they run.
+#[derive(Clone, Debug)]
+pub struct Journal {
+    publisher: Arc<EventPublisher>,
+    flags: EventFlags,
+    database: Database,
+    /// The writes of the command that is running.
+    writes: Vec<RowWrite>,
+    records: Vec<u8>,
+}
+
+impl Journal {
+    /// An empty journal, or `None` while notifications are off.
+    pub fn new(publisher: &Arc<EventPublisher>, database: Database) -> Option<Box<Journal>> {
+        let flags = Some(publisher.flags()).filter(|flags| flags.is_on())?;
+        let publisher = Arc::clone(publisher);
+        Some(Box::new(Journal { publisher, flags, database, writes: Vec::new(), records: Vec::new() }))
+    }
+
+    /// Whether a command must read a key even if it overwrites the key, because `new` events are on.
+    pub fn needs_old_rows(&self) -> bool {
+        self.flags.contains(EventFlags::NEW)
+    }
+
+    pub fn record_write(&mut self, key: &Bytes, was_absent: bool, is_deletion: bool) {
+        self.writes.push(RowWrite { key: key.clone(), was_absent, is_deletion });
+    }
+
+    /// Turns the writes since the previous command into the events of this command.
+    pub fn end_command(&mut self, args: &[Bytes], reply: &Reply) {
+        let Journal { flags, database, writes, records, .. } = self;
+        derive(*database, args, reply, writes, &mut |class, event| {
+            // The publisher reports a journal beyond its limit as a gap, so further events would be of no use.
+            if flags.contains(class) && records.len() <= QUEUED_MAX_BYTES {
+                encode(*flags, event, records);
+            }
+        });
+        writes.clear();
+    }
+
+    /// The position after the events so far.
+    pub fn position(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Discards the events after a position.
+    pub fn roll_back_to(&mut self, position: usize) {
+        self.records.truncate(position);
+        self.writes.clear();
+    }
+
+    /// Publishes the events of a single-key write that ran without a transaction. Its reply tells whether it wrote.
+    pub fn publish_fast_path(mut self, command: Command, args: &[Bytes], reply: &Reply) {
+        let is_deletion = matches!(command, Command::Del | Command::Unlink);
+        let has_written = match reply {
+            Reply::Integer(0) => !is_deletion && command != Command::Setnx,
+            reply => matches!(reply, Reply::Integer(_) | Reply::Status(_)),
+        };
+        if has_written {
+            self.record_write(&args[1], false, is_deletion);
+            self.end_command(args, reply);
+            self.publish();
+        }
+    }
+
+    /// Publishes the events. The transaction must have committed.
+    pub fn publish(&self) {
+        self.publisher.publish(&self.records);
+    }
+}

@@ -84,7 +84,9 @@ class Cluster:
         token = self.admin("token", "new", "--uses", "2", "-o", "raw").strip()
         for node in others:
             node.start("--join", first.metadata()["quic"], "--token", token)
-        self.admin("user", "add", NAME, "--role", "writer")
+        # Spring Session turns on keyspace notifications when it starts.
+        self.admin("role", "add", "notifications", "config")
+        self.admin("user", "add", NAME, "--role", "writer", "--role", "notifications")
         self.admin("user", "password", NAME, stdin=PASSWORD + "\n")
         self.ca.write_text(self.admin("cert", "ca"))
         self.wait_until_healthy()

@@ -26,7 +26,8 @@
 //! | importing from a Redis server | [`import::resp_client`]; [`import`] for collections |
 //!
 //! A simple command on one key is a single read or write of the cluster. Any other command is a transaction
-//! over the keys that it names. A `MULTI` block is one transaction too, so its commands are atomic.
+//! over the keys that it names, which it may share with the commands of other connections. A `MULTI` block is in one
+//! transaction too, so its commands are atomic.
 //!
 //! Differences from Redis: keys are never evicted. The empty key cannot be written, and neither can keys in
 //! database 0 that start with `_/`. A write whose outcome is unknown gets an `UNCERTAIN` error. The

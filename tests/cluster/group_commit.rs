@@ -135,7 +135,7 @@ fn a_large_hash_that_all_nodes_write_matches_a_model() {
         let mut node = 0;
         for step in 0..600 {
             if rng.between(0, 9) == 0 {
-                node = rng.between(0, 2) as usize;
+                node = rng.between(0, 3) as usize;
             }
             let (connection, field) = (&mut connections[node], rng.between(0, 30) * 10);
             match rng.between(0, 3) {

@@ -310,7 +310,7 @@ pub struct CommandEntry {
     pub access: KeyAccess,
 }
 
-const fn entry(
+pub(crate) const fn entry(
     name: &'static str,
     command: Command,
     arity: i32,
@@ -320,11 +320,12 @@ const fn entry(
     CommandEntry { name, command, arity, keys, access }
 }
 
-const NONE: KeyPositions = KeyPositions(0, 0, 0);
-const ONE: KeyPositions = KeyPositions(1, 1, 1);
-const ALL: KeyPositions = KeyPositions(1, -1, 1);
+/// No keys, or none at fixed positions.
+pub(crate) const NONE: KeyPositions = KeyPositions(0, 0, 0);
+pub(crate) const ONE: KeyPositions = KeyPositions(1, 1, 1);
+pub(crate) const ALL: KeyPositions = KeyPositions(1, -1, 1);
 const PAIRS: KeyPositions = KeyPositions(1, -1, 2);
-const TWO: KeyPositions = KeyPositions(1, 2, 1);
+pub(crate) const TWO: KeyPositions = KeyPositions(1, 2, 1);
 
 /// The commands other than collection and blocking commands, sorted by name.
 pub const TABLE: &[CommandEntry] = &[
@@ -418,12 +419,6 @@ pub const TABLE: &[CommandEntry] = &[
     entry("watch", Watch, -2, ALL, KeyAccess::Read),
 ];
 
-/// Looks up a command by name, ignoring case.
-pub fn find(name: &[u8]) -> Option<&'static CommandEntry> {
-    let name = name.to_ascii_lowercase();
-    TABLE.binary_search_by(|entry| entry.name.as_bytes().cmp(&name)).ok().map(|at| &TABLE[at])
-}
-
 /// Finds commands by name, ignoring case. Each command is looked up several times on its way through the gateway, so
 /// names are compared as integers and nothing is allocated.
 pub struct CommandIndex(Vec<(PackedName, &'static CommandEntry)>);
@@ -475,16 +470,21 @@ impl CommandEntry {
 mod tests {
     use super::*;
 
+    fn find(name: &[u8]) -> Option<&'static CommandEntry> {
+        CommandIndex::new(TABLE).find(name)
+    }
+
     #[test]
     fn lookup_ignores_case() {
-        assert!(TABLE.is_sorted_by_key(|entry| entry.name), "lookup uses binary search");
         for entry in TABLE {
             assert_eq!(
                 find(entry.name.to_uppercase().as_bytes()).map(|found| found.command),
                 Some(entry.command)
             );
         }
-        assert!(find(b"gett").is_none());
+        for name in [&b"gett"[..], b"get\0", b"", &[b'x'; 100]] {
+            assert!(find(name).is_none(), "{name:?}");
+        }
     }
 
     #[test]

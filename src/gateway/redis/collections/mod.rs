@@ -20,26 +20,10 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 
 use crate::collections::view::{AttemptError, CommandError, KeyView, WriteBuffer, attempt};
-use crate::command_table::{Command, CommandEntry, CommandIndex, KeyAccess, KeyPositions};
+use crate::command_table::{ALL, Command, CommandEntry, CommandIndex, KeyAccess, NONE, ONE, TWO, entry};
 use crate::reply::Reply;
 use Command::*;
 use nodenomad_model::collection::rng::Rng;
-
-const fn entry(
-    name: &'static str,
-    command: Command,
-    arity: i32,
-    keys: KeyPositions,
-    does: KeyAccess,
-) -> CommandEntry {
-    CommandEntry { name, command, arity, keys, access: does }
-}
-
-/// Some commands have no fixed key positions and pass a key count instead; see [`keys`].
-const NONE: KeyPositions = KeyPositions(0, 0, 0);
-const ONE: KeyPositions = KeyPositions(1, 1, 1);
-const ALL: KeyPositions = KeyPositions(1, -1, 1);
-const TWO: KeyPositions = KeyPositions(1, 2, 1);
 
 /// The collection commands, sorted by name.
 pub const TABLE: &[CommandEntry] = &[
@@ -432,7 +416,6 @@ mod tests {
 
     #[test]
     fn key_arguments_are_extracted() {
-        assert!(TABLE.is_sorted_by_key(|entry| entry.name), "lookup uses binary search");
         for (line, expected) in [
             ("HSET a f 1", "a"),
             ("smove a b x", "a b"),

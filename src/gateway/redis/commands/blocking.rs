@@ -37,11 +37,6 @@ pub const TABLE: &[CommandEntry] = &[
     entry("bzpopmin", Bzpopmin, -3, ALL_BUT_LAST),
 ];
 
-/// Looks up a blocking command by its lowercase name.
-pub fn find(name: &[u8]) -> Option<&'static CommandEntry> {
-    TABLE.iter().find(|entry| entry.name.as_bytes() == name)
-}
-
 /// How long a blocking command waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockTimeout {

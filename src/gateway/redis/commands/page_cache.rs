@@ -163,7 +163,7 @@ mod tests {
         let (mut versions, mut unreported, mut hits) = (vec![BTreeMap::<Key, Bytes>::new()], Vec::new(), 0);
         for step in 0..20_000 {
             let (page, last) = (head.page(1, rng.between(1, 4)), versions.len() as u64 - 1);
-            match rng.between(0, 5) {
+            match rng.between(0, 6) {
                 0 => {
                     let content = (step % 5 > 0).then(|| Bytes::from(step.to_string()));
                     let mut pages = versions[last as usize].clone();
@@ -180,7 +180,7 @@ mod tests {
                 }
                 1 | 2 => unreported.pop().into_iter().for_each(|(writes, at)| cache.commit(writes, at)),
                 _ => {
-                    let version = rng.between(last.saturating_sub(2), last);
+                    let version = rng.between(last.saturating_sub(2), last + 1);
                     let (read, stored) =
                         ((head.clone(), Timestamp(version)), versions[version as usize].get(&page));
                     match cache.get(&read, &page) {

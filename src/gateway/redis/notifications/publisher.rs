@@ -1,7 +1,7 @@
 //! Relays the events of committed transactions to all gateways, in batches.
 //!
 //! One message is in flight at a time, so the events of one gateway stay in order. A writer never waits for the relay.
-//! If the queue overflows, events are dropped and the subscribers are told of the gap.
+//! If the queue overflows, events are dropped and the subscribers are notified of the gap.
 
 use std::sync::atomic::{AtomicU16, Ordering};
 

@@ -15,28 +15,17 @@ pub mod sort;
 pub(crate) mod dump;
 mod stored_size;
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 
 use crate::collections::view::{AttemptError, KeyView, attempt};
 use crate::collections::{self, CommandContext};
-use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
+use crate::command_table::{
+    ALL, Command, CommandEntry, CommandIndex, KeyAccess, KeyPositions, NONE, ONE, TWO, entry,
+};
 use crate::reply::Reply;
 use Command::*;
-
-const fn entry(
-    name: &'static str,
-    command: Command,
-    arity: i32,
-    keys: KeyPositions,
-    access: KeyAccess,
-) -> CommandEntry {
-    CommandEntry { name, command, arity, keys, access }
-}
-
-const NONE: KeyPositions = KeyPositions(0, 0, 0);
-const ONE: KeyPositions = KeyPositions(1, 1, 1);
-const TWO: KeyPositions = KeyPositions(1, 2, 1);
-const ALL: KeyPositions = KeyPositions(1, -1, 1);
 
 /// The commands of this module, sorted by name.
 pub const TABLE: &[CommandEntry] = &[
@@ -70,8 +59,8 @@ pub const TABLE: &[CommandEntry] = &[
 
 /// Looks up a command by name, ignoring case.
 pub fn find(name: &[u8]) -> Option<&'static CommandEntry> {
-    let name = name.to_ascii_lowercase();
-    TABLE.binary_search_by(|entry| entry.name.as_bytes().cmp(&name)).ok().map(|at| &TABLE[at])
+    static INDEX: LazyLock<CommandIndex> = LazyLock::new(|| CommandIndex::new(TABLE));
+    INDEX.find(name)
 }
 
 /// Whether the command accesses a single key and stores nothing but a string, as the memory tier requires.
@@ -111,14 +100,4 @@ pub fn run(
             command => geo::run(command, args, keys),
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn table_is_sorted() {
-        assert!(TABLE.is_sorted_by_key(|entry| entry.name), "lookup uses binary search");
-    }
 }

@@ -61,7 +61,7 @@ impl Cell {
         Cell { level, column, row: index(position.latitude, LATITUDE_MAX, level) }
     }
 
-    /// The cell that lies this many columns to the east and rows to the north. The grid wraps around.
+    /// The cell that is this many columns to the east and rows to the north. The grid wraps around.
     pub fn moved(self, east: i32, north: i32) -> Cell {
         let wrap = |index: u32, by: i32| index.wrapping_add_signed(by) % (1 << self.level);
         Cell { column: wrap(self.column, east), row: wrap(self.row, north), ..self }

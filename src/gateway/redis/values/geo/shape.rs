@@ -33,7 +33,7 @@ pub fn distance(from: Position, to: Position) -> f64 {
 }
 
 impl Shape {
-    /// The distance of a position from the center, if the position lies in the shape.
+    /// The distance of a position from the center, if the position is in the shape.
     pub fn distance_within(self, center: Position, position: Position) -> Option<f64> {
         let meters = distance(center, position);
         let is_within = match self {

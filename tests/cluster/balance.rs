@@ -311,7 +311,9 @@ fn a_plan_that_is_shown_as_done_does_not_block_the_next() {
         world.until("the cluster is balanced", LIMIT, || operator.migrations_finished()).await;
         world.configure(&client, "rebalance", "0").await;
         let plan = operator.drain_plan(world.machine(1).id()).await;
-        let (before, begin) = (operator.migrations().await.len(), tokio::time::Instant::now());
+        let (before, begin) = (operator.migrations().await.len(), Instant::now());
+        // Slow disks prolong the commit that records the end of the plan.
+        (0..4).for_each(|n| world.machine(n).slow_down(100));
         operator.apply(&plan).await.unwrap();
         // Without a pause, so that the next request precedes the round.
         while operator.migrations().await[before..].iter().filter(|it| it.state == "done").count()

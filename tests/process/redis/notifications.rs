@@ -24,6 +24,10 @@ const WRITES: &str = "SET s 1; SET s 2 NX; SET t 1 XX; SET s 3 EX 100; SET s 4 K
     ZPOPMAX z; BZPOPMIN z 1; BZPOPMAX z 1; ZMPOP 1 z MIN; BZMPOP 1 1 z MAX COUNT 1; ZREMRANGEBYRANK z 0 0; \
     ZREMRANGEBYSCORE z 0 1; ZREMRANGEBYSCORE z 0 6; ZREMRANGEBYLEX y - +; \
     XADD x 1-1 f v; XADD x 2-1 f v; XADD x 3-1 f v; XDEL x 9-9; XDEL x 1-1; XTRIM x MAXLEN 5; XTRIM x MAXLEN 1; \
+    XGROUP CREATE x g 0; XGROUP CREATECONSUMER x g c; XREADGROUP GROUP g c STREAMS x >; XACK x g 3-1; \
+    XGROUP SETID x g 0; XGROUP DELCONSUMER x g c; XGROUP DESTROY x g; \
+    SETBIT bits 3 1; SETBIT bits 3 1; BITFIELD bits SET u8 8 7; BITOP NOT not bits; BITOP AND not none; PFADD hll a; \
+    PFADD hll a; GEOADD geo 1 2 m; GEOSEARCHSTORE near geo FROMMEMBER m BYRADIUS 1 km; \
     XSETID x 7-0; DEL x z r; SET a 1; FLUSHDB; \
     MULTI; SET a 1; LPUSH a x; DEL a; EXEC; MULTI; SET a 1; DISCARD; \
     EVAL redis.call('sadd','k','a');redis.call('del','k');redis.call('nonsense') 0; SELECT 3; SET a 1; DEL a; SELECT 0";

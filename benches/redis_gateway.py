@@ -11,15 +11,14 @@ the row `queue` also compares one list that is used through one node with one th
 import argparse
 import contextlib
 import csv
-import json
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
+
+from local_cluster import free_port, running, start_cluster
 
 VALUE = "v" * 128
 RANDOM = "__rand_int__"
@@ -38,43 +37,6 @@ ROWS: dict[str, tuple[list[str], int]] = {
 }
 QUEUE_CLIENTS = 66
 QUEUE_REQUESTS = 24_000
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
-@contextlib.contextmanager
-def running(command: list[str], log: Path, ready: str) -> Iterator[None]:
-    """Runs a server, from when its output contains `ready` until the context ends."""
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
-        try:
-            while ready not in log.read_text():
-                if process.poll() is not None:
-                    sys.exit(f"{command[0]} did not start:\n{log.read_text()}")
-                time.sleep(0.05)
-            yield
-        finally:
-            process.kill()
-
-
-def start_cluster(stack: contextlib.ExitStack, nomad: str, nodes: int) -> list[int]:
-    """Returns the ports of the gateways."""
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    ports = [free_port() for _ in range(nodes)]
-    context = ["-c", str(folder / "0" / "admin.toml")]
-    join = ["--bootstrap"]
-    for number, port in enumerate(ports):
-        command = [nomad, "serve", "--data", str(folder / str(number)), "--listen", "127.0.0.1:0", "--no-context"]
-        command += ["--memory", "2GiB", "--redis", f"127.0.0.1:{port}", "--redis-user", "admin", *join]
-        stack.enter_context(running(command, folder / f"{number}.log", "ready:"))
-        token = subprocess.check_output([nomad, "token", "new", "-o", "raw", *context], text=True).strip()
-        join = ["--join", json.loads((folder / "0" / "node.json").read_text())["quic"], "--token", token]
-    while subprocess.run([nomad, "status", "-q", *context], capture_output=True).returncode != 0:
-        time.sleep(0.2)
-    return ports
 
 
 def start_redis(stack: contextlib.ExitStack) -> int:
@@ -121,7 +83,7 @@ def main() -> None:
     if unknown := set(rows) - {*ROWS, "queue"}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     with contextlib.ExitStack() as stack:
-        clusters = [start_cluster(stack, nomad, options.nodes) for nomad in options.nomad]
+        clusters = [start_cluster(stack, nomad, options.nodes).redis_ports for nomad in options.nomad]
         ports = [start_redis(stack), *(gateways[0] for gateways in clusters)]
         for row in filter(ROWS.__contains__, rows):
             args, requests = ROWS[row]

@@ -1,0 +1,136 @@
+#!/usr/bin/env python3
+"""Measures the cost of shards and replicas, disk use, and splits under load, on local clusters of three nodes.
+
+    cargo build --release
+    benches/core.py --nomad target/release/nomad [ROW ...]
+
+Repeat `--nomad` to compare builds. Needs Linux. The rows `disk`, `latency` and `split` take minutes each.
+"""
+
+import argparse
+import contextlib
+import statistics
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+
+from local_cluster import Cluster, start_cluster
+
+MIB = 1 << 20
+KEYS = 100_000
+ROUNDS = 3
+# The setting `split_bytes` during the bulk load.
+SPLIT_BYTES = 64 * MIB
+
+
+def split_at(shards: int) -> list[str]:
+    """The flags that divide the keys of `nomad bench` evenly."""
+    return [f"--split-at=bench/k{KEYS * part // shards:012}" for part in range(1, shards)]
+
+
+def measure(cluster: Cluster, workload: str) -> tuple[float, float, float]:
+    """Returns the operations per second, and the nodes' CPU microseconds and network bytes per operation."""
+
+    def used() -> tuple[float, float]:
+        return cluster.cpu_seconds() * 1e6, cluster.metric('nodenomad_network_bytes_total{direction="sent"')
+
+    before = used()
+    result = cluster.run("bench", workload, "--clients", 256, "--keys", KEYS, "--seconds", 3, "--warm-up", 0)
+    cpu, network = ((now - then) / result["ops"] for now, then in zip(used(), before))
+    return result["ops_per_s"], cpu, network
+
+
+def compare(builds: list[str], shapes: list[tuple[int, int]]) -> None:
+    """Alternates between clusters of the given numbers of nodes and shards. Ratios refer to the first shape."""
+    with contextlib.ExitStack() as stack:
+        cases = [(nomad, nodes, shards) for nomad in builds for nodes, shards in shapes]
+        clusters = [start_cluster(stack, nomad, nodes, *split_at(shards)) for nomad, nodes, shards in cases]
+        for cluster in clusters:
+            cluster.run("bench", "get", "--keys", KEYS, "--load-only")
+        for workload in ["put", "get"]:
+            rounds = [[measure(cluster, workload) for cluster in clusters] for _ in range(ROUNDS)]
+            medians = [[statistics.median(values) for values in zip(*runs)] for runs in zip(*rounds)]
+            for number, ((nomad, nodes, shards), (rate, cpu, network)) in enumerate(zip(cases, medians)):
+                ratio = rate / medians[number - number % len(shapes)][0]
+                print(f"{nomad}, nodes {nodes}, shards {shards:2}: {rate:7,.0f} {workload}s/s ({ratio:.2f}), ", end="")
+                print(f"{cpu:.0f} µs of CPU and {network:.0f} B sent by nodes per {workload}", flush=True)
+
+
+def while_running(cluster: Cluster, interval: float, *args: object) -> Iterator[float]:
+    """Runs a command, and yields the elapsed seconds at every interval and at its end."""
+    started = time.monotonic()
+    with subprocess.Popen(cluster.command(*args)) as process:
+        while process.poll() is None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(interval)
+            yield time.monotonic() - started
+
+
+def report_disk(cluster: Cluster, label: str) -> None:
+    live = sum(shard["bytes"] for shard in cluster.run("shard", "ls"))
+    files, log = cluster.disk_bytes("replicas"), cluster.disk_bytes("wal")
+    history = cluster.metric("nodenomad_shard_history_bytes") / len(cluster.pids)
+    print(f"{label}: live {live / MIB:.0f} MiB; per node: history {history / MIB:.0f}, files {files / MIB:.0f} ", end="")
+    print(f"({files / live:.1f} times), WAL {log / MIB:.0f}, total {(files + log) / live:.1f} times", flush=True)
+
+
+def disk(nomad: str, seconds: int) -> None:
+    """Overwrites a million keys, then deletes nine tenths of them and waits for ten minutes."""
+    with contextlib.ExitStack() as stack:
+        cluster = start_cluster(stack, nomad, 3)
+        cluster.run("bench", "get", "--keys", 1_000_000, "--load-only")
+        load = ["bench", "put", "--keys", 1_000_000, "--clients", 256, "--seconds", seconds]
+        for elapsed in while_running(cluster, 30, *load):
+            report_disk(cluster, f"overwriting for {elapsed:.0f} s")
+        deletes = "".join(f"bench/k{number:012},del\n" for number in range(1_000_000) if number % 10)
+        subprocess.run(cluster.command("kv", "batch"), input="key,change\n" + deletes, text=True, check=True)
+        for minutes in range(1, 11):
+            time.sleep(60)
+            report_disk(cluster, f"{minutes} min after deleting")
+
+
+def latency(nomad: str, seconds: int) -> None:
+    """Overwrites five million keys at a fixed rate."""
+    with contextlib.ExitStack() as stack:
+        cluster = start_cluster(stack, nomad, 3, memory="6GiB")
+        load = ["bench", "put", "--keys", 5_000_000, "--clients", 256, "--rate", 15_000, "--seconds", seconds]
+        subprocess.run(cluster.command(*load), check=True)
+
+
+def split(nomad: str, _seconds: int) -> None:
+    """Loads twelve times `split_bytes` as fast as possible, and reports the largest shard."""
+    with contextlib.ExitStack() as stack:
+        cluster = start_cluster(stack, nomad, 3)
+        cluster.run("config", "set", "split_bytes", SPLIT_BYTES)
+        largest, shards = 0, 0
+        load = ["bench", "get", "--keys", 12 * SPLIT_BYTES // 1024, "--value-bytes", 1024, "--load-only"]
+        for elapsed in while_running(cluster, 0.5, *load):
+            sizes = [shard["bytes"] or 0 for shard in cluster.run("shard", "ls")[1:]]
+            largest = max(largest, *sizes)
+            if len(sizes) != shards:
+                shards = len(sizes)
+                print(f"after {elapsed:.0f} s, in MiB:", *(size // MIB for size in sizes), flush=True)
+        print(f"loaded in {elapsed:.0f} s; the largest shard had {largest / SPLIT_BYTES:.1f} times split_bytes")
+
+
+def main() -> None:
+    shapes = {"shards": [(3, 1), (3, 64)], "replicas": [(1, 1), (3, 1)]}
+    long_rows: dict[str, Callable[[str, int], None]] = {"disk": disk, "latency": latency, "split": split}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--nomad", action="append", required=True)
+    parser.add_argument("--seconds", type=int, default=300, help="duration of the load in `disk` and `latency`")
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join([*shapes, *long_rows]))
+    options = parser.parse_args()
+    if unknown := set(options.rows) - {*shapes, *long_rows}:
+        parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
+    for row in options.rows or [*shapes, *long_rows]:
+        if row in shapes:
+            compare(options.nomad, shapes[row])
+            continue
+        for nomad in options.nomad:
+            print(f"{row}, {nomad}:", flush=True)
+            long_rows[row](nomad, options.seconds)
+
+
+if __name__ == "__main__":
+    main()

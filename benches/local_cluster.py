@@ -1,0 +1,97 @@
+"""Starts local clusters for the benchmarks in this folder."""
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+@contextlib.contextmanager
+def running(command: list[str], log: Path, ready: str) -> Iterator[int]:
+    """Runs a server, from when its output contains `ready` until the context ends. Yields its process ID."""
+    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+        try:
+            while ready not in log.read_text():
+                if process.poll() is not None:
+                    sys.exit(f"{command[0]} did not start:\n{log.read_text()}")
+                time.sleep(0.05)
+            yield process.pid
+        finally:
+            process.kill()
+
+
+@dataclass
+class Cluster:
+    nomad: str
+    folder: Path
+    pids: list[int]
+    redis_ports: list[int]
+    http_ports: list[int]
+
+    def command(self, *args: object) -> list[str]:
+        return [self.nomad, "-q", "-c", str(self.folder / "0" / "admin.toml"), *map(str, args)]
+
+    def run(self, *args: object) -> Any:
+        """Runs a command and returns its JSON output."""
+        return json.loads(subprocess.check_output(self.command(*args, "-o", "json")) or "null")
+
+    def metric(self, name: str) -> float:
+        """Sums all series that start with `name` over all nodes."""
+        total = 0.0
+        for port in self.http_ports:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+                lines = response.read().decode().splitlines()
+            total += sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+        return total
+
+    def cpu_seconds(self) -> float:
+        """The user and system time of all nodes so far."""
+        fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids]
+        return sum(int(stat[11]) + int(stat[12]) for stat in fields) / os.sysconf("SC_CLK_TCK")
+
+    def disk_bytes(self, part: str) -> float:
+        """The average size of the folder `part` in the data directories."""
+        total = 0
+        for path in self.folder.glob(f"*/{part}/**/*"):
+            with contextlib.suppress(FileNotFoundError):
+                total += path.stat().st_blocks * 512
+        return total / len(self.pids)
+
+
+def start_cluster(stack: contextlib.ExitStack, nomad: str, nodes: int, *bootstrap: str, memory: str = "2GiB") -> Cluster:
+    """Starts a cluster that lasts as long as `stack`. `bootstrap` has more flags for the first node."""
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    cluster = Cluster(nomad, folder, [], [free_port() for _ in range(nodes)], [free_port() for _ in range(nodes)])
+    join = ["--bootstrap", *bootstrap]
+    for number, (redis, http) in enumerate(zip(cluster.redis_ports, cluster.http_ports)):
+        command = [nomad, "serve", "--data", str(folder / str(number)), "--listen", "127.0.0.1:0", "--no-context"]
+        command += ["--memory", memory, "--http", f"127.0.0.1:{http}"]
+        command += ["--redis", f"127.0.0.1:{redis}", "--redis-user", "admin", *join]
+        cluster.pids.append(stack.enter_context(running(command, folder / f"{number}.log", "ready:")))
+        token = subprocess.check_output(cluster.command("token", "new", "-o", "raw"), text=True).strip()
+        join = ["--join", json.loads((folder / "0" / "node.json").read_text())["quic"], "--token", token]
+    while not is_replicated(cluster):
+        time.sleep(0.2)
+    return cluster
+
+
+def is_replicated(cluster: Cluster) -> bool:
+    if subprocess.run(cluster.command("status"), capture_output=True).returncode != 0:
+        return False
+    voters = [sum(replica["role"] == "voter" for replica in shard["replicas"]) for shard in cluster.run("shard", "ls")]
+    return min(voters) >= min(3, len(cluster.pids))

@@ -5,6 +5,7 @@
 //! commit. The history is therefore bounded by the larger of its budget and the amount that can be written in
 //! that time. This module does not consider the holds of backups ([`super::backup`]).
 
+use super::time::Timestamp;
 use super::txn::COMMIT_LIMIT_MS;
 
 /// The amount of history that a shard can keep regardless of the size of its live data, in bytes.
@@ -20,9 +21,47 @@ pub fn retention_ms(wanted_ms: u64, live_bytes: u64, history_bytes: u64) -> u64 
     (affordable_ms as u64).max(COMMIT_LIMIT_MS).min(wanted_ms)
 }
 
+/// Returns the watermark that drops the oldest history once newer history alone fills the budget.
+///
+/// [`retention_ms`] lags behind steady overwrites: the history levels off at the geometric mean of its budget and its
+/// unshortened size. This rule removes the excess, but never the part that crosses the budget, so a single large delete
+/// remains readable.
+///
+/// `runs` lists the parts of the history, newest first, each with its size and the time of its last replacement.
+/// `unflushed_bytes` is the size of even newer history.
+pub fn overflow_watermark(
+    now_ms: u64,
+    live_bytes: u64,
+    unflushed_bytes: u64,
+    runs: impl IntoIterator<Item = (u64, Timestamp)>,
+) -> Timestamp {
+    let mut newer_bytes = unflushed_bytes;
+    for (bytes, replaced_at) in runs {
+        if newer_bytes >= live_bytes.max(HISTORY_FREE_BYTES) {
+            return replaced_at.min(Timestamp::from_ms(now_ms.saturating_sub(COMMIT_LIMIT_MS)));
+        }
+        newer_bytes += bytes;
+    }
+    Timestamp::ZERO
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn history_is_dropped_only_when_newer_history_fills_the_budget() {
+        const MIB: u64 = 1 << 20;
+        let runs = [(60, 90), (60, 60), (60, 30)].map(|(mib, s)| (mib * MIB, Timestamp::from_ms(s * 1000)));
+        let watermark_s = |now_s: u64, live_mib: u64, unflushed_mib: u64| {
+            overflow_watermark(now_s * 1000, live_mib * MIB, unflushed_mib * MIB, runs).ms() / 1000
+        };
+        assert_eq!(watermark_s(200, 121, 0), 0);
+        assert_eq!(watermark_s(200, 120, 0), 30);
+        assert_eq!(watermark_s(200, 120, 60), 60);
+        assert_eq!(watermark_s(200, 0, 0), 60, "the newest run crosses the budget, and stays");
+        assert_eq!(watermark_s(100, 120, 120), 100 - COMMIT_LIMIT_MS / 1000);
+    }
 
     #[test]
     fn retention_shrinks_with_history_size_but_outlasts_a_commit() {

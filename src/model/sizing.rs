@@ -1,7 +1,8 @@
 //! Automatic shard splitting and merging: decides when a shard is too large or too hot, and when two shards
 //! are small enough to merge.
 //!
-//! *By size*: once a shard holds `split_bytes`, it is split at the midpoint of its data.
+//! *By size*: once a shard holds `split_bytes`, it is split at the midpoint of its data. Until then, its growth is
+//! limited ([`growth_limit_bytes_per_s`]).
 //!
 //! *By load*: a shard is split if its request rate exceeds `split_per_s`, and is so far above a node's fair
 //! share that leader balancing ([`super::leadership`]) cannot spread the work. If leader balancing is
@@ -55,6 +56,12 @@ const QUIET_PER_S: u64 = 500;
 const SIDE_MIN_PERCENT: usize = 25;
 /// Minimum number of sampled requests for choosing a split key.
 const SAMPLES_MIN: usize = 128;
+/// The growth limit of a shard that has just reached `split_bytes`, and the lowest limit.
+const GROWTH_MAX_BYTES_PER_S: u64 = 16 << 20;
+const GROWTH_MIN_BYTES_PER_S: u64 = 1 << 20;
+/// The sizes, in percent of `split_bytes`, from which the lowest growth limit applies, and from which none applies.
+const GROWTH_SLOWEST_PERCENT: u64 = 160;
+const GROWTH_UNLIMITED_PERCENT: u64 = 300;
 
 /// The size and load of a shard, as its leader reports them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +108,18 @@ pub fn shards_to_split(
     busy.sort_by_key(|size| (std::cmp::Reverse(size.per_s), size.shard));
     let by = |by: SplitReason| move |size: &ShardSize| (size.shard, by);
     large.into_iter().map(by(SplitReason::Size)).chain(busy.into_iter().map(by(SplitReason::Load))).collect()
+}
+
+/// Returns how many bytes per second a shard may grow while it waits for its split, or `None` if there is no limit.
+///
+/// Without a limit, a bulk load outruns the split, which competes with it for the same processors and disk. The rate
+/// falls linearly with the size, so the shard stays below twice `split_bytes` unless the split is very slow. A shard
+/// that is far larger did not get there by growing, but because `split_bytes` was lowered, and is not slowed down.
+pub fn growth_limit_bytes_per_s(split_bytes: u64, live_bytes: u64) -> Option<u64> {
+    let percent = live_bytes.saturating_mul(100).checked_div(split_bytes)?;
+    let rate = GROWTH_MAX_BYTES_PER_S * GROWTH_SLOWEST_PERCENT.saturating_sub(percent)
+        / (GROWTH_SLOWEST_PERCENT - 100);
+    (100..GROWTH_UNLIMITED_PERCENT).contains(&percent).then_some(rate.max(GROWTH_MIN_BYTES_PER_S))
 }
 
 /// Returns the (left, right) pairs of adjacent shards that can be merged if they remain small and idle. Each

@@ -273,6 +273,8 @@ listed! {
         RestoreRows,
         /// Backup: keys that a history restore changes in one transaction.
         HistoryRestoreKeys,
+        /// Store: wasted bytes in a file that never cause a compaction.
+        WastedBytes,
     }
 }
 
@@ -282,6 +284,8 @@ impl Knob {
         match self {
             // Even an empty shard's file has many kilobytes.
             Knob::SnapshotChunkBytes => (12, 16),
+            // Both ordinary flushes and compactions must occur.
+            Knob::WastedBytes => (10, 22),
             Knob::ScanBytes
             | Knob::ChangePageBytes
             | Knob::ChangeCacheBytes

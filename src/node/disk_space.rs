@@ -51,8 +51,9 @@
 //! - A flush that would not fit is not started, because a failed flush stops the node: guarded by
 //!   `tests::flush_needs_space_for_the_memtable_and_copied_pages`.
 //!
-//! Shard files do not shrink. Space freed by deletes is reused within the file, so a shard whose file has
-//! free space accepts growing writes although the disk is still full ([`super::file_space`]).
+//! A shard file shrinks only by a compaction, which needs space for the new file. Until then, space freed by deletes
+//! is reused within the file, so a shard whose file has free space accepts growing writes although the disk is still
+//! full ([`super::file_space`]).
 //!
 //! If the log has its own disk, the reserve applies to both disks, the log's headroom to the log's disk, and the
 //! space for a flush to the data disk.
@@ -249,6 +250,14 @@ impl DiskSpace {
     /// fails.
     pub async fn fits_flush(&self, memtable_bytes: u64) -> bool {
         self.query_free_bytes().await.unwrap_or(u64::MAX) >= flush_bytes(memtable_bytes)
+    }
+
+    /// Whether a compacted file of about this size fits next to the old one. It must not use the reserve, which would
+    /// make the node reject writes, unless the node already does.
+    pub async fn fits_compaction(&self, file_bytes: u64) -> bool {
+        let free_bytes = self.query_free_bytes().await.unwrap_or(0);
+        let reserve_bytes = Some(self.reserve_bytes()).filter(|reserve| *reserve <= free_bytes).unwrap_or(0);
+        free_bytes >= flush_bytes(file_bytes) + reserve_bytes
     }
 
     async fn query_free_bytes(&self) -> io::Result<u64> {

@@ -1,9 +1,8 @@
 //! # Reusable space inside shard files
 //!
-//! Reclaims and estimates free space inside shard files while the disk is full ([`super::disk_space`]). A
-//! shard's file does not shrink: space freed by deletes is reused within it, and on a full disk that is the
-//! only space that deletes gain. A shard whose file has reusable space accepts growing writes until that
-//! space is used up.
+//! Reclaims and estimates free space inside shard files while the disk is full ([`super::disk_space`]). Space freed
+//! by deletes is reused within a shard's file. If the disk is too full for a compaction, that is the only space that
+//! deletes gain. A shard whose file has reusable space accepts growing writes until that space is used up.
 //!
 //! Deleted rows stay readable as MVCC history for a while. Removing them takes three steps, which this module
 //! drives because no other writes occur: the leader commits a timestamp ceiling, which advances the shard's
@@ -21,8 +20,7 @@
 //! - A file without reusable space gets no growing writes: guarded by
 //!   `cluster::node::full_disk_allows_deletes_and_restarts`, `tests::stored_data_counts_twice_its_size`.
 //!
-//! The disk reserve must absorb the writes that arrive between two checks. Space is never returned to the
-//! file system.
+//! The disk reserve must absorb the writes that arrive between two checks.
 
 use std::collections::BTreeMap;
 use std::io;

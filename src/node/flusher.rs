@@ -9,6 +9,8 @@
 //! A shard is also flushed soon after a burst of writes has ended. Only a flush finds out which keys in
 //! memory replace or delete keys in the file, so until then the shard's reported size is an estimate.
 //!
+//! A flush becomes a compaction when the shard's file would otherwise waste much space ([`super::space_reclaimer`]).
+//!
 //! ## Invariants and what guards each
 //!
 //! - A failed flush stops the node: guarded by `cluster::node::a_flush_that_fails_stops_its_node`.
@@ -38,7 +40,8 @@ use super::histogram::Histogram;
 use super::meta::view::ClusterView;
 use super::replica::Replica;
 use super::shards::Shards;
-use super::store::{MemoryBudget, Store, StoreError};
+use super::space_reclaimer::SpaceReclaimer;
+use super::store::{FlushKind, MemoryBudget, Store, StoreError};
 
 /// How often memory use is checked while writes arrive, and while the node is idle.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,6 +97,8 @@ const MIN_FLUSH_DIVISOR: u64 = 32;
 #[derive(Debug)]
 pub struct FlushMetrics {
     pub flush_seconds: Histogram,
+    /// The duration of the flushes that were compactions.
+    pub compaction_seconds: Histogram,
     /// The memory that flushed rows occupied.
     pub flushed_bytes: Counter,
     /// Checks at which a flush was due but did not fit on the disk.
@@ -106,6 +111,7 @@ impl Default for FlushMetrics {
     fn default() -> FlushMetrics {
         FlushMetrics {
             flush_seconds: Histogram::for_seconds(),
+            compaction_seconds: Histogram::for_seconds(),
             flushed_bytes: Counter::default(),
             postponed: Counter::default(),
             sweep_seconds: Histogram::for_seconds(),
@@ -121,13 +127,14 @@ pub struct Flusher {
     pub metrics: Arc<FlushMetrics>,
     pub disk_space: Arc<DiskSpace>,
     pub memory: Arc<MemoryBudget>,
+    pub reclaimer: SpaceReclaimer,
     pub exec: Exec,
     pub release_memory: fn(),
 }
 
 impl Flusher {
     /// Runs until a flush fails, and returns the error. The node must then stop.
-    pub async fn run(self) -> StoreError {
+    pub async fn run(mut self) -> StoreError {
         let (mut dirty, stagger) = (DirtyShards::default(), stagger_offset(self.node));
         let start = Instant::now();
         let (mut scanned, mut swept, mut trimmed, mut parked) = (start, start, start, start);
@@ -144,6 +151,9 @@ impl Flusher {
             } else if scanned.elapsed() >= SCAN_INTERVAL {
                 scanned = Instant::now();
                 due = dirty.overdue(stagger, &self.shards.all(), |replica| self.can_write_file(replica));
+            }
+            if due.is_none() {
+                due = self.reclaimer.next_compaction(|shard| dirty.is_being_written(shard)).await;
             }
             if let Some(replica) = due {
                 dirty.0.remove(&replica.shard); // writes that arrive during the flush count as new
@@ -215,13 +225,17 @@ impl Flusher {
             return Ok(()); // `disk_space` has logged the problem; the WAL retains the unflushed data
         }
         let start = Instant::now();
-        if let Err(error) = replica.flush().await {
+        let kind = self.reclaimer.flush_kind(replica).await;
+        if let Err(error) = replica.flush_as(kind).await {
             return if is_gone(&error) { Ok(()) } else { Err(error) };
         }
         self.purge_logs().await;
         self.metrics.flushed_bytes.inc_by(bytes);
         self.metrics.flush_seconds.observe_time(start.elapsed());
-        tracing::debug!(shard = %replica.shard, ms = start.elapsed().as_millis() as u64, "flushed");
+        if kind == FlushKind::Compaction {
+            self.metrics.compaction_seconds.observe_time(start.elapsed());
+        }
+        tracing::debug!(shard = %replica.shard, ?kind, ms = start.elapsed().as_millis() as u64, "flushed");
         Ok(())
     }
 
@@ -350,6 +364,10 @@ fn may_miscount(replica: &Replica) -> bool {
 }
 
 impl DirtyShards {
+    fn is_being_written(&self, shard: ShardId) -> bool {
+        self.0.get(&shard).is_some_and(|unflushed| unflushed.written_at.elapsed() < FLUSH_IDLE_AFTER)
+    }
+
     /// Returns a flushable shard whose flush is due although memory is still available.
     fn overdue(
         &mut self,

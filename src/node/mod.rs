@@ -10,7 +10,7 @@
 //! | durable storage | [`wal`], one write-ahead log for all shards; [`store`], a memtable and a file per shard |
 //! | the memory tier | [`memory_table`] holds the rows of a shard; [`tier_change`] moves shards between the tiers |
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
-//! | memory and disk space | [`flusher`], [`file_space`], [`disk_space`] |
+//! | memory and disk space | [`flusher`], [`space_reclaimer`], [`file_space`], [`disk_space`] |
 //! | failure handling | [`stall`] detects a hung disk; [`quorum`] detects an isolated leader; [`handover`] transfers leadership |
 //! | idle shards | [`node_heartbeat`]: idle Raft groups sleep, and node heartbeats replace their heartbeats |
 //! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader |
@@ -66,6 +66,7 @@ pub mod formation;
 pub mod handover;
 pub mod tier_change;
 pub mod catch_up;
+pub mod space_reclaimer;
 pub mod flusher;
 pub mod txn;
 pub mod change_feed;

@@ -67,6 +67,7 @@ use super::running::{Node, NodeDeps, NodeError, StopReason};
 use super::serve::request_limiter::RequestLimiter;
 use super::serve::{Admission, NodeRequestHandler, NodeService, RANGE_MOVE_WAITERS_MAX, WATCHERS_MAX};
 use super::shards::{self, Shards};
+use super::space_reclaimer::SpaceReclaimer;
 use super::stall;
 use super::tier_change;
 use super::txn::{TransactionDeps, TxnCoordinator};
@@ -122,7 +123,7 @@ impl Node {
         exec.spawn(requests.controller.clone().run(stop.subscribe()));
         exec.spawn(requests.transactions.clone().run_lock_sweeper(stop.subscribe()));
         exec.spawn(requests.transactions.clone().run_fence_driver(stop.subscribe()));
-        let flushes = start_flusher(&deps, &requests, stopper);
+        let flushes = start_flusher(&deps, &requests, wal.clone(), stopper);
         let metrics = Arc::new(Metrics::new(MetricSources {
             shards: shards.clone(),
             wal: wal.clone(),
@@ -457,7 +458,12 @@ fn follow_cluster(
 }
 
 /// Starts the flusher, and returns its metrics.
-fn start_flusher(deps: &NodeDeps, requests: &NodeRequestHandler, stopper: Stopper) -> Arc<FlushMetrics> {
+fn start_flusher(
+    deps: &NodeDeps,
+    requests: &NodeRequestHandler,
+    wal: Wal,
+    stopper: Stopper,
+) -> Arc<FlushMetrics> {
     let counts = Arc::<FlushMetrics>::default();
     let flusher = Flusher {
         node: deps.member.node,
@@ -466,6 +472,7 @@ fn start_flusher(deps: &NodeDeps, requests: &NodeRequestHandler, stopper: Stoppe
         metrics: counts.clone(),
         disk_space: requests.disk_space.clone(),
         memory: requests.memory.clone(),
+        reclaimer: SpaceReclaimer::new(requests.shards.clone(), requests.disk_space.clone(), wal, deps.exec),
         exec: deps.exec,
         release_memory: deps.release_memory,
     };

@@ -391,3 +391,31 @@ fn deletes_on_a_full_disk_free_space() {
         }
     });
 }
+
+#[test]
+fn deleted_data_is_returned_to_the_file_system() {
+    for_seeds("deleted_data_is_returned_to_the_file_system", [1], |world| async move {
+        const VALUES: usize = 240;
+        const VALUE_BYTES: usize = 100_000;
+        let (client, key) = (world.start_single_node().await, |n: usize| format!("a{n}").into_bytes());
+        for (name, value) in [("log_keep_bytes", "1MiB"), ("retention_ms", "1m")] {
+            world.configure(&client, name, value).await;
+        }
+        for n in 0..VALUES {
+            client.put(&key(n), vec![b'v'; VALUE_BYTES]).await.unwrap();
+        }
+        let disk = world.machine(0).disk.borrow().clone();
+        let loaded_bytes = disk.used_bytes();
+        for n in 1..VALUES {
+            client.delete(&key(n)).await.unwrap();
+        }
+        let is_returned =
+            || async { disk.used_bytes() + (VALUES * VALUE_BYTES * 9 / 10) as u64 <= loaded_bytes };
+        world.until("the space is returned", Duration::from_secs(300), is_returned).await;
+        world.cut_all_power();
+        world.start_all().await;
+        world.wait_for_leader(ShardId(1)).await;
+        assert_eq!(client.get(&key(0)).await.unwrap().unwrap().value.len(), VALUE_BYTES);
+        assert!(client.get(&key(1)).await.unwrap().is_none());
+    });
+}

@@ -151,3 +151,14 @@ fn one_hot_key_and_ascending_keys_are_not_split() {
     let ascending: Vec<Key> = (0..512).map(key).collect();
     assert_eq!(load_split_key(&ascending), None, "all newer requests are above the earlier median");
 }
+
+#[test]
+fn growth_is_limited_only_while_a_split_is_due() {
+    let limit_mib =
+        |live_mib: u64| growth_limit_bytes_per_s(100 << 20, live_mib << 20).map(|bytes| bytes >> 20);
+    assert_eq!(
+        [99, 100, 130, 160, 299, 300].map(limit_mib),
+        [None, Some(16), Some(8), Some(1), Some(1), None]
+    );
+    assert_eq!(growth_limit_bytes_per_s(0, u64::MAX), None, "splitting is disabled");
+}

@@ -49,6 +49,13 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     unlabeled(
         Histogram,
+        "nodenomad_compaction_seconds",
+        "Duration of the flushes that rewrote a shard's file to return its free space",
+        "other shards are not flushed meanwhile; a lower `split_bytes` makes compactions shorter",
+        |scrape, out| out.value(&scrape.flushes.compaction_seconds),
+    ),
+    unlabeled(
+        Histogram,
         "nodenomad_sweep_seconds",
         "Duration of one garbage collection pass over one shard",
         "the shard holds many old versions; see `nodenomad_shard_history_bytes`",

@@ -65,12 +65,17 @@ impl NodeRequestHandler {
         }
         // Check disk space only on the leader. A follower redirects the client, and the leader may have
         // space.
+        let mut delay = self.memory.write_delay().max(replica.store.split_write_delay());
         if may_grow(&write) && replica.group.leadership().here {
             self.disk_space
                 .check_growing(replica.shard)
                 .map_err(|full| failure(FailureCode::FailureFull, full))?;
+            let cluster = self.view.current();
+            let shard_count = || cluster.map.shards().count();
+            let split_bytes = cluster.settings.split_bytes;
+            delay =
+                delay.max(replica.growth_pacer.delay(&replica.store, split_bytes, shard_count, bytes as u64));
         }
-        let delay = self.memory.write_delay().max(replica.store.split_write_delay());
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }

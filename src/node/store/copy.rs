@@ -204,6 +204,7 @@ impl Shared {
         let retired = writer.engine.replace(Box::new(file));
         let old = (old, self.take_split_copy(&mut writer));
         writer.sweep_progress = SweepProgress::Due;
+        self.usage.lock().allocated_bytes = None;
         // A split copy in progress is based on the old file.
         writer.backlog = None;
         drop(old);

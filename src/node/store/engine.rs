@@ -15,7 +15,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire;
 
 use super::memtable::Memtable;
-use super::record::{BadRecord, FileHeader};
+use super::record::{BadRecord, FileHeader, without_dedup_entries};
 
 /// Any error, boxed.
 pub type BoxError = Box<dyn Error + Send + Sync>;
@@ -56,6 +56,17 @@ impl FrozenState {
     /// The shard's highest timestamp when the state was frozen.
     pub fn highest_stamp(&self) -> Timestamp {
         Timestamp(self.state.highest_stamp)
+    }
+
+    /// Returns `header` with this state in place of its own.
+    pub fn header(&self, header: FileHeader) -> FileHeader {
+        FileHeader {
+            state: Some(without_dedup_entries(&self.state)),
+            applied: Some(self.applied),
+            membership: Some(self.membership.clone()),
+            uniform: self.uniform.clone(),
+            ..header
+        }
     }
 
     /// Returns the frozen versions in `range` that are newer than `since`.

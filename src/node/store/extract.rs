@@ -43,8 +43,12 @@ pub fn write(
     let is_needed = |run: &RunHeader| Timestamp(run.replaced_max) > shard.watermark;
     let old =
         source_header.runs.iter().zip(shard.file.history(shard.range)?).filter(|(run, _)| is_needed(run));
+    let old = old.map(|(run, rows)| {
+        let visible = rows.filter(move |row| !matches!(row, Ok((_, _, until)) if *until <= shard.watermark));
+        (run.id, Box::new(visible) as HistoryScan<'_>)
+    });
     let new = (source_header.next_run, shard.replaced());
-    for (id, mut rows) in old.map(|(run, rows)| (run.id, rows)).chain([new]) {
+    for (id, mut rows) in old.chain([new]) {
         let mut run = RunHeader { id, ..RunHeader::default() };
         write_in_parts(database, &mut next_piece, |transaction, pieces| {
             write_run(transaction, part_bytes, &mut rows, (pieces, &mut run))

@@ -184,6 +184,31 @@ impl ShardFile {
         rows: MemtableOverlay<'_>,
         state: &wire::ShardState,
     ) -> Result<ShardFile, EngineError> {
+        let with_state = |header| FileHeader { state: Some(record::without_dedup_entries(state)), ..header };
+        ShardFile::write_new((disk, path), (cache, corruption), (rows, state), with_state)
+    }
+
+    /// Like [`ShardFile::extract`], but creates what a flush of `frozen` would make of the rows of `old` in `range`.
+    pub fn compact(
+        location: (&dyn Disk, &Path),
+        resources: (CacheShare, &CorruptionFlag),
+        (old, range): (&dyn ReadSnapshot, &KeyRange),
+        frozen: &FrozenState,
+    ) -> Result<Box<dyn Engine>, EngineError> {
+        let watermark = Timestamp(frozen.state.watermark);
+        let rows = MemtableOverlay { file: old, memtable: &frozen.table, range, watermark };
+        let file =
+            ShardFile::write_new(location, resources, (rows, &frozen.state), |header| frozen.header(header))?;
+        // redb doubles a file to grow it, and cuts off the unused end on closing. Reopening also sizes the cache.
+        Box::new(file).close()()
+    }
+
+    fn write_new(
+        (disk, path): (&dyn Disk, &Path),
+        (cache, corruption): (CacheShare, &CorruptionFlag),
+        (rows, state): (MemtableOverlay<'_>, &wire::ShardState),
+        complete_header: impl FnOnce(FileHeader) -> FileHeader,
+    ) -> Result<ShardFile, EngineError> {
         catch_corruption(|| {
             if disk.exists(path)? {
                 disk.remove(path)?;
@@ -194,10 +219,7 @@ impl ShardFile {
             let header = extract::write(&database, part_bytes(&source.cache), rows)?;
             let transaction = begin(&database)?;
             put_state(&transaction, state)?;
-            put_header(
-                &transaction,
-                &FileHeader { state: Some(record::without_dedup_entries(state)), ..header },
-            )?;
+            put_header(&transaction, &complete_header(header))?;
             transaction.commit()?;
             let snapshot = FileSnapshot::new(&database, &source.readers)?;
             Ok(ShardFile { database, snapshot, fence, source })
@@ -227,11 +249,7 @@ impl ShardFile {
         {
             header.has_foreign = true;
         }
-        header.state = Some(record::without_dedup_entries(&frozen.state));
-        header.applied = Some(frozen.applied);
-        header.membership = Some(frozen.membership.clone());
-        header.uniform = frozen.uniform.clone();
-        header
+        frozen.header(header)
     }
 
     fn commit(

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use nodenomad_model::time::Timestamp;
 use tokio::sync::OwnedMutexGuard;
 
-use super::engine::{BoxError, Engine, EngineError, FrozenState};
+use super::engine::{BoxError, Engine, EngineError, FrozenState, ReadSnapshot};
 use super::error::StoreError;
 use super::file::catch_corruption;
 use super::handle::{DurableState, Shared, Store, durable_state_of};
@@ -20,6 +20,16 @@ use super::writer::{SplitCopy, SweepProgress, WriterState};
 
 /// Flushed rows that are buffered for a split copy in progress may always use twice this much memory.
 const MISSED_MIN_BYTES: u64 = 16 << 20;
+
+/// How a flush writes its rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlushKind {
+    /// Into the existing file.
+    InPlace,
+    /// Into a new file, even if there are no new rows. Falls back to `InPlace` during a split or merge, or if the new
+    /// file cannot be written.
+    Compaction,
+}
 
 impl Store {
     /// Freezes the memtable and the state, awaits `log_synced`, and then writes the frozen data atomically
@@ -35,13 +45,29 @@ impl Store {
         F: Future<Output = Result<(), E>>,
         E: Into<BoxError>,
     {
+        self.flush_as(FlushKind::InPlace, log_synced).await
+    }
+
+    /// Like [`Store::flush`], but can also compact the file.
+    ///
+    /// # Errors
+    /// Those of [`Store::flush`], and `Damaged` if a compaction finds corruption.
+    pub async fn flush_as<F, E>(
+        &self,
+        kind: FlushKind,
+        log_synced: impl FnOnce() -> F,
+    ) -> Result<DurableState, StoreError>
+    where
+        F: Future<Output = Result<(), E>>,
+        E: Into<BoxError>,
+    {
         let writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;
-        let Some((frozen, tables)) = self.shared.freeze() else { return Ok(self.durable_state()) };
+        let Some((frozen, tables)) = self.shared.freeze(kind) else { return Ok(self.durable_state()) };
         log_synced().await.map_err(|error| StoreError::Log(error.into()))?;
         let shared = self.shared.clone();
         // The guard moves into the closure, so that the lock stays held even if this future is dropped.
-        self.shared.exec.low_priority(move || shared.write_frozen(writer, frozen, &tables)).await
+        self.shared.exec.low_priority(move || shared.write_frozen(writer, kind, frozen, &tables)).await
     }
 
     /// Garbage-collects a bounded amount of the data that no read at or above the file's own watermark can
@@ -76,12 +102,12 @@ impl Store {
 impl Shared {
     /// Freezes the current state and returns it with all memtables, which the caller must merge. Returns
     /// `None` if there is nothing to write. The caller must hold the writer lock.
-    fn freeze(&self) -> Option<(FrozenState, Vec<Arc<Memtable>>)> {
+    fn freeze(&self, kind: FlushKind) -> Option<(FrozenState, Vec<Arc<Memtable>>)> {
         let applier = self.applier.lock();
         let mut view = self.view.write();
         // The child of a split has rows in memory before it has applied any entry.
         let is_new = applier.applied != view.snapshot.header().applied || view.memory.rows() > 0;
-        let applied = applier.applied.filter(|_| is_new)?;
+        let applied = applier.applied.filter(|_| is_new || kind == FlushKind::Compaction)?;
         assert_eq!(
             view.applied, applier.applied,
             "all applied entries are published while the applier is idle"
@@ -105,16 +131,41 @@ impl Shared {
     fn write_frozen(
         &self,
         mut writer: OwnedMutexGuard<WriterState>,
+        kind: FlushKind,
         frozen: FrozenState,
         tables: &[Arc<Memtable>],
     ) -> Result<DurableState, StoreError> {
         writer.sweep_progress.record_write();
-        let engine = writer.engine.as_mut().ok_or(StoreError::Closed)?;
+        self.usage.lock().allocated_bytes = None;
         let frozen = FrozenState { table: merge_tables(tables), ..frozen };
+        if kind == FlushKind::Compaction
+            && let Some((snapshot, replaced)) = self.compact(&mut writer, &frozen)?
+        {
+            let durable = self.publish_flush(snapshot, tables);
+            drop((writer, replaced)); // unlock first, because deleting a large file is slow
+            return Ok(durable);
+        }
+        let engine = writer.engine.as_mut().ok_or(StoreError::Closed)?;
         let snapshot = match catch_corruption(|| engine.flush(&frozen)) {
             Ok(snapshot) => snapshot,
             Err(error) => return Err(self.fail(error)),
         };
+        let durable = self.publish_flush(snapshot, tables);
+        let freed = catch_corruption(|| engine.free_pages()).map_err(|error| self.fail(error));
+        if let Some(discarded) = self.mirror_to_split_copy(&mut writer, &frozen) {
+            // Best effort: the next start removes any leftover file.
+            let _ = self.disk.remove(&discarded.path);
+        }
+        let resized = match freed {
+            Ok(()) if !writer.is_being_split() => self.grow_cache(&mut writer),
+            freed => freed,
+        };
+        drop(writer); // unlock first, because dropping many rows is slow
+        resized.map(|()| durable)
+    }
+
+    /// Makes readers use `snapshot` instead of the previous snapshot and the flushed `tables`.
+    fn publish_flush(&self, snapshot: Arc<dyn ReadSnapshot>, tables: &[Arc<Memtable>]) -> DurableState {
         let durable = durable_state_of(&*snapshot);
         let old = {
             let mut view = self.view.write();
@@ -123,18 +174,7 @@ impl Shared {
             std::mem::replace(&mut view.snapshot, snapshot)
         };
         drop(old);
-        let freed = catch_corruption(|| engine.free_pages()).map_err(|error| self.fail(error));
-        if let Some(discarded) = self.mirror_to_split_copy(&mut writer, &frozen) {
-            // Best effort: the next start removes any leftover file.
-            let _ = self.disk.remove(&discarded.path);
-        }
-        let is_being_split = writer.split_copy.is_some() || writer.backlog.is_some();
-        let resized = match freed {
-            Ok(()) if !is_being_split => self.grow_cache(&mut writer),
-            freed => freed,
-        };
-        drop(writer); // unlock first, because dropping many rows is slow
-        resized.map(|()| durable)
+        durable
     }
 
     /// Writes the flushed rows to the split copy too, or buffers them if the copy is still being built. If

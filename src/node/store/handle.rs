@@ -27,6 +27,7 @@ use nodenomad_net::fault::{Bug, planted};
 use super::backend::CorruptionFlag;
 use super::budget::{MemoryBudget, MemoryReservation};
 use super::cache::{CacheBudget, CacheShare};
+use super::compaction_policy::FileUsage;
 use super::deletions::Deletions;
 use super::engine::{BoxError, Engine, EngineError, ReadSnapshot};
 use super::error::{FailedEarlier, StoreError};
@@ -87,6 +88,8 @@ pub struct StoreStats {
     pub keys: u64,
     /// Estimated bytes of keys and their newest values.
     pub live_bytes: u64,
+    /// The estimated share of written keys that are new, per thousand.
+    pub new_permille: u64,
     /// Keys in the file, deleted ones included.
     pub file_rows: u64,
     /// History runs in the file.
@@ -141,6 +144,8 @@ pub(super) struct Shared {
     pub catch_up: SplitCatchUp,
     /// The result for the last entry that requested a digest. Lock it after all other locks.
     pub digest_report: Mutex<DigestReport>,
+    /// Lock it after all other locks.
+    pub usage: Mutex<FileUsage>,
     /// The change feed. Lock it after `view`.
     pub feed: Arc<ChangeFeed>,
 }
@@ -243,6 +248,7 @@ impl Store {
             preparing: tokio::sync::Mutex::default(),
             catch_up: SplitCatchUp::new(),
             digest_report: Mutex::default(),
+            usage: Mutex::default(),
             feed,
         };
         Ok(Store { shared: Arc::new(shared) })
@@ -341,10 +347,12 @@ impl Store {
         let (memory_keys, memory_live) = view.memory.live();
         // It is unknown whether a key in memory is also in the file, so assume the same share of new keys as
         // in the last flush.
-        let new = |n: u64| if stats.rows == 0 { n } else { n * stats.new_permille / 1000 };
+        let new_permille = if stats.rows == 0 { 1000 } else { stats.new_permille };
+        let new = |n: u64| n * new_permille / 1000;
         StoreStats {
             keys: stats.rows - stats.tombstones + new(memory_keys),
             live_bytes: stats.bytes + new(memory_live),
+            new_permille,
             file_rows: stats.rows,
             history_runs: header.runs.len() as u64,
             history_rows: header.runs.iter().map(|run| run.rows).sum(),

@@ -92,7 +92,7 @@ impl Store {
 }
 
 impl ReadView {
-    fn has_unflushed_bounds(&self, own: &KeyRange) -> bool {
+    pub(super) fn has_unflushed_bounds(&self, own: &KeyRange) -> bool {
         let end = own.end.as_ref().map(Key::as_bytes).unwrap_or_default();
         let flushed = self.snapshot.header().state.as_ref().filter(|state| state.exists);
         flushed.is_some_and(|state| state.start != own.start.as_bytes() || state.end != end)

@@ -96,6 +96,8 @@
 //!   is done, the file has a temporary name and nothing is flushed, so the log holds all of the child's
 //!   writes. After a crash the file is rebuilt from the parent's rows, which are retained until then: guarded
 //!   by `tests::splits::child_serves_requests_before_its_file_is_complete`.
+//! - *Compaction*: a flush that writes a new file and renames it over the old one (see `compaction`): guarded by
+//!   `tests::compactions::interrupted_compaction_leaves_the_old_or_the_new_state`.
 //! - *Creation*: the file is created under a temporary name and then renamed, so a file with the final name
 //!   can always be opened.
 //! - *Copy*: the file is copied under the writer lock, and therefore between transactions. The copy is
@@ -109,7 +111,7 @@
 //!
 //! ## Locks
 //!
-//! The lock order is: the *writer* lock (held for one flush, sweep, copy or installation), the *applier* lock
+//! The lock order is: the *writer* lock (held for one flush, compaction, sweep, copy or installation), the *applier* lock
 //! (held for a whole batch), and the *view* lock (held for a few hundred rows at a time). Readers take only
 //! the view lock.
 
@@ -144,6 +146,7 @@ mod flush_writer;
 
 mod file;
 
+mod compaction_policy;
 mod split_catch_up;
 mod split_backlog;
 mod feed;
@@ -157,6 +160,7 @@ mod store_snapshot;
 mod changes;
 mod checksum;
 mod digest;
+mod compaction;
 mod flush;
 mod read;
 mod locks;
@@ -170,12 +174,14 @@ pub use budget::MemoryBudget;
 pub use cache::{CacheBudget, FILE_MIN_BYTES as CACHE_MIN_BYTES};
 pub use changes::{ChangeQuery, PendingChanges};
 pub use checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CHECKSUM_KEYS_MAX};
+pub use compaction_policy::COMPACTION_MAX_BYTES;
 pub use copy::{FileCopy, inspect};
 pub use deletions::{Deletion, Deletions};
 pub use digest::Digest;
 pub use error::StoreError;
 pub use feed::{CHANGE_CACHE_MAX_BYTES, ChangeListener, FeedBudget};
 pub use file::catches_panics;
+pub use flush::FlushKind;
 pub use handle::{COPY_SUFFIX, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions, StoreStats};
 pub use read::{RecentChanges, ScanOptions, ScanPage};
 pub use split_child::{UnwrittenRows, is_incomplete_child, remove_incomplete_child};

@@ -1,6 +1,7 @@
 //! Tests of the whole store on an in-memory disk. This file has the helpers that build and apply a log.
 
 mod splits;
+mod compactions;
 mod copies;
 mod crash;
 mod damage;
@@ -178,6 +179,10 @@ fn value(store: &Store, name: &str) -> Option<Bytes> {
 
 async fn flush(store: &Store) -> Result<DurableState, StoreError> {
     store.flush(|| async { Ok::<(), std::io::Error>(()) }).await
+}
+
+async fn compact(store: &Store) -> Result<DurableState, StoreError> {
+    store.flush_as(FlushKind::Compaction, || async { Ok::<(), std::io::Error>(()) }).await
 }
 
 /// Creates the store of a split's child. Also returns the rows that its file is missing.

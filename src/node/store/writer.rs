@@ -35,6 +35,11 @@ impl WriterState {
             backlog: None,
         }
     }
+
+    /// Whether a split copy exists or is being built.
+    pub fn is_being_split(&self) -> bool {
+        self.split_copy.is_some() || self.backlog.is_some()
+    }
 }
 
 /// The progress of the current pass of sweeps through the file.

@@ -56,6 +56,10 @@ pub enum WalJob {
     Barrier {
         done: oneshot::Sender<()>,
     },
+    /// Removes at most one unneeded file, and reports whether it did.
+    Trim {
+        done: oneshot::Sender<bool>,
+    },
     /// Closes the log. All later jobs are rejected.
     Close {
         done: oneshot::Sender<()>,
@@ -74,6 +78,8 @@ const COMPACTION_THRESHOLD_SEGMENTS: u64 = 8;
 const LOW_SPACE_SEGMENTS: u64 = 4;
 /// Number of spare segments that are kept when disk space is low.
 const LOW_SPACE_SPARES: usize = 2;
+/// Number of spare segments that trimming keeps.
+const IDLE_SPARES: usize = 1;
 /// Maximum number of surplus spare segments that are removed at a time when disk space is not low. All
 /// writers wait for each removal, and a flush may have freed dozens of segments.
 const REMOVALS_MAX: usize = 1;
@@ -148,12 +154,13 @@ impl Committer {
                 reject(job);
                 continue;
             }
-            let fits = batch.len() + job.bytes() <= BATCH_MAX_BYTES.min(self.remaining_bytes())
+            let bytes = job.bytes();
+            let fits = batch.len() + bytes <= BATCH_MAX_BYTES.min(self.remaining_bytes())
                 && !self.is_outdated()
                 && !fault(Point::SmallBatch);
             let prepared = match fits {
                 true => Ok(()),
-                false => self.ensure_space(&mut batch, &mut completion, job.bytes()),
+                false => self.ensure_space(&mut batch, &mut completion, bytes),
             };
             if let Err(error) = prepared {
                 reject(job);
@@ -164,6 +171,13 @@ impl Committer {
                 WalJob::Close { done } => {
                     self.write(&mut batch, &mut completion)?;
                     self.close(done)?;
+                }
+                WalJob::Trim { done } => {
+                    completion.charge(bytes);
+                    self.write(&mut batch, &mut completion)?;
+                    // The caller may have stopped waiting.
+                    let _ = done.send(self.trim()?);
+                    batch = self.next_batch();
                 }
                 job => add(&mut batch, &mut completion, job),
             }
@@ -311,6 +325,29 @@ impl Committer {
             }
         }
         Ok(())
+    }
+
+    /// Takes one step towards a log of one segment and one spare. Returns false if no step is left.
+    fn trim(&mut self) -> io::Result<bool> {
+        if self.spares.old_count() > IDLE_SPARES {
+            self.spares.shrink(IDLE_SPARES, REMOVALS_MAX)?;
+            self.update_headroom();
+            return Ok(true);
+        }
+        let count = self.segments.len();
+        // Every group keeps its last entry, so even an idle log has live entries in old segments.
+        let live_bytes = self.oldest_live_bytes();
+        if count == 1
+            || live_bytes > self.shared.segment_bytes / SMALL_SEGMENT_DIVISOR
+            || !self.oldest_fits(0)
+        {
+            return Ok(false);
+        }
+        if live_bytes > 0 {
+            self.compact_oldest()?;
+        }
+        self.reclaim()?;
+        Ok(self.segments.len() < count)
     }
 
     fn is_low_on_space(&self) -> io::Result<bool> {
@@ -484,8 +521,7 @@ fn write_entry(
 }
 
 fn add(batch: &mut BatchBuilder, completion: &mut BatchCompletion, job: WalJob) {
-    completion.jobs += 1;
-    completion.bytes += Backlog::charged_bytes(job.bytes());
+    completion.charge(job.bytes());
     match job {
         WalJob::Append { group, records, done } => {
             for record in records {
@@ -509,6 +545,7 @@ fn add(batch: &mut BatchBuilder, completion: &mut BatchCompletion, job: WalJob) 
             completion.others.push(done);
         }
         WalJob::Barrier { done } | WalJob::Close { done } => completion.others.push(done),
+        WalJob::Trim { .. } => unreachable!("trimming is not part of a batch"),
     }
 }
 
@@ -530,7 +567,7 @@ impl WalJob {
             WalJob::Append { records, .. } => {
                 records.iter().map(|record| frame_bytes(record.bytes.len())).sum()
             }
-            WalJob::Barrier { .. } | WalJob::Close { .. } => 0,
+            WalJob::Barrier { .. } | WalJob::Trim { .. } | WalJob::Close { .. } => 0,
             _ => CONTROL_FRAME_MAX_BYTES,
         };
         frames + GROUP_BYTES
@@ -538,6 +575,12 @@ impl WalJob {
 }
 
 impl BatchCompletion {
+    /// Makes the batch release a job of this size from the backlog.
+    fn charge(&mut self, job_bytes: usize) {
+        self.jobs += 1;
+        self.bytes += Backlog::charged_bytes(job_bytes);
+    }
+
     fn complete(self, written: Result<(), &io::Error>) {
         for done in self.appends {
             done(written.map_err(|error| io::Error::new(error.kind(), error.to_string())));

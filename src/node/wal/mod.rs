@@ -468,6 +468,17 @@ impl Wal {
         }
     }
 
+    /// Returns the space of unneeded segments to the file system. Call this only when few writes arrive, because a busy
+    /// log reuses those files. Other operations wait for at most one file's removal.
+    pub async fn trim(&self) {
+        loop {
+            let (done, trimmed) = oneshot::channel();
+            if self.submit(WalJob::Trim { done }).await.is_err() || trimmed.await != Ok(true) {
+                return;
+            }
+        }
+    }
+
     /// How long operations have been pending without any of them completing. A long duration indicates a
     /// stalled disk.
     pub fn stalled_for(&self) -> Duration {

@@ -95,6 +95,11 @@ impl SparePool {
         self.old.push_back(spare);
     }
 
+    /// The number of old segments.
+    pub fn old_count(&self) -> usize {
+        self.old.len()
+    }
+
     /// Removes the oldest spares in excess of `keep`, but at most `max` of them.
     pub fn shrink(&mut self, keep: usize, max: usize) -> io::Result<()> {
         for _ in 0..self.old.len().saturating_sub(keep).min(max) {

@@ -108,6 +108,7 @@ enum Op {
     Purge { group: u64, keep: u64 },
     PurgeBeyond { group: u64 },
     Destroy { group: u64 },
+    Trim,
     Reopen,
 }
 
@@ -120,6 +121,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         3 => (group.clone(), 0..6u64).prop_map(|(group, keep)| Op::Purge { group, keep }),
         1 => group.clone().prop_map(|group| Op::PurgeBeyond { group }),
         1 => group.prop_map(|group| Op::Destroy { group }),
+        1 => Just(Op::Trim),
         2 => Just(Op::Reopen),
     ];
     prop::collection::vec(op, 1..120)
@@ -186,6 +188,7 @@ async fn run(ops: Vec<Op>) {
                 // A group ID is never reused.
                 names.insert(group, names[&group] + 10);
             }
+            Op::Trim => wal.trim().await,
             Op::Reopen => {
                 wal.close().await;
                 wal = open(&disk).unwrap();

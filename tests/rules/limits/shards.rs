@@ -4,7 +4,7 @@ use nodenomad::model::capacity;
 use nodenomad::model::job::merge;
 use nodenomad::model::sizing;
 use nodenomad::node::raft::snapshot;
-use nodenomad::node::{request_origins, shards};
+use nodenomad::node::{request_origins, shards, store};
 
 use super::{NO_TEST, Row, bytes, ms};
 
@@ -15,6 +15,12 @@ pub fn rows() -> Vec<Row> {
             sizing::SHARDS_MAX.to_string(),
             "shards are no longer split automatically",
             NO_TEST,
+        ),
+        (
+            "rows and history of a shard whose file is compacted",
+            bytes(store::COMPACTION_MAX_BYTES),
+            "the file does not shrink, but its free space is reused",
+            "node::store::compaction_policy::only_a_large_share_of_many_wasted_bytes_causes_a_compaction",
         ),
         (
             "pairs of shard and region whose requests a node counts",

@@ -120,6 +120,11 @@ pub trait DiskFile: Send + Sync + 'static {
         self.len().map(|len| len == 0)
     }
 
+    /// The disk space that the file occupies, which is less than its length if it has holes.
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        self.len()
+    }
+
     /// Fills `buffer` starting at `offset`. Fails with `UnexpectedEof` if the file is too short.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 

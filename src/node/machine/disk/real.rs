@@ -259,6 +259,10 @@ impl DiskFile for RealFile {
         self.0.metadata().map(|metadata| metadata.len())
     }
 
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        self.0.metadata().map(|metadata| std::os::unix::fs::MetadataExt::blocks(&metadata) * 512)
+    }
+
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.0.read_exact_at(buffer, offset)
     }

@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::raft::group::Group;
-use nodenomad_store::{Store, StoreError};
+use nodenomad_store::{FlushKind, Store, StoreError};
 use nodenomad_wal::GroupLog;
 
 use super::{Replica, flush};
@@ -56,7 +56,7 @@ async fn run_cleanup(store: &Store, group: &Group, log: &GroupLog, index: u64) -
     let is_clean =
         || !store.has_foreign_rows() && store.flushed().is_some_and(|flushed| flushed.index >= index);
     if !is_clean() {
-        flush(store, log, group).await?;
+        flush(FlushKind::InPlace, store, log, group).await?;
         for _ in 0..SWEEPS_MAX {
             if !store.can_trim() {
                 break;

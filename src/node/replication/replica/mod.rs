@@ -20,6 +20,7 @@
 //! This module relies on [`nodenomad_store`], [`nodenomad_wal`] and [`crate::raft`]. It does not decide
 //! whether a replica should exist.
 
+mod growth_pacer;
 mod key_sample;
 mod metrics;
 mod write_pause;
@@ -27,6 +28,7 @@ mod split_point;
 mod parking;
 mod proposal_slots;
 mod term_clock;
+mod history_retention;
 mod proposer;
 mod placement;
 mod reads;
@@ -80,10 +82,12 @@ use super::raft::types::Vote;
 use nodenomad_machine::clock::Clock;
 use nodenomad_machine::disk::Disk;
 use nodenomad_memory_table::TableBudget;
-use nodenomad_store::{Store, StoreError, StoreOptions};
+use nodenomad_store::{FlushKind, Store, StoreError, StoreOptions};
 use nodenomad_wal::{GroupId, GroupLog, LogPoint, Wal, WalError};
 
 use cleanup::CleanupState;
+use growth_pacer::GrowthPacer;
+use history_retention::HistoryRetention;
 use key_sample::KeySample;
 pub use memory_tier::{DiscardProgress, MemoryTier};
 pub use metrics::{ReplicaMetrics, ShardMetrics};
@@ -143,6 +147,8 @@ pub struct Replica {
     /// Admission control of the clients' reads and writes.
     pub read_gate: AdmissionGate,
     pub write_gate: AdmissionGate,
+    pub growth_pacer: GrowthPacer,
+    retention: HistoryRetention,
     key_sample: KeySample,
     split_point: SplitPointSearch,
     /// Held while a snapshot is being received, so that only one is received at a time.
@@ -292,12 +298,13 @@ impl Replica {
             true => WalError::Damaged { group: GroupId(id.0) }.into(),
             false => ReplicaError::from(error),
         })?;
+        let retention = HistoryRetention { settings: parts.settings.clone(), holds: parts.holds.clone() };
         let proposer = Proposer::start(
             group.clone(),
             store.clone(),
             parts.clock.clone(),
             parts.exec,
-            (parts.settings.clone(), parts.holds.clone()),
+            retention.clone(),
             parts.counts.clone(),
             parts.proposal_slots.clone(),
         );
@@ -316,6 +323,8 @@ impl Replica {
             counts: ShardMetrics::default(),
             read_gate: AdmissionGate::default(),
             write_gate: AdmissionGate::default(),
+            growth_pacer: GrowthPacer::default(),
+            retention,
             key_sample: KeySample::default(),
             split_point: SplitPointSearch::default(),
             receiving: tokio::sync::Mutex::new(()),
@@ -444,7 +453,17 @@ impl Replica {
 
     /// Flushes the in-memory state to the shard file.
     pub async fn flush(&self) -> Result<(), StoreError> {
-        flush(&self.store, &self.log, &self.group).await
+        self.flush_as(FlushKind::InPlace).await
+    }
+
+    /// Like [`Replica::flush`], but can also compact the file.
+    pub async fn flush_as(&self, kind: FlushKind) -> Result<(), StoreError> {
+        flush(kind, &self.store, &self.log, &self.group).await
+    }
+
+    /// The size of the history that the next entry would make obsolete, if this replica were the leader.
+    pub fn expired_history_bytes(&self) -> u64 {
+        self.store.history_bytes_up_to(self.retention.watermark(&self.store, self.clock.now().ms()))
     }
 
     /// Returns true once corruption has been detected in the store or the log.
@@ -534,13 +553,13 @@ impl Replica {
     }
 }
 
-async fn flush(store: &Store, log: &GroupLog, group: &Group) -> Result<(), StoreError> {
+async fn flush(kind: FlushKind, store: &Store, log: &GroupLog, group: &Group) -> Result<(), StoreError> {
     let log = log.clone();
     let synced = async move || match planted(Bug::FlushOvertakesLog) {
         true => Ok(()),
         false => log.synced().await,
     };
-    let base = store.flush(synced).await?;
+    let base = store.flush_as(kind, synced).await?;
     if base.applied.is_some() {
         group.notify_flushed(None).await;
     }

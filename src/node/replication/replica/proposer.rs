@@ -36,19 +36,17 @@ use crate::raft::group::{ConfirmError, Group, ProposeError};
 use crate::raft::types::decode_entry;
 use crate::stages::{self, EntryTimes};
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::backup::Holds;
-use nodenomad_model::config::Settings;
 use nodenomad_model::evaluate::uses_fence;
-use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
 use nodenomad_model::stages::Milestone;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{CLASSES_SINCE, ClusterVersion, FENCE_SINCE, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
 use nodenomad_net::exec::Exec;
-use nodenomad_net::fault::{Bug, Knob, knob, planted};
+use nodenomad_net::fault::{Knob, knob};
 use nodenomad_store::Store;
 use nodenomad_wal::GroupLog;
 
+use super::history_retention::HistoryRetention;
 use super::metrics::ReplicaMetrics;
 use super::proposal_slots::ProposalSlots;
 use super::term_clock::TermClock;
@@ -112,8 +110,7 @@ struct Worker {
     group: Group,
     store: Store,
     clock: Clock,
-    settings: watch::Receiver<Settings>,
-    holds: watch::Receiver<Holds>,
+    retention: HistoryRetention,
     counts: Arc<ReplicaMetrics>,
     slots: ProposalSlots,
     in_flight: watch::Sender<Option<Timestamp>>,
@@ -127,7 +124,7 @@ impl Proposer {
         store: Store,
         clock: Clock,
         exec: Exec,
-        (settings, holds): (watch::Receiver<Settings>, watch::Receiver<Holds>),
+        retention: HistoryRetention,
         counts: Arc<ReplicaMetrics>,
         slots: ProposalSlots,
     ) -> Proposer {
@@ -138,8 +135,7 @@ impl Proposer {
             group,
             store,
             clock,
-            settings,
-            holds,
+            retention,
             counts,
             slots,
             in_flight: sender,
@@ -308,25 +304,12 @@ impl Worker {
         let batch = wire::Batch {
             stamp: stamp.0,
             ceiling: ahead.max(pending.ceiling).0,
-            watermark: self.watermark(stamp.ms()).0,
+            watermark: self.retention.watermark(&self.store, stamp.ms()).0,
             writes: std::mem::take(&mut pending.writes),
             steps: std::mem::take(&mut pending.steps),
         };
         let kind = wire::entry::Kind::Batch(batch);
         wire::Entry { rules: self.version(&kind).0, kind: Some(kind) }.encode_to_vec().into()
-    }
-
-    /// The timestamp up to which history may be garbage-collected.
-    fn watermark(&self, now_ms: u64) -> Timestamp {
-        let stats = self.store.stats();
-        let retention_ms =
-            retention_ms(self.settings.borrow().retention_ms, stats.live_bytes, stats.history_bytes);
-        let retention_ms = match planted(Bug::HistoryCutShort) {
-            true => retention_ms * HISTORY_FREE_BYTES / stats.history_bytes.max(HISTORY_FREE_BYTES),
-            false => retention_ms,
-        };
-        let watermark = Timestamp::from_ms(now_ms.saturating_sub(retention_ms));
-        self.holds.borrow().limit_watermark(watermark, now_ms, stats.live_bytes, stats.history_bytes)
     }
 
     /// The cluster version whose rules apply to an entry. It is the highest of the shard's version, the

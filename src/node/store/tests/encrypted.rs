@@ -41,6 +41,11 @@ fn power_cut_during_a_flush() {
 }
 
 #[test]
+fn power_cut_during_a_compaction() {
+    with_encryption(compactions::interrupted_compaction_leaves_the_old_or_the_new_state);
+}
+
+#[test]
 fn power_cut_during_creation() {
     with_encryption(crash::interrupted_creation_leaves_a_valid_file_or_none);
 }

@@ -49,13 +49,14 @@ impl Run {
     }
 
     async fn step(&mut self) {
-        match self.rng.between(0, 16) {
+        match self.rng.between(0, 17) {
             0..7 => self.write(),
             7 | 8 => self.log.stamp = Timestamp::from_ms(self.log.stamp.ms() + self.pick(&PERIODS_MS)),
             9 => self.log.watermark(self.readable_time()),
             10 | 11 => _ = flush(&self.store).await.unwrap(),
             12 | 13 => _ = self.store.sweep().await.unwrap(),
             14 => self.store.close_if_idle(|| true).await.unwrap(),
+            15 => _ = compact(&self.store).await.unwrap(),
             _ => {
                 self.store.close().await;
                 self.store = open_inline(&self.disk);

@@ -506,3 +506,17 @@ async fn split_copy_includes_late_transaction_writes() {
         assert_eq!(found, [Some("late".into()), Some("new".into()), None], "case {case}");
     }
 }
+
+#[tokio::test]
+async fn compaction_drops_the_childs_rows_only_after_the_split_is_finalized() {
+    let (disk, mut log, parent) = flushed_parent().await;
+    split(&mut log, "k050");
+    log.replay(&parent);
+    compact(&parent).await.unwrap();
+    assert_eq!(names(&child(&disk, &parent, "child").await).len(), 50);
+    finalize_split(&mut log);
+    log.replay(&parent);
+    compact(&parent).await.unwrap();
+    assert_eq!((parent.has_foreign_rows(), parent.stats().file_rows), (false, 50));
+    assert_eq!(parent.digest().await.unwrap(), log.digest().await);
+}

@@ -144,6 +144,7 @@ impl Step<'_> {
                 *model = Model { vote: model.vote, purged: Some(point), records: Vec::new() };
                 self.wal.group(GroupId(group)).purge(point).await.unwrap();
             }
+            Op::Trim => self.wal.trim().await,
             Op::Destroy { .. } | Op::Reopen => {}
         }
     }

@@ -118,3 +118,27 @@ fn empty_segments_are_recycled_or_removed_gradually() {
         assert_eq!(segments_after_purge(14 * LARGE).await[1], 3);
     });
 }
+
+#[test]
+fn trimming_leaves_one_segment_and_one_spare() {
+    simulate(async {
+        let disk = SimDisk::new();
+        let wal = open_large(&disk);
+        let (idle, busy) = (wal.group(GroupId(1)), wal.group(GroupId(2)));
+        let segments =
+            || disk.list(Path::new("wal")).unwrap().iter().filter(|name| name.ends_with(".seg")).count();
+        append(&idle, vec![record(1, 0, 100)]).await;
+        let next = append_bytes(&busy, 0, 6 * LARGE).await;
+        wal.trim().await;
+        assert_eq!(read_all(&busy).len() as u64, next);
+        assert!(segments() > 6, "segments with many live entries stay");
+        busy.purge(LogPoint { term: 1, index: next - 2 }).await.unwrap();
+        // A background task releases the purged entries.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        wal.trim().await;
+        assert!(segments() <= 2, "{} segments", segments());
+        let wal = open_large(&disk.power_cut(&Rng::from_seed(1)));
+        assert_eq!(read_all(&wal.group(GroupId(1))), [record(1, 0, 100)]);
+        assert_eq!(read_all(&wal.group(GroupId(2))), [record(1, next - 1, 32 << 10)]);
+    });
+}

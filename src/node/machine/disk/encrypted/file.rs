@@ -168,6 +168,10 @@ impl DiskFile for EncryptedFile {
         self.stored.len().map(content_len)
     }
 
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        self.stored.allocated_bytes()
+    }
+
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         if buffer.is_empty() {
             return Ok(());

@@ -1,0 +1,34 @@
+//! Computes the garbage collection watermark that a leader puts into its entries, from the retention rules
+//! ([`nodenomad_model::retention`]) and the holds of backups.
+
+use tokio::sync::watch;
+
+use nodenomad_model::backup::Holds;
+use nodenomad_model::config::Settings;
+use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Bug, planted};
+use nodenomad_store::Store;
+
+/// The cluster's current settings and holds.
+#[derive(Clone)]
+pub struct HistoryRetention {
+    pub settings: watch::Receiver<Settings>,
+    pub holds: watch::Receiver<Holds>,
+}
+
+impl HistoryRetention {
+    /// The timestamp up to which the history of `store` may be garbage-collected.
+    pub fn watermark(&self, store: &Store, now_ms: u64) -> Timestamp {
+        let stats = store.stats();
+        let retention_ms =
+            retention_ms(self.settings.borrow().retention_ms, stats.live_bytes, stats.history_bytes);
+        let retention_ms = match planted(Bug::HistoryCutShort) {
+            true => retention_ms * HISTORY_FREE_BYTES / stats.history_bytes.max(HISTORY_FREE_BYTES),
+            false => retention_ms,
+        };
+        let expired = Timestamp::from_ms(now_ms.saturating_sub(retention_ms));
+        let watermark = expired.max(store.overflow_watermark(now_ms, stats.live_bytes));
+        self.holds.borrow().limit_watermark(watermark, now_ms, stats.live_bytes, stats.history_bytes)
+    }
+}

@@ -252,12 +252,10 @@ impl DiskSpace {
         self.query_free_bytes().await.unwrap_or(u64::MAX) >= flush_bytes(memtable_bytes)
     }
 
-    /// Whether a compacted file of about this size fits next to the old one. It must not use the reserve, which would
-    /// make the node reject writes, unless the node already does.
+    /// Whether a compacted file of about this size fits next to the old one, without using the reserve. A full disk
+    /// therefore compacts nothing: writes can use free space inside a file, but not the reserve to which it would go.
     pub async fn fits_compaction(&self, file_bytes: u64) -> bool {
-        let free_bytes = self.query_free_bytes().await.unwrap_or(0);
-        let reserve_bytes = Some(self.reserve_bytes()).filter(|reserve| *reserve <= free_bytes).unwrap_or(0);
-        free_bytes >= flush_bytes(file_bytes) + reserve_bytes
+        self.query_free_bytes().await.unwrap_or(0) >= flush_bytes(file_bytes) + self.reserve_bytes()
     }
 
     async fn query_free_bytes(&self) -> io::Result<u64> {

@@ -1,7 +1,7 @@
 //! # Reusable space inside shard files
 //!
 //! Reclaims and estimates free space inside shard files while the disk is full ([`super::disk_space`]). Space freed
-//! by deletes is reused within a shard's file. If the disk is too full for a compaction, that is the only space that
+//! by deletes is reused within a shard's file. No file is compacted on a full disk, so that is the only space that
 //! deletes gain. A shard whose file has reusable space accepts growing writes until that space is used up.
 //!
 //! Deleted rows stay readable as MVCC history for a while. Removing them takes three steps, which this module

@@ -28,6 +28,9 @@ impl Drop for ReplacedFile {
     }
 }
 
+/// A snapshot of the new file, and the old file.
+pub(super) type Compacted = (Arc<dyn ReadSnapshot>, ReplacedFile);
+
 impl Store {
     /// Returns the estimated size of the compacted file, if the next flush should be a compaction.
     pub async fn due_compaction_bytes(&self) -> Option<u64> {
@@ -80,7 +83,7 @@ impl Shared {
         &self,
         writer: &mut WriterState,
         frozen: &FrozenState,
-    ) -> Result<Option<(Arc<dyn ReadSnapshot>, ReplacedFile)>, StoreError> {
+    ) -> Result<Option<Compacted>, StoreError> {
         // A split or merge needs the rows outside the shard's bounds.
         let Some(range) = frozen.only_range.as_ref().filter(|_| !writer.is_being_split()) else {
             return Ok(None);

@@ -386,12 +386,17 @@ impl Host {
     }
 
     /// Runs `work` when it is this node's turn on a contended key. Turns are advisory and guarantee no exclusion.
-    pub async fn in_turn<T>(&self, key: &Key, work: impl Future<Output = T>) -> T {
+    ///
+    /// `committed_at` is the latest commit to the key that the caller knows. `work` gets the latest one that the nodes
+    /// have passed on, and returns the one to pass on.
+    pub async fn in_turn<F>(&self, key: &Key, committed_at: Timestamp, work: impl FnOnce(Timestamp) -> F)
+    where
+        F: Future<Output = Timestamp>,
+    {
         let messages = Arc::clone(&self.0.node.requests.messages);
-        let turn = messages.take_turn(key.to_bytes()).await;
-        let result = work.await;
+        let mut turn = messages.take_turn(key.to_bytes(), committed_at.0).await;
+        turn.committed_at = work(Timestamp(turn.committed_at)).await.0;
         self.exec().spawn(async move { messages.end_turn(turn).await });
-        result
     }
 
     /// Sends a message to the gateways of all nodes, including this one, with the guarantees of pub/sub.

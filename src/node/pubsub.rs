@@ -100,6 +100,8 @@ pub struct Turn {
     /// `None` if this node is the arbiter.
     arbiter: Option<NodeId>,
     request: KeyTurn,
+    /// The timestamp of the key's latest known commit. The holder sets it for the next node.
+    pub committed_at: u64,
 }
 
 impl PubSub {
@@ -182,25 +184,25 @@ impl PubSub {
     }
 
     /// Waits until the nodes that asked earlier have had their turns on a key (`turns`).
-    pub async fn take_turn(&self, key: Bytes) -> Turn {
+    pub async fn take_turn(&self, key: Bytes, committed_at: u64) -> Turn {
         let ticket = self.last_ticket.fetch_add(1, Ordering::Relaxed);
-        let request = KeyTurn { key, node: self.node.0, ticket, ends: false };
+        let request = KeyTurn { key, node: self.node.0, ticket, ends: false, committed_at };
         for arbiter in self.sequencers(&request.key) {
-            if self.remote.request(arbiter, Body::Turn(request.clone())).await.is_ok() {
-                return Turn { arbiter: Some(arbiter), request };
+            if let Ok(reply) = self.remote.request(arbiter, Body::Turn(request.clone())).await {
+                return Turn { arbiter: Some(arbiter), request, committed_at: reply.committed_at };
             }
         }
-        self.arbiter.handle(&request).await;
-        Turn { arbiter: None, request }
+        let committed_at = self.arbiter.handle(&request).await;
+        Turn { arbiter: None, request, committed_at }
     }
 
     /// Lets the next node have its turn.
-    pub async fn end_turn(&self, Turn { arbiter, request }: Turn) {
-        let request = KeyTurn { ends: true, ..request };
+    pub async fn end_turn(&self, Turn { arbiter, request, committed_at }: Turn) {
+        let request = KeyTurn { ends: true, committed_at, ..request };
         match arbiter {
             // If the request is lost, the turn expires.
             Some(arbiter) => drop(self.remote.request(arbiter, Body::Turn(request)).await),
-            None => self.arbiter.handle(&request).await,
+            None => _ = self.arbiter.handle(&request).await,
         }
     }
 
@@ -241,8 +243,7 @@ impl PubSub {
                 empty
             }
             Some(Body::Turn(turn)) => {
-                self.arbiter.handle(&turn).await;
-                empty
+                MessageReply { committed_at: self.arbiter.handle(&turn).await, ..empty }
             }
             Some(Body::Missed(MissedMessage { ago_ms })) => {
                 // If this node started after the missed message, so did all its subscriptions.

@@ -20,6 +20,8 @@ mod pushes;
 mod notifications;
 mod tracking;
 mod server_commands;
+mod batches;
+mod blocked_clients;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

@@ -10,8 +10,8 @@
 //! | commands on collections | [`collections`] dispatches to [`collections::hashes`], [`collections::lists`], [`collections::sets`], [`collections::sorted_sets`], [`collections::streams`] and [`collections::object_encoding`], which operate on a [`collections::view`] and share [`collections::arguments`]; [`commands::page_cache`] |
 //! | bitmaps, HyperLogLogs, locations, `SORT`, `DUMP` | [`values`] |
 //! | one command in a transaction | [`commands::dispatch`] |
-//! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::contention_queue`] for group commit; [`connection::pipeline`] |
-//! | blocking commands | [`commands::blocking`] parses them, [`txn::wait_queue`] orders the clients, `blocked_client` waits |
+//! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::contention_queue`] for group commit; [`txn::speculation`]; [`connection::pipeline`] |
+//! | blocking commands | [`commands::blocking`] parses them, [`txn::wait_queue`] and [`txn::remote_waiters`] order the clients, [`txn::round`] serves them, `blocked_client` waits |
 //! | permissions and memory | [`commands::permissions`]; [`memory_usage`] estimates a transaction's memory |
 //! | Lua scripts | [`script`]; `script_txn` runs a connection's scripts in a transaction |
 //! | iterating over all keys | [`commands::scan`], [`commands::scan_in_transaction`] |

@@ -31,6 +31,8 @@ struct TurnQueue {
     nodes: VecDeque<(u64, u64)>,
     /// When the current turn began.
     began: watch::Sender<Instant>,
+    /// The latest commit that a node has reported.
+    committed_at: u64,
 }
 
 impl TurnQueue {
@@ -47,15 +49,20 @@ impl TurnQueue {
 }
 
 impl Arbiter {
-    /// Ends a turn, or waits until it begins.
-    pub async fn handle(&self, turn: &KeyTurn) {
+    /// Ends a turn, or waits until it begins. Returns the timestamp of the key's latest known commit.
+    pub async fn handle(&self, turn: &KeyTurn) -> u64 {
+        if let Some(queue) = self.0.lock().get_mut(&turn.key) {
+            queue.committed_at = queue.committed_at.max(turn.committed_at);
+        }
         if turn.ends {
-            return self.end(turn);
+            self.end(turn);
+            return turn.committed_at;
         }
         self.enqueue(turn);
         while let Some((mut began, deadline)) = self.blocker(turn) {
             let _ = timeout_at(deadline, began.changed()).await;
         }
+        self.0.lock().get(&turn.key).map_or(turn.committed_at, |queue| queue.committed_at)
     }
 
     fn enqueue(&self, turn: &KeyTurn) {
@@ -70,6 +77,7 @@ impl Arbiter {
         let queue = queues.entry(Bytes::copy_from_slice(&turn.key)).or_insert_with(|| TurnQueue {
             nodes: VecDeque::new(),
             began: watch::Sender::new(Instant::now()),
+            committed_at: turn.committed_at,
         });
         // The end of the node's previous turn may be lost or still in flight.
         if let Some(position) = queue.nodes.iter().position(|(node, _)| *node == turn.node) {
@@ -111,7 +119,7 @@ mod tests {
     use super::*;
 
     fn request(node: u64, ticket: u64) -> KeyTurn {
-        KeyTurn { key: "queue".into(), node, ticket, ends: false }
+        KeyTurn { key: "queue".into(), node, ticket, ends: false, committed_at: 0 }
     }
 
     fn end(node: u64, ticket: u64) -> KeyTurn {
@@ -129,8 +137,8 @@ mod tests {
         assert!((&mut again).now_or_never().is_none());
         arbiter.handle(&end(1, 1)).await;
         assert!(second.now_or_never().is_some() && (&mut third).now_or_never().is_none());
-        arbiter.handle(&end(2, 1)).await;
-        assert!(third.now_or_never().is_some() && (&mut again).now_or_never().is_none());
+        arbiter.handle(&KeyTurn { committed_at: 7, ..end(2, 1) }).await;
+        assert!(third.now_or_never() == Some(7) && (&mut again).now_or_never().is_none());
         arbiter.handle(&end(3, 1)).await;
         assert!(again.now_or_never().is_some());
         arbiter.handle(&end(1, 2)).await;

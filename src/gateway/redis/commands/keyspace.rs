@@ -10,7 +10,9 @@
 //! All commands see the same time, that of the snapshot. This module does not commit the transaction.
 
 mod listing;
+pub mod old_snapshot;
 mod other_databases;
+pub mod read_ahead;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -122,6 +124,8 @@ pub struct Keyspace {
     cache_hits: Mutex<Vec<(Key, Bytes)>>,
     /// The time of the snapshot. If it is set in advance, no snapshot is taken.
     now_ms: OnceLock<u64>,
+    /// Set if the transaction starts from an earlier commit.
+    old_snapshot: Option<Timestamp>,
     /// `None` outside a job.
     pub job: Option<JobContext>,
 }
@@ -176,6 +180,7 @@ impl Keyspace {
             cache: None,
             cache_hits: Mutex::default(),
             now_ms: OnceLock::new(),
+            old_snapshot: None,
             job: None,
         }
     }
@@ -213,7 +218,7 @@ impl Keyspace {
             return Ok(*now_ms);
         }
         // Boxed, because every command would otherwise copy this large future, which runs only once.
-        let snapshot = Box::pin(self.txn.snapshot_of(&self.ranges)).await?;
+        let snapshot = Box::pin(self.current_snapshot()).await?;
         Ok(*self.now_ms.get_or_init(|| snapshot.at().ms()))
     }
 
@@ -228,7 +233,7 @@ impl Keyspace {
         keys.sort_unstable();
         keys.dedup();
         for chunk in keys.chunks(READ_BATCH_KEYS) {
-            self.now_ms().await?;
+            self.snapshot_ms().await?;
             // Boxed, because most commands find their rows prefetched and need not carry this future.
             let found = Box::pin(self.txn.get_rows(chunk, &|rows| self.count_read(rows))).await?;
             self.found.extend(found);
@@ -390,7 +395,10 @@ impl Keyspace {
         entry: &CommandEntry,
         args: &[Bytes],
     ) -> Result<Reply, Error> {
-        let context = CommandContext { now_ms: self.now_ms().await?, seed: self.rng.number() };
+        // Only `RESTORE` and the commands on streams use the time.
+        let uses_time = entry.name.starts_with('x') || entry.name == "restore";
+        let now_ms = if uses_time { self.now_ms().await? } else { self.snapshot_ms().await? };
+        let context = CommandContext { now_ms, seed: self.rng.number() };
         loop {
             let result = attempt(entry, args, self, context);
             for (key, page) in std::mem::take(self.cache_hits.get_mut()) {
@@ -560,7 +568,7 @@ impl Keyspace {
             };
             match *expires_at_ms {
                 None => self.txn.write(key.clone(), value.clone(), *kind, None)?,
-                Some(at_ms) if at_ms <= self.now_ms().await? => {
+                Some(at_ms) if at_ms <= self.snapshot_ms().await? => {
                     self.txn.remove(key)?;
                     continue;
                 }

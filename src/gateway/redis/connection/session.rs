@@ -263,7 +263,7 @@ impl Session {
             watched: Vec::new(),
             commands: Arc::new(commands),
             scripts: None,
-            has_waited: false,
+            round: None,
             cursors: Arc::clone(&self.gateway.cursors),
             journal: self.journal(),
         }
@@ -347,7 +347,7 @@ impl Session {
 
     /// Dispatches a validated command. Large futures are boxed, so that the many blocked clients do not each
     /// carry them.
-    async fn dispatch(&mut self, entry: &CommandEntry, args: Vec<Bytes>) -> Reply {
+    async fn dispatch(&mut self, entry: &'static CommandEntry, args: Vec<Bytes>) -> Reply {
         use Command::*;
         match entry.command {
             Quit => Reply::OK,

@@ -1,7 +1,7 @@
 //! Lets `CLIENT UNBLOCK` end another connection's blocking command.
 //!
-//! The command looks for a request only while it waits, because an interrupted attempt could pop an element that no
-//! client receives. So the requester waits to learn whether the command was unblocked or ended by itself.
+//! The command honors a request only while no element is being popped for it, because no client would receive that
+//! element. So the requester waits to learn whether the command was unblocked or ended by itself.
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -56,6 +56,10 @@ impl Unblock {
     /// Waits until there may be a request.
     pub async fn requested(&self) {
         self.requested.notified().await;
+    }
+
+    pub fn is_requested(&self) -> bool {
+        matches!(*self.state.lock(), State::Requested(..))
     }
 
     /// Honors a pending request, and returns the reply with which the command must end.

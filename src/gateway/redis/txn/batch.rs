@@ -5,33 +5,49 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
+use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::keyspace::{Keyspace, PostCommit};
 use crate::commands::page_cache::PageCache;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::small_reads::SmallReads;
+use crate::txn::speculation::{BatchPlan, BatchReport, QueueHistory};
 use crate::txn::wait_queue::WaitQueues;
-use nodenomad_client::{Client, Error, Txn};
+use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
-use nodenomad_gateway::{ReadPurpose, page_gc};
+use nodenomad_gateway::{Host, ReadPurpose, page_gc};
+use nodenomad_model::version::ABSOLUTE_EXPIRY_SINCE;
 use nodenomad_model::wire::Owner;
-use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 
 /// The outcome of each job, or `None` if that job failed and was rolled back.
 pub type Outcomes = Vec<Option<JobOutcome>>;
 
+/// Reading ahead executes some commands twice. It pays off if a batch reads at least this many pages, and at least one
+/// page for this many commands.
+const READ_AHEAD_THRESHOLD: usize = 4;
+
 /// What the transactions of one gateway share.
 pub struct BatchRunner {
-    exec: Exec,
+    host: Host,
     rng: Rng,
     waiters: Arc<WaitQueues>,
     pages: Arc<PageCache>,
     small_reads: SmallReads,
 }
 
+/// A transaction whose jobs have been executed.
+struct Executed {
+    txn: Txn,
+    outcomes: Outcomes,
+    post_commit: PostCommit,
+    report: BatchReport,
+}
+
 /// How data classes treat a job. Only jobs of the same kind can share a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum JobKind {
+pub enum JobKind {
     Ordinary,
     /// A pop cannot be delivered late, so it is the one transaction that may write a prefix with `writes=available`.
     AvailablePop,
@@ -40,9 +56,9 @@ enum JobKind {
 }
 
 impl BatchRunner {
-    pub fn new(waiters: Arc<WaitQueues>, exec: Exec, rng: Rng) -> BatchRunner {
+    pub fn new(waiters: Arc<WaitQueues>, host: Host, rng: Rng) -> BatchRunner {
         let (pages, small_reads) = Default::default();
-        BatchRunner { exec, rng, waiters, pages, small_reads }
+        BatchRunner { host, rng, waiters, pages, small_reads }
     }
 
     /// Tries a job once, in its own transaction.
@@ -50,45 +66,73 @@ impl BatchRunner {
         let jobs = std::slice::from_ref(job);
         match self.small_reads.attempt(job, &client_for(jobs), &self.rng).await? {
             Some(reply) => Ok(JobOutcome::Done(vec![Some(reply)])),
-            None => self.try_once(jobs).await.map(single_outcome),
+            None => {
+                let client = client_for(jobs);
+                let executed = self.execute(jobs, client.begin(), None).await?;
+                executed.txn.commit().await?;
+                Ok(single_outcome(self.after_commit(client, executed, None)))
+            }
         }
     }
 
     /// Executes a job in its own transaction, and retries it on conflicts.
     pub async fn run_alone(&self, job: &Job) -> Result<JobOutcome, Error> {
-        self.run(std::slice::from_ref(job)).await.map(single_outcome)
+        self.run(std::slice::from_ref(job), None).await.map(single_outcome)
     }
 
-    /// Executes jobs that [`can_share`] a transaction. Does not retry after a conflict.
-    pub async fn try_once(&self, jobs: &[Job]) -> Result<Outcomes, Error> {
+    /// Executes the next batch of a queue, whose jobs [`can_share`] a transaction. Does not retry after a conflict at a
+    /// fresh snapshot.
+    pub async fn try_once(&self, jobs: &[Job], history: &QueueHistory) -> Result<Outcomes, Error> {
+        let (client, mut plan) = (client_for(jobs), history.plan());
+        // In an older cluster, an old snapshot would lengthen the TTL of every row that is written.
+        plan.speculates &= self.host.cluster_version() >= ABSOLUTE_EXPIRY_SINCE;
+        if plan.speculates {
+            match self.speculate(jobs, &client, &plan).await {
+                Ok(Some(executed)) => return Ok(self.after_commit(client, executed, Some(history))),
+                Ok(None) | Err(Error::Conflict(_) | Error::TooOld(_) | Error::Full(_)) => {}
+                Err(error) if may_be_job_specific(&error) => {}
+                Err(error) => return Err(error),
+            }
+            history.record_failure();
+            plan.speculates = false;
+        }
+        let executed = self.execute(jobs, client.begin(), Some(&plan)).await?;
+        executed.txn.commit().await?;
+        Ok(self.after_commit(client, executed, Some(history)))
+    }
+
+    /// Executes and commits a batch at the plan's base. Returns `None` if the batch writes nothing, because its results
+    /// may then be stale.
+    async fn speculate(
+        &self,
+        jobs: &[Job],
+        client: &Client,
+        plan: &BatchPlan,
+    ) -> Result<Option<Executed>, Error> {
+        let executed = self.execute(jobs, client.resume(Draft::at(plan.base.at)), Some(plan)).await?;
+        if executed.report.rows.is_none() {
+            return Ok(None);
+        }
+        executed.txn.commit().await?;
+        Ok(Some(executed))
+    }
+
+    /// Executes jobs that [`can_share`] a transaction, and retries them on conflicts.
+    pub async fn run(&self, jobs: &[Job], history: Option<&QueueHistory>) -> Result<Outcomes, Error> {
         let client = client_for(jobs);
-        let (outcomes, post_commit, txn) = self.execute(jobs, client.begin()).await?;
-        txn.commit().await?;
-        self.after_commit(client, &txn, post_commit);
-        Ok(outcomes)
+        let plan = history.map(|history| BatchPlan { speculates: false, ..history.plan() });
+        let executed = client.txn(|txn| self.execute(jobs, txn, plan.as_ref())).await?;
+        Ok(self.after_commit(client, executed, history))
     }
 
-    /// Like [`BatchRunner::try_once`], but retries on conflicts.
-    pub async fn run(&self, jobs: &[Job]) -> Result<Outcomes, Error> {
-        let client = client_for(jobs);
-        let (outcomes, post_commit, txn) = client.txn(|txn| self.execute(jobs, txn)).await?;
-        self.after_commit(client, &txn, post_commit);
-        Ok(outcomes)
-    }
-
-    /// Executes the jobs, and passes their writes to `txn`.
-    async fn execute(&self, jobs: &[Job], txn: Txn) -> Result<(Outcomes, PostCommit, Txn), Error> {
+    /// Executes the jobs, and passes their writes to `txn`. Only the batches of a queue have a plan.
+    async fn execute(&self, jobs: &[Job], txn: Txn, plan: Option<&BatchPlan>) -> Result<Executed, Error> {
         let mut ranges: Vec<_> = jobs.iter().flat_map(Job::ranges).collect();
         ranges.dedup();
         let mut keyspace =
             Keyspace::new(txn.clone(), jobs[0].database, ranges, self.rng.fork()).with_cache(&self.pages);
-        if let [first, _, ..] = jobs {
-            // One read serves all jobs.
-            let declared =
-                jobs.iter().flat_map(|job| &job.scripts).flat_map(|scripts| scripts.keys().cloned());
-            let keys: Vec<_> = jobs.iter().flat_map(Job::keys_to_prefetch).chain(declared).collect();
-            keyspace.usage.charge_to(&first.memory);
-            keyspace.prefetch(&keys).await?;
+        if jobs.len() > 1 || plan.is_some_and(|plan| plan.speculates || plan.reads_ahead) {
+            prefetch(jobs, &mut keyspace, plan).await?;
         }
         let mut outcomes = Vec::with_capacity(jobs.len());
         for job in jobs {
@@ -102,21 +146,26 @@ impl BatchRunner {
                 Err(error) => return Err(error),
             });
         }
-        Ok((outcomes, keyspace.finish().await?, txn))
+        let report = plan.map(|plan| report(jobs, &keyspace, plan)).unwrap_or_default();
+        Ok(Executed { txn, outcomes, post_commit: keyspace.finish().await?, report })
     }
 
-    /// Publishes keyspace events, updates the page cache, wakes blocked clients, and starts garbage-collecting the pages
+    /// Publishes keyspace events, updates the caches, wakes blocked clients, and starts garbage-collecting the pages
     /// of overwritten collections.
-    fn after_commit(&self, client: Client, txn: &Txn, post_commit: PostCommit) {
+    fn after_commit(&self, client: Client, executed: Executed, history: Option<&QueueHistory>) -> Outcomes {
+        let Executed { txn, outcomes, post_commit, report } = executed;
         let PostCommit { garbage: garbage_list, ready_keys, page_writes, journal } = post_commit;
         journal.iter().for_each(|journal| journal.publish());
         if let Some(committed_at) = txn.committed_at() {
             page_writes.into_iter().for_each(|writes| self.pages.commit(writes, committed_at));
+            if let Some(history) = history {
+                history.record_success(report, committed_at, &client.classes());
+            }
         }
         self.waiters.signal_ready(&ready_keys);
         if !garbage_list.is_empty() {
             let committed_by = client.seen();
-            self.exec.spawn(async move {
+            self.host.exec().spawn(async move {
                 for garbage in garbage_list {
                     if let Err(error) = page_gc::remove(&client, &garbage, committed_by).await {
                         tracing::debug!(%error, "cannot remove the pages of an overwritten collection; the next scan will \
@@ -125,6 +174,43 @@ impl BatchRunner {
                 }
             });
         }
+        outcomes
+    }
+}
+
+/// Brings the rows that the jobs are known to need into memory, with one read for all jobs.
+async fn prefetch(jobs: &[Job], keyspace: &mut Keyspace, plan: Option<&BatchPlan>) -> Result<(), Error> {
+    let declared = jobs.iter().flat_map(|job| &job.scripts).flat_map(|scripts| scripts.keys().cloned());
+    let keys: Vec<_> = jobs.iter().flat_map(Job::keys_to_prefetch).chain(declared).collect();
+    keyspace.usage.charge_to(&jobs[0].memory);
+    if let Some(BatchPlan { base, speculates: true, .. }) = plan {
+        keyspace.start_from(base.at, &base.rows, &keys)?;
+    }
+    keyspace.prefetch(&keys).await?;
+    if plan.is_some_and(|plan| plan.reads_ahead) {
+        let commands = point_commands(jobs);
+        if commands.len() >= READ_AHEAD_THRESHOLD {
+            Box::pin(keyspace.read_ahead(&commands)).await?;
+        }
+    }
+    Ok(())
+}
+
+fn point_commands(jobs: &[Job]) -> Vec<&[Bytes]> {
+    let commands = jobs.iter().flat_map(|job| job.commands.iter());
+    commands.filter(|(command, _)| is_point_command(*command)).map(|(_, args)| &args[..]).collect()
+}
+
+fn report(jobs: &[Job], keyspace: &Keyspace, plan: &BatchPlan) -> BatchReport {
+    let (pages, commands) = (keyspace.pages_read(), point_commands(jobs).len());
+    BatchReport {
+        rows: (!keyspace.is_unchanged()).then(|| keyspace.final_rows()),
+        was_base_stale: keyspace.has_seen_write_after(plan.base.at, &plan.base.rows),
+        // A small batch says little about the cache.
+        missed_pages: match commands < READ_AHEAD_THRESHOLD {
+            true => plan.reads_ahead,
+            false => pages >= READ_AHEAD_THRESHOLD.max(commands / READ_AHEAD_THRESHOLD),
+        },
     }
 }
 
@@ -133,7 +219,7 @@ pub fn can_share(one: &Job, other: &Job) -> bool {
     one.caller.is_same_user(&other.caller) && kind_of(one) == kind_of(other)
 }
 
-fn kind_of(job: &Job) -> JobKind {
+pub fn kind_of(job: &Job) -> JobKind {
     let has_available_keys = || {
         let client = job.caller.client(ReadPurpose::ForCaller).database(job.database);
         job.keys().any(|key| client.has_available_writes(key))

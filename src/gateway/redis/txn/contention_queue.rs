@@ -14,6 +14,9 @@
 //! job that may write that key. The queues of different nodes take turns ([`Host::in_turn`]), so they rarely abort each
 //! other, and each node gets an equal share of the commits.
 //!
+//! In both kinds of queue, a batch can start from the previous commit, without a fresh snapshot ([`super::speculation`]).
+//! A turn carries that commit's timestamp to the next node.
+//!
 //! Jobs are not forwarded to the shard's leader. If that node failed after a commit, the replies would be lost with it.
 //! Here they stay with the client's own gateway, which learns the outcome of its commit from the next leader.
 //!
@@ -31,6 +34,7 @@ use tokio::time::timeout;
 
 use crate::txn::batch::{BatchRunner, can_share, may_be_job_specific};
 use crate::txn::job::{Job, JobOutcome};
+use crate::txn::speculation::{QueueHistory, RowBudget};
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::{Host, ReadPurpose};
@@ -69,13 +73,19 @@ struct QueuedJob {
 pub struct ContentionQueues {
     host: Host,
     runner: BatchRunner,
+    row_budget: RowBudget,
     queues: Mutex<HashMap<QueueName, Queue>>,
 }
 
 impl ContentionQueues {
     pub fn new(waiters: Arc<WaitQueues>, host: Host, rng: Rng) -> Arc<ContentionQueues> {
-        let runner = BatchRunner::new(waiters, host.exec(), rng);
-        Arc::new(ContentionQueues { host, runner, queues: Mutex::default() })
+        let runner = BatchRunner::new(waiters, host.clone(), rng);
+        Arc::new(ContentionQueues {
+            host,
+            runner,
+            row_budget: RowBudget::default(),
+            queues: Mutex::default(),
+        })
     }
 
     /// Executes a job, retrying on conflicts and waiting for memory if necessary.
@@ -178,6 +188,7 @@ impl ContentionQueues {
 
     /// Executes the jobs of a queue until it becomes idle.
     async fn serve(self: Arc<ContentionQueues>, name: QueueName, mut backlog: Backlog) {
+        let history = Arc::new(QueueHistory::new(self.row_budget.clone()));
         loop {
             match timeout(QUEUE_IDLE_TIMEOUT, backlog.wait()).await {
                 Ok(true) => {}
@@ -194,8 +205,9 @@ impl ContentionQueues {
                     let (done_sender, mut done) = mpsc::channel::<()>(1);
                     for batch in backlog.take_batches() {
                         let (queues, done_sender) = (Arc::clone(&self), done_sender.clone());
+                        let history = Arc::clone(&history);
                         self.host.exec().spawn(async move {
-                            queues.try_batch(batch).await;
+                            queues.try_batch(batch, &history).await;
                             drop(done_sender);
                         });
                     }
@@ -204,21 +216,24 @@ impl ContentionQueues {
                 }
                 QueueName::Key(key) => {
                     // The batches include the jobs that arrive during the wait for the turn.
-                    let work = async {
+                    let (queues, backlog, history) = (&self, &mut backlog, &history);
+                    let work = |last_commit| async move {
+                        history.record_remote_commit(last_commit);
                         for batch in backlog.take_batches() {
-                            self.complete_batch(key, batch).await;
+                            queues.complete_batch(key, batch, history).await;
                         }
+                        history.last_commit()
                     };
-                    self.host.in_turn(key, work).await;
+                    self.host.in_turn(key, history.last_commit(), work).await;
                 }
             }
         }
     }
 
     /// Tries a batch of a shard's queue once.
-    async fn try_batch(&self, batch: Vec<QueuedJob>) {
+    async fn try_batch(&self, batch: Vec<QueuedJob>, history: &QueueHistory) {
         let (jobs, senders) = split(batch);
-        let results: Vec<_> = match self.runner.try_once(&jobs).await {
+        let results: Vec<_> = match self.runner.try_once(&jobs, history).await {
             Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),
             Err(error) => jobs
                 .iter()
@@ -231,15 +246,15 @@ impl ContentionQueues {
     }
 
     /// Runs a batch of a key's queue until it commits or fails.
-    async fn complete_batch(&self, key: &Key, batch: Vec<QueuedJob>) {
+    async fn complete_batch(&self, key: &Key, batch: Vec<QueuedJob>, history: &QueueHistory) {
         let (jobs, senders) = split(batch);
-        let mut result = self.runner.try_once(&jobs).await;
+        let mut result = self.runner.try_once(&jobs, history).await;
         if matches!(result, Err(Error::Conflict(_) | Error::TooOld(_))) {
             // A node that wins every race has no conflict that would make it take turns.
             let database = jobs[0].database.number().into();
             let notice = KeyNotice { database, key: key.to_name(), contended: true, ..KeyNotice::default() };
             self.host.notify(notice).await;
-            result = self.runner.run(&jobs).await;
+            result = self.runner.run(&jobs, Some(history)).await;
         }
         let results = match result {
             Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),

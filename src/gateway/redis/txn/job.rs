@@ -1,5 +1,5 @@
 //! A job is a sequence of commands that runs atomically in one transaction: a `MULTI` block, a pipelined
-//! batch, or one command that needs more than a single read or write.
+//! batch, one command that needs more than a single read or write, or a [`Round`] of blocked clients.
 //!
 //! Each command sees the effects of the earlier ones. A command that returns an error does not roll back the
 //! others. Queuing and retries are handled by [`crate::txn::contention_queue`].
@@ -10,7 +10,6 @@ use bytes::Bytes;
 
 use crate::collections;
 use crate::command_table::{Command, KeyAccess};
-use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::cursors::Cursors;
 use crate::commands::keyspace::{JobContext, Keyspace};
@@ -20,6 +19,7 @@ use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use crate::notifications::journal::Journal;
 use crate::reply::Reply;
 use crate::script::ScriptPlan;
+use crate::txn::round::Round;
 use nodenomad_client::Error;
 use nodenomad_gateway::memory::Reservation;
 use nodenomad_gateway::{Caller, CommandKind, ReadPurpose};
@@ -39,8 +39,8 @@ pub struct Job {
     pub commands: Commands,
     /// The scripts among the commands.
     pub scripts: Option<ScriptPlan>,
-    /// The only command is a blocking one that has already waited.
-    pub has_waited: bool,
+    /// The blocked clients that the job serves. `commands` then lists their commands, without adjacent duplicates.
+    pub round: Option<Arc<Round>>,
     pub cursors: Arc<Cursors>,
     /// An empty journal, if keyspace notifications are on.
     pub journal: Option<Box<Journal>>,
@@ -162,6 +162,9 @@ impl Job {
         }
         // Prefetch, so that the commands do not each wait for their own read.
         keyspace.prefetch(&self.keys_to_prefetch()).await?;
+        if let Some(round) = &self.round {
+            return Box::pin(round.run(keyspace)).await.map(JobOutcome::Done);
+        }
         self.scripts.iter().for_each(ScriptPlan::begin);
         let mut replies = Vec::with_capacity(self.commands.len());
         for (number, (_, args)) in self.commands.iter().enumerate() {
@@ -171,7 +174,6 @@ impl Job {
             };
             let reply = match script_reply {
                 Some(reply) => Some(reply),
-                None if self.has_waited => resume(args, keyspace).await?,
                 None => dispatch::run(args, keyspace).await?,
             };
             keyspace.usage.retain(reply.as_ref().map_or(0, Reply::memory_bytes))?;
@@ -183,7 +185,8 @@ impl Job {
 
     /// The keys that will be read regardless of what earlier commands do.
     pub fn keys_to_prefetch(&self) -> Vec<Bytes> {
-        let reading = self.commands.iter().filter_map(|(_, args)| {
+        let certain = if self.round.is_some() { 1 } else { self.commands.len() };
+        let reading = self.commands.iter().take(certain).filter_map(|(_, args)| {
             let entry = find(&args[0])?;
             let reads = matches!(entry.access, KeyAccess::Read | KeyAccess::ReadWrite)
                 || matches!(entry.command, Command::Geoadd | Command::Pfadd | Command::Restore)
@@ -192,16 +195,4 @@ impl Job {
         });
         reading.flatten().cloned().collect()
     }
-}
-
-/// Retries a blocking command. Returns `None` if it must keep waiting.
-async fn resume(args: &[Bytes], keyspace: &mut Keyspace) -> Result<Option<Reply>, Error> {
-    let Some(Ok(blocking)) = find(&args[0]).and_then(|entry| BlockingCommand::parse(entry, args)) else {
-        return Ok(None);
-    };
-    let reply = blocking.retry(keyspace).await?;
-    if let (Some(journal), Some(reply)) = (&mut keyspace.journal, &reply) {
-        journal.end_command(args, reply);
-    }
-    Ok(reply)
 }

@@ -1,7 +1,10 @@
 //! Execution of commands as optimistic transactions, with queues for contended keys and blocked clients.
 
+pub mod round;
 pub mod job;
 pub(crate) mod small_reads;
+pub mod speculation;
+pub mod remote_waiters;
 pub mod wait_queue;
 pub mod batch;
 pub mod contention_queue;

@@ -14,6 +14,7 @@ use nodenomad_model::key::KeyRange;
 
 impl Keyspace {
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
+        self.require_fresh_snapshot()?;
         self.txn.snapshot_of(&self.ranges).await
     }
 

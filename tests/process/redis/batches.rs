@@ -1,0 +1,110 @@
+//! The round trips of a batch: speculative snapshots, and reading pages ahead.
+
+use super::pushes::two_gateways;
+use super::*;
+use crate::support::commands::eventually;
+
+/// The number of requests of one kind that the first node has served.
+pub(super) fn requests(cluster: &Cluster, operation: &str) -> u64 {
+    cluster.nodes[0].metric(&format!("nodenomad_request_seconds_count{{operation=\"{operation}\"}}")) as u64
+}
+
+/// Repeats a command until several in a row have needed neither a timestamp nor a read.
+fn speculate(cluster: &Cluster, line: &mut RespConnection, command: &str) {
+    let reads = || requests(cluster, "fresh") + requests(cluster, "get");
+    eventually(|| {
+        let before = reads();
+        (0..4).for_each(|_| assert!(!line.request(command).starts_with('-')));
+        reads() == before
+    });
+}
+
+#[test]
+fn a_batch_that_starts_from_the_previous_commit_is_linearizable() {
+    let (cluster, port) = start_gateway("admin");
+    let [mut line, mut other] = [port; 2].map(RespConnection::open);
+    let add = "EVAL return(redis.call('incr',KEYS[1])) 1 a";
+    // `SET` and `DEL` bypass the queue, so its rows become stale.
+    for (command, change, next, reply) in [
+        ("RPUSH a x", "DEL a", "RPUSH a y", ":1"),
+        // These would write nothing on the stale rows.
+        ("RPUSH a x", "SET a 1", "APPEND a 0", ":2"),
+        (add, "SET a 7", "EVAL return(redis.call('get',KEYS[1])) 1 a", "7"),
+        (add, "DEL a", "LPOP a", "nil"),
+    ] {
+        speculate(&cluster, &mut line, command);
+        other.request(change);
+        assert_eq!(line.ask(next), reply, "{next} after {change}");
+    }
+    speculate(&cluster, &mut line, add);
+    line.request("WATCH a");
+    assert_eq!(line.pipeline("MULTI; APPEND a 0; EXEC")[2].chars().next(), Some(':'));
+    line.request("WATCH a");
+    other.request("SET a 1");
+    assert_eq!(line.pipeline("MULTI; APPEND a 0; EXEC; GET a")[2..], ["nil", "1"]);
+}
+
+#[test]
+fn a_batch_that_starts_from_the_previous_commit_uses_the_current_time() {
+    let (cluster, port) = start_gateway("admin");
+    let mut line = RespConnection::open(port);
+    let now_ms = |line: &mut RespConnection| {
+        let time = Vec::from_iter(line.ask("TIME").split(' ').map(|part| part.parse::<u64>().unwrap()));
+        time[0] * 1000 + time[1] / 1000
+    };
+    let idle = |line: &mut RespConnection, ms: u64| {
+        let until = now_ms(line) + ms;
+        eventually(|| now_ms(line) > until);
+        // The cluster's time is not exactly that of the machine.
+        until - 20
+    };
+    speculate(&cluster, &mut line, "RPUSH a x");
+    let before = idle(&mut line, 100);
+    assert!(line.ask("XADD b * f v").split('-').next().unwrap().parse::<u64>().unwrap() >= before);
+    let before = idle(&mut line, 100);
+    assert_eq!(line.ask("PEXPIRE a 500000"), ":1");
+    let expiry = line.pipeline("RPUSH a x; PEXPIRETIME a").remove(1);
+    assert!(expiry[1..].parse::<u64>().unwrap() >= before + 500_000);
+    assert_eq!(line.ask("PEXPIRETIME a"), expiry);
+    // The queue still has the row when it expires.
+    assert_eq!(line.ask("PEXPIRE a 100"), ":1");
+    idle(&mut line, 200);
+    assert_eq!(line.pipeline("RPUSH a y; TTL a"), [":1", ":-1"]);
+    // A listed key expires after the previous commit.
+    speculate(&cluster, &mut line, "RPUSH c x");
+    assert_eq!(line.ask("SET d 1 PX 300"), "+OK");
+    let length: u64 = line.ask("RPUSH c x")[1..].parse().unwrap();
+    eventually(|| line.ask("GET d") == "nil");
+    assert_eq!(line.pipeline("MULTI; RPUSH c x; KEYS d*; EXEC")[3].trim_end(), format!(":{}", length + 1));
+}
+
+#[test]
+fn a_batch_reads_the_pages_of_its_commands_together() {
+    const FIELDS: usize = 4000;
+    const BATCH: usize = 40;
+    let (cluster, ports) = two_gateways();
+    let [mut line, mut other] = ports.map(RespConnection::open);
+    let value = "v".repeat(100);
+    let fields: String = (0..FIELDS).map(|field| format!(" {field} {value}")).collect();
+    assert_eq!(other.ask(&format!("HSET hash{fields}")), format!(":{FIELDS}"));
+    let all_reads = || -> f64 {
+        cluster
+            .nodes
+            .iter()
+            .map(|node| node.metric("nodenomad_request_seconds_count{operation=\"get\"}"))
+            .sum()
+    };
+    let mut round = 0;
+    eventually(|| {
+        // A write through another node makes the cached pages useless.
+        round += 1;
+        assert_eq!(other.ask("HINCRBY hash rounds 1"), format!(":{round}"));
+        let before = all_reads();
+        let commands =
+            Vec::from_iter((0..BATCH).map(|n| format!("HSET hash {} {round}", n * FIELDS / BATCH)));
+        assert_eq!(line.pipeline(&commands.join("; ")), [":0"; BATCH]);
+        all_reads() - before <= 10.0
+    });
+    let expected = [round.to_string(), value, format!(":{}", FIELDS + 1)];
+    assert_eq!(other.pipeline("HGET hash 100; HGET hash 101; HLEN hash"), expected);
+}

@@ -50,6 +50,7 @@ use tokio::time::{Instant, timeout};
 use super::chunk::ChunkWriter;
 use super::classes::{StoredClasses, divide};
 use super::error::{BackupError, Damage};
+use super::functions::StoredFunctions;
 use super::history_hold::HistoryHoldGuard;
 use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX, StoredView, covered_bounds};
 use super::plan::{PlannedRange, plan_ranges};
@@ -59,7 +60,7 @@ use nodenomad_client::{Client, Error, Snapshot, StoredRow};
 use nodenomad_model::checksum::Checksum;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{CHECKSUMS_SINCE, FENCE_SINCE, RELIABLE_SCANS_SINCE};
+use nodenomad_model::version::{CHECKSUMS_SINCE, FENCE_SINCE, HIDDEN_KEYSPACE_SINCE, RELIABLE_SCANS_SINCE};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 
@@ -114,6 +115,7 @@ struct RunningBackup {
     verifies: bool,
     schemas: Vec<String>,
     views: Vec<StoredView>,
+    functions: StoredFunctions,
     started: Instant,
     progress: Mutex<BackupProgress>,
     /// The stored parts of ranges that may still be in progress, by start key.
@@ -170,6 +172,10 @@ impl BackupJob {
             false => Vec::new(),
         };
         views.retain(|view| view.is_within(&covered));
+        let functions = match prefix.is_none() && version >= Some(HIDDEN_KEYSPACE_SINCE) {
+            true => StoredFunctions::read(&self.client).await?,
+            false => StoredFunctions::default(),
+        };
         let last = if self.full { None } else { self.find_base(&map.cluster_id).await? };
         let boundaries: Vec<Key> = map.shards().map(|route| route.range.start.clone()).collect();
         let total_bytes = last.as_ref().map(Manifest::bytes);
@@ -182,6 +188,7 @@ impl BackupJob {
             verifies: version.is_some_and(|version| version >= CHECKSUMS_SINCE),
             schemas,
             views,
+            functions,
             started: Instant::now(),
             progress: Mutex::new(BackupProgress { total_bytes, ..BackupProgress::default() }),
             written: Mutex::default(),
@@ -363,6 +370,7 @@ impl RunningBackup {
             ended_at_ms,
             schemas: self.schemas.clone(),
             views: self.views.clone(),
+            functions: self.functions.clone(),
             program: env!("CARGO_PKG_VERSION").to_owned(),
             written_bytes: self.progress.lock().written_bytes,
             parts,

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::classes::StoredClasses;
+use super::functions::StoredFunctions;
 use super::prefix::KeyPrefix;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::time::Timestamp;
@@ -77,6 +78,9 @@ pub struct Manifest {
     /// The materialized views when the backup began, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub views: Vec<StoredView>,
+    /// The Redis function libraries when the backup began. A partial backup has none.
+    #[serde(default, skip_serializing_if = "StoredFunctions::is_empty")]
+    pub functions: StoredFunctions,
     pub parts: Vec<BackupPart>,
 }
 
@@ -283,6 +287,7 @@ mod tests {
             written_bytes: 3,
             schemas: Vec::new(),
             views: Vec::new(),
+            functions: StoredFunctions(Bytes::from_static(b"\x01\xff")),
             parts: vec![part(&first, &middle, u64::MAX), part(&middle, &last, u64::MAX)],
         }
     }
@@ -304,6 +309,16 @@ mod tests {
             Manifest::from_json(unmarked.as_bytes()),
             Ok(Manifest { reliable_scan: false, ..manifest() })
         );
+    }
+
+    #[test]
+    fn manifest_without_functions_has_none() {
+        let text = String::from_utf8(manifest().to_json()).unwrap();
+        let old = text.replace("\"functions\":\"Af8=\",", "");
+        let without = Manifest { functions: StoredFunctions::default(), ..manifest() };
+        assert_eq!(without.to_json(), old.as_bytes());
+        assert_eq!(Manifest::from_json(old.as_bytes()), Ok(without));
+        assert_eq!(Manifest::from_json(text.replace("Af8=", "?").as_bytes()), Err(ManifestError::Damaged));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! | file formats: encryption, the rows of a key range, the description of a backup | [`encryption`], [`chunk`], [`manifest`] |
 //! | partial backups | [`prefix`]; [`repository`] keeps them apart from full backups |
 //! | data classes, and the keys that they exclude | [`classes`] |
+//! | Redis function libraries | [`functions`] |
 //! | layout of a backup location | [`head`], [`repository`]; `format.md` explains how to read it without this program |
 //! | creating, verifying and pruning backups | [`plan`], [`history_hold`], [`create`]; [`rows`], [`check`]; [`retention`] |
 //! | reporting the progress of backups and restores to the cluster | [`run_report`] |
@@ -29,6 +30,7 @@ pub mod encryption;
 pub mod chunk;
 pub mod prefix;
 pub mod classes;
+pub mod functions;
 pub mod manifest;
 pub mod error;
 pub mod head;

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::chunk::ChunkWriter;
 use super::classes::StoredClasses;
 use super::error::BackupError;
+use super::functions::StoredFunctions;
 use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, user_key_bounds};
 use super::repository::{BackupState, Repository};
 use nodenomad_client::StoredRow;
@@ -35,6 +36,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnId;
 use nodenomad_net::exec::Exec;
 use nodenomad_node::salvage::{OfflineNode, SalvageError, SalvagedReplica};
+use nodenomad_node::serve::function_rows::catalog_key;
 use nodenomad_node::store::{ScanPage, StoreError};
 
 /// The approximate size of the keys and values in one chunk.
@@ -156,11 +158,22 @@ impl RecoveryPlan {
             written_bytes,
             schemas: self.schemas.clone(),
             views: Vec::new(),
+            functions: self.surviving_functions(),
             parts,
         };
         assert_eq!(manifest.check(), Ok(()), "the ranges cover all keys");
         repository.put_manifest(&manifest, BackupState::Complete).await?;
         Ok(manifest)
+    }
+
+    /// The Redis function libraries. The keys matter more, so libraries that cannot be read are left out.
+    fn surviving_functions(&self) -> StoredFunctions {
+        let range = KeyRange::of(&catalog_key());
+        let claims = self.survivors.iter().filter(|survivor| covers(survivor, &range));
+        let chosen = claims.max_by_key(|survivor| (!survivor.is_frozen, survivor.newest));
+        let rows = chosen.and_then(|survivor| survivor.rows(&range).ok()).map(|page| page.rows);
+        let catalog = self.with_unapplied(rows.unwrap_or_default(), &range).pop().and_then(|row| row.value);
+        StoredFunctions(catalog.unwrap_or_default())
     }
 
     async fn write_range(

@@ -255,6 +255,7 @@ mod tests {
             written_bytes: 0,
             schemas: Vec::new(),
             views: Vec::new(),
+            functions: Default::default(),
             parts: Vec::new(),
         };
         let manifests = [(9, true), (8, false), (6, false), (5, false), (0, false)].map(manifest);

@@ -1,6 +1,7 @@
 //! `nomad restore`: restores keys from a backup or from the cluster's MVCC history.
 
 mod classes;
+mod functions;
 pub mod history;
 mod schemas;
 mod views;
@@ -283,8 +284,11 @@ impl Restore {
             false => failure,
         })?;
         classes::restore(&global.ui(), &job, manifest).await;
+        // Schemas and views do not depend on the functions, so they are restored even if the functions are not.
+        let functions = functions::restore(&global.ui(), &job, manifest).await;
         schemas::restore(&global.ui(), &job, manifest).await?;
         views::restore(&global.ui(), &job, manifest, &changes).await?;
+        functions?;
         Ok((restored, duration_ms))
     }
 }

@@ -1,8 +1,4 @@
-//! The storage of the Redis gateway's function libraries, in two rows of the hidden keyspace.
-//!
-//! One row holds the *catalog*: all libraries, in a format that the Redis gateway defines. The other holds the digest
-//! of the catalog, so that one small linearizable read shows whether a cached catalog is current. One transaction
-//! writes both rows.
+//! The storage of the Redis gateway's function libraries, as a catalog and its digest ([`function_rows`]).
 //!
 //! Every user can call functions, so the catalog is read with the node's privileges. A function runs with the
 //! permissions of its caller, so a change needs the permission to read and write all keys, which are all that a function
@@ -22,10 +18,8 @@ use nodenomad_model::row::RowKind;
 use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 use nodenomad_net::wire::{Failure, request};
 use nodenomad_node::audit::AuditOutcome;
+use nodenomad_node::serve::function_rows::{self, catalog_key, digest, digest_key};
 use nodenomad_node::serve::{NodeRequestHandler, RequiredPermission};
-
-const DIGEST_ROW: [u8; 2] = [0x48, 0x00];
-const CATALOG_ROW: [u8; 2] = [0x48, 0x01];
 
 /// Reads and changes the catalog.
 pub struct FunctionStore {
@@ -68,11 +62,11 @@ impl FunctionStore {
     /// there are no libraries.
     pub async fn read_if_changed(&self, cached: &[u8]) -> Result<Option<(Bytes, Bytes)>, FunctionStoreError> {
         self.check_version()?;
-        if self.read(DIGEST_ROW).await? == cached {
+        if self.read(digest_key()).await? == cached {
             return Ok(None);
         }
         // The catalog may be newer than the digest that was just read.
-        let catalog = self.read(CATALOG_ROW).await?;
+        let catalog = self.read(catalog_key()).await?;
         Ok(Some((catalog.clone(), digest(&catalog))))
     }
 
@@ -100,7 +94,7 @@ impl FunctionStore {
         self.authorize(caller, action)?;
         let edit = &edit;
         let work = |txn: Txn| async move {
-            let key = row_key(CATALOG_ROW);
+            let key = catalog_key();
             txn.snapshot_of(&[KeyRange::of(&key)]).await?;
             let found = txn.get_many(&[key]).await?.into_values().flatten().next();
             let old = found.map(|found| found.value.value).unwrap_or_default();
@@ -110,8 +104,9 @@ impl FunctionStore {
             };
             // Applications commonly load the same library at every start.
             if new != old {
-                txn.write(row_key(DIGEST_ROW), digest(&new), RowKind::Value, None)?;
-                txn.write(row_key(CATALOG_ROW), new, RowKind::Value, None)?;
+                for (key, value) in function_rows::rows(new) {
+                    txn.write(key, value, RowKind::Value, None)?;
+                }
             }
             Ok::<_, Error>(Ok(()))
         };
@@ -126,8 +121,8 @@ impl FunctionStore {
         Ok(result?)
     }
 
-    async fn read(&self, row: [u8; 2]) -> Result<Bytes, Error> {
-        let found = self.client.get_many(&[row_key(row)], &ReadOptions::default()).await?;
+    async fn read(&self, key: Key) -> Result<Bytes, Error> {
+        let found = self.client.get_many(&[key], &ReadOptions::default()).await?;
         Ok(found.into_values().flatten().next().map(|found| found.value.value).unwrap_or_default())
     }
 
@@ -135,12 +130,4 @@ impl FunctionStore {
         let version = self.requests.view.current().map.cluster_version();
         if version >= HIDDEN_KEYSPACE_SINCE { Ok(()) } else { Err(FunctionStoreError::NotYet) }
     }
-}
-
-fn row_key(row: [u8; 2]) -> Key {
-    Key::FIRST_HIDDEN.sibling(&row)
-}
-
-fn digest(catalog: &[u8]) -> Bytes {
-    if catalog.is_empty() { Bytes::new() } else { Bytes::copy_from_slice(blake3::hash(catalog).as_bytes()) }
 }

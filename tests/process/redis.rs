@@ -22,6 +22,7 @@ mod tracking;
 mod server_commands;
 mod batches;
 mod blocked_clients;
+mod backups;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

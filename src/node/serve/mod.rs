@@ -29,6 +29,7 @@ mod reads;
 mod writes;
 mod admission;
 mod scan;
+pub mod function_rows;
 mod permissions;
 mod outbox;
 mod origins;

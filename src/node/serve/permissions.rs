@@ -7,8 +7,9 @@
 //! holds all data. For a user's request, [`required_permissions`] lists the permissions that it needs, and
 //! [`nodenomad_model::access`] decides whether the user has them.
 //!
-//! No user has a permission for hidden keys, even while permissions are not enforced. Index entries are the exception:
-//! reading them is like reading all rows of their schema, and deleting them is a change of the configuration.
+//! No user has a permission for hidden keys, even while permissions are not enforced. Index entries are an exception:
+//! reading them is like reading all rows of their schema, and deleting them is a change of the configuration. So
+//! are the rows of Redis functions ([`super::function_rows`]).
 
 use nodenomad_model::access::{Directory, Permissions, Verb};
 use nodenomad_model::class::{Class, PrefixClass};
@@ -27,6 +28,7 @@ use nodenomad_schema::index;
 
 use super::NodeRequestHandler;
 use super::failures::failure;
+use super::function_rows::is_function_row;
 
 /// A permission that a request requires. Keys are in their stored form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -194,7 +196,14 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
     if claimed_owner(body) == Some(Owner::Indexer) {
         check(RequiredPermission::Cluster(Verb::Config))?;
     }
-    let check: &mut PermissionCheck<'_> = &mut |permission| check_through_index(permission, check);
+    let check: &mut PermissionCheck<'_> = &mut |permission| match permission {
+        RequiredPermission::Key(verb, key)
+            if is_function_row(key) && matches!(body, Body::Get(_) | Body::Fresh(_) | Body::Commit(_)) =>
+        {
+            function_permissions(verb, check)
+        }
+        _ => check_through_index(permission, check),
+    };
     match body {
         // The progress of a view is the only hidden row that users can read.
         Body::Get(get) if get.more.is_empty() && Key::is_hidden_bytes(&get.key) => {
@@ -278,6 +287,16 @@ fn outbox_permissions(request: &OutboxRequest, check: &mut PermissionCheck<'_>) 
         Some(Body::FunctionSet(_)) => Verb::Config,
     };
     check(RequiredPermission::Cluster(verb))
+}
+
+/// Checks the permissions that allow reading or writing the rows of Redis functions.
+fn function_permissions(verb: Verb, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {
+    check(RequiredPermission::Range(Verb::Read, Key::FIRST_USER.as_bytes(), b""))?;
+    if verb != Verb::Read {
+        check(RequiredPermission::Range(Verb::Write, Key::FIRST_USER.as_bytes(), b""))?;
+        check(RequiredPermission::Cluster(Verb::Config))?;
+    }
+    Ok(())
 }
 
 /// Checks a permission. One for index entries is replaced by the permission that grants it.

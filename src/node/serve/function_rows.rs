@@ -1,0 +1,76 @@
+//! The two rows of the hidden keyspace that hold the Redis gateway's function libraries.
+//!
+//! One row holds the *catalog*: all libraries, in a format that the Redis gateway defines. The other holds the digest
+//! of the catalog, so that one small linearizable read shows whether a cached catalog is current. One transaction
+//! writes both rows.
+//!
+//! A backup reads the rows and a restore writes them, so users have permissions for them. A function can reach all
+//! keys of its caller, so a change needs the permission to read and write all keys, and to change the configuration.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use crate::audit::{AuditCaller, AuditOutcome};
+use nodenomad_model::key::Key;
+use nodenomad_model::wire::outcome;
+use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_net::wire::{CommitRequest, FailureCode, reply};
+
+use super::NodeRequestHandler;
+use super::failures::HandlerResult;
+
+const DIGEST_ROW: [u8; 2] = [0x48, 0x00];
+const CATALOG_ROW: [u8; 2] = [0x48, 0x01];
+
+pub fn digest_key() -> Key {
+    Key::FIRST_HIDDEN.sibling(&DIGEST_ROW)
+}
+
+pub fn catalog_key() -> Key {
+    Key::FIRST_HIDDEN.sibling(&CATALOG_ROW)
+}
+
+/// The digest of a catalog. Both are empty if there are no libraries.
+pub fn digest(catalog: &[u8]) -> Bytes {
+    if catalog.is_empty() { Bytes::new() } else { Bytes::copy_from_slice(blake3::hash(catalog).as_bytes()) }
+}
+
+/// The rows that store a catalog.
+pub fn rows(catalog: Bytes) -> [(Key, Bytes); 2] {
+    [(digest_key(), digest(&catalog)), (catalog_key(), catalog)]
+}
+
+/// Whether a key, in its stored form, is one of the two rows.
+pub(super) fn is_function_row(stored: &[u8]) -> bool {
+    stored
+        .strip_prefix(Key::FIRST_HIDDEN.as_bytes())
+        .is_some_and(|row| row == DIGEST_ROW || row == CATALOG_ROW)
+}
+
+impl NodeRequestHandler {
+    /// Commits a transaction, and audits it if a client changes the libraries. A gateway audits its own changes.
+    pub(super) fn commit_audited(
+        &self,
+        from: &dyn Connection,
+        id: u64,
+        request: CommitRequest,
+    ) -> BoxFuture<'_, HandlerResult> {
+        let mut operations = request.transaction.iter().flat_map(|txn| txn.then.iter().chain(&txn.otherwise));
+        if matches!(from.peer(), Peer::Node(_)) || !operations.any(|it| is_function_row(&it.key)) {
+            return Box::pin(self.commit(request));
+        }
+        let what = "restore the Redis function libraries".to_owned();
+        let entry = self.audit.begin_request(AuditCaller::from_connection(from), what, id);
+        Box::pin(async move {
+            let result = self.commit(request).await;
+            entry.finish(&match &result {
+                Ok(reply::Body::Commit(done)) if matches!(done.kind, Some(outcome::Kind::Applied(_))) => {
+                    AuditOutcome::Done
+                }
+                Err(failure) if failure.code() == FailureCode::FailureUnknown => AuditOutcome::Unknown,
+                _ => AuditOutcome::Refused("failed".to_owned()),
+            });
+            result
+        })
+    }
+}

@@ -10,7 +10,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::ui::Ui;
-use nodenomad_client::Client;
+use nodenomad_client::{Client, ReadOptions};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_net::wire::{ShardSplit, SplitReply, admin_request::Body};
@@ -87,10 +87,12 @@ async fn wait_for_split(
 ) -> Result<(), Failure> {
     let begin = Instant::now();
     let (mut has_noted, mut missing) = (false, MissingReplicas::new(&[shard]));
+    let first_key = Key::from_name(at).ok();
     loop {
         let map = session::map(client).await.map_err(Failure::after_changes)?;
         if map.shards.iter().any(|known| known.shard == child.0) {
-            if client.get(at).await.is_ok() {
+            // Unlike `get`, this read also succeeds if the key holds a collection.
+            if client.get_many(first_key.as_slice(), &ReadOptions::default()).await.is_ok() {
                 return Ok(());
             }
         } else if job(client, shard).await?.is_none() {

@@ -81,6 +81,12 @@ impl TxnMemory {
         Ok(self.memory.as_ref().map_or(Ok(()), |memory| memory.try_grow(bytes))?)
     }
 
+    /// Shrinks the reservation to at most the total plus `transient_bytes`.
+    pub fn shrink(&self, transient_bytes: usize) {
+        let bytes = self.total_bytes().saturating_sub(self.reserved_by_others) + transient_bytes;
+        self.memory.iter().for_each(|memory| _ = memory.shrink(bytes));
+    }
+
     fn total_bytes(&self) -> usize {
         self.retained_bytes.load(Ordering::Relaxed) + WRITE_COPIES * self.written_bytes
     }

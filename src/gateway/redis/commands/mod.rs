@@ -13,6 +13,7 @@ pub mod strings;
 pub mod keys;
 pub mod fast_path;
 mod random_key;
+mod key_count;
 pub mod scan;
 pub mod scan_in_transaction;
 pub mod dispatch;

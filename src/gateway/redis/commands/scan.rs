@@ -8,18 +8,18 @@ use futures_util::future::ready;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::commands::random_key;
 use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
+use crate::commands::{key_count, random_key};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::number::parse_integer;
 use crate::reply::Reply;
-use nodenomad_client::{Client, Error, ListedKey, MemoryOutcome, RangeQuery, Txn};
+use nodenomad_client::{BatchOperation, Client, Error, ListedKey, RangeQuery};
 use nodenomad_gateway::memory::Reservation;
 use nodenomad_model::class::Writes;
 use nodenomad_model::collection::Kind;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::wire::{Delete, Operation, operation::Change};
+use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 
 pub use crate::commands::cursors::{CURSORS_MAX, CURSORS_MAX_BYTES, Cursors};
@@ -28,8 +28,8 @@ pub use crate::commands::cursors::{CURSORS_MAX, CURSORS_MAX_BYTES, Cursors};
 pub const COUNT_MAX: u64 = 10_000;
 const DEFAULT_COUNT: u64 = 10;
 pub const INVALID_CURSOR: &str = "ERR invalid cursor";
-/// The number of keys deleted per transaction. This many fit even if they have the maximum length.
-const DELETE_BATCH_KEYS: u64 = 2000;
+/// `FLUSHDB` waits for its deletes whenever they may take this much memory.
+const PENDING_DELETES_MAX_BYTES: usize = 16 << 20;
 
 /// The arguments of `SCAN`.
 pub struct ScanArgs {
@@ -105,7 +105,7 @@ impl ScanArgs {
     }
 }
 
-/// Collects keys, and reserves memory for the list and for the reply or writes that are built from it.
+/// Collects keys, and reserves memory for the list and for the reply that is built from it.
 async fn collect(
     mut keys: BoxStream<'_, Result<ListedKey, Error>>,
     memory: &Reservation,
@@ -134,9 +134,8 @@ pub async fn keys(
 }
 
 /// `DBSIZE`: the number of keys in a range.
-pub async fn count(client: &Client, range: KeyRange) -> Result<Reply, Error> {
-    let counted = client.keys(RangeQuery::new(range));
-    Ok(Reply::Integer(counted.try_fold(0, |count, _| async move { Ok(count + 1) }).await?))
+pub async fn count(client: &Client, range: KeyRange, exec: &Exec) -> Result<Reply, Error> {
+    Ok(Reply::Integer(key_count::count(client, range, exec).await? as i64))
 }
 
 /// `RANDOMKEY`: one of the keys in a range.
@@ -151,8 +150,11 @@ pub fn any_of(keys: &[ListedKey], rng: &Rng) -> Reply {
     Reply::bulk_or_nil(chosen.map(|listed| listed.key.clone()))
 }
 
-/// Deletes all keys in a range, one batch at a time. This is not atomic: other clients see the range empty
-/// gradually, and their concurrent writes may survive.
+/// Deletes all keys in a range of the client's database, in concurrent batches. This is not atomic: other clients see the
+/// range empty gradually, and their concurrent writes may survive.
+///
+/// The pages of collections are left to the garbage collector, as after `DEL`. Some may belong to a collection that
+/// survives, because it is being created or renamed.
 pub async fn remove_all(client: &Client, range: KeyRange, memory: &Reservation) -> Result<Reply, Error> {
     let classes = client.classes();
     if let Some(span) = classes.spans_in(&range).find(|span| span.owner.class.writes == Writes::Available) {
@@ -161,27 +163,18 @@ pub async fn remove_all(client: &Client, range: KeyRange, memory: &Reservation) 
             "ERR nothing was deleted, because the prefix `{prefix}` has writes=available; change its class first"
         )));
     }
-    let mut remaining = range;
-    loop {
-        let query = RangeQuery { limit: Some(DELETE_BATCH_KEYS), ..RangeQuery::new(remaining.clone()) };
-        let listed = memory.retry(|| collect(client.keys_and_pages(query.clone()), memory)).await?;
-        let keys: Vec<Key> = listed.iter().map(|item| remaining.start.sibling(&item.key)).collect();
-        let Some(last) = keys.last() else { return Ok(Reply::OK) };
-        remaining.start = last.successor();
-        let (in_memory, mut keys): (Vec<Key>, Vec<Key>) =
-            keys.into_iter().partition(|key| client.is_in_memory(key));
-        let change = Some(Change::Delete(Delete {}));
-        let delete = |key: &Key| Operation { key: key.to_bytes(), condition: None, change: change.clone() };
-        let deletes: Vec<Operation> = in_memory.iter().map(delete).collect();
-        for (key, outcome) in in_memory.into_iter().zip(client.memory_pipeline(&deletes).await) {
-            if matches!(outcome?, MemoryOutcome::OnDisk) {
-                keys.push(key);
-            }
+    let (mut keys, mut deletes, mut pending_bytes) =
+        (client.keys(RangeQuery::new(range)), client.batcher(), 0);
+    while let Some(ListedKey { key, .. }) = keys.try_next().await? {
+        pending_bytes += KEY_OVERHEAD_BYTES + WRITE_COPIES * key.len();
+        deletes.push(BatchOperation::Delete { key }).await?;
+        if pending_bytes > PENDING_DELETES_MAX_BYTES || memory.try_grow(pending_bytes).is_err() {
+            deletes.flush().await?;
+            pending_bytes = 0;
         }
-        let keys = &keys;
-        let work = |txn: Txn| async move { keys.iter().try_for_each(|key| txn.remove(key.clone())) };
-        client.txn(work).await?;
     }
+    deletes.flush().await?;
+    Ok(Reply::OK)
 }
 
 #[cfg(test)]

@@ -481,7 +481,7 @@ impl Session {
                 memory.retry(|| scan.run(client, range.clone(), &self.gateway.cursors, memory)).await
             }
             (Command::Keys, _) => memory.retry(|| scan::keys(client, range.clone(), &args[1], memory)).await,
-            (Command::Dbsize, _) => scan::count(client, range).await,
+            (Command::Dbsize, _) => scan::count(client, range, &self.gateway.host.exec()).await,
             (Command::Randomkey, _) => scan::random(client, range, &self.gateway.host.rng().fork()).await,
             (Command::Flushall, _) => {
                 for database in (0..Database::COUNT).filter_map(Database::new) {

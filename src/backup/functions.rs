@@ -7,7 +7,7 @@
 //! ## Invariants and what guards each
 //!
 //! - Restored functions can be called through every node, and existing libraries stay: guarded by
-//!   `process::redis::backups::a_full_restore_brings_back_functions`.
+//!   `redis::backups::a_full_restore_brings_back_functions`.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

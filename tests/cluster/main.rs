@@ -26,6 +26,7 @@ mod hidden_keyspace;
 mod idle;
 mod jobs;
 mod key_counts;
+mod large_collections;
 mod logs;
 mod many_shards;
 mod memory_tier;

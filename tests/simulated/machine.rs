@@ -84,6 +84,9 @@ struct Process {
 /// The tasks of a process. `None` once the process is dead.
 type Tasks = Rc<RefCell<Option<LocalSet>>>;
 
+/// The default size of a simulated WAL segment.
+pub(crate) const SEGMENT_BYTES: u64 = 512 << 10;
+
 /// Returns small limits, so that segment rolls, memtable flushes and cache misses happen within seconds.
 fn wal_options(segment_bytes: u64) -> WalOptions {
     WalOptions { segment_bytes, cache_bytes: 128 << 10, spare_segments: 1, ..WalOptions::default() }
@@ -116,7 +119,7 @@ impl Machine {
             lost: Cell::new(false),
             has_outbox: Cell::new(false),
             memory_bytes: Cell::new(16 << 30),
-            segment_bytes: Cell::new(512 << 10),
+            segment_bytes: Cell::new(SEGMENT_BYTES),
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
             labels: RefCell::default(),

@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::clock_freeze::ClockFreeze;
-use super::machine::{EPOCH_MS, EXEC, Machine};
+use super::machine::{EPOCH_MS, EXEC, Machine, SEGMENT_BYTES};
 use super::trace::Trace;
 
 /// The keys at which the key space is split initially.
@@ -51,6 +51,8 @@ pub struct World {
     pub outboxes: Cell<bool>,
     /// The labels of new machines.
     pub labels: RefCell<Vec<String>>,
+    /// The size of the WAL segments of new machines, which limits the size of an entry.
+    pub segment_bytes: Cell<u64>,
     clients: Cell<u64>,
 }
 
@@ -68,6 +70,7 @@ impl World {
             zone: RefCell::default(),
             outboxes: Cell::new(false),
             labels: RefCell::default(),
+            segment_bytes: Cell::new(SEGMENT_BYTES),
             clients: Cell::new(0),
         }
     }
@@ -115,6 +118,7 @@ impl World {
         // No two clocks agree.
         machine.wall.set_offset_ms(self.rng.between(0, 100) as i64 - 50);
         machine.supports.set(self.supports.get());
+        machine.segment_bytes.set(self.segment_bytes.get());
         machine.has_outbox.set(self.outboxes.get());
         machine.zone.replace(self.zone.borrow().clone());
         machine.labels.replace(self.labels.borrow().clone());

@@ -112,21 +112,25 @@ impl List<'_> {
         while begin < end && (found.len() as u64) < wanted {
             let next = begin.saturating_add(batch_size).min(end);
             let range = if from == End::First { begin..next } else { length - next..length - begin };
-            let entries = self.items.range(range.clone(), &mut self.pager)?;
-            // Read only values of the same length, because they may be in overflow pages.
-            let candidates = range.zip(&entries).filter(|(_, entry)| entry.value.len() == value.len() as u64);
-            let (positions, candidates): (Vec<u64>, Vec<&Value>) =
-                candidates.map(|(at, entry)| (at, &entry.value)).unzip();
-            let values = self.pager.values(candidates)?;
-            let same =
-                positions.into_iter().zip(values).filter(|(_, other)| other == value).map(|(at, _)| at);
+            let same = self.find_within(range, value)?;
             match from {
                 End::First => found.extend(same),
-                End::Last => found.extend(same.collect::<Vec<_>>().into_iter().rev()),
+                End::Last => found.extend(same.into_iter().rev()),
             }
             (begin, batch_size) = (next, batch_size * 2);
         }
         found.truncate(usize::try_from(wanted).unwrap_or(usize::MAX));
         Ok(found)
+    }
+
+    /// Returns the positions in `range` that hold `value`, in ascending order.
+    pub fn find_within(&mut self, range: Range<u64>, value: &Bytes) -> Result<Vec<u64>, CollectionError> {
+        let entries = self.items.range(range.clone(), &mut self.pager)?;
+        // Read only values of the same length, because they may be in overflow pages.
+        let candidates = range.zip(&entries).filter(|(_, entry)| entry.value.len() == value.len() as u64);
+        let (positions, candidates): (Vec<u64>, Vec<&Value>) =
+            candidates.map(|(at, entry)| (at, &entry.value)).unzip();
+        let values = self.pager.values(candidates)?;
+        Ok(positions.into_iter().zip(values).filter(|(_, other)| other == value).map(|(at, _)| at).collect())
     }
 }

@@ -108,6 +108,21 @@ impl RecordMap {
         Ok(entries.into_iter().map(|entry| entry.key).zip(values).collect())
     }
 
+    pub fn count(&self) -> u64 {
+        self.records.count()
+    }
+
+    /// Adds records of `source`, and takes over its counter, because the records contain numbers from it.
+    pub fn extend_from(
+        &mut self,
+        source: &RecordMap,
+        records: Vec<(Bytes, Bytes)>,
+        pager: &mut Pager,
+    ) -> Result<(), CollectionError> {
+        self.last_number = source.last_number;
+        records.into_iter().try_for_each(|(key, value)| self.put(key, value, pager))
+    }
+
     /// Removes the records whose keys are in this range.
     pub fn remove_range(&mut self, keys: &Range<Bytes>, pager: &mut Pager) -> Result<(), CollectionError> {
         let positions = self.positions(keys, pager)?;

@@ -30,6 +30,12 @@ pub struct SortedSet<'a> {
     by_name: NameIndex,
 }
 
+/// Bulk-loads a sorted set in two passes: first all members in the order of their scores, and then the same members
+/// in the order of [`SortedSet::scan`]. Each pass only appends to a tree, so it needs few pages in memory however
+/// large the set is. The builder can be finished and opened again at any point. Its head is that of a valid
+/// [`SortedSet`] once the first pass is complete and [`SortedSetBuilder::is_indexed`] holds.
+pub struct SortedSetBuilder<'a>(SortedSet<'a>);
+
 /// Encodes a score as 8 bytes that sort in numeric order. 0 and -0 have the same encoding.
 fn sortable(score: f64) -> u64 {
     assert!(!score.is_nan(), "a score must not be NaN");
@@ -60,17 +66,11 @@ impl<'a> Collection<'a> for SortedSet<'a> {
     const KIND: Kind = Kind::SortedSet;
 
     fn open(head: Option<&Bytes>, pages: Box<dyn Pages + 'a>) -> Result<Self, CollectionError> {
-        let (mut reader, pager) = decode_head(Self::KIND, head, pages)?;
-        let (mut by_score, mut by_name) = (Sequence::new(LAYOUT), NameIndex { tree: Tree::new(BY_NAME) });
-        if !reader.is_done() {
-            by_name.tree = Tree::read(BY_NAME, &mut reader)?;
-            by_score = Sequence::read(LAYOUT, &mut reader)?;
-        }
-        let expected = if by_score.is_inline() { 0 } else { by_score.count() };
-        if by_name.tree.count() != expected {
+        let decoded = SortedSetBuilder::open(head, pages)?;
+        if !decoded.is_indexed() {
             return Err(CollectionError::Damaged("the name index does not match the number of members"));
         }
-        Ok(SortedSet { pager, by_score, by_name })
+        Ok(decoded.0)
     }
 
     fn finish(mut self) -> Result<Changes, CollectionError> {
@@ -80,6 +80,52 @@ impl<'a> Collection<'a> for SortedSet<'a> {
             (false, false) => self.index()?,
             _ => {}
         }
+        self.encode()
+    }
+}
+
+impl<'a> Collection<'a> for SortedSetBuilder<'a> {
+    const KIND: Kind = Kind::SortedSet;
+
+    fn open(head: Option<&Bytes>, pages: Box<dyn Pages + 'a>) -> Result<Self, CollectionError> {
+        let (mut reader, pager) = decode_head(Self::KIND, head, pages)?;
+        let (mut by_score, mut by_name) = (Sequence::new(LAYOUT), NameIndex { tree: Tree::new(BY_NAME) });
+        if !reader.is_done() {
+            by_name.tree = Tree::read(BY_NAME, &mut reader)?;
+            by_score = Sequence::read(LAYOUT, &mut reader)?;
+        }
+        Ok(SortedSetBuilder(SortedSet { pager, by_score, by_name }))
+    }
+
+    fn finish(mut self) -> Result<Changes, CollectionError> {
+        self.0.by_score.balance(&mut self.0.pager)?;
+        self.0.encode()
+    }
+}
+
+impl SortedSetBuilder<'_> {
+    /// The first pass: appends a member that sorts after all earlier ones. Panics if `score` is NaN.
+    pub fn append(&mut self, member: &[u8], score: f64) -> Result<(), CollectionError> {
+        let SortedSet { pager, by_score, .. } = &mut self.0;
+        by_score.insert(by_score.count(), Entry { key: key_of(score, member), ..Entry::default() }, pager)
+    }
+
+    /// The second pass: adds a member to the name index. Panics if `score` is NaN.
+    pub fn index(&mut self, member: &[u8], score: f64) -> Result<(), CollectionError> {
+        let score = Value::Inline(Bytes::copy_from_slice(&sortable(score).to_be_bytes()));
+        self.0.by_name.put(member, score, &mut self.0.pager).map(drop)
+    }
+
+    /// Returns whether the name index is complete. A set that fits in its head needs no second pass.
+    pub fn is_indexed(&self) -> bool {
+        let expected = if self.0.by_score.is_inline() { 0 } else { self.0.by_score.count() };
+        self.0.by_name.tree.count() == expected
+    }
+}
+
+impl SortedSet<'_> {
+    /// Balances the name index and returns the writes. The members must be balanced already.
+    fn encode(mut self) -> Result<Changes, CollectionError> {
         self.by_name.tree.balance(&mut self.pager)?;
         if self.is_empty() {
             return Ok(self.pager.finish(None));
@@ -87,12 +133,10 @@ impl<'a> Collection<'a> for SortedSet<'a> {
         let mut rest = Vec::new();
         self.by_name.tree.write(&mut self.pager, &mut rest);
         self.by_score.write(&mut self.pager, &mut rest);
-        let head = encode_head(Self::KIND, &self.pager, rest);
+        let head = encode_head(Kind::SortedSet, &self.pager, rest);
         Ok(self.pager.finish(Some(head)))
     }
-}
 
-impl SortedSet<'_> {
     /// Returns the number of members.
     pub fn len(&self) -> u64 {
         self.by_score.count()

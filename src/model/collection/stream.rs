@@ -201,6 +201,18 @@ impl Stream<'_> {
         self.entries.remove(range, &mut self.pager)
     }
 
+    /// Returns the number of records in which the consumer groups are stored.
+    pub fn record_count(&self) -> u64 {
+        self.records.count()
+    }
+
+    /// Copies the records at these positions. Once `target` has received all records, it has the same groups,
+    /// consumers and pending entries as this stream. It must have had no groups of its own.
+    pub fn copy_records(&mut self, range: Range<u64>, target: &mut Stream) -> Result<(), CollectionError> {
+        let records = self.records.range(range, &mut self.pager)?;
+        target.records.extend_from(&self.records, records, &mut target.pager)
+    }
+
     /// Deletes entries by id and returns how many of them existed.
     pub fn delete(&mut self, ids: &[Id]) -> Result<u64, CollectionError> {
         let keys: Vec<Bytes> = ids.iter().map(|id| id.key()).collect();

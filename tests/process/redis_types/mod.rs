@@ -11,6 +11,7 @@ mod in_memory;
 mod random;
 mod value;
 mod groups;
+mod large;
 
 use std::collections::{BTreeMap, BTreeSet};
 

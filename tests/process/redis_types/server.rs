@@ -47,6 +47,11 @@ impl RespServer {
         RespServer { child: None, port, stream, input: Vec::new() }
     }
 
+    /// Allows for commands that take seconds even on an idle machine.
+    pub fn wait_for_slow_replies(&self) {
+        self.stream.set_read_timeout(Some(10 * TIMEOUT)).unwrap();
+    }
+
     /// Executes a command given as space-separated arguments.
     pub fn request(&mut self, line: &str) -> Value {
         self.send_line(line);

@@ -2,10 +2,11 @@
 
 use nodenomad::client::TRANSACTION_KEYS_MAX;
 use nodenomad::gateway::redis::collections::{arguments, range_removal, streams};
-use nodenomad::gateway::redis::commands::scan;
+use nodenomad::gateway::redis::commands::{keyspace, scan};
 use nodenomad::gateway::redis::connection::multi;
 use nodenomad::gateway::redis::connection::{mailbox, monitors, slow_log, tracking_table};
 use nodenomad::gateway::redis::notifications::publisher;
+use nodenomad::gateway::redis::txn::{remote_waiters, round};
 use nodenomad::gateway::redis::values::{budget, lcs};
 use nodenomad::gateway::redis::{self, memory_usage, request};
 use nodenomad::gateway::{OPERATION_TIMEOUT, memory, tls};
@@ -110,6 +111,18 @@ pub fn rows() -> Vec<Row> {
             "node::pubsub::turns::turns_on_too_many_keys_are_granted_without_a_queue",
         ),
         (
+            "blocked clients that one commit serves; the size of their arguments or replies",
+            format!("{}; {}", round::ROUND_CLIENTS, bytes(round::ROUND_BYTES)),
+            "the next commit serves the others",
+            "process::redis::blocked_clients::many_blocked_clients_share_a_commit_and_keep_their_order",
+        ),
+        (
+            "time for which a node leaves elements to an older blocked client of an unresponsive node",
+            duration(remote_waiters::YIELD_TIMEOUT),
+            "the node serves its own clients",
+            "process::redis::blocked_clients::the_clients_of_all_nodes_get_their_share",
+        ),
+        (
             "random elements returned by a command that allows repeats; their total size",
             format!("{}; {}", arguments::SAMPLE_MAX, bytes(arguments::SAMPLE_MAX_BYTES)),
             "rejected",
@@ -144,10 +157,16 @@ pub fn rows() -> Vec<Row> {
             "gateway::redis::collections::long_backlog_is_delivered_in_parts",
         ),
         (
-            "entries that remain when a trim or range removal copies the remainder of a collection",
-            format!("{}, and a quarter of the removed entries", range_removal::COPIED_MAX),
-            "the range is removed in place, within the limits of a transaction",
-            "gateway::redis::collections::long_ranges_are_removed_by_copying_the_remainder",
+            "pages that a trim or range removal changes in place",
+            range_removal::IN_PLACE_MAX.to_string(),
+            "the remaining entries are copied instead",
+            "process::redis_types::large::long_removals_from_lists_and_streams_leave_the_right_entries",
+        ),
+        (
+            "duration of the copy of a collection, by `RENAME`, `MOVE`, `COPY` or a removal",
+            format!("`retention_ms`, and at most {}", duration(keyspace::STAGING_TIMEOUT)),
+            "an error; nothing is changed",
+            NO_TEST,
         ),
         (
             "scan cursors per node",

@@ -6,12 +6,16 @@ use crate::collections::arguments::{
     count_option, counted_keys, index_range, integer_arg, integer_at_least, is_keyword, pop_count,
     signed_count, syntax_error, wrong_arity,
 };
-use crate::collections::range_removal::trim_list;
+use crate::collections::range_removal::{DeferredRemoval, ItemSearch, Removal, remove_items, trim_list};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::reply::Reply;
 use nodenomad_model::collection::list::List;
 use nodenomad_model::collection::{Collection, End};
+
+/// `LREM` itself examines at most this many items, and (below) bytes. It defers a longer search.
+const SEARCH_ITEMS_MAX: u64 = 4096;
+const SEARCH_BYTES: u64 = 4 << 20;
 
 /// Executes a list command.
 pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
@@ -200,17 +204,19 @@ fn remove(key: &Bytes, count: i64, item: &Bytes, keys: &mut WriteBuffer) -> Resu
     let mut list: List = keys.open(key)?;
     let end = if count < 0 { End::Last } else { End::First };
     let limit = if count == 0 { u64::MAX } else { count.unsigned_abs() };
-    let mut found = list.find(item, end, limit, u64::MAX)?;
-    if found.is_empty() {
-        return Ok(Reply::Integer(0));
+    let examined = match keys.can_defer() {
+        true => SEARCH_ITEMS_MAX.min(SEARCH_BYTES / (item.len() as u64).max(1)),
+        false => u64::MAX,
+    };
+    let (found, length) = (list.find(item, end, limit, examined)?, list.len());
+    let removed = found.len() as u64;
+    if removed < limit && examined < length {
+        drop(list);
+        keys.defer(key, DeferredRemoval::Search(ItemSearch::new(item.clone(), end, limit, length)));
+    } else if removed > 0 {
+        keys.update(key, remove_items(list, found)?)?;
     }
-    // Remove from the back, so that the remaining indexes stay valid.
-    found.sort_unstable();
-    for at in found.iter().rev() {
-        list.remove(*at..at + 1)?;
-    }
-    keys.update(key, list.finish()?)?;
-    Ok(Reply::Integer(found.len() as i64))
+    Ok(Reply::Integer(removed as i64))
 }
 
 fn trim(key: &Bytes, first: i64, last: i64, keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
@@ -220,8 +226,11 @@ fn trim(key: &Bytes, first: i64, last: i64, keys: &mut WriteBuffer) -> Result<Re
     if kept.is_empty() && length > 0 {
         drop(list);
         keys.remove(key);
+    } else if keys.must_defer(length - kept.end.saturating_sub(kept.start)) {
+        drop(list);
+        keys.defer(key, DeferredRemoval::Known(Removal::ItemsOutside(kept)));
     } else if kept != (0..length) {
-        trim_list(list, kept, keys)?.write(key, keys)?;
+        keys.update(key, trim_list(list, kept)?)?;
     }
     Ok(Reply::OK)
 }

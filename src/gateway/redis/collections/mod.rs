@@ -4,9 +4,10 @@
 //! only on that data and on the time and random seed in [`CommandContext`], so executing it again gives the
 //! same result.
 
+pub mod range_removal;
+pub mod rebuild;
 pub mod view;
 pub mod arguments;
-pub mod range_removal;
 pub mod hashes;
 pub mod lists;
 pub mod sets;
@@ -205,11 +206,9 @@ mod tests {
     use super::*;
     use crate::collections::arguments::{SAMPLE_MAX, SAMPLE_MAX_BYTES};
     use crate::collections::streams::groups::DELIVERED_MAX;
-    use crate::collections::view::{KeyContent, KeyRow, KeyWrite, MemoryView};
-    use nodenomad_model::collection::list::List;
-    use nodenomad_model::collection::sorted_set::SortedSet;
+    use crate::collections::view::{KeyRow, KeyWrite, MemoryView};
     use nodenomad_model::collection::stream::{Id, Stream};
-    use nodenomad_model::collection::{Changes, Collection, End, Sizes};
+    use nodenomad_model::collection::{Changes, Collection, Sizes};
 
     const CONTEXT: CommandContext = CommandContext { now_ms: 1_700_000_000_000, seed: 1 };
 
@@ -323,66 +322,6 @@ mod tests {
                 .try_for_each(|ms| stream.append(Id { ms, sequence: 0 }, &["f".into(), "v".into()]))?;
             Ok(stream.finish()?)
         })
-    }
-
-    /// Runs a removal on `k`, and checks that it reads few pages and keeps the TTL. Each pair of `queries` runs
-    /// before and after the removal, and must have equal replies.
-    fn assert_removed_by_copying(memory: &mut MemoryView, line: &str, reply: Reply, queries: [[&str; 2]; 2]) {
-        let expected = queries.map(|[before, _]| run_line(memory, before));
-        let args: Vec<Bytes> = line.split(' ').map(|arg| Bytes::from(arg.to_owned())).collect();
-        let mut pages = 0;
-        memory.is_cold = true;
-        let found = loop {
-            match run(find(&args[0]).unwrap(), &args, memory, CONTEXT) {
-                Err(AttemptError::Missing(missing)) => {
-                    pages += missing.len();
-                    memory.read(missing);
-                }
-                result => break result,
-            }
-        };
-        memory.is_cold = false;
-        assert_eq!((found, queries.map(|[_, after]| run_line(memory, after))), (Ok(reply), expected));
-        let row = memory.row(&args[1]).ok().flatten().unwrap();
-        assert!(row.expires_at_ms == Some(5) && pages < 40, "{line}: {pages} pages");
-        // A new generation numbers its pages from the start.
-        let KeyContent::Collection { head, .. } = row.content else { panic!("{row:?}") };
-        assert!(head[1] < 40, "{line}");
-    }
-
-    #[test]
-    fn long_ranges_are_removed_by_copying_the_remainder() {
-        let count = range_removal::IN_PLACE_MAX + 1000;
-        let memory = &mut filled(|keys| {
-            let mut list: List = keys.create()?;
-            (0..count).try_for_each(|n| list.push(End::Last, n.to_string().into()))?;
-            Ok(list.finish()?)
-        });
-        let queries = [["LRANGE k 500 999", "LRANGE k 0 -1"], ["LINDEX k 999", "LINDEX k 499"]];
-        assert_removed_by_copying(memory, "LTRIM k 500 999", Reply::OK, queries);
-
-        let memory = &mut filled(|keys| {
-            let mut set: SortedSet = keys.create()?;
-            (0..count).try_for_each(|n| set.put(&n.to_string().into(), n as f64).map(drop))?;
-            Ok(set.finish()?)
-        });
-        let queries = [["ZRANGE k -100 -1", "ZRANGE k 100 -1"], ["ZMSCORE k 0 99 x", "ZMSCORE k 0 99 100"]];
-        let removed = Reply::Integer(count as i64 - 200);
-        assert_removed_by_copying(memory, "ZREMRANGEBYRANK k 100 -101", removed, queries);
-
-        let memory = &mut long_stream(count);
-        for line in [
-            "XGROUP CREATE k idle $",
-            "XGROUP CREATE k g 0",
-            "XREADGROUP GROUP g b COUNT 90 STREAMS k >",
-            "XCLAIM k g a 0 7 IDLE 50",
-        ] {
-            assert!(!matches!(run_line(memory, line), Reply::Error(_)), "{line}");
-        }
-        let queries = [["XREVRANGE k + - COUNT 300", "XREVRANGE k + -"], ["XPENDING k g - + 100"; 2]];
-        assert_removed_by_copying(memory, "XTRIM k MAXLEN 300", Reply::Integer(count as i64 - 300), queries);
-        assert_eq!(run_line(memory, "XGROUP DELCONSUMER k g b"), Reply::Integer(89));
-        assert_eq!(run_line(memory, "XGROUP DESTROY k idle"), Reply::Integer(1));
     }
 
     #[test]

@@ -1,119 +1,157 @@
-//! Removes a range of any length from a collection, by copying the remainder if that is much smaller.
+//! The removals whose size the arguments do not bound: `LTRIM`, `LREM`, `ZREMRANGEBY…` and the trimming of streams.
 //!
-//! Removing in place deletes each page in the transaction, which has a limit on its rows. A copy writes only the
-//! remaining entries, as a new generation of the collection. The pages of the old generation are then
-//! garbage-collected in the background, as after `DEL`. Either way the removal is atomic.
+//! A command removes a few entries itself. It *defers* a larger removal to its transaction, which can read pages
+//! without keeping them. The transaction removes the entries in place if that fits within its limits, and otherwise
+//! copies the remaining entries to a new generation ([`super::rebuild`]). Either way the removal is atomic.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::collections::view::{CommandError, WriteBuffer, collect_all};
-use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
 use nodenomad_model::collection::list::List;
 use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Changes, Collection, End};
+use nodenomad_model::collection::stream::Stream;
+use nodenomad_model::collection::{Changes, Collection, CollectionError, End, Pages};
 
-/// Up to this many entries are removed in place. They fit in a transaction even if each has its own page.
+/// A command removes up to this many entries itself.
+pub const IMMEDIATE_MAX: u64 = 256;
+/// A removal in place changes at most this many pages, which leaves room in its transaction.
 pub const IN_PLACE_MAX: u64 = 90_000;
-/// The maximum number of entries to copy.
-pub const COPIED_MAX: u64 = 250_000;
-/// A copy writes the bytes of its entries, and a removal in place does not. So a copy must have this many times
-/// fewer entries.
+/// A copy writes the bytes of its entries, and a removal in place does not. So a copy is cheaper only if it has this
+/// many times fewer entries.
 const COPY_COST: u64 = 4;
 
-/// The writes that remove a range.
+/// What a command leaves to its transaction.
+#[derive(Clone, Debug)]
+pub enum DeferredRemoval {
+    Known(Removal),
+    /// The reply is the number of matches.
+    Search(ItemSearch),
+}
+
+/// The entries to remove from a collection.
+#[derive(Clone, Debug)]
 pub enum Removal {
-    InPlace(Changes),
-    Copied(Changes),
+    /// The items of a list that are outside these positions.
+    ItemsOutside(Range<u64>),
+    Items(Matches),
+    /// The members of a sorted set at these positions.
+    Members(Range<u64>),
+    /// This many of the oldest entries of a stream.
+    OldestEntries(u64),
+}
+
+/// The items of a list that `LREM` removes.
+#[derive(Clone, Debug, Default)]
+pub struct Matches {
+    pub item: Bytes,
+    pub count: u64,
+    /// The positions from the first match to the last.
+    pub span: Range<u64>,
+    /// Incomplete if there are more than [`IN_PLACE_MAX`] matches.
+    positions: Vec<u64>,
+}
+
+/// A search of a list that examines a bounded number of items at a time.
+#[derive(Clone, Debug)]
+pub struct ItemSearch {
+    pub matches: Matches,
+    from: End,
+    wanted: u64,
+    unexamined: Range<u64>,
 }
 
 impl Removal {
-    pub fn write(self, key: &Bytes, keys: &mut WriteBuffer) -> Result<(), CommandError> {
+    /// Whether a removal in place is worth trying.
+    pub fn may_suit_in_place(&self, head: &Bytes, pages: impl Pages) -> Result<bool, CollectionError> {
+        let (head, pages) = (Some(head), Box::new(pages));
+        let (removed, total) = match self {
+            Removal::Items(matches) => return Ok(matches.count <= IN_PLACE_MAX),
+            Removal::ItemsOutside(kept) => {
+                let length = List::open(head, pages)?.len();
+                (length - (kept.end - kept.start), length)
+            }
+            Removal::Members(removed) => (removed.end - removed.start, SortedSet::open(head, pages)?.len()),
+            Removal::OldestEntries(removed) => {
+                let stream = Stream::open(head, pages)?;
+                (*removed, stream.len().saturating_add(stream.record_count()))
+            }
+        };
+        Ok(removed <= IN_PLACE_MAX || total - removed > removed / COPY_COST)
+    }
+
+    /// Returns the writes that remove the entries in place. Requires [`Removal::may_suit_in_place`].
+    pub fn in_place(&self, head: &Bytes, pages: impl Pages) -> Result<Changes, CollectionError> {
+        let (head, pages) = (Some(head), Box::new(pages));
         match self {
-            Removal::InPlace(changes) => keys.update(key, changes),
-            Removal::Copied(changes) => keys.replace_keeping_ttl(key, changes),
+            Removal::ItemsOutside(kept) => trim_list(List::open(head, pages)?, kept.clone()),
+            Removal::Items(Matches { positions, .. }) => {
+                let mut list = List::open(head, pages)?;
+                // Request the leaves together. A search for the empty item reads no overflow pages.
+                let leaves = positions.iter().map(|at| list.find_within(*at..at + 1, &Bytes::new()));
+                leaves.filter_map(Result::err).last().map_or(Ok(()), Err)?;
+                remove_items(list, positions.clone())
+            }
+            Removal::Members(removed) => {
+                let mut set = SortedSet::open(head, pages)?;
+                set.remove_range(removed.clone())?;
+                set.finish()
+            }
+            Removal::OldestEntries(removed) => {
+                let mut stream = Stream::open(head, pages)?;
+                stream.remove(0..*removed)?;
+                stream.finish()
+            }
         }
     }
-}
-
-fn is_copy_cheaper(removed: u64, kept: u64) -> bool {
-    removed > IN_PLACE_MAX && kept <= COPIED_MAX.min(removed / COPY_COST)
 }
 
 /// Removes the items of a list that are outside `kept`.
-pub fn trim_list(mut list: List, kept: Range<u64>, keys: &WriteBuffer) -> Result<Removal, CommandError> {
-    let (length, kept_count) = (list.len(), kept.end - kept.start);
-    if !is_copy_cheaper(length - kept_count, kept_count) {
-        list.remove(kept.end..length)?;
-        list.remove(0..kept.start)?;
-        return Ok(Removal::InPlace(list.finish()?));
-    }
-    let mut copy: List = keys.create()?;
-    list.range(kept)?.into_iter().try_for_each(|item| copy.push(End::Last, item))?;
-    Ok(Removal::Copied(copy.finish()?))
+pub fn trim_list(mut list: List, kept: Range<u64>) -> Result<Changes, CollectionError> {
+    list.remove(kept.end..list.len())?;
+    list.remove(0..kept.start)?;
+    list.finish()
 }
 
-/// Removes the members of a sorted set at these positions.
-pub fn remove_members(
-    mut set: SortedSet,
-    removed: Range<u64>,
-    keys: &WriteBuffer,
-) -> Result<Removal, CommandError> {
-    let (length, removed_count) = (set.len(), removed.end - removed.start);
-    if !is_copy_cheaper(removed_count, length - removed_count) {
-        set.remove_range(removed)?;
-        return Ok(Removal::InPlace(set.finish()?));
-    }
-    let mut copy: SortedSet = keys.create()?;
-    let kept = collect_all([set.range(0..removed.start), set.range(removed.end..length)])?;
-    for (member, score) in kept.into_iter().flatten() {
-        copy.put(&member, score)?;
-    }
-    Ok(Removal::Copied(copy.finish()?))
+/// Removes the items of a list at these positions.
+pub fn remove_items(mut list: List, mut positions: Vec<u64>) -> Result<Changes, CollectionError> {
+    // Remove from the back, so that the remaining positions stay valid.
+    positions.sort_unstable();
+    positions.into_iter().rev().try_for_each(|at| list.remove(at..at + 1))?;
+    list.finish()
 }
 
-/// Removes the `removed` oldest entries of a stream.
-pub fn trim_stream(mut stream: Stream, removed: u64, keys: &WriteBuffer) -> Result<Removal, CommandError> {
-    let kept = stream.len() - removed;
-    // The first check avoids reading the groups for an ordinary trim.
-    if !is_copy_cheaper(removed, kept) || !is_copy_cheaper(removed, kept + group_records(&mut stream)?) {
-        stream.remove(0..removed)?;
-        return Ok(Removal::InPlace(stream.finish()?));
+impl ItemSearch {
+    /// Starts a search for up to `wanted` occurrences of `item` in a list of this length.
+    pub fn new(item: Bytes, from: End, wanted: u64, length: u64) -> ItemSearch {
+        ItemSearch { matches: Matches { item, ..Matches::default() }, from, wanted, unexamined: 0..length }
     }
-    let mut copy: Stream = keys.create()?;
-    for (id, fields) in stream.range(removed..stream.len())? {
-        if id <= copy.last {
-            return Err(CommandError::Damaged("the entries of a stream are out of order"));
+
+    pub fn is_finished(&self) -> bool {
+        self.unexamined.is_empty() || self.matches.count == self.wanted
+    }
+
+    /// Examines up to `count` further items. Changes nothing if it fails.
+    pub fn step(&mut self, head: &Bytes, pages: impl Pages, count: u64) -> Result<(), CollectionError> {
+        let (Range { start, end }, matches) = (self.unexamined.clone(), &mut self.matches);
+        let count = count.min(end - start);
+        let (examined, rest) = match self.from {
+            End::First => (start..start + count, start + count..end),
+            End::Last => (end - count..end, start..end - count),
+        };
+        let mut found = List::open(Some(head), Box::new(pages))?.find_within(examined, &matches.item)?;
+        if self.from == End::Last {
+            found.reverse();
         }
-        copy.append(id, &fields)?;
+        for at in found.into_iter().take(usize::try_from(self.wanted - matches.count).unwrap_or(usize::MAX)) {
+            matches.span = match matches.count {
+                0 => at..at + 1,
+                _ => matches.span.start.min(at)..matches.span.end.max(at + 1),
+            };
+            matches.count += 1;
+            matches.positions.extend((matches.count <= IN_PLACE_MAX).then_some(at));
+        }
+        self.unexamined = rest;
+        Ok(())
     }
-    (copy.last, copy.last_deleted, copy.added) = (stream.last, stream.last_deleted, stream.added);
-    collect_all(stream.groups()?.iter().map(|group| copy_group(&mut stream, group, &mut copy)))?;
-    Ok(Removal::Copied(copy.finish()?))
-}
-
-/// The number of consumers and pending entries in all groups.
-fn group_records(stream: &mut Stream) -> Result<u64, CommandError> {
-    let groups = stream.groups()?;
-    let counts = groups.iter().flat_map(|it| [stream.consumer_count(it), stream.pending_count(it, None)]);
-    Ok(collect_all(counts)?.into_iter().sum())
-}
-
-fn copy_group(stream: &mut Stream, group: &Group, copy: &mut Stream) -> Result<(), CommandError> {
-    let new_group = copy.create_group(group.name(), group.last_delivered, group.entries_read)?;
-    let new_group = new_group.ok_or(CommandError::Damaged("two consumer groups have the same name"))?;
-    let consumers = stream.consumers(group)?;
-    let all = Id::default()..=Id::MAX;
-    let lists =
-        consumers.iter().map(|it| stream.pending_range(group, Some(it.number()), all.clone(), u64::MAX));
-    for (consumer, pending) in consumers.iter().zip(collect_all(lists)?) {
-        let (mut new, _) = copy.ensure_consumer(&new_group, consumer.name(), consumer.seen_ms)?;
-        new.active_ms = consumer.active_ms;
-        copy.update_consumer(&new_group, &new)?;
-        let renumbered = pending.into_iter().map(|entry| PendingEntry { consumer: new.number(), ..entry });
-        copy.put_pending(&new_group, &renumbered.collect::<Vec<_>>())?;
-    }
-    Ok(())
 }

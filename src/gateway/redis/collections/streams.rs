@@ -11,7 +11,7 @@ mod info;
 use bytes::Bytes;
 
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, wrong_arity};
-use crate::collections::range_removal::trim_stream;
+use crate::collections::range_removal::{DeferredRemoval, Removal};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry};
 use crate::reply::Reply;
@@ -59,8 +59,12 @@ pub fn run(
             let trim = options.trim()?.ok_or_else(syntax_error)?;
             let mut stream: Stream = keys.open(key)?;
             let removed = trim.count(&mut stream)?;
-            if removed > 0 {
-                trim_stream(stream, removed, keys)?.write(key, keys)?;
+            if keys.must_defer(removed) {
+                drop(stream);
+                keys.defer(key, DeferredRemoval::Known(Removal::OldestEntries(removed)));
+            } else if removed > 0 {
+                stream.remove(0..removed)?;
+                keys.update(key, stream.finish()?)?;
             }
             Ok(Reply::Integer(removed as i64))
         }
@@ -143,7 +147,12 @@ fn add(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Resu
     }
     stream.append(id, fields)?;
     let removed = trim.map_or(Ok(0), |trim| trim.count(&mut stream))?;
-    trim_stream(stream, removed, keys)?.write(key, keys)?;
+    let is_deferred = keys.must_defer(removed);
+    stream.remove(0..if is_deferred { 0 } else { removed })?;
+    keys.update(key, stream.finish()?)?;
+    if is_deferred {
+        keys.defer(key, DeferredRemoval::Known(Removal::OldestEntries(removed)));
+    }
     Ok(id_reply(id))
 }
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::collections::range_removal::{DeferredRemoval, IMMEDIATE_MAX};
 use crate::reply::Reply;
 use nodenomad_model::collection::{self, Changes, Collection, Kind, PageNumber, Pages, Sizes};
 
@@ -74,6 +75,14 @@ pub trait KeyView {
     fn sizes(&self) -> Sizes {
         Sizes::default()
     }
+
+    /// Whether the view accepts [`KeyView::defer`]. Otherwise commands remove any number of entries themselves.
+    fn can_defer(&self) -> bool {
+        false
+    }
+
+    /// Takes over a removal, which must be executed before the next command.
+    fn defer(&mut self, _key: Bytes, _removal: DeferredRemoval) {}
 }
 
 /// Why a command ends early.
@@ -121,6 +130,7 @@ pub struct WriteBuffer<'v> {
     view: &'v dyn KeyView,
     written: BTreeMap<Bytes, KeyWrite>,
     missing: RefCell<BTreeSet<MissingRow>>,
+    deferred: Option<(Bytes, DeferredRemoval)>,
 }
 
 /// Runs `work`, and applies its writes only if it succeeds. A rejected command returns its error as a reply.
@@ -132,15 +142,17 @@ pub fn attempt(
     view: &mut dyn KeyView,
     work: impl FnOnce(&mut WriteBuffer) -> Result<Reply, CommandError>,
 ) -> Result<Reply, AttemptError> {
-    let mut buffer = WriteBuffer { view, written: BTreeMap::new(), missing: RefCell::default() };
+    let mut buffer =
+        WriteBuffer { view, written: BTreeMap::new(), missing: RefCell::default(), deferred: None };
     let reply = match work(&mut buffer) {
         Ok(reply) => reply,
         Err(CommandError::Rejected(reply)) => return Ok(reply),
         Err(CommandError::Missing) => return Err(AttemptError::Missing(buffer.missing.take())),
         Err(CommandError::Damaged(reason)) => return Err(AttemptError::Damaged(reason)),
     };
-    let written = buffer.written;
+    let WriteBuffer { written, deferred, .. } = buffer;
     written.into_iter().for_each(|(key, written)| view.write(key, written));
+    deferred.into_iter().for_each(|(key, removal)| view.defer(key, removal));
     Ok(reply)
 }
 
@@ -206,12 +218,18 @@ impl WriteBuffer<'_> {
         self.written.insert(key.clone(), KeyWrite { row: Some(row), is_new: true, pages });
     }
 
-    /// Like [`WriteBuffer::replace`], for a collection that is a modified copy of the key's value.
-    pub fn replace_keeping_ttl(&mut self, key: &Bytes, changes: Changes) -> Result<(), CommandError> {
-        let expires_at_ms = self.row(key)?.and_then(|row| row.expires_at_ms);
-        let row = changes.head.map(|head| KeyRow { content: content(head), expires_at_ms });
-        self.written.insert(key.clone(), KeyWrite { row, is_new: true, pages: changes.pages });
-        Ok(())
+    pub fn can_defer(&self) -> bool {
+        self.view.can_defer()
+    }
+
+    /// Whether a command must leave the removal of this many entries to [`WriteBuffer::defer`].
+    pub fn must_defer(&self, entries: u64) -> bool {
+        entries > IMMEDIATE_MAX && self.can_defer()
+    }
+
+    /// Leaves a removal to the view, which executes it after the command's other writes.
+    pub fn defer(&mut self, key: &Bytes, removal: DeferredRemoval) {
+        self.deferred = Some((key.clone(), removal));
     }
 
     pub fn remove(&mut self, key: &Bytes) {

@@ -13,13 +13,19 @@ mod listing;
 pub mod old_snapshot;
 mod other_databases;
 pub mod read_ahead;
+mod loaded_pages;
+mod trial;
+mod staging;
+mod large_removal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use crate::collections::range_removal::DeferredRemoval;
 use crate::collections::view::{AttemptError, KeyContent, KeyRow, KeyView, KeyWrite, MissingRow, NotLoaded};
 use crate::collections::{self, CommandContext};
 use crate::command_table::CommandEntry;
@@ -41,6 +47,9 @@ use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::rng::Rng;
+
+pub use staging::STAGING_TIMEOUT;
+use trial::Trial;
 
 /// The number of keys in one read request.
 const READ_BATCH_KEYS: usize = 64;
@@ -73,6 +82,14 @@ struct Savepoint {
 pub struct NestedSavepoint {
     outer: Savepoint,
     returned_bytes: usize,
+}
+
+/// A generation whose pages were written ahead of the transaction.
+struct StagedGeneration {
+    pages: KeyRange,
+    /// A timestamp that covers those writes.
+    staged_at: Timestamp,
+    started_at: Instant,
 }
 
 /// Work to do after a transaction commits.
@@ -113,6 +130,10 @@ pub struct Keyspace {
     written: BTreeMap<Bytes, Option<StoredValue>>,
     pages: BTreeMap<Key, Option<Bytes>>,
     in_other_databases: BTreeMap<Key, Option<StoredValue>>,
+    staged: Vec<StagedGeneration>,
+    /// What the command that has just run leaves to do.
+    deferred: Option<Box<(Bytes, DeferredRemoval)>>,
+    trial: Trial,
     savepoint: Savepoint,
     pub usage: TxnMemory,
     /// Set while keyspace notifications are on.
@@ -173,6 +194,9 @@ impl Keyspace {
             written: BTreeMap::new(),
             pages: BTreeMap::new(),
             in_other_databases: BTreeMap::new(),
+            staged: Vec::new(),
+            deferred: None,
+            trial: Trial::Off,
             savepoint: Savepoint::default(),
             usage: TxnMemory::default(),
             journal: None,
@@ -232,6 +256,9 @@ impl Keyspace {
         keys.retain(|key| !self.found.contains_key(key));
         keys.sort_unstable();
         keys.dedup();
+        if !self.staged.is_empty() {
+            Box::pin(self.read_staged(&mut keys)).await?;
+        }
         for chunk in keys.chunks(READ_BATCH_KEYS) {
             self.snapshot_ms().await?;
             // Boxed, because most commands find their rows prefetched and need not carry this future.
@@ -338,33 +365,6 @@ impl Keyspace {
         self.savepoint.pages.entry(key).or_insert(before);
     }
 
-    /// Copies a value to another key, in any database. For a collection, the cost is proportional to its size.
-    pub async fn copy(&mut self, from: &Bytes, target: Key, stored: StoredValue) -> Result<(), Error> {
-        let (Some(old), Some((_, head))) = (stored.generation(), stored.collection()) else {
-            self.put_at(target, stored);
-            return Ok(());
-        };
-        let (source, new) = (self.database.key(from)?, self.rng.number());
-        if may_have_pages(&head) {
-            let range = source.pages(old);
-            self.now_ms().await?;
-            let stored_pages =
-                Box::pin(async { self.txn.snapshot().await?.pages(range.clone()).await }).await?;
-            let own = self.pages.keys().filter(|key| range.contains(key)).cloned();
-            let all: BTreeSet<Key> = stored_pages.into_iter().chain(own).collect();
-            self.read(all.iter().filter(|key| !self.pages.contains_key(*key)).cloned().collect()).await?;
-            for key in all {
-                let page = self.page_at(&key);
-                if let (Some(page), Some(number)) = (page, key.page_number()) {
-                    self.write_page(target.page(new, number), Some(page));
-                }
-            }
-        }
-        let value = [&head[..], &new.to_be_bytes()].concat();
-        self.put_at(target, StoredValue { value: value.into(), ..stored });
-        Ok(())
-    }
-
     fn page_at(&self, key: &Key) -> Option<Bytes> {
         match self.pages.get(key) {
             Some(own) => own.clone(),
@@ -401,11 +401,16 @@ impl Keyspace {
         let context = CommandContext { now_ms, seed: self.rng.number() };
         loop {
             let result = attempt(entry, args, self, context);
+            // Taken before anything can fail, or the next job of the batch would execute the removal.
+            let deferred = self.deferred.take();
             for (key, page) in std::mem::take(self.cache_hits.get_mut()) {
                 self.keep_cached(key, page)?;
             }
             let missing = match result {
-                Ok(reply) => return Ok(reply),
+                Ok(reply) => {
+                    let Some(deferred) = deferred else { return Ok(reply) };
+                    return Box::pin(self.remove_deferred(entry.command, *deferred, reply)).await;
+                }
                 Err(AttemptError::Missing(missing)) => missing,
                 Err(AttemptError::Damaged(reason)) => return Ok(corruption_reply(reason)),
             };
@@ -545,6 +550,7 @@ impl Keyspace {
 
     /// Passes all buffered writes to the transaction.
     pub async fn finish(self) -> Result<PostCommit, Error> {
+        self.staged.iter().try_for_each(|staged| staging::check_deadline(staged.started_at))?;
         let (mut garbage, mut ready_keys, mut page_writes) = (Vec::new(), Vec::new(), Vec::new());
         let mut rows = Vec::with_capacity(self.written.len());
         for (name, stored) in &self.written {
@@ -634,5 +640,13 @@ impl KeyView for Keyspace {
             }
         });
         self.write_row(&name, stored);
+    }
+
+    fn can_defer(&self) -> bool {
+        true
+    }
+
+    fn defer(&mut self, name: Bytes, removal: DeferredRemoval) {
+        self.deferred = Some(Box::new((name, removal)));
     }
 }

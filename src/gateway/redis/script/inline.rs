@@ -8,7 +8,7 @@
 //! |---|---|
 //! | finishes | its writes and its reply stand |
 //! | reaches a command that needs a row from the cluster | the row is read, the writes are rolled back, and the script runs inline again, a few times at most |
-//! | exceeds a limit, raises an error, or is about to do what cannot be rolled back | the writes are rolled back, and the script runs on a blocking thread |
+//! | exceeds a limit, raises an error, or is about to do what takes long or cannot be rolled back | the writes are rolled back, and the script runs on a blocking thread |
 //!
 //! All attempts see the same snapshot, and the rows that they read stay in the transaction's read set. So a client
 //! cannot tell which way its script took.
@@ -67,6 +67,7 @@ pub async fn run(
     if invocation.code.backoff().should_try() {
         for _ in 0..ATTEMPTS_MAX {
             let savepoint = commands.keys.set_nested_savepoint();
+            commands.keys.begin_trial();
             let result = attempt(engine, invocation, &mut commands, random);
             let is_finished = result.is_ok();
             let next = match result {
@@ -77,10 +78,14 @@ pub async fn run(
                 }
                 Err(Obstacle::NeedsThread) => {
                     commands.keys.end_nested_savepoint(savepoint, false);
+                    commands.keys.end_trial();
                     break;
                 }
             };
             commands.keys.end_nested_savepoint(savepoint, is_finished);
+            if commands.keys.end_trial() {
+                break;
+            }
             if let Some(result) = next {
                 return result;
             }

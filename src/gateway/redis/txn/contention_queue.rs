@@ -258,6 +258,8 @@ impl ContentionQueues {
         }
         let results = match result {
             Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),
+            // The job that keeps conflicting may be a long copy, and the others may succeed without it.
+            Err(Error::Conflict(_)) if jobs.len() > 1 => vec![None; jobs.len()],
             Err(error) if jobs.len() > 1 && may_be_job_specific(&error) => vec![None; jobs.len()],
             Err(error) => vec![Some(Err(error)); jobs.len()],
         };

@@ -35,7 +35,7 @@ pub struct RowBudget(Arc<Semaphore>);
 
 /// A commit timestamp, and some rows as of that timestamp.
 #[derive(Default)]
-pub struct Base {
+pub struct CommittedRows {
     pub at: Timestamp,
     pub rows: Rows,
     _memory: Option<OwnedSemaphorePermit>,
@@ -48,7 +48,7 @@ pub struct QueueHistory {
 }
 
 struct State {
-    base: Arc<Base>,
+    base: Arc<CommittedRows>,
     streak: u32,
     required_streak: u32,
     reads_ahead: bool,
@@ -56,7 +56,7 @@ struct State {
 
 /// How to execute the next batch.
 pub struct BatchPlan {
-    pub base: Arc<Base>,
+    pub base: Arc<CommittedRows>,
     /// Whether to start from `base`.
     pub speculates: bool,
     /// Whether to [read ahead](crate::commands::keyspace::Keyspace::read_ahead).
@@ -82,7 +82,7 @@ impl Default for RowBudget {
 
 impl RowBudget {
     /// Keeps those rows of a commit that fit, and that are certain to be stored as the gateway has them.
-    fn keep(&self, at: Timestamp, mut rows: Rows, classes: &Classes) -> Base {
+    fn keep(&self, at: Timestamp, mut rows: Rows, classes: &Classes) -> CommittedRows {
         let mut bytes = 0;
         rows.retain(|key, row| {
             let value = row.as_ref().map(|row| &row.value);
@@ -95,7 +95,7 @@ impl RowBudget {
             is_kept
         });
         let Ok(memory) = Arc::clone(&self.0).try_acquire_many_owned(bytes as u32) else {
-            return Base { at, ..Base::default() };
+            return CommittedRows { at, ..CommittedRows::default() };
         };
         let committed = |(key, mut row): (Key, Option<FoundRow>)| {
             if let Some(FoundRow { value, .. }) = &mut row {
@@ -105,7 +105,7 @@ impl RowBudget {
             }
             (key, row)
         };
-        Base { at, rows: rows.into_iter().map(committed).collect(), _memory: Some(memory) }
+        CommittedRows { at, rows: rows.into_iter().map(committed).collect(), _memory: Some(memory) }
     }
 }
 
@@ -128,7 +128,7 @@ impl QueueHistory {
 
     /// Records a commit of another node, whose rows are unknown.
     pub fn record_remote_commit(&self, at: Timestamp) {
-        self.state.lock().advance(Base { at, ..Base::default() });
+        self.state.lock().advance(CommittedRows { at, ..CommittedRows::default() });
     }
 
     /// Records a batch that has committed at `at`, or has written nothing.
@@ -153,7 +153,7 @@ impl QueueHistory {
 
 impl State {
     /// Batches can overlap, so they may finish out of order.
-    fn advance(&mut self, base: Base) {
+    fn advance(&mut self, base: CommittedRows) {
         if base.at > self.base.at {
             self.base = Arc::new(base);
         }
@@ -201,7 +201,8 @@ mod tests {
             row("written", 1, 0, Some(10)),
         ]);
         let keep = || budget.keep(at, rows.clone(), &Classes::default());
-        let stamps = |base: Base| Vec::from_iter(base.rows.into_values().map(|row| row.unwrap().value.stamp));
+        let stamps =
+            |base: CommittedRows| Vec::from_iter(base.rows.into_values().map(|row| row.unwrap().value.stamp));
         let bases = Vec::from_iter((0..2 * ALL_ROWS_BYTES / QUEUE_ROWS_BYTES).map(|_| keep()));
         assert_eq!(stamps(keep()), []);
         drop(bases);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::members_reply;
 use crate::collections::arguments::{index_range, integer_arg, syntax_error};
-use crate::collections::range_removal::remove_members;
+use crate::collections::range_removal::{DeferredRemoval, Removal};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::reply::Reply;
@@ -187,8 +187,15 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
     let mut set: SortedSet = keys.open(key)?;
     let range = resolve(&from, &to, false, &mut set)?;
     let count = (range.end - range.start) as i64;
-    if count > 0 && !matches!(command, Zcount | Zlexcount) {
-        remove_members(set, range, keys)?.write(key, keys)?;
+    if count == 0 || matches!(command, Zcount | Zlexcount) {
+        return Ok(Reply::Integer(count));
+    }
+    if keys.must_defer(count as u64) {
+        drop(set);
+        keys.defer(key, DeferredRemoval::Known(Removal::Members(range)));
+    } else {
+        set.remove_range(range)?;
+        keys.update(key, set.finish()?)?;
     }
     Ok(Reply::Integer(count))
 }

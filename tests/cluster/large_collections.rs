@@ -89,7 +89,7 @@ fn a_crash_during_a_rename_changes_nothing_and_leaves_no_pages() {
 
 #[test]
 fn a_write_to_the_source_during_a_rename_is_kept() {
-    for_seeds("a_write_to_the_source_during_a_rename_is_kept", [1], |world| async move {
+    simulate_with_limit(2 * HOUR, 1, |world| async move {
         let (client, mut connections) = with_list(&world, 2 * ITEMS).await;
         let [renamer, writer, ..] = &mut connections[..] else { unreachable!() };
         let write = async {
@@ -104,6 +104,8 @@ fn a_write_to_the_source_during_a_rename_is_kept() {
         // A copy whose commit has conflicted is left to the periodic scan, like that of a crashed node.
         let is_clean = || async { generations(&client).await.iter().all(|(owner, _)| owner == "z") };
         world.until("the pages of the source are removed", Duration::from_secs(60), is_clean).await;
+        sleep(HOUR).await;
+        assert_eq!(generations(&client).await.len(), 1, "the abandoned copy is removed");
     });
 }
 

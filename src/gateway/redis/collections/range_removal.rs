@@ -15,7 +15,7 @@ use nodenomad_model::collection::{Changes, Collection, CollectionError, End, Pag
 
 /// A command removes up to this many entries itself.
 pub const IMMEDIATE_MAX: u64 = 256;
-/// A removal in place changes at most this many pages, which leaves room in its transaction.
+/// A removal in place changes at most this many pages, so that its transaction can hold other writes.
 pub const IN_PLACE_MAX: u64 = 90_000;
 /// A copy writes the bytes of its entries, and a removal in place does not. So a copy is cheaper only if it has this
 /// many times fewer entries.

@@ -254,7 +254,7 @@ impl QueueTable {
         claimed
     }
 
-    /// Lets other rounds claim a waiter. Its other queues may have become ready meanwhile.
+    /// Lets other rounds claim a waiter. Its other queues may have become ready during the round.
     fn release(&mut self, number: u64, changed: &mut Vec<DatabaseKey>) {
         let Some(entry) = self.waiters.get_mut(&number) else { return };
         entry.is_claimed = false;

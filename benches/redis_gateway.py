@@ -60,8 +60,8 @@ def result_of(load: "subprocess.Popen[str]") -> dict[str, str]:
     return list(csv.DictReader(output.splitlines()))[-1]
 
 
-def measure_queue(ports: list[int]) -> str:
-    """Half of the clients push to one list, and half pop from it."""
+def measure_queue(ports: list[int]) -> tuple[float, float, float]:
+    """Half of the clients push to one list, and half pop from it. Returns the rate, the p99 and the longest wait."""
     commands = [["lpush", "queue", VALUE], ["rpop", "queue"]]
     parts = len(ports) * len(commands)
     started = time.monotonic()
@@ -69,7 +69,26 @@ def measure_queue(ports: list[int]) -> str:
     results = [result_of(load) for load in loads]
     rate = QUEUE_REQUESTS / (time.monotonic() - started)
     p99, slowest = (max(float(result[name]) for result in results) for name in ["p99_latency_ms", "max_latency_ms"])
-    return f"{rate:,.0f}/s, p99 {p99:.1f} ms, slowest {slowest:.0f} ms"
+    return rate, p99, slowest
+
+
+def compare_queues(builds: list[str], clusters: list[list[int]], rounds: int) -> None:
+    """Each case has the same number of load processes, because the result is the highest p99 among them."""
+    cases = [
+        (f"{nomad}, through {name}", ports)
+        for nomad, gateways in zip(builds, clusters)
+        for name, ports in [("one node: ", gateways[:1] * len(gateways)), ("all nodes:", gateways)]
+    ]
+    results: list[list[tuple[float, float, float]]] = [[] for _ in cases]
+    for _ in range(rounds):
+        for (_, ports), runs in zip(cases, results):
+            # A key counts as contended until it has been idle for a second.
+            time.sleep(1.5)
+            runs.append(measure_queue(ports))
+    for (name, _), runs in zip(cases, results):
+        rates, p99s, slowest = zip(*runs)
+        print(f"queue, {name} {statistics.median(rates):6,.0f}/s, p99 {statistics.median(p99s):.1f} ms ", end="")
+        print(f"({min(p99s):.1f} to {max(p99s):.1f}), slowest {max(slowest):.0f} ms", flush=True)
 
 
 def main() -> None:
@@ -90,10 +109,8 @@ def main() -> None:
             rounds = [[result_of(start_load(port, 50, requests, args)) for port in ports] for _ in range(options.rounds)]
             redis, *ours = (statistics.median(float(run["rps"]) for run in runs) for runs in zip(*rounds))
             print(f"{row:14} Redis {redis:9,.0f}", *(f"{rate:9,.0f} ({rate / redis:.2f})" for rate in ours), flush=True)
-        for nomad, gateways in zip(options.nomad, clusters):
-            if "queue" in rows and len(gateways) > 1:
-                print(f"queue, {nomad}, through one node:  {measure_queue(gateways[:1])}", flush=True)
-                print(f"queue, {nomad}, through all nodes: {measure_queue(gateways)}", flush=True)
+        if "queue" in rows and options.nodes > 1:
+            compare_queues(options.nomad, clusters, options.rounds)
 
 
 if __name__ == "__main__":

@@ -31,6 +31,12 @@ impl Client {
         self.0.map()
     }
 
+    /// The node that last acted as the leader of a shard for this client.
+    #[doc(hidden)]
+    pub fn known_leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.0.leader(shard)
+    }
+
     /// Fetches the shard map from any member. Returns the fetched map or the cached map, whichever is newer.
     pub async fn refresh(&self) -> Result<Arc<ClusterMap>, Error> {
         let deadline = Instant::now() + self.0.timeout;

@@ -297,6 +297,12 @@ impl Client {
         self.0.session.seen()
     }
 
+    /// Adds a commit that another node made for this client to its session.
+    #[doc(hidden)]
+    pub fn observe(&self, committed_at: Timestamp) {
+        self.0.session.observe(committed_at);
+    }
+
     async fn apply_one(&self, operation: Operation) -> Result<wire::Result, Error> {
         match self.write(&[operation]).await? {
             WriteOutcome::Applied { mut results, .. } => Ok(results.swap_remove(0)),

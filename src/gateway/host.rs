@@ -5,22 +5,22 @@
 //! relayed messages between gateways. The shared change feeds ([`Host::changes`]) check each subscriber's permission
 //! themselves, and [`FunctionStore`] checks the permission to change functions.
 
+mod other_gateways;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
-use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::net::TcpStream;
-use tokio::sync::{OnceCell, broadcast, watch};
+use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 use super::caller::Caller;
 use super::changes::{ChangeHub, ChangeStream};
-use super::channels::{RELAY_CHANNEL, RelayReceiver};
 use super::class_upkeep::ClassUpkeep;
 use super::function_store::FunctionStore;
 use super::key_watch::KeyWatch;
@@ -44,7 +44,6 @@ use nodenomad_net::identity::{KnownKeys, UserToken};
 use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::{Refusal, source_network};
-use nodenomad_net::wire::KeyNotice;
 use nodenomad_node::audit::AuditCaller;
 use nodenomad_node::authentication::{AuthError, PresentedSecret};
 use nodenomad_node::http_metrics::HttpMetrics;
@@ -373,40 +372,6 @@ impl Host {
     /// Signals every change of users, roles or credentials, and every expiry of a credential.
     pub fn access_changes(&self) -> watch::Receiver<Arc<KnownKeys>> {
         self.0.node.known.clone()
-    }
-
-    /// Sends a notice to the gateways of all other nodes. Delivery is not guaranteed.
-    pub async fn notify(&self, notice: KeyNotice) {
-        self.0.node.requests.messages.notify(notice).await;
-    }
-
-    /// The notices that other nodes send from now on.
-    pub fn notices(&self) -> broadcast::Receiver<KeyNotice> {
-        self.0.node.requests.messages.notices()
-    }
-
-    /// Runs `work` when it is this node's turn on a contended key. Turns are advisory and guarantee no exclusion.
-    ///
-    /// `committed_at` is the latest commit to the key that the caller knows. `work` gets the latest one that the nodes
-    /// have passed on, and returns the one to pass on.
-    pub async fn in_turn<F>(&self, key: &Key, committed_at: Timestamp, work: impl FnOnce(Timestamp) -> F)
-    where
-        F: Future<Output = Timestamp>,
-    {
-        let messages = Arc::clone(&self.0.node.requests.messages);
-        let mut turn = messages.take_turn(key.to_bytes(), committed_at.0).await;
-        turn.committed_at = work(Timestamp(turn.committed_at)).await.0;
-        self.exec().spawn(async move { messages.end_turn(turn).await });
-    }
-
-    /// Sends a message to the gateways of all nodes, including this one, with the guarantees of pub/sub.
-    pub async fn relay(&self, message: Bytes) {
-        self.0.node.requests.messages.publish(RELAY_CHANNEL, message).await;
-    }
-
-    /// The messages that are relayed from now on.
-    pub fn relayed(&self) -> RelayReceiver {
-        RelayReceiver::new(&self.0.node.requests.messages)
     }
 
     /// Watches all databases for the changes after a timestamp, or from now on.

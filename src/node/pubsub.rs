@@ -48,7 +48,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Notify, broadcast};
@@ -59,7 +59,7 @@ use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::wire::{
-    KeyNotice, KeyTurn, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
+    GatewayCall, KeyNotice, KeyTurn, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
     message_request::Body,
 };
 
@@ -82,6 +82,9 @@ const NOTICES_MAX: usize = 1024;
 /// Number of locks that serialize broadcasts. Channels that hash to the same lock wait for each other.
 const LOCK_STRIPES: usize = 64;
 
+/// Handles a call from the gateway of another node. `None` means that the gateway has stopped.
+pub type GatewayHandler = Arc<dyn Fn(GatewayCall) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+
 /// A node's publish/subscribe service.
 pub struct PubSub {
     node: NodeId,
@@ -93,6 +96,7 @@ pub struct PubSub {
     notices: broadcast::Sender<KeyNotice>,
     arbiter: turns::Arbiter,
     last_ticket: AtomicU64,
+    gateway: Mutex<Option<GatewayHandler>>,
 }
 
 /// This node's turn on a key, which must be passed to [`PubSub::end_turn`].
@@ -125,6 +129,7 @@ impl PubSub {
             notices: broadcast::Sender::new(NOTICES_MAX),
             arbiter: turns::Arbiter::default(),
             last_ticket: AtomicU64::new(0),
+            gateway: Mutex::default(),
         }
     }
 
@@ -183,11 +188,23 @@ impl PubSub {
         self.notices.subscribe()
     }
 
-    /// Waits until the nodes that asked earlier have had their turns on a key (`turns`).
-    pub async fn take_turn(&self, key: Bytes, committed_at: u64) -> Turn {
+    /// Calls the gateway of another member, which may receive the call more than once. Waits for as long as that member
+    /// responds to probes. Returns `None` if the member has no gateway, or has not responded.
+    pub async fn call_gateway(&self, node: NodeId, call: GatewayCall) -> Option<Bytes> {
+        self.remote.request(node, Body::Gateway(call)).await.ok()?.gateway_response
+    }
+
+    pub fn set_gateway_handler(&self, handler: GatewayHandler) {
+        *self.gateway.lock() = Some(handler);
+    }
+
+    /// Waits until the nodes that asked earlier have had their turns on a key (`turns`). `leader` is the leader of the
+    /// key's shard, if it is known.
+    pub async fn take_turn(&self, key: Bytes, leader: Option<NodeId>, committed_at: u64) -> Turn {
         let ticket = self.last_ticket.fetch_add(1, Ordering::Relaxed);
         let request = KeyTurn { key, node: self.node.0, ticket, ends: false, committed_at };
-        for arbiter in self.sequencers(&request.key) {
+        let arbiters = leader.into_iter().chain(self.sequencers(&request.key));
+        for arbiter in arbiters.take_while(|arbiter| *arbiter != self.node) {
             if let Ok(reply) = self.remote.request(arbiter, Body::Turn(request.clone())).await {
                 return Turn { arbiter: Some(arbiter), request, committed_at: reply.committed_at };
             }
@@ -244,6 +261,13 @@ impl PubSub {
             }
             Some(Body::Turn(turn)) => {
                 MessageReply { committed_at: self.arbiter.handle(&turn).await, ..empty }
+            }
+            Some(Body::Gateway(call)) => {
+                let handler = self.gateway.lock().clone();
+                match handler {
+                    Some(handler) => MessageReply { gateway_response: handler(call).await, ..empty },
+                    None => empty,
+                }
             }
             Some(Body::Missed(MissedMessage { ago_ms })) => {
                 // If this node started after the missed message, so did all its subscriptions.

@@ -56,6 +56,10 @@ pub struct RedisMetrics {
     pub connections: Counter,
     /// Connections rejected because of the connection limit or an invalid start of the conversation.
     pub rejected: Counter,
+    /// Commands that the gateway of another node has executed for this one.
+    pub forwarded: Counter,
+    /// Forwarded batches whose outcome this gateway had to request from the shard.
+    pub forwards_resolved: Counter,
     /// Latency, indexed by [`CommandKind`].
     seconds: [Histogram; KINDS.len()],
     /// Indexed like [`ERRORS`], with one more counter for all other codes.
@@ -133,6 +137,8 @@ impl Default for RedisMetrics {
             open: AtomicU64::new(0),
             connections: Counter::default(),
             rejected: Counter::default(),
+            forwarded: Counter::default(),
+            forwards_resolved: Counter::default(),
             seconds: std::array::from_fn(|_| Histogram::for_seconds()),
             errors: Default::default(),
         }

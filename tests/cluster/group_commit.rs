@@ -60,12 +60,17 @@ async fn start(world: &Rc<World>) -> (nodenomad_client::Client, Rc<RedisGateways
 }
 
 #[test]
-fn nodes_take_turns_on_a_contended_queue() {
-    for_seeds("nodes_take_turns_on_a_contended_queue", [1], |world| async move {
+fn a_queue_stays_fast_when_several_nodes_use_it() {
+    for_seeds("a_queue_stays_fast_when_several_nodes_use_it", [1], |world| async move {
         let (_, gateways) = start(&world).await;
         let through_one = use_queue(&gateways, &[1], 25).await;
-        let through_all = use_queue(&gateways, &[0, 1, 2], 50).await;
-        assert!(through_all < 4 * through_one, "{through_all:?} against {through_one:?}");
+        // The leader has no gateway yet, so the other nodes take turns.
+        let in_turns = use_queue(&gateways, &[1, 2], 25).await;
+        assert!(in_turns < 4 * through_one, "{in_turns:?} against {through_one:?}");
+        connect(&gateways, &[0], 1).await;
+        sleep(Duration::from_secs(3)).await;
+        let through_all = use_queue(&gateways, &[0, 1, 2], 100).await;
+        assert!(through_all < 2 * through_one, "{through_all:?} against {through_one:?}");
     });
 }
 

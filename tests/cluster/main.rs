@@ -43,6 +43,7 @@ mod placement;
 mod quorum;
 mod readiness;
 mod redis_classes;
+mod redis_forwarding;
 mod regions;
 mod scale;
 mod schema;

@@ -22,6 +22,7 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::sleep;
 
+use super::Txn;
 use super::draft::Draft;
 use crate::cluster::Cluster;
 use crate::error::{Cause, Error};
@@ -113,6 +114,21 @@ impl FinalizedTxn {
         CommitRequest { identity, transaction, again: true }.encode_to_vec()
     }
 
+    /// Like [`FinalizedTxn::to_bytes`], with only what [`Client::resolve_commit`] needs: the ID and the primary key.
+    #[doc(hidden)]
+    pub fn to_query_bytes(&self) -> Vec<u8> {
+        let delete = wire::operation::Change::Delete(wire::Delete {});
+        let primary =
+            wire::Operation { key: self.primary.to_bytes(), change: Some(delete), ..Default::default() };
+        let transaction = Transaction {
+            then: vec![primary],
+            fence: self.transaction.fence.clone(),
+            ..Transaction::default()
+        };
+        CommitRequest { identity: Some(self.identity), transaction: Some(transaction), again: true }
+            .encode_to_vec()
+    }
+
     /// Decodes the output of [`FinalizedTxn::to_bytes`].
     ///
     /// # Errors
@@ -142,6 +158,34 @@ impl Draft {
     pub fn from_bytes(bytes: &[u8]) -> Result<Draft, Error> {
         let stored = Transaction::decode(bytes).map_err(|_| Error::Invalid(Cause::NoDraft))?;
         Draft::from_wire(stored).map_err(Error::Invalid)
+    }
+}
+
+impl Txn {
+    /// The first half of a commit, for a caller that must pass on the transaction's ID before it can take effect. Ends
+    /// the transaction and sends nothing. Returns `None` if it is read-only, and therefore complete.
+    #[doc(hidden)]
+    pub async fn finalize(&self) -> Result<Option<FinalizedTxn>, Error> {
+        let draft = self.0.draft.lock().take().ok_or(Error::Invalid(Cause::TransactionEnded))?;
+        if draft.is_read_only() {
+            let _ = self.0.committed_at.set(draft.at); // The draft can be taken only once.
+            return Ok(None);
+        }
+        let (cluster, transaction) = (&self.0.client.0, draft.to_wire());
+        let mut retry = cluster.write_retry(|| transaction.encoded_len());
+        cluster.finalize(&mut retry, transaction).await.map(Some)
+    }
+
+    /// The second half of a commit. Unlike [`Txn::commit`], it never continues under a new ID, and reports a conflict
+    /// instead. The shard keeps the outcome for other processes until `finalized` is dropped.
+    #[doc(hidden)]
+    pub async fn commit_finalized(&self, finalized: &FinalizedTxn) -> Result<Timestamp, Error> {
+        let cluster = &self.0.client.0;
+        let mut retry = cluster.write_retry(|| finalized.transaction.encoded_len());
+        match cluster.send(&mut retry, finalized).await? {
+            CommitResult::Committed(committed) => Ok(*self.0.committed_at.get_or_init(|| committed.stamp)),
+            CommitResult::Aborted => Err(Error::Conflict(Cause::Aborted)),
+        }
     }
 }
 

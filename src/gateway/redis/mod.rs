@@ -10,7 +10,7 @@
 //! | commands on collections | [`collections`] dispatches to [`collections::hashes`], [`collections::lists`], [`collections::sets`], [`collections::sorted_sets`], [`collections::streams`] and [`collections::object_encoding`], which operate on a [`collections::view`] and share [`collections::arguments`]; [`commands::page_cache`] |
 //! | bitmaps, HyperLogLogs, locations, `SORT`, `DUMP` | [`values`] |
 //! | one command in a transaction | [`commands::dispatch`] |
-//! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::contention_queue`] for group commit; [`txn::speculation`]; [`connection::pipeline`] |
+//! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::contention_queue`] for group commit; [`txn::speculation`]; [`txn::forwarding`] to the shard's leader; [`connection::pipeline`] |
 //! | blocking commands | [`commands::blocking`] parses them, [`txn::wait_queue`] and [`txn::remote_waiters`] order the clients, [`txn::round`] serves them, `blocked_client` waits |
 //! | permissions and memory | [`commands::permissions`]; [`memory_usage`] estimates a transaction's memory |
 //! | Lua scripts | [`script`]; `script_txn` runs a connection's scripts in a transaction |
@@ -156,15 +156,17 @@ impl RedisGateway {
         host.ready().await;
         let functions = host.function_store().await;
         let (exec, waiters) = (host.exec(), WaitQueues::new(host.clone()));
+        let scripts =
+            ScriptRuntime::new(exec, rng.fork(), host.budgets().gateway_scripts as usize, functions);
         Arc::new(RedisGateway {
-            contention_queues: ContentionQueues::new(Arc::clone(&waiters), host.clone(), rng.fork()),
-            waiters,
-            interpreters: ScriptRuntime::new(
-                exec,
+            contention_queues: ContentionQueues::new(
+                Arc::clone(&waiters),
+                Arc::clone(&scripts),
+                host.clone(),
                 rng.fork(),
-                host.budgets().gateway_scripts as usize,
-                functions,
             ),
+            waiters,
+            interpreters: scripts,
             guest,
             cursors: Arc::new(Cursors::new(host.node())),
             connections: Connections::new(host.clone()),
@@ -203,7 +205,7 @@ impl RedisGateway {
     async fn run_background_tasks(self: &Arc<RedisGateway>) {
         tokio::join!(
             close_revoked_connections(self),
-            self.contention_queues.receive_notices(),
+            self.contention_queues.serve_other_nodes(),
             self.events.run(),
             self.waiters.receive_notices(),
             self.waiters.poll_periodically()

@@ -51,7 +51,7 @@ pub(super) const METRICS: &[Metric] = &[
         Histogram,
         "nodenomad_compaction_seconds",
         "Duration of the flushes that rewrote a shard's file to return its free space",
-        "other shards are not flushed meanwhile; a lower `split_bytes` makes compactions shorter",
+        "no other shard is flushed during a compaction; a lower `split_bytes` makes compactions shorter",
         |scrape, out| out.value(&scrape.flushes.compaction_seconds),
     ),
     unlabeled(

@@ -203,6 +203,20 @@ pub(super) const METRICS: &[Metric] = &[
         },
     ),
     unlabeled(
+        Counter,
+        "nodenomad_redis_forwarded_commands_total",
+        "Redis commands on contended keys that the shard's leader executed for this node",
+        "several nodes write the same keys; clients that connect to the leader save two round trips",
+        |scrape, out| out.value(scrape.requests.counts.redis.forwarded.get()),
+    ),
+    unlabeled(
+        Counter,
+        "nodenomad_redis_forwards_resolved_total",
+        "Batches of forwarded Redis commands whose outcome this node had to request from the shard",
+        "a leader failed or lost its connection during a commit",
+        |scrape, out| out.value(scrape.requests.counts.redis.forwards_resolved.get()),
+    ),
+    unlabeled(
         Gauge,
         "nodenomad_redis_connections",
         "Open connections to the Redis gateway",

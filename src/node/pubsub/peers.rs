@@ -142,8 +142,10 @@ impl PubSubPeers {
     }
 
     async fn call(&self, node: NodeId, body: Option<Body>) -> Result<MessageReply, NoResponse> {
+        let has_large_response = matches!(body, Some(Body::Gateway(_)));
         let body: Bytes = MessageRequest { body }.encode_to_vec().into();
-        let class = if body.len() > CONTROL_MAX_BYTES { Class::Append } else { Class::Control };
+        let is_large = has_large_response || body.len() > CONTROL_MAX_BYTES;
+        let class = if is_large { Class::Append } else { Class::Control };
         for _ in 0..ATTEMPTS {
             let Ok(caller) = self.peers.caller(node, class).await else { break };
             if !caller.supports(kind::MESSAGE) {

@@ -1,8 +1,9 @@
 //! Advisory FIFO locks, with which the gateways of different nodes take turns on a contended key.
 //!
 //! Optimistic transactions on one key abort each other, and the node nearest to the shard's leader wins most races. So
-//! a gateway asks the key's *arbiter* for a turn before it starts a transaction. The arbiter is the sequencer of the
-//! channel with the key's name.
+//! a gateway asks the key's *arbiter* for a turn before it starts a transaction. The arbiter is the leader of the key's
+//! shard, which executes most commands on the key and so needs no round trip. If the leader is unknown or silent, the
+//! arbiter is the sequencer of the channel with the key's name.
 //!
 //! Turns only prevent wasted work. Commit validation still decides what is written, so it is safe that two nodes have a
 //! turn at once. That happens when nodes disagree about the arbiter, or when a turn lasts longer than [`TURN_MAX`].

@@ -9,13 +9,15 @@
 
 use std::net::SocketAddr;
 
+use bytes::Bytes;
+
 use crate::audit::{AuditCaller, AuditOutcome};
 use nodenomad_model::access::{Directory, Verb};
 use nodenomad_model::key::Key;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_net::wire::{
-    AdminRequest, Failure, FailureCode, OnBehalfOf, access_request, admin_request, request,
+    AdminRequest, Failure, FailureCode, GatewayCall, OnBehalfOf, access_request, admin_request, request,
 };
 
 use super::NodeRequestHandler;
@@ -77,6 +79,29 @@ impl GatewayCaller {
             credential,
             address: self.address.to_string(),
         }
+    }
+
+    /// Wraps a request for the gateway of another node, which then acts for this caller.
+    pub fn to_call(&self, request: Bytes) -> GatewayCall {
+        let secret_created_at_ms = match &self.user {
+            Some((_, GatewayCredential::Secret { created_at_ms, .. })) => Some(*created_at_ms),
+            _ => None,
+        };
+        GatewayCall { caller: Some(self.on_behalf_of()), secret_created_at_ms, request }
+    }
+
+    /// The inverse of [`GatewayCaller::to_call`]. Only members can send such a call.
+    pub fn from_call(call: &GatewayCall) -> Option<GatewayCaller> {
+        let OnBehalfOf { user, credential: id, address } = call.caller.clone()?;
+        let credential = match call.secret_created_at_ms {
+            Some(created_at_ms) => GatewayCredential::Secret { id, created_at_ms },
+            None if id.is_empty() => GatewayCredential::Guest,
+            None => GatewayCredential::Certificate(id),
+        };
+        Some(GatewayCaller {
+            user: (!user.is_empty()).then_some((user, credential)),
+            address: address.parse().ok()?,
+        })
     }
 }
 
@@ -190,7 +215,7 @@ pub(super) fn gateway_permissions(
     check: &mut PermissionCheck<'_>,
 ) -> Result<(), Failure> {
     use admin_request::Body;
-    let is_script = |key: &bytes::Bytes| {
+    let is_script = |key: &Bytes| {
         Key::from_internal(key.clone())
             .is_ok_and(|key| matches!(SystemKey::parse(&key), Some(SystemKey::Script(_))))
     };

@@ -108,7 +108,8 @@ pub struct PostCommit {
 /// What a few commands need from the job that is running.
 pub struct JobContext {
     pub caller: Caller,
-    pub cursors: Arc<Cursors>,
+    /// `None` if another node has forwarded the job.
+    pub cursors: Option<Arc<Cursors>>,
 }
 
 /// [`collections::run`] or [`values::run`].

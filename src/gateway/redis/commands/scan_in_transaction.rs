@@ -1,8 +1,6 @@
 //! `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` inside a script or a `MULTI` block. They see the transaction's snapshot and
 //! its own writes, but no keys in the memory tier, which has no snapshots.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use crate::command_table::Command;
@@ -11,7 +9,7 @@ use crate::commands::random_key;
 use crate::commands::scan::{self, ScanArgs};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::reply::Reply;
-use nodenomad_client::{Error, ListedKey};
+use nodenomad_client::{Cause, Error, ListedKey};
 use nodenomad_model::glob;
 use nodenomad_model::key::KeyRange;
 
@@ -20,7 +18,7 @@ const PAGE_KEYS: u64 = 1024;
 
 /// Executes one of these commands. Returns `None` for any other command.
 pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Result<Option<Reply>, Error> {
-    let Some(cursors) = keys.job.as_ref().map(|job| Arc::clone(&job.cursors)) else { return Ok(None) };
+    let Some(cursors) = keys.job.as_ref().map(|job| job.cursors.clone()) else { return Ok(None) };
     let all = keys.database().range();
     Ok(Some(match command {
         Command::Keys => matching(&args[1], keys).await?,
@@ -32,6 +30,8 @@ pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Resul
             Reply::Integer(count as i64)
         }
         Command::Scan => {
+            // The error sends a forwarded job back to its origin, and never reaches the client.
+            let cursors = cursors.ok_or(Error::Invalid(Cause::Aborted))?;
             let scan = match ScanArgs::parse(&args[1..]) {
                 Ok(scan) => scan,
                 Err(error_reply) => return Ok(Some(error_reply)),

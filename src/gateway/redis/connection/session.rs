@@ -31,7 +31,7 @@ use crate::notifications::journal::Journal;
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
 use crate::request::ARG_OVERHEAD_BYTES;
-use crate::txn::job::{Job, JobOutcome};
+use crate::txn::job::{Job, JobOutcome, JobSource};
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::memory::{Exhausted, Reservation};
 use nodenomad_gateway::{Caller, CommandKind, ReadPurpose, Subscription};
@@ -264,7 +264,7 @@ impl Session {
             commands: Arc::new(commands),
             scripts: None,
             round: None,
-            cursors: Arc::clone(&self.gateway.cursors),
+            source: JobSource::Own(Arc::clone(&self.gateway.cursors)),
             journal: self.journal(),
         }
     }

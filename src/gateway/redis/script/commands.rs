@@ -57,7 +57,18 @@ struct PlanState {
     /// The whole transaction, including its other commands, has written nothing.
     wrote_nothing: AtomicBool,
     /// The error reply, if a script was stopped.
-    stop_reply: Mutex<Option<Reply>>,
+    stop_error: Mutex<Option<String>>,
+}
+
+/// What an execution of a plan leaves for the client's node to do.
+#[derive(Default)]
+pub struct ScriptResults {
+    /// Channels and messages.
+    pub published: Vec<(Bytes, Bytes)>,
+    /// See [`ScriptPlan::must_rerun`].
+    pub may_be_stale: bool,
+    /// The text of [`ScriptPlan::stop_reply`].
+    pub stop_error: Option<String>,
 }
 
 enum Step {
@@ -106,7 +117,7 @@ impl ScriptPlan {
             effects: Mutex::default(),
             uses_undeclared_keys: AtomicBool::new(false),
             wrote_nothing: AtomicBool::new(false),
-            stop_reply: Mutex::default(),
+            stop_error: Mutex::default(),
         }))))
     }
 
@@ -142,7 +153,7 @@ impl ScriptPlan {
             Some(Step::Report(report, libraries)) => return Ok(Some(report.to_reply(libraries))),
             Some(Step::Run(invocation)) => invocation,
         };
-        if state.stop_reply.lock().is_some() {
+        if state.stop_error.lock().is_some() {
             return Err(abort_error());
         }
         let mut effects = std::mem::take(&mut *state.effects.lock());
@@ -152,7 +163,7 @@ impl ScriptPlan {
             Ok(reply) => Ok(Some(reply)),
             Err(ScriptAbort::Cluster(error)) => Err(error),
             Err(ScriptAbort::Stopped(why)) => {
-                *state.stop_reply.lock() = Some(stop_error(why));
+                *state.stop_error.lock() = Some(stop_error(why));
                 Err(abort_error())
             }
         }
@@ -162,14 +173,40 @@ impl ScriptPlan {
     /// the latest writes to other keys. If the transaction writes, commit validation detects that. A
     /// read-only transaction has no such check.
     pub fn must_rerun(&self) -> bool {
-        let may_be_stale =
-            self.0.effects.lock().used_undeclared_keys && self.0.wrote_nothing.load(Ordering::Relaxed);
-        may_be_stale && !self.0.uses_undeclared_keys.swap(true, Ordering::Relaxed)
+        self.may_be_stale() && !self.0.uses_undeclared_keys.swap(true, Ordering::Relaxed)
+    }
+
+    fn may_be_stale(&self) -> bool {
+        self.0.effects.lock().used_undeclared_keys && self.0.wrote_nothing.load(Ordering::Relaxed)
+    }
+
+    /// Whether another node that has the same scripts would make the same plan from the commands alone.
+    pub fn is_portable(&self) -> bool {
+        let only_runs = self.0.steps.values().all(|step| matches!(step, Step::Run(_)));
+        only_runs && !self.uses_undeclared_keys() && self.0.stop_error.lock().is_none()
+    }
+
+    /// Takes the results of the last execution, for the node that has forwarded the job.
+    pub fn take_results(&self) -> ScriptResults {
+        let stop_error = self.0.stop_error.lock().clone();
+        ScriptResults { may_be_stale: self.may_be_stale(), published: self.take_published(), stop_error }
+    }
+
+    /// Takes over the results of an execution by another node.
+    pub fn adopt(&self, ScriptResults { published, may_be_stale, stop_error }: ScriptResults) {
+        *self.0.stop_error.lock() = stop_error;
+        self.end(may_be_stale);
+        let mut effects = self.0.effects.lock();
+        (effects.published, effects.used_undeclared_keys) = (published, may_be_stale);
+    }
+
+    pub fn published_bytes(&self) -> usize {
+        self.0.effects.lock().published.iter().map(|(channel, message)| channel.len() + message.len()).sum()
     }
 
     /// The error reply, if a script was stopped.
     pub fn stop_reply(&self) -> Option<Reply> {
-        self.0.stop_reply.lock().clone()
+        self.0.stop_error.lock().clone().map(Reply::error)
     }
 
     /// Takes the channels and messages to publish after the commit.
@@ -184,8 +221,8 @@ fn abort_error() -> Error {
     Error::Invalid(Cause::NothingToCommit)
 }
 
-fn stop_error(why: StopReason) -> Reply {
-    Reply::error(match why {
+fn stop_error(why: StopReason) -> String {
+    match why {
         StopReason::Killed => "ERR Script killed by user with SCRIPT KILL; nothing changed".to_owned(),
         StopReason::Panicked => {
             "ERR internal error in a Lua library; nothing changed; see the node's log".to_owned()
@@ -197,7 +234,7 @@ fn stop_error(why: StopReason) -> Reply {
                  changed"
             )
         }
-    })
+    }
 }
 
 impl ScriptRuntime {

@@ -30,6 +30,6 @@ pub mod commands;
 pub use nodenomad_lua::*;
 
 pub use calls::{ScriptAbort, ScriptCall, ScriptEffects};
-pub use commands::{ScriptPlan, ScriptRuntime};
+pub use commands::{ScriptPlan, ScriptResults, ScriptRuntime};
 pub use function_commands::changes_libraries;
 pub use inline::run;

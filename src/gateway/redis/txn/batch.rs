@@ -38,11 +38,12 @@ pub struct BatchRunner {
 }
 
 /// A transaction whose jobs have been executed.
-struct Executed {
-    txn: Txn,
-    outcomes: Outcomes,
+pub(super) struct Executed {
+    pub txn: Txn,
+    pub outcomes: Outcomes,
     post_commit: PostCommit,
     report: BatchReport,
+    is_speculative: bool,
 }
 
 /// How data classes treat a job. Only jobs of the same kind can share a transaction.
@@ -53,6 +54,15 @@ pub enum JobKind {
     AvailablePop,
     /// The job renews no TTL.
     Inspection,
+}
+
+impl Executed {
+    /// Records that the transaction has not committed.
+    pub fn record_failure(&self, history: &QueueHistory) {
+        if self.is_speculative {
+            history.record_failure();
+        }
+    }
 }
 
 impl BatchRunner {
@@ -67,10 +77,9 @@ impl BatchRunner {
         match self.small_reads.attempt(job, &client_for(jobs), &self.rng).await? {
             Some(reply) => Ok(JobOutcome::Done(vec![Some(reply)])),
             None => {
-                let client = client_for(jobs);
-                let executed = self.execute(jobs, client.begin(), None).await?;
+                let executed = self.execute(jobs, client_for(jobs).begin(), None).await?;
                 executed.txn.commit().await?;
-                Ok(single_outcome(self.after_commit(client, executed, None)))
+                Ok(single_outcome(self.after_commit(executed, None)))
             }
         }
     }
@@ -80,41 +89,39 @@ impl BatchRunner {
         self.run(std::slice::from_ref(job), None).await.map(single_outcome)
     }
 
-    /// Executes the next batch of a queue, whose jobs [`can_share`] a transaction. Does not retry after a conflict at a
-    /// fresh snapshot.
+    /// Executes and commits the next batch of a queue, whose jobs [`can_share`] a transaction. Does not retry after a
+    /// conflict at a fresh snapshot.
     pub async fn try_once(&self, jobs: &[Job], history: &QueueHistory) -> Result<Outcomes, Error> {
+        let executed = self.prepare(jobs, history).await?;
+        match executed.txn.commit().await {
+            Ok(_) => return Ok(self.after_commit(executed, Some(history))),
+            Err(error) if executed.is_speculative && may_be_due_to_speculation(&error) => {
+                history.record_failure()
+            }
+            Err(error) => return Err(error),
+        }
+        drop(executed);
+        let plan = BatchPlan { speculates: false, ..history.plan() };
+        let executed = self.execute(jobs, client_for(jobs).begin(), Some(&plan)).await?;
+        executed.txn.commit().await?;
+        Ok(self.after_commit(executed, Some(history)))
+    }
+
+    /// Executes the next batch of a queue, without committing it.
+    pub(super) async fn prepare(&self, jobs: &[Job], history: &QueueHistory) -> Result<Executed, Error> {
         let (client, mut plan) = (client_for(jobs), history.plan());
         // In an older cluster, an old snapshot would lengthen the TTL of every row that is written.
         plan.speculates &= self.host.cluster_version() >= ABSOLUTE_EXPIRY_SINCE;
         if plan.speculates {
-            match self.speculate(jobs, &client, &plan).await {
-                Ok(Some(executed)) => return Ok(self.after_commit(client, executed, Some(history))),
-                Ok(None) | Err(Error::Conflict(_) | Error::TooOld(_) | Error::Full(_)) => {}
-                Err(error) if may_be_job_specific(&error) => {}
-                Err(error) => return Err(error),
+            match self.execute(jobs, client.resume(Draft::at(plan.base.at)), Some(&plan)).await {
+                Ok(executed) if executed.report.rows.is_some() => return Ok(executed),
+                Err(error) if !may_be_due_to_speculation(&error) => return Err(error),
+                // The results of a batch that writes nothing may be stale.
+                Ok(_) | Err(_) => history.record_failure(),
             }
-            history.record_failure();
             plan.speculates = false;
         }
-        let executed = self.execute(jobs, client.begin(), Some(&plan)).await?;
-        executed.txn.commit().await?;
-        Ok(self.after_commit(client, executed, Some(history)))
-    }
-
-    /// Executes and commits a batch at the plan's base. Returns `None` if the batch writes nothing, because its results
-    /// may then be stale.
-    async fn speculate(
-        &self,
-        jobs: &[Job],
-        client: &Client,
-        plan: &BatchPlan,
-    ) -> Result<Option<Executed>, Error> {
-        let executed = self.execute(jobs, client.resume(Draft::at(plan.base.at)), Some(plan)).await?;
-        if executed.report.rows.is_none() {
-            return Ok(None);
-        }
-        executed.txn.commit().await?;
-        Ok(Some(executed))
+        self.execute(jobs, client.begin(), Some(&plan)).await
     }
 
     /// Executes jobs that [`can_share`] a transaction, and retries them on conflicts.
@@ -122,7 +129,7 @@ impl BatchRunner {
         let client = client_for(jobs);
         let plan = history.map(|history| BatchPlan { speculates: false, ..history.plan() });
         let executed = client.txn(|txn| self.execute(jobs, txn, plan.as_ref())).await?;
-        Ok(self.after_commit(client, executed, history))
+        Ok(self.after_commit(executed, history))
     }
 
     /// Executes the jobs, and passes their writes to `txn`. Only the batches of a queue have a plan.
@@ -147,13 +154,15 @@ impl BatchRunner {
             });
         }
         let report = plan.map(|plan| report(jobs, &keyspace, plan)).unwrap_or_default();
-        Ok(Executed { txn, outcomes, post_commit: keyspace.finish().await?, report })
+        let is_speculative = plan.is_some_and(|plan| plan.speculates);
+        Ok(Executed { txn, outcomes, post_commit: keyspace.finish().await?, report, is_speculative })
     }
 
     /// Publishes keyspace events, updates the caches, wakes blocked clients, and starts garbage-collecting the pages
     /// of overwritten collections.
-    fn after_commit(&self, client: Client, executed: Executed, history: Option<&QueueHistory>) -> Outcomes {
-        let Executed { txn, outcomes, post_commit, report } = executed;
+    pub(super) fn after_commit(&self, executed: Executed, history: Option<&QueueHistory>) -> Outcomes {
+        let Executed { txn, outcomes, post_commit, report, is_speculative: _ } = executed;
+        let client = txn.client().clone();
         let PostCommit { garbage: garbage_list, ready_keys, page_writes, journal } = post_commit;
         journal.iter().for_each(|journal| journal.publish());
         if let Some(committed_at) = txn.committed_at() {
@@ -233,7 +242,7 @@ pub fn kind_of(job: &Job) -> JobKind {
     }
 }
 
-fn client_for(jobs: &[Job]) -> Client {
+pub(super) fn client_for(jobs: &[Job]) -> Client {
     let reads =
         if jobs.iter().any(Job::reads_for_update) { ReadPurpose::ForUpdate } else { ReadPurpose::ForCaller };
     let client = jobs[0].caller.client(reads).database(jobs[0].database);
@@ -248,6 +257,11 @@ fn client_for(jobs: &[Job]) -> Client {
 /// written.
 pub fn may_be_job_specific(error: &Error) -> bool {
     matches!(error, Error::Invalid(_) | Error::Forbidden(_)) || Exhausted::from_error(error).is_some()
+}
+
+/// Whether a batch that has failed at an old snapshot might succeed at a fresh one. Nothing was written.
+fn may_be_due_to_speculation(error: &Error) -> bool {
+    matches!(error, Error::Conflict(_) | Error::TooOld(_) | Error::Full(_)) || may_be_job_specific(error)
 }
 
 /// The result of a batch with one job.

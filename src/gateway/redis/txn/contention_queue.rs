@@ -1,7 +1,7 @@
 //! Group commit: queues that combine the jobs of many connections into few transactions.
 //!
 //! ```text
-//! job --> the shard's queue --conflict on a key--> that key's queue
+//! job --> the shard's queue --conflict on a key--> that key's queue, on the shard's leader if possible
 //!     \-> alone, if it only reads or spans shards --^
 //! ```
 //!
@@ -11,14 +11,12 @@
 //! key cannot make the others fail.
 //!
 //! **Key queues.** A job that aborts on a conflict joins the queue of the contended key, and for a while so does every
-//! job that may write that key. The queues of different nodes take turns ([`Host::in_turn`]), so they rarely abort each
-//! other, and each node gets an equal share of the commits.
+//! job that may write that key. The job is forwarded to that key's queue on the shard's leader ([`super::forwarding`]),
+//! so that one commit serves all nodes. A job that the leader cannot execute joins the key's queue on its own node. The
+//! queues of different nodes take turns ([`Host::in_turn`]), so they rarely abort each other.
 //!
 //! In both kinds of queue, a batch can start from the previous commit, without a fresh snapshot ([`super::speculation`]).
 //! A turn carries that commit's timestamp to the next node.
-//!
-//! Jobs are not forwarded to the shard's leader. If that node failed after a commit, the replies would be lost with it.
-//! Here they stay with the client's own gateway, which learns the outcome of its commit from the next leader.
 //!
 //! Each job takes effect at most once and gets a result. No order is guaranteed between connections.
 
@@ -30,9 +28,14 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::txn::batch::{BatchRunner, can_share, may_be_job_specific};
+use crate::script::ScriptRuntime;
+use crate::txn::backlog::{Backlog, Batch, Work};
+use crate::txn::batch::{BatchRunner, may_be_job_specific};
+use crate::txn::forwarding::ARGUMENTS_MAX_BYTES;
+use crate::txn::forwarding::executor::Executor;
+use crate::txn::forwarding::origin::{Origin, is_portable};
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::speculation::{QueueHistory, RowBudget};
 use crate::txn::wait_queue::WaitQueues;
@@ -53,36 +56,41 @@ const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A shard's queue waits at most this long for a batch before it starts the next one, so that a slow script or a
 /// distant leader does not hold up unrelated keys.
 const OVERLAP_AFTER: Duration = Duration::from_millis(20);
+/// The jobs that arrive within this time are forwarded together. They would wait for the leader's current commit anyway.
+const FORWARD_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum QueueName {
     Shard(Database, ShardId),
     Key(Key),
+    /// The jobs that are about to be forwarded to the key's queue on another node.
+    Outgoing(Key),
 }
 
-type Queue = mpsc::UnboundedSender<QueuedJob>;
-/// The channel for a job's result. `None` means that the job had no effect and must run alone.
-type ResultSender = oneshot::Sender<Option<Result<JobOutcome, Error>>>;
-
-struct QueuedJob {
-    job: Job,
-    result_sender: ResultSender,
-}
+type Queue = mpsc::UnboundedSender<Work>;
 
 /// The queues of one gateway.
 pub struct ContentionQueues {
     host: Host,
     runner: BatchRunner,
+    origin: Arc<Origin>,
+    executor: Arc<Executor>,
     row_budget: RowBudget,
     queues: Mutex<HashMap<QueueName, Queue>>,
 }
 
 impl ContentionQueues {
-    pub fn new(waiters: Arc<WaitQueues>, host: Host, rng: Rng) -> Arc<ContentionQueues> {
-        let runner = BatchRunner::new(waiters, host.clone(), rng);
+    pub fn new(
+        waiters: Arc<WaitQueues>,
+        scripts: Arc<ScriptRuntime>,
+        host: Host,
+        rng: Rng,
+    ) -> Arc<ContentionQueues> {
         Arc::new(ContentionQueues {
+            origin: Origin::new(host.clone(), Arc::clone(&waiters)),
+            executor: Executor::new(host.clone(), scripts, rng.fork()),
+            runner: BatchRunner::new(waiters, host.clone(), rng),
             host,
-            runner,
             row_budget: RowBudget::default(),
             queues: Mutex::default(),
         })
@@ -115,6 +123,11 @@ impl ContentionQueues {
                     result => return result,
                 },
             };
+            let is_forwarded = |key: &Key| is_portable(&job) && self.origin.executor_for(key).is_some();
+            let outgoing = contended.clone().filter(is_forwarded).map(QueueName::Outgoing);
+            if let Some(result) = self.submit(outgoing, &job).await {
+                return result;
+            }
             match self.submit(contended.map(QueueName::Key), &job).await {
                 Some(result) => result,
                 None => Box::pin(self.runner.run_alone(&job)).await,
@@ -122,9 +135,21 @@ impl ContentionQueues {
         })
     }
 
-    /// Opens queues for the keys that other gateways report as contended.
-    pub async fn receive_notices(self: &Arc<ContentionQueues>) {
-        let mut notices = self.host.notices();
+    /// Accepts the jobs that other gateways forward, and opens queues for the keys that they report as contended.
+    pub async fn serve_other_nodes(self: &Arc<ContentionQueues>) {
+        let (mut notices, queues) = (self.host.notices(), Arc::downgrade(self));
+        let serve = move |caller, request| -> BoxFuture<'static, _> {
+            let queues = queues.upgrade();
+            Box::pin(async move {
+                let queues = queues?;
+                let enqueue = |key, jobs| {
+                    // A queue that has just closed drops the jobs, which declines them.
+                    queues.open_queue(QueueName::Key(key)).map(|queue| queue.send(Work::Forwarded(jobs)));
+                };
+                Some(queues.executor.handle(caller, request, enqueue).await)
+            })
+        };
+        self.host.serve_gateway_calls(serve).await;
         loop {
             match notices.recv().await {
                 Ok(KeyNotice { database, key, contended: true, .. }) => {
@@ -152,12 +177,13 @@ impl ContentionQueues {
 
     fn contended_among(&self, keys: &[Key]) -> Option<Key> {
         let queues = self.queues.lock();
-        keys.iter()
-            .find(|key| !queues.is_empty() && queues.contains_key(&QueueName::Key((*key).clone())))
-            .cloned()
+        let has_queue = |key: &Key| {
+            [QueueName::Key, QueueName::Outgoing].iter().any(|name| queues.contains_key(&name(key.clone())))
+        };
+        keys.iter().find(|key| !queues.is_empty() && has_queue(key)).cloned()
     }
 
-    /// Runs a job in a queue. Returns `None` if the job had no effect and must run alone.
+    /// Runs a job in a queue. Returns `None` if the job had no effect and must run elsewhere.
     async fn submit(
         self: &Arc<ContentionQueues>,
         name: Option<QueueName>,
@@ -165,7 +191,7 @@ impl ContentionQueues {
     ) -> Option<Result<JobOutcome, Error>> {
         let (result_sender, result) = oneshot::channel();
         // A queue that has just closed refuses the job.
-        self.open_queue(name?)?.send(QueuedJob { job: job.clone(), result_sender }).ok()?;
+        self.open_queue(name?)?.send(Work::Own(job.clone(), result_sender)).ok()?;
         result.await.unwrap_or(Some(Err(Error::Unknown(Cause::Senseless {
             what: "the task that executed the command has stopped",
         }))))
@@ -182,7 +208,7 @@ impl ContentionQueues {
         // Each connection has one job at a time, so the number of connections bounds the queue.
         let (queue, receiver) = mpsc::unbounded_channel();
         queues.insert(name.clone(), queue.clone());
-        self.host.exec().spawn(Arc::clone(self).serve(name, Backlog { receiver, next: None }));
+        self.host.exec().spawn(Arc::clone(self).serve(name, Backlog::new(receiver)));
         Some(queue)
     }
 
@@ -193,17 +219,16 @@ impl ContentionQueues {
             match timeout(QUEUE_IDLE_TIMEOUT, backlog.wait()).await {
                 Ok(true) => {}
                 Ok(false) => return,
-                // Jobs that were sent before the queue closed are still executed.
                 Err(_) => {
                     self.queues.lock().remove(&name);
-                    backlog.receiver.close();
+                    backlog.close();
                     continue;
                 }
             }
             match &name {
                 QueueName::Shard(..) => {
                     let (done_sender, mut done) = mpsc::channel::<()>(1);
-                    for batch in backlog.take_batches() {
+                    for batch in backlog.take_batches(BATCH_MAX, BATCH_MAX_BYTES) {
                         let (queues, done_sender) = (Arc::clone(&self), done_sender.clone());
                         let history = Arc::clone(&history);
                         self.host.exec().spawn(async move {
@@ -219,20 +244,30 @@ impl ContentionQueues {
                     let (queues, backlog, history) = (&self, &mut backlog, &history);
                     let work = |last_commit| async move {
                         history.record_remote_commit(last_commit);
-                        for batch in backlog.take_batches() {
+                        for batch in backlog.take_batches(BATCH_MAX, BATCH_MAX_BYTES) {
                             queues.complete_batch(key, batch, history).await;
                         }
                         history.last_commit()
                     };
                     self.host.in_turn(key, history.last_commit(), work).await;
                 }
+                QueueName::Outgoing(key) => {
+                    for batch in backlog.take_batches(BATCH_MAX, ARGUMENTS_MAX_BYTES) {
+                        let (origin, key, permit) =
+                            (Arc::clone(&self.origin), key.clone(), self.origin.acquire().await);
+                        self.host.exec().spawn(async move {
+                            forward_batch(&origin, &key, batch).await;
+                            drop(permit);
+                        });
+                    }
+                    sleep(FORWARD_INTERVAL).await;
+                }
             }
         }
     }
 
     /// Tries a batch of a shard's queue once.
-    async fn try_batch(&self, batch: Vec<QueuedJob>, history: &QueueHistory) {
-        let (jobs, senders) = split(batch);
+    async fn try_batch(&self, Batch { jobs, senders, .. }: Batch, history: &QueueHistory) {
         let results: Vec<_> = match self.runner.try_once(&jobs, history).await {
             Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),
             Err(error) => jobs
@@ -245,11 +280,14 @@ impl ContentionQueues {
         }
     }
 
-    /// Runs a batch of a key's queue until it commits or fails.
-    async fn complete_batch(&self, key: &Key, batch: Vec<QueuedJob>, history: &QueueHistory) {
-        let (jobs, senders) = split(batch);
-        let mut result = self.runner.try_once(&jobs, history).await;
-        if matches!(result, Err(Error::Conflict(_) | Error::TooOld(_))) {
+    /// Runs a batch of a key's queue until it commits or fails. Forwarded jobs take part only in the first attempt.
+    async fn complete_batch(&self, key: &Key, batch: Batch, history: &QueueHistory) {
+        let (is_shared, Batch { jobs, senders, forwarded }) = (!batch.forwarded.is_empty(), batch);
+        let mut result = match is_shared {
+            true => Box::pin(self.executor.commit(&self.runner, forwarded, &jobs, history)).await,
+            false => self.runner.try_once(&jobs, history).await,
+        };
+        if !jobs.is_empty() && matches!(result, Err(Error::Conflict(_) | Error::TooOld(_))) {
             // A node that wins every race has no conflict that would make it take turns.
             let database = jobs[0].database.number().into();
             let notice = KeyNotice { database, key: key.to_name(), contended: true, ..KeyNotice::default() };
@@ -260,7 +298,9 @@ impl ContentionQueues {
             Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),
             // The job that keeps conflicting may be a long copy, and the others may succeed without it.
             Err(Error::Conflict(_)) if jobs.len() > 1 => vec![None; jobs.len()],
-            Err(error) if jobs.len() > 1 && may_be_job_specific(&error) => vec![None; jobs.len()],
+            Err(error) if (jobs.len() > 1 || is_shared) && may_be_job_specific(&error) => {
+                vec![None; jobs.len()]
+            }
             Err(error) => vec![Some(Err(error)); jobs.len()],
         };
         for ((job, sender), result) in jobs.iter().zip(senders).zip(results) {
@@ -274,47 +314,14 @@ impl ContentionQueues {
     }
 }
 
-/// The jobs that wait in a queue.
-struct Backlog {
-    receiver: mpsc::UnboundedReceiver<QueuedJob>,
-    /// The first of them, if it has been received.
-    next: Option<QueuedJob>,
-}
-
-impl Backlog {
-    /// Waits for a job. Returns false if the queue is closed and empty.
-    async fn wait(&mut self) -> bool {
-        if self.next.is_none() {
-            self.next = self.receiver.recv().await;
-        }
-        self.next.is_some()
+async fn forward_batch(origin: &Arc<Origin>, key: &Key, Batch { jobs, senders, .. }: Batch) {
+    let results = match origin.forward(key, &jobs).await {
+        Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),
+        Err(error) => vec![Some(Err(error)); jobs.len()],
+    };
+    for (sender, result) in senders.into_iter().zip(results) {
+        let _ = sender.send(result); // the client may have disconnected
     }
-
-    /// Takes as many jobs as fit in a batch, grouped into transactions.
-    fn take_batches(&mut self) -> Vec<Vec<QueuedJob>> {
-        let (mut batches, mut bytes) = (Vec::<Vec<QueuedJob>>::new(), 0);
-        for count in 0..BATCH_MAX {
-            let Some(queued) = self.next.take().or_else(|| self.receiver.try_recv().ok()) else { break };
-            bytes += queued.job.bytes();
-            if bytes > BATCH_MAX_BYTES && count > 0 {
-                self.next = Some(queued);
-                break;
-            }
-            // A blocked client that has disconnected must not pop an element.
-            if queued.result_sender.is_closed() {
-                continue;
-            }
-            match batches.iter_mut().find(|batch| can_share(&batch[0].job, &queued.job)) {
-                Some(batch) => batch.push(queued),
-                None => batches.push(vec![queued]),
-            }
-        }
-        batches
-    }
-}
-
-fn split(batch: Vec<QueuedJob>) -> (Vec<Job>, Vec<ResultSender>) {
-    batch.into_iter().map(|queued| (queued.job, queued.result_sender)).unzip()
 }
 
 /// The queue for a job whose keys are all in one shard.

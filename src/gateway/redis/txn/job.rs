@@ -20,7 +20,7 @@ use crate::notifications::journal::Journal;
 use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use crate::txn::round::Round;
-use nodenomad_client::Error;
+use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::memory::Reservation;
 use nodenomad_gateway::{Caller, CommandKind, ReadPurpose};
 use nodenomad_model::key::{Database, KeyRange};
@@ -41,9 +41,18 @@ pub struct Job {
     pub scripts: Option<ScriptPlan>,
     /// The blocked clients that the job serves. `commands` then lists their commands, without adjacent duplicates.
     pub round: Option<Arc<Round>>,
-    pub cursors: Arc<Cursors>,
+    pub source: JobSource,
     /// An empty journal, if keyspace notifications are on.
     pub journal: Option<Box<Journal>>,
+}
+
+/// Which node has a job's connection.
+#[derive(Clone)]
+pub enum JobSource {
+    /// This node, whose `SCAN` cursors the client can use.
+    Own(Arc<Cursors>),
+    /// Another node. The job fails, and runs there instead, if it needs a cursor or exceeds the limit.
+    Forwarded { reply_max_bytes: usize },
 }
 
 /// Commands, each with all its arguments.
@@ -149,9 +158,28 @@ impl Job {
 
     /// Executes the job in a transaction, without committing it.
     pub async fn run(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
+        let outcome = self.run_commands(keyspace).await?;
+        if let (JobSource::Forwarded { reply_max_bytes }, JobOutcome::Done(replies)) =
+            (&self.source, &outcome)
+        {
+            let published_bytes = self.scripts.as_ref().map_or(0, ScriptPlan::published_bytes);
+            if published_bytes + replies.iter().flatten().map(Reply::memory_bytes).sum::<usize>()
+                > *reply_max_bytes
+            {
+                return Err(Error::Invalid(Cause::TransactionBytes { max: *reply_max_bytes }));
+            }
+        }
+        Ok(outcome)
+    }
+
+    async fn run_commands(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
+        let cursors = match &self.source {
+            JobSource::Own(cursors) => Some(Arc::clone(cursors)),
+            JobSource::Forwarded { .. } => None,
+        };
         keyspace.journal = keyspace.journal.take().or_else(|| self.journal.clone());
         keyspace.usage.charge_to(&self.memory);
-        keyspace.job = Some(JobContext { caller: self.caller.clone(), cursors: Arc::clone(&self.cursors) });
+        keyspace.job = Some(JobContext { caller: self.caller.clone(), cursors });
         keyspace.usage.retain(self.overhead_bytes())?;
         let watched: Vec<Bytes> = self.watched.iter().map(|(key, _)| key.clone()).collect();
         keyspace.prefetch(&watched).await?;

@@ -7,4 +7,6 @@ pub mod speculation;
 pub mod remote_waiters;
 pub mod wait_queue;
 pub mod batch;
+pub mod forwarding;
+mod backlog;
 pub mod contention_queue;

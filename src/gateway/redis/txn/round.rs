@@ -52,7 +52,7 @@ struct ClientState {
 pub struct Round {
     pub clients: Vec<Arc<BlockedClient>>,
     /// The list or sorted set that all clients wait for. The round ends when that key is gone.
-    source: Option<Bytes>,
+    pub source: Option<Bytes>,
     /// The last execution has found that no data is left.
     is_drained: AtomicBool,
 }
@@ -61,6 +61,18 @@ pub struct Round {
 pub struct Presence(pub Arc<BlockedClient>);
 
 impl BlockedClient {
+    /// Stands in for a client of the node that has forwarded its round.
+    pub fn remote(
+        entry: &'static CommandEntry,
+        args: Vec<Bytes>,
+        memory: &Reservation,
+        has_waited: bool,
+        has_left: bool,
+    ) -> Arc<BlockedClient> {
+        let state = Mutex::new(ClientState { has_waited, has_left, ..ClientState::default() });
+        Arc::new(BlockedClient { entry, args, memory: memory.clone(), state, wakeup: Notify::new() })
+    }
+
     pub fn command(&self) -> (Command, Vec<Bytes>) {
         (self.entry.command, self.args.clone())
     }
@@ -202,6 +214,17 @@ impl Round {
         Ok(replies)
     }
 
+    /// Takes over an execution by another node, before it commits. Returns false if a client with a reply has left.
+    pub fn adopt(&self, replies: &[Option<Reply>], is_drained: bool) -> bool {
+        self.cancel();
+        self.is_drained.store(is_drained, Ordering::Relaxed);
+        self.clients.iter().zip(replies).all(|(client, reply)| reply.is_none() || client.begin())
+    }
+
+    pub fn is_drained(&self) -> bool {
+        self.is_drained.load(Ordering::Relaxed)
+    }
+
     /// Hands out the replies of the execution that has committed. Returns whether no data is left.
     pub fn deliver(&self, replies: Vec<Option<Reply>>) -> bool {
         for (client, reply) in self.clients.iter().zip(replies) {
@@ -214,7 +237,7 @@ impl Round {
                 None => client.set_found_nothing(),
             }
         }
-        self.is_drained.load(Ordering::Relaxed)
+        self.is_drained()
     }
 
     /// Reports an error to the clients whose commands may have taken effect, or else to the first client.

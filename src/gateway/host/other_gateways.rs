@@ -1,0 +1,88 @@
+//! Communication between the gateways of different nodes: notices, relayed messages, turns and calls.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::sync::broadcast;
+
+use super::Host;
+use crate::caller::Caller;
+use crate::channels::{RELAY_CHANNEL, RelayReceiver};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::{GatewayCall, KeyNotice};
+use nodenomad_node::serve::GatewayCaller;
+
+impl Host {
+    /// Sends a notice to the gateways of all other nodes. Delivery is not guaranteed.
+    pub async fn notify(&self, notice: KeyNotice) {
+        self.0.node.requests.messages.notify(notice).await;
+    }
+
+    /// The notices that other nodes send from now on.
+    pub fn notices(&self) -> broadcast::Receiver<KeyNotice> {
+        self.0.node.requests.messages.notices()
+    }
+
+    /// Runs `work` when it is this node's turn on a contended key. Turns are advisory and guarantee no exclusion.
+    ///
+    /// `committed_at` is the latest commit to the key that the caller knows. `work` gets the latest one that the nodes
+    /// have passed on, and returns the one to pass on.
+    pub async fn in_turn<F>(&self, key: &Key, committed_at: Timestamp, work: impl FnOnce(Timestamp) -> F)
+    where
+        F: Future<Output = Timestamp>,
+    {
+        let messages = Arc::clone(&self.0.node.requests.messages);
+        let mut turn = messages.take_turn(key.to_bytes(), self.leader_of(key), committed_at.0).await;
+        turn.committed_at = work(Timestamp(turn.committed_at)).await.0;
+        self.exec().spawn(async move { messages.end_turn(turn).await });
+    }
+
+    /// Sends a message to the gateways of all nodes, including this one, with the guarantees of pub/sub.
+    pub async fn relay(&self, message: Bytes) {
+        self.0.node.requests.messages.publish(RELAY_CHANNEL, message).await;
+    }
+
+    /// The messages that are relayed from now on.
+    pub fn relayed(&self) -> RelayReceiver {
+        RelayReceiver::new(&self.0.node.requests.messages)
+    }
+
+    /// The leader of a key's shard, as far as this node knows it.
+    pub fn leader_of(&self, key: &Key) -> Option<NodeId> {
+        let client = self.0.client.get()?;
+        let shard = client.map().route(key)?.shard;
+        match self.0.node.requests.shards.get(shard) {
+            Some(replica) => replica.group.leadership().node,
+            None => client.known_leader(shard),
+        }
+    }
+
+    /// Sends a request to the gateway of another node, which may receive it more than once. Returns `None` if that node
+    /// has no gateway, or has not responded.
+    pub async fn call_gateway(&self, node: NodeId, caller: &Caller, request: Bytes) -> Option<Bytes> {
+        self.0.node.requests.messages.call_gateway(node, caller.identity().to_call(request)).await
+    }
+
+    /// Passes the calls of other gateways to `serve`, with the caller that their node has authenticated. This node
+    /// authorizes that caller's requests like those of its own callers.
+    pub async fn serve_gateway_calls<F>(&self, serve: F)
+    where
+        F: Fn(Caller, Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync + 'static,
+    {
+        self.ready().await;
+        // The node keeps the handler, so a strong reference would keep the node alive.
+        let host = Arc::downgrade(&self.0);
+        self.0.node.requests.messages.set_gateway_handler(Arc::new(move |call: GatewayCall| {
+            let caller = host.upgrade().and_then(|host| {
+                Some(Caller::new(&host.node.requests, host.client.get()?, GatewayCaller::from_call(&call)?))
+            });
+            match caller {
+                Some(caller) => serve(caller, call.request),
+                None => Box::pin(async { None }),
+            }
+        }));
+    }
+}

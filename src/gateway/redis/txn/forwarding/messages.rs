@@ -1,0 +1,143 @@
+//! The protobuf messages between an origin and an executor. Releases that share a cluster must agree on their tags.
+
+use bytes::Bytes;
+use prost::{Enumeration, Message, Oneof};
+
+#[derive(Message)]
+pub struct Request {
+    /// The tokens of the batches whose outcome the origin knows.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub finished: Vec<u64>,
+    #[prost(oneof = "Step", tags = "2, 3")]
+    pub step: Option<Step>,
+}
+
+#[derive(Oneof)]
+pub enum Step {
+    #[prost(message, tag = "2")]
+    Execute(Execute),
+    /// The token of a prepared batch. An origin withdraws a batch by reporting it as finished instead.
+    #[prost(fixed64, tag = "3")]
+    Confirm(u64),
+}
+
+#[derive(Message)]
+pub struct Execute {
+    #[prost(uint32, tag = "1")]
+    pub database: u32,
+    /// The name of the contended key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    #[prost(message, repeated, tag = "3")]
+    pub jobs: Vec<JobRequest>,
+}
+
+#[derive(Message)]
+pub struct JobRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub commands: Vec<Arguments>,
+    #[prost(message, repeated, tag = "2")]
+    pub watched: Vec<WatchedKey>,
+    /// The clients of a round. Empty for any other job.
+    #[prost(message, repeated, tag = "3")]
+    pub clients: Vec<WaitingClient>,
+    /// The key that all clients of the round pop from.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub source: Option<Bytes>,
+}
+
+#[derive(Message)]
+pub struct Arguments {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub args: Vec<Bytes>,
+}
+
+#[derive(Message)]
+pub struct WatchedKey {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    #[prost(uint64, optional, tag = "2")]
+    pub written_at: Option<u64>,
+}
+
+#[derive(Message)]
+pub struct WaitingClient {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub args: Vec<Bytes>,
+    #[prost(bool, tag = "2")]
+    pub has_waited: bool,
+    #[prost(bool, tag = "3")]
+    pub has_left: bool,
+}
+
+#[derive(Clone, Message)]
+pub struct Response {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    /// In a response to `Execute`, one for each job, or none.
+    #[prost(message, repeated, tag = "2")]
+    pub results: Vec<JobResult>,
+    /// Identifies a prepared batch in later requests.
+    #[prost(fixed64, tag = "3")]
+    pub token: u64,
+    /// The query for the outcome of a prepared batch's transaction.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub transaction: Bytes,
+    /// The timestamp at which a batch that is done took effect.
+    #[prost(uint64, tag = "5")]
+    pub at: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+pub enum Status {
+    /// The executor does not understand the request, or does not know the token.
+    Unspecified = 0,
+    /// The jobs have had no effect, and the origin must run them.
+    Declined = 1,
+    /// The results are valid if the transaction commits.
+    Prepared = 2,
+    /// The transaction has committed, or has only read.
+    Done = 3,
+    /// The jobs have had no effect, because the shard did not respond in time.
+    Unavailable = 4,
+    /// The executor could not determine the outcome of the commit in time.
+    Unknown = 5,
+}
+
+#[derive(Clone, Message)]
+pub struct JobResult {
+    /// False if the job was rolled back, so that the origin must run it.
+    #[prost(bool, tag = "1")]
+    pub is_executed: bool,
+    #[prost(bool, tag = "2")]
+    pub has_watch_failed: bool,
+    /// Encoded by [`super::reply_encoding`]. An empty element stands for no reply.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub replies: Vec<Bytes>,
+    /// The round has found that no data is left.
+    #[prost(bool, tag = "4")]
+    pub is_drained: bool,
+    /// The messages that scripts publish after the commit.
+    #[prost(message, repeated, tag = "5")]
+    pub published: Vec<Publication>,
+    /// The job has written nothing, and a script has read undeclared keys.
+    #[prost(bool, tag = "6")]
+    pub may_be_stale: bool,
+    /// The error reply, if a script was stopped.
+    #[prost(string, optional, tag = "7")]
+    pub stop_error: Option<String>,
+}
+
+#[derive(Clone, Message)]
+pub struct Publication {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub channel: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub message: Bytes,
+}
+
+impl From<Status> for Response {
+    fn from(status: Status) -> Response {
+        Response { status: status.into(), ..Response::default() }
+    }
+}

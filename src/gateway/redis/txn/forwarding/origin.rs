@@ -1,0 +1,220 @@
+//! The side of the gateway that has the clients' connections.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep};
+
+use super::messages::{
+    Arguments, Execute, JobRequest, JobResult, Request, Response, Status, Step, WaitingClient, WatchedKey,
+};
+use super::{ARGUMENTS_MAX_BYTES, BATCHES_MAX, reply_encoding};
+use crate::reply::Reply;
+use crate::script::{ScriptPlan, ScriptResults};
+use crate::txn::batch::{Outcomes, client_for};
+use crate::txn::job::{Job, JobOutcome};
+use crate::txn::wait_queue::WaitQueues;
+use nodenomad_client::{Cause, Error, FinalizedTxn};
+use nodenomad_gateway::{Caller, Host};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::wire::FailureCode;
+
+/// How long no jobs are forwarded to a node that has not responded, or has no gateway.
+const AVOID_FOR: Duration = Duration::from_secs(2);
+/// A finished batch is reported with the next request, or after this long.
+const REPORT_AFTER: Duration = Duration::from_millis(20);
+
+/// Forwards batches of jobs to other nodes.
+pub struct Origin {
+    host: Host,
+    waiters: Arc<WaitQueues>,
+    permits: Arc<Semaphore>,
+    avoided_until: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The tokens of the finished batches that their executors still keep.
+    unreported: Mutex<BTreeMap<NodeId, Vec<u64>>>,
+}
+
+/// Whether another node can execute a job.
+pub fn is_portable(job: &Job) -> bool {
+    // A gateway publishes keyspace events in the order of its own commits.
+    job.journal.is_none()
+        && job.scripts.as_ref().is_none_or(ScriptPlan::is_portable)
+        && job.bytes() <= ARGUMENTS_MAX_BYTES
+}
+
+impl Origin {
+    pub fn new(host: Host, waiters: Arc<WaitQueues>) -> Arc<Origin> {
+        let permits = Arc::new(Semaphore::new(BATCHES_MAX));
+        Arc::new(Origin {
+            host,
+            waiters,
+            permits,
+            avoided_until: Mutex::default(),
+            unreported: Mutex::default(),
+        })
+    }
+
+    /// The other node that should execute the jobs on a key, if there is one.
+    pub fn executor_for(&self, key: &Key) -> Option<NodeId> {
+        let leader = self.host.leader_of(key).filter(|leader| *leader != self.host.node())?;
+        let mut avoided_until = self.avoided_until.lock();
+        avoided_until.retain(|_, until| Instant::now() < *until);
+        (!avoided_until.contains_key(&leader)).then_some(leader)
+    }
+
+    /// Waits until another batch may be forwarded.
+    pub async fn acquire(&self) -> OwnedSemaphorePermit {
+        Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    /// Lets the leader execute portable jobs that can share a transaction. A job without an outcome has had no effect.
+    pub async fn forward(self: &Arc<Origin>, key: &Key, jobs: &[Job]) -> Result<Outcomes, Error> {
+        let result = match self.executor_for(key) {
+            Some(node) => self.execute_at(node, key, jobs).await?,
+            None => None,
+        };
+        let Some((at, outcomes)) = result else {
+            jobs.iter().flat_map(|job| &job.round).for_each(|round| round.cancel());
+            return Ok(vec![None; jobs.len()]);
+        };
+        client_for(jobs).observe(at);
+        let executed = jobs.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_some());
+        self.host.redis_counts().forwarded.inc_by(executed.map(|(job, _)| job.commands.len() as u64).sum());
+        Ok(outcomes)
+    }
+
+    /// Returns when the jobs took effect, and their outcomes, or `None` if they have had no effect.
+    async fn execute_at(
+        self: &Arc<Origin>,
+        node: NodeId,
+        key: &Key,
+        jobs: &[Job],
+    ) -> Result<Option<(Timestamp, Outcomes)>, Error> {
+        let (caller, database) = (&jobs[0].caller, jobs[0].database.number().into());
+        let execute = Execute { database, key: key.to_name(), jobs: jobs.iter().map(describe).collect() };
+        let response = self.call(node, caller, Some(Step::Execute(execute))).await;
+        let (status, Response { results, token, transaction, at, .. }) = (response.status(), response);
+        let adopted = jobs.iter().zip(results).map(|(job, result)| adopt(job, result));
+        let outcomes = adopted.collect::<Option<Outcomes>>().filter(|outcomes| outcomes.len() == jobs.len());
+        match (status, outcomes, FinalizedTxn::from_bytes(&transaction)) {
+            (Status::Done, Some(outcomes), _) => Ok(Some((Timestamp(at), outcomes))),
+            (Status::Prepared, Some(outcomes), Ok(transaction)) => {
+                let committed_at = self.confirm(node, token, &transaction, jobs).await;
+                self.report_finished(node, caller, token, REPORT_AFTER);
+                Ok(committed_at?.map(|at| (at, outcomes)))
+            }
+            (Status::Prepared, ..) => {
+                self.report_finished(node, caller, token, Duration::ZERO);
+                Ok(None)
+            }
+            (Status::Unavailable, ..) => Err(Error::Unreachable(Cause::NoRoute)),
+            (Status::Unspecified, ..) => {
+                self.avoided_until.lock().insert(node, Instant::now() + AVOID_FOR);
+                Ok(None)
+            }
+            (Status::Done | Status::Declined | Status::Unknown, ..) => Ok(None),
+        }
+    }
+
+    /// Lets a prepared batch commit. Returns its commit timestamp, or `None` if it has aborted.
+    async fn confirm(
+        &self,
+        node: NodeId,
+        token: u64,
+        transaction: &FinalizedTxn,
+        jobs: &[Job],
+    ) -> Result<Option<Timestamp>, Error> {
+        let response = self.call(node, &jobs[0].caller, Some(Step::Confirm(token))).await;
+        match if fault(Point::LostAnswer) { Status::Unspecified } else { response.status() } {
+            Status::Done => Ok(Some(Timestamp(response.at))),
+            Status::Declined => Ok(None),
+            Status::Unavailable => Err(Error::Unreachable(Cause::NoRoute)),
+            Status::Unknown => {
+                let message = "the commit did not finish in time".to_owned();
+                let source = Box::new(Cause::Failure { node, code: FailureCode::FailureUnknown, message });
+                Err(Error::Unknown(Cause::Undecided { name: Box::new(transaction.name()), source }))
+            }
+            Status::Unspecified | Status::Prepared => {
+                self.host.redis_counts().forwards_resolved.inc();
+                let committed_at = client_for(jobs).resolve_commit(transaction).await;
+                // The executor may have failed before it woke the blocked clients.
+                let keys =
+                    jobs.iter().flat_map(|job| job.keys().filter_map(|name| job.database.key(name).ok()));
+                self.waiters.signal_ready(&Vec::from_iter(keys));
+                committed_at
+            }
+        }
+    }
+
+    /// Reports a finished batch to its executor, unless another request does so within `delay`.
+    fn report_finished(self: &Arc<Origin>, node: NodeId, caller: &Caller, token: u64, delay: Duration) {
+        self.unreported.lock().entry(node).or_default().push(token);
+        let (origin, caller) = (Arc::clone(self), caller.clone());
+        self.host.exec().spawn(async move {
+            sleep(delay).await;
+            if origin.unreported.lock().get(&node).is_some_and(|tokens| tokens.contains(&token)) {
+                origin.call(node, &caller, None).await;
+            }
+        });
+    }
+
+    /// Returns a response with [`Status::Unspecified`] if the call fails.
+    async fn call(&self, node: NodeId, caller: &Caller, step: Option<Step>) -> Response {
+        let finished = self.unreported.lock().remove(&node).unwrap_or_default();
+        let request = Request { finished, step }.encode_to_vec().into();
+        let response = self.host.call_gateway(node, caller, request).await;
+        response.and_then(|bytes| Response::decode(bytes).ok()).unwrap_or_default()
+    }
+}
+
+fn describe(job: &Job) -> JobRequest {
+    let clients = job.round.iter().flat_map(|round| &round.clients).map(|client| WaitingClient {
+        args: client.args.clone(),
+        has_waited: client.has_waited(),
+        has_left: client.has_left(),
+    });
+    let watched = |(key, at): &(Bytes, Option<Timestamp>)| WatchedKey {
+        key: key.clone(),
+        written_at: at.map(|at| at.0),
+    };
+    JobRequest {
+        commands: job.commands.iter().map(|(_, args)| Arguments { args: args.clone() }).collect(),
+        watched: job.watched.iter().map(watched).collect(),
+        clients: clients.collect(),
+        source: job.round.as_ref().and_then(|round| round.source.clone()),
+    }
+}
+
+/// Puts a job into the state that it would have if this node had executed it, and returns its outcome. The outer `None`
+/// means that the batch must not commit.
+fn adopt(job: &Job, result: JobResult) -> Option<Option<JobOutcome>> {
+    let JobResult { is_executed, has_watch_failed, replies, is_drained, published, may_be_stale, stop_error } =
+        result;
+    let published = Vec::from_iter(published.into_iter().map(|it| (it.channel, it.message)));
+    let published_bytes: usize =
+        published.iter().map(|(channel, message)| channel.len() + message.len()).sum();
+    if let Some(scripts) = &job.scripts {
+        scripts.adopt(ScriptResults { published, may_be_stale, stop_error });
+    }
+    if !is_executed {
+        return Some(None);
+    }
+    if has_watch_failed {
+        return Some(Some(JobOutcome::WatchFailed));
+    }
+    let decode =
+        |bytes: Bytes| if bytes.is_empty() { Some(None) } else { reply_encoding::decode(bytes).map(Some) };
+    let replies = replies.into_iter().map(decode).collect::<Option<Vec<_>>>()?;
+    let reply_bytes: usize = replies.iter().flatten().map(Reply::memory_bytes).sum();
+    job.memory.try_grow(job.overhead_bytes() + reply_bytes + published_bytes).ok()?;
+    let is_wanted = job.round.as_ref().is_none_or(|round| round.adopt(&replies, is_drained));
+    is_wanted.then_some(Some(JobOutcome::Done(replies)))
+}

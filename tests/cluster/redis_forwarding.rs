@@ -1,0 +1,279 @@
+//! Redis commands on a contended key, which the shard's leader executes for the gateways of other nodes.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use nodenomad_client::Client;
+use nodenomad_net::fault::{self, Armed, Point};
+use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
+use nodenomad_simulation::{World, for_seeds};
+use tokio::time::{Instant, sleep};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Three nodes with gateways. Node 0 is the leader.
+struct Cluster {
+    world: Rc<World>,
+    client: Client,
+    gateways: Rc<RedisGateways>,
+}
+
+impl Cluster {
+    async fn start(world: &Rc<World>) -> Cluster {
+        let (client, gateways) = (world.start_cluster(3).await, RedisGateways::new(world));
+        let cluster = Cluster { world: world.clone(), client, gateways };
+        cluster.restore_leader().await;
+        cluster
+    }
+
+    async fn restore_leader(&self) {
+        self.world.transfer_all_leaders(&self.client, 0).await;
+        join_all((0..3).map(|n| self.connect(n))).await;
+    }
+
+    async fn connect(&self, n: usize) -> RespConnection {
+        self.gateways.connect(n).await.unwrap()
+    }
+
+    fn forwarded(&self, n: usize) -> u64 {
+        self.world.machine(n).node().requests.counts.redis.forwarded.get()
+    }
+
+    fn resolved(&self) -> u64 {
+        [1, 2]
+            .iter()
+            .map(|n| self.world.machine(*n).node().requests.counts.redis.forwards_resolved.get())
+            .sum()
+    }
+
+    /// Makes `key` contended, and leaves it absent.
+    async fn contend(&self, key: &str) {
+        let before = self.forwarded(1);
+        let write = async |n| {
+            let mut connection = self.connect(n).await;
+            while self.forwarded(1) == before {
+                execute(&mut connection, &format!("APPEND {key} x")).await;
+            }
+        };
+        join_all([1, 2].map(write)).await;
+        execute(&mut self.connect(1).await, &format!("DEL {key}")).await;
+    }
+
+    /// Increments a counter through these nodes while `disturb` runs. Checks that each increment took effect once and
+    /// got its own reply, and returns the longest wait.
+    async fn count_during(&self, nodes: &[usize], disturb: impl Future<Output = ()>) -> Duration {
+        let (stop, slowest) = (Cell::new(false), Cell::new(Duration::ZERO));
+        self.contend("counter").await;
+        let count = async |n: &usize| {
+            let (mut connection, mut replies) = (self.connect(*n).await, Vec::new());
+            while !stop.get() {
+                let begin = Instant::now();
+                match execute(&mut connection, "HINCRBY counter field 1").await {
+                    RespReply::Integer(number) => replies.push(number),
+                    reply => panic!("{reply:?}"),
+                }
+                slowest.set(slowest.get().max(begin.elapsed()));
+            }
+            replies
+        };
+        let disturb = async {
+            sleep(self.world.random_duration_ms(30, 60)).await;
+            disturb.await;
+            stop.set(true);
+        };
+        let (replies, ()) = tokio::join!(biased; join_all(nodes.iter().cycle().take(8).map(count)), disturb);
+        let mut replies = replies.concat();
+        replies.sort_unstable();
+        assert_eq!(replies, Vec::from_iter(1..=replies.len() as i64));
+        let total = execute(&mut self.connect(nodes[0]).await, "HINCRBY counter field 0").await;
+        assert_eq!(total, RespReply::Integer(replies.len() as i64));
+        execute(&mut self.connect(nodes[0]).await, "DEL counter").await;
+        slowest.get()
+    }
+}
+
+async fn execute(connection: &mut RespConnection, command: &str) -> RespReply {
+    let replies = connection.pipeline(&[split_args(command)]).await;
+    replies.unwrap_or_else(|| panic!("no reply to {command:.60}")).remove(0)
+}
+
+/// Executes commands one by one, with `key` in place of `KEY`.
+async fn session(connection: &mut RespConnection, commands: &str, key: &str) -> Vec<String> {
+    let mut replies = Vec::new();
+    for command in commands.split("; ") {
+        let reply = execute(connection, &command.replace(" KEY", &format!(" {key}"))).await;
+        replies.push(format!("{reply:?}").replace(key, "KEY"));
+    }
+    replies
+}
+
+#[test]
+fn forwarded_commands_reply_like_local_ones() {
+    for_seeds("forwarded_commands_reply_like_local_ones", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let (mut remote, mut local) = (cluster.connect(1).await, cluster.connect(0).await);
+        let large_reply = "EVAL redis.call('rpush',KEYS[1],'x')return(string.rep('v',3e6)) 1 KEY; LPOP KEY 2";
+        // The number of commands that the leader executes.
+        for (forwarded, commands) in [
+            (5, "RPUSH KEY a b c; LPOP KEY 2; HSET KEY f 1; BRPOP KEY 0; RPOP KEY 1"),
+            (3, "ZADD KEY 1.5 a -inf b; ZINCRBY KEY 1 a; ZPOPMIN KEY 5"),
+            (3, "MULTI; SADD KEY a; PING; SMEMBERS KEY; EXEC"),
+            (1, "WATCH KEY other; MULTI; APPEND KEY a; EXEC"),
+            (2, "EVAL return{redis.call('incr',KEYS[1]),{ok='fine'},{{}}} 1 KEY; EVAL return(x.y) 1 KEY"),
+            // These run at their origin: a reply that is too large, a cursor, and a script that is not loaded.
+            (1, large_reply),
+            (0, "EVAL redis.call('incr',KEYS[1])return(redis.call('scan',0,'match','none*')) 1 KEY"),
+            (0, "MULTI; INCR KEY; EVALSHA 0000000000000000000000000000000000000000 0; EXEC"),
+        ] {
+            cluster.contend("hot").await;
+            let before = cluster.forwarded(1);
+            let replies = session(&mut remote, commands, "hot").await;
+            assert_eq!(cluster.forwarded(1) - before, forwarded, "{commands}");
+            assert!(
+                replies == session(&mut local, commands, "cold").await,
+                "{commands}: {:.300}",
+                replies.join(" ")
+            );
+            execute(&mut local, "DEL hot cold").await;
+        }
+    });
+}
+
+#[test]
+fn a_forwarded_transaction_notices_a_watched_write() {
+    for_seeds("a_forwarded_transaction_notices_a_watched_write", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let (mut watcher, mut writer) = (cluster.connect(1).await, cluster.connect(2).await);
+        cluster.contend("hot").await;
+        session(&mut watcher, "WATCH hot; MULTI; APPEND hot a", "hot").await;
+        execute(&mut writer, "APPEND hot b").await;
+        assert_eq!(execute(&mut watcher, "EXEC").await, RespReply::Array(None));
+        assert_eq!(execute(&mut watcher, "GET hot").await, RespReply::Bulk(Some("b".into())));
+    });
+}
+
+#[test]
+fn a_forwarded_script_publishes_once_after_its_commit() {
+    for_seeds("a_forwarded_script_publishes_once_after_its_commit", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let (mut sender, mut subscriber) = (cluster.connect(1).await, cluster.connect(2).await);
+        execute(&mut subscriber, "SUBSCRIBE news").await;
+        cluster.contend("hot").await;
+        let before = cluster.forwarded(1);
+        execute(&mut sender, "EVAL redis.call('publish','news',redis.call('incr',KEYS[1])) 1 hot").await;
+        assert_eq!(cluster.forwarded(1), before + 1);
+        execute(&mut sender, "PUBLISH news end").await;
+        for expected in ["1", "end"] {
+            let message = ["message", "news", expected].map(|text| RespReply::Bulk(Some(text.into())));
+            assert_eq!(execute(&mut subscriber, "PING").await, RespReply::Array(Some(message.to_vec())));
+        }
+    });
+}
+
+#[test]
+fn every_reply_survives_a_failure_of_the_leader() {
+    for_seeds("every_reply_survives_a_failure_of_the_leader", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        for is_crash in [true, false] {
+            // Only some failures fall between a confirmation and its response.
+            let before = cluster.resolved();
+            while cluster.resolved() < before + 2 {
+                let fail = async {
+                    match is_crash {
+                        true => world.machine(0).crash(),
+                        false => (1..3).for_each(|n| world.partition(0, n, true)),
+                    }
+                };
+                cluster.count_during(&[1, 2], fail).await;
+                (1..3).for_each(|n| world.partition(0, n, false));
+                world.start_all().await;
+                sleep(5 * SECOND).await;
+                cluster.restore_leader().await;
+            }
+        }
+    });
+}
+
+/// The leader goes on committing, which would make the shard drop an outcome that is not kept for the origin.
+#[test]
+fn an_origin_learns_the_outcome_of_a_lost_response_from_the_shard() {
+    for_seeds("an_origin_learns_the_outcome_of_a_lost_response_from_the_shard", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let lose_responses = async {
+            fault::arm(
+                Armed::generate(world.rng.fork()).without_points().with_points(&[(Point::LostAnswer, 100)]),
+            );
+            sleep(SECOND).await;
+            fault::disarm();
+            assert!(cluster.resolved() > 5, "{}", cluster.resolved());
+            // Node 1 hears nothing from the leader for a while, but node 2 does.
+            world.partition(0, 1, true);
+            sleep(SECOND).await;
+            world.partition(0, 1, false);
+        };
+        cluster.count_during(&[0, 1, 2], lose_responses).await;
+    });
+}
+
+#[test]
+fn a_failed_origin_delays_the_other_nodes_only_briefly() {
+    for_seeds("a_failed_origin_delays_the_other_nodes_only_briefly", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let fail = async {
+            // These write nothing, but share the transactions of the counter.
+            let mut connection = cluster.connect(2).await;
+            let before = cluster.forwarded(2);
+            let commands = async {
+                loop {
+                    connection.pipeline(&[split_args("HDEL counter other")]).await;
+                }
+            };
+            let pause = async {
+                while cluster.forwarded(2) < before + 3 {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                sleep(Duration::from_millis(3)).await;
+                world.machine(2).pause();
+            };
+            tokio::select! { biased; () = pause => {}, () = commands => {} }
+            sleep(SECOND).await;
+        };
+        let slowest = cluster.count_during(&[0, 1], fail).await;
+        assert!(slowest < 2 * SECOND, "{slowest:?}");
+        world.machine(2).resume();
+    });
+}
+
+#[test]
+fn blocked_clients_that_time_out_lose_no_element() {
+    for_seeds("blocked_clients_that_time_out_lose_no_element", [1], |world| async move {
+        const ITEMS: usize = 100;
+        let (cluster, popped) = (Cluster::start(&world).await, Cell::new(0));
+        cluster.contend("queue").await;
+        let push = async |n| {
+            let mut connection = cluster.connect(n).await;
+            for item in 0..ITEMS {
+                execute(&mut connection, &format!("LPUSH queue {n}-{item}")).await;
+            }
+        };
+        let pop = async |n| {
+            let (mut connection, mut items) = (cluster.connect(n % 3).await, Vec::new());
+            while popped.get() < 2 * ITEMS {
+                // About as long as a commit.
+                let command = format!("BRPOP queue 0.{:03}", world.rng.between(1, 30));
+                if let RespReply::Array(Some(reply)) = execute(&mut connection, &command).await {
+                    items.push(format!("{:?}", reply[1]));
+                    popped.set(popped.get() + 1);
+                }
+            }
+            items
+        };
+        let (_, items) = tokio::join!(biased; join_all([1, 2].map(push)), join_all((0..9).map(pop)));
+        let distinct = BTreeSet::from_iter(items.concat());
+        assert_eq!((distinct.len(), popped.get()), (2 * ITEMS, 2 * ITEMS));
+        assert!(cluster.forwarded(1) > ITEMS as u64, "pops are forwarded too");
+    });
+}

@@ -52,11 +52,13 @@ fn merge_undersized(
         let size = changed_bytes(&siblings[at], shape);
         let neighbour = if at == 0 { 1 } else { at - 1 };
         let is_small = size.is_some_and(|bytes| bytes < page_bytes / 4);
-        let fits = is_small
-            && siblings[neighbour]
-                .open(level, shape, pager)?
-                .is_some_and(|node| node.stored_bytes(shape) <= page_bytes);
-        if !fits {
+        // A split would only separate a single long key again.
+        let is_long_key = |node: &Node| {
+            matches!(node, Node::Leaf(entries) if entries.len() == 1) && node.stored_bytes(shape) > page_bytes
+        };
+        let merges =
+            is_small && siblings[neighbour].open(level, shape, pager)?.is_some_and(|node| !is_long_key(node));
+        if !merges {
             at += 1;
             continue;
         }

@@ -45,6 +45,33 @@ fn voters(world: &World, client: &Client, shard: ShardId) -> Vec<usize> {
 }
 
 #[test]
+fn dbsize_counts_a_key_once_while_it_is_renamed_between_shards() {
+    for_seeds("dbsize_counts_a_key_once_while_it_is_renamed_between_shards", [1], |world| async move {
+        world
+            .start_cluster_split_at(
+                3,
+                ["c", "f", "j", "n", "s"].map(|name| name.as_bytes().to_vec()).to_vec(),
+            )
+            .await;
+        let gateways = RedisGateways::new(&world);
+        let (mut renamer, mut counter) =
+            (gateways.connect(0).await.unwrap(), gateways.connect(1).await.unwrap());
+        execute(&mut renamer, "SET a 1").await;
+        let rename = async {
+            for command in ["RENAME a z", "RENAME z a"].iter().cycle() {
+                assert_eq!(code(&execute(&mut renamer, command).await), "none");
+            }
+        };
+        let count = async {
+            for _ in 0..100 {
+                assert_eq!(execute(&mut counter, "DBSIZE").await, RespReply::Integer(1));
+            }
+        };
+        tokio::select! { biased; () = rename => {}, () = count => {} }
+    });
+}
+
+#[test]
 fn a_write_that_is_stuck_on_one_shard_does_not_stall_another() {
     for_seeds("a_write_that_is_stuck_on_one_shard_does_not_stall_another", [1], |world| async move {
         let names = ["b", "c", "d", "e", "f", "g"];

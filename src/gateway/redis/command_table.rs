@@ -248,6 +248,12 @@ impl Command {
         matches!(self, Eval | EvalRo | Evalsha | EvalshaRo | Fcall | FcallRo | Function | Script)
     }
 
+    /// Whether a command on collections or other structured values depends on the current time.
+    pub fn uses_current_time(self) -> bool {
+        matches!(self, Restore | Xack | Xadd | Xautoclaim | Xclaim | Xdel | Xgroup | Xinfo | Xlen | Xpending)
+            || matches!(self, Xrange | Xread | Xreadgroup | Xrevrange | Xsetid | Xtrim)
+    }
+
     /// Whether the command can end a `MULTI`, a watch or a subscription.
     pub fn releases_memory(self) -> bool {
         matches!(self, Discard | Exec | Punsubscribe | Sunsubscribe | Unsubscribe | Unwatch)

@@ -1,0 +1,74 @@
+//! Savepoints: undo logs, with which one job or one script discards its writes from a shared transaction.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{Keyspace, StoredValue};
+use nodenomad_model::key::Key;
+
+/// An undo log: for each key written since the savepoint, its buffered write at the savepoint.
+#[derive(Default)]
+pub(super) struct Savepoint {
+    pub rows: BTreeMap<Bytes, Option<Option<StoredValue>>>,
+    pub pages: BTreeMap<Key, Option<Option<Bytes>>>,
+    pub in_other_databases: BTreeMap<Key, Option<Option<StoredValue>>>,
+    written_bytes: usize,
+    journal_position: usize,
+}
+
+/// The state that a nested savepoint restores when it ends.
+#[must_use]
+pub struct NestedSavepoint {
+    outer: Savepoint,
+    returned_bytes: usize,
+}
+
+impl Keyspace {
+    /// Sets a savepoint, to which later writes can be rolled back.
+    pub fn set_savepoint(&mut self) {
+        let journal_position = self.journal.as_ref().map_or(0, |journal| journal.position());
+        self.savepoint =
+            Savepoint { written_bytes: self.usage.written_bytes, journal_position, ..Savepoint::default() };
+    }
+
+    /// Discards the writes made since the savepoint.
+    pub fn rollback_to_savepoint(&mut self) {
+        fn restore<K: Ord, V>(map: &mut BTreeMap<K, V>, saved: &mut BTreeMap<K, Option<V>>) {
+            for (key, value) in std::mem::take(saved) {
+                match value {
+                    Some(value) => map.insert(key, value),
+                    None => map.remove(&key),
+                };
+            }
+        }
+        self.journal.iter_mut().for_each(|journal| journal.roll_back_to(self.savepoint.journal_position));
+        restore(&mut self.written, &mut self.savepoint.rows);
+        restore(&mut self.pages, &mut self.savepoint.pages);
+        restore(&mut self.in_other_databases, &mut self.savepoint.in_other_databases);
+        self.usage.written_bytes = self.savepoint.written_bytes;
+    }
+
+    /// Sets a savepoint within the current one.
+    pub fn set_nested_savepoint(&mut self) -> NestedSavepoint {
+        let outer = std::mem::take(&mut self.savepoint);
+        self.set_savepoint();
+        NestedSavepoint { outer, returned_bytes: self.returned_limit.total() }
+    }
+
+    /// Keeps or discards the writes made since a nested savepoint, and returns to the outer savepoint.
+    pub fn end_nested_savepoint(&mut self, nested: NestedSavepoint, keeps_writes: bool) {
+        if !keeps_writes {
+            self.rollback_to_savepoint();
+            self.returned_limit.reset_to(nested.returned_bytes);
+        }
+        fn merge<K: Ord, V>(outer: &mut BTreeMap<K, V>, inner: BTreeMap<K, V>) {
+            inner.into_iter().for_each(|(key, before)| _ = outer.entry(key).or_insert(before));
+        }
+        let Savepoint { rows, pages, in_other_databases, written_bytes: _, journal_position: _ } =
+            std::mem::replace(&mut self.savepoint, nested.outer);
+        merge(&mut self.savepoint.rows, rows);
+        merge(&mut self.savepoint.pages, pages);
+        merge(&mut self.savepoint.in_other_databases, in_other_databases);
+    }
+}

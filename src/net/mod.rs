@@ -99,6 +99,8 @@ mod request_context;
 pub mod kind;
 #[doc(hidden)]
 pub mod fair_semaphore;
+#[doc(hidden)]
+pub mod commit_delay;
 pub mod renewal;
 #[doc(hidden)]
 pub mod listener;

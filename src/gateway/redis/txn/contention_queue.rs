@@ -7,7 +7,8 @@
 //!
 //! **Shard queues.** A job that writes to a single shard joins that shard's queue. Whatever has queued up during one
 //! commit runs as the next batch ([`super::batch`]), so an idle queue adds no delay, and the longer a commit takes, the
-//! larger the next batch is. A batch is tried once. If it aborts, its jobs continue individually, so that one contended
+//! larger the next batch is. A busy queue also waits briefly for the clients of its last batch
+//! ([`nodenomad_net::commit_delay`]). A batch is tried once. If it aborts, its jobs continue individually, so that one contended
 //! key cannot make the others fail.
 //!
 //! **Key queues.** A job that aborts on a conflict joins the queue of the contended key, and for a while so does every
@@ -225,6 +226,7 @@ impl ContentionQueues {
                     continue;
                 }
             }
+            backlog.delay_commit().await;
             match &name {
                 QueueName::Shard(..) => {
                     let (done_sender, mut done) = mpsc::channel::<()>(1);
@@ -237,7 +239,9 @@ impl ContentionQueues {
                         });
                     }
                     drop(done_sender);
-                    let _ = timeout(OVERLAP_AFTER, done.recv()).await;
+                    if timeout(OVERLAP_AFTER, done.recv()).await.is_ok() {
+                        backlog.record_commit();
+                    }
                 }
                 QueueName::Key(key) => {
                     // The batches include the jobs that arrive during the wait for the turn.
@@ -247,6 +251,7 @@ impl ContentionQueues {
                         for batch in backlog.take_batches(BATCH_MAX, BATCH_MAX_BYTES) {
                             queues.complete_batch(key, batch, history).await;
                         }
+                        backlog.record_commit();
                         history.last_commit()
                     };
                     self.host.in_turn(key, history.last_commit(), work).await;

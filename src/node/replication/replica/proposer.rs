@@ -1,7 +1,8 @@
 //! Group commit: batches the writes to a shard that this node leads into Raft log entries.
 //!
 //! Writes that arrive while one entry is in flight are batched into the next entry. They also accumulate
-//! while the shard waits for one of the node's proposal slots ([`super::proposal_slots`]). Each entry is
+//! while the shard waits for one of the node's proposal slots ([`super::proposal_slots`]), and during a
+//! short [`CommitDelay`] if the clients of the previous entry are about to write again. Each entry is
 //! built for a specific term, and can never be appended in a later one. Before its first entry of a term, the
 //! leader waits until all earlier entries are applied, so that its timestamps are above every timestamp and
 //! ceiling in the log.
@@ -24,6 +25,7 @@
 //! - Writes are not accepted while flushes cannot keep up: guarded by
 //!   `node::store::tests::flushing::waiting_for_memory_ends_after_a_flush_or_close`.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -41,6 +43,7 @@ use nodenomad_model::stages::Milestone;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{CLASSES_SINCE, ClusterVersion, FENCE_SINCE, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
+use nodenomad_net::commit_delay::CommitDelay;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_store::Store;
@@ -225,29 +228,37 @@ struct PendingBatch {
 
 impl Worker {
     async fn run(mut self, mut queue: mpsc::Receiver<Job>) {
-        let mut carried_over: Option<Job> = None;
+        // The jobs that have been received and are in no entry yet.
+        let (mut received, mut delay) = (VecDeque::new(), CommitDelay::default());
         loop {
-            let first = match carried_over.take() {
-                Some(job) => job,
-                None => match queue.recv().await {
-                    Some(job) => job,
-                    None => return,
-                },
-            };
+            if received.is_empty() {
+                let Some(job) = queue.recv().await else { return };
+                received.push_back(job);
+            }
+            while let Some(job) = delay.wait_for(received.len() + queue.len(), queue.recv()).await {
+                received.push_back(job);
+            }
             let led = self.ready().await;
             let _slot = if led.is_ok() { self.slots.acquire().await } else { None };
             let mut pending = PendingBatch::default();
-            let mut bytes = pending.add(first);
+            let mut bytes = received.pop_front().map_or(0, |first| pending.add(first));
             while bytes < BATCH_MAX_BYTES && pending.len() < knob(Knob::ProposalWrites, BATCH_MAX_WRITES) {
-                let Ok(job) = queue.try_recv() else { break };
+                let Some(job) = received.pop_front().or_else(|| queue.try_recv().ok()) else { break };
                 if bytes + job.bytes() > BATCH_MAX_BYTES {
-                    carried_over = Some(job);
+                    received.push_front(job);
                     break;
                 }
                 bytes += pending.add(job);
             }
             match led {
-                Ok(term) => self.propose(term, pending).await,
+                Ok(term) => {
+                    let (began, count) = (Instant::now(), pending.len());
+                    self.propose(term, pending).await;
+                    // A full entry gains nothing from more writes.
+                    if received.is_empty() {
+                        delay.after_commit(began, count, queue.len());
+                    }
+                }
                 Err(rejected) => pending.reject(&rejected, None),
             }
         }

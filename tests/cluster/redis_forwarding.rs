@@ -259,7 +259,7 @@ fn blocked_clients_that_time_out_lose_no_element() {
                 execute(&mut connection, &format!("LPUSH queue {n}-{item}")).await;
             }
         };
-        let pop = async |n| {
+        let pop = async |n: usize| {
             let (mut connection, mut items) = (cluster.connect(n % 3).await, Vec::new());
             while popped.get() < 2 * ITEMS {
                 // About as long as a commit.

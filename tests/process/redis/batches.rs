@@ -1,6 +1,6 @@
 //! The round trips of a batch: speculative snapshots, and reading pages ahead.
 
-use super::pushes::two_gateways;
+use super::pushes::{restricted_user, two_gateways};
 use super::*;
 use crate::support::commands::eventually;
 
@@ -107,4 +107,25 @@ fn a_batch_reads_the_pages_of_its_commands_together() {
     });
     let expected = [round.to_string(), value, format!(":{}", FIELDS + 1)];
     assert_eq!(other.pipeline("HGET hash 100; HGET hash 101; HLEN hash"), expected);
+}
+
+#[test]
+fn a_forwarded_script_has_the_permissions_of_its_user() {
+    let (cluster, [leader, origin]) = two_gateways();
+    cluster.nomad(&["shard", "lead", "s1", "--to", "n1"]);
+    let mut ann = restricted_user(&cluster, origin, &["read:a", "write:a"])();
+    let forwarded = || cluster.nodes[1].metric("nodenomad_redis_forwarded_commands_total");
+    let script = "EVAL redis.call('incr',KEYS[1])return(redis.pcall('incr','b')) 1 a";
+    let mut rival = RespConnection::open(leader);
+    eventually(|| {
+        let before = forwarded();
+        for _ in 0..20 {
+            rival.post("EVAL return(redis.call('incr',KEYS[1])) 1 a");
+            let reply = ann.ask(script);
+            assert!(reply.contains("ACL failure in script"), "{reply}");
+            rival.next_words();
+        }
+        forwarded() > before
+    });
+    assert_eq!(rival.ask("EXISTS b"), ":0");
 }

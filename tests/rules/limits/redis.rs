@@ -6,7 +6,7 @@ use nodenomad::gateway::redis::commands::{keyspace, scan};
 use nodenomad::gateway::redis::connection::multi;
 use nodenomad::gateway::redis::connection::{mailbox, monitors, slow_log, tracking_table};
 use nodenomad::gateway::redis::notifications::publisher;
-use nodenomad::gateway::redis::txn::{remote_waiters, round};
+use nodenomad::gateway::redis::txn::{forwarding, remote_waiters, round};
 use nodenomad::gateway::redis::values::{budget, lcs};
 use nodenomad::gateway::redis::{self, memory_usage, request};
 use nodenomad::gateway::{OPERATION_TIMEOUT, memory, tls};
@@ -109,6 +109,18 @@ pub fn rows() -> Vec<Row> {
             format!("{}; {}", duration(pubsub::TURN_MAX), pubsub::TURN_KEYS_MAX),
             "the nodes compete without turns, and retry after conflicts",
             "node::pubsub::turns::turns_on_too_many_keys_are_granted_without_a_queue",
+        ),
+        (
+            "arguments of a batch that is forwarded to the shard's leader; its replies",
+            format!("{}; {}", bytes(forwarding::ARGUMENTS_MAX_BYTES), bytes(forwarding::REPLIES_MAX_BYTES)),
+            "a command that exceeds its share runs on the node that received it",
+            "cluster::redis_forwarding::forwarded_commands_reply_like_local_ones",
+        ),
+        (
+            "forwarded batches in progress per node; time for which the leader waits for a node to confirm one",
+            format!("{}; {}", forwarding::BATCHES_MAX, duration(forwarding::CONFIRM_TIMEOUT)),
+            "further batches wait; each node runs its commands itself",
+            "cluster::redis_forwarding::a_failed_origin_delays_the_other_nodes_only_briefly",
         ),
         (
             "blocked clients that one commit serves; the size of their arguments or replies",

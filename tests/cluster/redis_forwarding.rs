@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use nodenomad_client::Client;
 use nodenomad_net::fault::{self, Armed, Point};
+use nodenomad_redis::txn::forwarding::{BATCHES_MAX, CONFIRM_TIMEOUT};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::{Instant, sleep};
@@ -116,6 +117,7 @@ fn forwarded_commands_reply_like_local_ones() {
         let cluster = Cluster::start(&world).await;
         let (mut remote, mut local) = (cluster.connect(1).await, cluster.connect(0).await);
         let large_reply = "EVAL redis.call('rpush',KEYS[1],'x')return(string.rep('v',3e6)) 1 KEY; LPOP KEY 2";
+        let large_argument = format!("RPUSH KEY {}; RPOP KEY", "v".repeat(129 << 10));
         // The number of commands that the leader executes.
         for (forwarded, commands) in [
             (5, "RPUSH KEY a b c; LPOP KEY 2; HSET KEY f 1; BRPOP KEY 0; RPOP KEY 1"),
@@ -123,7 +125,8 @@ fn forwarded_commands_reply_like_local_ones() {
             (3, "MULTI; SADD KEY a; PING; SMEMBERS KEY; EXEC"),
             (1, "WATCH KEY other; MULTI; APPEND KEY a; EXEC"),
             (2, "EVAL return{redis.call('incr',KEYS[1]),{ok='fine'},{{}}} 1 KEY; EVAL return(x.y) 1 KEY"),
-            // These run at their origin: a reply that is too large, a cursor, and a script that is not loaded.
+            // These run at their origin: an argument or a reply that is too large, a cursor, and an unknown script.
+            (1, &large_argument),
             (1, large_reply),
             (0, "EVAL redis.call('incr',KEYS[1])return(redis.call('scan',0,'match','none*')) 1 KEY"),
             (0, "MULTI; INCR KEY; EVALSHA 0000000000000000000000000000000000000000 0; EXEC"),
@@ -131,10 +134,10 @@ fn forwarded_commands_reply_like_local_ones() {
             cluster.contend("hot").await;
             let before = cluster.forwarded(1);
             let replies = session(&mut remote, commands, "hot").await;
-            assert_eq!(cluster.forwarded(1) - before, forwarded, "{commands}");
+            assert_eq!(cluster.forwarded(1) - before, forwarded, "{commands:.100}");
             assert!(
                 replies == session(&mut local, commands, "cold").await,
-                "{commands}: {:.300}",
+                "{commands:.100}: {:.300}",
                 replies.join(" ")
             );
             execute(&mut local, "DEL hot cold").await;
@@ -150,7 +153,9 @@ fn a_forwarded_transaction_notices_a_watched_write() {
         cluster.contend("hot").await;
         session(&mut watcher, "WATCH hot; MULTI; APPEND hot a", "hot").await;
         execute(&mut writer, "APPEND hot b").await;
+        let before = cluster.forwarded(1);
         assert_eq!(execute(&mut watcher, "EXEC").await, RespReply::Array(None));
+        assert_eq!(cluster.forwarded(1), before + 1);
         assert_eq!(execute(&mut watcher, "GET hot").await, RespReply::Bulk(Some("b".into())));
     });
 }
@@ -244,6 +249,61 @@ fn a_failed_origin_delays_the_other_nodes_only_briefly() {
         let slowest = cluster.count_during(&[0, 1], fail).await;
         assert!(slowest < 2 * SECOND, "{slowest:?}");
         world.machine(2).resume();
+    });
+}
+
+#[test]
+fn an_origin_that_confirms_too_late_runs_its_commands_itself() {
+    for_seeds("an_origin_that_confirms_too_late_runs_its_commands_itself", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let increment_from_afar = async {
+            let mut connection = cluster.connect(2).await;
+            for (n, region) in ["near", "near", "far"].into_iter().enumerate() {
+                world.net.set_region(&world.machine(n).address, region);
+            }
+            let (before, command) = (cluster.forwarded(2), "HINCRBY counter other 1");
+            world.net.set_region_round_trip(CONFIRM_TIMEOUT * 3 / 4);
+            assert_eq!(execute(&mut connection, command).await, RespReply::Integer(1));
+            assert_eq!(cluster.forwarded(2), before + 1);
+
+            let round_trip = CONFIRM_TIMEOUT * 5 / 4;
+            world.net.set_region_round_trip(round_trip);
+            // At this distance, the origin's own attempts would lose against the other clients.
+            let recover = async {
+                sleep(2 * round_trip).await;
+                world.net.set_region_round_trip(Duration::ZERO);
+            };
+            let (reply, ()) = tokio::join!(biased; execute(&mut connection, command), recover);
+            assert_eq!(reply, RespReply::Integer(2));
+            assert_eq!(cluster.forwarded(2), before + 1);
+        };
+        cluster.count_during(&[0, 1], increment_from_afar).await;
+    });
+}
+
+#[test]
+fn more_contended_keys_than_forwarded_batches_all_make_progress() {
+    const KEYS: usize = BATCHES_MAX + 16;
+    const INCREMENTS: i64 = 10;
+    for_seeds("more_contended_keys_than_forwarded_batches_all_make_progress", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let increment = async |n: usize, key: usize| {
+            let (mut connection, mut replies) = (cluster.connect(n).await, Vec::new());
+            for _ in 0..INCREMENTS {
+                match execute(&mut connection, &format!("HINCRBY counter:{key} field 1")).await {
+                    RespReply::Integer(number) => replies.push(number),
+                    reply => panic!("{reply:?}"),
+                }
+            }
+            replies
+        };
+        for replies in join_all((0..KEYS).map(|key| join_all([1, 2].map(|n| increment(n, key))))).await {
+            let mut replies = replies.concat();
+            replies.sort_unstable();
+            assert_eq!(replies, Vec::from_iter(1..=2 * INCREMENTS));
+        }
+        let forwarded = cluster.forwarded(1);
+        assert!(forwarded > KEYS as u64 * INCREMENTS as u64 / 2, "{forwarded} commands were forwarded");
     });
 }
 

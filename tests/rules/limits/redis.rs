@@ -120,7 +120,7 @@ pub fn rows() -> Vec<Row> {
             "forwarded batches in progress per node; time for which the leader waits for a node to confirm one",
             format!("{}; {}", forwarding::BATCHES_MAX, duration(forwarding::CONFIRM_TIMEOUT)),
             "further batches wait; each node runs its commands itself",
-            "cluster::redis_forwarding::a_failed_origin_delays_the_other_nodes_only_briefly",
+            "cluster::redis_forwarding::an_origin_that_confirms_too_late_runs_its_commands_itself",
         ),
         (
             "blocked clients that one commit serves; the size of their arguments or replies",

@@ -26,7 +26,7 @@ mod backups;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 use crate::support::{Cluster, free_port, read_uninterrupted};
@@ -563,21 +563,7 @@ struct RedisServer(Child, u16);
 
 impl RedisServer {
     fn start() -> Option<RedisServer> {
-        let program = std::env::var("NODENOMAD_REDIS_SERVER").unwrap_or_else(|_| "redis-server".to_owned());
-        let port = free_port();
-        let mut command = Command::new(&program);
-        command.args([
-            "--port",
-            &port.to_string(),
-            "--bind",
-            "127.0.0.1",
-            "--save",
-            "",
-            "--appendonly",
-            "no",
-        ]);
-        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
-        Some(RedisServer(child, port))
+        crate::support::start_redis_server().map(|(child, port)| RedisServer(child, port))
     }
 }
 
@@ -591,7 +577,7 @@ impl Drop for RedisServer {
 #[test]
 fn import_copies_the_keys_of_a_redis_server() {
     let Some(redis) = RedisServer::start() else {
-        eprintln!("skipped: redis-server is not installed");
+        eprintln!("skipped: Redis 7.2 is not installed");
         return;
     };
     let (cluster, port) = start_gateway("admin");
@@ -704,7 +690,7 @@ fn is_known_to_differ(args: &[String], history: &[String], ours: &str, theirs: &
 #[test]
 fn replies_match_redis() {
     let Some(redis) = RedisServer::start() else {
-        eprintln!("skipped: redis-server is not installed");
+        eprintln!("skipped: Redis 7.2 is not installed");
         return;
     };
     let (_cluster, port) = start_gateway("admin");

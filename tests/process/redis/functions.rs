@@ -223,7 +223,7 @@ const COMMANDS: &str = "FCALL x 0|FCALL x y|FCALL f y|FCALL f -1|FCALL f 2 a|FCA
 #[test]
 fn functions_reply_as_in_redis() {
     let Some(redis) = RedisServer::start() else {
-        eprintln!("skipped: redis-server is not installed");
+        eprintln!("skipped: Redis 7.2 is not installed");
         return;
     };
     let (_cluster, port) = start_gateway("admin");

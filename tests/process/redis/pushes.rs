@@ -97,7 +97,7 @@ pub(super) fn two_gateways() -> (Cluster, [u16; 2]) {
 /// is not installed.
 pub(super) fn assert_same_as_redis(session: impl Fn(u16) -> Vec<String>) {
     let Some(redis) = RedisServer::start() else {
-        return eprintln!("skipped: redis-server is not installed");
+        return eprintln!("skipped: Redis 7.2 is not installed");
     };
     let (_cluster, port) = start_gateway("admin");
     let (ours, theirs) = (session(port), session(redis.1));

@@ -246,7 +246,7 @@ fn has_replacement_character(ours: &str) -> bool {
 #[test]
 fn random_programs_reply_as_in_redis() {
     let Some(redis) = RedisServer::start() else {
-        eprintln!("skipped: redis-server is not installed");
+        eprintln!("skipped: Redis 7.2 is not installed");
         return;
     };
     let (_cluster, port) = start_gateway("admin");

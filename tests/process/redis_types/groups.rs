@@ -232,7 +232,7 @@ fn groups_need_cluster_version_3() {
 #[test]
 fn import_copies_groups_and_pending_entries() {
     let Some(mut source) = RespServer::start() else {
-        return eprintln!("skipped: redis-server is not installed");
+        return eprintln!("skipped: Redis 7.2 is not installed");
     };
     add_entries(&mut source, "s", 1200);
     for line in [

@@ -167,7 +167,7 @@ fn seeds(default_count: u64) -> Vec<u64> {
 #[test]
 fn object_encoding_matches_redis() {
     let Some(mut reference) = RespServer::start() else {
-        eprintln!("skipped: redis-server is not installed");
+        eprintln!("skipped: Redis 7.2 is not installed");
         return;
     };
     let mut subject = InMemory::new(false, 3);
@@ -199,7 +199,7 @@ fn object_encoding_matches_redis() {
 #[test]
 fn in_memory_replies_match_redis() {
     let Some(mut reference) = RespServer::start() else {
-        eprintln!("skipped: redis-server is not installed");
+        eprintln!("skipped: Redis 7.2 is not installed");
         return;
     };
     let (mut report, seeds) = (Report::default(), seeds(12));
@@ -221,7 +221,7 @@ fn in_memory_replies_match_redis() {
 #[test]
 fn gateway_replies_match_redis() {
     let Some(mut reference) = RespServer::start() else {
-        eprintln!("skipped: redis-server is not installed");
+        eprintln!("skipped: Redis 7.2 is not installed");
         return;
     };
     let (mut cluster, port) = (Cluster::new(1), free_port());

@@ -2,12 +2,12 @@
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 use super::Executor;
 use super::value::Value;
-use crate::support::{free_port, read_uninterrupted};
+use crate::support::{read_uninterrupted, start_redis_server};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -20,14 +20,9 @@ pub struct RespServer {
 }
 
 impl RespServer {
-    /// Starts `redis-server`, or returns `None` if it is not installed.
+    /// Starts `redis-server`, or returns `None` if version 7.2 or later is not installed.
     pub fn start() -> Option<RespServer> {
-        let program = std::env::var("NODENOMAD_REDIS_SERVER").unwrap_or_else(|_| "redis-server".to_owned());
-        let port = free_port();
-        let port_text = port.to_string();
-        let mut command = Command::new(&program);
-        command.args(["--port", &port_text, "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
-        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
+        let (child, port) = start_redis_server()?;
         let mut redis = RespServer::connect(port);
         redis.child = Some(child);
         Some(redis)

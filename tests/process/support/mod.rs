@@ -69,6 +69,21 @@ fn program() -> &'static str {
     PROGRAM_OVERRIDE.get().map_or(NOMAD, String::as_str)
 }
 
+/// Starts the Redis server for a comparison, without persistence. Returns it with its port, or `None` if it is not
+/// installed or is older than 7.2, whose replies the gateway follows.
+pub fn start_redis_server() -> Option<(Child, u16)> {
+    let program = std::env::var("NODENOMAD_REDIS_SERVER").unwrap_or_else(|_| "redis-server".to_owned());
+    let banner = String::from_utf8(Command::new(&program).arg("--version").output().ok()?.stdout).ok()?;
+    let version: Vec<u32> =
+        banner.split_once(" v=")?.1.split('.').map_while(|part| part.parse().ok()).collect();
+    if version[..] < [7, 2][..] {
+        return None;
+    }
+    let (mut command, port) = (Command::new(&program), free_port());
+    command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
+    Some((command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?, port))
+}
+
 /// Returns a port that is free for TCP and UDP. Unlike a port from a bind to port 0, it stays free until its server
 /// starts: the kernel assigns it to no socket, and no other test of this process gets it.
 pub fn free_port() -> u16 {

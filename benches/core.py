@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures the cost of shards and replicas, disk use, and splits under load, on local clusters of three nodes.
 
-    cargo build --release
-    benches/core.py --nomad target/release/nomad [ROW ...]
+    cargo build --profile dist
+    benches/core.py --nomad target/dist/nomad [ROW ...]
 
 Repeat `--nomad` to compare builds. Needs Linux. The rows `disk`, `latency` and `split` take minutes each.
 """
@@ -14,18 +14,20 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 
+from cpu_profile import cpu_profile
 from local_cluster import Cluster, start_cluster
 
 MIB = 1 << 20
 KEYS = 100_000
+LATENCY_KEYS = 5_000_000
 ROUNDS = 3
 # The setting `split_bytes` during the bulk load.
 SPLIT_BYTES = 64 * MIB
 
 
-def split_at(shards: int) -> list[str]:
+def split_at(shards: int, keys: int = KEYS) -> list[str]:
     """The flags that divide the keys of `nomad bench` evenly."""
-    return [f"--split-at=bench/k{KEYS * part // shards:012}" for part in range(1, shards)]
+    return [f"--split-at=bench/k{keys * part // shards:012}" for part in range(1, shards)]
 
 
 def measure(cluster: Cluster, workload: str) -> tuple[float, float, float]:
@@ -40,7 +42,7 @@ def measure(cluster: Cluster, workload: str) -> tuple[float, float, float]:
     return result["ops_per_s"], cpu, network
 
 
-def compare(builds: list[str], shapes: list[tuple[int, int]]) -> None:
+def compare(builds: list[str], shapes: list[tuple[int, int]], profile: bool) -> None:
     """Alternates between clusters of the given numbers of nodes and shards. Ratios refer to the first shape."""
     with contextlib.ExitStack() as stack:
         cases = [(nomad, nodes, shards) for nomad in builds for nodes, shards in shapes]
@@ -54,6 +56,9 @@ def compare(builds: list[str], shapes: list[tuple[int, int]]) -> None:
                 ratio = rate / medians[number - number % len(shapes)][0]
                 print(f"{nomad}, nodes {nodes}, shards {shards:2}: {rate:7,.0f} {workload}s/s ({ratio:.2f}), ", end="")
                 print(f"{cpu:.0f} µs of CPU and {network:.0f} B sent by nodes per {workload}", flush=True)
+            for cluster in clusters[-len(shapes) :] if profile else []:
+                with cpu_profile(cluster.pids):
+                    measure(cluster, workload)
 
 
 def while_running(cluster: Cluster, interval: float, *args: object) -> Iterator[float]:
@@ -74,12 +79,12 @@ def report_disk(cluster: Cluster, label: str) -> None:
     print(f"({files / live:.1f} times), WAL {log / MIB:.0f}, total {(files + log) / live:.1f} times", flush=True)
 
 
-def disk(nomad: str, seconds: int) -> None:
+def disk(nomad: str, options: argparse.Namespace) -> None:
     """Overwrites a million keys, then deletes nine tenths of them and waits for ten minutes."""
     with contextlib.ExitStack() as stack:
         cluster = start_cluster(stack, nomad, 3)
         cluster.run("bench", "get", "--keys", 1_000_000, "--load-only")
-        load = ["bench", "put", "--keys", 1_000_000, "--clients", 256, "--seconds", seconds]
+        load = ["bench", "put", "--keys", 1_000_000, "--clients", 256, "--seconds", options.seconds]
         for elapsed in while_running(cluster, 30, *load):
             report_disk(cluster, f"overwriting for {elapsed:.0f} s")
         deletes = "".join(f"bench/k{number:012},del\n" for number in range(1_000_000) if number % 10)
@@ -89,15 +94,21 @@ def disk(nomad: str, seconds: int) -> None:
             report_disk(cluster, f"{minutes} min after deleting")
 
 
-def latency(nomad: str, seconds: int) -> None:
-    """Overwrites five million keys at a fixed rate."""
+def latency(nomad: str, options: argparse.Namespace) -> None:
+    """Loads five million keys into the three shards that they need, and overwrites them at a fixed rate."""
     with contextlib.ExitStack() as stack:
-        cluster = start_cluster(stack, nomad, 3, memory="6GiB")
-        load = ["bench", "put", "--keys", 5_000_000, "--clients", 256, "--rate", 15_000, "--seconds", seconds]
-        subprocess.run(cluster.command(*load), check=True)
+        # A lower memory limit would reduce the memtable budget below its default.
+        cluster = start_cluster(stack, nomad, 3, *split_at(3, LATENCY_KEYS), memory="8GiB")
+        cluster.run("bench", "get", "--keys", LATENCY_KEYS, "--load-only")
+        # The nodes flush the loaded keys after half a minute without writes.
+        while cluster.metric("nodenomad_memtable_bytes") > 64 * MIB:
+            time.sleep(1)
+        load = ["bench", "put", "--keys", LATENCY_KEYS, "--clients", 256, "--rate", 15_000]
+        with cpu_profile(cluster.pids) if options.profile else contextlib.nullcontext():
+            subprocess.run(cluster.command(*load, "--seconds", options.seconds), check=True)
 
 
-def split(nomad: str, _seconds: int) -> None:
+def split(nomad: str, _options: argparse.Namespace) -> None:
     """Loads twelve times `split_bytes` as fast as possible, and reports the largest shard."""
     with contextlib.ExitStack() as stack:
         cluster = start_cluster(stack, nomad, 3)
@@ -115,21 +126,22 @@ def split(nomad: str, _seconds: int) -> None:
 
 def main() -> None:
     shapes = {"shards": [(3, 1), (3, 64)], "replicas": [(1, 1), (3, 1)]}
-    long_rows: dict[str, Callable[[str, int], None]] = {"disk": disk, "latency": latency, "split": split}
+    long_rows: dict[str, Callable[[str, argparse.Namespace], None]] = {"disk": disk, "latency": latency, "split": split}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nomad", action="append", required=True)
     parser.add_argument("--seconds", type=int, default=300, help="duration of the load in `disk` and `latency`")
+    parser.add_argument("--profile", action="store_true", help="profile `shards`, `replicas` and `latency` with `perf`")
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join([*shapes, *long_rows]))
     options = parser.parse_args()
     if unknown := set(options.rows) - {*shapes, *long_rows}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     for row in options.rows or [*shapes, *long_rows]:
         if row in shapes:
-            compare(options.nomad, shapes[row])
+            compare(options.nomad, shapes[row], options.profile)
             continue
         for nomad in options.nomad:
             print(f"{row}, {nomad}:", flush=True)
-            long_rows[row](nomad, options.seconds)
+            long_rows[row](nomad, options)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -49,6 +50,13 @@ class Cluster:
     def run(self, *args: object) -> Any:
         """Runs a command and returns its JSON output."""
         return json.loads(subprocess.check_output(self.command(*args, "-o", "json")) or "null")
+
+    def stop(self) -> None:
+        """Lets the nodes shut down. Without this, they are killed when the cluster's context ends."""
+        for pid in self.pids:
+            os.kill(pid, signal.SIGTERM)
+        for pid in self.pids:
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
 
     def metric(self, name: str) -> float:
         """Sums all series that start with `name` over all nodes."""

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Compares the Redis gateway with one Redis server that runs with `appendfsync always`, in alternating runs.
 
-    cargo build --release
-    benches/redis_gateway.py --nomad target/release/nomad [--nodes 1] [ROW ...]
+    cargo build --profile dist
+    benches/redis_gateway.py --nomad target/dist/nomad [--nodes 1] [ROW ...]
 
 Needs `redis-server` and `redis-benchmark` on the path. Repeat `--nomad` to compare builds. With three nodes,
 the row `queue` also compares one list that is used through one node with one that is used through all nodes.
@@ -18,6 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from cpu_profile import cpu_profile
 from local_cluster import free_port, running, start_cluster
 
 VALUE = "v" * 128
@@ -96,21 +97,25 @@ def main() -> None:
     parser.add_argument("--nomad", action="append", required=True)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--profile", action="store_true", help="profile each row on the last build with `perf`")
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join([*ROWS, "queue"]))
     options = parser.parse_args()
     rows = options.rows or [*ROWS, "queue"]
     if unknown := set(rows) - {*ROWS, "queue"}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     with contextlib.ExitStack() as stack:
-        clusters = [start_cluster(stack, nomad, options.nodes).redis_ports for nomad in options.nomad]
-        ports = [start_redis(stack), *(gateways[0] for gateways in clusters)]
+        clusters = [start_cluster(stack, nomad, options.nodes) for nomad in options.nomad]
+        ports = [start_redis(stack), *(cluster.redis_ports[0] for cluster in clusters)]
         for row in filter(ROWS.__contains__, rows):
             args, requests = ROWS[row]
             rounds = [[result_of(start_load(port, 50, requests, args)) for port in ports] for _ in range(options.rounds)]
             redis, *ours = (statistics.median(float(run["rps"]) for run in runs) for runs in zip(*rounds))
             print(f"{row:14} Redis {redis:9,.0f}", *(f"{rate:9,.0f} ({rate / redis:.2f})" for rate in ours), flush=True)
+            if options.profile:
+                with cpu_profile(clusters[-1].pids):
+                    result_of(start_load(ports[-1], 50, requests, args))
         if "queue" in rows and options.nodes > 1:
-            compare_queues(options.nomad, clusters, options.rounds)
+            compare_queues(options.nomad, [cluster.redis_ports for cluster in clusters], options.rounds)
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ jobs:
     name: Build ${{ matrix.target }}
     needs: version
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 150
     permissions:
       contents: read
     strategy:
@@ -58,10 +58,15 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET"
-      - run: sudo apt-get update && sudo apt-get install --yes musl-tools
-        if: runner.os == 'Linux'
       - run: cargo install --locked cargo-auditable@0.7.7
+      - name: Build with profile-guided optimization
+        if: runner.os == 'Linux'
+        run: |
+          rustup component add llvm-tools
+          sudo apt-get update && sudo apt-get install --yes musl-tools nghttp2-client redis-tools
+          deploy/release/build --pgo "$TARGET" "target/executables/$TARGET"
       - run: deploy/release/build "$TARGET" "target/executables/$TARGET"
+        if: runner.os != 'Linux'
       - name: Run the demo, which kills a leader and verifies the data
         run: |
           "target/executables/$TARGET/nomad" demo </dev/null

@@ -23,6 +23,9 @@ pub(super) fn balance(
     pager: &mut Pager,
 ) -> Result<(), CollectionError> {
     for branch in siblings.iter_mut().filter(|branch| branch.is_changed) {
+        if branch.partial.is_some() && !is_balanced_path(branch, shape, pager.sizes.page_bytes) {
+            branch.decode_fully(level, shape);
+        }
         if let Some(Node::Inner(children)) = &mut branch.node {
             balance(children, level - 1, shape, pager)?;
         }
@@ -37,6 +40,19 @@ pub(super) fn balance(
     merge_undersized(siblings, level, shape, pager)?;
     split_oversized(siblings, shape, pager.sizes.page_bytes);
     Ok(())
+}
+
+/// Whether the modified pages of a subtree form one path, on which every page is within the size limits.
+fn is_balanced_path(branch: &Branch, shape: TreeLayout, page_bytes: usize) -> bool {
+    let fits = |bytes| (page_bytes / 4..=page_bytes).contains(&bytes);
+    match (&branch.partial, &branch.node) {
+        _ if !branch.is_changed => true,
+        (Some(partial), _) => {
+            fits(partial.stored_bytes(shape)) && is_balanced_path(&partial.child, shape, page_bytes)
+        }
+        (_, Some(leaf @ Node::Leaf(entries))) => !entries.is_empty() && fits(leaf.stored_bytes(shape)),
+        _ => false,
+    }
 }
 
 /// Merges each undersized page with a neighbour. A result that is too large is split again afterwards.

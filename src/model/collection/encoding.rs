@@ -6,28 +6,44 @@
 //! Guarantees: decoding returns what was encoded, and each value has only one valid encoding. A length prefix
 //! alone never causes an allocation.
 
-use bytes::{Buf, Bytes};
+use std::ops::Range;
+
+use bytes::Bytes;
 
 use super::CollectionError;
 
 const TRUNCATED: CollectionError = CollectionError::Damaged("the data is truncated");
 
 /// Decodes numbers and strings from the front of a byte buffer.
-pub(super) struct Reader(Bytes);
+pub(super) struct Reader {
+    bytes: Bytes,
+    position: usize,
+}
 
 impl Reader {
     pub fn new(bytes: &Bytes) -> Reader {
-        Reader(bytes.clone())
+        Reader { bytes: bytes.clone(), position: 0 }
+    }
+
+    pub fn buffer(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    pub fn position(&self) -> usize {
+        self.position
     }
 
     pub fn is_done(&self) -> bool {
-        self.0.is_empty()
+        self.position == self.bytes.len()
     }
 
     pub fn byte(&mut self) -> Result<u8, CollectionError> {
-        if self.0.is_empty() { Err(TRUNCATED) } else { Ok(self.0.get_u8()) }
+        let byte = *self.bytes.get(self.position).ok_or(TRUNCATED)?;
+        self.position += 1;
+        Ok(byte)
     }
 
+    #[inline]
     pub fn number(&mut self) -> Result<u64, CollectionError> {
         let mut number = 0;
         for shift in (0..u64::BITS).step_by(7) {
@@ -53,10 +69,22 @@ impl Reader {
         self.take(length)
     }
 
+    /// Skips a string, and returns where its contents are in the buffer.
+    pub fn skip_string(&mut self) -> Result<Range<usize>, CollectionError> {
+        let length = self.number()?;
+        self.advance(length)
+    }
+
     /// Returns the next `length` bytes without copying them.
     pub fn take(&mut self, length: u64) -> Result<Bytes, CollectionError> {
-        let length = usize::try_from(length).ok().filter(|length| *length <= self.0.len());
-        Ok(self.0.split_to(length.ok_or(TRUNCATED)?))
+        self.advance(length).map(|range| self.bytes.slice(range))
+    }
+
+    fn advance(&mut self, length: u64) -> Result<Range<usize>, CollectionError> {
+        let start = self.position;
+        let length = usize::try_from(length).ok().filter(|length| *length <= self.bytes.len() - start);
+        self.position += length.ok_or(TRUNCATED)?;
+        Ok(start..self.position)
     }
 }
 

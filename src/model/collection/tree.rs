@@ -127,19 +127,13 @@ impl Tree {
     /// Returns an entry if it exists. Records a missing page in the pager instead of failing.
     fn find(&mut self, position: TreePosition, pager: &mut Pager) -> Result<Option<Entry>, CollectionError> {
         let Some(mut branch) = self.root.as_mut() else { return Ok(None) };
-        let (mut level, mut position) = (self.height, position);
-        loop {
-            match branch.open(level, self.layout, pager)? {
-                None => return Ok(None),
-                Some(Node::Leaf(entries)) => {
-                    return Ok(position.find_in_leaf(entries).ok().map(|at| entries[at].clone()));
-                }
-                Some(Node::Inner(children)) => {
-                    let (at, inside) = position.find_child(children);
-                    (branch, position, level) = (&mut children[at], inside, level - 1);
-                }
-            }
+        let mut position = position;
+        for level in (1..=self.height).rev() {
+            let Some(step) = descend(branch, level, self.layout, position, pager)? else { return Ok(None) };
+            (_, branch, position) = step;
         }
+        let Some(Node::Leaf(entries)) = branch.open(0, self.layout, pager)? else { return Ok(None) };
+        Ok(position.find_in_leaf(entries).ok().map(|at| entries[at].clone()))
     }
 
     /// Records the missing pages on the path to each of `keys`.
@@ -341,6 +335,29 @@ fn gather(
     Ok(())
 }
 
+/// Finds the child of an inner page that contains `position`. Returns its index, the child and the position within it,
+/// or `None` if the page is not in memory.
+fn descend<'b, 'k>(
+    branch: &'b mut Branch,
+    level: u8,
+    layout: TreeLayout,
+    position: TreePosition<'k>,
+    pager: &mut Pager,
+) -> Result<Option<(usize, &'b mut Branch, TreePosition<'k>)>, CollectionError> {
+    match position {
+        TreePosition::Key(key) => branch.open_towards(key, level, layout, pager)?,
+        TreePosition::Start | TreePosition::At(_) => _ = branch.open(level, layout, pager)?,
+    }
+    Ok(match (&mut branch.partial, &mut branch.node) {
+        (Some(partial), _) => Some((partial.index, &mut partial.child, position)),
+        (_, Some(Node::Inner(children))) => {
+            let (at, inside) = position.find_child(children);
+            Some((at, &mut children[at], inside))
+        }
+        _ => None,
+    })
+}
+
 /// Applies `work` to the leaf that contains `position`. Also returns the change in the number of entries.
 fn change<T>(
     branch: &mut Branch,
@@ -350,20 +367,24 @@ fn change<T>(
     pager: &mut Pager,
     work: impl FnOnce(&mut Vec<Entry>, Result<usize, usize>) -> T,
 ) -> Result<(T, i64), CollectionError> {
-    let (result, delta) = match branch.open(level, layout, pager)? {
-        None => return Err(pager.take_missing_error()),
-        Some(Node::Leaf(entries)) => {
-            let (at, before) = (position.find_in_leaf(entries), entries.len());
-            (work(entries, at), entries.len() as i64 - before as i64)
+    let (result, delta) = if level == 0 {
+        let Some(Node::Leaf(entries)) = branch.open(level, layout, pager)? else {
+            return Err(pager.take_missing_error());
+        };
+        let (at, before) = (position.find_in_leaf(entries), entries.len());
+        (work(entries, at), entries.len() as i64 - before as i64)
+    } else {
+        let Some((at, child, inside)) = descend(branch, level, layout, position, pager)? else {
+            return Err(pager.take_missing_error());
+        };
+        let result = change(child, level - 1, layout, inside, pager, work)?;
+        if let Some(right) = split_if_full(child, layout) {
+            let Some(Node::Inner(children)) = branch.open(level, layout, pager)? else {
+                unreachable!("the parent of a loaded page is loaded")
+            };
+            children.insert(at + 1, right);
         }
-        Some(Node::Inner(children)) => {
-            let (at, inside) = position.find_child(children);
-            let result = change(&mut children[at], level - 1, layout, inside, pager, work)?;
-            if let Some(right) = split_if_full(&mut children[at], layout) {
-                children.insert(at + 1, right);
-            }
-            result
-        }
+        result
     };
     branch.mark_changed(layout);
     Ok((result, delta))

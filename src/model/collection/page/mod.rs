@@ -18,17 +18,24 @@
 //! Guarantees: decoding rejects a page that the encoder could not have produced, as far as the page's own
 //! bytes reveal that.
 
+mod partial;
+
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::encoding::{Reader, number_bytes, put_number, put_string};
 use super::entry::{Entry, TreeLayout, total_stored_bytes};
 use super::pager::Pager;
 use super::{CollectionError, PageNumber};
+use partial::PartialPage;
 
 const VERSION: u8 = 1 << 4;
 const OUT_OF_ORDER: CollectionError = CollectionError::Damaged("a page is empty or out of order");
 /// The maximum number of entries to preallocate before decoding a page.
 const CAPACITY_MAX: usize = 256;
+/// A smaller inner page is always decoded fully. That includes every page with one child, which may have to be collapsed.
+const PARTIAL_MIN_BYTES: usize = 24;
 /// The maximum height of a tree. At four children per page, this allows more pages than there are page
 /// numbers.
 pub(super) const LEVELS_MAX: u8 = 15;
@@ -46,6 +53,8 @@ pub(super) struct Branch {
     /// The page number, or 0 if none has been allocated yet.
     pub page: PageNumber,
     pub node: Option<Node>,
+    /// Takes the place of `node` while only one child of an inner page is needed.
+    pub partial: Option<Box<PartialPage>>,
     /// Whether this page or a descendant was modified since it was loaded. Unmodified pages need no
     /// rebalancing.
     pub is_changed: bool,
@@ -57,6 +66,30 @@ pub(super) struct Branch {
 pub(super) enum Node {
     Leaf(Vec<Entry>),
     Inner(Vec<Branch>),
+}
+
+/// A child as its parent page stores it.
+struct StoredChild {
+    page: PageNumber,
+    has_overflow: bool,
+    count: u64,
+    /// The position of the separator in the parent page. `0..0` if the child inherits its bound.
+    first: Range<usize>,
+}
+
+impl StoredChild {
+    #[inline]
+    fn read(layout: TreeLayout, is_first: bool, reader: &mut Reader) -> Result<StoredChild, CollectionError> {
+        let page = reader.number()?;
+        let count = if layout.counts { reader.number()? } else { 0 };
+        let first = if layout.has_keys && !is_first { reader.skip_string()? } else { 0..0 };
+        Ok(StoredChild { page: page >> 1, has_overflow: page & 1 == 1, count, first })
+    }
+
+    fn into_branch(self, parent: &Branch, page: &Bytes) -> Branch {
+        let first = if self.first.end == 0 { parent.first.clone() } else { page.slice(self.first) };
+        Branch { first, ..Branch::stored(self.page, self.has_overflow, self.count) }
+    }
 }
 
 impl Node {
@@ -104,13 +137,7 @@ impl Node {
             Node::Leaf(entries) => entries.iter().for_each(|entry| entry.write(layout, &mut out)),
             Node::Inner(children) => {
                 for (n, child) in children.iter().enumerate() {
-                    put_number(&mut out, child.page << 1 | u64::from(child.has_overflow));
-                    if layout.counts {
-                        put_number(&mut out, child.count);
-                    }
-                    if layout.has_keys && n > 0 {
-                        put_string(&mut out, &child.first);
-                    }
+                    child.write_reference(layout, n == 0, &mut out);
                 }
             }
         }
@@ -119,65 +146,78 @@ impl Node {
 
     /// Decodes the page that `branch` refers to.
     fn read(branch: &Branch, level: u8, layout: TreeLayout, page: &Bytes) -> Result<Node, CollectionError> {
+        let reader = Branch::reader(page, level)?;
+        if level == 0 {
+            let entries = branch.read_entries(layout, reader)?;
+            branch.check_count(layout, Some(entries.len() as u64))?;
+            return Ok(Node::Leaf(entries));
+        }
+        let children = branch.read_children(layout, reader)?;
+        branch.check_count(
+            layout,
+            children.iter().try_fold(0_u64, |sum, child| sum.checked_add(child.count)),
+        )?;
+        Ok(Node::Inner(children))
+    }
+}
+
+/// Decoding and encoding.
+impl Branch {
+    /// Checks the first byte of a page, and returns a reader for the rest.
+    fn reader(page: &Bytes, level: u8) -> Result<Reader, CollectionError> {
         let mut reader = Reader::new(page);
         if reader.byte()? != VERSION | level {
             return Err(CollectionError::Damaged("a page has an unexpected version or level"));
         }
-        // Most entries and children take more than 8 bytes, and a page with a long name has only one entry.
-        let capacity = (page.len() / 8).min(CAPACITY_MAX);
-        let (node, count) = match level {
-            0 => Node::read_leaf(branch, layout, reader, capacity)?,
-            _ => Node::read_inner(branch, layout, reader, capacity)?,
-        };
-        if layout.counts && count != Some(branch.count) {
+        Ok(reader)
+    }
+
+    /// Checks the number of entries that this branch's page holds. `None` means that the number overflows.
+    fn check_count(&self, layout: TreeLayout, count: Option<u64>) -> Result<(), CollectionError> {
+        if layout.counts && count != Some(self.count) {
             return Err(CollectionError::Damaged(
                 "the entry count of a page differs from the count in its parent",
             ));
         }
-        Ok(node)
+        Ok(())
     }
 
-    /// Decodes a leaf. Also returns the entry count, where `None` means that the count overflows.
-    fn read_leaf(
-        branch: &Branch,
-        layout: TreeLayout,
-        mut reader: Reader,
-        capacity: usize,
-    ) -> Result<(Node, Option<u64>), CollectionError> {
-        let mut entries = Vec::with_capacity(capacity);
+    fn read_entries(&self, layout: TreeLayout, mut reader: Reader) -> Result<Vec<Entry>, CollectionError> {
+        // Most entries take more than 8 bytes, and a page with a long name has only one entry.
+        let mut entries = Vec::with_capacity((reader.buffer().len() / 8).min(CAPACITY_MAX));
         while !reader.is_done() {
             entries.push(Entry::read(layout, &mut reader)?);
         }
         let is_sorted = !layout.has_keys || entries.is_sorted_by(|a: &Entry, b| a.key < b.key);
-        if !is_sorted || entries.first().is_none_or(|first| first.key < branch.first) {
+        if !is_sorted || entries.first().is_none_or(|first| first.key < self.first) {
             return Err(OUT_OF_ORDER);
         }
-        let count = entries.len() as u64;
-        Ok((Node::Leaf(entries), Some(count)))
+        Ok(entries)
     }
 
-    fn read_inner(
-        branch: &Branch,
-        layout: TreeLayout,
-        mut reader: Reader,
-        capacity: usize,
-    ) -> Result<(Node, Option<u64>), CollectionError> {
-        let mut children: Vec<Branch> = Vec::with_capacity(capacity);
+    fn read_children(&self, layout: TreeLayout, mut reader: Reader) -> Result<Vec<Branch>, CollectionError> {
+        // Most children take more than 4 bytes.
+        let mut children: Vec<Branch> = Vec::with_capacity((reader.buffer().len() / 4).min(CAPACITY_MAX));
         while !reader.is_done() {
-            let page = reader.number()?;
-            let count = if layout.counts { reader.number()? } else { 0 };
-            let first = match children.is_empty() || !layout.has_keys {
-                true => branch.first.clone(),
-                false => reader.string()?,
-            };
-            children.push(Branch { first, ..Branch::stored(page >> 1, page & 1 == 1, count) });
+            let child = StoredChild::read(layout, children.is_empty(), &mut reader)?;
+            children.push(child.into_branch(self, reader.buffer()));
         }
         let is_sorted = !layout.has_keys || children.is_sorted_by(|a, b| a.first < b.first);
         if !is_sorted || children.is_empty() {
             return Err(OUT_OF_ORDER);
         }
-        let count = children.iter().try_fold(0_u64, |sum, child| sum.checked_add(child.count));
-        Ok((Node::Inner(children), count))
+        Ok(children)
+    }
+
+    /// Appends this branch to its parent page.
+    fn write_reference(&self, layout: TreeLayout, is_first: bool, out: &mut Vec<u8>) {
+        put_number(out, self.page << 1 | u64::from(self.has_overflow));
+        if layout.counts {
+            put_number(out, self.count);
+        }
+        if layout.has_keys && !is_first {
+            put_string(out, &self.first);
+        }
     }
 }
 
@@ -212,6 +252,7 @@ impl Branch {
         layout: TreeLayout,
         pager: &mut Pager,
     ) -> Result<Option<&mut Node>, CollectionError> {
+        self.decode_fully(level, layout);
         if self.node.is_none() {
             let Some(page) = pager.read(self.page)? else { return Ok(None) };
             self.node = Some(Node::read(self, level, layout, &page)?);
@@ -220,22 +261,67 @@ impl Branch {
         Ok(self.node.as_mut())
     }
 
+    /// Like [`Branch::open`] for an inner page, but may decode only the child that contains `key`.
+    pub fn open_towards(
+        &mut self,
+        key: &[u8],
+        level: u8,
+        layout: TreeLayout,
+        pager: &mut Pager,
+    ) -> Result<(), CollectionError> {
+        assert!(level > 0 && layout.has_keys, "only the inner pages of a tree with keys have separators");
+        if self.partial.as_ref().is_some_and(|partial| !partial.contains(key)) {
+            self.decode_fully(level, layout);
+        }
+        if self.node.is_none()
+            && self.partial.is_none()
+            && let Some(page) = pager.read(self.page)?
+        {
+            if page.len() < PARTIAL_MIN_BYTES {
+                self.node = Some(Node::read(self, level, layout, &page)?);
+            } else {
+                self.partial = Some(Box::new(PartialPage::read(self, key, level, layout, page.clone())?));
+            }
+            self.stored = page;
+        }
+        Ok(())
+    }
+
+    /// Replaces `partial`, if it is set, with `node`.
+    pub fn decode_fully(&mut self, level: u8, layout: TreeLayout) {
+        if let Some(partial) = self.partial.take() {
+            self.node = Some(Node::Inner(partial.into_children(self, level, layout)));
+        }
+    }
+
     /// Marks the page as modified. Call this after every change to the page or a descendant.
     pub fn mark_changed(&mut self, layout: TreeLayout) {
         self.is_changed = true;
         if layout.counts {
-            self.count = self.node.as_ref().map_or(self.count, Node::count);
+            self.count = match &self.partial {
+                Some(partial) => partial.count(),
+                None => self.node.as_ref().map_or(self.count, Node::count),
+            };
         }
     }
 
     /// Passes the modified pages of this subtree to the pager.
     pub fn write(&mut self, level: u8, layout: TreeLayout, pager: &mut Pager) {
-        let Some(node) = self.node.as_mut().filter(|_| self.is_changed) else { return };
-        if let Node::Inner(children) = node {
-            children.iter_mut().for_each(|child| child.write(level - 1, layout, pager));
-        }
-        self.has_overflow = node.has_overflow();
-        let page = node.write(level, layout);
+        let page = match (&mut self.partial, &mut self.node) {
+            (Some(partial), _) if self.is_changed => {
+                partial.child.write(level - 1, layout, pager);
+                self.has_overflow = partial.has_overflow();
+                partial.write(layout)
+            }
+            (_, Some(node)) if self.is_changed => {
+                if let Node::Inner(children) = node {
+                    children.iter_mut().for_each(|child| child.write(level - 1, layout, pager));
+                }
+                self.has_overflow = node.has_overflow();
+                node.write(level, layout)
+            }
+            _ => return,
+        };
         if page == self.stored {
             return;
         }

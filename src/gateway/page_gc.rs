@@ -32,7 +32,7 @@ use nodenomad_node::store::{Deletion, ScanOptions};
 /// Together with [`PAGE_AGE_MIN_MS`], this interval removes garbage within an hour.
 const SCAN_INTERVAL: Duration = Duration::from_secs(20 * 60);
 /// A younger page can belong to a copy whose head is written last. Such a copy ends within 30 minutes.
-const PAGE_AGE_MIN_MS: u64 = 35 * 60 * 1000;
+pub const PAGE_AGE_MIN_MS: u64 = 35 * 60 * 1000;
 /// The rows, and their bytes, that a scan reads before it pauses.
 const SCAN_ROWS: usize = 1000;
 const SCAN_BYTES: usize = 1 << 20;

@@ -110,6 +110,21 @@ fn a_write_to_the_source_during_a_rename_is_kept() {
 }
 
 #[test]
+fn a_long_copy_stops_and_removes_its_pages_when_its_source_changes() {
+    for_seeds("a_long_copy_stops_and_removes_its_pages_when_its_source_changes", [1], |world| async move {
+        let (client, mut connections) = with_list(&world, 3 * ITEMS).await;
+        let [renamer, deleter, ..] = &mut connections[..] else { unreachable!() };
+        let delete = async {
+            wait_for_staged_pages(&client).await;
+            execute(deleter, "DEL a").await
+        };
+        let replies = tokio::join!(biased; execute(renamer, "RENAME a z"), delete);
+        assert_eq!(replies, (RespReply::Error("ERR no such key".into()), RespReply::Integer(1)));
+        assert!(generations(&client).await.iter().all(|(owner, _)| owner == "a"));
+    });
+}
+
+#[test]
 fn a_flush_does_not_remove_the_pages_of_a_move_in_progress() {
     for_seeds("a_flush_does_not_remove_the_pages_of_a_move_in_progress", [1], |world| async move {
         let (client, mut connections) = with_list(&world, ITEMS).await;

@@ -28,6 +28,7 @@ use nodenomad_model::time::Timestamp;
 pub const BATCH_BYTES: usize = 4 << 20;
 /// A transaction must commit this soon after it began to stage, or the garbage collector could take its pages.
 pub const STAGING_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const _: () = assert!(STAGING_TIMEOUT.as_millis() < page_gc::PAGE_AGE_MIN_MS as u128);
 /// After this many batches, a copy checks that its transaction can still commit.
 const BATCHES_PER_CHECK: u64 = 4;
 

@@ -72,6 +72,11 @@ const CONTROL_FRAME_MAX_BYTES: usize = 64;
 /// When the log is larger than this many segments and more than half of its bytes are dead, the oldest
 /// segment is compacted by rewriting its live entries.
 const COMPACTION_THRESHOLD_SEGMENTS: u64 = 8;
+/// Above this many segments, a rollover compacts the oldest segments as long as it copies at most a segment's size
+/// divided by [`CHEAP_COPY_DIVISOR`]. A few entries of idle groups would otherwise prevent the reuse of all later
+/// segments.
+const CHEAP_COMPACTION_THRESHOLD_SEGMENTS: u64 = 2;
+const CHEAP_COPY_DIVISOR: u64 = 64;
 /// When the disk has free space for fewer than this many segments, the oldest segments are also compacted, so
 /// that the next startup, which always begins a segment, can reuse their files. No segment is preallocated if
 /// that would leave less free space.
@@ -316,7 +321,14 @@ impl Committer {
             self.compact_oldest()?;
             self.reclaim()?;
         }
-        while self.segments.len() > 1 && self.is_low_on_space()? && self.oldest_fits(bytes) {
+        let is_long = total_bytes > CHEAP_COMPACTION_THRESHOLD_SEGMENTS * self.shared.segment_bytes;
+        let mut copied_bytes = 0;
+        while self.segments.len() > 1 && self.oldest_fits(bytes) {
+            copied_bytes += self.oldest_live_bytes();
+            let is_cheap = is_long && copied_bytes <= self.shared.segment_bytes / CHEAP_COPY_DIVISOR;
+            if !is_cheap && !self.is_low_on_space()? {
+                break;
+            }
             let oldest = self.segments[0].header.number;
             self.compact_oldest()?;
             self.reclaim()?;

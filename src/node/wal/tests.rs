@@ -383,6 +383,25 @@ fn idle_group_does_not_pin_old_segments() {
 }
 
 #[test]
+fn a_few_idle_entries_do_not_lengthen_the_log() {
+    simulate(async {
+        let disk = SimDisk::new();
+        let wal = open(&disk).unwrap();
+        let (quiet, busy) = (wal.group(GroupId(1)), wal.group(GroupId(2)));
+        append(&quiet, vec![record(1, 0, 100)]).await;
+        for index in 0..500 {
+            append(&busy, vec![record(1, index, 800)]).await;
+            if index >= 5 {
+                busy.purge(LogPoint { term: 1, index: index - 5 }).await.unwrap();
+            }
+            assert!(wal.stats().bytes <= 3 * SEGMENT, "{:?} at entry {index}", wal.stats());
+        }
+        wal.close().await;
+        assert_eq!(read_all(&open(&disk).unwrap().group(GroupId(1))), [record(1, 0, 100)]);
+    });
+}
+
+#[test]
 fn after_a_failed_sync_nothing_is_acknowledged() {
     // After a failed sync, pages may read back as if they had been written. The log must not trust them, and
     // must stop.

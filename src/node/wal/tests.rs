@@ -402,6 +402,30 @@ fn a_few_idle_entries_do_not_lengthen_the_log() {
 }
 
 #[test]
+fn one_rollover_of_a_short_log_copies_only_a_few_entries() {
+    simulate(async {
+        let wal = open(&SimDisk::new()).unwrap();
+        let (quiet, busy) = (wal.group(GroupId(1)), wal.group(GroupId(2)));
+        // No segment gets two idle entries, and a rollover may copy 256 bytes.
+        for index in 0..60 {
+            if index % 20 == 0 {
+                append(&quiet, vec![record(1, index / 20, 150)]).await;
+            }
+            append(&busy, vec![record(1, index, 800)]).await;
+        }
+        busy.purge(LogPoint { term: 1, index: 59 }).await.unwrap();
+        let mut copies = Vec::new();
+        for index in 60..100 {
+            let before = wal.metrics().rewritten_bytes.get();
+            append(&busy, vec![record(1, index, 800)]).await;
+            copies.push(wal.metrics().rewritten_bytes.get() - before);
+        }
+        assert_eq!(copies.iter().max(), Some(&150), "{copies:?}");
+        assert_eq!(read_all(&quiet), Vec::from_iter((0..3).map(|index| record(1, index, 150))));
+    });
+}
+
+#[test]
 fn after_a_failed_sync_nothing_is_acknowledged() {
     // After a failed sync, pages may read back as if they had been written. The log must not trust them, and
     // must stop.

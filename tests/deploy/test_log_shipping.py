@@ -17,10 +17,11 @@ from namespaces import Host, Network
 from programs import NOMAD, ROOT
 
 # Stands for Debian's /etc/rsyslog.conf, which listens for the journal and then includes the files in /etc/rsyslog.d.
+# All files are in the host's own /var/log, because Ubuntu's AppArmor profile denies rsyslogd temporary directories.
 MAIN_CONFIG = """
-global(workDirectory="{directory}")
-module(load="imuxsock" SysSock.Name="{directory}/journal")
-include(file="{example}")
+global(workDirectory="/var/log")
+module(load="imuxsock" SysSock.Name="/var/log/journal.sock")
+include(file="/var/log/example.conf")
 """
 
 
@@ -78,15 +79,17 @@ def test_lines_from_the_journal_and_from_pods_arrive_after_an_outage(tmp_path: P
         for container in ("nodenomad", "web"):
             text = "".join(f"2026-01-01T00:00:00.000000000Z stderr F {line}\n" for line in lines)
             (tmp_path / f"log/containers/db-0_shop_{container}-0123abcd.log").write_text(text)
-        config = tmp_path / "rsyslog.conf"
-        config.write_text(MAIN_CONFIG.format(directory=tmp_path, example=ROOT / "deploy/logs/rsyslog.conf"))
+        (tmp_path / "log/example.conf").write_text((ROOT / "deploy/logs/rsyslog.conf").read_text())
+        (tmp_path / "log/rsyslog.conf").write_text(MAIN_CONFIG)
+        config = "/var/log/rsyslog.conf"
+        journal_socket = tmp_path / "log/journal.sock"
         machine.run(["rsyslogd", "-N1", "-f", config])
         rsyslog = machine.start(["rsyslogd", "-n", "-iNONE", "-f", config])
-        rsyslog.wait_until((tmp_path / "journal").exists, "rsyslog listens")
+        rsyslog.wait_until(journal_socket.exists, "rsyslog listens")
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal:
             for program in ("cron", "nomad"):
                 for line in lines:
-                    journal.sendto(f"<30>Jan  1 00:00:00 {program}[7]: {line}".encode(), str(tmp_path / "journal"))
+                    journal.sendto(f"<30>Jan  1 00:00:00 {program}[7]: {line}".encode(), str(journal_socket))
 
         rsyslog.wait_until(lambda: "suspending" in rsyslog.output(), "rsyslog has noticed that the server is down")
         with bulk_api(database) as documents:

@@ -1,6 +1,7 @@
 """Ranges and watches resume where they stopped, and fail if their history is gone."""
 
 import threading
+import warnings
 
 import grpc
 import pytest
@@ -24,6 +25,15 @@ def test_a_stalled_range_resumes_at_its_snapshot(node: Node, client: nn.Client) 
     node.will([page(b"a", b"b"), hang], [page(b"b", b"c")])
     assert [row.key for row in client.range(limit=3, timeout=2)] == [b"a", b"b", b"c"]
     assert node.requests[1] == kv_pb2.RangeRequest(range=kv_pb2.KeyRange(start=b"b"), limit=2, at=7)
+
+
+def test_a_prefix_of_none_warns_that_it_selects_all_keys(client: nn.Client) -> None:
+    with pytest.warns(UserWarning, match="selects all keys") as warned:
+        client.range(prefix=None)
+    assert [warning.filename for warning in warned] == [__file__]
+    with warnings.catch_warnings(action="error"):
+        client.range()
+        client.range(prefix=None, start="a")
 
 
 def test_a_range_fails_if_its_snapshot_expires(node: Node, client: nn.Client) -> None:

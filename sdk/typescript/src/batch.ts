@@ -8,6 +8,7 @@ import { UnknownOutcomeError } from "./errors.js";
 import type * as wire from "./generated/nomad/v1/kv.js";
 import { type Bytes, mapKey } from "./keys.js";
 import { type CallOptions, positive } from "./options.js";
+import { checkProperties } from "./properties.js";
 
 /** The timeouts apply to each group. */
 export interface BatchOptions extends CallOptions {
@@ -49,6 +50,7 @@ export class Batch {
 
   /** Adds a write. The promise resolves when the batch can accept more, which can be before the write is applied. */
   async put(key: Bytes, value: Bytes, options: Expiry = {}): Promise<void> {
+    checkProperties("the options of put in a batch", options, ["ttlMs"]);
     await this.#add(toOperation({ op: "put", key, value, ttlMs: options.ttlMs }));
   }
 

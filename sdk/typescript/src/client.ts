@@ -20,7 +20,8 @@ import * as wire from "./generated/nomad/v1/kv.js";
 import { Graph } from "./graph.js";
 import { combineHooks } from "./hooks.js";
 import { type Bytes, type KeyRange, toBounds, toBuffer } from "./keys.js";
-import { type CallOptions, type ClientOptions, toSettings } from "./options.js";
+import { type CallOptions, checkOptions, type ClientOptions, toSettings } from "./options.js";
+import { checkProperties } from "./properties.js";
 import { type Json, type QueryOptions, runQuery } from "./query.js";
 import { type RangeOptions, scan } from "./range.js";
 import { Retrier } from "./retry.js";
@@ -96,8 +97,10 @@ export class Client {
     source: string | URL | Context,
     options: ClientOptions & { signal?: AbortSignal | undefined } = {},
   ): Promise<Client> {
+    checkOptions("connect", options, "discovery", "breakerThreshold", "breakerCooldownMs", "hooks");
     const isPath = typeof source === "string" || source instanceof URL;
     const context = isPath ? await readContext(source) : structuredClone(source);
+    checkProperties("a context", context, ["gateways", "gatewayCa", "tls", "token", "insecure"]);
     validateContext(context);
     const retrier = new Retrier({
       context,
@@ -122,6 +125,7 @@ export class Client {
 
   /** Returns the key's row, or `undefined` if the key does not exist. */
   async get(key: Bytes, options: GetOptions = {}): Promise<Row | undefined> {
+    checkOptions("get", options, "at", "stale");
     const chosen = options.stale ? wire.Consistency.CONSISTENCY_STALE : wire.Consistency.CONSISTENCY_LINEARIZABLE;
     const consistency = options.stale === undefined ? wire.Consistency.CONSISTENCY_UNSPECIFIED : chosen;
     const request = { key: toBuffer(key), at: options.at ?? 0n, consistency };
@@ -133,6 +137,7 @@ export class Client {
   put(key: Bytes, value: Bytes, options?: PutOptions & { if?: undefined }): Promise<Applied>;
   put(key: Bytes, value: Bytes, options: PutOptions): Promise<Applied | ConditionFailed>;
   async put(key: Bytes, value: Bytes, options: PutOptions = {}): Promise<Applied | ConditionFailed> {
+    checkOptions("put", options, "if", "ttlMs");
     const request = { key: toBuffer(key), value: toBuffer(value), ttlMs: toTtl(options), condition: guard(options) };
     const { done, ts, current } = await this.#retrier.write("put", request, this.#retrier.deadline(options));
     return done ? { done, ts } : { done, current: current && fromRow(current) };
@@ -142,6 +147,7 @@ export class Client {
   delete(key: Bytes, options?: WriteOptions & { if?: undefined }): Promise<Deleted>;
   delete(key: Bytes, options: WriteOptions): Promise<Deleted | ConditionFailed>;
   async delete(key: Bytes, options: WriteOptions = {}): Promise<Deleted | ConditionFailed> {
+    checkOptions("delete", options, "if");
     const request = { key: toBuffer(key), condition: guard(options) };
     const { done, ts, existed, current } = await this.#retrier.write(
       "delete",
@@ -153,11 +159,13 @@ export class Client {
 
   /** Adds to the decimal integer that a key holds, and returns the sum. A missing key counts as 0. */
   async incr(key: Bytes, by = 1n, options: CallOptions = {}): Promise<{ value: bigint; ts: bigint }> {
+    checkOptions("incr", options);
     return this.#retrier.write("incr", { key: toBuffer(key), by }, this.#retrier.deadline(options));
   }
 
   /** Returns a timestamp for `at` or `after` that covers every write acknowledged before the call. */
   async snapshot(options: CallOptions = {}): Promise<bigint> {
+    checkOptions("snapshot", options);
     const { at } = await this.#retrier.read("snapshot", { ranges: [] }, this.#retrier.deadline(options));
     this.#retrier.pool.observe(at);
     return at;
@@ -165,7 +173,9 @@ export class Client {
 
   /** Atomically tests conditions and executes one of two branches, in a single request. */
   async txn(txn: Txn, options: CallOptions = {}): Promise<TxnResult> {
-    const conditions = (txn.if ?? []).map((test) => ({ key: toBuffer(test.key), condition: toCondition(test) }));
+    checkProperties("a transaction", txn, ["if", "then", "else"]);
+    checkOptions("txn", options);
+    const conditions = (txn.if ?? []).map(({ key, ...test }) => ({ key: toBuffer(key), condition: toCondition(test) }));
     const then = (txn.then ?? []).map(toOperation);
     const otherwise = (txn.else ?? []).map(toOperation);
     const request = { conditions, then, otherwise, at: 0n, reads: [] };
@@ -187,6 +197,7 @@ export class Client {
 
   /** Starts a bulk write, which is not atomic. */
   batch(options: BatchOptions = {}): Batch {
+    checkOptions("batch", options, "groupSize", "groupBytes", "concurrency");
     const send = (then: wire.Operation[]) => {
       const request = { conditions: [], then, otherwise: [], at: 0n, reads: [] };
       return this.#retrier.write("txn", request, this.#retrier.deadline(options));
@@ -196,6 +207,7 @@ export class Client {
 
   /** Iterates over the rows of a range at one timestamp. Throws a `HistoryExpiredError` if that snapshot expires. */
   range(range: KeyRange, options: RangeOptions = {}): AsyncGenerator<Row, void> {
+    checkOptions("range", options, "limit", "reverse", "keysOnly", "at");
     return scan(this.#retrier, toBounds(range), options);
   }
 
@@ -217,6 +229,7 @@ export class Client {
    * if the cluster no longer has the changes. To stop, leave the loop or abort the signal.
    */
   watch(range: KeyRange, options: WatchOptions = {}): AsyncGenerator<WatchEvent, void> {
+    checkOptions("watch", options, "after", "once", "progress");
     return follow(this.#retrier, toBounds(range), options);
   }
 

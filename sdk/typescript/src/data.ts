@@ -3,6 +3,7 @@
 import * as wire from "./generated/nomad/v1/kv.js";
 import { type Bounds, type Bytes, toBuffer } from "./keys.js";
 import { positive } from "./options.js";
+import { checkProperties } from "./properties.js";
 
 /** A key with its value. */
 export interface Row {
@@ -40,7 +41,9 @@ export function fromRow(row: wire.Row): Row {
 }
 
 export function toCondition(condition: Condition): wire.Condition {
-  const { exists, value, ts }: { exists?: boolean; value?: Bytes; ts?: bigint } = condition;
+  const tests: { exists?: boolean; value?: Bytes; ts?: bigint } = condition;
+  checkProperties("a condition", tests, ["exists", "value", "ts"]);
+  const { exists, value, ts } = tests;
   // A condition without a test, such as `{ ts: row?.ts }` for a missing row, must not become an unconditional write.
   if ([exists, value, ts].filter((test) => test !== undefined).length !== 1) {
     throw new TypeError("a condition must have exactly one of exists, value and ts");
@@ -61,12 +64,16 @@ export function toOperation(operation: Operation): wire.Operation {
   const key = toBuffer(operation.key);
   switch (operation.op) {
     case "get":
+      checkProperties("a get operation", operation, ["op", "key"]);
       return { key, get: {} };
     case "put":
+      checkProperties("a put operation", operation, ["op", "key", "value", "ttlMs"]);
       return { key, put: { value: toBuffer(operation.value), ttlMs: toTtl(operation) } };
     case "delete":
+      checkProperties("a delete operation", operation, ["op", "key"]);
       return { key, delete: {} };
     case "incr":
+      checkProperties("an incr operation", operation, ["op", "key", "by"]);
       return { key, incr: { by: operation.by } };
     default:
       throw new TypeError("an operation must be get, put, delete or incr");

@@ -2,7 +2,8 @@
 
 import { type Expiry, toTtl } from "./data.js";
 import type * as wire from "./generated/nomad/v1/kv.js";
-import type { CallOptions } from "./options.js";
+import { type CallOptions, checkOptions } from "./options.js";
+import { checkProperties } from "./properties.js";
 import { encode, type Json, type QueryOptions, runQuery } from "./query.js";
 import type { Retrier } from "./retry.js";
 
@@ -51,24 +52,30 @@ export class Graph {
   }
 
   /** Creates a vertex, or replaces its label and properties. The vertex keeps its edges. */
-  async putVertex({ id, label = "", properties = {} }: Vertex, options: CallOptions = {}): Promise<void> {
+  async putVertex(vertex: Vertex, options: CallOptions = {}): Promise<void> {
+    checkProperties("a vertex", vertex, ["id", "label", "properties"]);
+    checkOptions("putVertex", options);
+    const { id, label = "", properties = {} } = vertex;
     await this.#write({ putVertex: { id, label, propertiesJson: encode(properties) } }, options);
   }
 
   /** Creates an edge between existing vertices, or replaces its properties and expiry time. */
   async putEdge(edge: Edge, options: CallOptions & Expiry = {}): Promise<void> {
+    checkOptions("putEdge", options, "ttlMs");
     const propertiesJson = encode(edge.properties ?? {});
     await this.#write({ putEdge: { id: toEdgeId(edge), propertiesJson, ttlMs: toTtl(options) } }, options);
   }
 
   /** Deletes a vertex and its edges. */
   async deleteVertex(id: string, options: CallOptions = {}): Promise<VertexDeletion> {
+    checkOptions("deleteVertex", options);
     const { deleted, pending } = await this.#write({ deleteVertex: id }, options);
     return { existed: deleted, pending };
   }
 
   /** Deletes an edge, and returns whether it existed. */
   async deleteEdge(edge: EdgeId, options: CallOptions = {}): Promise<boolean> {
+    checkOptions("deleteEdge", options);
     return (await this.#write({ deleteEdge: toEdgeId(edge) }, options)).deleted;
   }
 
@@ -77,6 +84,8 @@ export class Graph {
   }
 }
 
-function toEdgeId({ from, type, to, rank = 0 }: EdgeId): wire.GraphEdgeId {
+function toEdgeId(edge: Edge): wire.GraphEdgeId {
+  checkProperties("an edge", edge, ["from", "type", "to", "rank", "properties"]);
+  const { from, type, to, rank = 0 } = edge;
   return { source: from, edgeType: type, target: to, rank: BigInt(rank) };
 }

@@ -1,5 +1,7 @@
 // Keys, values and key ranges. Keys are ordered by their bytes.
 
+import { checkProperties } from "./properties.js";
+
 /** A key or a value. A string is encoded as UTF-8. */
 export type Bytes = string | Uint8Array;
 
@@ -30,11 +32,11 @@ export function mapKey(key: Buffer): string {
 }
 
 export function toBounds(range: KeyRange): Bounds {
-  // A string has none of these properties, so it would select all keys.
-  if (typeof range !== "object" || range instanceof Uint8Array) {
-    throw new TypeError("a range must be an object, such as { prefix: 'user/' }");
-  }
+  checkProperties("a range", range, ["prefix", "start", "end"]);
   const { prefix, start, end }: Partial<Record<keyof KeyRange, Bytes>> = range;
+  if ("prefix" in range && (prefix ?? start ?? end) === undefined) {
+    throw new TypeError("the prefix of a range is undefined; to select all keys, pass {}");
+  }
   if (prefix === undefined) return { start: toBuffer(start ?? EMPTY), end: toBuffer(end ?? EMPTY) };
   if (start !== undefined || end !== undefined) throw new TypeError("a range has a prefix or bounds, but not both");
   const first = toBuffer(prefix);

@@ -1,6 +1,7 @@
 // The options of a client and of a single call, with their defaults.
 
 import type { Hooks } from "./hooks.js";
+import { checkProperties } from "./properties.js";
 
 /** Time limits, which a client sets for all calls and a call can override. */
 export interface Timeouts {
@@ -38,6 +39,11 @@ export interface Settings {
   discovery: boolean;
   breakerThreshold: number;
   breakerCooldownMs: number;
+}
+
+/** Throws a `TypeError` unless the options have only the properties of every call, and those in `own`. */
+export function checkOptions<T extends CallOptions>(method: string, options: T, ...own: (keyof T)[]): void {
+  checkProperties(`the options of ${method}`, options, [...own, "timeoutMs", "attemptTimeoutMs", "signal"]);
 }
 
 export function toSettings(options: ClientOptions): Settings {

@@ -3,7 +3,7 @@
 import { randomUUID } from "node:crypto";
 
 import { UnavailableError } from "./errors.js";
-import type { CallOptions } from "./options.js";
+import { type CallOptions, checkOptions } from "./options.js";
 import type { Retrier } from "./retry.js";
 
 /** A JSON value. An integer that a `number` cannot hold exactly is a `bigint`. */
@@ -50,6 +50,7 @@ export async function* runQuery(
   options: QueryOptions,
   graph = "",
 ): AsyncGenerator<Record<string, Json>, void> {
+  checkOptions("query", options, "parameters", "at", "maxRowsRead");
   const { parameters = {}, at = 0n, maxRowsRead } = options;
   if (maxRowsRead !== undefined && !(Number.isSafeInteger(maxRowsRead) && maxRowsRead > 0)) {
     throw new RangeError(`maxRowsRead must be an integer of at least 1, but is ${maxRowsRead}`);

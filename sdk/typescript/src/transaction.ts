@@ -5,7 +5,8 @@ import type { Deadline } from "./deadline.js";
 import { ConflictError, HistoryExpiredError, NomadError, UnavailableError } from "./errors.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import { type Bounds, type Bytes, contains, type KeyRange, mapKey, splitAfter, toBounds, toBuffer } from "./keys.js";
-import type { CallOptions } from "./options.js";
+import { type CallOptions, checkOptions } from "./options.js";
+import { checkProperties } from "./properties.js";
 import { scan, type ScanOptions, toLimit } from "./range.js";
 import type { Retrier } from "./retry.js";
 
@@ -37,6 +38,7 @@ export async function runTransaction<T>(
   closure: (transaction: Transaction) => T | Promise<T>,
   options: CallOptions,
 ): Promise<T> {
+  checkOptions("transaction", options);
   const deadline = retrier.deadline(options);
   for (;;) {
     const { at } = await retrier.read("snapshot", { ranges: [] }, deadline);
@@ -88,6 +90,7 @@ class Run implements Transaction {
 
   async *range(range: KeyRange, options: ScanOptions = {}): AsyncGenerator<Entry, void> {
     this.#checkActive();
+    checkProperties("the options of range in a transaction", options, ["limit", "reverse"]);
     const bounds = toBounds(range);
     const reverse = options.reverse ?? false;
     let remaining = toLimit(options);
@@ -109,6 +112,7 @@ class Run implements Transaction {
   }
 
   put(key: Bytes, value: Bytes, options: Expiry = {}): void {
+    checkProperties("the options of put in a transaction", options, ["ttlMs"]);
     this.#buffer(toOperation({ op: "put", key, value, ttlMs: options.ttlMs }));
   }
 

@@ -10,7 +10,18 @@ from ._context import Context
 from ._errors import ContextError
 from ._graph import Graph
 from ._hooks import Hooks
-from ._operations import Bounds, Condition, Data, Operation, Ttl, encode_condition, encode_operation, to_bytes, ttl_ms
+from ._operations import (
+    NO_PREFIX,
+    Bounds,
+    Condition,
+    Data,
+    Operation,
+    Ttl,
+    encode_condition,
+    encode_operation,
+    to_bytes,
+    ttl_ms,
+)
 from ._pool import Pool
 from ._proto import kv_pb2
 from ._query import query_request, run_query
@@ -161,7 +172,7 @@ class Client:
     def range(
         self,
         *,
-        prefix: Data | None = None,
+        prefix: Data | None = NO_PREFIX,
         start: Data | None = None,
         end: Data | None = None,
         limit: int | None = None,
@@ -204,7 +215,7 @@ class Client:
     def watch(
         self,
         *,
-        prefix: Data | None = None,
+        prefix: Data | None = NO_PREFIX,
         start: Data | None = None,
         end: Data | None = None,
         after: int | None = None,

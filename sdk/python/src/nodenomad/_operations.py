@@ -1,6 +1,7 @@
 """Keys, ranges, conditions and operations, and their encoding for the API."""
 
 import math
+import warnings
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Self, TypeAlias, assert_never
@@ -11,6 +12,13 @@ from ._proto import kv_pb2
 Data: TypeAlias = bytes | str
 # A time to live. A number is in seconds.
 Ttl: TypeAlias = timedelta | float
+
+
+class _NoPrefix(bytes):
+    """The default of `prefix`. It differs from `None`, which can be the result of a failed lookup."""
+
+
+NO_PREFIX: bytes = _NoPrefix()
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +86,9 @@ class Bounds:
 
     @classmethod
     def of(cls, prefix: Data | None, start: Data | None, end: Data | None) -> Self:
-        if prefix is None:
+        if prefix is None and start is None and end is None:
+            warnings.warn("prefix=None selects all keys; omit the prefix if that is intended", stacklevel=3)
+        if prefix is None or prefix is NO_PREFIX:
             return cls(to_bytes(start or b""), to_bytes(end or b""))
         if start is not None or end is not None:
             raise ValueError("a prefix cannot be combined with start or end")

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from ._breaker import backoff
 from ._errors import ClosedError, ConflictError
-from ._operations import Bounds, Data, Delete, Put, Ttl, encode_operation, to_bytes
+from ._operations import NO_PREFIX, Bounds, Data, Delete, Put, Ttl, encode_operation, to_bytes
 from ._proto import kv_pb2
 from ._range import scan
 from ._results import Row, optional_row
@@ -47,7 +47,7 @@ class Transaction:
     def range(
         self,
         *,
-        prefix: Data | None = None,
+        prefix: Data | None = NO_PREFIX,
         start: Data | None = None,
         end: Data | None = None,
         limit: int | None = None,

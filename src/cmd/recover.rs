@@ -18,6 +18,7 @@ use crate::output::{format, log};
 use nodenomad_backup::recovery::{RecoveredRange, RecoveryPlan};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::now_ms;
+use nodenomad_node::incarnation::is_log_outdated;
 use nodenomad_node::salvage::{OfflineNode, SalvageError};
 
 /// Salvage the data of a cluster that permanently lost its quorum
@@ -108,6 +109,13 @@ impl SurvivorDirs {
         let (keys, mut nodes) = (self.access.keys.read().await?, Vec::new());
         for dir in &self.dirs {
             let disk = data_dir::open(dir, &keys, Some(&self.access.wal_dirs))?;
+            if is_log_outdated(&*disk) {
+                global.ui().warn(&format!(
+                    "the write-ahead log of {} is an older copy, and lacks the last writes; if the newer log still \
+                     exists, pass it to --wal-dir",
+                    dir.display()
+                ));
+            }
             let node = OfflineNode::open(dir, disk).map_err(|error| unusable(dir, Some(error)))?;
             nodes.push(node.ok_or_else(|| unusable(dir, None))?);
             crate::outbox::offline::warn_if_pending(&global.ui(), dir, &keys);

@@ -62,6 +62,10 @@ impl NodeHandshake {
         self.0.incarnation
     }
 
+    pub fn incarnations(&self) -> Arc<IncarnationTracker> {
+        self.0.incarnations.clone()
+    }
+
     /// Whether this node has been excluded from the cluster.
     pub fn is_expelled(&self) -> bool {
         matches!(

@@ -16,7 +16,7 @@
 //!
 //! | file | contents | when it is durable |
 //! |---|---|---|
-//! | `life` | the incarnation number, its starting log position, whether a peer has confirmed it, and any reason why it must be the last | before any peer learns of the incarnation; log progress is reported only once a confirmation is durable |
+//! | `life` | the incarnation number, its starting log position, whether a peer has confirmed it, any reason why it must be the last, and a position that the log has reached | before any peer learns of the incarnation; log progress is reported only once a confirmation is durable |
 //! | `lives.json` | the incarnation and log position of every other node | within 1 s of seeing a new incarnation; log positions every 10 s |
 //!
 //! A start that contacts no peer does not count as progress. It keeps the starting position of the first such
@@ -25,8 +25,16 @@
 //! node relies on them ([`super::wal`]). A node that has lost part of its log counts as having reached the
 //! end of the newest segment that it knows of.
 //!
+//! ## An older copy of the log
+//!
+//! If only the log is rolled back, the node detects that by itself ([`is_log_outdated`]). Every start begins a segment,
+//! which `life` records before the node serves, so a copy of a stopped node's log is outdated by the next start. For a
+//! log on a separate disk, `life` also follows the durable position in the background, which covers snapshots of a
+//! running node. Releases up to 0.3.0 ignore the position, and drop it when they start.
+//!
 //! ## Crash safety
 //!
+//! - `life` records only log positions that are durable, so the node's own log always reaches them.
 //! - After `life` was incremented, before any peer learned of it: one incarnation number is skipped.
 //! - After a peer's confirmation, before `life` records it: peers know only this incarnation's starting
 //!   position, and the next incarnation starts at or after it.
@@ -40,11 +48,13 @@
 //! - A rolled-back disk is detected before the node votes, however often it is restarted: guarded by
 //!   `cluster::expelled::rolled_back_disk_loses_no_write`, `tests::isolated_restarts_do_not_hide_a_rollback`,
 //!   `tests::detected_clone_cannot_start_again`.
+//! - An older copy of the log is refused, and the node's own log never is: guarded by
+//!   `tests::only_an_older_copy_of_the_log_is_outdated`, `tests::own_log_is_accepted_after_a_power_cut_at_every_step`.
 //! - Of two processes with the same node ID, one stops: guarded by
 //!   `cluster::expelled::one_of_two_clones_of_a_node_stops`.
 //!
-//! Detection requires at least one contacted peer that remembers the node. It does not work for a single
-//! node, or if too many disks were rolled back together. Releases of cluster version 1 neither report nor
+//! Detecting the rollback of a whole disk requires at least one contacted peer that remembers the node. It does not work
+//! for a single node, or if too many disks were rolled back together. Releases of cluster version 1 neither report nor
 //! remember incarnations.
 
 use std::collections::BTreeMap;
@@ -59,10 +69,11 @@ use tokio::time::{Instant, sleep};
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::incarnation::Incarnation;
+use nodenomad_net::exec::Exec;
 
 use super::disk::{Disk, is_out_of_space};
 use super::member::{read_file, write_file};
-use super::wal::{Wal, segment_end, segment_of};
+use super::wal::{self, Wal, segment_end, segment_of, segment_start};
 
 /// The file that holds this node's incarnation. It is one sector, overwritten in place, so updates are atomic
 /// and need no space on a full disk.
@@ -85,6 +96,9 @@ struct IncarnationRecord {
     met: bool,
     /// Why the node must never start again.
     ended: Option<String>,
+    /// A position up to which the log has been durable, or 0.
+    #[serde(default)]
+    reached: u64,
 }
 
 /// Why a node cannot start a new incarnation.
@@ -103,6 +117,8 @@ pub struct IncarnationTracker {
     wal: Wal,
     nonce: u64,
     own: Mutex<IncarnationRecord>,
+    /// Orders the writes of `life`. It is locked while `own` is, and can outlast that lock.
+    writing: Mutex<()>,
     peers: Mutex<PeerIncarnations>,
 }
 
@@ -119,6 +135,11 @@ impl IncarnationTracker {
     /// clone of this disk.
     pub fn begin(disk: Arc<dyn Disk>, wal: Wal, nonce: u64) -> Result<IncarnationTracker, IncarnationError> {
         let last = read(&*disk)?;
+        if last.is_none() && disk.exists(Path::new(FILE))? {
+            tracing::warn!(
+                "the incarnation file is damaged; deriving the incarnation number from the write-ahead log"
+            );
+        }
         if let Some(why) = last.as_ref().and_then(|last| last.ended.clone()) {
             return Err(IncarnationError::Outdated(why));
         }
@@ -154,6 +175,7 @@ impl IncarnationTracker {
                 ..IncarnationRecord::default()
             },
         };
+        let own = IncarnationRecord { reached: segment_start(wal.durable_position()), ..own };
         let own = match write(&*disk, &own) {
             Err(error) if is_out_of_space(&error) => {
                 tracing::warn!(
@@ -166,7 +188,7 @@ impl IncarnationTracker {
         let peers = read_file(&*disk, Path::new(PEERS_FILE))?;
         let seen = peers.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         let peers = Mutex::new(PeerIncarnations { seen, ..PeerIncarnations::default() });
-        Ok(IncarnationTracker { disk, wal, nonce, own: Mutex::new(own), peers })
+        Ok(IncarnationTracker { disk, wal, nonce, own: Mutex::new(own), writing: Mutex::new(()), peers })
     }
 
     /// The incarnation to report to peers, or `None` if it could not be persisted.
@@ -253,6 +275,31 @@ impl IncarnationTracker {
         }
     }
 
+    /// Keeps recording how far the log is durable. No write waits for this.
+    pub async fn follow_log(self: Arc<IncarnationTracker>, exec: Exec) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.own.lock().reached < self.wal.durable_position() {
+                let tracker = self.clone();
+                exec.blocking(move || tracker.record_log_position()).await;
+            }
+        }
+    }
+
+    /// Records how far the log is durable. Blocks. After a failure, the earlier position stays valid.
+    pub fn record_log_position(&self) {
+        let mut own = self.own.lock();
+        own.reached = self.wal.durable_position();
+        let (record, _writing) = (own.clone(), self.writing.lock());
+        // Heartbeats read the record, and must not wait for the disk.
+        drop(own);
+        if record.number > 0
+            && let Err(error) = write(&*self.disk, &record)
+        {
+            tracing::debug!(%error, "cannot record the position of the write-ahead log");
+        }
+    }
+
     fn current(&self, own: &IncarnationRecord) -> Incarnation {
         let reaches = self.wal.durable_position().max(own.began_at);
         Incarnation { number: own.number, drawn: self.nonce, log: own.log, began_at: own.began_at, reaches }
@@ -262,6 +309,7 @@ impl IncarnationTracker {
     fn update_record(&self, own: &mut IncarnationRecord, change: impl FnOnce(&mut IncarnationRecord)) {
         let mut changed = own.clone();
         change(&mut changed);
+        let _writing = self.writing.lock();
         match write(&*self.disk, &changed) {
             Ok(()) => *own = changed,
             Err(error) => tracing::error!(%error, "cannot persist the node's incarnation record"),
@@ -269,20 +317,25 @@ impl IncarnationTracker {
     }
 }
 
+/// Returns a position that the log of this data directory has reached, or 0 if none is recorded.
+pub fn log_reached(disk: &dyn Disk) -> io::Result<u64> {
+    Ok(read(disk)?.map_or(0, |record| record.reached))
+}
+
+/// Whether the log on `disk` is an older copy of the one that the data directory was last used with. Writes nothing. If
+/// the files cannot be read, returns false and leaves the error to the code that opens them.
+pub fn is_log_outdated(disk: &dyn Disk) -> bool {
+    log_reached(disk).and_then(|reached| wal::ends_before(disk, Path::new("wal"), reached)).unwrap_or(false)
+}
+
 /// Reads the `life` file, which holds a checksum, a length, and JSON of that length.
 fn read(disk: &dyn Disk) -> io::Result<Option<IncarnationRecord>> {
     let Some(bytes) = read_file(disk, Path::new(FILE))? else { return Ok(None) };
-    let record = bytes.split_first_chunk::<4>().and_then(|(sum, rest)| {
+    Ok(bytes.split_first_chunk::<4>().and_then(|(sum, rest)| {
         let (len, rest) = rest.split_first_chunk::<4>()?;
         let text = rest.get(..u32::from_le_bytes(*len) as usize)?;
         serde_json::from_slice(text).ok().filter(|_| u32::from_le_bytes(*sum) == crc32c::crc32c(text))
-    });
-    if record.is_none() {
-        tracing::warn!(
-            "the incarnation file is damaged; deriving the incarnation number from the write-ahead log"
-        );
-    }
-    Ok(record)
+    }))
 }
 
 fn write(disk: &dyn Disk, record: &IncarnationRecord) -> io::Result<()> {
@@ -304,7 +357,6 @@ mod tests {
     use super::*;
     use crate::disk::sim::SimDisk;
     use crate::wal::{GroupId, LogPoint, LogRecord, WalOptions};
-    use nodenomad_net::exec::Exec;
     use nodenomad_net::rng::Rng;
 
     const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
@@ -312,11 +364,14 @@ mod tests {
 
     /// Starts an incarnation on `disk`, with the random `nonce` that startup would generate.
     fn start(disk: &SimDisk, nonce: u64) -> Result<IncarnationTracker, IncarnationError> {
-        let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-        disk.create_dir(Path::new("wal")).unwrap();
-        let options = WalOptions { segment_bytes: 64 << 10, ..WalOptions::default() };
-        let wal = Wal::open(disk.clone(), Path::new("wal"), EXEC, options).unwrap();
-        IncarnationTracker::begin(disk, wal, nonce)
+        IncarnationTracker::begin(Arc::new(disk.clone()), open_log(disk).unwrap(), nonce)
+    }
+
+    fn open_log(disk: &SimDisk) -> Result<Wal, wal::WalError> {
+        disk.create_dir(Path::new("wal"))?;
+        let options =
+            WalOptions { segment_bytes: 64 << 10, reached: log_reached(disk)?, ..WalOptions::default() };
+        Wal::open(Arc::new(disk.clone()), Path::new("wal"), EXEC, options)
     }
 
     async fn append(tracker: &IncarnationTracker, index: u64) {
@@ -381,6 +436,63 @@ mod tests {
                 append(&start(&old, nonce).unwrap(), nonce).await;
             }
             assert!(!handshake(&start(&old, 9).unwrap(), &mut seen));
+        });
+    }
+
+    /// Whether the log of `copy` is outdated for the data directory on `disk`.
+    fn is_outdated_for(copy: &SimDisk, disk: &SimDisk) -> bool {
+        let mixed = copy.deep_copy();
+        write(&mixed, &read(disk).unwrap().unwrap()).unwrap();
+        is_log_outdated(&mixed)
+    }
+
+    #[test]
+    fn only_an_older_copy_of_the_log_is_outdated() {
+        simulated(async {
+            let disk = SimDisk::new();
+            let tracker = start(&disk, 1).unwrap();
+            append(&tracker, 1).await;
+            tracker.wal.close().await;
+            let stopped = disk.deep_copy();
+            assert!(!is_outdated_for(&stopped, &disk));
+            let tracker = Arc::new(start(&disk, 2).unwrap());
+            assert!(is_outdated_for(&stopped, &disk));
+
+            EXEC.spawn(tracker.clone().follow_log(EXEC));
+            let running = disk.deep_copy();
+            append(&tracker, 2).await;
+            sleep(2 * CHECK_INTERVAL).await;
+            assert!(is_outdated_for(&running, &disk) && !is_log_outdated(&disk));
+
+            let damaged = disk.deep_copy();
+            lose_newest(&damaged);
+            assert!(!is_log_outdated(&damaged), "recovery reports the damage");
+        });
+    }
+
+    #[test]
+    fn own_log_is_accepted_after_a_power_cut_at_every_step() {
+        simulated(async {
+            for (steps, is_lost) in (0..40u32).flat_map(|steps| [(steps, false), (steps, true)]) {
+                let (disk, rng) = (SimDisk::new(), Rng::from_seed(u64::from(steps)));
+                for index in 1..=3 {
+                    let tracker = start(&disk, index).unwrap();
+                    append(&tracker, index).await;
+                    tracker.record_log_position();
+                }
+                if is_lost {
+                    disk.remove_dir(Path::new("wal")).unwrap();
+                    disk.sync_dir(Path::new("")).unwrap();
+                }
+                let disk = disk.power_cut(&rng);
+                disk.stop_after(steps);
+                if let Ok(wal) = open_log(&disk)
+                    && let Ok(tracker) = IncarnationTracker::begin(Arc::new(disk.clone()), wal, 4)
+                {
+                    tracker.record_log_position();
+                }
+                assert!(!is_log_outdated(&disk.power_cut(&rng)), "step {steps}, lost: {is_lost}");
+            }
         });
     }
 

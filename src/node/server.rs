@@ -36,12 +36,13 @@ use super::formation::options::FormationOptions;
 use super::heap;
 use super::history::recorder::Recorder;
 use super::http::STARTING;
+use super::incarnation::is_log_outdated;
 use super::meta::join::{self, JoinError};
 use super::process::{self, memory_bytes};
 use super::readiness::Readiness;
 use super::running::{Node, NodeDeps, NodeError};
 pub use super::running::{NodeHandle, StopReason};
-use super::storage::{Encryption, Storage, StorageError, StorageOptions};
+use super::storage::{self, Encryption, Storage, StorageError, StorageOptions};
 use super::store::{CacheBudget, FeedBudget, MemoryBudget, StoreOptions};
 use super::wal::WalOptions;
 use super::wall_clock::SystemWallClock;
@@ -214,6 +215,10 @@ impl Server {
         let (http, caught_up) = (probes.address(), node.catch_up(&options.readiness));
         node.serve_http(probes);
         node.until_stopped(history_recorder(&node).run());
+        // On a shared disk, these syncs would delay those of the log.
+        if disk.log_disk().is_some() {
+            node.until_stopped(node.requests.handshake.incarnations().follow_log(node.exec));
+        }
         if let (Some(lan), Some(identity)) = (&lan, &ready.identity) {
             let (cluster_id, ca_fingerprint) = (&ready.member.cluster_id, &fingerprint(&identity.ca_der));
             let address = advertise.parse().unwrap_or(listen);
@@ -296,10 +301,24 @@ impl Server {
             lan.close();
         }
         self.node.shutdown().await;
+        if self.node.requests.disk.log_disk().is_some() {
+            let incarnations = self.node.requests.handshake.incarnations();
+            self.node.exec.blocking(move || incarnations.record_log_position()).await;
+        }
     }
 }
 
 fn open_storage(options: &ServerOptions) -> Result<Storage, StartError> {
+    // This comes first, because opening records the log's path. Opening also reports the errors that are ignored here.
+    let StorageOptions { wal_dir, keys } = &options.storage;
+    let stored = storage::open_read_only(&options.data_dir, keys, Some(wal_dir.as_slice()));
+    if let Ok(disk) = stored
+        && (wal_dir.is_some() || disk.log_disk().is_none())
+        && is_log_outdated(&*disk)
+    {
+        let dir = wal_dir.clone().filter(|_| disk.log_disk().is_some()).unwrap_or(options.data_dir.clone());
+        return Err(StartError::Storage(StorageError::LogOutdated { dir }));
+    }
     Storage::open(&options.data_dir, &options.storage).map_err(|error| match error {
         StorageError::Io(source) => StartError::Directory { dir: options.data_dir.clone(), source },
         refusal => StartError::Storage(refusal),

@@ -41,7 +41,7 @@ use super::formation::agent::{AgentDeps, FormationAgent};
 use super::handover;
 use super::handshake::NodeHandshake;
 use super::history::HistoryReader;
-use super::incarnation::IncarnationTracker;
+use super::incarnation::{IncarnationTracker, log_reached};
 use super::member::{Member, MembershipStore};
 use super::memory_table::TableBudget;
 use super::meta::addresses::AddressBook;
@@ -171,6 +171,7 @@ async fn open_log(deps: &mut NodeDeps, stopper: &Stopper) -> Result<Wal, NodeErr
     let sole = replica::list_sole_voter_markers(&*deps.disk).map_err(WalError::from)?;
     deps.wal.sole = sole.iter().map(|(_, replica)| GroupId(replica.0)).collect();
     deps.wal.known = listed.iter().chain(&sole).map(|(_, replica)| GroupId(replica.0)).collect();
+    deps.wal.reached = log_reached(&*deps.disk).map_err(WalError::from)?;
     // The log watches the free space of the disk that it is given.
     let disk = deps.disk.log_disk().unwrap_or_else(|| deps.disk.clone());
     let (exec, options) = (deps.exec, deps.wal.clone());

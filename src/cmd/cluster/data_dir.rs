@@ -55,6 +55,11 @@ pub fn refusal(what: String, error: &StorageError) -> Failure {
             "check that both disks are mounted, and that --data and --wal-dir belong to the same node; a new \
              log directory must be empty",
         ),
+        StorageError::LogOutdated { .. } => (
+            Exit::Usage,
+            "pass the log that the node used last to --wal-dir, or mount its disk; if that log is lost, remove \
+             the node and rejoin with empty directories, or see nomad recover if no other node has the data",
+        ),
         StorageError::LogNested { .. } => (Exit::Usage, "use a --wal-dir outside the data directory"),
         StorageError::LogDir { source, .. } | StorageError::Io(source) => match source.kind() {
             _ if is_newer_format(source) => {

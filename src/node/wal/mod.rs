@@ -151,6 +151,7 @@ pub use headroom::{AppendPermit, NoHeadroom};
 pub use metrics::WalMetrics;
 pub use options::{FailureHook, SEGMENT_BYTES, WalOptions};
 pub use reader::WalReader;
+pub use recover::ends_before;
 use spares::SparePool;
 
 /// Maximum number of operations queued for the committer.
@@ -264,6 +265,11 @@ fn log_position(segment: u64, byte: u64) -> u64 {
 /// Returns the number of the segment that contains a log position.
 pub fn segment_of(position: u64) -> u64 {
     position >> OFFSET_BITS
+}
+
+/// Returns the lowest position in the segment that contains a log position.
+pub fn segment_start(position: u64) -> u64 {
+    log_position(segment_of(position), 0)
 }
 
 /// Returns the highest possible position in the segment that contains a log position.
@@ -406,7 +412,7 @@ impl Wal {
             end: recovered.end,
             last: recovered.last,
             spares,
-            highest: recovered.highest,
+            highest: if recovered.highest == 0 { segment_of(options.reached) } else { recovered.highest },
             preallocated_during: 0,
             filled: Default::default(),
             buffer: Default::default(),

@@ -39,6 +39,9 @@ pub struct WalOptions {
     /// Groups whose data has no other replica. If damage affects one of them, opening the log fails and the
     /// files are left unchanged.
     pub sole: Vec<GroupId>,
+    /// A position that the log is known to have reached ([`super::ends_before`]). If the whole log is lost, the new one
+    /// starts after it, so that it is never taken for an older copy.
+    pub reached: u64,
     /// Called once when the log has failed.
     pub on_failure: Option<FailureHook>,
     /// The cluster version, which determines the format version of each new segment.
@@ -60,6 +63,7 @@ impl Default for WalOptions {
             spare_segments: 8,
             known: Vec::new(),
             sole: Vec::new(),
+            reached: 0,
             on_failure: None,
             versions: VersionTracker::default(),
         }

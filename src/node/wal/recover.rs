@@ -15,12 +15,13 @@
 //! that is missing entries, or is still in doubt at the end, is marked as damaged.
 
 use std::collections::VecDeque;
+use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
 
 use nodenomad_machine::disk::Disk;
-use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::version::{ClusterVersion, SUPPORTED};
 use nodenomad_net::fault::{Bug, planted};
 
 use super::frame::{BatchGroups, BatchHeader, ParsedBatch, SECTOR, read_batch};
@@ -29,7 +30,7 @@ use super::newest::{self, EndMarker};
 use super::replay::Replay;
 use super::segment::{self, OpenedSegment, Segment};
 use super::spares::SpareFile;
-use super::{GroupId, WalDamage, WalError, log_position};
+use super::{GroupId, WalDamage, WalError, log_position, segment_of, segment_start};
 
 /// The state of a log after recovery.
 pub struct RecoveredLog {
@@ -129,6 +130,32 @@ pub fn recover(
     let (spares, highest) = (files.spares, files.highest);
     let end_position = log_position(last_number, end).max(log_position(newest.0, newest.1));
     Ok(RecoveredLog { groups, segments, end, last, spares, highest, end_position, damage })
+}
+
+/// Whether the log in `dir` has never reached `position`, as is true of an older copy. Writes nothing, and reads at most
+/// one segment. A log that is missing, or that shows any trace of that position, is left to recovery.
+pub fn ends_before(disk: &dyn Disk, dir: &Path, position: u64) -> io::Result<bool> {
+    let marked = match newest::read(disk, dir)? {
+        EndMarker::Valid(number, end) => log_position(number, end),
+        EndMarker::Absent | EndMarker::Damaged => 0,
+    };
+    let last = disk.list(dir)?.iter().filter_map(|name| segment::parse(name)).max().unwrap_or(0);
+    let known = marked.max(log_position(last, 0));
+    if known == 0 || known >= position {
+        return Ok(false);
+    }
+    if segment_of(known) < segment_of(position) {
+        return Ok(true);
+    }
+    let OpenedSegment::Segment(segment) = segment::open(disk, dir, segment_of(position), SUPPORTED.highest)?
+    else {
+        return Ok(false);
+    };
+    let (content, mut end) = (segment.content()?, SECTOR);
+    while let Some(head) = find_next_header(&content, end, segment.header.seed) {
+        end = head.end;
+    }
+    Ok(segment_start(position) + end < position)
 }
 
 fn list_files(disk: &dyn Disk, dir: &Path, highest: ClusterVersion) -> Result<LogFiles, WalError> {

@@ -18,6 +18,8 @@ pub enum StorageError {
     LogMissing { dir: PathBuf },
     #[error("{} contains files that are not the write-ahead log of this data directory", dir.display())]
     LogForeign { dir: PathBuf },
+    #[error("the write-ahead log in {} is an older copy: it lacks writes that this node has made", dir.display())]
+    LogOutdated { dir: PathBuf },
     #[error("the log directory {} and the data directory contain one another", dir.display())]
     LogNested { dir: PathBuf },
     #[error("cannot use {} as the log directory", dir.display())]

@@ -184,7 +184,7 @@ pub use file::catches_panics;
 pub use flush::FlushKind;
 pub use handle::{COPY_SUFFIX, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions, StoreStats};
 pub use read::{RecentChanges, ScanOptions, ScanPage};
-pub use split_child::{UnwrittenRows, is_incomplete_child, remove_incomplete_child};
+pub use split_child::{UnwrittenRows, is_incomplete_child, remove_incomplete_child, shorten_hidden_key};
 pub use writer::OpenFile;
 
 #[cfg(test)]

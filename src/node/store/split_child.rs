@@ -334,6 +334,18 @@ fn unknown_child_error(child: ShardId) -> StoreError {
     ))
 }
 
+/// Shortens a split key in the hidden keyspace to its shortest prefix that is greater than `below`. Every client can
+/// see the bounds of shards, and an index entry contains a field's value. The result reveals only what all keys from
+/// `below` to `key` have in common, and one more byte.
+pub fn shorten_hidden_key(key: Key, below: &Key) -> Key {
+    if !key.is_hidden() {
+        return key;
+    }
+    let common = key.as_bytes().iter().zip(below.as_bytes()).take_while(|(one, other)| one == other).count();
+    // The name excludes the keyspace byte. Its first byte, which identifies the table, always stays.
+    key.sibling(&key.name()[..common.max(1).min(key.name().len())])
+}
+
 /// Samples of keys in ascending order, each with the total bytes that precede it.
 struct KeySamples {
     step: u64,
@@ -348,17 +360,21 @@ impl KeySamples {
     }
 
     fn add(&mut self, key: Key, bytes: u64) {
-        let next = self.samples.last().map_or(1, |(before, _)| before + self.step);
+        let next =
+            self.samples.last().map_or(0, |(before, _)| if *before == 0 { 1 } else { before + self.step });
         if self.before >= next {
             self.samples.push((self.before, key));
         }
         self.before += bytes;
     }
 
-    /// Returns the sample closest to the middle. The first key is never a sample.
+    /// Returns the sample closest to the middle, other than the first key. A shortened key can move the split back to
+    /// the end of the first third.
     fn split_key(self) -> Option<Key> {
         let half = self.before / 2;
-        self.samples.into_iter().min_by_key(|(before, _)| before.abs_diff(half)).map(|(_, key)| key)
+        let (middle, key) = self.samples.iter().skip(1).min_by_key(|(before, _)| before.abs_diff(half))?;
+        let (_, below) = self.samples.iter().rfind(|(before, _)| *before <= middle * 2 / 3)?;
+        Some(shorten_hidden_key(key.clone(), below))
     }
 }
 
@@ -381,5 +397,17 @@ mod tests {
         assert_eq!(of(&[1, 1, 1, 1]), Some(b'c'));
         assert_eq!(of(&[9, 1, 1, 1]), Some(b'b'));
         assert_eq!(of(&[1, 1, 1, 9]), Some(b'd'));
+    }
+
+    #[test]
+    fn split_key_contains_no_whole_index_entry() {
+        let entry = |rest: &str| Key::FIRST_HIDDEN.sibling(&[b"\x10header/", rest.as_bytes()].concat());
+        let mut samples = KeySamples::new(1);
+        (0..200).for_each(|n| samples.add(entry(&format!("123-45-{:04}/row", 17 + n)), 40));
+        assert_eq!(samples.split_key(), Some(entry("123-45-01")));
+        let user = Key::from_name(b"user").unwrap();
+        assert_eq!(shorten_hidden_key(entry("a"), &user), Key::FIRST_HIDDEN.sibling(b"\x10"));
+        assert_eq!(shorten_hidden_key(entry("abc"), &entry("a")), entry("ab"));
+        assert_eq!(shorten_hidden_key(user.clone(), &Key::FIRST_USER), user);
     }
 }

@@ -16,6 +16,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::entry::Kind;
 use nodenomad_model::wire::{self as model_wire, AbortMerge, Freeze, SplitComplete, TakeOver, Verify};
 use nodenomad_net::wire::{self, placement_step::Step};
+use nodenomad_store::shorten_hidden_key;
 
 use super::Replica;
 use super::proposer::WriteError;
@@ -179,7 +180,11 @@ impl Replica {
     fn load_split_point(&self) -> Option<Key> {
         // A split would lose half the keys of a memory shard.
         let range = self.store.state(|state| state.range.clone().filter(|_| !state.tier.is_memory()))?;
-        sizing::load_split_key(&self.requested_keys()).filter(|key| *key > range.start)
+        let mut sampled = self.requested_keys();
+        let key = sizing::load_split_key(&sampled).filter(|key| *key > range.start)?;
+        sampled.retain(|other| *other < key);
+        sampled.sort();
+        Some(shorten_hidden_key(key, sampled.get(sampled.len() * 2 / 3)?))
     }
 
     async fn placement_step(&self, step: wire::PlacementStep) -> Result<(), MembershipError> {

@@ -19,6 +19,7 @@ use crate::backup::schedule;
 use crate::cluster::global::Global;
 use crate::cluster::{probe, session};
 use crate::input::path_arg::path_parser;
+use crate::input::unlock_keys::KEY_FILE_PROBLEM;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use nodenomad_client::{Client, Error};
@@ -44,6 +45,7 @@ const SLOW_RESPONSE: Duration = Duration::from_millis(200);
 const CLOCK_OFFSET_MAX_MS: u64 = 2000;
 /// A key is reported as contended if it caused this many transaction aborts in one minute.
 const CONTENDED_ABORTS_MIN: u64 = 100;
+const KEY_FILE_HINT: &str = "before the node stops, restore that key, or run nomad encryption rotate to switch to the file's first key";
 
 /// Diagnose problems on this machine and in the cluster
 ///
@@ -138,8 +140,12 @@ async fn cluster(client: &Client) -> Vec<Finding> {
             }
             Ok(status) => {
                 findings.extend(status.nodes.iter().flat_map(|own| &own.peer_problems).map(|problem| {
-                    let hint =
-                        "correct --peers or the secret file, or wipe the nodes of the unwanted cluster";
+                    let hint = match problem.starts_with(KEY_FILE_PROBLEM) {
+                        true => KEY_FILE_HINT,
+                        false => {
+                            "correct --peers or the secret file, or wipe the nodes of the unwanted cluster"
+                        }
+                    };
                     Finding::new(Severity::Warning, format!("{node} reports: {problem}"), hint)
                 }));
                 findings.extend(

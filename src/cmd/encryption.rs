@@ -13,21 +13,25 @@ use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::input::path_arg::path_parser;
-use crate::input::unlock_keys::KeySource;
+use crate::input::unlock_keys::{KeySource, UnlockKeyArgs, key_file_problem};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::table;
+use crate::output::ui::Ui;
 use crate::private_file;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_node::disk::encrypted::WrappingKey;
 use nodenomad_node::disk::real::is_in_use;
+use nodenomad_node::meta::reports::NodeReports;
 use nodenomad_node::{member, storage};
 
 const REQUEST_FILE: &str = "rotate.request";
 const RESULT_FILE: &str = "rotate.result";
 /// How often the node looks for a request, and the command for the result.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the node checks that its key file still holds the unlock key.
+const KEY_FILE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the command waits for the node, unless `--timeout` is given.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -39,8 +43,13 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// node switches to the first. A key file must not be accessible to all users.
 #[derive(Debug, Subcommand)]
 pub enum Encryption {
-    /// Print a new random key
+    /// Print a new random key, and its ID on standard error
     NewKey,
+    /// Print the IDs of the keys in a key source, in order
+    KeyIds {
+        #[command(flatten)]
+        source: UnlockKeyArgs,
+    },
     /// Show which key a data directory needs
     Status {
         /// Data directory of a node on this machine
@@ -50,12 +59,23 @@ pub enum Encryption {
     /// Make a running node read its key source again and rotate its keys
     ///
     /// First add the new key as the first line of the node's key source. The node switches to that key, and
-    /// replaces its internal node key. After this command has succeeded, remove the old key from the source.
+    /// replaces its internal node key. After this command has succeeded with --to, remove the old key from the
+    /// source.
     Rotate {
         /// Data directory of a node on this machine
         #[arg(long, value_name = "DIR", env = "NODENOMAD_DATA", hide_env_values = true, value_parser = path_parser())]
         data: PathBuf,
+        /// ID of the new key; fail unless the node has switched to it
+        #[arg(long, value_name = "ID", value_parser = parse_key_id)]
+        to: Option<String>,
     },
+}
+
+fn parse_key_id(text: &str) -> Result<String, &'static str> {
+    match text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        true => Ok(text.to_ascii_lowercase()),
+        false => Err("expected 16 hexadecimal digits, as nomad encryption key-ids prints"),
+    }
 }
 
 #[derive(Serialize)]
@@ -70,13 +90,19 @@ impl Encryption {
         let ui = global.ui();
         let view = match self {
             Encryption::NewKey => {
-                ui.line(&WrappingKey::generate(&Secrets::System).to_text())?;
+                let key = WrappingKey::generate(&Secrets::System);
+                ui.line(&key.to_text())?;
+                ui.note(&format!("the key's ID is {}", key.id()));
                 return Ok(Exit::Done);
             }
+            Encryption::KeyIds { source } => return print_key_ids(&ui, &source).await,
             Encryption::Status { data } => status(&data)?,
-            Encryption::Rotate { data } => {
+            Encryption::Rotate { data, to } => {
+                let before = status(&data)?;
                 request_rotation(&data, global.timeout.unwrap_or(ROTATION_TIMEOUT)).await?;
-                status(&data).map_err(Failure::after_changes)?
+                let after = status(&data).map_err(Failure::after_changes)?;
+                check_switch(&ui, &before, &after, to)?;
+                after
             }
         };
         let page = || match (&view.unlock_key, &view.node_keys[..]) {
@@ -90,6 +116,40 @@ impl Encryption {
         ui.show(&view, page, || view.unlock_key.clone().unwrap_or_default())?;
         Ok(if view.encrypted { Exit::Done } else { Exit::No })
     }
+}
+
+async fn print_key_ids(ui: &Ui, source: &UnlockKeyArgs) -> CommandResult {
+    let ids: Vec<String> = source.read().await?.iter().map(|key| key.id().to_string()).collect();
+    if ids.is_empty() {
+        return Err(Failure::usage("no key source was given")
+            .hint("nomad encryption key-ids --encryption-key-file FILE"));
+    }
+    ui.show(&ids, || ids.join("\n"), || ids.join("\n"))?;
+    Ok(Exit::Done)
+}
+
+/// Fails if the unlock key is not the `expected` one. Otherwise an unchanged key gets only a warning, because the caller
+/// may want to replace just the node key.
+fn check_switch(
+    ui: &Ui,
+    before: &StatusView,
+    after: &StatusView,
+    expected: Option<String>,
+) -> Result<(), Failure> {
+    const HINT: &str = "make the new key the first line of the source that the node reads, and rotate again";
+    let needed = after.unlock_key.as_deref().unwrap_or_default();
+    match expected {
+        Some(expected) if expected != needed => {
+            return Err(Failure::new(Exit::No, format!("the node has not switched to key {expected}"))
+                .because(format!("the first key of its source is {needed}, which the directory needs"))
+                .hint(format!("keep key {needed}; {HINT}")));
+        }
+        None if before.unlock_key == after.unlock_key => ui.warn(&format!(
+            "the unlock key is still {needed}, so do not remove it; only the node key was replaced. To switch, {HINT}"
+        )),
+        _ => {}
+    }
+    Ok(())
 }
 
 fn status(data: &Path) -> Result<StatusView, Failure> {
@@ -177,6 +237,27 @@ pub async fn serve_rotations(
         {
             return tracing::error!(%error, "cannot remove {REQUEST_FILE}; no more rotations until a restart");
         }
+    }
+}
+
+/// The node's side. Reports a key file that has lost the unlock key, while a rotation can still repair that. A command
+/// is not run again, because its service may bill or limit each call.
+pub async fn watch_key_file(data: PathBuf, source: KeySource, reports: NodeReports) {
+    let KeySource::File(path) = source else { return };
+    // A pipe can be read only once.
+    let file = path.clone();
+    if !Exec::Threads.blocking(move || file.is_file()).await {
+        return;
+    }
+    loop {
+        tokio::time::sleep(KEY_FILE_INTERVAL).await;
+        let (data, path) = (data.clone(), path.clone());
+        let check = move || key_file_problem(&path, &storage::read_key_file(&data).ok()??.unlock_key);
+        let problem = Exec::Threads.blocking(check).await;
+        if let Some(new) = problem.as_ref().filter(|_| problem != reports.key_problem()) {
+            tracing::error!("this node is at risk, because {new}");
+        }
+        reports.set_key_problem(problem);
     }
 }
 

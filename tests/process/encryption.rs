@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::support::commands::{eventually, fails, succeeds};
+use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, NOMAD};
 use nodenomad::cmd::private_file;
@@ -146,7 +146,7 @@ async fn key_is_rotated_under_load() {
         writers.wait_for(100, LIMIT).await;
         let before = succeeds(&cluster, &status).json();
         key_file(&cluster, "key", &[new, new - 1]);
-        succeeds(&cluster, &rotate);
+        succeeds(&cluster, &format!("{rotate} --to {}", key_id(new)));
         let after = succeeds(&cluster, &status).json();
         assert_eq!(
             (&after["unlock_key"], after["node_keys"].as_array().unwrap().len()),
@@ -154,6 +154,13 @@ async fn key_is_rotated_under_load() {
         );
         assert_ne!(after["node_keys"], before["node_keys"]);
     }
+    // The new key is appended by mistake, and then the key in use is removed.
+    let ids = format!("encryption key-ids --encryption-key-file {}", key_file(&cluster, "key", &[3, 4]));
+    assert_eq!(succeeds(&cluster, &ids).text().trim(), format!("{}\n{}", key_id(3), key_id(4)));
+    assert!(succeeds(&cluster, &rotate).err.contains(&format!("the unlock key is still {}", key_id(3))));
+    assert!(fails(&cluster, &format!("{rotate} --to {}", key_id(4)), 1).err.contains(&key_id(3)));
+    key_file(&cluster, "key", &[4]);
+    eventually(|| run(&cluster, "doctor").text().contains(&format!("must provide key {}", key_id(3))));
     key_file(&cluster, "key", &[]);
     assert!(fails(&cluster, &rotate, 6).err.contains("holds no key"));
     writers.wait_for(100, LIMIT).await;
@@ -204,6 +211,19 @@ fn log_moves_to_its_own_directory_and_no_other_is_accepted() {
     fails(&cluster, &format!("debug wal {}", dir.display()), 2);
     succeeds(&cluster, &format!("debug wal {} {}", dir.display(), wal_dir(&moved)));
     assert_eq!(digests(&dir), before);
+
+    // The log is copied to another disk, and the copy stays behind.
+    fs::create_dir(log.join("wal")).unwrap();
+    for file in files(&moved) {
+        fs::copy(&file, log.join(file.strip_prefix(&moved).unwrap())).unwrap();
+    }
     cluster.restart_all_with(&["--wal-dir", moved.to_str().unwrap()]);
     assert_eq!(succeeds(&cluster, "kv get only-in-the-log").text(), "v");
+    succeeds(&cluster, "kv put only-in-the-log newer");
+    cluster.nodes[0].kill();
+    let before = (digests(&dir), digests(&log));
+    assert!(refused_start(&cluster, &wal_dir(&log), 2).contains("is an older copy"));
+    assert_eq!((digests(&dir), digests(&log)), before);
+    cluster.restart_all_with(&["--wal-dir", moved.to_str().unwrap()]);
+    assert_eq!(succeeds(&cluster, "kv get only-in-the-log").text(), "newer");
 }

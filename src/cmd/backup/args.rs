@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::backup::failures::{OrBackupFailure, no_backups};
 use crate::input::time_arg::TimeArg;
+use crate::input::unlock_keys::disable_core_dumps;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
@@ -77,6 +78,7 @@ impl KeyFileArgs {
     /// The content of the file; see [`secret_forms`] for how it is used.
     pub fn read(&self) -> Result<Option<Vec<u8>>, Failure> {
         let Some(file) = &self.key_file else { return Ok(None) };
+        disable_core_dumps();
         let shown = file.display();
         let length = std::fs::metadata(file).or_fail(|| format!("cannot read the key in {shown}"))?.len();
         if length > KEY_MAX_BYTES {

@@ -22,6 +22,8 @@ use nodenomad_node::disk::encrypted::WrappingKey;
 pub const SOURCE_MAX_BYTES: u64 = 64 << 10;
 /// The time within which a key command must finish.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The start of the problem that a node reports about its key file.
+pub const KEY_FILE_PROBLEM: &str = "its key file would not unlock it at the next start";
 /// The variable that holds the keys themselves. It has no flag, because other users can read arguments.
 const KEY_VARIABLE: &str = "NODENOMAD_ENCRYPTION_KEY";
 
@@ -90,11 +92,27 @@ impl KeySource {
     }
 }
 
+/// Returns why a key file would not unlock a directory that needs the key with the ID `needed`. Blocks.
+pub fn key_file_problem(path: &Path, needed: &str) -> Option<String> {
+    let keys =
+        read_file(path).map_err(|error| error.to_string()).and_then(|bytes| parse(&Zeroizing::new(bytes)));
+    let why = match keys {
+        Ok(keys) if keys.iter().any(|key| key.id().to_string() == needed) => return None,
+        Ok(_) => "it holds only other keys".to_owned(),
+        Err(why) => why,
+    };
+    Some(format!("{KEY_FILE_PROBLEM}: {} must provide key {needed}, but {why}", path.display()))
+}
+
 /// A core dump would write the keys to a disk.
-fn disable_core_dumps() {
+pub fn disable_core_dumps() {
     use rustix::process::{Resource, Rlimit, setrlimit};
     // Lowering a limit needs no privilege.
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
+    // Linux ignores that limit if it pipes core dumps to a program. The process can still read the files in
+    // `/proc/self` that its metrics and its profiler need.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
 }
 
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {
@@ -160,6 +178,18 @@ mod tests {
         assert!(error.starts_with("line 2 is not a key") && !error.contains("abab"), "{error}");
         assert!(parse(b"\n").is_err() && parse(&[0xff; 32]).is_err());
         assert!(parse((key + "\n").repeat(2000).as_bytes()).unwrap_err().contains("more than"));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn reading_a_key_prevents_piped_core_dumps() {
+        use nodenomad_node::process;
+        use rustix::process::{DumpableBehavior, dumpable_behavior};
+        KeySource::Command(format!("echo {}", "ab".repeat(32))).read().await.unwrap();
+        assert_eq!(dumpable_behavior().unwrap(), DumpableBehavior::NotDumpable);
+        let usage = process::usage();
+        assert!(usage.open_fds.is_some() && usage.resident_bytes.is_some(), "{usage:?}");
+        assert!(process::sample_usage().memory_bytes > 0 && process::open_executable().is_ok());
     }
 
     #[tokio::test]

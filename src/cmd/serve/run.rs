@@ -16,7 +16,7 @@ use crate::cluster::context_file::{Context, Contexts};
 use crate::cluster::data_dir;
 use crate::cluster::global::Global;
 use crate::cluster::session;
-use crate::encryption::serve_rotations;
+use crate::encryption::{serve_rotations, watch_key_file};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::log;
@@ -191,7 +191,9 @@ async fn start(
     if let (Some(encryption), Some(source), Some(first)) =
         (server.encryption(), &config.key_source, keys.first())
     {
+        let reports = server.handle().requests.reports.clone();
         let rotations = serve_rotations(config.data.clone(), encryption, source.clone(), first.clone());
+        server.handle().until_stopped(watch_key_file(config.data.clone(), source.clone(), reports));
         server.handle().until_stopped(rotations);
     }
     Ok((server, host.expect("a node that has started has run the callback")))

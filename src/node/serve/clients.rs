@@ -272,7 +272,13 @@ impl NodeRequestHandler {
             let own = wire::NodeStatus {
                 transactions: self.transactions.problems(),
                 clients: self.recent_clients.unknown(&self.view.current().access),
-                peer_problems: self.formation.peer_problems(),
+                // `nomad doctor` shows each of these as a warning, also in older releases.
+                peer_problems: self
+                    .formation
+                    .peer_problems()
+                    .into_iter()
+                    .chain(self.reports.key_problem())
+                    .collect(),
                 ..self.reports.own_status()
             };
             return Ok(reply::Body::Status(wire::StatusReply { nodes: vec![own], now }));

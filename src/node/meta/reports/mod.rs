@@ -86,6 +86,8 @@ pub struct ReportSources {
 struct LocalStatus {
     sources: ReportSources,
     http: Mutex<String>,
+    /// Why the node could not unlock its data directory again.
+    key_problem: Mutex<Option<String>>,
     certificate_until_ms: AtomicU64,
     certificate_lifetime_ms: AtomicU64,
     /// The hash of the public key in this node's certificate. Empty if the node has no certificate.
@@ -118,6 +120,7 @@ impl NodeReports {
         let own = LocalStatus {
             sources,
             http: Mutex::default(),
+            key_problem: Mutex::default(),
             certificate_until_ms: AtomicU64::new(0),
             certificate_lifetime_ms: AtomicU64::new(0),
             key_hash: Mutex::default(),
@@ -148,6 +151,15 @@ impl NodeReports {
     /// Returns this node's HTTP address, which is empty until it is set.
     pub fn http(&self) -> String {
         self.own.http.lock().clone()
+    }
+
+    /// Sets or clears the reason why this node could not unlock its data directory at its next start.
+    pub fn set_key_problem(&self, problem: Option<String>) {
+        *self.own.key_problem.lock() = problem;
+    }
+
+    pub fn key_problem(&self) -> Option<String> {
+        self.own.key_problem.lock().clone()
     }
 
     /// Sets the validity of this node's certificate, the hash of its key, and the hash of the CAs that the

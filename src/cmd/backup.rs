@@ -17,16 +17,19 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_backup::log::point::RestorePoint;
+use nodenomad_backup::manifest::covered_bounds;
 use nodenomad_backup::prefix::KeyPrefix;
 use nodenomad_backup::repository::BackupState;
 use nodenomad_backup::retention::{self, Retention, RetentionRule};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
+use nodenomad_model::access::Verb;
+use nodenomad_model::key::KeyRange;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::backup_request::Body;
@@ -174,8 +177,12 @@ async fn create_backup(
     plain: bool,
 ) -> CommandResult {
     let ui = global.ui();
-    let repository = opening.open_or_create(plain).await?;
     let client = session::connect(global).await?;
+    // A backup that is denied must not initialize the location.
+    let (start, end) = covered_bounds(prefix.as_ref());
+    let allowed = client.require_permissions(&[Verb::Read], &KeyRange::new(start, Some(end))).await;
+    allowed.or_fail(|| "cannot create a backup".to_owned())?;
+    let repository = opening.open_or_create(plain).await?;
     let exec = Exec::Threads;
     let job = BackupJob {
         client: client.in_background(),

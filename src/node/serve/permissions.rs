@@ -17,7 +17,9 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::materialized::target_of_progress;
 use nodenomad_model::membership;
-use nodenomad_model::wire::{Operation, Owner, Transaction, operation, read_set_entry};
+use nodenomad_model::wire::{
+    BackupLog, BackupSchedule, Operation, Owner, Transaction, operation, read_set_entry,
+};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AdminRequest, AuthorityRequestKind, BackupRunReport, ClassChange, Failure, FailureCode, OutboxRequest,
@@ -368,6 +370,14 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
         Body::Backup(req) => match &req.body {
             None => return Ok(()),
             Some(backup_request::Body::Get(_)) => Verb::Monitor,
+            // The cluster writes all keys to the location, where this user may be able to read them.
+            Some(
+                backup_request::Body::Schedule(BackupSchedule { place, .. })
+                | backup_request::Body::Log(BackupLog { place, .. }),
+            ) if !place.is_empty() => {
+                check(RequiredPermission::Range(Verb::Read, Key::FIRST_USER.as_bytes(), b""))?;
+                Verb::Config
+            }
             Some(
                 backup_request::Body::Schedule(_)
                 | backup_request::Body::Log(_)

@@ -164,8 +164,13 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("script flush", admin(Admin::ScriptFlush(Default::default()))),
         ("history hold", backup(Backup::Hold(Default::default()))),
         ("backup done", backup(Backup::Done(Default::default()))),
-        ("backup schedule", backup(Backup::Schedule(Default::default()))),
-        ("backup log", backup(Backup::Log(Default::default()))),
+        (
+            "backup schedule",
+            backup(Backup::Schedule(BackupSchedule { place: "b".into(), ..Default::default() })),
+        ),
+        ("backup schedule, off", backup(Backup::Schedule(Default::default()))),
+        ("backup log", backup(Backup::Log(BackupLog { place: "b".into(), ..Default::default() }))),
+        ("backup log, off", backup(Backup::Log(Default::default()))),
         ("backup logged", backup(Backup::Logged(Default::default()))),
         ("backup run", backup(Backup::Run(Default::default()))),
         ("restore run", restore_run("app/", "app0")),
@@ -288,8 +293,10 @@ script load: admin operator
 script flush: admin operator
 history hold: admin writer reader backup
 backup done: admin writer reader backup
-backup schedule: admin operator
-backup log: admin operator
+backup schedule: admin
+backup schedule, off: admin operator
+backup log: admin
+backup log, off: admin operator
 backup logged: admin operator
 backup run: admin writer reader backup
 restore run: admin writer app feeder

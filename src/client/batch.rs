@@ -18,7 +18,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::task::JoinHandle;
 
-use super::error::{Cause, Error, ErrorOutcome};
+use super::effects::Effects;
+use super::error::{Cause, Error};
 use super::kv::{self, Client};
 use super::write::WriteOutcome;
 use nodenomad_model::id::ShardId;
@@ -86,7 +87,7 @@ pub struct Batcher {
     in_flight_keys: BTreeSet<Key>,
     summary: BatchSummary,
     failed: Option<Error>,
-    in_doubt: bool,
+    effects: Effects,
 }
 
 /// The result of writing one part of a batch.
@@ -127,7 +128,7 @@ impl Client {
             in_flight_keys: BTreeSet::new(),
             summary: BatchSummary::default(),
             failed: None,
-            in_doubt: false,
+            effects: Effects::default(),
         }
     }
 }
@@ -138,7 +139,7 @@ impl Batcher {
     ///
     /// # Errors
     /// Fails if the operation is malformed; the batch continues without it. Also fails if an earlier
-    /// operation failed; call [`Batcher::finish`] to learn how many operations were applied.
+    /// operation failed, with the error that [`Batcher::finish`] returns.
     pub async fn push(&mut self, operation: BatchOperation) -> Result<(), Error> {
         let operation = operation.into_wire(self.client.1)?;
         self.push_checked(operation).await
@@ -157,8 +158,8 @@ impl Batcher {
     }
 
     async fn push_checked(&mut self, operation: Operation) -> Result<(), Error> {
-        if let Some(error) = &self.failed {
-            return Err(error.clone());
+        if self.failed.is_some() {
+            return self.drain().await;
         }
         self.summary.operations += 1;
         self.buffered_bytes += size_of_operation(&operation);
@@ -172,14 +173,36 @@ impl Batcher {
         {
             self.send().await;
         }
-        self.failed.clone().map_or(Ok(()), Err)
+        if self.failed.is_some() { self.drain().await } else { Ok(()) }
     }
 
     /// Sends the buffered operations and waits for all writes in progress.
+    ///
+    /// # Errors
+    /// The same as for [`Client::batch`].
     pub async fn flush(&mut self) -> Result<(), Error> {
         self.send().await;
+        self.drain().await
+    }
+
+    /// Ends the batch because of an error of its producer, and returns the error of the whole batch. The operations that
+    /// were not sent are discarded.
+    #[doc(hidden)]
+    pub async fn abort(mut self, error: Error) -> Error {
+        self.drain().await.err().unwrap_or_else(|| self.effects.error(error))
+    }
+
+    /// Like [`Batcher::abort`], for an operation that has other writes too.
+    #[doc(hidden)]
+    pub async fn into_effects(mut self) -> Effects {
         while self.join_next().await {}
-        self.failed.clone().map_or(Ok(()), Err)
+        self.effects
+    }
+
+    /// Waits for the writes in progress, without which no error can say that nothing was changed.
+    async fn drain(&mut self) -> Result<(), Error> {
+        while self.join_next().await {}
+        self.failed.clone().map_or(Ok(()), |error| Err(self.effects.error_of(self.summary.operations, error)))
     }
 
     /// Sends the remaining operations, waits for all writes, and returns a summary.
@@ -187,12 +210,8 @@ impl Batcher {
     /// # Errors
     /// The same as for [`Client::batch`].
     pub async fn finish(mut self) -> Result<BatchSummary, Error> {
-        let Err(error) = self.flush().await else { return Ok(self.summary) };
-        if self.summary.applied == 0 && !self.in_doubt {
-            return Err(error);
-        }
-        let (applied, operations) = (self.summary.applied, self.summary.operations);
-        Err(Error::Unknown(Cause::Partial { applied, operations, source: Box::new(error) }))
+        self.flush().await?;
+        Ok(self.summary)
     }
 
     /// Splits the buffered operations into writes and starts all of them.
@@ -224,7 +243,7 @@ impl Batcher {
     async fn join_next(&mut self) -> bool {
         let Some(joined) = self.in_flight.next().await else { return false };
         let Ok(part) = joined else {
-            self.in_doubt = true;
+            self.effects.doubt(1);
             self.failed.get_or_insert(Error::Unknown(Cause::Abandoned));
             return true;
         };
@@ -232,10 +251,11 @@ impl Batcher {
             self.in_flight_keys.remove(key);
         }
         self.summary.applied += part.summary.applied;
+        self.effects.commit(part.summary.applied);
         self.summary.writes += part.summary.writes;
         self.summary.stamp = self.summary.stamp.max(part.summary.stamp);
         if let Some(error) = part.failed {
-            self.in_doubt |= error.outcome() == ErrorOutcome::Unknown;
+            self.effects.record_failure(part.keys.len() as u64 - part.summary.applied, &error);
             self.failed.get_or_insert(error);
         }
         true

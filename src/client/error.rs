@@ -30,7 +30,7 @@ pub enum Error {
     TimedOut(#[source] Cause),
     /// The request was sent, but no response reported its outcome. Read the data to find out whether the
     /// request was applied. A retry may apply it twice.
-    #[error("outcome unknown; the operation may or may not have been applied")]
+    #[error("{}", describe_unknown(.0))]
     Unknown(#[source] Cause),
     /// The operation conflicted with a concurrent write. Read the data again, then retry.
     #[error("write conflict; nothing was changed")]
@@ -176,15 +176,16 @@ pub enum Cause {
     /// The operation timed out before the first attempt.
     #[error("the operation timed out before the first attempt")]
     NotTried,
-    /// A batch failed after some of its operations may have been applied.
-    #[error("{applied} of {operations} operations are known to have been applied")]
+    /// A batch, or another operation of several steps, failed after some of its writes may have been applied.
+    #[error("{}", describe_partial(*applied, *operations, r#source))]
     Partial {
         /// The number of operations known to have been applied. Others may have been applied too.
         applied: u64,
-        /// The total number of operations in the batch.
+        /// The total number of operations in the batch. It equals `applied` if the total is not known.
         operations: u64,
-        /// The error that stopped the batch.
-        source: Box<Error>,
+        /// The error that stopped the batch. Its outcome applies only to the step that failed.
+        // The raw name keeps this error out of the chain of sources, where it would say that nothing was changed.
+        r#source: Box<Error>,
     },
     /// The task that was sending the write panicked or was cancelled.
     #[error("the task that was sending the write was terminated")]
@@ -271,6 +272,35 @@ const UNKNOWN_REQUEST: &str = "an empty request";
 
 fn is_unknown_request(code: FailureCode, message: &str) -> bool {
     code == FailureCode::FailureInvalid && message == UNKNOWN_REQUEST
+}
+
+fn describe_unknown(cause: &Cause) -> &'static str {
+    match cause {
+        Cause::Partial { applied: 1.., .. } => "the operation failed after a part of it was applied",
+        _ => "outcome unknown; the operation may or may not have been applied",
+    }
+}
+
+fn describe_partial(applied: u64, operations: u64, stopped_by: &Error) -> String {
+    let counts = match applied {
+        _ if operations > applied => format!("{applied} of {operations} operations are"),
+        1 => "1 operation is".to_owned(),
+        _ => format!("{applied} operations are"),
+    };
+    format!("{counts} known to have been applied; the next failed: {}", describe_step(stopped_by))
+}
+
+/// Removes the claim that nothing was changed from the message of an error that ended only one step of an operation.
+#[doc(hidden)]
+pub fn without_outcome(message: &str) -> String {
+    message.replace("; nothing was changed", "")
+}
+
+/// Describes the error of one step and its causes in one line, without the claim that nothing was changed.
+#[doc(hidden)]
+pub fn describe_step(error: &(dyn std::error::Error + 'static)) -> String {
+    let chain = std::iter::successors(Some(error), |&error| error.source());
+    without_outcome(&chain.map(ToString::to_string).collect::<Vec<_>>().join(": "))
 }
 
 fn describe_failure(node: NodeId, code: FailureCode, message: &str) -> String {
@@ -373,6 +403,13 @@ impl Error {
             | Error::Damaged(cause)
             | Error::Internal(cause) => cause,
         }
+    }
+
+    /// For [`Cause::Partial`]: the number of applied operations, and the error of the step that failed.
+    #[doc(hidden)]
+    pub fn partial(&self) -> Option<(u64, &Error)> {
+        let Error::Unknown(Cause::Partial { applied, source, .. }) = self else { return None };
+        Some((*applied, &**source))
     }
 
     /// The name of [`Error::cause`] in version 0.1.0.

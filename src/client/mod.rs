@@ -147,6 +147,9 @@
 #![warn(missing_docs)]
 #![forbid(unsafe_code)]
 pub mod error;
+#[doc(hidden)]
+pub mod fault;
+mod effects;
 pub mod map;
 mod session;
 mod pool;
@@ -179,6 +182,7 @@ mod checksum;
 mod admin;
 pub mod schema;
 mod class;
+mod bulk;
 mod diagnostics;
 #[doc(hidden)]
 pub mod private_file;
@@ -190,6 +194,8 @@ pub use batch::{BatchOperation, BatchSummary, Batcher};
 pub use cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
 pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 pub use context::{Context, ContextError};
+#[doc(hidden)]
+pub use effects::Effects;
 pub use error::{Cause, Error, ErrorOutcome, Trouble};
 #[doc(hidden)]
 pub use kv::Meter;

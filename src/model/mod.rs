@@ -61,6 +61,8 @@ pub mod label;
 pub mod map;
 pub mod token;
 pub mod access;
+#[doc(hidden)]
+pub mod bulk;
 pub mod backup;
 pub mod backup_runs;
 pub mod setting_history;

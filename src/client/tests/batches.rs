@@ -137,6 +137,13 @@ async fn partially_applied_batch_reports_its_progress() {
     assert!(matches!(*source, Error::Forbidden(_)));
     let error = client.batch(vec![put("x", "1"), put("y", "1")]).await.unwrap_err();
     assert!(matches!(error, Error::Forbidden(_)), "nothing changed: {error:?}");
+
+    let mut batcher = client.batcher();
+    batcher.push(put("a", "2")).await.unwrap();
+    batcher.push(put("x", "2")).await.unwrap();
+    for error in [batcher.flush().await.unwrap_err(), batcher.push(put("b", "2")).await.unwrap_err()] {
+        assert!(matches!(error.partial(), Some((1, Error::Forbidden(_)))), "{error:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

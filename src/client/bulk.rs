@@ -1,0 +1,100 @@
+//! Gathers the catalog and the caller's permissions for [`nodenomad_model::bulk::plan`].
+//!
+//! All requests are reads that need no permission. The catalog lists the graphs and views whose keys the caller is
+//! allowed to read.
+
+use futures_util::future::{try_join, try_join_all, try_join3};
+
+use super::error::{Cause, Error};
+use super::fault::{Bug, planted};
+use super::kv::Client;
+use nodenomad_model::access::{Permissions, Rule, Verb};
+use nodenomad_model::bulk::{self, Catalog, Plan, Refusal, Request};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::wire::{Guard, Owner};
+use nodenomad_net::wire::{
+    AccessRequest, AccessWhy, FailureCode, ViewList, ViewRequest, access_request, admin_request, view_request,
+};
+
+impl Client {
+    /// Plans an operation of several writes. Changes nothing.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`] if a permission is missing, and [`Error::Invalid`] if a span refuses the operation.
+    #[doc(hidden)]
+    pub async fn plan_bulk(&self, request: &Request) -> Result<Plan, Error> {
+        // Boxed, so that the futures of callers do not each carry five requests.
+        let (catalog, permissions) = Box::pin(try_join(self.catalog(), self.granted(&request.needs))).await?;
+        bulk::plan(request, &catalog, &permissions).map_err(|refusal| self.bulk_refusal(&refusal))
+    }
+
+    /// Fails with [`Error::Forbidden`] unless the caller has all `verbs`. `read` and `write` must cover `range`.
+    #[doc(hidden)]
+    pub async fn require_permissions(&self, verbs: &[Verb], range: &KeyRange) -> Result<(), Error> {
+        self.granted(&bulk::needs(verbs, range)).await.map(drop)
+    }
+
+    /// Returns the current classes, graphs and views.
+    #[doc(hidden)]
+    pub async fn catalog(&self) -> Result<Catalog, Error> {
+        let (map, schemas, mut guards) =
+            try_join3(self.newest_map(), self.schemas(), self.view_guards()).await?;
+        let graphs = schemas.into_iter().filter(|it| it.schema.graph().is_some() && !it.record.dropped);
+        let owner = Owner::Graph.into();
+        guards.extend(graphs.map(|it| Guard { prefix: it.record.prefix, owner, since: it.record.since }));
+        Ok(Catalog { classes: map.classes().clone(), guards })
+    }
+
+    /// Converts a refusal into the error with which a node would refuse the write.
+    #[doc(hidden)]
+    pub fn bulk_refusal(&self, refusal: &Refusal) -> Error {
+        match refusal {
+            Refusal::Permission(_) => self.denial(refusal.to_string()),
+            Refusal::Span { .. } => self.refusal(refusal.to_string()),
+        }
+    }
+
+    /// Returns [`Error::Invalid`] with this reason, for a write that a node would refuse.
+    #[doc(hidden)]
+    pub fn refusal(&self, reason: String) -> Error {
+        self.0.refusal_by_class(reason)
+    }
+
+    fn denial(&self, message: String) -> Error {
+        let node = self.0.nearest_member().unwrap_or(NodeId(0));
+        Error::Forbidden(Cause::Failure { node, code: FailureCode::FailureForbidden, message })
+    }
+
+    async fn view_guards(&self) -> Result<Vec<Guard>, Error> {
+        let list = ViewRequest { body: Some(view_request::Body::List(ViewList {})) };
+        let views = match self.admin(admin_request::Body::View(list)).await {
+            // While a member runs a release without views, the cluster cannot have any.
+            Err(error) if error.cause().is_older_release() => Vec::new(),
+            reply => reply?.views,
+        };
+        let owner = Owner::View.into();
+        Ok(views.into_iter().map(|it| Guard { prefix: it.target.into(), owner, since: it.since }).collect())
+    }
+
+    /// Returns the permissions that `needs` describe, if the meta leader confirms that the caller has all of them.
+    async fn granted(&self, needs: &[Rule]) -> Result<Permissions, Error> {
+        let denials = try_join_all(needs.iter().map(|need| self.why_denied(need))).await?;
+        match denials.into_iter().flatten().next() {
+            Some(reason) if !planted(Bug::PermissionsNotPlanned) => Err(self.denial(reason)),
+            _ => Ok(Permissions::from_rules(needs)),
+        }
+    }
+
+    async fn why_denied(&self, need: &Rule) -> Result<Option<String>, Error> {
+        let why =
+            AccessWhy { user: String::new(), verb: need.verb.to_string(), key: need.prefix.clone().into() };
+        let request = AccessRequest { body: Some(access_request::Body::Why(why)) };
+        match self.admin(admin_request::Body::Access(request)).await {
+            Ok(reply) => Ok(reply.access.filter(|access| !access.allowed).map(|access| access.sentence)),
+            // The caller is a member or uses an insecure cluster, and so is not a user with permissions.
+            Err(Error::Invalid(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}

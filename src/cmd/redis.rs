@@ -13,7 +13,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
-use nodenomad_client::{BatchOperation, Client};
+use nodenomad_client::{BatchOperation, Batcher};
 use nodenomad_model::key::Database;
 use nodenomad_net::rng::Rng;
 use nodenomad_redis::import::resp_client::{RemoteValue, RespClient, RespClientError, is_importable};
@@ -77,17 +77,31 @@ impl Redis {
         let total = redis.count().await.map_err(failed)?;
         let mut progress = Progress::start(&ui, "copying", Unit::Keys, Some(total));
         let database = Database::new(database).expect("clap checks the range");
-        let copied = copy(&mut redis, &client, database, |done| progress.set_position(done)).await;
+        let mut batcher = client.database(database).batcher();
+        let mut import = Importer::new(&client, database, Rng::system());
+        let copied = copy(&mut redis, &mut batcher, &mut import, |done| progress.set_position(done)).await;
+        let effects = import.effects;
+        effects.absorb(&batcher.into_effects().await);
         let duration_ms = progress.finish().as_millis() as u64;
         let what = || "cannot write the imported data".to_owned();
         let imported = match copied {
             Ok(imported) => imported,
-            Err(ImportError::Source(error)) => return Err(failed(error).after_changes()),
-            Err(ImportError::Cluster(error)) => return Err(error).or_fail(what),
+            Err(ImportError::Cluster(error)) => {
+                return Err(effects.error(error)).or_fail(what);
+            }
             Err(error) => {
-                return Err(Failure::new(Exit::No, what())
-                    .caused_by(&error)
-                    .hint("retry while no client is writing that key"));
+                let failure = match error {
+                    ImportError::Source(error) => failed(error),
+                    error => Failure::new(Exit::No, what())
+                        .caused_by(&error)
+                        .hint("retry while no client is writing that key"),
+                };
+                let written = format!("{} writes are known to have been applied", effects.committed());
+                return Err(if effects.is_empty() {
+                    failure
+                } else {
+                    failure.because(written).after_changes()
+                });
             }
         };
         let imported = ImportSummary { duration_ms, ..imported };
@@ -114,13 +128,11 @@ impl Redis {
 
 async fn copy(
     redis: &mut RespClient,
-    client: &Client,
-    database: Database,
+    batcher: &mut Batcher,
+    import: &mut Importer,
     mut report: impl FnMut(u64),
 ) -> Result<ImportSummary, ImportError> {
     let (mut cursor, mut done) = (Bytes::from_static(b"0"), ImportSummary::default());
-    let mut batcher = client.database(database).batcher();
-    let mut import = Importer::new(client, database, Rng::system());
     loop {
         let (next, keys) = redis.scan(cursor).await?;
         let found = redis.read(&keys).await?;
@@ -140,7 +152,7 @@ async fn copy(
         import.copy(redis, collections).await?;
         report(done.keys + import.copied);
         if &next[..] == b"0" {
-            batcher.finish().await?;
+            batcher.flush().await?;
             return Ok(ImportSummary {
                 keys: done.keys + import.copied,
                 collections_left_out: import.skipped,

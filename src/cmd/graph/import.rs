@@ -123,7 +123,9 @@ impl Import {
             Importer { options: &self, ui: global.ui(), graph, defaults, now_ms, rng: Rng::system() };
         let (mut summary, began) = (Summary::default(), tokio::time::Instant::now());
         if let Err(failure) = importer.run(&mut summary).await {
-            let written = format!("{} vertices and {} edges were written", summary.vertices, summary.edges);
+            // The failed batch is not counted, although some of its transactions may have committed.
+            let written =
+                format!("at least {} vertices and {} edges were written", summary.vertices, summary.edges);
             return Err(if summary.vertices + summary.edges > 0 {
                 failure.because(written).after_changes()
             } else {

@@ -81,8 +81,11 @@ impl Failure {
     }
 
     /// Marks a failure that occurred after something was written: an exit code that guarantees no change
-    /// becomes [`Exit::Unknown`].
-    pub fn after_changes(self) -> Failure {
+    /// becomes [`Exit::Unknown`], and the causes no longer say that nothing was changed.
+    pub fn after_changes(mut self) -> Failure {
+        for text in self.because.iter_mut().chain([&mut self.error]) {
+            *text = client::error::without_outcome(text);
+        }
         match self.exit.guarantees_no_change() {
             true => Failure { exit: Exit::Unknown, ..self },
             false => self,
@@ -249,6 +252,22 @@ mod tests {
         let exit = |exit| Failure::new(exit, "x").after_changes().exit;
         assert_eq!((exit(Exit::Unreachable), exit(Exit::Usage)), (Exit::Unknown, Exit::Unknown));
         assert_eq!((exit(Exit::Damaged), exit(Exit::Unknown)), (Exit::Damaged, Exit::Unknown));
+    }
+
+    #[test]
+    fn no_failure_after_changes_says_that_nothing_changed() {
+        let failure = |error| Err::<(), client::Error>(error).or_fail(|| "x".to_owned()).unwrap_err();
+        let effects = client::Effects::default();
+        effects.commit(2);
+        for error in typical_errors() {
+            for failure in [failure(effects.error(error.clone())), failure(error).after_changes()] {
+                let text = failure.render(str::to_owned);
+                assert!(
+                    !text.contains("nothing was changed") && !failure.exit.guarantees_no_change(),
+                    "{text}"
+                );
+            }
+        }
     }
 
     /// A typical example of each kind of error. The exhaustive match in `kind_index` fails to compile when a

@@ -15,7 +15,7 @@ use crate::commands::keyspace::Keyspace;
 use crate::import::groups::{GroupCopy, field, option};
 use crate::import::resp_client::{RespClient, RespClientError, RespValue, encode_command};
 use crate::reply::Reply;
-use nodenomad_client::{Client, Error, Txn};
+use nodenomad_client::{Client, Effects, Error, Txn};
 use nodenomad_model::key::Database;
 use nodenomad_net::rng::Rng;
 
@@ -62,6 +62,8 @@ pub struct Importer {
     pub copied: u64,
     /// The number of keys skipped because their type is not supported.
     pub skipped: u64,
+    /// Counts the transactions.
+    pub effects: Effects,
 }
 
 fn command(name: &'static str, key: &Bytes, rest: impl IntoIterator<Item = Bytes>) -> Args {
@@ -137,6 +139,7 @@ impl Importer {
             pending_bytes: 0,
             copied: 0,
             skipped: 0,
+            effects: Effects::default(),
         }
     }
 
@@ -291,7 +294,12 @@ impl Importer {
             keyspace.finish().await?;
             Ok(())
         };
-        client.txn(work).await?;
+        let committed = client.txn(work).await;
+        if let Err(ImportError::Cluster(error)) = &committed {
+            self.effects.record_failure(1, error);
+        }
+        committed?;
+        self.effects.commit(1);
         (self.pending, self.pending_args, self.pending_bytes) = (Vec::new(), 0, 0);
         Ok(())
     }

@@ -21,8 +21,8 @@ use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
     ConfigSet, DigestReply, DigestRequest, FailureCode, HistoryReply, HistoryRequest, MapRequest,
-    MonitorReply, MonitorRequest, RequestOrigin, SchemaRequest, StatusReply, StatusRequest, access_request,
-    admin_request, history_request, reply, request, schema_request,
+    MonitorReply, MonitorRequest, RequestOrigin, SchemaRequest, StatusReply, StatusRequest, ViewRequest,
+    access_request, admin_request, history_request, reply, request, schema_request, view_request,
 };
 
 impl Client {
@@ -184,8 +184,11 @@ impl Client {
             admin_request::Body::Schema(SchemaRequest { body: Some(schema_request::Body::Get(_)) }) => {
                 RetryKind::Read
             }
-            // A change of a schema is idempotent, but a timeout leaves its outcome unknown.
+            // A change of a schema or a view is idempotent, but a timeout leaves its outcome unknown.
             admin_request::Body::Schema(_) => RetryKind::Write,
+            admin_request::Body::View(ViewRequest {
+                body: Some(view_request::Body::Create(_) | view_request::Body::Drop(_)),
+            }) => RetryKind::Write,
             // These requests are idempotent.
             admin_request::Body::Backup(_)
             | admin_request::Body::View(_)

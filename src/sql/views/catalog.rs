@@ -6,11 +6,13 @@ use futures_util::TryStreamExt;
 use prost::Message;
 use tokio::time::sleep;
 
-use nodenomad_client::{Client, Error, FoundRow, RangeQuery, Snapshot};
+use nodenomad_client::{Cause, Client, Effects, Error, FoundRow, RangeQuery, Snapshot};
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::materialized::progress_key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{ViewList, ViewProgress, ViewRecord, ViewRequest, admin_request, view_request};
+use nodenomad_net::wire::{
+    FailureCode, ViewList, ViewProgress, ViewRecord, ViewRequest, admin_request, view_request,
+};
 use nodenomad_query::Value;
 
 use super::definition::ViewQuery;
@@ -144,9 +146,13 @@ impl View {
         match request(client, view_request::Body::Drop(record)).await {
             // An earlier attempt may have succeeded.
             Ok(_) | Err(Error::NotFound(_)) => {}
+            Err(Error::Unknown(Cause::Failure { code: FailureCode::FailureNotFound, .. })) => {}
             Err(error) => return Err(error),
         }
-        while View::list(client).await?.iter().any(|view| view.name == self.name && view.dropping) {
+        let effects = Effects::default();
+        effects.commit(1);
+        let is_dropping = |view: &View| view.name == self.name && view.dropping;
+        while View::list(client).await.map_err(|error| effects.error(error))?.iter().any(is_dropping) {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())

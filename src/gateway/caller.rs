@@ -9,10 +9,13 @@ use bytes::Bytes;
 use super::channels::name_for_permissions;
 use nodenomad_client::Client;
 use nodenomad_client::local_node::{Authorizer, Delegation};
+use nodenomad_client::schema::Schemas;
 use nodenomad_model::access::Verb;
 use nodenomad_model::admission::{CallerId, TrafficClass, address_id, user_id};
+use nodenomad_model::bulk::Catalog;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::wire::Operation;
 use nodenomad_net::wire::{Failure, ListenersReply, OnBehalfOf, request};
 use nodenomad_node::audit::AuditOutcome;
 use nodenomad_node::serve::{GatewayCaller, NodeRequestHandler, ReadPurpose, RequiredPermission};
@@ -112,6 +115,22 @@ impl Caller {
             range.start.as_bytes(),
             range.end.as_ref().map(Key::as_bytes).unwrap_or_default(),
         ))
+    }
+
+    /// The node's classes and guards, including those of keys that the caller is not allowed to read.
+    pub fn catalog(&self) -> Catalog {
+        let cluster = self.0.requests.view.current();
+        Catalog { classes: cluster.map.classes().clone(), guards: cluster.fences.guards().cloned().collect() }
+    }
+
+    /// The node's schemas, including those of keys that the caller is not allowed to read.
+    pub fn schemas(&self) -> Schemas {
+        self.0.requests.view.current().schemas.clone()
+    }
+
+    /// See [`NodeRequestHandler::check_ahead`]. Check the permission first, because a refusal describes the schema.
+    pub async fn check_ahead(&self, operation: Operation) -> Result<(), Failure> {
+        self.0.requests.check_ahead(operation).await
     }
 
     /// A channel needs the permission for the key of the same name, or for all keys if no key can have that name.

@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use nodenomad::net::rng::Rng;
 use nodenomad_api::proto;
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::{Http, TIMEOUT, eventually, memory_mib, single_with};
@@ -156,4 +157,36 @@ async fn clients_that_do_not_read_large_responses_take_bounded_memory() {
     http.get("/readyz").await.expect(200);
     drop(unread);
     eventually("the memory is free again", async || http.get("/v1/kv?key=large").await.status == 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_is_refused_before_its_first_write_or_says_what_it_wrote() {
+    let cluster = crate::support::Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    let schema = json!({ "title": "p", "x-prefix": "p/", "properties": { "e": { "type": "string", "x-unique": true } } });
+    assert!(http.put("/v1/schemas/p").body(schema.to_string()).await.status < 300);
+    http.put("/v1/graph?graph=g/").json(json!({})).await.ok();
+    http.put("/v1/kv?key=p/old").body(r#"{"e":"taken"}"#).await.ok();
+    let put = |key: &str, e: serde_json::Value| format!("{}\n", json!({ "key": key, "value": { "e": e } }));
+    let valid = |count: usize| (0..count).map(|n| put(&format!("a/{n}"), json!(0))).collect::<String>();
+    for last in [
+        put("p/2", json!(7)),
+        put("p/2", json!("new")),
+        put("p/2", json!("taken")),
+        put("g/2", json!("")),
+        r#"{"key":"z","value":"","ttl":"0s"}"#.to_owned(),
+    ] {
+        let body = valid(300) + &put("p/1", json!("new")) + &last;
+        assert_eq!(http.post("/v1/batch").body(body).await.problem(400, "invalid")["line"], 302, "{last}");
+        assert_eq!(http.get("/v1/range?prefix=a/").await.ok()["rows"], json!([]), "{last}");
+    }
+
+    // Only the batch's result is checked for duplicates, and its first part contains one.
+    let body = put("p/1", json!("taken")) + &valid(4096) + &put("p/1", json!("new"));
+    let partial = http.post("/v1/batch").body(body).await.expect(400).json();
+    assert!(partial["outcome"] == "unknown" && partial["exit_code"] == 6, "{partial}");
+    assert!(partial["applied"].as_u64() > Some(0) && !partial.to_string().contains("nothing"), "{partial}");
+
+    let moved = r#"{"del":{"key":"p/old"}}"#.to_owned() + "\n" + &put("p/1", json!("taken"));
+    assert_eq!(http.post("/v1/batch").body(moved).await.ok()["operations"], 2);
 }

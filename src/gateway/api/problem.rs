@@ -150,6 +150,8 @@ pub struct Details {
     pub hint: String,
     /// See `Error.conclusive` in error.proto.
     pub conclusive: bool,
+    /// A part of the request was applied, whatever the code says about the rest.
+    pub is_partial: bool,
     pub retry_after_ms: Option<u64>,
     /// The key that caused a conflict.
     pub key: Option<Bytes>,
@@ -182,6 +184,7 @@ impl Problem {
             because: Vec::new(),
             hint: code.info().hint.to_owned(),
             conclusive: false,
+            is_partial: false,
             retry_after_ms: matches!(code, Code::Unavailable | Code::Overloaded).then_some(1000),
             key: None,
             transaction: None,
@@ -230,14 +233,30 @@ impl Problem {
             Cause::Changed { key } | Cause::Held { key } => problem.key = Some(key.clone()),
             Cause::NotANumber { key } | Cause::SumTooLarge { key } => problem.key = Some(key.clone()),
             Cause::Undecided { name, .. } => problem.transaction = Some(name.to_string()),
+            Cause::Partial { applied, .. } => {
+                problem.is_partial = true;
+                problem = problem.with("applied", applied);
+            }
             _ => {}
+        }
+        problem
+    }
+
+    /// Like [`Problem::from_error`], but a refusal keeps its code after a part of the request was applied. Repeating
+    /// the request would not help, which the code of an unknown outcome suggests.
+    pub fn from_batch_error(what: &str, error: &Error) -> Problem {
+        let mut problem = Problem::from_error(what, error);
+        if let Some((_, step @ (Error::Invalid(_) | Error::Forbidden(_) | Error::Full(_)))) = error.partial()
+        {
+            problem.code = code_of(step);
+            problem = problem.hint("remove the cause, then send the whole batch again");
         }
         problem
     }
 
     /// Whether the request may have changed something.
     pub fn is_outcome_unknown(&self) -> bool {
-        self.code == Code::UnknownOutcome
+        self.code == Code::UnknownOutcome || self.is_partial
     }
 
     /// Whether the same request may succeed later or at another node.
@@ -260,7 +279,8 @@ impl Problem {
         set("error", self.error.clone().into());
         set("because", self.because.clone().into());
         set("try", self.hint.clone().into());
-        set("exit_code", info.exit_code.into());
+        let exit_code = if self.is_partial { Code::UnknownOutcome.info().exit_code } else { info.exit_code };
+        set("exit_code", exit_code.into());
         set("outcome", if self.is_outcome_unknown() { "unknown" } else { "nothing_changed" }.into());
         set("request_id", request_id.into());
         if let Some(name) = &self.transaction {

@@ -10,12 +10,12 @@ use prost::Message;
 use crate::disk_space::may_grow;
 use crate::txn::OUTDATED_RULES;
 use nodenomad_model::evaluate::check;
-use nodenomad_model::fence::is_write;
+use nodenomad_model::fence::{claim, is_write};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
-use nodenomad_model::wire::{Operation, Outcome, Refusal, Write, operation, outcome};
+use nodenomad_model::wire::{Operation, Outcome, Owner, Refusal, Write, operation, outcome};
 use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 use nodenomad_schema::NEEDS_TRANSACTION;
@@ -106,6 +106,28 @@ impl NodeRequestHandler {
             return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
         }
         Ok(reply::Body::Write(outcome.map_err(|rejected| self.write_failure(rejected))?))
+    }
+
+    /// Returns the refusal that a put or delete would get from the settings, classes, guards and schemas, so that a
+    /// gateway can refuse a batch before its first write. Unique indexes are not checked.
+    pub async fn check_ahead(&self, operation: Operation) -> Result<(), Failure> {
+        let mut write = Write { operations: vec![operation], ..Write::default() };
+        let limit = self.value_limit(&write).await;
+        if let Some(operation::Change::Put(put)) = &write.operations[0].change
+            && put.value.len() as u64 > limit
+        {
+            return Err(value_too_large(put.value.len(), limit));
+        }
+        match self.apply_classes(&mut write.operations) {
+            // The client retries the real write until the prefix has been measured.
+            Err(refusal) if refusal.code() != FailureCode::FailureBusy => return Err(refusal),
+            _ => {}
+        }
+        // The client sends the keys with available writes to an outbox.
+        let claim = claim(Owner::Outbox, 0);
+        let rules = self.view.current();
+        let admitted = self.transactions.admit(&rules, [&write.operations, &[]], claim.as_deref()).await;
+        admitted.map(drop).map_err(commit_failure)
     }
 
     /// Checks a write against the guards and schemas, and marks it with their number.

@@ -1,6 +1,9 @@
 //! `/v1/batch`: many independent writes, in the JSON lines of `nomad kv batch`.
 
+use std::collections::BTreeMap;
+
 use axum::extract::Request;
+use bytes::Bytes;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -10,12 +13,14 @@ use super::kv::BODY_MAX_BYTES;
 use nodenomad_api::data::convert;
 use nodenomad_api::extract::{NoParameters, read_body};
 use nodenomad_api::{Call, Code, Json, OrProblem, Problem, Query};
-use nodenomad_client::BatchOperation;
+use nodenomad_client::schema::{Schema, Schemas};
+use nodenomad_client::{BatchOperation, Cause, Error, ReadOptions};
 use nodenomad_gateway::RequiredPermission;
 use nodenomad_model::access::Verb;
-use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::text;
-use nodenomad_view::batch::change::Change;
+use nodenomad_model::wire::{Delete, Operation, Put, operation};
+use nodenomad_net::wire::FailureCode;
 use nodenomad_view::batch::json;
 
 /// How many lines are validated before other requests get their turn.
@@ -26,6 +31,13 @@ pub struct BatchResult {
     /// The number of puts and deletes, without rows that had already expired.
     operations: u64,
     duration_ms: u64,
+}
+
+/// The keys with indexes that a batch writes.
+struct UniqueValues {
+    schemas: Schemas,
+    /// For each key: its last line, and the entries of unique indexes that it then has.
+    rows: BTreeMap<Key, (usize, Vec<Key>)>,
 }
 
 /// Write many keys
@@ -54,50 +66,126 @@ pub async fn batch(
     let body =
         text::decode(&body).map_err(|error| Problem::invalid("the body is not text").because(error))?;
     let lines = || text::lines(&body).zip(1..);
+    let mut unique = UniqueValues { schemas: call.caller().schemas(), rows: BTreeMap::new() };
     for (line, number) in lines() {
-        check_line(&call, line).map_err(|mut problem| {
-            problem.error = format!("line {number}: {}", problem.error);
-            problem.with("line", number)
-        })?;
+        if let Some((key, value)) = check_line(&call, line).await.map_err(|it| at_line(number, it))? {
+            unique.add(number, key, value.as_deref());
+        }
         if number % LINES_PER_TURN == 0 {
             tokio::task::yield_now().await;
         }
     }
+    unique.check(&call).await?;
+    drop(unique);
+    let failed = |error: Error| Problem::from_batch_error("cannot write the batch", &error);
     let mut batcher = call.client().batcher();
     for (line, _) in lines() {
         let change = json::parse(line.trim_ascii()).ok().flatten();
         let Some(operation) = change.and_then(|change| change.into_operation(call.host().now_ms())) else {
             continue;
         };
-        if batcher.push(operation).await.is_err() {
-            break; // `finish` returns the same error.
+        if let Err(error) = batcher.push(operation).await {
+            return Err(failed(batcher.abort(error).await));
         }
     }
-    let summary = batcher.finish().await.or_problem("cannot write the batch")?;
+    let summary = batcher.finish().await.map_err(failed)?;
     Ok(Json(BatchResult { operations: summary.operations, duration_ms: began.elapsed().as_millis() as u64 }))
 }
 
-/// Checks everything that could otherwise stop the batch halfway because of this line.
-fn check_line(call: &Call, line: &[u8]) -> Result<(), Problem> {
+fn at_line(number: usize, mut problem: Problem) -> Problem {
+    problem.error = format!("line {number}: {}", problem.error);
+    problem.with("line", number)
+}
+
+/// Checks everything that could otherwise stop the batch halfway because of this line alone. Returns the key and its new
+/// value, unless the line writes nothing.
+async fn check_line(call: &Call, line: &[u8]) -> Result<Option<(Key, Option<Bytes>)>, Problem> {
     if line.trim_ascii().is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let change = json::parse(line.trim_ascii())
         .map_err(|invalid| Problem::invalid("invalid operation").because(invalid).hint(json::HINT))?;
-    let (key, value_bytes) = match &change {
-        None => return Ok(()),
-        Some(Change { operation: BatchOperation::Put { key, value, .. }, .. }) => (key, value.len()),
-        Some(Change { operation: BatchOperation::Delete { key }, .. }) => (key, 0),
+    let (key, value) = match change.and_then(|change| change.into_operation(call.host().now_ms())) {
+        None => return Ok(None),
+        Some(BatchOperation::Put { ttl: Some(ttl), .. }) if ttl.is_zero() => {
+            return Err(Problem::invalid("invalid operation").because(Cause::NoTimeToLive).hint(json::HINT));
+        }
+        Some(BatchOperation::Put { key, value, .. }) => (convert::key(&key)?, Some(value)),
+        Some(BatchOperation::Delete { key }) => (convert::key(&key)?, None),
     };
-    if value_bytes > VALUE_MAX_BYTES {
+    if value.as_ref().is_some_and(|value| value.len() > VALUE_MAX_BYTES) {
         return Err(Problem::new(
             Code::TooLarge,
             format!("a value can have at most {VALUE_MAX_BYTES} bytes"),
         ));
     }
-    if !call.caller().is_allowed(RequiredPermission::Key(Verb::Write, convert::key(key)?.as_bytes())) {
+    if !call.caller().is_allowed(RequiredPermission::Key(Verb::Write, key.as_bytes())) {
         call.caller().deny("write keys");
         return Err(Problem::new(Code::Forbidden, "the user is not allowed to write this key"));
     }
-    Ok(())
+    let change = match value.clone() {
+        Some(value) => operation::Change::Put(Put { value, ..Put::default() }),
+        None => operation::Change::Delete(Delete {}),
+    };
+    let operation = Operation { key: key.to_bytes(), condition: None, change: Some(change) };
+    let Err(refusal) = call.caller().check_ahead(operation).await else { return Ok(Some((key, value))) };
+    let code = refusal.code();
+    let cause = Cause::Failure { node: call.host().node(), code, message: refusal.message };
+    let error = match code {
+        FailureCode::FailureFull => Error::Full(cause),
+        FailureCode::FailureInvalid | FailureCode::FailureTooLarge => Error::Invalid(cause),
+        _ => Error::TimedOut(cause),
+    };
+    Err(Problem::from_error("cannot write this key", &error))
+}
+
+impl UniqueValues {
+    /// Records the unique values that a line gives its key, in place of those of earlier lines.
+    fn add(&mut self, line: usize, key: Key, value: Option<&[u8]>) {
+        let Some(stored) = self.schemas.indexed(key.as_bytes()) else { return };
+        let document = value.and_then(|value| Schema::parse_document(value).ok());
+        let entries = document.map(|document| stored.entries(key.name(), &document)).unwrap_or_default();
+        let unique = entries.into_iter().filter(|(index, _)| index.unique).map(|(_, entry)| entry).collect();
+        self.rows.insert(key, (line, unique));
+    }
+
+    /// Fails if two keys would have the same unique value after the batch.
+    async fn check(&self, call: &Call) -> Result<(), Problem> {
+        let mut rows: Vec<_> = self.rows.iter().collect();
+        rows.sort_by_key(|(_, (line, _))| *line);
+        let mut lines = BTreeMap::new();
+        let mut readable = Vec::new();
+        for (key, (line, entries)) in rows {
+            // A caller who can write only some keys of a schema cannot read its indexes.
+            let schema = self.schemas.indexed(key.as_bytes());
+            let can_read =
+                schema.is_some_and(|it| call.caller().is_allowed_on_range(Verb::Write, &it.range()));
+            for entry in entries {
+                if let Some(earlier) = lines.insert(entry, *line) {
+                    return Err(duplicate(*line, &format!("line {earlier}")));
+                }
+                readable.extend(can_read.then(|| entry.clone()));
+            }
+        }
+        let client = call.client_for_update();
+        for entries in readable.chunks(LINES_PER_TURN) {
+            let holders = client.get_many(entries, &ReadOptions::default()).await;
+            let holders = holders.or_problem("cannot read the unique indexes")?;
+            let is_taken = |entry: &&Key| {
+                let holder = holders.get(*entry).and_then(Option::as_ref);
+                holder.is_some_and(|it| !self.rows.contains_key(&Key::FIRST_USER.sibling(&it.value.value)))
+            };
+            if let Some(entry) = entries.iter().find(is_taken) {
+                return Err(duplicate(lines[entry], "another key"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn duplicate(line: usize, holder: &str) -> Problem {
+    let problem = Problem::invalid("cannot write this key")
+        .because(format!("schema violation: a field must be unique, but {holder} has the same value"))
+        .hint("correct the value; nomad schema ls lists the unique fields");
+    at_line(line, problem)
 }

@@ -13,6 +13,7 @@ use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::restore::{KeyMapping, RestoreJob};
 use nodenomad_client::{Client, Error, ReadOptions};
 use nodenomad_gateway::local_client;
+use nodenomad_graph::{Graph, GraphOptions, Vertex};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::materialized::VIEW_ROWS_MAX;
@@ -22,6 +23,7 @@ use nodenomad_net::wire::{MigrationBegin, admin_request};
 use nodenomad_node::wal::SEGMENT_BYTES;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
+use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use nodenomad_simulation::{World, for_seeds};
 use nodenomad_sql::views::{Maintainer, View, ViewQuery, ViewStatus};
 use nodenomad_sql::{QueryError, QueryOptions};
@@ -390,5 +392,30 @@ fn a_restore_rebuilds_views() {
         restore.run(&manifest, &none, |_| ()).await.unwrap();
         manifest.views[0].create(&client).await.unwrap();
         assert_sum_is_5().await;
+    });
+}
+
+#[test]
+fn a_flush_skips_views_and_graphs() {
+    for_seeds("a_flush_skips_views_and_graphs", [1], |world| async move {
+        let client = start_cluster(&world, 1).await;
+        let _task = serve(&world, 0);
+        let graph = Graph::create(&client, "g/", &GraphOptions::default()).await.unwrap();
+        graph.put_vertex(&Vertex::new("a")).await.unwrap();
+        graph.put_vertex(&Vertex::new("b")).await.unwrap();
+        // The flush does not change this source, so the view keeps its row.
+        let view = create(&client, "SELECT count(*) AS n FROM 'g/'").await;
+        let gateways = RedisGateways::new(&world);
+        let mut connection = gateways.connect(0).await.unwrap();
+        for (flush, left_in_other_database) in [("FLUSHDB", 1), ("FLUSHALL", 0)] {
+            let commands =
+                ["SELECT 1", "SET g/x 1", "SELECT 0", "MSET a 1 g0 1 v 1 z 1", "SADD s 1", flush, "DBSIZE"];
+            let commands: Vec<_> =
+                commands.into_iter().chain(["SELECT 1", "DBSIZE"]).map(split_args).collect();
+            let replies = connection.pipeline(&commands).await.unwrap();
+            assert_eq!(replies[5..7], [RespReply::Status("OK".into()), RespReply::Integer(3)], "{replies:?}");
+            assert_eq!(replies[8], RespReply::Integer(left_in_other_database));
+        }
+        assert_equals_query(&client, &view).await;
     });
 }

@@ -30,6 +30,7 @@ pub fn to_error_reply(error: &Error) -> Reply {
         Error::Conflict(_) => format!("{CONTENDED}: {cause}"),
         Error::Full(_) => "OOM command not allowed when used memory > 'maxmemory'.".to_owned(),
         Error::Forbidden(_) => format!("NOPERM {cause}"),
+        Error::Unknown(Cause::Partial { applied: 1.., .. }) => format!("UNCERTAIN {error}: {cause}"),
         Error::Unknown(_) => format!("UNCERTAIN the write may or may not have been applied: {cause}"),
         _ => format!("ERR {error}: {cause}"),
     })

@@ -15,6 +15,7 @@ pub mod fast_path;
 mod random_key;
 mod key_count;
 pub mod scan;
+pub mod flush;
 pub mod scan_in_transaction;
 pub mod dispatch;
 pub mod memory_tier;

@@ -1,4 +1,4 @@
-//! Commands that iterate over all keys: `SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY`, `FLUSHDB` and `FLUSHALL`.
+//! Commands that iterate over all keys: `SCAN`, `KEYS`, `DBSIZE` and `RANDOMKEY`.
 //!
 //! A key that exists from the first call of a scan to the last is returned. A scan does not read from a
 //! single snapshot.
@@ -13,9 +13,8 @@ use crate::commands::{key_count, random_key};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::number::parse_integer;
 use crate::reply::Reply;
-use nodenomad_client::{BatchOperation, Client, Error, ListedKey, RangeQuery};
+use nodenomad_client::{Client, Error, ListedKey, RangeQuery};
 use nodenomad_gateway::memory::Reservation;
-use nodenomad_model::class::Writes;
 use nodenomad_model::collection::Kind;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
@@ -28,8 +27,6 @@ pub use crate::commands::cursors::{CURSORS_MAX, CURSORS_MAX_BYTES, Cursors};
 pub const COUNT_MAX: u64 = 10_000;
 const DEFAULT_COUNT: u64 = 10;
 pub const INVALID_CURSOR: &str = "ERR invalid cursor";
-/// `FLUSHDB` waits for its deletes whenever they may take this much memory.
-const PENDING_DELETES_MAX_BYTES: usize = 16 << 20;
 
 /// The arguments of `SCAN`.
 pub struct ScanArgs {
@@ -148,33 +145,6 @@ pub async fn random(client: &Client, range: KeyRange, rng: &Rng) -> Result<Reply
 pub fn any_of(keys: &[ListedKey], rng: &Rng) -> Reply {
     let chosen = keys.get(rng.between(0, keys.len().max(1) as u64) as usize);
     Reply::bulk_or_nil(chosen.map(|listed| listed.key.clone()))
-}
-
-/// Deletes all keys in a range of the client's database, in concurrent batches. This is not atomic: other clients see the
-/// range empty gradually, and their concurrent writes may survive.
-///
-/// The pages of collections are left to the garbage collector, as after `DEL`. Some may belong to a collection that
-/// survives, because it is being created or renamed.
-pub async fn remove_all(client: &Client, range: KeyRange, memory: &Reservation) -> Result<Reply, Error> {
-    let classes = client.classes();
-    if let Some(span) = classes.spans_in(&range).find(|span| span.owner.class.writes == Writes::Available) {
-        let prefix = span.owner.prefix.escape_ascii();
-        return Ok(Reply::error(format!(
-            "ERR nothing was deleted, because the prefix `{prefix}` has writes=available; change its class first"
-        )));
-    }
-    let (mut keys, mut deletes, mut pending_bytes) =
-        (client.keys(RangeQuery::new(range)), client.batcher(), 0);
-    while let Some(ListedKey { key, .. }) = keys.try_next().await? {
-        pending_bytes += KEY_OVERHEAD_BYTES + WRITE_COPIES * key.len();
-        deletes.push(BatchOperation::Delete { key }).await?;
-        if pending_bytes > PENDING_DELETES_MAX_BYTES || memory.try_grow(pending_bytes).is_err() {
-            deletes.flush().await?;
-            pending_bytes = 0;
-        }
-    }
-    deletes.flush().await?;
-    Ok(Reply::OK)
 }
 
 #[cfg(test)]

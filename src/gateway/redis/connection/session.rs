@@ -21,7 +21,7 @@ use crate::commands::command_docs::full_name;
 use crate::commands::route::{Route, route};
 use crate::commands::scan::ScanArgs;
 use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
-use crate::commands::{fast_path, permissions, scan};
+use crate::commands::{fast_path, flush, permissions, scan};
 use crate::connection::connections::{Connection, ConnectionState, TrackingOptions};
 use crate::connection::event_subscribers::EventSubscription;
 use crate::connection::monitors::Monitor;
@@ -483,18 +483,7 @@ impl Session {
             (Command::Keys, _) => memory.retry(|| scan::keys(client, range.clone(), &args[1], memory)).await,
             (Command::Dbsize, _) => scan::count(client, range, &self.gateway.host.exec()).await,
             (Command::Randomkey, _) => scan::random(client, range, &self.gateway.host.rng().fork()).await,
-            (Command::Flushall, _) => {
-                for database in (0..Database::COUNT).filter_map(Database::new) {
-                    let client = client.database(database);
-                    if let refused @ Reply::Error(_) =
-                        scan::remove_all(&client, database.range(), memory).await?
-                    {
-                        return Ok(refused);
-                    }
-                }
-                Ok(Reply::OK)
-            }
-            _ => scan::remove_all(client, range, memory).await,
+            _ => flush::flush(client, range, &self.caller.catalog(), memory).await,
         }
     }
 }

@@ -70,12 +70,14 @@ impl GraphSnapshot {
         let mut checker = Checker { snapshot: self, report, vertex: String::new() };
         let mut rows = self.rows.range(RangeQuery::new(self.layout().all())).fuse();
         loop {
-            let batch: Vec<Row> = rows.by_ref().take(BATCH_ROWS).try_collect().await?;
+            let has_written = checker.report.repaired > 0;
+            let batch: Result<Vec<Row>, _> = rows.by_ref().take(BATCH_ROWS).try_collect().await;
+            let batch = batch.map_err(|error| GraphError::Client(error).after(has_written))?;
             if batch.is_empty() {
                 return Ok(checker.report);
             }
             self.counter.add(batch.len());
-            let problems = checker.check(&batch).await?;
+            let problems = checker.check(&batch).await.map_err(|error| error.after(has_written))?;
             let report = &mut checker.report;
             report.problems += problems.len() as u64;
             report

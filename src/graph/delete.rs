@@ -86,7 +86,9 @@ impl Graph {
             let batch = self.transact(|txn, definition, _| async move {
                 self.remove_batch(&txn, &definition, id, from.as_ref()).await
             });
-            let Some((next, edges)) = batch.await? else { return Ok(()) };
+            let Some((next, edges)) = batch.await.map_err(|error| error.after(from.is_some()))? else {
+                return Ok(());
+            };
             (position, total) = (Some(next), total + edges);
             progress(total);
         }

@@ -2,6 +2,7 @@
 
 use crate::budget::OverBudget;
 use nodenomad_client::Error;
+use nodenomad_client::error::describe_step;
 use nodenomad_client::schema::SchemaError;
 use nodenomad_query::SyntaxError;
 
@@ -46,8 +47,9 @@ pub enum GraphError {
     #[error("the row {0} is not a valid part of the graph")]
     Damaged(String),
     /// An operation of several transactions failed after some of them had committed. It is safe to repeat.
-    #[error("the operation was applied only in part")]
-    Partial(#[source] Box<GraphError>),
+    // The inner error is not the source, because a report of the sources would say that nothing was changed.
+    #[error("the operation was applied only in part: {}", describe_step(.0.as_ref()))]
+    Partial(Box<GraphError>),
 }
 
 impl GraphError {

@@ -18,7 +18,8 @@ use crate::error::GraphError;
 use crate::layout::{Layout, RowKey};
 use crate::rounds::{Rounds, SharedFuture};
 use nodenomad_client::schema::{ApplyOptions, GraphSchema, Shape, StoredSchema};
-use nodenomad_client::{BatchOperation, Client, Error, RangeQuery, Snapshot, Txn};
+use nodenomad_client::{BatchOperation, Client, Effects, Error, RangeQuery, Snapshot, Txn};
+use nodenomad_model::access::Verb;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
 use nodenomad_query::Value;
@@ -113,37 +114,42 @@ impl Graph {
         }))
     }
 
-    /// Removes a graph with all its vertices and edges. This needs the `config` permission. The graph stops existing
-    /// first, and its rows are then deleted in batches. `progress` receives the number of rows deleted so far. If the
-    /// call is interrupted, repeat it.
+    /// Removes a graph with all its vertices and edges. Other keys under the prefix stay. This needs the `config`
+    /// permission, and `read` and `write` on the prefix. The graph stops existing first, and its rows are then deleted in
+    /// batches. `progress` receives the number of rows deleted so far. If the call is interrupted, repeat it.
     pub async fn drop_all(
         client: &Client,
         prefix: &str,
-        mut progress: impl FnMut(u64),
+        progress: impl FnMut(u64),
     ) -> Result<(), GraphError> {
         let layout = Layout::new(prefix)?;
+        client.require_permissions(&[Verb::Config, Verb::Read, Verb::Write], &layout.all()).await?;
         let marker = layout.dropped().to_name();
-        match Definition::load(client, prefix).await {
-            Ok(definition) => client.drop_schema(&definition.schema.record.name).await?,
-            Err(GraphError::NoGraph(_))
-                if client.get(&marker).await?.is_some_and(|row| row.value == DROPPED) => {}
-            Err(error) => return Err(error),
-        }
-        let delete = async {
-            client.put(&marker, DROPPED).await?;
-            let (mut keys, mut batcher, mut deleted) =
-                (client.keys(RangeQuery::new(layout.all())), client.batcher(), 0);
-            while let Some(listed) = keys.try_next().await? {
-                if listed.key != marker {
-                    batcher.push(BatchOperation::Delete { key: listed.key }).await?;
-                    deleted += 1;
-                    progress(deleted);
-                }
+        let is_marked = client.get(&marker).await?.map(|row| row.value == DROPPED);
+        // Unlike a definition, the list has a schema whose drop was interrupted.
+        let schema = client.schemas().await?.into_iter().find(|schema| is_graph_at(schema, prefix));
+        let effects = Effects::default();
+        match schema {
+            Some(schema) => {
+                client.drop_schema(&schema.record.name).await?;
+                effects.commit(1);
             }
-            batcher.finish().await?;
-            client.delete(&marker).await
+            None if is_marked == Some(true) => {}
+            None => return Err(GraphError::NoGraph(prefix.to_owned())),
+        }
+        // A user's key with the marker's name must survive, at the price of a drop that cannot be resumed.
+        let can_mark = is_marked != Some(false);
+        let delete = async {
+            if can_mark {
+                effects.record(1, client.put(&marker, DROPPED).await)?;
+            }
+            effects.commit(effects.record(0, delete_rows(client, &layout, progress).await)?);
+            if can_mark {
+                effects.record(1, client.delete(&marker).await)?;
+            }
+            Ok(())
         };
-        delete.await.map(drop).map_err(|error| GraphError::Client(error).after(true))
+        delete.await.map_err(|error| GraphError::Client(effects.error(error)).after(!effects.is_empty()))
     }
 
     /// The key prefix under which the graph is stored.
@@ -258,6 +264,29 @@ impl Graph {
     }
 }
 
+/// Deletes the rows of a dropped graph, except for its marker. Returns their number.
+async fn delete_rows(client: &Client, layout: &Layout, mut progress: impl FnMut(u64)) -> Result<u64, Error> {
+    let mut keys = client.keys(RangeQuery::new(layout.all()));
+    let mut batcher = client.batcher();
+    let mut deleted = 0;
+    loop {
+        let key = match keys.try_next().await {
+            Ok(Some(listed)) => listed.key,
+            Ok(None) => return Ok(batcher.finish().await?.applied),
+            Err(error) => return Err(batcher.abort(error).await),
+        };
+        if layout.parse(&key).is_some_and(|row| row != RowKey::Dropped) {
+            batcher.push(BatchOperation::Delete { key }).await?;
+            deleted += 1;
+            progress(deleted);
+        }
+    }
+}
+
+fn is_graph_at(stored: &StoredSchema, prefix: &str) -> bool {
+    stored.record.prefix == prefix.as_bytes() && stored.schema.graph().is_some()
+}
+
 /// Derives the name of a graph's schema from its prefix.
 fn schema_name(prefix: &str) -> String {
     let words: Vec<&str> =
@@ -289,9 +318,7 @@ impl Definition {
     }
 
     async fn find(client: &Client, prefix: &str) -> Result<Option<Definition>, Error> {
-        let is_graph =
-            |found: &StoredSchema| found.record.prefix == prefix.as_bytes() && found.schema.graph().is_some();
-        let schema = client.schema_of(prefix.as_bytes()).await?.filter(is_graph);
+        let schema = client.schema_of(prefix.as_bytes()).await?.filter(|found| is_graph_at(found, prefix));
         Ok(schema.map(|schema| Definition::new(client, schema)))
     }
 

@@ -19,7 +19,7 @@ use crate::element::{Edge, EdgeId, Element, Properties, Vertex, validate_id};
 use crate::error::GraphError;
 use crate::graph::{Definition, Graph};
 use crate::layout::{List, RowKey, encode_edge, encode_vertex};
-use nodenomad_client::{BranchOperation, Branches, Expected, RangeQuery, ScanRange, Txn};
+use nodenomad_client::{BranchOperation, Branches, Effects, Expected, RangeQuery, ScanRange, Txn};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 
@@ -287,22 +287,29 @@ fn chunks<T>(mut items: &[T], bytes_of: impl Fn(&T) -> usize) -> Vec<&[T]> {
 /// Runs writes with bounded concurrency. After a failure it starts no more, but waits for those in progress.
 async fn run_all<T>(writes: Vec<BoxFuture<'_, Outcome<T>>>) -> Outcome<Vec<T>> {
     let (mut writes, mut running) = (writes.into_iter(), FuturesUnordered::new());
-    let (mut results, mut failure, mut is_in_doubt) = (Vec::new(), None::<GraphError>, false);
+    let mut results = Vec::new();
+    let mut failure = None::<GraphError>;
+    let effects = Effects::default();
     loop {
         if failure.is_none() {
             running.extend(writes.by_ref().take(CHUNKS_IN_FLIGHT - running.len()));
         }
         match running.next().await {
-            Some(Ok(result)) => results.push(result),
+            Some(Ok(result)) => {
+                effects.commit(1);
+                results.push(result);
+            }
             Some(Err(error)) => {
-                is_in_doubt |= matches!(error, GraphError::Client(nodenomad_client::Error::Unknown(_)));
+                if let GraphError::Client(error) = &error {
+                    effects.record_failure(1, error);
+                }
                 failure.get_or_insert(error);
             }
             None => break,
         }
     }
     match failure {
-        Some(error) => Err(error.after(is_in_doubt || !results.is_empty())),
+        Some(error) => Err(error.after(!effects.is_empty())),
         None => Ok(results),
     }
 }

@@ -33,6 +33,8 @@ pub struct Create {
 }
 
 /// Remove a graph with all its vertices and edges
+///
+/// Other keys under the prefix stay. Needs the `config` permission, and `read` and `write` on the prefix.
 #[derive(Debug, clap::Args)]
 pub struct DropGraph {
     #[command(flatten)]

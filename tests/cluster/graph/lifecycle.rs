@@ -1,7 +1,8 @@
 //! Creating, constraining, repairing and dropping a graph.
 
 use futures_util::TryStreamExt;
-use nodenomad_client::{Client, RangeQuery};
+use nodenomad_client::schema::SchemaError;
+use nodenomad_client::{Client, Error, RangeQuery};
 use nodenomad_graph::cypher::Query;
 use nodenomad_graph::{Edge, Filter, Graph, GraphError, GraphOptions, Properties, Vertex};
 use nodenomad_model::key::KeyRange;
@@ -10,6 +11,7 @@ use nodenomad_simulation::for_seeds;
 use serde_json::json;
 
 use super::{PREFIX, assert_consistent, create, cypher};
+use crate::query::restricted_client;
 
 async fn keys(client: &Client) -> Vec<bytes::Bytes> {
     let all = RangeQuery::new(KeyRange::with_prefix(PREFIX.as_bytes()).unwrap());
@@ -47,6 +49,57 @@ fn a_graph_is_protected_until_it_is_dropped() {
         add_pair(&stale).await;
         assert_eq!(keys(&client).await.len(), 6);
         assert_consistent(&graph).await;
+    });
+}
+
+#[test]
+fn a_graph_neither_hides_nor_deletes_other_keys() {
+    for_seeds("a_graph_neither_hides_nor_deletes_other_keys", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let text = json!({ "title": "g", "x-prefix": PREFIX, "x-graph": {} }).to_string();
+        let foreign = ["/g/C", "/g/Vera", "/g/u/1"];
+        for key in foreign {
+            client.put(key.as_bytes(), "value").await.unwrap();
+            let dry_run = client.check_plan(&client.plan_schema(&text).await.unwrap(), &|_, _| {}).await;
+            for refused in [dry_run, client.apply_schema(&text).await.map(drop)] {
+                assert!(matches!(refused, Err(SchemaError::Rows { rows: 1, .. })), "{key}: {refused:?}");
+            }
+            assert!(client.delete(key.as_bytes()).await.unwrap());
+        }
+
+        // Earlier releases could create a graph over other keys.
+        add_pair(&create(&client).await).await;
+        for key in foreign {
+            client.with_claim(Owner::Graph, 0).put(key.as_bytes(), "value").await.unwrap();
+        }
+        Graph::drop_all(&client, PREFIX, |_| ()).await.unwrap();
+        assert_eq!(keys(&client).await, foreign);
+        assert_eq!(client.get(b"/g/C").await.unwrap().unwrap().value, "value");
+    });
+}
+
+#[test]
+fn a_drop_checks_all_permissions_first() {
+    for_seeds("a_drop_checks_all_permissions_first", [1], |world| async move {
+        let client = world.start_single_node().await;
+        add_pair(&create(&client).await).await;
+        let all = [("config", ""), ("read", PREFIX), ("write", PREFIX)];
+        let full = restricted_client(&world, "full", &all).await;
+        for (verb, _) in all {
+            let mut rules: Vec<_> = all.into_iter().filter(|rule| rule.0 != verb).collect();
+            rules.extend([("read", "/g/V"), ("write", "/g/C")]);
+            let user = restricted_client(&world, &format!("no-{verb}"), &rules).await;
+            let refused = Graph::drop_all(&user, PREFIX, |_| ()).await.unwrap_err();
+            assert!(matches!(refused, GraphError::Client(Error::Forbidden(_))), "{verb}: {refused:?}");
+            assert_consistent(&Graph::open(&full, PREFIX).await.unwrap()).await;
+            assert_eq!(keys(&full).await.len(), 6);
+
+            let partial = nodenomad_client::error::describe_step(&refused);
+            let marked = refused.after(true);
+            assert!(std::error::Error::source(&marked).is_none() && marked.to_string().ends_with(&partial));
+        }
+        Graph::drop_all(&full, PREFIX, |_| ()).await.unwrap();
+        assert_eq!(keys(&full).await.len(), 0);
     });
 }
 

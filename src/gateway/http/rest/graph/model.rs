@@ -111,7 +111,7 @@ pub fn problem(what: &str, error: GraphError) -> Problem {
                 .with("line", error.line)
                 .with("column", error.column);
         }
-        GraphError::Partial(error) => {
+        GraphError::Partial(_) => {
             return Problem::new(Code::UnknownOutcome, what)
                 .because(error)
                 .hint("repeat the request, which is idempotent");

@@ -4,8 +4,9 @@
 //! The first run bootstraps the cluster on n1 and joins the other nodes one at a time. Later runs start all
 //! existing nodes together, because none can become ready without a quorum, and then add any missing nodes.
 //!
-//! Guarantees: Ctrl-C shuts all nodes down cleanly, and a node that exits unexpectedly is reported. Nodes are
-//! not restarted automatically.
+//! Guarantees: the cluster is announced only when its shards are replicated to the new nodes, or with a warning.
+//! Ctrl-C shuts all nodes down cleanly, and a node that exits unexpectedly is reported. Nodes are not restarted
+//! automatically.
 
 mod controls;
 mod janitor;
@@ -14,6 +15,7 @@ mod temporary;
 use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use etcetera::BaseStrategy;
 use tokio::signal::unix::{SignalKind, signal};
@@ -29,7 +31,8 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, program_name};
-use crate::private_file;
+use crate::{private_file, status};
+use nodenomad_client::Client;
 use nodenomad_model::access::ADMIN;
 use nodenomad_net::wire::TokenNew;
 use nodenomad_net::wire::admin_request::Body;
@@ -44,6 +47,9 @@ const HTTP_PORT: u16 = 7300;
 const LOCAL: &str = "local";
 /// The lifetime of the join token for a new node, in milliseconds.
 const TOKEN_TTL_MS: u64 = 5 * 60_000;
+/// The longest wait for the shards to be replicated to new nodes.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Run a local cluster until Ctrl-C
 ///
@@ -223,6 +229,7 @@ async fn start(
         files.push(node.ready().await?);
         ui.note(&format!("{} restarted", node.name()));
     }
+    let is_growing = !new.is_empty();
     for node in new {
         if files.is_empty() {
             let split_at = split_at.iter().flat_map(|key| ["--split-at", key.as_str()]);
@@ -236,7 +243,23 @@ async fn start(
         files.push(node.ready().await?);
         ui.note(&format!("{} is ready", node.name()));
     }
+    if is_growing && files.len() > 1 {
+        wait_until_replicated(ui, &connect(dir, &files).await?, files.len()).await;
+    }
     Ok(files)
+}
+
+/// Waits until the shards have their voters. Until then, the first node alone acknowledges writes.
+async fn wait_until_replicated(ui: &Ui, client: &Client, nodes: usize) {
+    let replicated = async {
+        while !status::health(client).await.is_ok_and(|health| health.healthy && health.nodes >= nodes as u64)
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    if tokio::time::timeout(REPLICATION_TIMEOUT, replicated).await.is_err() {
+        ui.warn("the cluster is not fully replicated yet; `nomad status` shows what is missing");
+    }
 }
 
 /// Returns the port for the first node's Redis gateway, or `None` if it is in use.
@@ -257,12 +280,17 @@ fn new_node(dir: &Path, number: u64) -> LocalNode {
     LocalNode::new(dir, number).with_http_user(ADMIN)
 }
 
+/// Connects to the running nodes as the administrator.
+async fn connect(dir: &Path, files: &[NodeFile]) -> Result<Client, Failure> {
+    let endpoints = files.iter().map(|file| file.quic.clone()).collect();
+    let admin = Context { endpoints, ..Context::read(&admin_file(&LocalNode::new(dir, 1)))? };
+    session::connect_to(&admin, Duration::from_secs(10)).await
+}
+
 /// Returns the member addresses and a join token for a new node.
 async fn join_credentials(dir: &Path, files: &[NodeFile]) -> Result<(String, String), Failure> {
-    let endpoints: Vec<String> = files.iter().map(|file| file.quic.clone()).collect();
-    let members = endpoints.join(",");
-    let admin = Context { endpoints, ..Context::read(&admin_file(&LocalNode::new(dir, 1)))? };
-    let client = session::connect_to(&admin, std::time::Duration::from_secs(10)).await?;
+    let members = files.iter().map(|file| file.quic.as_str()).collect::<Vec<_>>().join(",");
+    let client = connect(dir, files).await?;
     let body = Body::TokenNew(TokenNew { ttl_ms: TOKEN_TTL_MS, uses: 1 });
     let reply =
         session::admin(&client, body, || "cannot create a join token for the new node".to_owned()).await?;

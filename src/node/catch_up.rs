@@ -6,6 +6,8 @@
 //! 1. The replica of the meta shard asks its leader for a read index, and applies its log up to that index. A leader
 //!    answers only after a quorum has confirmed it, so the index covers every earlier commit.
 //! 2. The shard map is now current. Each shard in which it gives this node a vote does the same.
+//! 3. The node waits until no shard has a sole voter although the cluster has enough members to replicate it. This
+//!    keeps the node that completes a new cluster from being ready while one disk still acknowledges writes.
 //!
 //! Each target is fixed when it is learned, so a steady stream of writes cannot postpone readiness. The request wakes
 //! a hibernating leader, as the restart of one of its followers does anyway. Learners are not waited for: no quorum
@@ -13,6 +15,7 @@
 //!
 //! A user shard without a quorum delays readiness by only [`STALL_TIMEOUT`]. Otherwise one lost shard would take every
 //! node that holds it out of the load balancer, and with them all other shards. The meta shard has no such limit.
+//! A sole voter has the same limit, because the copy of a large shard can take hours.
 //!
 //! ## Invariants and what guards each
 //!
@@ -23,6 +26,8 @@
 //! - A user shard that has no quorum, or that hibernates, does not keep a node from becoming ready: guarded by
 //!   `cluster::readiness::lost_shard_delays_readiness_only_for_a_while`,
 //!   `cluster::readiness::idle_shards_do_not_delay_readiness`.
+//! - The node that completes a cluster is ready only when the shards are replicated: guarded by
+//!   `cluster::readiness::third_node_is_ready_only_after_the_shards_are_replicated`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,12 +35,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::iter;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::map::{Shard, ShardMap};
+use nodenomad_model::placement::{META_VOTERS_MAX, Policy};
 
-use super::meta::view::ClusterView;
+use super::meta::view::{ClusterMetadata, ClusterView};
 use super::readiness::Hold;
 use super::replica::Replica;
 use super::shards::Shards;
@@ -64,8 +70,14 @@ struct CatchUp {
     targets: BTreeMap<ReplicaId, u64>,
 }
 
-/// Keeps `hold` until the node has caught up. Calls `on_metadata` as soon as the cluster metadata has.
-pub async fn run(own: NodeId, shards: Shards, view: ClusterView, hold: Hold, on_metadata: impl FnOnce()) {
+/// Returns `hold` when the node has caught up. Calls `on_metadata` as soon as the cluster metadata has.
+pub async fn run(
+    own: NodeId,
+    shards: Shards,
+    view: ClusterView,
+    hold: Hold,
+    on_metadata: impl FnOnce(),
+) -> Hold {
     let mut catch_up = CatchUp { shards, hold, targets: BTreeMap::new() };
     catch_up.wait_for(|| vec![ShardId::META]).await;
     if let Some(meta) = catch_up.shards.get(ShardId::META) {
@@ -75,6 +87,46 @@ pub async fn run(own: NodeId, shards: Shards, view: ClusterView, hold: Hold, on_
     }
     on_metadata();
     catch_up.wait_for(|| shards_with_vote(&view.current().map, own)).await;
+    catch_up.hold
+}
+
+/// Keeps `hold` while a shard has a sole voter and should have more, for at most [`STALL_TIMEOUT`].
+pub(crate) async fn wait_for_voters(view: ClusterView, hold: Hold) {
+    let mut changes = view.watch();
+    let replicated = changes.wait_for(|cluster| {
+        let shards = unreplicated_shards(cluster);
+        if !shards.is_empty() {
+            hold.working(format!("replicating {}", describe(shards.iter().copied())));
+        }
+        shards.is_empty()
+    });
+    if timeout(STALL_TIMEOUT, replicated).await.is_err() {
+        let shards = describe(unreplicated_shards(&view.current()).into_iter());
+        tracing::warn!("the node is ready, although one node still acknowledges the writes to {shards}");
+    }
+}
+
+/// The shards that have a sole voter and should have more.
+fn unreplicated_shards(cluster: &ClusterMetadata) -> Vec<ShardId> {
+    let members = cluster.map.members().count();
+    let is_unreplicated =
+        |shard: &&Shard| shard.voters().count() == 1 && wanted_voters(cluster, shard, members) > 1;
+    cluster.map.shards().filter(is_unreplicated).map(|shard| shard.id).collect()
+}
+
+/// The number of voters that a shard should have in a cluster with this many members.
+pub(crate) fn wanted_voters(cluster: &ClusterMetadata, shard: &Shard, members: usize) -> usize {
+    let replicas = match shard.id {
+        ShardId::META => META_VOTERS_MAX,
+        _ => Policy::of_shard(&cluster.map, shard).replicas(&cluster.settings),
+    };
+    target_voters(replicas, members, shard.voters().count())
+}
+
+/// The largest odd number of voters that fits. A shard with two voters has lost its third.
+fn target_voters(replicas: usize, members: usize, voters: usize) -> usize {
+    let possible = replicas.min(if voters == 2 { members.max(3) } else { members });
+    possible.saturating_sub(1) | 1
 }
 
 fn shards_with_vote(map: &ShardMap, own: NodeId) -> Vec<ShardId> {
@@ -160,5 +212,19 @@ fn describe(mut shards: impl ExactSizeIterator<Item = ShardId>) -> String {
         (Some(ShardId::META), 0) => "the meta shard".to_owned(),
         (Some(first), 0) => format!("shard {first}"),
         (Some(first), others) => format!("shard {first} and {others} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::target_voters;
+
+    #[test]
+    fn target_is_the_largest_odd_number_of_voters_that_fits() {
+        for (replicas, members, voters, target) in
+            [(3, 1, 1, 1), (3, 2, 1, 1), (3, 2, 2, 3), (3, 9, 1, 3), (5, 4, 3, 3), (5, 5, 3, 5), (1, 3, 1, 1)]
+        {
+            assert_eq!(target_voters(replicas, members, voters), target, "{replicas}, {members}, {voters}");
+        }
     }
 }

@@ -170,17 +170,19 @@ impl Node {
         });
     }
 
-    /// Holds `readiness` until the node has caught up ([`catch_up`]). The receiver completes at that time.
+    /// Holds `readiness` until the rule of [`catch_up`] is met. The receiver completes when the node has caught up.
     pub fn catch_up(&self, readiness: &Readiness) -> oneshot::Receiver<()> {
         let (own, hold) = (self.member.node, readiness.hold("catching up"));
         let requests = self.requests.clone();
         let on_metadata = move || _ = requests.metadata_caught_up.set(());
         let caught_up = catch_up::run(own, self.shards.clone(), self.view.clone(), hold, on_metadata);
         let (sender, receiver) = oneshot::channel();
+        let view = self.view.clone();
         self.until_stopped(async move {
-            caught_up.await;
+            let hold = caught_up.await;
             // The caller may have stopped waiting.
             let _ = sender.send(());
+            catch_up::wait_for_voters(view, hold).await;
         });
         receiver
     }

@@ -16,6 +16,10 @@ const PROMPTLY: Duration = Duration::from_secs(15);
 /// Starts a machine, with the readiness rule of a production node.
 async fn start(world: &World, n: usize) -> Readiness {
     assert!(world.machine(n).start().await);
+    follow_readiness(world, n).await
+}
+
+async fn follow_readiness(world: &World, n: usize) -> Readiness {
     let readiness = Readiness::default();
     let shared = readiness.clone();
     world.machine(n).spawn(|node| async move { drop(node.catch_up(&shared)) }).await.unwrap();
@@ -117,5 +121,20 @@ fn idle_shards_do_not_delay_readiness() {
         wait_until_ready(&start(&world, 2).await, Duration::from_secs(5)).await;
         assert_eq!(world.terms(&USER_SHARDS), terms, "there was no election");
         world.until("the shards hibernate again", Duration::from_secs(60), are_asleep).await;
+    });
+}
+
+#[test]
+fn third_node_is_ready_only_after_the_shards_are_replicated() {
+    for_seeds("third_node_is_ready_only_after_the_shards_are_replicated", 1..=2, |world| async move {
+        world.bootstrap().await;
+        let token = world.token().await;
+        for (n, voters) in [(1, 1), (2, 3)] {
+            world.join(&token).await;
+            wait_until_ready(&follow_readiness(&world, n).await, PROMPTLY).await;
+            let view = world.machine(n).spawn(|node| async move { node.view.current() }).await.unwrap();
+            let counts: Vec<usize> = view.map.shards().map(|shard| shard.voters().count()).collect();
+            assert_eq!(counts, [voters; 4]);
+        }
     });
 }

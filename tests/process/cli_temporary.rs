@@ -65,3 +65,16 @@ fn nothing_is_left_after_the_process_or_its_parent_is_killed() {
         assert!(!matches!(redis.read(&mut [0]), Ok(1)), "the node has closed its connections");
     }
 }
+
+#[test]
+fn three_nodes_are_replicated_when_the_command_starts() {
+    let home = TempDir::new().unwrap();
+    let line = r#"exec "$0" up --temporary --nodes 3 --split-at d,h,m,t -- "$0" status -o json"#;
+    let output = shell(&home, line).output().unwrap();
+    let health: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(
+        (health["nodes"].as_u64(), health["under_replicated"].as_u64()),
+        (Some(3), Some(0)),
+        "{output:?}"
+    );
+}

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::metric::MetricKind::Gauge;
 use super::metric::{Metric, Scrape, unlabeled};
+use crate::catch_up::wanted_voters;
 use crate::meta::reports::SILENT_AFTER;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::map::{Replica, Shard};
-use nodenomad_model::placement::{META_VOTERS_MAX, Policy};
 
 pub(super) const METRICS: &[Metric] = &[unlabeled(
     Gauge,
@@ -36,34 +36,7 @@ fn under_replicated(scrape: &Scrape<'_>) -> usize {
             && (healthy.contains(&voter.id.0) || !reporting.contains(&voter.node.0))
     };
     let is_under_replicated = |shard: &&Shard| {
-        let replicas = if shard.id == ShardId::META {
-            META_VOTERS_MAX
-        } else {
-            Policy::of_shard(&cluster.map, shard).replicas(&cluster.settings)
-        };
-        shard.voters().filter(is_healthy).count()
-            < target_voters(replicas, silence.len(), shard.voters().count())
+        shard.voters().filter(is_healthy).count() < wanted_voters(&cluster, shard, silence.len())
     };
     cluster.map.shards().filter(is_under_replicated).count()
-}
-
-/// The number of voters that a shard should have. A shard with two voters has lost its third.
-fn target_voters(replicas: usize, members: usize, voters: usize) -> usize {
-    let possible = replicas.min(if voters == 2 { members.max(3) } else { members });
-    // The largest odd number that is not greater.
-    possible.saturating_sub(1) | 1
-}
-
-#[cfg(test)]
-mod tests {
-    use super::target_voters;
-
-    #[test]
-    fn target_is_the_largest_odd_number_of_voters_that_fits() {
-        for (replicas, members, voters, target) in
-            [(3, 1, 1, 1), (3, 2, 1, 1), (3, 2, 2, 3), (3, 9, 1, 3), (5, 4, 3, 3), (5, 5, 3, 5), (1, 3, 1, 1)]
-        {
-            assert_eq!(target_voters(replicas, members, voters), target, "{replicas}, {members}, {voters}");
-        }
-    }
 }

@@ -46,6 +46,7 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo build --locked
+      - run: cargo test --locked --no-run
       - run: cargo test --locked --lib
 
   static:

@@ -19,8 +19,8 @@ mod model;
 mod openapi;
 mod outages;
 mod query;
-#[cfg(target_os = "linux")]
 mod schemas;
+#[cfg(target_os = "linux")]
 mod streams;
 mod operator;
 mod operator_access;

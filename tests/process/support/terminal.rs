@@ -24,10 +24,17 @@ impl Terminal {
     /// Runs a program on a new terminal of that size.
     pub fn start(mut command: Command, columns: u16, lines: u16) -> Terminal {
         let (mut ours, mut theirs) = (0, 0);
-        let size = libc::winsize { ws_row: lines, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+        let mut size = libc::winsize { ws_row: lines, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         // SAFETY: the call returns two new descriptors, which have no other owner.
         let (ours, theirs) = unsafe {
-            let opened = libc::openpty(&mut ours, &mut theirs, std::ptr::null_mut(), std::ptr::null(), &size);
+            // macOS declares the last two pointers as mutable.
+            let opened = libc::openpty(
+                &mut ours,
+                &mut theirs,
+                std::ptr::null_mut(),
+                std::ptr::null_mut(),
+                &raw mut size,
+            );
             assert_eq!(opened, 0, "{}", std::io::Error::last_os_error());
             (OwnedFd::from_raw_fd(ours), OwnedFd::from_raw_fd(theirs))
         };
@@ -37,7 +44,7 @@ impl Terminal {
         // SAFETY: both calls are allowed between fork and exec. They make the terminal the program's
         // controlling terminal.
         unsafe {
-            command.pre_exec(|| match libc::setsid() < 0 || libc::ioctl(0, libc::TIOCSCTTY, 0) < 0 {
+            command.pre_exec(|| match libc::setsid() < 0 || libc::ioctl(0, libc::TIOCSCTTY as _, 0) < 0 {
                 true => Err(std::io::Error::last_os_error()),
                 false => Ok(()),
             });

@@ -84,7 +84,9 @@ async fn a_graph_is_read_in_pages_at_one_snapshot() {
         person(id: "p01") { first_name knows { totalCount edges { since from node { age knowsIn { totalCount } } } } }
         vertex(id: "p00") { out(type: "likes") { nodes { __typename id properties } edges { node { ... on Person { age } } } } }
         robot: person(id: "robot") { id }
-        absent: vertex(id: 7) { id }
+        absent: vertex(id: 7) { id @skip(if: true) }
+        empty: vertex(id: "p00") { label @include(if: false) }
+        vertices(first: 2) { nodes { id @skip(if: true) } }
     }"#;
     let edge = json!({ "since": null, "from": "p01", "node": { "age": 0, "knowsIn": { "totalCount": 2 } } });
     let robot = json!({ "__typename": "OtherVertex", "id": "robot", "properties": {} });
@@ -93,6 +95,8 @@ async fn a_graph_is_read_in_pages_at_one_snapshot() {
         "vertex": { "out": { "nodes": [robot], "edges": [{ "node": {} }] } },
         "robot": null,
         "absent": null,
+        "empty": {},
+        "vertices": { "nodes": [{}, {}] },
     });
     assert_eq!(data(&http, "social", query).await, expected);
 

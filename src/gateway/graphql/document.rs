@@ -2,17 +2,20 @@
 //!
 //! The library has limits of its own, but checks them after steps that a short query can make arbitrarily expensive: its
 //! parser recurses for every bracket, and its validation expands every fragment.
+//!
+//! This module also makes up for two gaps in the library. It merges fields that conflict across fragments, and it
+//! returns null for an object of which no field is selected.
 
 use std::collections::BTreeSet;
 
 use async_graphql::parser::types::{
-    BaseType, Directive, ExecutableDocument, Field, OperationDefinition, OperationType, Selection,
-    SelectionSet,
+    BaseType, Directive, DocumentOperations, ExecutableDocument, Field, OperationDefinition, OperationType,
+    Selection, SelectionSet, TypeCondition,
 };
 use async_graphql::{Name, Pos, Positioned, ServerError, Value, Variables};
 
 use crate::failure::Failure;
-use crate::governor::{CONCURRENCY, DEPTH_MAX, FUTURE_BYTES, value_bytes};
+use crate::governor::{CONCURRENCY, DEPTH_MAX, FUTURE_BYTES, PLACEHOLDER, value_bytes};
 
 /// The maximum size of a query, and of its variables as JSON.
 pub const TEXT_MAX_BYTES: usize = 64 << 10;
@@ -33,6 +36,8 @@ const ARGUMENTS_MAX: usize = 8;
 const ARGUMENTS_MAX_BYTES: usize = 2 << 20;
 /// The fields that hold the items of a page. The generated API has no other fields with these names.
 pub const LISTS: [&str; 2] = ["nodes", "edges"];
+/// The interface of all vertices. Every other type of the generated API that has fields is an object type.
+pub const VERTEX: &str = "Vertex";
 
 /// A query that is within the limits.
 pub struct Document {
@@ -47,13 +52,17 @@ pub struct Document {
 
 /// Where a selection is in its operation.
 #[derive(Clone, Copy)]
-struct Level {
+struct Level<'d> {
     depth: usize,
     nesting: usize,
     /// The maximum number of objects to which the selection applies.
     objects: u64,
     /// The page size of the enclosing field.
     first: u64,
+    /// The index of the enclosing field in [`Walk::fields`].
+    parent: Option<usize>,
+    /// The object type to which fragments restrict the selection.
+    only_on: Option<&'d Name>,
 }
 
 struct Walk<'d> {
@@ -64,6 +73,8 @@ struct Walk<'d> {
     argument_bytes: usize,
     cost: u64,
     keys: Vec<Name>,
+    /// The fields of the current operation so far, with its fragments expanded.
+    fields: Vec<(&'d Positioned<Field>, Level<'d>)>,
 }
 
 impl Document {
@@ -73,7 +84,7 @@ impl Document {
         mut variables: Variables,
     ) -> Result<Document, ServerError> {
         check_brackets(text.as_bytes())?;
-        let parsed = async_graphql::parser::parse_query(text)?;
+        let mut parsed = async_graphql::parser::parse_query(text)?;
         let chosen = choose(&parsed, operation)?;
         // The library does not apply the defaults to `@skip` and `@include`.
         for definition in &chosen.node.variable_definitions {
@@ -92,6 +103,7 @@ impl Document {
             argument_bytes: 0,
             cost: 0,
             keys: Vec::new(),
+            fields: Vec::new(),
         };
         // The library validates all operations, but only the chosen one has a cost.
         for (_, other) in parsed.operations.iter().filter(|(_, other)| other.pos != chosen.pos) {
@@ -111,7 +123,56 @@ impl Document {
             return Err(Failure::TooLarge(message).at(chosen.pos));
         }
         let working_bytes = CONCURRENCY * (selections * FUTURE_BYTES + argument_bytes);
+        let operations = match &mut parsed.operations {
+            DocumentOperations::Single(operation) => vec![operation],
+            DocumentOperations::Multiple(operations) => operations.values_mut().collect(),
+        };
+        let sets = operations.into_iter().map(|operation| &mut operation.node.selection_set);
+        for set in sets.chain(parsed.fragments.values_mut().map(|fragment| &mut fragment.node.selection_set))
+        {
+            add_placeholders(&mut set.node);
+        }
         Ok(Document { parsed, variables, working_bytes, keys })
+    }
+}
+
+/// Selects a [`PLACEHOLDER`] in each object for which directives or type conditions could leave no field.
+fn add_placeholders(set: &mut SelectionSet) {
+    let is_certain = |selection: &Positioned<Selection>| matches!(&selection.node, Selection::Field(field) if field.node.directives.is_empty());
+    for selection in &mut set.items {
+        let at = selection.pos;
+        match &mut selection.node {
+            Selection::Field(field) => {
+                let inner = &mut field.node.selection_set.node;
+                add_placeholders(inner);
+                if !inner.items.is_empty() && !inner.items.iter().any(is_certain) {
+                    let placeholder = Field {
+                        alias: Some(Positioned::new(Name::new(PLACEHOLDER), at)),
+                        name: Positioned::new(Name::new("__typename"), at),
+                        arguments: Vec::new(),
+                        directives: Vec::new(),
+                        selection_set: Positioned::new(SelectionSet::default(), at),
+                    };
+                    inner.items.push(Positioned::new(Selection::Field(Positioned::new(placeholder, at)), at));
+                }
+            }
+            Selection::InlineFragment(inline) => add_placeholders(&mut inline.node.selection_set.node),
+            Selection::FragmentSpread(_) => {}
+        }
+    }
+}
+
+fn is_same_call(one: &Field, other: &Field) -> bool {
+    one.name.node == other.name.node
+        && one.arguments.len() == other.arguments.len()
+        && one.arguments.iter().all(|(name, value)| other.get_argument(&name.node) == Some(value))
+}
+
+impl<'d> Level<'d> {
+    /// The level inside a fragment.
+    fn on(self, condition: Option<&'d Positioned<TypeCondition>>) -> Level<'d> {
+        let object_type = condition.map(|it| &it.node.on.node).filter(|name| name.as_str() != VERTEX);
+        Level { only_on: object_type.or(self.only_on), ..self }
     }
 }
 
@@ -191,7 +252,9 @@ impl<'d> Walk<'d> {
             return Err(Failure::Invalid("no argument takes a list".to_owned()).at(list.pos));
         }
         self.count(variable_definitions.len(), directives, operation.pos)?;
-        self.selection_set(&selection_set.node, Level { depth: 1, nesting: 1, objects: 1, first: 1 })
+        self.fields.clear();
+        let root = Level { depth: 1, nesting: 1, objects: 1, first: 1, parent: None, only_on: None };
+        self.selection_set(&selection_set.node, root)
     }
 
     fn count(
@@ -229,7 +292,7 @@ impl<'d> Walk<'d> {
         Ok(())
     }
 
-    fn selection_set(&mut self, set: &'d SelectionSet, level: Level) -> Result<(), ServerError> {
+    fn selection_set(&mut self, set: &'d SelectionSet, level: Level<'d>) -> Result<(), ServerError> {
         let nested = Level { nesting: level.nesting + 1, ..level };
         for selection in &set.items {
             if level.nesting > NESTING_MAX {
@@ -241,24 +304,59 @@ impl<'d> Walk<'d> {
             self.count(1, selection.node.directives(), selection.pos)?;
             match &selection.node {
                 Selection::Field(field) => self.field(field, nested)?,
-                Selection::InlineFragment(inline) => {
-                    self.selection_set(&inline.node.selection_set.node, nested)?
-                }
+                Selection::InlineFragment(inline) => self.selection_set(
+                    &inline.node.selection_set.node,
+                    nested.on(inline.node.type_condition.as_ref()),
+                )?,
                 Selection::FragmentSpread(spread) => {
                     // The library reports a fragment that is not defined.
                     let name = &spread.node.fragment_name.node;
                     let Some(fragment) = self.document.fragments.get(name) else { continue };
                     self.used_fragments.insert(name);
                     self.count(0, &fragment.node.directives, fragment.pos)?;
-                    self.selection_set(&fragment.node.selection_set.node, nested)?;
+                    self.selection_set(
+                        &fragment.node.selection_set.node,
+                        nested.on(Some(&fragment.node.type_condition)),
+                    )?;
                 }
             }
         }
         Ok(())
     }
 
-    fn field(&mut self, field: &'d Positioned<Field>, level: Level) -> Result<(), ServerError> {
-        let (position, field) = (field.pos, &field.node);
+    /// Whether two of the fields can have the same path in a response.
+    fn overlap(&self, one: usize, other: usize) -> bool {
+        let ((field, level), (other_field, other_level)) = (self.fields[one], self.fields[other]);
+        level.depth == other_level.depth
+            && field.node.response_key().node == other_field.node.response_key().node
+            && level.only_on.zip(other_level.only_on).is_none_or(|(one, other)| one == other)
+            && level
+                .parent
+                .zip(other_level.parent)
+                .is_none_or(|(one, other)| one == other || self.overlap(one, other))
+    }
+
+    /// Records a field and returns its index. Fields with one path in the response are merged, so they must have the same
+    /// name and arguments (GraphQL specification, 5.3.2).
+    fn add_field(&mut self, field: &'d Positioned<Field>, level: Level<'d>) -> Result<usize, ServerError> {
+        let index = self.fields.len();
+        self.fields.push((field, level));
+        let conflicts = |other: usize| {
+            self.overlap(index, other) && !is_same_call(&field.node, &self.fields[other].0.node)
+        };
+        if (0..index).any(conflicts) {
+            let message = format!(
+                "two fields named `{}` conflict, because they select different fields or have different arguments; give one \
+                 of them another alias",
+                field.node.response_key().node
+            );
+            return Err(Failure::Invalid(message).at(field.pos));
+        }
+        Ok(index)
+    }
+
+    fn field(&mut self, selected: &'d Positioned<Field>, level: Level<'d>) -> Result<(), ServerError> {
+        let (position, field) = (selected.pos, &selected.node);
         if level.depth > DEPTH_MAX {
             return Err(
                 Failure::TooLarge(format!("the query has a depth of more than {DEPTH_MAX}")).at(position)
@@ -274,6 +372,7 @@ impl<'d> Walk<'d> {
             let value = argument.node.clone().into_const_with(|name| self.expand(&name, position))?;
             self.measure(&value, position)?;
         }
+        let parent = Some(self.add_field(selected, level)?);
         self.cost = self.cost.saturating_add(level.objects);
         if level.depth == 1 {
             self.keys.push(field.response_key().node.clone());
@@ -291,7 +390,7 @@ impl<'d> Walk<'d> {
         let objects = level.objects.saturating_mul(items);
         self.selection_set(
             &field.selection_set.node,
-            Level { depth: level.depth + 1, objects, first, ..level },
+            Level { depth: level.depth + 1, objects, first, parent, only_on: None, ..level },
         )
     }
 }

@@ -7,7 +7,7 @@ use async_graphql::{ServerError, Value, Variables};
 use crate::document::{Document, NESTING_MAX, TEXT_MAX_BYTES};
 use crate::failure::{self, Failure};
 use crate::generate::{generate, memory_bytes};
-use crate::governor::{Governor, Hook, MEMORY_MAX_BYTES};
+use crate::governor::{Governor, Hook, MEMORY_MAX_BYTES, remove_placeholder};
 use crate::source::Source;
 use nodenomad_client::Client;
 use nodenomad_graph::{GraphError, parse_json};
@@ -93,6 +93,8 @@ async fn run(
     // The library lists the top-level fields in the order in which they finish.
     let mut data = if let Value::Object(data) = response.data { data } else { <_>::default() };
     data.sort_by_cached_key(|key, _| keys.iter().position(|other| other == key));
+    // `__schema` and `__type` bypass the governor.
+    data.values_mut().for_each(remove_placeholder);
     let mut text = b"{\"data\":".to_vec();
     serde_json::to_writer(&mut text, &Value::Object(data)).expect("a response is serializable");
     text.push(b'}');

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use serde_json::Value as Json;
 
-use crate::document::{PAGE_DEFAULT, PAGE_MAX};
+use crate::document::{PAGE_DEFAULT, PAGE_MAX, VERTEX};
 use crate::failure::Failure;
 use crate::source::{Condition, EdgeList, Link, Node, Page, Source, Window};
 use nodenomad_graph::Direction;
@@ -19,7 +19,6 @@ use nodenomad_schema::{JsonType, Shape};
 
 pub const JSON: &str = "JSON";
 pub const LONG: &str = "Long";
-pub const VERTEX: &str = "Vertex";
 pub const OTHER_VERTEX: &str = "OtherVertex";
 pub const PAGE_INFO: &str = "PageInfo";
 

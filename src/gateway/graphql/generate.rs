@@ -10,8 +10,8 @@ use async_graphql::dynamic::{
     Field, Interface, InterfaceField, Object, Scalar, SchemaBuilder, Type, TypeRef,
 };
 
-use crate::document::LISTS;
-use crate::fields::{self, JSON, LONG, NodeType, OTHER_VERTEX, PAGE_INFO, VERTEX};
+use crate::document::{LISTS, VERTEX};
+use crate::fields::{self, JSON, LONG, NodeType, OTHER_VERTEX, PAGE_INFO};
 use crate::names::{Namespace, pascal_case};
 use nodenomad_graph::Direction;
 use nodenomad_schema::{EdgeType, GraphSchema, Layout, Schema, Shape};

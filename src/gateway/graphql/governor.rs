@@ -24,6 +24,8 @@ pub const PAGE_MAX_BYTES: usize = 16 << 20;
 pub const CONCURRENCY: usize = 4;
 /// The approximate size of the library's future for one field or list item.
 pub const FUTURE_BYTES: usize = 1024;
+/// The alias of a field that keeps the library from turning an object without fields into null. No query can use it.
+pub const PLACEHOLDER: &str = "";
 /// A read is repeated with the next of these budgets if it needs more, so that a small read reserves little.
 const READ_BUDGETS: [usize; 3] = [512 << 10, 4 << 20, PAGE_MAX_BYTES];
 /// A page from a shard comes on top of the budget of a read.
@@ -140,7 +142,6 @@ impl Governor {
         next: NextResolve<'_>,
     ) -> ServerResult<Option<Value>> {
         let (position, is_leaf) = (info.field.name.pos, info.field.selection_set.node.items.is_empty());
-        let is_introspection = info.is_for_introspection;
         let _permit = match info.path_node.segment {
             QueryPathSegment::Index(_) => {
                 let lists =
@@ -150,19 +151,26 @@ impl Governor {
             QueryPathSegment::Name(_) => None,
         };
         let mut value = next.run(context, info).await?;
+        if !is_leaf {
+            value.iter_mut().for_each(remove_placeholder);
+        }
         let bytes = match &value {
             Some(value) if is_leaf => value_bytes(value),
             // The values of the fields have been counted.
-            Some(Value::Object(fields)) => fields.keys().map(|key| VALUE_BYTES + key.len()).sum(),
-            // The library returns null for an object of which no field is selected, as when no fragment matches.
-            Some(Value::Null) if !is_introspection => {
-                value = Some(Value::Object(<_>::default()));
-                VALUE_BYTES
+            Some(Value::Object(fields)) => {
+                fields.keys().map(|key| VALUE_BYTES + key.len()).sum::<usize>().max(VALUE_BYTES)
             }
             _ => 0,
         };
         self.charge(bytes).await.map_err(|failure| failure.at(position))?;
         Ok(value)
+    }
+}
+
+/// Removes the [`PLACEHOLDER`] from the value of a field that has a selection.
+pub fn remove_placeholder(value: &mut Value) {
+    if let Value::Object(fields) = value {
+        fields.shift_remove(PLACEHOLDER);
     }
 }
 

@@ -163,6 +163,41 @@ async fn wrong_queries_are_refused_by_name() {
 }
 
 #[tokio::test]
+async fn fields_with_one_path_must_be_the_same() {
+    let schema = social();
+    for text in [
+        r#"{ vertex(id: "a") { id } ...f } fragment f on Query { vertex(id: "b") { label } }"#,
+        r#"{ vertex(id: "a") { id } ... on Query { vertex(id: "b") { label } } }"#,
+        r#"{ vertex(id: "a") { x: id } vertex(id: "a") { x: label } }"#,
+        r#"{ vertex(id: "a") { ... on Vertex { x: id } ... on Person { x: age } } }"#,
+        "{ vertices { nodes { out(first: 1) { totalCount } } } vertices { nodes { out { totalCount } } } }",
+    ] {
+        assert_refused(&query(&schema, text).await, "invalid", "conflict");
+    }
+    for selection in [
+        "id ... on Person { id }",
+        r#"out(first: 1, type: "t") { totalCount } ... on City { out(type: "t", first: 1) { nodes { id } } }"#,
+        "... on Person { out(first: 1) { x: totalCount } } ... on City { out(first: 2) { x: totalCount } }",
+        "... on Person { out { nodes { x: label } } } ... on City { out { nodes { x: id } } }",
+    ] {
+        let text = format!(r#"{{ vertex(id: "a") @skip(if: true) {{ {selection} }} }}"#);
+        assert_eq!(query(&schema, &text).await, json!({ "data": {} }), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn an_object_without_selected_fields_is_not_null() {
+    let text = r#"{
+        __schema { queryType { name @skip(if: true) } mutationType { name @skip(if: true) } }
+        found: __type(name: "Person") { ...f }
+        absent: __type(name: "Nothing") { ...f }
+    } fragment f on __Type { name @include(if: false) }"#;
+    let expected =
+        json!({ "__schema": { "queryType": {}, "mutationType": null }, "found": {}, "absent": null });
+    assert_eq!(query(&social(), text).await["data"], expected);
+}
+
+#[tokio::test]
 async fn oversized_queries_are_refused() {
     let schema = social();
     let nested = |depth: usize| {

@@ -250,7 +250,9 @@ async fn beyond_loopback_only_probes_work_without_tls() {
     let own = String::from_utf8_lossy(&listed)
         .split_whitespace()
         .find_map(|it| it.parse().ok().filter(IpAddr::is_ipv4));
-    let Some(own) = own else { return eprintln!("skipped: this machine has only loopback addresses") };
+    let Some(own) = own else {
+        return crate::support::process::skip("address", "this machine has only loopback addresses");
+    };
     let cluster = single_with(&format!("--http {own}:0 --http-user admin"));
     let (advertised, secret) = (Http::anonymous(&cluster, 0), token(&cluster, "admin"));
     let anonymous = advertised.at_address((own, advertised.address.port()).into()).ready().await;

@@ -157,7 +157,7 @@ fn run_scenario(shards: usize, faults: &[Fault], partitions: &[Fault]) {
             run_with_faults(Cluster::in_namespaces(NODES, namespaces), shards, &[faults, partitions].concat())
         }
         Err(why) => {
-            eprintln!("NOT TESTED: network partitions; network namespaces are not available ({why})");
+            crate::support::skip("namespaces", &format!("network partitions need network namespaces: {why}"));
             run_with_faults(Cluster::new(NODES), shards, faults);
         }
     }

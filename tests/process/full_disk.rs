@@ -29,7 +29,7 @@ impl SmallFs {
         match mounted {
             Ok(output) if output.status.success() => Some(SmallFs(at.to_owned())),
             other => {
-                println!("skipped: a file system cannot be mounted here: {other:?}");
+                crate::support::skip("mount", &format!("a file system cannot be mounted: {other:?}"));
                 None
             }
         }

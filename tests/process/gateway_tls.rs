@@ -27,7 +27,7 @@ fn handshake(cluster: &Cluster, port: u16, ca_file: &str, options: &[&str]) -> O
 fn has_openssl() -> bool {
     let found = openssl(Path::new("."), &["version"]).is_some();
     if !found {
-        eprintln!("skipped: openssl is not installed");
+        crate::support::skip("openssl", "openssl is not installed");
     }
     found
 }

@@ -60,7 +60,7 @@ fn row_to_json(row: &StoredRow) -> Value {
 async fn the_python_reader_returns_the_same_rows() {
     let python = std::env::var("NODENOMAD_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     if !Command::new(&python).args(["-c", ZSTANDARD]).output().is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: {python} is not installed or lacks Zstandard");
+        crate::support::skip("python", &format!("{python} is not installed or lacks Zstandard"));
         return;
     }
     let root = env!("CARGO_MANIFEST_DIR");

@@ -8,9 +8,7 @@ use crate::support::commands::eventually;
 
 /// Runs `compare` with a connection to a node and one to Redis, unless Redis is not installed.
 pub(super) fn with_both(compare: impl FnOnce(&Cluster, [u16; 2])) {
-    let Some(redis) = RedisServer::start() else {
-        return eprintln!("skipped: Redis 7.2 is not installed");
-    };
+    let Some(redis) = RedisServer::start() else { return };
     let (cluster, port) = start_gateway("admin");
     compare(&cluster, [port, redis.1]);
 }

@@ -102,6 +102,7 @@ fn functions_are_loaded_called_listed_and_restored() {
 #[test]
 fn every_node_runs_the_acknowledged_library_even_after_a_crash() {
     let mut cluster = Cluster::start(3, "");
+    cluster.wait_until_healthy();
     let ports = [free_port(), free_port()];
     let start = |cluster: &mut Cluster, n: usize| {
         cluster.nodes[n].kill();
@@ -222,10 +223,7 @@ const COMMANDS: &str = "FCALL x 0|FCALL x y|FCALL f y|FCALL f -1|FCALL f 2 a|FCA
 
 #[test]
 fn functions_reply_as_in_redis() {
-    let Some(redis) = RedisServer::start() else {
-        eprintln!("skipped: Redis 7.2 is not installed");
-        return;
-    };
+    let Some(redis) = RedisServer::start() else { return };
     let (_cluster, port) = start_gateway("admin");
     let mut both = [RespConnection::open(port), RespConnection::open(redis.1)];
     for protocol in ["HELLO 2", "HELLO 3"] {

@@ -76,6 +76,7 @@ pub(super) fn restricted_user(
 /// Starts three nodes, of which the first two have gateways that deliver each other's messages.
 pub(super) fn two_gateways() -> (Cluster, [u16; 2]) {
     let (mut cluster, ports) = (Cluster::start(3, "m"), [free_port(), free_port()]);
+    cluster.wait_until_healthy();
     for (n, port) in ports.iter().enumerate() {
         assert_eq!(cluster.nodes[n].terminate(), Some(0));
         cluster.restart_all_with(&["--redis", &format!("127.0.0.1:{port}"), "--redis-user", "admin"]);
@@ -96,9 +97,7 @@ pub(super) fn two_gateways() -> (Cluster, [u16; 2]) {
 /// Runs `session` against a node and against Redis, and asserts that it returns the same lines. Does nothing if Redis
 /// is not installed.
 pub(super) fn assert_same_as_redis(session: impl Fn(u16) -> Vec<String>) {
-    let Some(redis) = RedisServer::start() else {
-        return eprintln!("skipped: Redis 7.2 is not installed");
-    };
+    let Some(redis) = RedisServer::start() else { return };
     let (_cluster, port) = start_gateway("admin");
     let (ours, theirs) = (session(port), session(redis.1));
     let differences = ours.iter().zip(&theirs).filter(|(ours, theirs)| ours != theirs);

@@ -185,6 +185,7 @@ fn messages_of_a_script_are_published_on_commit() {
 #[test]
 fn a_loaded_script_is_known_on_all_nodes() {
     let mut cluster = Cluster::start(3, "");
+    cluster.wait_until_healthy();
     let ports = [free_port(), free_port()];
     for (n, port) in ports.iter().enumerate() {
         assert_eq!(cluster.nodes[n].terminate(), Some(0));
@@ -245,10 +246,7 @@ fn has_replacement_character(ours: &str) -> bool {
 
 #[test]
 fn random_programs_reply_as_in_redis() {
-    let Some(redis) = RedisServer::start() else {
-        eprintln!("skipped: Redis 7.2 is not installed");
-        return;
-    };
+    let Some(redis) = RedisServer::start() else { return };
     let (_cluster, port) = start_gateway("admin");
     let mut both = [RespConnection::open(port), RespConnection::open(redis.1)];
     let seeds = match std::env::var("NODENOMAD_REDIS_SEED") {

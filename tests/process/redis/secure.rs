@@ -21,7 +21,7 @@ use crate::support::Cluster;
 fn start_public_gateway(args: &[&str]) -> Option<(Cluster, SocketAddr)> {
     let everywhere: IpAddr = "0.0.0.0".parse().unwrap();
     let Some(own) = interfaces::reachable(everywhere).unwrap().into_iter().next() else {
-        eprintln!("skipped: this machine has only a loopback address");
+        crate::support::skip("address", "this machine has only loopback addresses");
         return None;
     };
     let (mut cluster, port) = (Cluster::new(1), free_port());
@@ -110,7 +110,7 @@ fn remote_clients_need_tls_and_unauthenticated_commands_are_limited() {
 fn openssl_verifies_the_address_that_the_client_used() {
     let Some((cluster, at)) = start_public_gateway(&[]) else { return };
     if Command::new("openssl").arg("version").stdout(Stdio::null()).status().is_err() {
-        return eprintln!("skipped: openssl is not installed");
+        return crate::support::skip("openssl", "openssl is not installed");
     }
     let ca = cluster.dir().join("ca.pem");
     std::fs::write(&ca, cluster.nomad(&["cert", "ca"])).unwrap();

@@ -74,7 +74,7 @@ fn redis_cli(port: u16) -> Option<Command> {
     let server = std::env::var("NODENOMAD_REDIS_SERVER").unwrap_or_else(|_| "redis-server".to_owned());
     let program = PathBuf::from(server).with_file_name("redis-cli");
     if Command::new(&program).arg("--version").stdout(Stdio::null()).status().is_err() {
-        eprintln!("skipped: redis-cli is not installed");
+        crate::support::skip("redis", "redis-cli is not installed");
         return None;
     }
     let mut command = Command::new(program);
@@ -171,7 +171,7 @@ fn connections_beyond_the_limit_are_refused_with_an_error() {
     // This process needs as many file descriptors as the node.
     let needed = per_address as u64 + 1000;
     if raise_open_file_limit().is_none_or(|max| max < needed) {
-        return eprintln!("skipped: cannot open {needed} files");
+        return crate::support::skip("files", &format!("cannot open {needed} files"));
     }
     let (_cluster, port) = start_gateway("admin");
     let mut connections: Vec<RespConnection> = (0..per_address).map(|_| RespConnection::open(port)).collect();

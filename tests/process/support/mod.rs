@@ -4,6 +4,7 @@
 
 pub mod commands;
 pub mod namespaces;
+mod skip;
 pub mod terminal;
 pub mod writers;
 
@@ -23,9 +24,12 @@ use nodenomad::cmd::cluster::session;
 use nodenomad::model::id::{ReplicaId, ShardId};
 use tempfile::TempDir;
 
+pub use skip::skip;
+
 /// The executable under test.
 pub const NOMAD: &str = env!("CARGO_BIN_EXE_nomad");
-/// If set, clusters run this executable instead. Benchmarks use it to measure another build.
+/// The executable that clusters run, by default `NODENOMAD_TEST_EXECUTABLE` or else [`NOMAD`]. Benchmarks set it to
+/// measure another build, and the variable shows whether a regression test fails on an earlier release.
 pub static PROGRAM_OVERRIDE: OnceLock<String> = OnceLock::new();
 /// Held by the tests that saturate the processors or depend on timing, so that no two of them overlap.
 pub static LOAD_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -66,22 +70,23 @@ pub struct Cluster {
 }
 
 fn program() -> &'static str {
-    PROGRAM_OVERRIDE.get().map_or(NOMAD, String::as_str)
+    PROGRAM_OVERRIDE
+        .get_or_init(|| std::env::var("NODENOMAD_TEST_EXECUTABLE").unwrap_or_else(|_| NOMAD.to_owned()))
 }
 
-/// Starts the Redis server for a comparison, without persistence. Returns it with its port, or `None` if it is not
-/// installed or is older than 7.2, whose replies the gateway follows.
+/// Starts the Redis server for a comparison, without persistence. Returns it with its port. Skips the test if Redis
+/// 7.2, whose replies the gateway follows, is not installed.
 pub fn start_redis_server() -> Option<(Child, u16)> {
     let program = std::env::var("NODENOMAD_REDIS_SERVER").unwrap_or_else(|_| "redis-server".to_owned());
-    let banner = String::from_utf8(Command::new(&program).arg("--version").output().ok()?.stdout).ok()?;
-    let version: Vec<u32> =
-        banner.split_once(" v=")?.1.split('.').map_while(|part| part.parse().ok()).collect();
-    if version[..] < [7, 2][..] {
+    let banner =
+        Command::new(&program).arg("--version").output().map(|output| output.stdout).unwrap_or_default();
+    if !String::from_utf8_lossy(&banner).contains(" v=7.2.") {
+        skip("redis", "Redis 7.2 is not installed");
         return None;
     }
     let (mut command, port) = (Command::new(&program), free_port());
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
-    Some((command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?, port))
+    Some((command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(), port))
 }
 
 /// Returns a port that is free for TCP and UDP. Unlike a port from a bind to port 0, it stays free until its server
@@ -351,6 +356,11 @@ impl Cluster {
         let client = cluster.client().await;
         cluster.wait_until_replicated(&client, count).await;
         (cluster, client)
+    }
+
+    /// Waits until every node is up, and every shard has a leader and all its voters.
+    pub fn wait_until_healthy(&self) {
+        commands::eventually(|| self.nomad_with(&["status"], b"").0 == Some(0));
     }
 
     /// Chooses a free port for the first start of every node, by writing its `node.json`. Returns the addresses.

@@ -259,6 +259,7 @@ fn moves_and_listings_are_atomic_across_nodes() {
     const TAKE_SLOT: &str =
         "if\t#redis.call('keys','slot/*')<5\tthen\tredis.call('set',KEYS[1],1)\treturn\t1\tend\treturn\t0";
     let mut cluster = Cluster::start(3, "");
+    cluster.wait_until_healthy();
     let ports = [free_port(), free_port()];
     for (n, port) in ports.iter().enumerate() {
         assert_eq!(cluster.nodes[n].terminate(), Some(0));

@@ -5,8 +5,8 @@
 //! explains how. Backpressure limits memory to one page or one transaction per shard, because nothing more is
 //! requested until that has been consumed.
 //!
-//! A watch does not delay garbage collection. A consumer that pauses for longer than the retained history
-//! gets [`Error::TooOld`], so changes are never skipped silently.
+//! A watch that is polled stays within seconds of the newest write to its shards, whichever key that wrote. A consumer
+//! that pauses for longer than the retained history gets [`Error::TooOld`], so changes are never skipped silently.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -42,6 +42,11 @@ const PROBE_AFTER_MS: (u64, u64) = (2000, 3000);
 const RESOLVE_INTERVAL: Duration = Duration::from_micros(250);
 /// Range of the random delay after a long poll that returned early with no changes, in milliseconds.
 const EMPTY_POLL_DELAY_MS: (u64, u64) = (100, 300);
+/// An empty page that advances the position by this many milliseconds is progress, and needs no delay.
+const PROGRESS_MIN_MS: u64 = 1000;
+/// A part is asked to catch up when another part is this many milliseconds ahead. The watch resumes from its slowest
+/// part, and a busy shard would soon discard the history since then.
+const PART_LAG_MAX_MS: u64 = 5000;
 
 /// A stream of all changes in a key range. Each item holds the changes with one timestamp, which come from
 /// one write or one transaction.
@@ -251,10 +256,15 @@ impl WatchState {
     fn poll_parts(&mut self) -> bool {
         let can_resolve = Instant::now() >= self.next_resolve_at;
         let mut is_behind = false;
+        let newest =
+            (0..self.merger.parts()).map(|part| self.merger.resolved(part)).max().unwrap_or_default();
         for part in 0..self.merger.parts() {
             let PendingRequests { long_poll, resolves } = self.pending[part];
             let needed = match self.end {
-                None => self.merger.timestamp_to_resolve(part),
+                None => self.merger.timestamp_to_resolve(part).or_else(|| {
+                    let lags = self.merger.resolved(part).ms() + PART_LAG_MAX_MS < newest.ms();
+                    (lags && !self.merger.is_ahead(part)).then_some(newest)
+                }),
                 Some(end) => (self.merger.resolved(part) < end && !self.merger.is_ahead(part)).then_some(end),
             };
             match needed {
@@ -347,7 +357,8 @@ impl Cluster {
                     let rest = rest.transpose().map_err(|_| unexpected_response(node))?;
                     let page = decode_page(node, response, &query)?;
                     let is_early = page.changes.is_empty() && begin.elapsed() < LONG_POLL_TIMEOUT / 4;
-                    if is_early && query.resolve_upto.is_none() {
+                    let has_advanced = page.settled.ms() >= query.after.ms() + PROGRESS_MIN_MS;
+                    if is_early && !has_advanced && query.resolve_upto.is_none() {
                         sleep(Duration::from_millis(
                             self.rng.between(EMPTY_POLL_DELAY_MS.0, EMPTY_POLL_DELAY_MS.1),
                         ))

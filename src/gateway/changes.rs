@@ -51,6 +51,9 @@ pub const WIDE_FEED_POLLS_MAX: usize = 128;
 pub const CATCH_UPS_MAX: usize = 32;
 /// How often a stream reports its progress.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
+/// How often a stream without changes reports its progress while that advances. A busy shard keeps only 30 s of
+/// history, and a client needs most of that time to reconnect.
+const ADVANCING_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The feeds of one node.
 pub(super) struct ChangeHub {
@@ -218,10 +221,14 @@ impl ChangeStream {
                 Ok(()) = self.access_changes.changed() => {}
             }
         };
-        let _ = timeout_at(self.next_progress_at, woken).await;
+        let until = self.next_progress_at.min(Instant::now() + ADVANCING_PROGRESS_INTERVAL);
+        let is_quiet = timeout_at(until, woken).await.is_err();
         if let Some(position) = self.feed.as_ref().map(|feed| feed.position())
             && self.queue.is_empty_after(self.position)
         {
+            if is_quiet && position > self.position {
+                self.next_progress_at = until;
+            }
             self.position = self.position.max(position);
             self.delivered = self.position;
         }

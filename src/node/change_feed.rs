@@ -7,6 +7,9 @@
 //! A response is sent as soon as there is a change to report, and a request for idle keys causes no work. The
 //! resolved timestamp is nevertheless advanced to the present from time to time. A watcher of an idle shard
 //! therefore never falls behind the retained history, and it notices when this node is no longer the leader.
+//!
+//! Writes to other keys advance the shard's garbage collection, so they end a request too, with an empty page, once its
+//! position is a few seconds old. Until then the request keeps the history after its position.
 
 use std::time::Duration;
 
@@ -26,6 +29,9 @@ use super::txn::TxnCoordinator;
 
 /// If the resolved timestamp is older than this when a request times out, it is advanced to the present.
 const RESOLVED_LAG_MAX_MS: u64 = 25_000;
+/// A request ends when the shard applies a write that is this much later than the request's position. It is well
+/// below the history that a busy shard keeps.
+const POSITION_LAG_MAX_MS: u64 = 3_000;
 
 /// A request for the changes to a key range.
 #[derive(Clone, Debug)]
@@ -46,6 +52,8 @@ enum WakeReason {
     Changed(Timestamp),
     /// A key's TTL may have expired.
     Expired(Timestamp),
+    /// Writes to other keys have passed this timestamp.
+    Overtaken(Timestamp),
     TimedOut,
 }
 
@@ -62,6 +70,8 @@ impl ChangeFeedServer<'_> {
     /// Fails for the same reasons as a read.
     pub async fn changes(&self, replica: &Replica, request: &ChangeRequest) -> Result<ChangePage, ReadError> {
         let ChangeRequest { range, after, resolve_upto, wait } = request;
+        let _position = replica.store.register_feed_position(*after);
+        let overtaken_at = Timestamp(after.0.saturating_add(Timestamp::from_ms(POSITION_LAG_MAX_MS).0));
         if let Some(upto) = resolve_upto.filter(|upto| *upto > replica.resolved_upto(range)) {
             self.resolve(replica, range, upto).await?;
         }
@@ -89,6 +99,7 @@ impl ChangeFeedServer<'_> {
                     entry = listener.woken() => WakeReason::Changed(entry),
                     end = self.wait_until(next_expiry) => WakeReason::Expired(end),
                     () = sleep_until(until) => WakeReason::TimedOut,
+                    stamp = self.wait_for_write(replica, overtaken_at) => WakeReason::Overtaken(stamp),
                 }
             };
             // A leader without a quorum would not learn of new changes.
@@ -96,6 +107,13 @@ impl ChangeFeedServer<'_> {
             match woken.ok_or(ConfirmError::NotLeader { node: None })? {
                 WakeReason::Changed(entry) => from = entry,
                 WakeReason::Expired(end) => self.resolve(replica, range, end).await?,
+                WakeReason::Overtaken(stamp) => {
+                    // A lock on one of the keys holds the resolved timestamp back.
+                    if replica.resolved_upto(range) < overtaken_at {
+                        self.resolve(replica, range, stamp).await?;
+                    }
+                    return replica.changes(range, after, from).await;
+                }
                 WakeReason::TimedOut => {
                     if replica.resolved_upto(range).ms() + RESOLVED_LAG_MAX_MS < self.clock.peek().ms() {
                         self.resolve(replica, range, self.clock.now()).await?;
@@ -121,6 +139,17 @@ impl ChangeFeedServer<'_> {
         let request = ReadRequest { consistency: Consistency::Linearizable, at, seen: Timestamp::ZERO };
         let attempt = |_| replica.resolve_changes(range, upto).boxed();
         self.transactions.read_resolving_locks(replica, request, attempt).await
+    }
+
+    /// Waits until the shard has applied a write at or after `time`, and returns the timestamp of its newest write.
+    async fn wait_for_write(&self, replica: &Replica, time: Timestamp) -> Timestamp {
+        // Sleeping first spares a busy shard from waking every request for every entry.
+        self.wait_until(Some(time)).await;
+        let newest = replica.applied().wait_for(|applied| applied.stamp >= time).await.map(|it| it.stamp);
+        match newest {
+            Ok(stamp) => stamp,
+            Err(_) => std::future::pending().await,
+        }
     }
 
     /// Waits until the clock reaches `time`, and returns it. With `None`, waits forever.

@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use nodenomad_client::{Cas, Change, ChangeKind, ChangeSet, Client, Error, PENDING_WATCHES_MAX, PutOptions};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_node::serve::WATCHERS_MAX;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -189,6 +190,40 @@ fn watch_of_a_quiet_key_outlasts_retention_and_delivers_promptly() {
         assert!(begin.elapsed() < Duration::from_millis(500), "{:?}", begin.elapsed());
         let kind = ChangeKind::Put { value: "yes".into(), expires_at_ms: None };
         assert_eq!(set, ChangeSet { stamp, changes: vec![Change { key, stamp, kind }] });
+    });
+}
+
+/// The shard's cache of changes holds none of the writes, so the watches depend on the retained history.
+#[test]
+fn watches_of_quiet_keys_keep_up_with_a_busy_shard() {
+    for_seeds("watches_of_quiet_keys_keep_up_with_a_busy_shard", [1], |world| async move {
+        arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::ChangeCacheBytes, 1));
+        let client = world.start_single_node().await;
+        world.configure(&client, "retention_ms", "10000").await;
+        let quiet = Key::from_name(b"b").unwrap();
+        // The second range also spans idle shards.
+        let ranges = [KeyRange::of(&quiet), KeyRange::new(quiet, None).within_keyspace()];
+        let mut watches = Vec::new();
+        for range in &ranges {
+            watches.push(client.watch(range.clone(), None).await.unwrap());
+        }
+        // The first write ends an idle period that is longer than the retention.
+        for pause_s in [20].into_iter().chain([1; 35]) {
+            let next = futures_util::future::select_all(watches.iter_mut().map(|watch| watch.next()));
+            if let Ok((item, n, _)) = timeout(Duration::from_secs(pause_s), next).await {
+                panic!("watch {n} returned {item:?}");
+            }
+            client.put(b"a", "x").await.unwrap();
+        }
+        for (n, range) in ranges.into_iter().enumerate() {
+            let resumed = client.watch(range, Some(watches[n].progress())).await.unwrap();
+            watches.push(resumed);
+        }
+        let stamp = client.put(b"b", "x").await.unwrap();
+        for watch in &mut watches {
+            assert_eq!(watch.next().await.unwrap().unwrap().stamp, stamp);
+        }
+        disarm();
     });
 }
 

@@ -15,7 +15,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 
 /// How often a quiet feed publishes its position, and checks whether it still has streams.
-const IDLE_CHECK: Duration = Duration::from_secs(5);
+const IDLE_CHECK: Duration = Duration::from_secs(2);
 /// The maximum number of change sets that are distributed together.
 const BATCH_MAX: usize = 1024;
 /// The pause after a batch, for each distinct range. A batch costs one search per range, so many ranges get larger

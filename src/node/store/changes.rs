@@ -18,7 +18,7 @@ use nodenomad_net::fault::{Knob, knob};
 
 use super::engine::{EngineError, ReadSnapshot};
 use super::error::StoreError;
-use super::feed::{ChangeCache, ChangeListener, is_single_key};
+use super::feed::{ChangeCache, ChangeListener, FeedPosition, is_single_key};
 use super::handle::{ReadView, Store};
 use super::memtable::Memtable;
 use super::store_snapshot::{StoreSnapshot, has_expiries, has_newer};
@@ -164,6 +164,16 @@ impl Store {
     /// Registers a listener for the next change in `range`.
     pub fn listen(&self, range: &KeyRange) -> ChangeListener {
         self.shared.feed.listen(range)
+    }
+
+    /// Records that a request needs the changes after `after`, until the result is dropped.
+    pub fn register_feed_position(&self, after: Timestamp) -> FeedPosition {
+        self.shared.feed.register_position(after)
+    }
+
+    /// Returns the lowest registered position.
+    pub fn oldest_feed_position(&self) -> Option<Timestamp> {
+        self.shared.feed.oldest_position()
     }
 
     /// Looks `query` up in the change cache, and starts the cache if it is not active.

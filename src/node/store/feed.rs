@@ -68,6 +68,9 @@ pub(super) struct ChangeFeed {
 struct FeedState {
     cache: Option<ChangeCache>,
     waiters: Waiters,
+    /// The positions of the requests in progress, each with a unique number.
+    positions: BTreeSet<(Timestamp, u64)>,
+    next_position: u64,
 }
 
 /// Recent writes and expiry times, cached while the shard has listeners.
@@ -123,6 +126,12 @@ pub struct ChangeListener {
     wake: Arc<WakeSignal>,
 }
 
+/// The registered position of a request in progress. Dropping it unregisters the position.
+pub struct FeedPosition {
+    feed: Arc<ChangeFeed>,
+    entry: (Timestamp, u64),
+}
+
 impl ChangeFeed {
     pub fn new(budget: FeedBudget) -> Arc<ChangeFeed> {
         let state = Mutex::default();
@@ -166,7 +175,7 @@ impl ChangeFeed {
     /// listeners.
     pub fn record<'a>(&self, written: impl Iterator<Item = (Timestamp, &'a Key, &'a Version)>) {
         let mut state = self.state.lock();
-        let FeedState { cache: Some(cache), waiters } = &mut *state else { return };
+        let FeedState { cache: Some(cache), waiters, .. } = &mut *state else { return };
         if cache.last_query_at.elapsed() > IDLE_TIMEOUT {
             self.budget.used_bytes.fetch_sub(cache.bytes, Ordering::Relaxed);
             state.cache = None;
@@ -212,6 +221,24 @@ impl ChangeFeed {
         let wake = Arc::new(WakeSignal::default());
         let id = self.state.lock().waiters.add(range, &wake);
         ChangeListener { feed: self.clone(), id, range: range.clone(), wake }
+    }
+
+    pub fn register_position(self: &Arc<Self>, after: Timestamp) -> FeedPosition {
+        let mut state = self.state.lock();
+        state.next_position += 1;
+        let entry = (after, state.next_position);
+        state.positions.insert(entry);
+        FeedPosition { feed: self.clone(), entry }
+    }
+
+    pub fn oldest_position(&self) -> Option<Timestamp> {
+        self.state.lock().positions.first().map(|(after, _)| *after)
+    }
+}
+
+impl Drop for FeedPosition {
+    fn drop(&mut self) {
+        self.feed.state.lock().positions.remove(&self.entry);
     }
 }
 

@@ -1,5 +1,5 @@
 //! Computes the garbage collection watermark that a leader puts into its entries, from the retention rules
-//! ([`nodenomad_model::retention`]) and the holds of backups.
+//! ([`nodenomad_model::retention`]), the holds of backups, and the change feed requests in progress.
 
 use tokio::sync::watch;
 
@@ -9,6 +9,10 @@ use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_store::Store;
+
+/// How much history a change feed request can keep. It exceeds the age of the position of a watch on an idle shard, and
+/// stops a series of requests for old changes from preventing garbage collection.
+const FEED_POSITION_AGE_MAX_MS: u64 = 60_000;
 
 /// The cluster's current settings and holds.
 #[derive(Clone)]
@@ -29,6 +33,9 @@ impl HistoryRetention {
         };
         let expired = Timestamp::from_ms(now_ms.saturating_sub(retention_ms));
         let watermark = expired.max(store.overflow_watermark(now_ms, stats.live_bytes));
+        let oldest_kept = Timestamp::from_ms(now_ms.saturating_sub(FEED_POSITION_AGE_MAX_MS));
+        let watermark =
+            store.oldest_feed_position().map_or(watermark, |after| watermark.min(after.max(oldest_kept)));
         self.holds.borrow().limit_watermark(watermark, now_ms, stats.live_bytes, stats.history_bytes)
     }
 }

@@ -39,18 +39,20 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::memory::Budgets;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::wire::Transaction;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{KnownKeys, UserToken};
 use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::{Refusal, source_network};
+use nodenomad_net::wire::{CommitRequest, Failure, request};
 use nodenomad_node::audit::AuditCaller;
 use nodenomad_node::authentication::{AuthError, PresentedSecret};
 use nodenomad_node::http_metrics::HttpMetrics;
 use nodenomad_node::meta::authority;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::redis_metrics::RedisMetrics;
-use nodenomad_node::serve::{GatewayCaller, GatewayCredential};
+use nodenomad_node::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
 use nodenomad_node::server::NodeHandle;
 
 /// Shared by all gateways of one node. Cheap to clone.
@@ -372,6 +374,23 @@ impl Host {
     /// Signals every change of users, roles or credentials, and every expiry of a credential.
     pub fn access_changes(&self) -> watch::Receiver<Arc<KnownKeys>> {
         self.0.node.known.clone()
+    }
+
+    /// When the caller's user was created, which distinguishes it from an earlier user of the same name. 0 if there is
+    /// no such user.
+    pub fn user_created_at_ms(&self, caller: &Caller) -> u64 {
+        let access = &self.0.node.requests.view.current().access;
+        caller.name().and_then(|name| access.user(name)).map_or(0, |user| user.record.created_at_ms)
+    }
+
+    /// Authorizes a transaction as its commit would, for a gateway that may answer without sending it.
+    pub fn authorize_commit(&self, caller: &Caller, transaction: Transaction) -> Result<(), Failure> {
+        let commit = CommitRequest { transaction: Some(transaction), ..CommitRequest::default() };
+        self.0.node.requests.authorize(
+            caller.identity(),
+            ReadPurpose::ForCaller,
+            &request::Body::Commit(commit),
+        )
     }
 
     /// Watches all databases for the changes after a timestamp, or from now on.

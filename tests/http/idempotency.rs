@@ -78,6 +78,24 @@ async fn duplicates_take_effect_once_and_get_the_first_response() {
     let first = ann.put("/v1/kv?key=log/1").body("1").await.ok();
     assert_eq!(ann.put("/v1/kv?key=log/1").body("1").await.ok(), first);
 
+    // A recorded response needs the permission, and a new user of the same name has no records.
+    succeeds(&cluster, "role add reader read:b");
+    succeeds(&cluster, "user add bob --role reader");
+    let read = |bob: &Http| {
+        bob.post("/v1/txn")
+            .header("idempotency-key", "read")
+            .json(json!({ "then": [{ "get": { "key": "b" } }] }))
+    };
+    let bob = Http::user(&cluster, 0, "bob").await;
+    assert_eq!(read(&bob).await.ok()["results"][0]["row"]["value"], "1");
+    http.post("/v1/users/bob/roles").json(json!({ "revoke": ["reader"] })).await.ok();
+    eventually("the role is revoked", async || bob.get("/v1/kv?key=b").await.status == 403).await;
+    read(&bob).await.problem(403, "forbidden");
+    http.delete("/v1/users/bob").await.expect(204);
+    succeeds(&cluster, "user add bob --role reader");
+    http.put("/v1/kv?key=b").body("2").await.ok();
+    assert_eq!(read(&Http::user(&cluster, 0, "bob").await).await.ok()["results"][0]["row"]["value"], "2");
+
     let rows = http.get("/v1/range?keys_only=true").await.ok();
     let keys: Vec<_> = rows["rows"].as_array().unwrap().iter().map(|row| row["key"].as_str()).collect();
     assert_eq!(keys, ["b", "count", "large", "log/1"].map(Some), "the records are hidden");

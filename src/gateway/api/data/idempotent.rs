@@ -12,6 +12,8 @@
 //!
 //! - Requests with one key take effect at most once, and all get the first response: guarded by
 //!   `idempotency::duplicates_take_effect_once_and_get_the_first_response`.
+//! - A response is returned only to the user who obtained it, and only while that user is allowed to make the request:
+//!   guarded by `idempotency::duplicates_take_effect_once_and_get_the_first_response`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +29,7 @@ use crate::proto::{self, condition::Test, operation::Kind};
 use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
 use nodenomad_model::wire::{self, operation::Change};
 
 /// How long a record is kept.
@@ -51,6 +53,9 @@ struct Record {
     /// The increment failed because of an overflow, and not because the value is not a number.
     #[prost(bool, tag = "4")]
     overflow: bool,
+    /// When the user was created. Absent in the records of release 0.3.0.
+    #[prost(uint64, optional, tag = "5")]
+    user_created_at_ms: Option<u64>,
 }
 
 /// Applies one operation if its condition holds, at most once for `key`.
@@ -85,6 +90,12 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
         )));
     }
     let transaction = convert::transaction(&request)?;
+    // Every user can read its own records, so the lookup does not check the permissions that the request needs.
+    let relies_on = read_set(call, &request, false).await?;
+    call.host()
+        .authorize_commit(call.caller(), wire::Transaction { relies_on, ..transaction.clone() })
+        .map_err(|refusal| Problem::new(Code::Forbidden, CANNOT_COMMIT).because(refusal.message))?;
+    let user_created_at_ms = call.host().user_created_at_ms(call.caller());
     let record_key = Key::idempotency(call.caller().name().unwrap_or_default(), blake3::hash(key).as_bytes());
     let request_hash = blake3::hash(&request.encode_to_vec()).as_bytes().to_vec();
     let client = client_for(call, &request);
@@ -93,7 +104,7 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
     let (mut backoff, mut last_conflict) = (Backoff::new(call), None);
     loop {
         let now = read::snapshot(call, &ranges).await?;
-        if let Some(recorded) = lookup(&client, &record_key, now, &request_hash).await? {
+        if let Some(recorded) = lookup(&client, &record_key, now, &request_hash, user_created_at_ms).await? {
             return recorded;
         }
         // A duplicate may have caused the conflict, so the record is checked once more before it is reported.
@@ -105,7 +116,11 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
         let options = ReadOptions { at: Some(at), ..ReadOptions::default() };
         let rows =
             read::get_rows(call, &client, &keys, &options, memory_for).await.or_problem(CANNOT_COMMIT)?;
-        let record = Record { request_hash: request_hash.clone(), ..evaluate(&request, &rows) };
+        let record = Record {
+            request_hash: request_hash.clone(),
+            user_created_at_ms: Some(user_created_at_ms),
+            ..evaluate(&request, &rows)
+        };
         let writes: &[wire::Operation] = match &record.response {
             Some(response) if response.done => &transaction.then,
             Some(_) => &transaction.otherwise,
@@ -157,12 +172,13 @@ fn keys_to_read(request: &proto::TxnRequest) -> Result<Vec<Key>, Problem> {
         .collect()
 }
 
-/// Returns the recorded result for the request, if there is a record.
+/// Returns the recorded result for the request, if the user has a record.
 async fn lookup(
     client: &Client,
     key: &Key,
     at: Timestamp,
     request_hash: &[u8],
+    user_created_at_ms: u64,
 ) -> Result<Option<Result<proto::TxnResponse, Problem>>, Problem> {
     let found = client.snapshot(at).get_many(std::slice::from_ref(key)).await;
     let Some(row) = found.or_problem("cannot look up the Idempotency-Key")?.into_values().next().flatten()
@@ -172,6 +188,9 @@ async fn lookup(
     let record = Record::decode(row.value.value).map_err(|error| {
         Problem::new(Code::Internal, "the record of the Idempotency-Key is damaged").because(error)
     })?;
+    if !record.belongs_to(user_created_at_ms, row.value.stamp) {
+        return Ok(None);
+    }
     match record.request_hash == request_hash {
         true => Ok(Some(record.into_response(row.value.stamp))),
         false => Err(Problem::new(
@@ -220,6 +239,14 @@ fn evaluate(request: &proto::TxnRequest, rows: &BTreeMap<Key, Option<FoundRow>>)
 }
 
 impl Record {
+    /// Whether the record is from this user, and not from a removed user of the same name.
+    fn belongs_to(&self, user_created_at_ms: u64, committed_at: Timestamp) -> bool {
+        match self.user_created_at_ms {
+            Some(recorded) => recorded == user_created_at_ms,
+            None => committed_at.ms() + CLOCK_BOUND_MS >= user_created_at_ms,
+        }
+    }
+
     fn to_operation(&self, key: &Key) -> wire::Operation {
         let mut kept = self.clone();
         if let Some(response) = kept.response.as_mut().filter(|it| it.encoded_len() > RESULTS_KEPT_MAX_BYTES)

@@ -27,6 +27,7 @@ async fn a_value_has_validators_ranges_and_conditions() {
         (browser.get(path).header("range", "bytes=-3"), 206, "pt>"),
         (browser.get(path).header("range", "bytes=1-6").header("if-range", "\"1\""), 200, page),
         (browser.get(path).header("if-none-match", "\"1\""), 200, page),
+        (browser.get(path).header("range", "bytes=1-6").header("if-match", tag), 206, "script"),
     ] {
         let reply = request.await.expect(status);
         assert_eq!((reply.text(), reply.header("etag")), (body, tag));
@@ -52,6 +53,10 @@ async fn a_value_has_validators_ranges_and_conditions() {
         http.delete(path).header("if-match", tag).await.problem(412, "condition_failed")["current"],
         current
     );
+    http.get(path).header("range", "bytes=1-").header("if-match", tag).await.problem(412, "condition_failed");
+    http.put(path).header("content-range", "bytes 3-4/5").body("er").await.problem(400, "invalid");
+    let class = http.put("/v1/classes?prefix=/c/").json(json!({ "class": "persistent" }));
+    class.header("if-none-match", "*").await.problem(400, "invalid");
     assert_eq!(http.get(path).header("accept", "application/json").await.ok(), current);
     http.put(path).header("if-match", "yesterday").await.problem(400, "invalid");
     assert_eq!(http.delete(path).await.ok()["existed"], true);

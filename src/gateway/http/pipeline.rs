@@ -18,7 +18,7 @@ use super::options::HttpOptions;
 use super::origin::Origin;
 use super::rate_limit::RateLimiter;
 use super::sending::{Exchange, TrackedBody};
-use super::{respond, routes};
+use super::{respond, rest, routes};
 use nodenomad_api::call::{Authentication, TIMEOUT_DEFAULT, TIMEOUT_MAX, Via};
 use nodenomad_api::grpc::CONTENT_TYPE_GRPC;
 use nodenomad_api::{Call, Code, Problem};
@@ -161,6 +161,7 @@ impl Gateway {
         exchange.permit =
             Some(permit.map_err(|_| Problem::new(Code::Overloaded, "the node has too many open requests"))?);
         if !is_grpc {
+            rest::refuse_unsupported(&request.method, request.uri.path(), &request.headers)?;
             request.extensions.insert(origin);
         }
         Ok(())

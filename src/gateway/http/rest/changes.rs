@@ -57,7 +57,7 @@ struct Change {
 ///
 /// Streams server-sent events in timestamp order, without gaps or duplicates. A `changes` event holds one whole write or
 /// transaction: `{"ts":TS,"changes":[{"change":"put","key":K,"value":V}]}`. The other kinds of change are `deleted`,
-/// `expired` and `collection`. A `settled` event comes first and then every 15 s; all changes up to its `ts` have been
+/// `expired` and `collection`. A `settled` event comes first and then at least every 15 s; all changes up to its `ts` have been
 /// delivered. The `id` of both is the timestamp from which to resume. The stream ends with an `error` event, or without
 /// `follow`, with an `end` event. Status 410 means that the history after `from` has expired. Keys of the memory tier
 /// are skipped, and the header `Nomad-Skipped` lists their prefixes.

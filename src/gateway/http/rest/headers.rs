@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 
-use axum::http::header::{ACCEPT, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::http::header::{
+    ACCEPT, CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
+};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 
 use nodenomad_api::proto::{Condition, condition::Test};
 use nodenomad_api::{Call, Problem, Ts};
@@ -54,12 +56,52 @@ fn parse_entity_tag(text: &str) -> Option<Ts> {
     Ts::parse(text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text))
 }
 
-/// Whether `If-None-Match` names the version that a read has found.
-pub fn is_unmodified(headers: &HeaderMap, ts: u64) -> bool {
-    let lines = headers.get_all(IF_NONE_MATCH).iter().filter_map(|line| line.to_str().ok());
+/// Whether `If-None-Match` names the version that a read has found. A value with uncommitted writes has no version.
+pub fn is_unmodified(headers: &HeaderMap, version: Option<u64>) -> bool {
+    version.is_some() && names_version(headers, IF_NONE_MATCH, version)
+}
+
+/// Whether `If-Match` names only other versions than the one that a read has found.
+pub fn expects_other_version(headers: &HeaderMap, version: Option<u64>) -> bool {
+    headers.contains_key(IF_MATCH) && !names_version(headers, IF_MATCH, version)
+}
+
+fn names_version(headers: &HeaderMap, name: HeaderName, version: Option<u64>) -> bool {
+    let lines = headers.get_all(name).iter().filter_map(|line| line.to_str().ok());
     lines
         .flat_map(|line| line.split(','))
-        .any(|tag| tag.trim() == "*" || parse_entity_tag(tag) == Some(Ts(ts)))
+        .any(|tag| tag.trim() == "*" || version.is_some_and(|ts| parse_entity_tag(tag) == Some(Ts(ts))))
+}
+
+/// Refuses a header that restricts a request, unless the route evaluates it. Every REST request passes through here,
+/// so that a new route cannot ignore a precondition. A read may ignore `If-None-Match`, which only saves a transfer.
+pub fn refuse_unsupported(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), Problem> {
+    let is_read = method.is_safe();
+    let is_key = matches!(path, "/v1/kv" | "/v1/kv/incr");
+    let is_setting_change = !is_read && path.starts_with("/v1/config/");
+    if !is_read && headers.contains_key(CONTENT_RANGE) {
+        return Err(Problem::invalid("Content-Range is not supported")
+            .because("a request replaces the whole value, so an upload cannot be resumed")
+            .hint("send the whole body, without Content-Range"));
+    }
+    let unsupported = if headers.contains_key(IF_MATCH) && !is_key && !is_setting_change {
+        "If-Match"
+    } else if headers.contains_key(IF_NONE_MATCH) && !is_key && !is_read {
+        "If-None-Match"
+    } else if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
+        // The standard gives `If-Match` precedence over the date.
+        "If-Unmodified-Since"
+    } else {
+        return Ok(());
+    };
+    let hint = match path {
+        "/v1/txn" | "/v1/batch" => "put the conditions into the `if` of /v1/txn",
+        _ if is_key || is_setting_change => "send the ETag in If-Match instead",
+        _ => "send the request without the header",
+    };
+    Err(Problem::invalid(format!("this request cannot have the header {unsupported}"))
+        .because("the endpoint cannot evaluate that condition")
+        .hint(hint))
 }
 
 /// The condition of a write. A condition that cannot be evaluated is refused, never ignored.
@@ -90,9 +132,9 @@ pub fn refuse_condition(headers: &HeaderMap) -> Result<(), Problem> {
 }
 
 /// Evaluates `Range` for a value. As the standard allows, a header with several ranges or another unit is ignored.
-pub fn byte_range(headers: &HeaderMap, length: usize, ts: u64) -> ByteRange {
+pub fn byte_range(headers: &HeaderMap, length: usize, version: Option<u64>) -> ByteRange {
     let parse = || {
-        if headers.get(IF_RANGE).is_some_and(|tag| *tag != entity_tag(ts)) {
+        if headers.get(IF_RANGE).is_some_and(|tag| version.is_none_or(|ts| *tag != entity_tag(ts))) {
             return None;
         }
         let (first, last) = headers.get(RANGE)?.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
@@ -137,15 +179,44 @@ mod tests {
     }
 
     #[test]
+    fn a_route_that_cannot_evaluate_a_precondition_refuses_it() {
+        for (method, path, name, is_accepted) in [
+            (Method::PUT, "/v1/kv", "content-range", false),
+            (Method::POST, "/v1/batch", "content-range", false),
+            (Method::PUT, "/v1/kv", "if-unmodified-since", false),
+            (Method::PUT, "/v1/classes", "if-none-match", false),
+            (Method::PUT, "/v1/config/retention_ms", "if-none-match", false),
+            (Method::DELETE, "/v1/users/ann", "if-match", false),
+            (Method::GET, "/v1/range", "if-match", false),
+            (Method::GET, "/v1/config/retention_ms", "if-match", false),
+            (Method::GET, "/v1/config/retention_ms", "if-none-match", true),
+            (Method::DELETE, "/v1/config/retention_ms", "if-match", true),
+            (Method::HEAD, "/v1/kv", "if-match", true),
+            (Method::POST, "/v1/kv/incr", "if-none-match", true),
+        ] {
+            let result = refuse_unsupported(&method, path, &headers(&[(name, "*")]));
+            assert_eq!(result.is_ok(), is_accepted, "{method} {path} {name}");
+        }
+    }
+
+    #[test]
+    fn a_value_with_uncommitted_writes_matches_no_tag() {
+        let tagged = |name| headers(&[(name, "\"7\""), ("range", "bytes=2-3")]);
+        assert!(expects_other_version(&tagged("if-match"), None));
+        assert!(!is_unmodified(&tagged("if-none-match"), None));
+        assert_eq!(byte_range(&tagged("if-range"), 10, None), ByteRange::All);
+    }
+
+    #[test]
     fn byte_ranges_stay_inside_the_value() {
-        let range = |text, length| byte_range(&headers(&[("range", text)]), length, 7);
+        let range = |text, length| byte_range(&headers(&[("range", text)]), length, Some(7));
         assert_eq!(range("bytes=2-3", 10), ByteRange::Part(2..4));
         assert_eq!(range("bytes=2-99", 10), ByteRange::Part(2..10));
         assert_eq!(range("bytes=-3", 10), ByteRange::Part(7..10));
         assert_eq!(range("bytes=10-", 10), ByteRange::Unsatisfiable);
         assert_eq!((range("bytes=0-9", 0), range("bytes=0-1,4-5", 10)), (ByteRange::All, ByteRange::All));
         assert_eq!(
-            byte_range(&headers(&[("range", "bytes=2-3"), ("if-range", "\"6\"")]), 10, 7),
+            byte_range(&headers(&[("range", "bytes=2-3"), ("if-range", "\"6\"")]), 10, Some(7)),
             ByteRange::All
         );
     }

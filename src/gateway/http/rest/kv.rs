@@ -132,6 +132,7 @@ struct AcceptedResult {
     get, path = "/v1/kv", tag = "Keys", operation_id = "get_key",
     params(
         GetParameters,
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Returns 412 unless the value has this ETag."),
         ("If-None-Match" = Option<String>, Header, nullable = false, description = "Returns 304 for this ETag."),
         ("Range" = Option<String>, Header, nullable = false, description = "One range of bytes, such as `bytes=0-99`."),
     ),
@@ -164,10 +165,15 @@ pub async fn get(
             .hint("GET /v1/range?keys_only=true lists the keys")
     })?;
     let (ts, expires_at_ms) = (row.ts, row.expires_at_ms);
-    let mut response = match (pending.unwrap_or(0) == 0 && headers::is_unmodified(&headers, ts), as_json) {
+    let version = (pending.unwrap_or(0) == 0).then_some(ts);
+    if headers::expects_other_version(&headers, version) {
+        return Err(Problem::new(Code::ConditionFailed, "the value is not the version that If-Match names")
+            .hint("read the whole value again, without If-Match"));
+    }
+    let mut response = match (headers::is_unmodified(&headers, version), as_json) {
         (true, _) => StatusCode::NOT_MODIFIED.into_response(),
         (false, true) => Json(Row::from(row).with_class(class)).into_response(),
-        (false, false) => raw_value(row, &headers),
+        (false, false) => raw_value(row, version, &headers),
     };
     let headers = response.headers_mut();
     headers.insert(ETAG, entity_tag(ts));
@@ -186,14 +192,14 @@ pub async fn get(
 }
 
 /// A value is untrusted, so a browser must download it instead of displaying it.
-fn raw_value(row: proto::Row, request: &HeaderMap) -> Response {
+fn raw_value(row: proto::Row, version: Option<u64>, request: &HeaderMap) -> Response {
     let headers = [
         (CONTENT_TYPE, "application/octet-stream"),
         (CONTENT_DISPOSITION, "attachment"),
         (ACCEPT_RANGES, "bytes"),
     ];
     let length = row.value.len();
-    match headers::byte_range(request, length, row.ts) {
+    match headers::byte_range(request, length, version) {
         ByteRange::All => (headers, row.value).into_response(),
         ByteRange::Part(part) => {
             let range = [(CONTENT_RANGE, format!("bytes {}-{}/{length}", part.start, part.end - 1))];

@@ -9,7 +9,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use super::headers::{IDEMPOTENCY_KEY, refuse_condition};
+use super::headers::IDEMPOTENCY_KEY;
 use super::kv::Increment;
 use super::row::{Row, key_range};
 use nodenomad_api::data::{idempotent, read, write};
@@ -158,7 +158,6 @@ pub async fn txn(
     _: Query<NoParameters>,
     request: Request,
 ) -> Result<Json<TransactionResult>, Problem> {
-    refuse_condition(request.headers())?;
     let idempotency_key = request.headers().get(IDEMPOTENCY_KEY).cloned();
     let request = parse_json::<Transaction>(&read_body(request, TXN_BODY_MAX_BYTES).await?)?.into_proto()?;
     let response = match idempotency_key {

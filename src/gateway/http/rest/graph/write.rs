@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::model::{EdgeName, GraphName, GraphVertex, VertexName, open, problem};
-use crate::rest::headers::{IDEMPOTENCY_KEY, refuse_condition};
+use crate::rest::headers::IDEMPOTENCY_KEY;
 use nodenomad_api::extract::{BODY_DEFAULT_MAX_BYTES, read_body};
 use nodenomad_api::{Call, Json, Problem, Query};
 use nodenomad_graph::{
@@ -69,7 +69,7 @@ fn refuse_write_headers(headers: &HeaderMap) -> Result<(), Problem> {
         return Err(Problem::invalid("a graph write cannot have an Idempotency-Key")
             .hint("repeat the request without the header; writing a vertex or an edge twice is harmless"));
     }
-    refuse_condition(headers)
+    Ok(())
 }
 
 pub async fn properties(call: &Call, text: Option<Box<RawValue>>) -> Result<Properties, Problem> {

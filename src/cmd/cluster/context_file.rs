@@ -46,6 +46,20 @@ impl From<FileError> for Failure {
     }
 }
 
+/// Returns the fields of a context file that only the SDKs read, and that [`Context`] therefore lacks.
+pub fn sdk_fields(file: &Path) -> toml::Table {
+    let table = private_file::read(file).ok().and_then(|text| toml::from_str::<toml::Table>(&text).ok());
+    let is_for_sdks = |name: &str| matches!(name, "gateways" | "gateway-ca" | "tls" | "token");
+    table.into_iter().flatten().filter(|(name, _)| is_for_sdks(name)).collect()
+}
+
+/// Like [`Context::write`], for a file that the SDKs can use too.
+pub fn write_with_sdk_fields(file: &Path, context: &Context, fields: &toml::Table) -> Result<(), Failure> {
+    let text = toml::to_string_pretty(context).expect("plain fields always serialize") + &fields.to_string();
+    private_file::write(file, text.as_bytes())
+        .map_err(|source| FileError::Write { path: file.into(), source }.into())
+}
+
 /// A directory of context files.
 pub struct Contexts {
     folder: PathBuf,

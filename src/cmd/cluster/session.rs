@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::cluster::context_file::{Context, refresh_endpoints};
+use crate::cluster::context_file::{Context, refresh_endpoints, sdk_fields, write_with_sdk_fields};
 use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
@@ -125,7 +125,7 @@ pub fn refresh(file: &Path, context: &Context, members: &[String]) {
 }
 
 fn rewrite(file: &Path, context: &Context) {
-    if let Err(failure) = context.write(file).map_err(Failure::from) {
+    if let Err(failure) = write_with_sdk_fields(file, context, &sdk_fields(file)) {
         tracing::debug!(file = %file.display(), cause = ?failure.because, "cannot refresh the context file");
     }
 }

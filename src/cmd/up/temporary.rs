@@ -19,21 +19,29 @@ use tokio::time::{sleep, timeout};
 
 use super::janitor::DisposableDir;
 use super::{admin_file, new_node, start};
-use crate::cluster::context_file::Context;
+use crate::access;
+use crate::cluster::context_file::{Context, write_with_sdk_fields};
 use crate::cluster::local_node::{LocalNode, child_pid, die_with_parent};
+use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{ColorChoice, Ui};
+use nodenomad_model::access::ADMIN;
+use nodenomad_net::wire::UserTokenNew;
+use nodenomad_net::wire::access_request::Body;
 
 /// The parent is polled, because Linux's parent-death signal also fires when only the spawning thread exits.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the command may take to exit after SIGTERM, before it is killed.
 const COMMAND_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The lifetime of the token for the SDKs, which the cluster does not outlast.
+const TOKEN_TTL_MS: u64 = 365 * 24 * 3_600_000;
 
 /// How a test program reaches the cluster. The field names are stable.
 #[derive(Serialize)]
 struct Addresses {
-    /// The path of the administrator's context.
+    /// The path of the administrator's context, for `nomad` and for the SDKs.
     context: String,
     endpoints: Vec<String>,
     http_url: String,
@@ -115,7 +123,13 @@ async fn start_nodes(dir: &Path, nodes: &mut [LocalNode], split_at: &[String]) -
     let files = start(&quiet, dir, nodes, split_at, Some(0)).await?;
     let endpoints: Vec<String> = files.iter().map(|file| file.quic.clone()).collect();
     let path = dir.join("admin.toml");
-    Context { endpoints: endpoints.clone(), ..Context::read(&admin_file(&nodes[0]))? }.write(&path)?;
+    let context = Context { endpoints: endpoints.clone(), ..Context::read(&admin_file(&nodes[0]))? };
+    let gateways: Vec<String> = files.iter().map(|file| file.http.clone()).collect();
+    // The gateways are on loopback addresses, to which the SDKs send a token without TLS.
+    let mut sdk_fields = toml::Table::new();
+    sdk_fields.insert("gateways".to_owned(), gateways.into());
+    sdk_fields.insert("token".to_owned(), create_token(&context).await?.into());
+    write_with_sdk_fields(&path, &context, &sdk_fields)?;
     let redis = nodes[0].redis_address().ok_or_else(|| nodes[0].failed("has no Redis gateway"))?;
     Ok(Addresses {
         context: path.display().to_string(),
@@ -123,6 +137,13 @@ async fn start_nodes(dir: &Path, nodes: &mut [LocalNode], split_at: &[String]) -
         http_url: format!("http://{}", files[0].http),
         redis_url: format!("redis://{redis}"),
     })
+}
+
+async fn create_token(context: &Context) -> Result<String, Failure> {
+    let client = session::connect_to(context, CONNECT_TIMEOUT).await?;
+    let body = Body::UserTokenNew(UserTokenNew { user: ADMIN.to_owned(), ttl_ms: TOKEN_TTL_MS });
+    let reply = access::request(&client, body, || "cannot create a token for the SDKs".to_owned()).await?;
+    Ok(reply.token.map(|token| token.text).unwrap_or_default())
 }
 
 /// Returns when no node is left. A test may kill the others on purpose.

@@ -44,10 +44,10 @@ pub enum Cert {
     ///
     /// Use this if the CA key may be compromised, for example after a node's disk was stolen. Service is not
     /// interrupted: nodes renew their certificates first, then clients. Certificates signed by the old CA
-    /// stay valid for the lifetime of a client certificate.
+    /// stay valid for the lifetime of a client certificate. Export SDK contexts again within that time.
     RotateCa {
         /// After a rotation, stop trusting the old CA now. Clients renew their certificates when they next
-        /// connect
+        /// connect, but SDK contexts from before the rotation stop working and must be exported again
         #[arg(long)]
         now: bool,
     },

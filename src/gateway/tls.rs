@@ -13,6 +13,10 @@
 //! | lacks Ed25519 | the gateway CA ([`GatewayCa`]) | the gateway CA |
 //! | offers Ed25519 | the cluster CA, cross-signed by the gateway CA | either CA |
 //!
+//! After a rotation, the chain also leads to the previous CAs. OpenSSL follows only the first path that it finds, which
+//! can end at an earlier cluster CA or at a gateway CA, but not at both. gRPC clients get the latter first, because an
+//! SDK context has only the gateway CA. Other clients get the former, because their file may have only the cluster CA.
+//!
 //! ## Invariants and what guards each
 //!
 //! - Concurrent handshakes are limited, and one address cannot take all permits: guarded by
@@ -115,6 +119,8 @@ struct CertificateKey {
     local_address: IpAddr,
     name: Option<String>,
     has_ed25519: bool,
+    /// The client offers HTTP/2 but not HTTP/1.1.
+    is_grpc: bool,
     protocols: &'static [&'static [u8]],
 }
 
@@ -148,10 +154,15 @@ impl TlsAcceptor {
         let _permit = self.limiter.acquire(from).await;
         let handshake = async {
             let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let offers = |protocol: &[u8]| {
+                begun.client_hello().alpn().is_some_and(|mut all| all.any(|offered| offered == protocol))
+            };
+            let is_grpc = offers(b"h2") && !offers(b"http/1.1");
             let certificate = self.server_config(CertificateKey {
                 local_address,
                 name: begun.client_hello().server_name().map(str::to_ascii_lowercase),
                 has_ed25519: begun.client_hello().signature_schemes().contains(&SignatureScheme::ED25519),
+                is_grpc,
                 protocols,
             })?;
             Ok(begun.into_stream(certificate.config).await?)
@@ -203,13 +214,17 @@ impl TlsAcceptor {
         hosts.dedup();
         let (cluster_ca, trust) = (authority::for_members(&record, &cluster)?, authority::trust(&record));
         let gateway_ca = GatewayCa::of(&cluster_ca)?;
+        let gateway_links = Vec::from_iter(authority::gateway_link(&record));
         let (identity, issuers) = match key.has_ed25519 {
             true => {
-                // The links come first, because OpenSSL follows only the first issuer that it finds.
-                let issuers = [trust.links.clone(), vec![gateway_ca.cross_sign(now_ms)?]].concat();
-                (cluster_ca.issue_server(&hosts, now_ms)?, issuers)
+                let mut paths =
+                    [trust.links.clone(), [vec![gateway_ca.cross_sign(now_ms)?], gateway_links].concat()];
+                if key.is_grpc {
+                    paths.reverse();
+                }
+                (cluster_ca.issue_server(&hosts, now_ms)?, paths.concat())
             }
-            false => (gateway_ca.issue_server(&hosts, now_ms)?, Vec::new()),
+            false => (gateway_ca.issue_server(&hosts, now_ms)?, gateway_links),
         };
         let chain: Vec<_> =
             [identity.cert_der.clone()].into_iter().chain(issuers).map(CertificateDer::from).collect();

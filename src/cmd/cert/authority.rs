@@ -22,6 +22,7 @@ use nodenomad_net::wire::{AuthorityRequest, AuthorityRequestKind, AuthorityState
 
 /// How often the progress of a rotation is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const EXPORT_AGAIN: &str = "export them again with nomad context export --sdk and nomad cert ca";
 
 #[derive(Serialize)]
 struct AuthorityView {
@@ -80,6 +81,9 @@ pub async fn print(ui: &Ui, global: &Global) -> CommandResult {
 pub async fn rotate(ui: &Ui, client: &Client, now: bool) -> CommandResult {
     let mut state = request(client, AuthorityRequestKind::AuthorityLook).await?;
     if now && state.stage == "replaced" {
+        ui.warn(&format!(
+            "SDK contexts and CA files from before the rotation will stop working; {EXPORT_AGAIN}"
+        ));
         if !ui.confirm("Stop trusting all certificates signed by the old CA?")? {
             return Ok(Exit::No);
         }
@@ -135,7 +139,7 @@ fn describe(state: &AuthorityState) -> String {
         "renewing" => format!("nodes are renewing their certificates with the new CA{waiting}"),
         "replaced" => format!(
             "the new CA is active; certificates from the old CA are valid until {}, or until you run nomad \
-             cert rotate-ca --now",
+             cert rotate-ca --now\nSDK contexts and CA files also work until then; {EXPORT_AGAIN}",
             format::datetime(state.past_until_ms)
         ),
         _ => "the cluster has one certificate authority".to_owned(),

@@ -2,17 +2,17 @@
 //!
 //! Browsers and several gRPC libraries cannot verify a signature of the cluster CA. The gateway CA signs only server
 //! certificates of gateways; nodes never trust it. Its key is derived from the key of the cluster CA, and it signs
-//! deterministically (RFC 6979). So every node computes the same CA certificate, nothing more is stored, and replacing
-//! the cluster CA replaces both.
+//! deterministically (RFC 6979). So every node computes the same CA certificate, and replacing the cluster CA replaces
+//! both. During a rotation, the old gateway CA cross-signs the new one, so that clients need not change at once.
 
 use p256::ecdsa::signature::Signer;
 use rcgen::{
-    BasicConstraints, DistinguishedName, DnType, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData,
-    SerialNumber, SignatureAlgorithm,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData, SerialNumber, SignatureAlgorithm,
 };
 
 use super::authority::{Authority, authority_params};
-use super::certificate::Validity;
+use super::certificate::{self, Validity};
 use super::{Identity, IdentityError};
 
 /// The gateway CA that belongs to a cluster CA.
@@ -33,11 +33,7 @@ impl<'a> GatewayCa<'a> {
     pub fn of(cluster_ca: &'a Authority) -> Result<GatewayCa<'a>, IdentityError> {
         let (cluster_id, key) = (cluster_ca.cluster_id(), DerivedKey::of(cluster_ca.key()));
         let made_ms = Validity::of(cluster_ca.ca_der())?.made_ms;
-        let mut params = authority_params(cluster_id, made_ms, BasicConstraints::Unconstrained)?;
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, format!("NodeNomad gateways {cluster_id}"));
-        // Without the URI, it cannot be taken for the cluster CA.
-        params.subject_alt_names.clear();
+        let mut params = gateway_ca_params(cluster_id, made_ms)?;
         let serial = [&[1][..], &blake3::hash(&key.public).as_bytes()[..15]].concat();
         params.serial_number = Some(SerialNumber::from_slice(&serial));
         let ca_der = params.self_signed(&key)?.der().to_vec();
@@ -65,6 +61,29 @@ impl<'a> GatewayCa<'a> {
         params.use_authority_key_identifier_extension = true;
         Ok(params.signed_by(self.cluster_ca.key(), &self.issuer)?.der().to_vec())
     }
+
+    /// Like [`Authority::link`]: with the returned certificate, a client that trusts this CA also trusts `next`.
+    #[doc(hidden)]
+    pub fn link(&self, next: &GatewayCa<'_>, now_ms: u64) -> Result<Vec<u8>, IdentityError> {
+        let mut params = gateway_ca_params(self.cluster_ca.cluster_id(), now_ms)?;
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(next.issuer.key(), &self.issuer)?.der().to_vec())
+    }
+}
+
+/// Whether a link certificate connects two gateway CAs, and not two cluster CAs.
+#[doc(hidden)]
+pub fn is_gateway_link(link_der: &[u8]) -> bool {
+    certificate::authority(link_der).is_err()
+}
+
+fn gateway_ca_params(cluster_id: &str, now_ms: u64) -> Result<CertificateParams, IdentityError> {
+    let mut params = authority_params(cluster_id, now_ms, BasicConstraints::Unconstrained)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, format!("NodeNomad gateways {cluster_id}"));
+    // Without the URI, it cannot be taken for the cluster CA.
+    params.subject_alt_names.clear();
+    Ok(params)
 }
 
 impl DerivedKey {

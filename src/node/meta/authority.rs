@@ -13,6 +13,7 @@ use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ACCESS_SINCE;
 use nodenomad_model::wire::AuthorityRecord;
+use nodenomad_net::identity::gateway_ca::is_gateway_link;
 use nodenomad_net::identity::{Authority, CertificateLifetimes, Trust};
 
 use super::metadata::{MetaError, MetadataStore};
@@ -56,8 +57,22 @@ pub fn trust(record: &AuthorityRecord) -> Trust {
     let all = [&record.certificate_der, &record.next_certificate_der, &record.past_certificate_der];
     Trust {
         believed: all.into_iter().filter(|ca_der| !ca_der.is_empty()).map(|ca_der| ca_der.to_vec()).collect(),
-        links: record.links_der.iter().map(|link| link.to_vec()).collect(),
+        links: record
+            .links_der
+            .iter()
+            .filter(|link| !is_gateway_link(link))
+            .map(|link| link.to_vec())
+            .collect(),
     }
+}
+
+/// Returns the certificate in which the previous gateway CA signs the current one, until the previous CA is retired.
+///
+/// It is stored among the links of the cluster CA. Release 0.3.0 presents it as an intermediate that no path uses, and
+/// keeps it when it rewrites the record.
+pub fn gateway_link(record: &AuthorityRecord) -> Option<Vec<u8>> {
+    let has_previous = record.next_signs || !record.past_certificate_der.is_empty();
+    record.links_der.iter().find(|link| has_previous && is_gateway_link(link)).map(|link| link.to_vec())
 }
 
 /// Returns the cluster's certificate lifetimes. Binaries of the first cluster version do not renew

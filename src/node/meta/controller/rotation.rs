@@ -30,7 +30,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ACCESS_SINCE;
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::identity::gateway_ca::GatewayCa;
-use nodenomad_net::identity::{Authority, Validity, fingerprint};
+use nodenomad_net::identity::{Authority, IdentityError, Validity, fingerprint};
 use nodenomad_net::wire::{AccessReply, AuthorityRequestKind, AuthorityState, NodeStatus};
 
 use super::admin::AdminError;
@@ -192,7 +192,8 @@ impl Controller {
     }
 }
 
-/// Makes the new CA sign for members, and adds its cross-certificate from the old CA.
+/// Makes the new CA sign for members, and adds its cross-certificate from the old CA. The gateway CAs get one too,
+/// which cannot be created later, because the old key is not kept.
 fn with_link(
     record: AuthorityRecord,
     cluster: &ClusterMetadata,
@@ -200,9 +201,13 @@ fn with_link(
 ) -> Result<AuthorityRecord, MetaError> {
     let before = authority::signer(&record.certificate_der, &record.key_der, cluster)?;
     let next = authority::signer(&record.next_certificate_der, &record.next_key_der, cluster)?;
-    let link = before.link(&next, now_ms).map_err(|error| MetaError::Damaged(error.to_string()))?;
-    let links = std::iter::once(Bytes::from(link)).chain(record.links_der.iter().cloned());
-    Ok(AuthorityRecord { next_signs: true, links_der: links.take(LINKS_MAX).collect(), ..record })
+    let sign = || -> Result<_, IdentityError> {
+        Ok((before.link(&next, now_ms)?, GatewayCa::of(&before)?.link(&GatewayCa::of(&next)?, now_ms)?))
+    };
+    let (link, gateway_link) = sign().map_err(|error| MetaError::Damaged(error.to_string()))?;
+    let links = std::iter::once(link).chain(authority::trust(&record).links).take(LINKS_MAX);
+    let links_der = links.chain([gateway_link]).map(Bytes::from).collect();
+    Ok(AuthorityRecord { next_signs: true, links_der, ..record })
 }
 
 fn without_past(record: AuthorityRecord) -> AuthorityRecord {

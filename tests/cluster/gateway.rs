@@ -45,6 +45,26 @@ fn voters(world: &World, client: &Client, shard: ShardId) -> Vec<usize> {
 }
 
 #[test]
+fn a_cursor_from_before_a_restart_is_invalid() {
+    for_seeds("a_cursor_from_before_a_restart_is_invalid", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let gateways = RedisGateways::new(&world);
+        let mut connection = gateways.connect(0).await.unwrap();
+        execute(&mut connection, "MSET a 1 b 1 c 1 d 1").await;
+        let reply = execute(&mut connection, "SCAN 0 COUNT 1").await;
+        let RespReply::Array(Some(parts)) = &reply else { panic!("{reply:?}") };
+        let RespReply::Bulk(Some(cursor)) = &parts[0] else { panic!("{reply:?}") };
+        world.machine(0).crash();
+        world.start_all().await;
+        world.until("the node serves reads", HOUR, || async { client.get(b"a").await.is_ok() }).await;
+        let mut connection = gateways.connect(0).await.unwrap();
+        assert_eq!(code(&execute(&mut connection, "SCAN 0 COUNT 3").await), "none");
+        let continued = execute(&mut connection, &format!("SCAN {}", cursor.escape_ascii())).await;
+        assert_eq!(continued, RespReply::Error("ERR invalid cursor".to_owned()));
+    });
+}
+
+#[test]
 fn dbsize_counts_a_key_once_while_it_is_renamed_between_shards() {
     for_seeds("dbsize_counts_a_key_once_while_it_is_renamed_between_shards", [1], |world| async move {
         world

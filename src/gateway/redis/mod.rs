@@ -168,7 +168,7 @@ impl RedisGateway {
             waiters,
             interpreters: scripts,
             guest,
-            cursors: Arc::new(Cursors::new(host.node())),
+            cursors: Arc::new(Cursors::new(host.node(), &rng)),
             connections: Connections::new(host.clone()),
             statistics: Statistics::default(),
             command_stats: CommandStats::default(),

@@ -2,6 +2,9 @@
 //!
 //! A Redis cursor is a number, but a scan position is a key. So the gateway stores the position and returns a
 //! number that refers to it. The position is kept until newer cursors evict it.
+//!
+//! The numbers start at random, so that a cursor from before a restart is rejected, and is not taken for that of another
+//! scan.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +12,7 @@ use parking_lot::Mutex;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
+use nodenomad_net::rng::Rng;
 
 /// The maximum number of stored cursors. The oldest is evicted first.
 pub const CURSORS_MAX: usize = 16_384;
@@ -31,8 +35,9 @@ struct CursorTable {
 }
 
 impl Cursors {
-    pub fn new(node: NodeId) -> Cursors {
-        Cursors { node, table: Mutex::default() }
+    pub fn new(node: NodeId, rng: &Rng) -> Cursors {
+        let last = rng.between(0, 1 << (NODE_SHIFT - 1));
+        Cursors { node, table: Mutex::new(CursorTable { last, ..CursorTable::default() }) }
     }
 
     pub fn insert(&self, next: Key) -> u64 {
@@ -58,11 +63,12 @@ mod tests {
 
     #[test]
     fn cursors_resolve_to_positions_until_evicted() {
-        let cursors = Cursors::new(NodeId(3));
+        let rng = Rng::from_seed(1);
+        let cursors = Cursors::new(NodeId(3), &rng);
         let key = |n: usize| Key::from_name(format!("k{n}").as_bytes()).unwrap();
         let first = cursors.insert(key(0));
         assert_eq!(cursors.find(first), Some(key(0)));
-        assert_eq!(Cursors::new(NodeId(4)).find(first), None);
+        assert_eq!(Cursors::new(NodeId(4), &rng).find(first), None);
         let last = (1..=CURSORS_MAX).map(|n| cursors.insert(key(n))).last().unwrap();
         assert_eq!((cursors.find(first), cursors.find(last)), (None, Some(key(CURSORS_MAX))));
         let long = Key::from_name(&[b'k'; 4096]).unwrap();

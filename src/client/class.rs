@@ -4,14 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::error::{Cause, Error};
-use super::kv::{Client, Consistency};
-use nodenomad_model::class::{Classes, Reads};
+use super::kv::{Client, Consistency, ReadOptions};
+use super::range::{ListedKey, RangeQuery};
+use super::tier_change::Affected;
+use nodenomad_model::class::{Classes, Reads, Writes};
+use nodenomad_model::collection::stream::Stream;
+use nodenomad_model::collection::{Collection, Kind, PageNumber, Pages};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::wire::{
     AdminReply, ClassChange, ClassProgress, MapRequest, RequestContext, admin_request, reply, request,
 };
@@ -22,6 +27,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const NODE_WAIT: Duration = Duration::from_secs(2);
 /// How long [`Client::set_class`] waits for the shards.
 const SHARDS_WAIT: Duration = Duration::from_secs(600);
+
+const NOT_CHECKED: &str = "consumer groups and updates of sorted sets do not work with writes=available, and this user \
+                           may not read the keys to check for them";
+
+/// For reading only the head of a collection.
+struct NoPages;
+
+impl Pages for NoPages {
+    fn page(&self, _: PageNumber) -> Option<Bytes> {
+        None
+    }
+}
 
 impl Client {
     /// Returns the data classes that this client knows, without a request. After a class changes, nodes make the client
@@ -68,8 +85,13 @@ impl Client {
     /// Sends a change, and waits until it is in force unless it is a dry run.
     #[doc(hidden)]
     pub async fn change_class_and_wait(&self, change: ClassChange) -> Result<AdminReply, Error> {
-        let involves_memory = self.check_tier_change(&change).await?;
-        let reply = self.admin(admin_request::Body::ClassChange(change.clone())).await?;
+        let before = self.newest_map().await?.classes().clone();
+        let involves_memory = self.check_tier_change(&change, &before).await?;
+        let warning = self.check_available_change(&change, &before).await?;
+        let mut reply = self.admin(admin_request::Body::ClassChange(change.clone())).await?;
+        if let Some(class) = &mut reply.class {
+            class.warnings.extend(warning);
+        }
         if !change.dry_run {
             let version = reply.class.as_ref().map_or(0, |class| class.map_version);
             self.wait_for_class(&change, version).await?;
@@ -85,6 +107,51 @@ impl Client {
     pub async fn class_progress(&self, prefix: &Bytes) -> Result<Vec<String>, Error> {
         let request = admin_request::Body::ClassProgress(ClassProgress { prefix: prefix.clone() });
         Ok(self.admin(request).await?.class.unwrap_or_default().pending)
+    }
+
+    /// Refuses to give `writes=available` to a stream with consumer groups, whose consumers could no longer read it.
+    /// Returns a warning about other keys that lose their commands.
+    async fn check_available_change(
+        &self,
+        change: &ClassChange,
+        before: &Classes,
+    ) -> Result<Option<String>, Error> {
+        let mut warning = None;
+        for range in Affected::by(change, before, |class| class.writes == Writes::Available).entering {
+            let mut keys = self.keys(RangeQuery::new(range.clone()));
+            loop {
+                let ListedKey { key, collection } = match keys.try_next().await {
+                    Ok(Some(listed)) => listed,
+                    Ok(None) => break,
+                    Err(Error::Forbidden(_)) => return Ok(Some(NOT_CHECKED.to_owned())),
+                    Err(error) => return Err(error),
+                };
+                let kind = collection.and_then(|tag| Kind::from_head(&[tag]));
+                if kind == Some(Kind::Stream) && self.has_consumer_groups(range.start.sibling(&key)).await? {
+                    return Err(self.0.refusal_by_class(format!(
+                        "the stream `{}` has consumer groups, which do not work with writes=available; give the \
+                         stream its own class, or remove its groups with XGROUP DESTROY",
+                        key.escape_ascii()
+                    )));
+                }
+                if kind == Some(Kind::SortedSet) && warning.is_none() {
+                    let name = key.escape_ascii();
+                    warning = Some(format!(
+                        "with writes=available, sorted sets such as `{name}` cannot be updated"
+                    ));
+                }
+            }
+        }
+        Ok(warning)
+    }
+
+    async fn has_consumer_groups(&self, key: Key) -> Result<bool, Error> {
+        let found = self.peeking().get_many(&[key], &ReadOptions::default()).await?;
+        Ok(found.into_values().flatten().any(|row| {
+            // The head is followed by the collection's generation.
+            let head = row.value.value.slice(..row.value.value.len().saturating_sub(size_of::<u64>()));
+            Stream::open(Some(&head), Box::new(NoPages)).is_ok_and(|stream| stream.record_count() > 0)
+        }))
     }
 
     async fn wait_for_class(&self, change: &ClassChange, version: u64) -> Result<(), Error> {

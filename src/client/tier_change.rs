@@ -21,6 +21,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two requests to a shard that is waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How a change of class concerns one option.
+#[derive(Default)]
+pub(super) struct Affected {
+    /// The ranges that get the option, in key order.
+    pub entering: Vec<KeyRange>,
+    /// Whether any key of the prefix has the option before or after the change.
+    pub is_any: bool,
+}
+
 impl Client {
     /// Waits until every shard of a bounded range is in the tier of its class. With `discard`, deletes the keys on disk
     /// that prevent this, and returns the number of deleted rows.
@@ -73,19 +82,13 @@ impl Client {
 
     /// Refuses a change of class that would move existing keys to the memory tier. Returns true if the change involves
     /// that tier. The meta leader refuses changes that are invalid for other reasons.
-    pub(super) async fn check_tier_change(&self, change: &ClassChange) -> Result<bool, Error> {
-        let Ok(range) = PrefixClass::range_of(&change.prefix) else { return Ok(false) };
-        let before = self.newest_map().await?.classes().clone();
-        let mut after = before.clone();
-        match Class::parse(&change.class, &change.options).and_then(|it| PrefixClass::new(&change.prefix, it))
-        {
-            Ok(class) => after.insert(class),
-            Err(_) if change.class.is_empty() => after.remove(&change.prefix),
-            Err(_) => return Ok(false),
-        }
-        let (old, new) = (memory_ranges(&before, &range), memory_ranges(&after, &range));
-        let entering: Vec<KeyRange> = new.iter().flat_map(|range| without(range, &old)).collect();
-        for entering in entering.into_iter().filter(|_| !change.discard) {
+    pub(super) async fn check_tier_change(
+        &self,
+        change: &ClassChange,
+        before: &Classes,
+    ) -> Result<bool, Error> {
+        let affected = Affected::by(change, before, |class| class.storage == Storage::Memory);
+        for entering in affected.entering.into_iter().filter(|_| !change.discard) {
             match self.keys(RangeQuery { limit: Some(1), ..RangeQuery::new(entering) }).try_next().await {
                 Ok(Some(_)) => return Err(self.has_keys(change)),
                 // The shards check for keys too, which needs no permission to read them.
@@ -93,7 +96,7 @@ impl Client {
                 Err(error) => return Err(error),
             }
         }
-        Ok(!old.is_empty() || !new.is_empty())
+        Ok(affected.is_any)
     }
 
     /// Switches the shards after a class was stored. Restores the previous class if a shard has keys after all.
@@ -128,10 +131,24 @@ impl Client {
     }
 }
 
-/// The parts of `range` whose class has `storage=memory`, in key order.
-fn memory_ranges(classes: &Classes, range: &KeyRange) -> Vec<KeyRange> {
-    let spans = classes.spans_in(range).filter(|span| span.owner.class.storage == Storage::Memory);
-    spans.map(|span| span.range.intersection(range)).collect()
+impl Affected {
+    /// Compares the classes before and after a change. An invalid change affects nothing.
+    pub fn by(change: &ClassChange, before: &Classes, has_option: fn(&Class) -> bool) -> Affected {
+        let Ok(range) = PrefixClass::range_of(&change.prefix) else { return Affected::default() };
+        let mut after = before.clone();
+        match Class::parse(&change.class, &change.options).and_then(|it| PrefixClass::new(&change.prefix, it))
+        {
+            Ok(class) => after.insert(class),
+            Err(_) if change.class.is_empty() => after.remove(&change.prefix),
+            Err(_) => return Affected::default(),
+        }
+        let [old, new] = [before, &after].map(|classes| {
+            let spans = classes.spans_in(&range).filter(|span| has_option(&span.owner.class));
+            Vec::from_iter(spans.map(|span| span.range.intersection(&range)))
+        });
+        let entering = new.iter().flat_map(|range| without(range, &old)).collect();
+        Affected { entering, is_any: !old.is_empty() || !new.is_empty() }
+    }
 }
 
 /// The parts of `range` that are in none of the bounded and sorted `holes`.

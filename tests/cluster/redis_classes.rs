@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_net::wire::ClassChange;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::sleep;
@@ -172,5 +173,38 @@ fn available_keys_reply_like_disk_keys_or_say_accepted() {
         }
         assert_eq!(execute(waiter, "GET cart/n").await, bulk("7"));
         assert_eq!(execute(waiter, "XLEN cart/log").await, RespReply::Integer(1));
+    });
+}
+
+#[test]
+fn available_writes_cannot_cut_off_a_consumer_group() {
+    for_seeds("available_writes_cannot_cut_off_a_consumer_group", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let connection = &mut RedisGateways::new(&world).connect(0).await.unwrap();
+        for command in ["XADD av/a 1 f v", "ZADD av/z 1 a", "XGROUP CREATE av/jobs g 0 MKSTREAM"] {
+            execute(connection, command).await;
+        }
+        let set_available = || {
+            let (class, options) = ("persistent".to_owned(), vec!["writes=available".to_owned()]);
+            client.change_class_and_wait(ClassChange {
+                prefix: "av/".into(),
+                class,
+                options,
+                ..Default::default()
+            })
+        };
+        let refusal = set_available().await.unwrap_err().cause().to_string();
+        assert!(refusal.contains("the stream `av/jobs` has consumer groups"), "{refusal}");
+        assert!(client.newest_map().await.unwrap().classes().is_empty());
+
+        client.set_class(b"av/jobs", "persistent", &[]).await.unwrap();
+        let warnings = set_available().await.unwrap().class.unwrap().warnings;
+        assert!(
+            warnings.iter().any(|warning| warning.contains("sorted sets such as `av/z`")),
+            "{warnings:?}"
+        );
+        assert!(client.unset_class(b"av/jobs").await.is_err());
+        assert_eq!(execute(connection, "XGROUP DESTROY av/jobs g").await, RespReply::Integer(1));
+        client.unset_class(b"av/jobs").await.unwrap();
     });
 }

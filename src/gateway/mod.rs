@@ -22,6 +22,7 @@
 //! | [`Host`] | listens, terminates TLS ([`tls`]) and authenticates; all gateways of a node share its limits |
 //! | [`Caller`] | one authenticated client; the node authorizes and audits every request that is made through it |
 //! | [`Subscription`] | a caller's channels, which end when its permission does |
+//! | `shared_writes` | which writes can share a commit under a schema |
 //! | [`channels`] | shard channels, and the relay between gateways |
 //! | [`key_watch`] | the names of the keys that change |
 //! | [`changes`] | change streams that share watches |
@@ -50,6 +51,7 @@ pub mod channels;
 pub mod key_watch;
 mod caller;
 pub mod function_store;
+mod shared_writes;
 mod subscription;
 pub mod changes;
 pub mod ticket;
@@ -58,6 +60,8 @@ mod host;
 
 pub use caller::{Caller, Denied, OPERATION_TIMEOUT};
 pub use host::{Host, MetadataChanges, TlsRefusal};
+#[doc(hidden)]
+pub use shared_writes::SharedWrites;
 pub use subscription::{SubscribeError, Subscription};
 
 // Plain data and limits of the node, which grant no access to it.

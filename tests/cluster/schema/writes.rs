@@ -138,6 +138,44 @@ fn redis_commands_are_validated_and_indexed() {
 }
 
 #[test]
+fn a_redis_command_is_validated_as_if_it_ran_alone() {
+    for_seeds("a_redis_command_is_validated_as_if_it_ran_alone", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.apply_schema(&person(&[MAIL])).await.unwrap();
+        client.apply_schema(r#"{"title": "plain", "x-prefix": "q"}"#).await.unwrap();
+        let gateways = RedisGateways::new(&world);
+        let mut redis = gateways.connect(0).await.unwrap();
+        let is_error = |reply: &RespReply| matches!(reply, RespReply::Error(_));
+        for (commands, refused) in [
+            ("SET q5 bad; GET q5; SET q5 {}", &[0][..]),
+            ("SET q6 {}; SET q7 bad; SET other 1; DEL q7", &[1]),
+            (r#"SET p1 {"mail":"a"}; SET p6 {"mail":"a"}; DEL p1; SET p7 {"mail":"a"}"#, &[1]),
+            ("SELECT 1; MSET x bad y {}; COPY x q8 DB 0; COPY y q8 DB 0 REPLACE; SELECT 0", &[2]),
+            // A transaction is validated as a whole.
+            (r#"MULTI; SET p8 {"mail":"a"}; DEL p7; EXEC"#, &[]),
+        ] {
+            let replies =
+                redis.pipeline(&Vec::from_iter(commands.split("; ").map(split_args))).await.unwrap();
+            let failed = Vec::from_iter((0..replies.len()).filter(|at| is_error(&replies[*at])));
+            assert_eq!(failed, refused, "{commands}: {replies:?}");
+            assert!(!replies.contains(&RespReply::Bulk(Some("bad".into()))), "{commands}: {replies:?}");
+        }
+
+        // The commands of different connections share transactions too.
+        let swap = async |value: &str| {
+            let mut redis = gateways.connect(0).await.unwrap();
+            for _ in 0..10 {
+                let reply =
+                    redis.pipeline(&[split_args(&format!("GETSET qk {value}"))]).await.unwrap().remove(0);
+                assert_eq!(is_error(&reply), value == "bad", "{value}: {reply:?}");
+                assert_ne!(reply, RespReply::Bulk(Some("bad".into())));
+            }
+        };
+        join_all(["bad", "{}", "bad", "{}", "{}"].map(swap)).await;
+    });
+}
+
+#[test]
 fn only_the_owner_writes_a_graph_and_its_vertices_are_indexed() {
     for_seeds("only_the_owner_writes_a_graph_and_its_vertices_are_indexed", [1], |world| async move {
         let client = world.start_single_node().await;

@@ -8,17 +8,20 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::cluster_errors::to_error_reply;
+use crate::collections;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::fast_path;
 use crate::commands::route::Route;
+use crate::commands::unnamed_keys::Destination;
 use crate::connection::session::{Response, Session};
 use crate::reply::Reply;
 use crate::txn::batch::may_be_job_specific;
 use crate::txn::job::JobOutcome;
 use nodenomad_client::Error;
-use nodenomad_gateway::{CommandKind, ReadPurpose};
+use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
+use nodenomad_model::key::Database;
 
 /// The maximum number of commands in one batch, and (below) the maximum size of their arguments.
 pub const BATCH_MAX: usize = 256;
@@ -57,6 +60,21 @@ impl Session {
             return None;
         }
         Some((entry.command, self.route(entry, args).ok().filter(|route| *route != Route::KeyByKey)?))
+    }
+
+    /// Ends a batch before the first command that needs another commit because of a schema, and returns the rest.
+    pub fn split_batch(&self, batch: &mut Batch) -> Option<Batch> {
+        if batch.commands.len() < 2 {
+            return None;
+        }
+        let mut shared = SharedWrites::new(&self.caller)?;
+        let end = batch.commands.iter().position(|(_, args)| {
+            let names = default_database_writes(args, self.database);
+            !shared.admit(names.into_iter().map(|name| &name[..]))
+        })?;
+        let mut rest = Batch::default();
+        batch.commands.drain(end..).for_each(|(command, args)| rest.push(command, batch.route, args));
+        Some(rest)
     }
 
     /// Executes a batch. Returns `None` if its commands must be executed one by one.
@@ -103,5 +121,20 @@ impl Session {
             }
             Err(_) => None,
         }
+    }
+}
+
+/// The keys of database 0 that a command may write.
+fn default_database_writes(args: &[Bytes], selected: Database) -> Vec<&Bytes> {
+    let Some(entry) = find(&args[0]).filter(|entry| entry.access != KeyAccess::Read) else {
+        return Vec::new();
+    };
+    match entry.command {
+        _ if selected == Database::default() => collections::keys(entry, args),
+        Command::Copy | Command::Move => {
+            let destination = Destination::parse(entry.command, args, selected).ok();
+            Vec::from_iter(destination.filter(|to| to.database == Database::default()).map(|to| to.name))
+        }
+        _ => Vec::new(),
     }
 }

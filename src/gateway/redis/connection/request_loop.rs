@@ -222,15 +222,20 @@ impl ConnectionIo<'_> {
 
     /// Executes the batch. `is_followed` means that another command has been parsed after it.
     async fn execute_batch(&mut self, session: &mut Session, is_followed: bool) -> io::Result<()> {
-        let batch = std::mem::take(&mut self.batch);
-        if let Some(responses) = session.execute_batch(&batch).await {
-            record_batch(session, &batch, &responses);
-            return self.send(session, responses, is_followed).await;
-        }
-        let count = batch.commands.len();
-        for (number, (_, args)) in (1..).zip(batch.commands) {
-            let (response, _) = session.execute(args).await;
-            self.send(session, [response], is_followed || number < count).await?;
+        let mut next = Some(std::mem::take(&mut self.batch));
+        while let Some(mut batch) = next {
+            next = session.split_batch(&mut batch);
+            let is_followed = is_followed || next.is_some();
+            if let Some(responses) = session.execute_batch(&batch).await {
+                record_batch(session, &batch, &responses);
+                self.send(session, responses, is_followed).await?;
+                continue;
+            }
+            let count = batch.commands.len();
+            for (number, (_, args)) in (1..).zip(batch.commands) {
+                let (response, _) = session.execute(args).await;
+                self.send(session, [response], is_followed || number < count).await?;
+            }
         }
         Ok(())
     }

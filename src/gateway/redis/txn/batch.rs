@@ -1,7 +1,8 @@
 //! Executes jobs one after the other in one optimistic transaction, and does the work that follows its commit.
 //!
 //! Each job sees the writes of the earlier ones, and no job has a result before the commit. A job that fails for a
-//! reason of its own is rolled back to a savepoint, and the others commit without it.
+//! reason of its own is rolled back to a savepoint, and the others commit without it. So is a job whose writes would
+//! hide those of an earlier job from the validation against a schema.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::txn::speculation::{BatchPlan, BatchReport, QueueHistory};
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
-use nodenomad_gateway::{Host, ReadPurpose, page_gc};
+use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
 use nodenomad_model::version::ABSOLUTE_EXPIRY_SINCE;
 use nodenomad_model::wire::Owner;
 use nodenomad_net::rng::Rng;
@@ -142,16 +143,21 @@ impl BatchRunner {
             prefetch(jobs, &mut keyspace, plan).await?;
         }
         let mut outcomes = Vec::with_capacity(jobs.len());
+        let mut shared = if jobs.len() > 1 { SharedWrites::new(&jobs[0].caller) } else { None };
         for job in jobs {
             keyspace.set_savepoint();
-            outcomes.push(match job.run(&mut keyspace).await {
-                Ok(outcome) => Some(outcome),
-                Err(error) if jobs.len() > 1 && may_be_job_specific(&error) => {
-                    keyspace.rollback_to_savepoint();
-                    None
+            let outcome = match job.run(&mut keyspace).await {
+                Ok(outcome) => {
+                    let names = keyspace.default_database_writes();
+                    shared.as_mut().is_none_or(|shared| shared.admit(names)).then_some(outcome)
                 }
+                Err(error) if jobs.len() > 1 && may_be_job_specific(&error) => None,
                 Err(error) => return Err(error),
-            });
+            };
+            if outcome.is_none() {
+                keyspace.rollback_to_savepoint();
+            }
+            outcomes.push(outcome);
         }
         let report = plan.map(|plan| report(jobs, &keyspace, plan)).unwrap_or_default();
         let is_speculative = plan.is_some_and(|plan| plan.speculates);
@@ -256,12 +262,14 @@ pub(super) fn client_for(jobs: &[Job]) -> Client {
 /// Whether the error may be caused by a single job, so that the others might succeed alone. Nothing was
 /// written.
 pub fn may_be_job_specific(error: &Error) -> bool {
-    matches!(error, Error::Invalid(_) | Error::Forbidden(_)) || Exhausted::from_error(error).is_some()
+    // A full disk still accepts deletes, and a full prefix accepts removals.
+    matches!(error, Error::Invalid(_) | Error::Forbidden(_) | Error::Full(_))
+        || Exhausted::from_error(error).is_some()
 }
 
 /// Whether a batch that has failed at an old snapshot might succeed at a fresh one. Nothing was written.
 fn may_be_due_to_speculation(error: &Error) -> bool {
-    matches!(error, Error::Conflict(_) | Error::TooOld(_) | Error::Full(_)) || may_be_job_specific(error)
+    matches!(error, Error::Conflict(_) | Error::TooOld(_)) || may_be_job_specific(error)
 }
 
 /// The result of a batch with one job.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{Keyspace, StoredValue};
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Database, Key};
 
 /// An undo log: for each key written since the savepoint, its buffered write at the savepoint.
 #[derive(Default)]
@@ -30,6 +30,14 @@ impl Keyspace {
         let journal_position = self.journal.as_ref().map_or(0, |journal| journal.position());
         self.savepoint =
             Savepoint { written_bytes: self.usage.written_bytes, journal_position, ..Savepoint::default() };
+    }
+
+    /// The names of the keys in database 0 that were written since the savepoint.
+    pub fn default_database_writes(&self) -> impl Iterator<Item = &[u8]> {
+        let own = (self.database == Database::default()).then(|| self.savepoint.rows.keys());
+        let others = self.savepoint.in_other_databases.keys();
+        let others = others.filter(|key| key.database() == Some(Database::default()));
+        own.into_iter().flatten().map(|name| &name[..]).chain(others.map(Key::name))
     }
 
     /// Discards the writes made since the savepoint.

@@ -234,6 +234,28 @@ impl Txn {
         self.with_draft(|draft| draft.put(key, Change::Put(put)))
     }
 
+    /// Like [`Txn::write`], for the update of a row that does not expire. The row gets no TTL from its class.
+    #[doc(hidden)]
+    pub fn update_permanent(&self, key: Key, value: Bytes, kind: RowKind) -> Result<(), Error> {
+        let put = Put { value, kind: kind.number(), ..Put::default() }.stay_permanent();
+        self.with_draft(|draft| draft.put(key, Change::Put(put)))
+    }
+
+    /// Lets the commit write to prefixes that are full, unless it adds data to a prefix with a size limit. `written` has
+    /// each key that the transaction writes, and whether the key may have grown.
+    #[doc(hidden)]
+    pub fn declare_growth<'k>(&self, written: impl Iterator<Item = (&'k Key, bool)>) -> Result<(), Error> {
+        let classes = self.0.client.classes();
+        let mut limited = written.filter(|(key, _)| classes.of(key).disk_limit().is_some()).peekable();
+        if limited.peek().is_none() || limited.any(|(_, may_have_grown)| may_have_grown) {
+            return Ok(());
+        }
+        self.with_draft(|draft| {
+            draft.is_removal = true;
+            Ok(())
+        })
+    }
+
     /// Deletes a row of any kind when the transaction commits.
     pub fn remove(&self, key: Key) -> Result<(), Error> {
         self.with_draft(|draft| draft.put(key, Change::Delete(Delete {})))

@@ -3,7 +3,7 @@
 //! Nothing here waits. An operation that lacks a row or the result of a merge function says so ([`Need`]), and the
 //! caller supplies it and runs the operation again. An operation that stops leaves no writes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
@@ -55,6 +55,10 @@ type RowMap = BTreeMap<Key, Option<Row>>;
 pub struct Rows {
     pub loaded: RowMap,
     pub written: RowMap,
+    /// The keys that were deleted or put, and so have lost their expiry time.
+    pub replaced: BTreeSet<Key>,
+    /// The keys to which an operation may have added data.
+    pub grown: BTreeSet<Key>,
     /// The writes of the current operation.
     staged: RowMap,
     /// The results of merge functions.
@@ -118,6 +122,9 @@ impl Rows {
     }
 
     pub fn set(&mut self, key: Key, row: Option<Row>) {
+        if row.is_none() {
+            self.replaced.insert(key.clone());
+        }
         self.staged.insert(key, row.map(|row| Row { stamp: UNCOMMITTED, ..row }));
     }
 
@@ -132,8 +139,16 @@ impl Rows {
         result
     }
 
+    /// Whether the key existed without an expiry time, and has only been updated since.
+    pub fn stays_permanent(&self, key: &Key) -> bool {
+        matches!(self.loaded.get(key), Some(Some(Row { expires_at_ms: None, .. })))
+            && !self.replaced.contains(key)
+    }
+
     pub fn discard_writes(&mut self) {
         self.written.clear();
+        self.replaced.clear();
+        self.grown.clear();
         self.letters = 0;
     }
 

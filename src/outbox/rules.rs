@@ -34,10 +34,20 @@ pub type Outcome = Result<Done, Refusal>;
 /// Applies one operation, or nothing of it.
 pub fn execute(rows: &mut Rows, execution: &Execution<'_>) -> Result<Outcome, Need> {
     match rows.atomically(|rows| apply(rows, execution)) {
-        Ok(done) => Ok(Ok(done)),
+        Ok(done) => {
+            if execution.write().change.as_ref().is_some_and(may_add_data) {
+                rows.grown.insert(execution.key.clone());
+            }
+            Ok(Ok(done))
+        }
         Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
         Err(Stop::Need(need)) => Err(need),
     }
+}
+
+fn may_add_data(change: &Change) -> bool {
+    use Change::{Delete, Expire, FlagOff, MapRemove, SetRemove};
+    !matches!(change, Delete(_) | Expire(_) | FlagOff(_) | MapRemove(_) | SetRemove(_))
 }
 
 /// Runs `step` for the first operations of a batch, at least one. It goes on after a missing row, so that the rows of

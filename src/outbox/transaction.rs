@@ -33,9 +33,13 @@ pub async fn evaluate<T>(
             }
         }
     };
+    txn.declare_growth(rows.written.keys().map(|key| (key, rows.grown.contains(key))))?;
     for (key, row) in std::mem::take(&mut rows.written) {
         match row {
             None => txn.remove(key)?,
+            Some(Row { value, kind, expires_at_ms: None, .. }) if rows.stays_permanent(&key) => {
+                txn.update_permanent(key, value, kind)?;
+            }
             Some(Row { value, kind, expires_at_ms: None, .. }) => txn.write(key, value, kind, None)?,
             Some(Row { value, kind, expires_at_ms: Some(end_ms), .. }) => {
                 txn.write_until(key, value, kind, end_ms).await?;

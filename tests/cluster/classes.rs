@@ -191,6 +191,62 @@ fn every_kind_of_write_gets_the_default_ttl() {
 }
 
 #[test]
+fn an_update_keeps_a_key_permanent_and_a_replacement_does_not() {
+    for_seeds("an_update_keeps_a_key_permanent_and_a_replacement_does_not", [1], |world| async move {
+        world.outboxes.set(true);
+        let client = world.start_single_node().await;
+        let mut redis = RedisGateways::new(&world).connect(0).await.unwrap();
+        // The command that creates the key, the commands that follow the class, and whether the key stays permanent.
+        let cases = [
+            ("SET c/K 1", "INCR c/K", true),
+            ("SET c/K 1", "MULTI; INCR c/K; EXEC", true),
+            ("SET c/K 1", "DECRBY c/K 1; INCRBYFLOAT c/K 1; APPEND c/K 1; SETBIT c/K 0 1", true),
+            ("SET c/K 1", "SET c/K 2 KEEPTTL", true),
+            ("SADD c/K a", "SADD c/K b; SREM c/K a", true),
+            ("HSET c/K f 1", "EVAL redis.call('HINCRBY',KEYS[1],'f',1) 1 c/K", true),
+            ("SET c/K 1", "SET c/K 2; INCR c/K", false),
+            ("SET c/K 1", "EXPIRE c/K 5; PERSIST c/K", false),
+            ("SADD c/K a", "SREM c/K a; SADD c/K b", false),
+            ("SADD c/K a", "SUNIONSTORE c/K c/K", false),
+            ("SET c/K 1", "SET outside 1; RENAME outside c/K", false),
+            ("SET outside 1", "RENAME outside c/K", false),
+            ("SET available/K 1", "INCR available/K", true),
+            ("SADD available/K a", "SADD available/K b", true),
+            ("SET available/K 1", "SET available/K 2; INCR available/K", false),
+            ("SET memory/K 1", "INCR memory/K; APPEND memory/K 1", true),
+            ("SET memory/K 1", "GETSET memory/K 2", false),
+        ];
+        let mut run = async |commands: &str, n: usize| {
+            let commands =
+                commands.replace("/K", &format!("/{n}")).replace("outside", &format!("outside{n}"));
+            let replies =
+                redis.pipeline(&Vec::from_iter(commands.split("; ").map(split_args))).await.unwrap();
+            assert!(!replies.iter().any(|it| matches!(it, RespReply::Error(_))), "{commands}: {replies:?}");
+            replies
+        };
+        client.set_class(b"memory/", "ephemeral", &["ttl=none"]).await.unwrap();
+        for (n, (create, ..)) in cases.iter().enumerate() {
+            run(create, n).await;
+        }
+        run("SADD c/set a; SET c/counter 1", 0).await;
+        client.set_class(b"c/", "persistent", &["ttl=1h"]).await.unwrap();
+        client.set_class(b"available/", "persistent", &["ttl=1h", "writes=available"]).await.unwrap();
+        client.set_class(b"memory/", "ephemeral", &["ttl=1h"]).await.unwrap();
+        for (n, (_, commands, is_permanent)) in cases.into_iter().enumerate() {
+            run(commands, n).await;
+            let key = commands.split([' ', ';']).find(|arg| arg.ends_with("/K")).unwrap();
+            let ttl = run(&format!("TTL {key}"), n).await;
+            assert_eq!(ttl, [RespReply::Integer(if is_permanent { -1 } else { 3600 })], "{commands}");
+        }
+        let _ = client.set(b"c/set").add("b").await.unwrap();
+        let _ = client.counter(b"c/counter").add(1).await.unwrap();
+        for name in ["c/set", "c/counter"] {
+            assert_eq!(lifetime_ms(&client, name).await, Some(None), "{name}");
+        }
+    });
+}
+
+#[test]
 fn sessions_live_while_they_are_used() {
     for_seeds("sessions_live_while_they_are_used", [1], |world| async move {
         let client = cluster_with_upkeep(&world).await;

@@ -337,3 +337,33 @@ fn blocked_clients_that_time_out_lose_no_element() {
         assert!(cluster.forwarded(1) > ITEMS as u64, "pops are forwarded too");
     });
 }
+
+#[test]
+fn scripts_that_write_one_key_get_rising_times() {
+    for_seeds("scripts_that_write_one_key_get_rising_times", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let time = "local t = redis.call('TIME') t = string.format('%s%06d', t[1], t[2])";
+        let run = async |n: usize, key: &str, write: &str| {
+            let mut connection = cluster.connect(n % 3).await;
+            let script = format!("{time} redis.call('{write}', KEYS[1], t) return t");
+            let command = ["EVAL", &script, "1", key].map(str::to_owned).to_vec();
+            connection.pipeline(&vec![command; 5]).await.unwrap()
+        };
+        let microseconds = |reply: &RespReply| -> u64 {
+            let RespReply::Bulk(Some(text)) = reply else { panic!("{reply:?}") };
+            std::str::from_utf8(text).unwrap().parse().unwrap()
+        };
+        join_all((0..18).map(|n| run(n, "log", "RPUSH"))).await;
+        let log = execute(&mut cluster.connect(0).await, "LRANGE log 0 -1").await;
+        let RespReply::Array(Some(log)) = log else { panic!("{log:?}") };
+        let times = Vec::from_iter(log.iter().map(microseconds));
+        assert!(times.len() == 90 && times.is_sorted_by(|earlier, later| earlier < later), "{times:?}");
+        assert!((times[89] / 1000).abs_diff(world.now_ms()) < 1500, "{times:?}");
+
+        // These scripts do not read their key.
+        let replies = join_all((0..3).map(|n| run(n, "last", "SET"))).await.concat();
+        let times = BTreeSet::from_iter(replies.iter().map(microseconds));
+        let last = microseconds(&execute(&mut cluster.connect(0).await, "GET last").await);
+        assert_eq!((times.len(), times.last()), (15, Some(&last)));
+    });
+}

@@ -31,6 +31,8 @@ pub struct Draft {
     bytes: usize,
     /// Number of rows that range scans have returned.
     rows: usize,
+    /// Whether the puts may go to a prefix that is full.
+    pub(super) is_removal: bool,
 }
 
 /// A key's entry in the read set.
@@ -216,10 +218,13 @@ impl Draft {
             let what = Some(read_set_entry::What::Span(Span { start: start.to_bytes(), end }));
             ReadSetEntry { what, there: false, ends_at_ms: *ends_at_ms }
         });
-        let then = self.changes.iter().map(|(key, change)| Operation {
-            key: key.to_bytes(),
-            condition: None,
-            change: Some(change.clone()),
+        let then = self.changes.iter().map(|(key, change)| {
+            let mut operation =
+                Operation { key: key.to_bytes(), condition: None, change: Some(change.clone()) };
+            if self.is_removal && matches!(change, Change::Put(_)) {
+                operation.mark_as_removal();
+            }
+            operation
         });
         Transaction {
             snapshot: self.at.0,

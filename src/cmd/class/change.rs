@@ -169,11 +169,11 @@ fn warnings_for_existing_keys(before: &Class, after: &Class) -> Vec<String> {
         (before.backup && !after.backup, "the keys under this prefix will be missing from future backups"),
         (
             before.ttl_ms.is_none() && after.ttl_ms.is_some(),
-            "existing keys without a TTL start to expire when they are next written",
+            "existing keys without a TTL get one when they are replaced, but not when they are incremented or updated",
         ),
         (
             before.ttl_ms.is_some() && after.ttl_ms.is_none(),
-            "existing keys still expire unless they are written again",
+            "existing keys still expire unless they are replaced",
         ),
     ];
     warnings

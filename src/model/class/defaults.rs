@@ -1,10 +1,30 @@
 //! The default TTL of writes.
 //!
 //! The node that receives a write fills in the TTL before it proposes the write, so replicas need not know the classes.
+//!
+//! An update, such as an increment or a change of a collection, keeps the key's expiry time, even if that is "never".
+//! Most updates reach the node as puts, which [`Put::stay_permanent`] distinguishes from a replacement of the key.
 
 use super::super::row::RowKind;
-use super::super::wire::{Operation, operation};
+use super::super::wire::{Operation, Put, operation};
 use super::set::Classes;
+
+/// The `expires_at_ms` of a put that declines the default TTL. Without a TTL, every release ignores that field when it
+/// evaluates the put.
+const STAYS_PERMANENT: u64 = 1;
+
+#[doc(hidden)]
+impl Put {
+    /// Turns this put into the update of a key that does not expire. It gets no default TTL.
+    pub fn stay_permanent(self) -> Put {
+        Put { ttl_ms: 0, expires_at_ms: STAYS_PERMANENT, ..self }
+    }
+
+    /// Whether this put declines the default TTL.
+    pub fn stays_permanent(&self) -> bool {
+        self.ttl_ms == 0 && self.expires_at_ms == STAYS_PERMANENT
+    }
+}
 
 impl Classes {
     /// Gives the TTL of its key's class to a put that has none, and to an increment in case it creates its counter.
@@ -12,6 +32,7 @@ impl Classes {
     pub fn fill_default_ttl(&self, operation: &mut Operation) {
         let Some(default_ms) = self.of_stored(&operation.key).ttl_ms else { return };
         let ttl_ms = match &mut operation.change {
+            Some(operation::Change::Put(put)) if put.stays_permanent() => return,
             Some(operation::Change::Put(put)) if put.ttl_ms == 0 && put.kind != RowKind::Page.number() => {
                 // Without a TTL this field is ignored, and it must not take effect now.
                 put.expires_at_ms = 0;

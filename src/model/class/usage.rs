@@ -5,6 +5,8 @@
 //! keys up to it. The oldest keys of the whole prefix therefore go first, even if only one shard receives writes.
 
 use super::super::time::Timestamp;
+use super::super::wire::{Condition, Operation};
+use super::options::Class;
 
 /// The number of quantiles that describe a shard.
 const QUANTILES: usize = 64;
@@ -43,6 +45,33 @@ pub struct EvictionPlan {
     pub cutoff: Timestamp,
     /// Eviction stops after this many bytes. Without this bound, a large batch with one timestamp would go as a whole.
     pub bytes: u64,
+}
+
+#[doc(hidden)]
+impl Class {
+    /// The maximum size of one key on disk, with its value. Evicting for a larger key would delete all other keys, and
+    /// then that key.
+    pub fn disk_key_limit(&self) -> Option<u64> {
+        self.disk_limit().map(|max| if self.evicts_from_disk() { size_after_eviction(max) } else { max })
+    }
+}
+
+#[doc(hidden)]
+impl Operation {
+    /// Declares that an unconditional put only removes part of a collection, or changes an expiry time. A full prefix
+    /// accepts it. The mark is an empty condition, which every release evaluates as true.
+    pub fn mark_as_removal(&mut self) {
+        self.condition.get_or_insert(Condition { kind: None });
+    }
+
+    /// Clears the mark of [`Operation::mark_as_removal`], and returns whether it was set.
+    pub fn take_removal_mark(&mut self) -> bool {
+        self.condition.take_if(|condition| condition.kind.is_none()).is_some()
+    }
+}
+
+fn size_after_eviction(max_bytes: u64) -> u64 {
+    max_bytes - max_bytes / HEADROOM_DIVISOR
 }
 
 impl Default for UsageSampler {
@@ -90,7 +119,7 @@ pub fn eviction_plan(shards: &[ShardUsage], own: usize, max_bytes: u64) -> Optio
         );
     }
     groups.sort_unstable();
-    let mut excess = total - (max_bytes - max_bytes / HEADROOM_DIVISOR);
+    let mut excess = total - size_after_eviction(max_bytes);
     let mut plan = EvictionPlan { cutoff: Timestamp::ZERO, bytes: 0 };
     for (stamp, index, bytes) in groups {
         if excess == 0 {

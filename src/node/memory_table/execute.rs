@@ -114,7 +114,12 @@ impl Table {
         };
         match written {
             Some(Version { value: Some(value), expires_at, .. }) => {
-                let by_class = || policy.class.ttl_ms.map(|ttl_ms| Timestamp::from_ms(stamp.ms() + ttl_ms));
+                let is_update = match &operation.change {
+                    Some(Change::Put(put)) => put.stays_permanent(),
+                    _ => result.existed,
+                };
+                let ttl_ms = policy.class.ttl_ms.filter(|_| !is_update);
+                let by_class = || ttl_ms.map(|ttl_ms| Timestamp::from_ms(stamp.ms() + ttl_ms));
                 let expires_at = expires_at.or_else(by_class).unwrap_or(Timestamp::MAX);
                 let row = Row::new(&operation.key, &value, stamp, expires_at, Usage::default());
                 if let Err(status) = self.put(row, policy) {

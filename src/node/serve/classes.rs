@@ -11,7 +11,7 @@ use nodenomad_model::class::{Evict, PrefixClass, Storage, unmeasured_allowance};
 use nodenomad_model::key::Key;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::row::{RowKind, Version};
-use nodenomad_model::wire::{Operation, condition, operation};
+use nodenomad_model::wire::{Operation, Put, condition, operation};
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, GetReply, request};
 
 use super::NodeRequestHandler;
@@ -30,13 +30,15 @@ impl NodeRequestHandler {
         Err(Failure { map_version: self.map_version(), ..redirect })
     }
 
-    /// Fills in the default TTLs of operations that are about to be proposed, and refuses them if a prefix is full.
+    /// Fills in the default TTLs of operations that are about to be proposed, and refuses them if they exceed a size limit.
     pub(super) fn apply_classes(&self, operations: &mut [Operation]) -> Result<(), Failure> {
         let classes = self.view.classes();
         if classes.is_empty() {
             return Ok(());
         }
+        let mut last_written = None;
         for operation in operations {
+            let is_removal = operation.take_removal_mark();
             classes.fill_default_ttl(operation);
             let class = classes.of_stored(&operation.key);
             let is_increment = matches!(operation.change, Some(operation::Change::Increment(_)));
@@ -49,7 +51,13 @@ impl NodeRequestHandler {
                 && let Ok(key) = Key::from_internal(operation.key.clone())
                 && let Some(owner) = classes.find(&key)
             {
-                self.check_size_limit(&self.view.current().map, (owner, max_bytes), &key, operation)?;
+                let is_exempt = is_removal || class.evict == Evict::No && replaces_known_version(operation);
+                if let Some(operation::Change::Put(put)) = &operation.change
+                    && !is_exempt
+                {
+                    check_key_size(owner, add_written_bytes(&mut last_written, &key, put))?;
+                }
+                self.check_size_limit(&self.view.current().map, (owner, max_bytes), &key, is_exempt)?;
             }
         }
         Ok(())
@@ -60,12 +68,12 @@ impl NodeRequestHandler {
         map: &ShardMap,
         (owner, max_bytes): (&PrefixClass, u64),
         key: &Key,
-        operation: &Operation,
+        is_exempt: bool,
     ) -> Result<(), Failure> {
         let (activity, mut total, mut shards) = (&self.counts.classes, 0, 0);
         activity.visit_usage(map, owner, |_, usage| (total, shards) = (total + usage.bytes, shards + 1));
         let prefix = owner.prefix.escape_ascii();
-        if owner.class.evict == Evict::No && total >= max_bytes && !replaces_known_version(operation) {
+        if owner.class.evict == Evict::No && total >= max_bytes && !is_exempt {
             activity.count(&owner.prefix, |counts| counts.refused += 1);
             let message = format!(
                 "the prefix `{prefix}` holds {total} bytes, and its class allows {max_bytes}; delete keys, or raise \
@@ -129,6 +137,24 @@ impl NodeRequestHandler {
             }
         }
     }
+}
+
+/// Returns the bytes that the puts so far write for one key. The pages of a collection follow its head, and count as
+/// part of it. `last` carries the sum from one put to the next.
+fn add_written_bytes(last: &mut Option<(Key, u64)>, key: &Key, put: &Put) -> u64 {
+    let head = key.owner_of_page().filter(|_| put.kind == RowKind::Page.number());
+    let head = head.map_or_else(|| key.clone(), |(head, _)| head);
+    let earlier = last.take().filter(|(last, _)| *last == head).map_or(0, |(_, bytes)| bytes);
+    last.insert((head, earlier + (key.name().len() + put.value.len()) as u64)).1
+}
+
+fn check_key_size(owner: &PrefixClass, bytes: u64) -> Result<(), Failure> {
+    let Some(limit) = owner.class.disk_key_limit().filter(|limit| bytes > *limit) else { return Ok(()) };
+    let message = format!(
+        "the class of the prefix `{}` allows {limit} bytes for a key with its value; raise `max` with nomad class set",
+        owner.prefix.escape_ascii()
+    );
+    Err(failure(FailureCode::FailureTooLarge, message))
 }
 
 /// Whether the operation replaces one specific version, as a renewal does. It cannot add a key to a full prefix.

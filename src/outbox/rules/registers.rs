@@ -140,6 +140,7 @@ pub fn replace(rows: &mut Rows, execution: &Execution<'_>, late: Option<Bytes>) 
     };
     let Resolution { change, is_conflict } = resolve(rows, execution, write)?;
     if let Some(value) = change {
+        rows.replaced.insert(execution.key.clone());
         rows.set(execution.key.clone(), value.map(|value| Row::new(value, RowKind::Value, expires_at_ms)));
     }
     Ok(Done { conflicts: is_conflict.into(), ..Done::with(existed.into()) })

@@ -137,6 +137,74 @@ fn a_full_prefix_refuses_writes_until_keys_are_deleted() {
 }
 
 #[test]
+fn a_full_prefix_can_be_drained() {
+    for_seeds("a_full_prefix_can_be_drained", [1], |world| async move {
+        world.outboxes.set(true);
+        let client = world.start_single_node().await;
+        let gateways = RedisGateways::new(&world);
+        let mut redis = gateways.connect(0).await.unwrap();
+        let large = "v".repeat(10_000);
+        for _ in 0..20 {
+            execute(&mut redis, &format!("RPUSH q/list {large}")).await;
+        }
+        let others =
+            ["SADD q/set a b c", "ZADD q/zset 1 a 2 b", "XADD q/log 1 f v", "XGROUP CREATE q/log g 0"];
+        redis.pipeline(&others.map(split_args)).await.unwrap();
+        client.set_class(b"q/", "persistent", &["max=64KiB"]).await.unwrap();
+        sleep(3 * SECOND).await;
+        for (commands, refused) in [
+            ("LPOP q/list", &[][..]),
+            ("BRPOP q/list 1", &[]),
+            ("RPUSH q/list a; LPOP q/list; SET outside 1", &[0]),
+            ("LTRIM q/list 1 -1; ZPOPMIN q/zset; SREM q/set a; EXPIRE q/set 1000", &[]),
+            ("LMOVE q/list q/taken LEFT LEFT; RPOPLPUSH q/list done; RPOPLPUSH done q/list", &[2]),
+            ("XREADGROUP GROUP g c STREAMS q/log >; XACK q/log g 1; XDEL q/log 1", &[]),
+            ("MULTI; LPOP q/list; INCR outside; EXEC", &[]),
+            ("MULTI; RPUSH q/list a; LPOP q/list; EXEC", &[3]),
+            ("MULTI; LPOP q/list; SADD q/set d; EXEC", &[3]),
+        ] {
+            let replies =
+                redis.pipeline(&Vec::from_iter(commands.split("; ").map(split_args))).await.unwrap();
+            let errors = replies.iter().enumerate().filter_map(|(at, reply)| match reply {
+                RespReply::Error(text) => Some((at, &text[..3])),
+                _ => None,
+            });
+            let expected = Vec::from_iter(refused.iter().map(|at| (*at, "OOM")));
+            assert_eq!(Vec::from_iter(errors), expected, "{commands}");
+        }
+        let _ = client.set(b"q/set").remove("b").await.unwrap();
+        assert!(matches!(client.set(b"q/set").add("e").await, Err(Error::Full(_))));
+        assert_eq!(execute(&mut redis, "LLEN q/list").await, RespReply::Integer(13));
+        assert_eq!(execute(&mut redis, "SCARD q/set").await, RespReply::Integer(1));
+    });
+}
+
+#[test]
+fn a_key_that_cannot_fit_is_refused_and_evicts_nothing() {
+    for_seeds("a_key_that_cannot_fit_is_refused_and_evicts_nothing", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let mut redis = RedisGateways::new(&world).connect(0).await.unwrap();
+        client.set_class(b"q/", "persistent", &["max=64KiB", "evict=lru"]).await.unwrap();
+        for n in 0..5 {
+            put(&client, n).await.unwrap();
+        }
+        // Eviction goes down to 90% of the limit, so it would not spare the smaller value either.
+        for bytes in [70_000, 62_000] {
+            let refusal = reason(client.put(b"q/large", vec![b'v'; bytes]).await.map(drop));
+            assert!(refusal.contains("`q/` allows 58983 bytes"), "{refusal}");
+        }
+        let items = format!(" {}", "v".repeat(1000)).repeat(70);
+        for command in [format!("SET q/large {}", "v".repeat(70_000)), format!("RPUSH q/large{items}")] {
+            let reply = execute(&mut redis, &command).await;
+            assert!(matches!(&reply, RespReply::Error(text) if text.contains("raise `max`")), "{reply:?}");
+        }
+        client.put(b"q/large", vec![b'v'; 58_000]).await.unwrap();
+        sleep(3 * SECOND).await;
+        assert_eq!((stored(&client).await.len(), evictions(&client).await), (5, 0));
+    });
+}
+
+#[test]
 fn overwrites_do_not_count_towards_the_limit() {
     for_seeds("overwrites_do_not_count_towards_the_limit", [1], |world| async move {
         let client = cluster_with_upkeep(&world).await;
@@ -176,7 +244,8 @@ fn expired_keys_free_their_space() {
     for_seeds("expired_keys_free_their_space", [1], |world| async move {
         let client = cluster_with_upkeep(&world).await;
         client.set_class(b"q/", "persistent", &["max=64KiB", "ttl=20s"]).await.unwrap();
-        client.put(b"q/large", vec![b'v'; 70_000]).await.unwrap();
+        client.put(b"q/large", vec![b'v'; 35_000]).await.unwrap();
+        client.put(b"q/larger", vec![b'v'; 35_000]).await.unwrap();
         sleep(3 * SECOND).await;
         assert!(matches!(put(&client, 0).await, Err(Error::Full(_))));
         sleep(25 * SECOND).await;

@@ -218,6 +218,14 @@ impl WriteBuffer<'_> {
         self.written.insert(key.clone(), KeyWrite { row: Some(row), is_new: true, pages });
     }
 
+    /// Writes back a modified string, keeping the key's TTL.
+    pub fn update_string(&mut self, key: &Bytes, value: Bytes) -> Result<(), CommandError> {
+        let expires_at_ms = self.row(key)?.and_then(|row| row.expires_at_ms);
+        let row = Some(KeyRow { content: KeyContent::String(value), expires_at_ms });
+        self.written.insert(key.clone(), KeyWrite { row, is_new: false, pages: BTreeMap::new() });
+        Ok(())
+    }
+
     pub fn can_defer(&self) -> bool {
         self.view.can_defer()
     }

@@ -15,6 +15,8 @@ mod other_databases;
 pub mod read_ahead;
 mod loaded_pages;
 mod savepoint;
+mod script_time;
+mod size_limits;
 mod trial;
 mod staging;
 mod large_removal;
@@ -67,6 +69,10 @@ pub struct StoredValue {
     pub kind: RowKind,
     /// Milliseconds since the Unix epoch, or `None` if the key does not expire.
     pub expires_at_ms: Option<u64>,
+    /// The key was read without an expiry time, and has only been updated since. Its class gives it no TTL.
+    pub stays_permanent: bool,
+    /// A command may have added data to the key since it was read.
+    pub may_have_grown: bool,
 }
 
 /// A generation whose pages were written ahead of the transaction.
@@ -119,6 +125,8 @@ pub struct Keyspace {
     staged: Vec<StagedGeneration>,
     /// What the command that has just run leaves to do.
     deferred: Option<Box<(Bytes, DeferredRemoval)>>,
+    /// Whether the last collection or value command only removes data.
+    is_removing: bool,
     trial: Trial,
     savepoint: Savepoint,
     pub usage: TxnMemory,
@@ -139,7 +147,27 @@ pub struct Keyspace {
 
 impl StoredValue {
     pub fn persistent(value: impl Into<Bytes>) -> StoredValue {
-        StoredValue { value: value.into(), kind: RowKind::Value, expires_at_ms: None }
+        StoredValue::new(value.into(), RowKind::Value, None)
+    }
+
+    /// A value that replaces whatever its key holds.
+    fn new(value: Bytes, kind: RowKind, expires_at_ms: Option<u64>) -> StoredValue {
+        StoredValue { value, kind, expires_at_ms, stays_permanent: false, may_have_grown: true }
+    }
+
+    /// The next value of a string, which keeps the expiry time of `old`.
+    pub fn updated(old: Option<&StoredValue>, value: impl Into<Bytes>) -> StoredValue {
+        let new = StoredValue::new(value.into(), RowKind::Value, old.and_then(|old| old.expires_at_ms));
+        new.succeeding(old, false)
+    }
+
+    /// Makes this value an update of `old`, and not its replacement.
+    fn succeeding(self, old: Option<&StoredValue>, is_removal: bool) -> StoredValue {
+        StoredValue {
+            stays_permanent: old.is_some_and(|old| old.stays_permanent),
+            may_have_grown: !is_removal || old.is_some_and(|old| old.may_have_grown),
+            ..self
+        }
     }
 
     pub fn is_string(&self) -> bool {
@@ -162,7 +190,14 @@ impl StoredValue {
 impl From<FoundRow> for StoredValue {
     fn from(found: FoundRow) -> StoredValue {
         let FoundRow { value, kind } = found;
-        StoredValue { value: value.value, kind, expires_at_ms: value.expires_at_ms }
+        let Value { value, expires_at_ms, .. } = value;
+        StoredValue {
+            value,
+            kind,
+            expires_at_ms,
+            stays_permanent: expires_at_ms.is_none(),
+            may_have_grown: false,
+        }
     }
 }
 
@@ -182,6 +217,7 @@ impl Keyspace {
             in_other_databases: BTreeMap::new(),
             staged: Vec::new(),
             deferred: None,
+            is_removing: false,
             trial: Trial::Off,
             savepoint: Savepoint::default(),
             usage: TxnMemory::default(),
@@ -324,7 +360,8 @@ impl Keyspace {
     }
 
     pub fn put(&mut self, name: &Bytes, stored: StoredValue) {
-        self.write_row(name, Some(stored));
+        let stays_permanent = stored.stays_permanent && stored.expires_at_ms.is_none();
+        self.write_row(name, Some(StoredValue { stays_permanent, ..stored }));
     }
 
     pub fn delete(&mut self, name: &Bytes) {
@@ -384,6 +421,7 @@ impl Keyspace {
         let now_ms =
             if entry.command.uses_current_time() { self.now_ms().await? } else { self.snapshot_ms().await? };
         let context = CommandContext { now_ms, seed: self.rng.number() };
+        self.is_removing = self.is_removal(entry.command, args);
         loop {
             let result = attempt(entry, args, self, context);
             // Taken before anything can fail, or the next job of the batch would execute the removal.
@@ -495,6 +533,9 @@ impl Keyspace {
             rows.push((self.database.key(name)?, stored));
         }
         rows.extend(self.in_other_databases.iter().map(|(key, stored)| (key.clone(), stored)));
+        let may_have_grown =
+            |stored: &Option<StoredValue>| stored.as_ref().is_some_and(|it| it.may_have_grown);
+        self.txn.declare_growth(rows.iter().map(|(key, stored)| (key, may_have_grown(stored))))?;
         for (key, stored) in rows {
             // The shard's leader garbage-collects the pages of a deleted collection, so only overwritten ones
             // are listed here.
@@ -506,11 +547,12 @@ impl Keyspace {
                 garbage.push(DeadGeneration { owner: key.clone(), generation });
             }
             page_writes.extend(stored.as_ref().and_then(|stored| self.page_writes(&key, stored)));
-            let Some(StoredValue { value, kind, expires_at_ms }) = stored else {
+            let Some(StoredValue { value, kind, expires_at_ms, stays_permanent, .. }) = stored else {
                 self.txn.remove(key)?;
                 continue;
             };
             match *expires_at_ms {
+                None if *stays_permanent => self.txn.update_permanent(key.clone(), value.clone(), *kind)?,
                 None => self.txn.write(key.clone(), value.clone(), *kind, None)?,
                 Some(at_ms) if at_ms <= self.snapshot_ms().await? => {
                     self.txn.remove(key)?;
@@ -563,20 +605,20 @@ impl KeyView for Keyspace {
     }
 
     fn write(&mut self, name: Bytes, KeyWrite { row, is_new, pages }: KeyWrite) {
-        let old =
-            self.loaded(&name).ok().flatten().filter(|_| !is_new).and_then(|stored| stored.generation());
-        let generation = old.unwrap_or_else(|| self.rng.number());
+        let old = self.loaded(&name).ok().flatten().filter(|_| !is_new);
+        let generation = old.as_ref().and_then(StoredValue::generation).unwrap_or_else(|| self.rng.number());
         let owner = self.database.key(&name).expect("the command has read this key, so it is valid");
         for (number, page) in pages {
             self.write_page(owner.page(generation, number), page);
         }
         let stored = row.map(|KeyRow { content, expires_at_ms }| match content {
-            KeyContent::String(value) => StoredValue { value, kind: RowKind::Value, expires_at_ms },
+            KeyContent::String(value) => StoredValue::new(value, RowKind::Value, expires_at_ms),
             KeyContent::Collection { head, .. } => {
                 let value = [&head[..], &generation.to_be_bytes()].concat().into();
-                StoredValue { value, kind: RowKind::Collection, expires_at_ms }
+                StoredValue::new(value, RowKind::Collection, expires_at_ms)
             }
         });
+        let stored = stored.map(|stored| stored.succeeding(old.as_ref(), self.is_removing));
         self.write_row(&name, stored);
     }
 

@@ -222,6 +222,9 @@ pub async fn read_and_write(
         let change = match keyspace.take_write(&args[1]) {
             None => return Ok(reply),
             Some(None) => Change::Delete(wire::Delete {}),
+            Some(Some(StoredValue { value, stays_permanent: true, .. })) => {
+                Change::Put(wire::Put { value, ..Default::default() }.stay_permanent())
+            }
             Some(Some(StoredValue { value, expires_at_ms, .. })) => Change::Put(wire::Put {
                 value,
                 ttl_ms: expires_at_ms.map_or(0, |at_ms| at_ms.saturating_sub(now_ms).max(1)),

@@ -183,8 +183,7 @@ pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Resul
             let old = stored.as_ref().map_or(&b"0"[..], |stored| &stored.value);
             match add_decimals(old, &args[2]) {
                 Some(sum) => {
-                    let expires_at_ms = stored.and_then(|stored| stored.expires_at_ms);
-                    keys.put(&key, StoredValue { expires_at_ms, ..StoredValue::persistent(sum.clone()) });
+                    keys.put(&key, StoredValue::updated(stored.as_ref(), sum.clone()));
                     Reply::bulk(sum)
                 }
                 None if parse_score(old).is_some() && parse_score(&args[2]).is_some_and(f64::is_infinite) => {
@@ -235,6 +234,9 @@ async fn set(keys: &mut Keyspace, key: &Bytes, value: Bytes, options: SetOptions
         let now_ms = if options.expiry == Expiry::Never { 0 } else { keys.now_ms().await? };
         match options.expiry.at_ms(now_ms, stored.as_ref()) {
             Some(at_ms) if at_ms <= now_ms => keys.delete(key),
+            _ if options.expiry == Expiry::Keep => {
+                keys.put(key, StoredValue::updated(stored.as_ref(), value))
+            }
             expires_at_ms => keys.put(key, StoredValue { expires_at_ms, ..StoredValue::persistent(value) }),
         }
     }
@@ -291,8 +293,7 @@ async fn increment(keys: &mut Keyspace, key: &Bytes, by: Option<i64>) -> Result<
     let old = stored.as_ref().map_or(Some(0), |stored| parse_integer(&stored.value));
     let (Some(by), Some(old)) = (by, old) else { return Ok(Reply::error(NOT_AN_INTEGER)) };
     let Some(sum) = old.checked_add(by) else { return Ok(Reply::error(OVERFLOW)) };
-    let expires_at_ms = stored.and_then(|stored| stored.expires_at_ms);
-    keys.put(key, StoredValue { expires_at_ms, ..StoredValue::persistent(sum.to_string()) });
+    keys.put(key, StoredValue::updated(stored.as_ref(), sum.to_string()));
     Ok(Reply::Integer(sum))
 }
 
@@ -305,7 +306,6 @@ async fn substring_command(
 ) -> Result<Reply, Error> {
     let stored = keys.get(key).await?;
     let old = stored.as_ref().map(|stored| stored.value.clone()).unwrap_or_default();
-    let expires_at_ms = stored.and_then(|stored| stored.expires_at_ms);
     let (start, new) = match command {
         Command::Strlen => return Ok(Reply::Integer(old.len() as i64)),
         Command::Getrange | Command::Substr => {
@@ -332,7 +332,7 @@ async fn substring_command(
     value.resize(old.len().max(end), 0);
     value[start..end].copy_from_slice(new);
     let length = value.len() as i64;
-    keys.put(key, StoredValue { expires_at_ms, ..StoredValue::persistent(value.freeze()) });
+    keys.put(key, StoredValue::updated(stored.as_ref(), value.freeze()));
     Ok(Reply::Integer(length))
 }
 

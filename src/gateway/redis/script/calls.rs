@@ -59,6 +59,8 @@ pub struct ScriptEffects {
     bytes: usize,
     /// The script has accessed keys that were not declared in `KEYS`.
     pub used_undeclared_keys: bool,
+    /// The reply to `TIME`, once the running script has asked for it.
+    pub time_us: Option<u64>,
 }
 
 /// Why a script produced no reply. Its transaction must not be committed.
@@ -236,8 +238,12 @@ impl<'a> CommandExecutor<'a> {
             Command::Ping => Ok(args.get(1).map_or(Reply::Status("PONG"), |arg| Reply::Bulk(arg.clone()))),
             Command::Echo => Ok(Reply::Bulk(args[1].clone())),
             Command::Time => {
-                let now_ms = self.keys.now_ms().await?;
-                let parts = [now_ms / 1000, now_ms % 1000 * 1000];
+                let now_us = match self.effects.time_us {
+                    Some(now_us) => now_us,
+                    None => self.keys.take_time_us().await?,
+                };
+                self.effects.time_us = Some(now_us);
+                let parts = [now_us / 1_000_000, now_us % 1_000_000];
                 Ok(Reply::Array(parts.map(|part| Reply::bulk(part.to_string())).to_vec()))
             }
             Command::Publish => self.publish(&args[1], &args[2]).await,

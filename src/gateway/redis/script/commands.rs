@@ -158,8 +158,10 @@ impl ScriptPlan {
         }
         let mut effects = std::mem::take(&mut *state.effects.lock());
         let result = run(&state.runtime.engine, invocation, keys, &state.caller, &mut effects).await;
+        let has_used_time = effects.time_us.take().is_some();
         *state.effects.lock() = effects;
         match result {
+            Ok(reply) if has_used_time => keys.order_blind_writes(&invocation.keys).map(|()| Some(reply)),
             Ok(reply) => Ok(Some(reply)),
             Err(ScriptAbort::Cluster(error)) => Err(error),
             Err(ScriptAbort::Stopped(why)) => {

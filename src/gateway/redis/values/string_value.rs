@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::collections::view::{CommandError, KeyContent, KeyRow, WRONG_TYPE, WriteBuffer};
+use crate::collections::view::{CommandError, KeyContent, WRONG_TYPE, WriteBuffer};
 
 /// The string at a key, or `None` if the key is absent. A collection is rejected.
 pub fn read(key: &Bytes, keys: &WriteBuffer) -> Result<Option<Bytes>, CommandError> {
@@ -15,7 +15,5 @@ pub fn read(key: &Bytes, keys: &WriteBuffer) -> Result<Option<Bytes>, CommandErr
 
 /// Writes back a modified string, keeping the key's TTL.
 pub fn update(key: &Bytes, value: Vec<u8>, keys: &mut WriteBuffer) -> Result<(), CommandError> {
-    let expires_at_ms = keys.row(key)?.and_then(|row| row.expires_at_ms);
-    keys.put(key, KeyRow { content: KeyContent::String(value.into()), expires_at_ms }, Default::default());
-    Ok(())
+    keys.update_string(key, value.into())
 }

@@ -73,7 +73,7 @@ impl Keyspace {
         let read = self.found.iter().filter(|(key, row)| is_key(key, row));
         let mut rows: Rows = read.map(|(key, row)| (key.clone(), row.clone())).collect();
         for (name, stored) in &self.written {
-            let row = stored.clone().map(|StoredValue { value, kind, expires_at_ms }| FoundRow {
+            let row = stored.clone().map(|StoredValue { value, kind, expires_at_ms, .. }| FoundRow {
                 value: Value { value, stamp: Timestamp::ZERO, expires_at_ms },
                 kind,
             });

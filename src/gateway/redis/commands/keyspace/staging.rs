@@ -58,6 +58,11 @@ impl NewGeneration {
         self.unstaged_bytes >= BATCH_BYTES
     }
 
+    /// Whether the generation has what a removal leaves of its own key. Otherwise it is the copy of another key.
+    fn is_rebuild(&self) -> bool {
+        self.source == self.loaded.owner
+    }
+
     /// The memory that the pages take, also while they are being staged.
     pub fn memory_bytes(&self) -> usize {
         self.loaded.bytes() + WRITE_COPIES * self.unstaged_bytes
@@ -84,7 +89,7 @@ impl Keyspace {
     /// Copies a value to another key, in any database. For a collection, the cost is proportional to its size.
     pub async fn copy(&mut self, from: &Bytes, target: Key, stored: StoredValue) -> Result<(), Error> {
         let (Some(old), Some((_, head))) = (stored.generation(), stored.collection()) else {
-            self.put_at(target, stored);
+            self.put_at(target, StoredValue::new(stored.value, stored.kind, stored.expires_at_ms));
             return Ok(());
         };
         let mut new = self.new_generation(self.database.key(from)?, target);
@@ -140,7 +145,9 @@ impl Keyspace {
         while !new.unstaged.is_empty() {
             check_deadline(new.started_at)?;
             let batch = &new.take_batch();
+            let may_grow = !new.is_rebuild();
             let write = |txn: Txn| async move {
+                txn.declare_growth(batch.iter().map(|(key, _)| (key, may_grow)))?;
                 batch.iter().cloned().try_for_each(|(key, page)| match page {
                     Some(page) => txn.write(key, page, RowKind::Page, None),
                     None => txn.remove(key),
@@ -182,6 +189,7 @@ impl Keyspace {
         expires_at_ms: Option<u64>,
     ) -> Result<(), Error> {
         let (owner, generation) = (new.loaded.owner.clone(), new.loaded.generation);
+        let old = if new.is_rebuild() { self.loaded(&owner.to_name()).ok().flatten() } else { None };
         if new.batches > 0 || new.is_batch_full() {
             self.stage(&mut new).await?;
             let NewGeneration { staged_at, started_at, .. } = new;
@@ -191,7 +199,8 @@ impl Keyspace {
             self.write_page(owner.page(generation, number), page);
         }
         let value = [&head[..], &generation.to_be_bytes()].concat().into();
-        self.put_at(owner, StoredValue { value, kind: RowKind::Collection, expires_at_ms });
+        let stored = StoredValue::new(value, RowKind::Collection, expires_at_ms);
+        self.put_at(owner, stored.succeeding(old.as_ref(), old.is_some()));
         Ok(())
     }
 

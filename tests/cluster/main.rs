@@ -11,6 +11,7 @@ mod balance;
 mod classes;
 mod client_cache;
 mod clocks;
+mod combinations;
 mod data_types;
 mod disk;
 mod expelled;

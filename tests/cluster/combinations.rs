@@ -1,0 +1,145 @@
+//! Every bulk and admin operation, on a cluster that holds every kind of state, compared with a model.
+//!
+//! The cases come from two tables: the kinds of state ([`kinds::KINDS`]), and the operations (`OPERATIONS` in [`keys`],
+//! [`definitions`], [`classes`], [`backups`] and [`shards`]). An operation is aimed at each kind in these ways:
+//!
+//! | case | requirement |
+//! |---|---|
+//! | normal, with only the permissions that the table lists | The state equals the model's. If the model refuses, the operation fails and changes nothing. |
+//! | without one permission, or with it on only some keys | The operation fails and changes nothing. |
+//! | interrupted after its first write, and again after later ones | Each key is old or new, indexes and views equal the keys, and a repeated run reaches the model's state. |
+//!
+//! Each comparison covers the whole state ([`state::State`]), not only the target. Whenever a reply says that nothing was
+//! changed, by its type or in its text, the state must equal the state before. Pages have four rows.
+//!
+//! ## Adding to the test
+//!
+//! - **A kind of state** is one entry of [`kinds::KINDS`], with the steps that create it under an unused prefix. All
+//!   operations then run on it. The models decide by the definitions that cover a key, not by the name of a kind. A new
+//!   type of definition also needs a [`kinds::Step`] and a field of [`state::State`].
+//! - **An operation** is one entry of an `OPERATIONS` table: its permissions, how to run it, and its model.
+//! - **A known fault** is one entry of [`pending::PENDING`]. The test fails as soon as that case passes.
+//!
+//! `NOMAD_CASE='schema rm / a graph' cargo test --test cluster combinations` runs the cases whose name contains that text.
+
+mod kinds;
+mod state;
+mod reply;
+mod cluster;
+mod operation;
+mod cases;
+mod keys;
+mod definitions;
+mod classes;
+mod backups;
+mod shards;
+mod pending;
+
+use nodenomad_client::fault::{Bug, plant};
+
+use cases::{Case, Outcome, Variant};
+use operation::Operation;
+use pending::PENDING;
+
+const CASE_VARIABLE: &str = "NOMAD_CASE";
+
+/// Runs the cases whose name contains `filter`, and describes those that do not have the expected outcome.
+fn problems(operations: &'static [Operation], filter: &str) -> Vec<String> {
+    let mut problems = Vec::new();
+    for operation in operations {
+        let mut cases = cases::of(operation);
+        cases.retain(|case| case.to_string().contains(filter) && !is_blocked(case));
+        let outcomes = cases::run(cases);
+        let interrupted = || outcomes.iter().filter(|(case, _)| case.variant == Variant::Interrupted);
+        if filter.is_empty()
+            && interrupted().any(|(_, outcome)| matches!(outcome, Outcome::Passed))
+            && !interrupted().any(|(_, outcome)| matches!(outcome, Outcome::Resumed))
+        {
+            problems.push(format!("{}: no interruption came after a change", operation.name));
+        }
+        for (case, outcome) in outcomes {
+            match (outcome, pending::find(&case)) {
+                (Outcome::Failed(problem), Some(pending)) if problem.contains(pending.symptom) => {}
+                (Outcome::Failed(problem), _) => problems.push(format!("{case}: {problem}")),
+                (_, Some(pending)) => {
+                    problems.push(format!(
+                        "{case} passes; remove it from the pending cases ({})",
+                        pending.reason
+                    ));
+                }
+                (_, None) => {}
+            }
+        }
+    }
+    problems
+}
+
+/// An operation cannot be resumed to a result that it does not even reach without an interruption.
+fn is_blocked(case: &Case) -> bool {
+    case.variant == Variant::Interrupted
+        && pending::find(&Case { variant: Variant::Normal, ..*case }).is_some()
+}
+
+fn check(operations: &'static [Operation]) {
+    let problems = problems(operations, &std::env::var(CASE_VARIABLE).unwrap_or_default());
+    assert!(
+        problems.is_empty(),
+        "{}\nTo run one case, set {CASE_VARIABLE} to its name.",
+        problems.join("\n")
+    );
+}
+
+#[test]
+fn flushes_and_batches_match_the_model() {
+    check(keys::OPERATIONS);
+}
+
+#[test]
+fn schemas_graphs_and_views_match_the_model() {
+    check(definitions::OPERATIONS);
+}
+
+#[test]
+fn class_changes_match_the_model() {
+    check(classes::OPERATIONS);
+}
+
+#[test]
+fn backups_and_restores_match_the_model() {
+    check(backups::OPERATIONS);
+}
+
+#[test]
+fn shard_changes_keep_the_state() {
+    check(shards::OPERATIONS);
+}
+
+#[test]
+fn planted_bugs_are_found() {
+    let bugs = [
+        (Bug::EffectsForgotten, keys::OPERATIONS, "FLUSHALL / everything / interrupted"),
+        (Bug::PermissionsNotPlanned, definitions::OPERATIONS, "graph drop / a graph / without write"),
+    ];
+    for (bug, operations, case) in bugs {
+        plant(Some(bug));
+        let found = problems(operations, case);
+        plant(None);
+        assert!(found.len() == 1 && found[0].contains(" changes"), "{bug:?}: {found:?}");
+    }
+}
+
+#[test]
+fn every_pending_case_exists() {
+    let tables = [
+        keys::OPERATIONS,
+        definitions::OPERATIONS,
+        classes::OPERATIONS,
+        backups::OPERATIONS,
+        shards::OPERATIONS,
+    ];
+    let names: Vec<String> =
+        tables.into_iter().flatten().flat_map(cases::of).map(|case| case.to_string()).collect();
+    for name in PENDING.iter().flat_map(|pending| pending.cases) {
+        assert!(names.iter().any(|known| known == name), "there is no case `{name}`");
+    }
+}

@@ -1,0 +1,317 @@
+//! Backups, and restores from a backup, from the backup log and from history.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nodenomad_backup::create::BackupJob;
+use nodenomad_backup::history_hold::send_backup_request;
+use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
+use nodenomad_backup::location::Location;
+use nodenomad_backup::log::overlay::{LogOverlay, SORT_BUFFER_BYTES};
+use nodenomad_backup::log::point::RestorePoint;
+use nodenomad_backup::log::segment::LogStore;
+use nodenomad_backup::log::write::LogWriter;
+use nodenomad_backup::repository::Repository;
+use nodenomad_backup::restore::{KeyMapping, RestoreJob};
+use nodenomad_backup::schemas::RestoredSchema;
+use nodenomad_backup::views;
+use nodenomad_client::Client;
+use nodenomad_graph::Graph;
+use nodenomad_model::access::Verb::{Config, Read, Write};
+use nodenomad_model::backup::LOG_KEEP_MIN_MS;
+use nodenomad_model::key::Database;
+use nodenomad_model::wire::BackupLog;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::wire::backup_request;
+use nodenomad_node::disk::sim::SimDisk;
+use nodenomad_simulation::World;
+use nodenomad_simulation::machine::EXEC;
+use nodenomad_simulation::resp::split_args;
+use nodenomad_sql::views::View;
+use tokio::time::sleep;
+
+use super::cluster::{Cluster, Saved};
+use super::keys::end_available_writes;
+use super::kinds::{KINDS, Kind};
+use super::operation::{Call, Operation, USUAL, Writes};
+use super::reply::{Failure, Reply};
+use super::state::{Entry, State, Verdict, refuse_if};
+
+/// The prefix that a restore copies into other kinds. Some of its keys have a TTL.
+const COPIED: &str = KINDS[1].prefix;
+/// Time for the backup log to start, or to store the latest writes.
+const LOG_DELAY: Duration = Duration::from_secs(5);
+
+const OVERWRITE: Operation = Operation {
+    name: "restore --overwrite",
+    // A user who may not read the rows of a view does not learn of it.
+    targets: |kind| kind.is_definable() && !kind.is_view(),
+    needs: &[Write],
+    prepare: |cluster| Box::pin(save_and_change(cluster, |_| true)),
+    run: |call| Box::pin(restore(call, (call.prefix, call.prefix.to_owned()), true)),
+    model: |state, call| write_saved(state, call, (call.prefix, call.prefix)),
+    ..USUAL
+};
+
+const INTO_NEW_CLUSTER: Operation = Operation {
+    name: "restore into a new cluster",
+    targets: Kind::is_whole,
+    needs: &[Config, Read, Write],
+    prepare: |cluster| {
+        Box::pin(async {
+            save(cluster).await;
+            replace(cluster).await;
+        })
+    },
+    run: |call| Box::pin(restore(call, ("", String::new()), call.is_repeated)),
+    model: |state, call| {
+        let saved = &saved(call).state;
+        *state = saved.clone();
+        state.keys.retain(|(database, key), _| saved.class_of(*database, key).backup);
+        Ok(())
+    },
+    ..USUAL
+};
+
+const FROM_HISTORY: Operation = Operation {
+    name: "restore --from history",
+    needs: &[Read, Write],
+    prepare: OVERWRITE.prepare,
+    run: |call| Box::pin(restore_history(call)),
+    model: roll_back,
+    ..USUAL
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        name: "backup",
+        targets: Kind::is_whole,
+        needs: &[Read],
+        writes: Writes::Once,
+        run: |call| Box::pin(async { back_up(&call.client, &call.cluster.world).await.map(drop) }),
+        ..USUAL
+    },
+    OVERWRITE,
+    Operation {
+        name: "restore --overwrite of all keys",
+        targets: Kind::is_whole,
+        needs: &[Read, Write],
+        // Graphs and available writes have their own cases.
+        prepare: |cluster| {
+            Box::pin(async {
+                end_available_writes(cluster).await;
+                save_and_change(cluster, |kind| !kind.is_graph()).await;
+            })
+        },
+        ..OVERWRITE
+    },
+    Operation {
+        name: "restore --as",
+        needs: &[Read, Write],
+        prepare: |cluster| Box::pin(save(cluster)),
+        run: |call| Box::pin(restore(call, (COPIED, format!("{}copy/", call.prefix)), call.is_repeated)),
+        model: |state, call| {
+            refuse_if(state.is_owned(0, call.prefix))?;
+            write_saved(state, call, (COPIED, &format!("{}copy/", call.prefix)))
+        },
+        ..USUAL
+    },
+    INTO_NEW_CLUSTER,
+    Operation {
+        name: "restore of the log into a new cluster",
+        prepare: |cluster| {
+            Box::pin(async {
+                log_changes(cluster).await;
+                replace(cluster).await;
+            })
+        },
+        ..INTO_NEW_CLUSTER
+    },
+    FROM_HISTORY,
+    Operation {
+        name: "restore --from history after FLUSHALL",
+        targets: Kind::is_whole,
+        prepare: |cluster| {
+            Box::pin(async {
+                end_available_writes(cluster).await;
+                // Default TTLs have their own case.
+                cluster.admin.unset_class(b"/k/").await.unwrap();
+                save(cluster).await;
+                cluster.redis(0, split_args("FLUSHALL")).await;
+            })
+        },
+        ..FROM_HISTORY
+    },
+    Operation {
+        name: "restore --from history after a drop",
+        targets: |kind| kind.is_graph() || kind.is_view(),
+        prepare: |cluster| Box::pin(save_and_drop(cluster)),
+        ..FROM_HISTORY
+    },
+];
+
+fn saved<'a>(call: &Call<'a>) -> &'a Saved {
+    call.cluster.saved.as_ref().unwrap()
+}
+
+fn location() -> Location {
+    Location::on_disk(Arc::new(SimDisk::new()), EXEC)
+}
+
+async fn new_repository(world: &World) -> Repository {
+    Repository::create(location(), None, Secrets::Simulated(world.rng.fork())).await.unwrap()
+}
+
+async fn back_up(client: &Client, world: &World) -> Result<(Repository, RestorePoint), Failure> {
+    let (client, repository) = (client.clone(), new_repository(world).await);
+    let job = BackupJob { client, repository, exec: EXEC, full: false, manual: false, bytes_per_s: None };
+    let manifest = job.run(|_| ()).await?;
+    Ok((job.repository, RestorePoint::from_backup(manifest)))
+}
+
+async fn save(cluster: &mut Cluster) {
+    let state = cluster.settled_state().await;
+    let (repository, point) = back_up(&cluster.admin, &cluster.world).await.unwrap();
+    cluster.saved = Some(Saved { state, repository, point });
+}
+
+async fn change(cluster: &Cluster, is_changed: fn(&Kind) -> bool) {
+    for kind in KINDS.iter().filter(|kind| is_changed(kind)) {
+        cluster.run_steps(kind, kind.changes).await;
+    }
+}
+
+async fn save_and_change(cluster: &mut Cluster, is_changed: fn(&Kind) -> bool) {
+    save(cluster).await;
+    change(cluster, is_changed).await;
+}
+
+async fn save_and_drop(cluster: &mut Cluster) {
+    save(cluster).await;
+    for view in View::list(&cluster.admin).await.unwrap() {
+        view.delete(&cluster.admin).await.unwrap();
+    }
+    for kind in KINDS.iter().filter(|kind| kind.is_graph()) {
+        Graph::drop_all(&cluster.admin, kind.prefix, |_| ()).await.unwrap();
+    }
+}
+
+/// Changes every kind while the backup log runs, and saves the end of the log.
+async fn log_changes(cluster: &mut Cluster) {
+    let (admin, repository) = (&cluster.admin, new_repository(&cluster.world).await);
+    let (id, keep_ms) = (admin.map().cluster_id.clone(), LOG_KEEP_MIN_MS);
+    let log = BackupLog { place: repository.location.name().to_owned(), keep_ms, ..BackupLog::default() };
+    send_backup_request(admin, backup_request::Body::Log(log)).await.unwrap();
+    let writer =
+        LogWriter { client: admin.clone(), log: LogStore::new(&repository, &id), exec: EXEC, keep_ms };
+    let changes = async {
+        sleep(LOG_DELAY).await;
+        change(cluster, |_| true).await;
+        sleep(LOG_DELAY).await;
+    };
+    tokio::select! {
+        biased;
+        () = changes => {}
+        failed = writer.run() => panic!("{failed:?}"),
+    }
+    let newest = repository.list_complete(&id).await.unwrap().pop().unwrap();
+    let manifest = repository.read_manifest(&newest).await.unwrap();
+    let point = RestorePoint::resolve(&repository, manifest, None).await.unwrap();
+    cluster.saved = Some(Saved { state: cluster.settled_state().await, repository, point });
+}
+
+/// Replaces the cluster with an empty one.
+async fn replace(cluster: &mut Cluster) {
+    cluster.world.end();
+    let world = Rc::new(World::new(cluster.world.rng.fork()));
+    let saved = cluster.saved.take();
+    *cluster = Cluster::start(world, Vec::new()).await;
+    cluster.saved = saved;
+}
+
+/// Takes the steps of `nomad restore --prefix FROM --as TO`.
+async fn restore(call: &Call<'_>, (from, to): (&'static str, String), overwrite: bool) -> Reply {
+    let (Saved { repository, point, .. }, rng) = (saved(call), &call.cluster.world.rng);
+    let (client, manifest) = (&call.client, &point.manifest);
+    let mapping = match from {
+        "" => KeyMapping::All,
+        _ => KeyMapping::Prefix { from: from.into(), to: to.into() },
+    };
+    let (from, to) = (mapping.range()?, mapping.target()?);
+    let scratch = Repository::scratch(location(), Secrets::Simulated(rng.fork()));
+    let mut changes = LogOverlay::new(scratch, EXEC, SORT_BUFFER_BYTES);
+    changes.read(repository, point, &from, |_| ()).await?;
+    client.fresh_snapshot().await?;
+    let job = RestoreJob {
+        client: client.clone(),
+        repository: repository.clone(),
+        mapping,
+        overwrite,
+        salt: rng.number(),
+    };
+    if job.run(manifest, &changes, |_| ()).await?.rows == 0 {
+        return Err(client.refusal("nothing was restored".to_owned()).into());
+    }
+    let definitions = async {
+        job.restore_classes(manifest).await;
+        if job.mapping == KeyMapping::All {
+            manifest.functions.restore(client).await?;
+        }
+        for restored in job.restore_schemas(manifest, &|_, _| {}).await {
+            if let RestoredSchema::Failed(_, error) = restored {
+                return Err(error.into());
+            }
+        }
+        for view in views::rebuilt(manifest, &changes, (&from, &to)) {
+            view.create(client).await?;
+        }
+        Ok(())
+    };
+    definitions.await.map_err(Failure::after_changes)
+}
+
+/// Writes the keys of the backup, and keeps other keys and existing definitions. As the manual says, keys without a TTL
+/// get that of their class, unless the cluster already holds them.
+fn write_saved(state: &mut State, call: &Call<'_>, (from, to): (&str, &str)) -> Verdict {
+    let (saved, mut restored) = (&saved(call).state, 0);
+    for ((database, key), entry) in &saved.keys {
+        let Some(rest) = key.strip_prefix(from).filter(|_| *database == 0 || from.is_empty()) else {
+            continue;
+        };
+        let (database, target) = (*database, format!("{to}{rest}"));
+        if !saved.class_of(database, key).backup || state.is_in_view(database, &target) {
+            continue;
+        }
+        restored += 1;
+        if state.keys.get(&(database, target.clone())) != Some(entry) {
+            refuse_if(state.is_in_memory(database, &target) || state.is_available(database, &target))?;
+            let default = state.class_of(database, &target).ttl_ms.map(|ms| call.cluster.world.now_ms() + ms);
+            let expires_at_ms = entry.expires_at_ms.or(default);
+            state.keys.insert((database, target), Entry { expires_at_ms, ..entry.clone() });
+        }
+    }
+    refuse_if(restored == 0)
+}
+
+/// Runs `nomad restore --from history --prefix PREFIX`.
+async fn restore_history(call: &Call<'_>) -> Reply {
+    let (client, range) =
+        (call.client.clone(), Database::default().with_prefix(call.prefix.as_bytes()).unwrap());
+    let (at, rng) = (saved(call).point.at, call.cluster.world.rng.fork());
+    let restore = HistoryRestore { client, range, at, dry_run: false, rng };
+    Ok(restore.run(&mut HistoryRestoreProgress::default(), |_| ()).await?)
+}
+
+/// Makes the keys what they were, and brings back dropped definitions. The memory tier has no history.
+fn roll_back(state: &mut State, call: &Call<'_>) -> Verdict {
+    let (saved, prefix) = (&saved(call).state, call.prefix);
+    refuse_if(state.is_available(0, prefix) && !state.under(prefix).eq(saved.under(prefix)))?;
+    let is_restored =
+        |(database, key): &(u8, String)| key.starts_with(prefix) && !saved.is_in_memory(*database, key);
+    state.keys.retain(|key, _| !is_restored(key));
+    state.keys.extend(saved.keys.clone().into_iter().filter(|(key, _)| is_restored(key)));
+    state.schemas.extend(saved.schemas.clone().into_iter().filter(|(own, _)| own.starts_with(prefix)));
+    state.views.extend(saved.views.clone().into_iter().filter(|(own, _)| own.starts_with(prefix)));
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! Operations on shards. None of them changes the state.
+
+use std::time::Duration;
+
+use nodenomad_client::ClusterMap;
+use nodenomad_model::access::Verb::Operate;
+use nodenomad_model::key::Key;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{MigrationBegin, ShardMerge, ShardSplit};
+
+use super::cluster::{Cluster, maintain_views};
+use super::operation::{Call, Operation, USUAL, Writes};
+use super::reply::Reply;
+
+const JOB_LIMIT: Duration = Duration::from_secs(90);
+
+const SHARD_SPLIT: Operation = Operation {
+    name: "shard split",
+    needs: &[Operate],
+    writes: Writes::Once,
+    run: |call| Box::pin(split(call)),
+    ..USUAL
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    SHARD_SPLIT,
+    Operation {
+        name: "shard merge",
+        targets: |kind| kind.boundary().is_some(),
+        run: |call| Box::pin(merge(call)),
+        ..SHARD_SPLIT
+    },
+    Operation {
+        name: "migrate",
+        // These kinds have a replica in every shard between them.
+        targets: |kind| kind.boundary().is_some() || kind.has_class(),
+        prepare: |cluster| Box::pin(add_nodes(cluster)),
+        run: |call| Box::pin(migrate(call)),
+        ..SHARD_SPLIT
+    },
+];
+
+fn key(name: &str) -> Key {
+    Key::from_name(name.as_bytes()).unwrap()
+}
+
+/// Starts a job, and waits until it has had its effect and no job is running.
+async fn run_job(call: &Call<'_>, request: Body, is_done: impl Fn(&ClusterMap) -> bool) -> Reply {
+    call.client.admin(request).await?;
+    wait_until_idle(call.cluster, is_done).await;
+    Ok(())
+}
+
+async fn wait_until_idle(cluster: &Cluster, is_done: impl Fn(&ClusterMap) -> bool) {
+    let (world, is_done) = (&cluster.world, &is_done);
+    let is_idle = || world.machine(0).node().view.current().map.jobs().next().is_none() && world.is_settled();
+    let condition = || async { is_idle() && cluster.admin.newest_map().await.is_ok_and(|map| is_done(&map)) };
+    world.until("the job has finished", JOB_LIMIT, condition).await;
+}
+
+async fn split(call: &Call<'_>) -> Reply {
+    let at = key(&format!("{}03", call.prefix));
+    let shard = call.client.newest_map().await?.route(&at).unwrap().shard.0;
+    let request = Body::ShardSplit(ShardSplit { shard, at: at.to_bytes() });
+    run_job(call, request, |map| map.route(&at).is_some_and(|route| route.range.start == at)).await
+}
+
+async fn merge(call: &Call<'_>) -> Reply {
+    let boundary = key(&call.kind.boundary().unwrap());
+    let shard = call.client.newest_map().await?.route(&key(call.prefix)).unwrap().shard;
+    let request = Body::ShardMerge(ShardMerge { shard: shard.0 });
+    run_job(call, request, |map| map.route(&boundary).is_some_and(|route| route.shard == shard)).await
+}
+
+/// Grows the cluster to four nodes, so that each shard has a node to move to.
+async fn add_nodes(cluster: &Cluster) {
+    let (world, admin) = (&cluster.world, &cluster.admin);
+    world.configure(admin, "undo_window_ms", "1000").await;
+    world.configure(admin, "balance_leaders", "0").await;
+    let token = world.token().await;
+    for n in 1..4 {
+        world.join(&token).await;
+        maintain_views(world, n);
+        if n == 2 {
+            world.wait_until_replicated(admin).await;
+        }
+    }
+    world.wait_until_replicated(admin).await;
+    wait_until_idle(cluster, |_| true).await;
+}
+
+/// Moves the leader's replica of the target's first shard.
+async fn migrate(call: &Call<'_>) -> Reply {
+    let (world, map) = (&call.cluster.world, call.client.newest_map().await?);
+    let route = map.route(&key(call.prefix)).unwrap();
+    let from = world.machine(world.wait_for_leader(route.shard).await).id();
+    let (to, _) = map.members().find(|(node, _)| route.replicas.iter().all(|it| it.node != *node)).unwrap();
+    let begin =
+        MigrationBegin { shard: route.shard.0, from_node: from.0, to_node: to.0, ..Default::default() };
+    let has_moved =
+        |map: &ClusterMap| map.shard(route.shard).unwrap().replicas.iter().all(|it| it.node != from);
+    run_job(call, Body::MigrationBegin(begin), has_moved).await
+}

@@ -4,12 +4,16 @@
 //! empty parts are excluded.
 //!
 //! A restore writes the keys first and the classes last. In the other order, a default TTL would be added to keys that
-//! had none, and a size limit could refuse or evict them.
+//! had none, and a size limit could refuse or evict them. A class that does neither comes first instead if the cluster
+//! has an enclosing class that would.
 //!
 //! ## Invariants and what guards each
 //!
 //! - Restored keys never have the class of an enclosing prefix in place of their own: guarded by
-//!   `cluster::classes::backups::a_restore_sets_inner_classes_first`.
+//!   `cluster::classes::backups::a_restore_sets_inner_classes_first`,
+//!   `cluster::classes::backups::a_restore_shields_its_keys_from_an_enclosing_class`.
+//! - A restore whose keys a class would evict or discard changes nothing: guarded by
+//!   `cluster::classes::backups::a_restore_that_would_lose_keys_is_refused`.
 //! - Neither a backup nor its log contains an excluded key, and a key is included again when its class allows it:
 //!   guarded by `cluster::classes::backups::backups_skip_excluded_prefixes_and_restore_classes`,
 //!   `cluster::classes::backups::the_backup_log_follows_class_changes`.

@@ -20,9 +20,11 @@ use futures_util::{TryStreamExt, stream};
 use tokio::time::sleep;
 
 use super::collections::{CollectionCopy, CollectionHead, has_same_content, pages};
-use super::manifest::StoredView;
 use super::resume::same_expiry;
-use nodenomad_client::{Client, Draft, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
+use super::size_limit::{counted_bytes, limited_classes};
+use nodenomad_client::{Client, Draft, Effects, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
+use nodenomad_model::access::Verb;
+use nodenomad_model::bulk::{Action, Kind, Operation, Request};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -106,6 +108,7 @@ struct BatchWriter<'a> {
     pending: HistoryRestoreProgress,
     bytes: usize,
     done: &'a mut HistoryRestoreProgress,
+    effects: &'a Effects,
 }
 
 impl HistoryRestore {
@@ -116,21 +119,57 @@ impl HistoryRestore {
         done: &mut HistoryRestoreProgress,
         mut report: impl FnMut(&HistoryRestoreProgress),
     ) -> Result<(), Error> {
-        // A view follows its restored source by itself.
-        let view_rows = StoredView::guarded_ranges(&self.client).await?;
-        let (mut remaining, mut tries) = (self.range.clone().within_keyspace(), 0);
+        let mut remaining = self.range.clone().within_keyspace();
+        let view_rows = self.plan(&remaining).await?;
+        let (effects, mut tries) = (Effects::default(), 0);
         loop {
-            match self.restore_batch(&remaining, &view_rows, done).await {
+            match self.restore_batch(&remaining, &view_rows, done, &effects).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(next)) => (remaining.start, tries) = (next, 0),
                 Err(Error::Conflict(_)) if tries < TRIES_MAX => {
                     tries += 1;
                     sleep(Duration::from_millis(self.rng.between(RETRY_DELAY_MS.0, RETRY_DELAY_MS.1))).await;
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(effects.error(error)),
             }
             report(done);
         }
+    }
+
+    /// Checks permissions and classes before the first write. Returns the rows of views, which follow their restored
+    /// sources by themselves.
+    async fn plan(&self, range: &KeyRange) -> Result<Vec<KeyRange>, Error> {
+        let verbs: &[Verb] = if self.dry_run { &[Verb::Read] } else { &[Verb::Read, Verb::Write] };
+        let plan = self.client.plan_bulk(&Request::new(Operation::Restore, range.clone(), verbs)).await?;
+        let then = self.client.snapshot(self.at);
+        // Snapshots skip the memory tier, so no key differs there.
+        for span in &plan.spans {
+            if span.kind == Kind::Available {
+                let now = self.client.fresh_snapshot_of(std::slice::from_ref(&span.range)).await?;
+                let differing = diff_batch(&then, &now, &span.range).await?;
+                if !differing.changes.is_empty() || !differing.collections.is_empty() {
+                    return Err(self.client.bulk_refusal(&span.refusal()));
+                }
+            }
+        }
+        for mut limited in limited_classes(&self.client.classes(), range) {
+            let now = self.client.fresh_snapshot().await?;
+            let now_ms = now.at().ms();
+            for span in std::mem::take(&mut limited.spans) {
+                let restored = span.intersection(range);
+                let replaced_bytes = live_bytes(&now, &restored, now_ms).await?;
+                let all_bytes = match live_bytes(&now, &span, now_ms).await {
+                    // The user may be allowed to read only the restored keys.
+                    Err(Error::Forbidden(_)) => replaced_bytes,
+                    bytes => bytes?,
+                };
+                limited.bytes_before += all_bytes;
+                limited.bytes_after +=
+                    all_bytes.saturating_sub(replaced_bytes) + live_bytes(&then, &restored, now_ms).await?;
+            }
+            limited.check(&self.client)?;
+        }
+        Ok(plan.with_action(Action::Skip).map(|span| span.range.clone()).collect())
     }
 
     /// Restores the first batch of a range, and returns the start of the next batch.
@@ -139,6 +178,7 @@ impl HistoryRestore {
         range: &KeyRange,
         view_rows: &[KeyRange],
         done: &mut HistoryRestoreProgress,
+        effects: &Effects,
     ) -> Result<Option<Key>, Error> {
         let then = self.client.snapshot(self.at);
         let now = self.client.fresh_snapshot_of(std::slice::from_ref(range)).await?;
@@ -152,6 +192,7 @@ impl HistoryRestore {
             pending: HistoryRestoreProgress::default(),
             bytes: 0,
             done,
+            effects,
         };
         for (key, (target, expires_at_ms)) in changes {
             writer.restore_key(key, target, expires_at_ms).await?;
@@ -204,6 +245,17 @@ async fn diff_batch(then: &Snapshot, now: &Snapshot, range: &KeyRange) -> Result
         batch.changes.insert(key, (then, found.and_then(|row| row.expires_at_ms)));
     }
     Ok(batch)
+}
+
+/// The size of a snapshot's rows in `range` that have not expired by `now_ms`.
+async fn live_bytes(snapshot: &Snapshot, range: &KeyRange, now_ms: u64) -> Result<u64, Error> {
+    let mut pages = snapshot.stored(range.clone(), Timestamp::ZERO);
+    let mut bytes = 0;
+    while let Some(rows) = pages.try_next().await? {
+        let live = rows.iter().filter(|row| row.expires_at_ms.is_none_or(|end_ms| end_ms > now_ms));
+        bytes += live.map(counted_bytes).sum::<u64>();
+    }
+    Ok(bytes)
 }
 
 fn value_bytes(row: &Option<StoredRow>) -> usize {
@@ -330,7 +382,7 @@ impl BatchWriter<'_> {
             return Ok(());
         }
         if !self.restore.dry_run {
-            txn.commit().await?;
+            self.effects.record(pending.restored + pending.removed, txn.commit().await)?;
         }
         self.done.restored += pending.restored;
         self.done.removed += pending.removed;

@@ -15,7 +15,7 @@
 //! | reporting the progress of backups and restores to the cluster | [`run_report`] |
 //! | the log of all changes between backups | [`log`] |
 //! | backups and log writing that the cluster runs automatically | [`scheduled`] |
-//! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`schemas`], [`views`], `resume`; the dry run is [`preview`] |
+//! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`schemas`], [`views`], `resume`, `size_limit`; the dry run is [`preview`] |
 //! | turning the data of a cluster that has lost its quorum into a backup | [`recovery`] |
 //! | restoring keys from the cluster's own MVCC history | [`history_restore`] |
 //!
@@ -47,6 +47,7 @@ pub mod scheduled;
 pub mod recovery;
 pub mod collections;
 mod resume;
+mod size_limit;
 pub mod views;
 pub mod restore;
 pub mod schemas;

@@ -13,7 +13,10 @@
 //! concurrent reader sees only some of the keys, but each with its final value. After an interruption, a
 //! second run with `overwrite` writes the missing keys.
 
+mod plan;
+
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
@@ -24,13 +27,12 @@ use super::collections::CollectionHead;
 use super::error::BackupError;
 use super::history_hold::send_backup_request;
 use super::log::overlay::LogOverlay;
-use super::manifest::{BackupPart, Manifest, StoredView};
+use super::manifest::{BackupPart, Manifest};
 use super::repository::Repository;
 use super::resume::already_restored;
 use super::rows::PartRows;
-use super::views;
-use nodenomad_client::{BatchOperation, Batcher, Client, Error, RangeQuery, StoredRow, Txn};
-use nodenomad_model::class::PrefixClass;
+use nodenomad_client::{BatchOperation, Batcher, Client, Effects, Error, RangeQuery, StoredRow, Txn};
+use nodenomad_model::class::{Classes, PrefixClass};
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -39,6 +41,7 @@ use nodenomad_model::version::RESTORE_RECORD_SINCE;
 use nodenomad_model::wire::{ClassRecord, Owner};
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{ClassChange, backup_request};
+pub use plan::RestorePlan;
 
 /// The number of parts that are restored concurrently.
 const CONCURRENT_PARTS: usize = 4;
@@ -77,6 +80,17 @@ pub struct RestoreProgress {
     pub expired: u64,
     /// Of `rows`, the keys that the cluster already held and that were not written again.
     pub unchanged: u64,
+}
+
+/// The state that the concurrent parts of one restore share.
+struct RestoreRun<'r> {
+    manifest: &'r Manifest,
+    changes: &'r LogOverlay,
+    plan: &'r RestorePlan,
+    count: &'r (dyn Fn(RestoreProgress) + Sync),
+    effects: &'r Effects,
+    /// Set after a failure. The other parts then end early.
+    has_failed: AtomicBool,
 }
 
 /// The result of restoring one part.
@@ -168,6 +182,18 @@ impl RestoreJob {
         report: impl FnMut(&RestoreProgress) + Send,
     ) -> Result<RestoreProgress, BackupError> {
         self.check_target_empty().await?;
+        let plan = self.plan(manifest, changes).await?;
+        self.run_planned(&plan, manifest, changes, report).await
+    }
+
+    /// Like [`RestoreJob::run`], after [`RestoreJob::check_target_empty`] and [`RestoreJob::plan`] have passed.
+    pub async fn run_planned(
+        &self,
+        plan: &RestorePlan,
+        manifest: &Manifest,
+        changes: &LogOverlay,
+        report: impl FnMut(&RestoreProgress) + Send,
+    ) -> Result<RestoreProgress, BackupError> {
         let progress = Mutex::new((RestoreProgress::default(), report));
         let count = |more: RestoreProgress| {
             let (all, report) = &mut *progress.lock();
@@ -179,29 +205,60 @@ impl RestoreJob {
             };
             report(all);
         };
+        let effects = Effects::default();
+        let has_failed = AtomicBool::new(false);
+        let run = RestoreRun { manifest, changes, plan, count: &count, effects: &effects, has_failed };
+        self.write_all(&run).await.map_err(|error| match error {
+            BackupError::Cluster(error) => effects.error(error).into(),
+            error => error,
+        })?;
+        Ok(progress.lock().0)
+    }
+
+    async fn write_all(&self, run: &RestoreRun<'_>) -> Result<(), BackupError> {
+        for class in &run.plan.early_classes {
+            run.effects.record(1, self.client.change_class_and_wait(class_change(class)).await)?;
+        }
         // The log can have some changes of excluded keys, but never all.
-        let parts = self.mapping.parts(&manifest.parts)?.filter(|part| !manifest.excludes(part));
-        let mut view_rows = StoredView::guarded_ranges(&self.client).await?;
-        let (from, to) = (self.mapping.range()?, self.mapping.target()?);
-        view_rows
-            .extend(views::rebuilt(manifest, changes, (&from, &to)).into_iter().filter_map(StoredView::rows));
-        let work =
-            parts.map(|part| self.restore_part(&manifest.cluster, part, changes, &view_rows, &count).boxed());
+        let parts = self.mapping.parts(&run.manifest.parts)?.filter(|part| !run.manifest.excludes(part));
+        let work = parts.map(|part| self.restore_part(run, part).boxed());
         let mut heads = Vec::new();
         let mut results = stream::iter(work).buffered(CONCURRENT_PARTS);
-        while let Some(written) = results.try_next().await? {
-            heads.extend(written.heads);
-            // Pages sort directly after their head, so the earlier heads have all their pages by now.
-            let is_done = |head: &StoredRow| {
-                CollectionHead::parse(head.kind, head.value.as_ref().unwrap_or(&Bytes::new()))
-                    .and_then(|parsed| head.key.pages(parsed.generation).end)
-                    .is_none_or(|end| end <= written.end)
-            };
-            let complete: Vec<StoredRow> = heads.extract_if(.., |head| is_done(head)).collect();
-            self.write_collections(complete).await?;
+        let written = async {
+            while let Some(written) = results.try_next().await? {
+                heads.extend(written.heads);
+                // Pages sort directly after their head, so the earlier heads have all their pages by now.
+                let is_done = |head: &StoredRow| {
+                    CollectionHead::parse(head.kind, head.value.as_ref().unwrap_or(&Bytes::new()))
+                        .and_then(|parsed| head.key.pages(parsed.generation).end)
+                        .is_none_or(|end| end <= written.end)
+                };
+                let complete: Vec<StoredRow> = heads.extract_if(.., |head| is_done(head)).collect();
+                self.write_collections(complete, run.effects).await?;
+            }
+            Ok::<_, BackupError>(())
+        };
+        if let Err(error) = written.await {
+            // The writes in progress decide whether anything was changed.
+            run.has_failed.store(true, Ordering::Relaxed);
+            while results.next().await.is_some() {}
+            return Err(error);
         }
-        self.write_collections(heads).await?;
-        Ok(progress.lock().0)
+        Ok(self.write_collections(heads, run.effects).await?)
+    }
+
+    /// The backup's classes for the selected prefixes that `current` lacks, under their new names, inner ones first.
+    fn missing_classes(&self, manifest: &Manifest, current: &Classes) -> Vec<PrefixClass> {
+        let renamed = manifest.classes.0.iter().filter_map(|owner| {
+            let prefix = match &self.mapping {
+                KeyMapping::All => owner.prefix.to_vec(),
+                KeyMapping::Prefix { from, to } => [&to[..], owner.prefix.strip_prefix(&from[..])?].concat(),
+            };
+            PrefixClass::new(&prefix, owner.class.clone()).ok()
+        });
+        let mut missing: Vec<_> = renamed.filter(|it| current.get(&it.prefix).is_none()).collect();
+        missing.reverse();
+        missing
     }
 
     /// Sets the backup's classes for the selected prefixes, under their new names, unless the cluster has a class for
@@ -211,19 +268,7 @@ impl RestoreJob {
     /// otherwise evict or expire the keys that were just restored.
     pub async fn restore_classes(&self, manifest: &Manifest) -> Vec<(PrefixClass, Result<(), String>)> {
         let mut outcomes: Vec<(PrefixClass, Result<(), String>)> = Vec::new();
-        let mut owners: Vec<_> = manifest.classes.0.iter().collect();
-        owners.reverse();
-        for owner in owners {
-            let prefix = match &self.mapping {
-                KeyMapping::All => Some(owner.prefix.to_vec()),
-                KeyMapping::Prefix { from, to } => {
-                    owner.prefix.strip_prefix(&from[..]).map(|rest| [&to[..], rest].concat())
-                }
-            };
-            let renamed = prefix.and_then(|prefix| PrefixClass::new(&prefix, owner.class.clone()).ok());
-            let Some(class) = renamed.filter(|it| self.client.classes().get(&it.prefix).is_none()) else {
-                continue;
-            };
+        for class in self.missing_classes(manifest, &self.client.classes()) {
             let missing =
                 outcomes.iter().find(|(inner, set)| set.is_err() && inner.prefix.starts_with(&class.prefix));
             let outcome = match (self.overwrite, missing) {
@@ -234,13 +279,8 @@ impl RestoreJob {
                     inner.prefix.escape_ascii()
                 )),
                 (false, None) => {
-                    let ClassRecord { prefix, class, options } = class.to_record();
-                    let change = ClassChange { prefix, class, options, ..ClassChange::default() };
-                    self.client
-                        .change_class_and_wait(change)
-                        .await
-                        .map(drop)
-                        .map_err(|error| error.cause().to_string())
+                    let set = self.client.change_class_and_wait(class_change(&class)).await;
+                    set.map(drop).map_err(|error| error.cause().to_string())
                 }
             };
             outcomes.push((class, outcome));
@@ -262,19 +302,36 @@ impl RestoreJob {
 
     async fn restore_part(
         &self,
-        cluster: &str,
+        run: &RestoreRun<'_>,
         part: &BackupPart,
-        changes: &LogOverlay,
-        view_rows: &[KeyRange],
-        count: &(dyn Fn(RestoreProgress) + Sync),
     ) -> Result<RestoredPart, BackupError> {
-        let mut rows = changes.merge_with(part, PartRows::open(&self.repository, cluster, part).await?);
-        let selected = self.mapping.range()?;
         let mut written = RestoredPart { heads: Vec::new(), end: part.end.clone() };
+        if run.has_failed.load(Ordering::Relaxed) {
+            return Ok(written);
+        }
         // Only the graph library and a restore may write the rows of a graph.
         let writer = self.client.with_claim(Owner::Graph, 0);
-        let mut values = ValueWriter { client: &writer, batcher: None };
-        while let Some(mut found) = rows.next().await? {
+        let mut values = ValueWriter { client: &writer, effects: run.effects, batcher: None };
+        let result = self.write_rows(run, part, &mut values, &mut written.heads).await;
+        let finished = values.finish().await;
+        result?;
+        finished?;
+        Ok(written)
+    }
+
+    async fn write_rows(
+        &self,
+        run: &RestoreRun<'_>,
+        part: &BackupPart,
+        values: &mut ValueWriter<'_>,
+        heads: &mut Vec<StoredRow>,
+    ) -> Result<(), BackupError> {
+        let stored = PartRows::open(&self.repository, &run.manifest.cluster, part).await?;
+        let mut rows = run.changes.merge_with(part, stored);
+        let (selected, view_rows) = (self.mapping.range()?, &run.plan.skipped);
+        while !run.has_failed.load(Ordering::Relaxed)
+            && let Some(mut found) = rows.next().await?
+        {
             found.retain(|row| selected.contains(&row.key));
             let is_in_view = |key: Key| view_rows.iter().any(|rows| rows.contains(&key));
             found.retain(|row| {
@@ -290,17 +347,14 @@ impl RestoreJob {
                 match row.kind {
                     _ if unchanged.contains(&row.key) => progress.unchanged += 1,
                     RowKind::Value => values.put(self.mapping.map_key(row.key.clone())?, row).await?,
-                    RowKind::Collection if row.value.as_ref().is_some_and(may_have_pages) => {
-                        written.heads.push(row);
-                    }
+                    RowKind::Collection if row.value.as_ref().is_some_and(may_have_pages) => heads.push(row),
                     RowKind::Collection | RowKind::Page => collections.push(row),
                 }
             }
-            self.write_collections(collections).await?;
-            count(progress);
+            self.write_collections(collections, run.effects).await?;
+            (run.count)(progress);
         }
-        values.finish().await?;
-        Ok(written)
+        Ok(())
     }
 
     /// The keys of the rows that need not be written.
@@ -318,7 +372,7 @@ impl RestoreJob {
     }
 
     /// Writes heads and pages with their new generations.
-    async fn write_collections(&self, rows: Vec<StoredRow>) -> Result<(), Error> {
+    async fn write_collections(&self, rows: Vec<StoredRow>, effects: &Effects) -> Result<(), Error> {
         let now_ms = self.client.seen().ms();
         let mut remaining =
             rows.into_iter().map(|row| self.with_new_generation(row)).collect::<Result<VecDeque<_>, _>>()?;
@@ -338,7 +392,7 @@ impl RestoreJob {
                     txn.write(row.key, row.value.unwrap_or_default(), row.kind, ttl)
                 })
             };
-            self.client.txn::<_, Error, _>(write).await?;
+            effects.record(batch.len() as u64, self.client.txn::<_, Error, _>(write).await)?;
         }
         Ok(())
     }
@@ -366,6 +420,7 @@ impl RestoreJob {
 /// Writes plain values in batches, one database at a time.
 struct ValueWriter<'c> {
     client: &'c Client,
+    effects: &'c Effects,
     batcher: Option<(Database, Batcher)>,
 }
 
@@ -386,11 +441,16 @@ impl ValueWriter<'_> {
     }
 
     async fn finish(&mut self) -> Result<(), Error> {
-        match self.batcher.take() {
-            Some((_, batcher)) => batcher.finish().await.map(drop),
-            None => Ok(()),
-        }
+        let Some((_, batcher)) = self.batcher.take() else { return Ok(()) };
+        let summary = batcher.finish().await.inspect_err(|error| self.effects.record_failure(1, error))?;
+        self.effects.commit(summary.applied);
+        Ok(())
     }
+}
+
+fn class_change(class: &PrefixClass) -> ClassChange {
+    let ClassRecord { prefix, class, options } = class.to_record();
+    ClassChange { prefix, class, options, ..ClassChange::default() }
 }
 
 fn remaining_ttl(end_ms: u64, now_ms: u64) -> std::time::Duration {

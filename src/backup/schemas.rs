@@ -10,8 +10,8 @@
 
 use super::manifest::Manifest;
 use super::restore::{KeyMapping, RestoreJob};
-use nodenomad_client::Client;
 use nodenomad_client::schema::{OnProgress, Schema, SchemaError, StoredSchema};
+use nodenomad_client::{Client, Error};
 use nodenomad_model::fence::prefixes_overlap;
 use nodenomad_model::system::NAME_MAX_BYTES;
 
@@ -27,6 +27,20 @@ pub enum RestoredSchema {
 }
 
 impl RestoreJob {
+    /// Whether a restored prefix has a schema in the backup, but none in the cluster.
+    pub(super) async fn creates_schemas(&self, manifest: &Manifest) -> Result<bool, Error> {
+        let schemas = manifest.schemas.iter().filter_map(|text| Schema::parse(text).ok());
+        let prefixes: Vec<String> = schemas.filter_map(|it| self.mapping.schema_prefix(&it.prefix)).collect();
+        if prefixes.is_empty() {
+            return Ok(false);
+        }
+        let existing = self.client.schemas().await?;
+        let has_schema = |prefix: &String| {
+            existing.iter().any(|it| prefixes_overlap(&it.record.prefix, prefix.as_bytes()))
+        };
+        Ok(!prefixes.iter().all(has_schema))
+    }
+
     /// Applies the schemas of the restored prefixes. Call this after [`RestoreJob::run`].
     pub async fn restore_schemas(
         &self,

@@ -30,11 +30,6 @@ impl StoredView {
             .collect())
     }
 
-    /// Returns the keys that the cluster's views own.
-    pub async fn guarded_ranges(client: &Client) -> Result<Vec<KeyRange>, Error> {
-        Ok(StoredView::list(client, true).await?.iter().filter_map(StoredView::rows).collect())
-    }
-
     /// The range of the view's rows.
     pub fn rows(&self) -> Option<KeyRange> {
         Database::default().with_prefix(self.target.as_bytes()).ok()

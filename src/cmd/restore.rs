@@ -178,7 +178,12 @@ impl Restore {
         warn_if_unreliable(&global.ui(), manifest);
         note_excluded(&global.ui(), manifest);
         let ((restored, existing), duration_ms) = match self.dry_run {
-            true => (preview(global, &repository, &point, &mapping).await.or_backup_failure(context)?, 0),
+            true => (
+                preview(global, &repository, &point, &mapping, self.overwrite)
+                    .await
+                    .or_backup_failure(context)?,
+                0,
+            ),
             false => {
                 let (restored, duration_ms) =
                     self.write_keys(global, repository, &point, mapping.clone()).await?;
@@ -243,16 +248,19 @@ impl Restore {
         let context = || format!("cannot restore the backup {}", manifest.id);
         // Check this first, because reading the log can take long.
         job.check_target_empty().await.or_backup_failure(context)?;
+        let scratch = ScratchDir::new();
+        let changes = read_log(global, &job.repository, point, &job.mapping, &scratch)
+            .await
+            .or_backup_failure(context)?;
+        // Other clients may have written to the target while the log was read.
+        job.check_target_empty().await.or_backup_failure(context)?;
+        let plan = job.plan(manifest, &changes).await.or_backup_failure(context).map_err(with_class_hint)?;
+        classes::describe_plan(&global.ui(), &job, &plan);
         if !job.record_origin(manifest).await.or_backup_failure(context)? {
             global.ui().note(
                 "the cluster cannot record this restore, so a watch that resumes from an earlier timestamp is not refused",
             );
         }
-        classes::warn_of_default_ttls(&global.ui(), &job);
-        let scratch = ScratchDir::new();
-        let changes = read_log(global, &job.repository, point, &job.mapping, &scratch)
-            .await
-            .or_backup_failure(context)?;
         // With `--overwrite`, the existing keys already have suitable shards.
         match overwrite {
             true => global.ui().note("overwriting existing keys; keys that the backup does not contain stay"),
@@ -265,10 +273,8 @@ impl Restore {
         let kind = RunKind::Restore(OrFail::or_fail(job.mapping.target(), context)?);
         let location = job.repository.location.name();
         let reporter = RunReporter::start(&job.client, Exec::Threads, Rng::system().number(), kind, location);
-        let mut has_started = false;
         let restored = job
-            .run(manifest, &changes, |done| {
-                has_started = true;
+            .run_planned(&plan, manifest, &changes, |done| {
                 reporter.set_progress(done.bytes, total, done.rows);
                 progress.set_position(done.bytes);
             })
@@ -276,12 +282,9 @@ impl Restore {
         progress.finish();
         let duration_ms = begin.elapsed().as_millis() as u64;
         reporter.finish(restored.as_ref().err().map(BackupError::reason)).await;
-        let restored = restored.or_backup_failure(context);
-        let restored = restored.map_err(|failure| match has_started {
-            true => {
-                failure.after_changes().hint("the same command with --overwrite, which resumes the restore")
-            }
-            false => failure,
+        // Even if no key was written, the restore may have been recorded, and shards may have been split.
+        let restored = restored.or_backup_failure(context).map_err(|failure| {
+            failure.after_changes().hint("the same command with --overwrite, which resumes the restore")
         })?;
         classes::restore(&global.ui(), &job, manifest).await;
         // Schemas and views do not depend on the functions, so they are restored even if the functions are not.
@@ -290,6 +293,14 @@ impl Restore {
         views::restore(&global.ui(), &job, manifest, &changes).await?;
         functions?;
         Ok((restored, duration_ms))
+    }
+}
+
+/// Replaces the hint for a restore that a class has refused.
+fn with_class_hint(failure: Failure) -> Failure {
+    match failure.exit == Exit::Usage && failure.because.iter().any(|cause| cause.contains("its class")) {
+        true => failure.hint("nomad class ls, then nomad class set PREFIX persistent for the restored keys"),
+        false => failure,
     }
 }
 
@@ -320,16 +331,24 @@ async fn preview(
     repository: &Repository,
     point: &RestorePoint,
     mapping: &KeyMapping,
+    overwrite: bool,
 ) -> Result<(RestoreProgress, Option<u64>), BackupError> {
     let target = readable_target(global, mapping).await.inspect_err(|failure| {
         global
             .ui()
             .note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
     });
-    let target = target.ok();
+    let (client, target) = target.ok().unzip();
     let now_ms = target.as_ref().map_or_else(now_ms, |snapshot| snapshot.at().ms());
     let scratch = ScratchDir::new();
     let changes = read_log(global, repository, point, mapping, &scratch).await?;
+    if let Some(client) = client {
+        let (repository, mapping) = (repository.clone(), mapping.clone());
+        let job = RestoreJob { client, repository, mapping, overwrite, salt: 0 };
+        if let Err(error) = job.plan(&point.manifest, &changes).await {
+            global.ui().warn(&format!("the restore would fail: {}", escape::cell(error.reason().as_bytes())));
+        }
+    }
     let total = point.segments.is_empty().then_some(max_restore_bytes(&point.manifest, mapping)?);
     let mut progress = Progress::start(&global.ui(), "counting", Unit::Bytes, total);
     let preview = RestorePreview { repository, mapping, target, now_ms };
@@ -338,14 +357,15 @@ async fn preview(
     counted
 }
 
-/// A snapshot of the cluster, if the user is allowed to read the keys that a restore would write.
-async fn readable_target(global: &Global, mapping: &KeyMapping) -> Result<Snapshot, Failure> {
+/// A client and a snapshot of the cluster, if the user is allowed to read the keys that a restore would write.
+async fn readable_target(global: &Global, mapping: &KeyMapping) -> Result<(Client, Snapshot), Failure> {
     let client = session::connect(global).await?;
     let probe = async {
         let snapshot = client.fresh_snapshot().await?;
         snapshot.stored(mapping.target()?, snapshot.at()).try_next().await.map(|_| snapshot)
     };
-    OrFail::or_fail(probe.await, || "cannot read the cluster's keys".to_owned())
+    let snapshot = OrFail::or_fail(probe.await, || "cannot read the cluster's keys".to_owned())?;
+    Ok((client, snapshot))
 }
 
 /// Connects with a long timeout for writes. A first connection with the normal timeout reports an unreachable

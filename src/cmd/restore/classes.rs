@@ -2,14 +2,19 @@
 
 use crate::output::ui::Ui;
 use nodenomad_backup::manifest::Manifest;
-use nodenomad_backup::restore::RestoreJob;
+use nodenomad_backup::restore::{RestoreJob, RestorePlan};
 use nodenomad_view::classes::display_prefix;
 use nodenomad_view::escape;
 
-/// Warns of classes in the cluster that would give restored keys a TTL that they did not have.
-pub fn warn_of_default_ttls(ui: &Ui, job: &RestoreJob) {
-    let (classes, Ok(target)) = (job.client.classes(), job.mapping.target()) else { return };
-    let mut prefixes: Vec<String> = classes
+/// Names the classes that are set before the keys, and warns of those that would give restored keys a TTL that they did
+/// not have.
+pub fn describe_plan(ui: &Ui, job: &RestoreJob, plan: &RestorePlan) {
+    for owner in &plan.early_classes {
+        ui.note(&format!("restoring the class of {} first: {}", display_prefix(&owner.prefix), owner.class));
+    }
+    let Ok(target) = job.mapping.target() else { return };
+    let mut prefixes: Vec<String> = plan
+        .classes
         .spans_in(&target)
         .filter(|span| span.owner.class.ttl_ms.is_some())
         .map(|span| display_prefix(&span.owner.prefix))

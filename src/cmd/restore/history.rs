@@ -84,13 +84,13 @@ async fn restore_range(
         reporter.finish(result.as_ref().err().map(ToString::to_string)).await;
     }
     let time = format::datetime(at.ms());
+    let is_partial = result.as_ref().is_err_and(|error| error.partial().is_some());
     result.or_fail(|| format!("cannot restore the keys to their state at {time}")).map_err(|failure| {
-        match outcome.transactions > 0 && !dry_run {
+        match is_partial {
             true => {
-                let done = format::count(outcome.restored + outcome.removed);
-                failure.because(format!("{done} keys were restored before the failure")).after_changes()
+                failure.hint(format!("the same command with --at {at}, which restores the remaining keys"))
             }
-            false => failure,
+            false => super::with_class_hint(failure),
         }
     })?;
     let HistoryRestoreProgress { keys, restored: put_back, removed, transactions, .. } = outcome;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use nodenomad_backup::create::BackupJob;
+use nodenomad_backup::error::BackupError;
+use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::location::Location;
 use nodenomad_backup::log::overlay::{LogOverlay, SORT_BUFFER_BYTES};
 use nodenomad_backup::log::point::RestorePoint;
@@ -132,6 +134,121 @@ fn a_restore_sets_inner_classes_first() {
         let expected = [("b/keep/", true), ("b/", true), ("a/keep/", false), ("a/", false)];
         assert_eq!(outcomes, expected.map(|(prefix, is_set)| (prefix.to_owned(), is_set)));
         assert_eq!(client.newest_map().await.unwrap().classes().of(&key("a/keep/1")), &Class::PERSISTENT);
+    });
+}
+
+const EVICTING: &[&str] = &["max=64KiB", "evict=lru"];
+
+/// Writes keys of about 1 kB each.
+async fn fill(client: &Client, prefix: &str, count: usize) {
+    for n in 0..count {
+        client.put(format!("{prefix}{n:03}").as_bytes(), vec![b'v'; 1000]).await.unwrap();
+    }
+}
+
+async fn count_keys(client: &Client, prefix: &str) -> usize {
+    let query = RangeQuery::new(KeyRange::with_prefix(prefix.as_bytes()).unwrap());
+    client.keys(query).try_collect::<Vec<_>>().await.unwrap().len()
+}
+
+/// A backup of a single node that enforces size limits.
+struct Fixture {
+    client: Client,
+    repository: Repository,
+    manifest: Manifest,
+    no_changes: LogOverlay,
+}
+
+impl Fixture {
+    /// `big/` has 100 kB and the class `persistent`, `loose/` has 100 kB, and `small/` has 40 kB.
+    async fn new(world: &Rc<World>) -> Fixture {
+        let (client, repository) = (world.start_single_node().await, repository(world).await);
+        start_upkeep(world, 0);
+        client.set_class(b"big/", "persistent", &[]).await.unwrap();
+        for (prefix, count) in [("big/", 100), ("loose/", 100), ("small/", 40)] {
+            fill(&client, prefix, count).await;
+        }
+        let manifest = back_up(&client, &repository).await;
+        let scratch = Repository::scratch(location(), Secrets::Simulated(world.rng.fork()));
+        Fixture {
+            client,
+            repository,
+            manifest,
+            no_changes: LogOverlay::new(scratch, EXEC, SORT_BUFFER_BYTES),
+        }
+    }
+
+    /// Returns the number of restored keys, or the reason for a refusal.
+    async fn restore(&self, from: &'static str, to: &'static str, overwrite: bool) -> Result<u64, String> {
+        let (client, repository) = (self.client.clone(), self.repository.clone());
+        let mapping = KeyMapping::Prefix { from: from.into(), to: to.into() };
+        let job = RestoreJob { client, repository, mapping, overwrite, salt: 7 };
+        let restored = match job.run(&self.manifest, &self.no_changes, |_| ()).await {
+            Err(BackupError::Cluster(error)) => return Err(reason(Err(error))),
+            restored => restored.unwrap(),
+        };
+        job.restore_classes(&self.manifest).await;
+        sleep(10 * SECOND).await;
+        Ok(restored.rows)
+    }
+}
+
+#[test]
+fn a_restore_shields_its_keys_from_an_enclosing_class() {
+    for_seeds("a_restore_shields_its_keys_from_an_enclosing_class", [1], |world| async move {
+        let fixture = Fixture::new(&world).await;
+        let client = &fixture.client;
+        client.set_class(b"lru/", "persistent", EVICTING).await.unwrap();
+        client.set_class(b"memory/", "ephemeral", &["ttl=none"]).await.unwrap();
+        client.set_class(b"ttl/", "persistent", &["ttl=5s"]).await.unwrap();
+        client.put(b"lru/live", "v").await.unwrap();
+        for to in ["lru/copy/", "memory/copy/", "ttl/copy/"] {
+            assert_eq!(fixture.restore("big/", to, false).await, Ok(100), "{to}");
+            assert_eq!(count_keys(client, to).await, 100, "{to}");
+        }
+        assert_eq!(count_keys(client, "lru/live").await, 1);
+    });
+}
+
+#[test]
+fn a_restore_that_would_lose_keys_is_refused() {
+    for_seeds("a_restore_that_would_lose_keys_is_refused", [1], |world| async move {
+        let fixture = Fixture::new(&world).await;
+        let client = &fixture.client;
+        client.set_class(b"lru/", "persistent", EVICTING).await.unwrap();
+        client.set_class(b"full/", "persistent", &["max=64KiB"]).await.unwrap();
+        client.set_class(b"memory/", "ephemeral", &[]).await.unwrap();
+        for (from, to, overwrite, why) in [
+            ("loose/", "lru/a/", false, "keys would be evicted"),
+            ("big/", "lru/a/", true, "keys would be evicted"),
+            ("loose/", "full/", false, "writes would be refused"),
+            ("small/", "memory/a/", false, "storage=memory"),
+        ] {
+            let refusal = fixture.restore(from, to, overwrite).await.unwrap_err();
+            assert!(refusal.contains(why), "{refusal}");
+            assert_eq!(count_keys(client, to).await, 0);
+        }
+        // The keys of the class that stay count, and those that are replaced do not.
+        assert_eq!(fixture.restore("small/", "lru/a/", false).await, Ok(40));
+        client.delete(b"lru/a/007").await.unwrap();
+        assert_eq!(fixture.restore("small/", "lru/a/", true).await, Ok(40));
+        assert!(fixture.restore("small/", "lru/b/", false).await.is_err());
+        assert_eq!(count_keys(client, "lru/").await, 40);
+
+        // The history has the keys that a new class has evicted, but the class would evict them again.
+        let at = client.fresh_snapshot().await.unwrap().at();
+        client.set_class(b"loose/", "persistent", EVICTING).await.unwrap();
+        world
+            .until("keys are evicted", 20 * SECOND, || async { count_keys(client, "loose/").await < 65 })
+            .await;
+        let range = KeyRange::with_prefix(b"loose/").unwrap();
+        let undo =
+            HistoryRestore { client: client.clone(), range, at, dry_run: false, rng: world.rng.fork() };
+        let mut done = HistoryRestoreProgress::default();
+        assert!(reason(undo.run(&mut done, |_| ()).await).contains("keys would be evicted"));
+        client.unset_class(b"loose/").await.unwrap();
+        undo.run(&mut done, |_| ()).await.unwrap();
+        assert_eq!(count_keys(client, "loose/").await, 100);
     });
 }
 

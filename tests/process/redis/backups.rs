@@ -64,10 +64,12 @@ fn a_full_restore_brings_back_functions() {
     assert_eq!(user(&source, "archivist", "read")(&format!("backup now {full}")).code, 0);
     let partial = user(&source, "app", "read:app/")(&format!("backup now {full}-app --prefix app/"));
     assert_eq!(partial.code, 0, "{partial:?}");
+    let denied = user(&source, "ops", "monitor operate config")(&format!("backup now {full}-ops"));
+    assert!(denied.code == 4 && !std::path::Path::new(&format!("{full}-ops")).exists(), "{denied:?}");
 
     succeeds(&target, &format!("restore {full} --prefix app/"));
     let refused = user(&target, "loader", "read write")(&format!("restore {full} --overwrite"));
-    assert!(refused.code != 0 && refused.err.contains("the Redis functions are not"), "{refused:?}");
+    assert!(refused.code == 4 && refused.err.contains("config"), "{refused:?}");
     assert_eq!(line.ask("FCALL saved 0"), "-ERR Function not found");
 
     load(&mut line, "own");

@@ -1,0 +1,64 @@
+//! Checks that the keys of a restore fit into the `max` of their classes.
+//!
+//! A full prefix with `evict=lru` accepts every write and then deletes keys, both restored and live ones. The check is
+//! therefore the only way for a restore to notice. It takes no lock, so concurrent writers can still fill the prefix.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use nodenomad_client::{Client, Error, StoredRow};
+use nodenomad_model::class::{Classes, PrefixClass};
+use nodenomad_model::key::KeyRange;
+
+/// A prefix that does not evict can exceed its limit by the limit divided by this number, and so can its backup.
+const OVERSHOOT_DIVISOR: u64 = 10;
+
+/// A class with a size limit on disk.
+pub(super) struct LimitedClass {
+    owner: Arc<PrefixClass>,
+    /// All keys that count towards the limit, including those outside the restore.
+    pub spans: Vec<KeyRange>,
+    /// The sizes of those keys before and after the restore.
+    pub bytes_before: u64,
+    pub bytes_after: u64,
+}
+
+/// Returns the classes with a size limit that apply to any key of `target`.
+pub(super) fn limited_classes(classes: &Classes, target: &KeyRange) -> Vec<LimitedClass> {
+    let owners =
+        classes.spans_in(target).map(|span| &span.owner).filter(|it| it.class.disk_limit().is_some());
+    let owners: BTreeMap<&Bytes, &Arc<PrefixClass>> = owners.map(|owner| (&owner.prefix, owner)).collect();
+    let limited = owners.into_values().map(|owner| {
+        let own = classes.spans_in(&owner.range).filter(|span| span.owner.prefix == owner.prefix);
+        let spans = own.map(|span| span.range.clone()).collect();
+        LimitedClass { owner: owner.clone(), spans, bytes_before: 0, bytes_after: 0 }
+    });
+    limited.collect()
+}
+
+/// The size with which a row counts towards a limit. The keyspace byte does not count.
+pub(super) fn counted_bytes(row: &StoredRow) -> u64 {
+    row.bytes() as u64 - 1
+}
+
+impl LimitedClass {
+    /// Fails if the restore would grow the prefix beyond its limit.
+    pub fn check(&self, client: &Client) -> Result<(), Error> {
+        let (class, after) = (&self.owner.class, self.bytes_after);
+        let max_bytes = class.disk_limit().unwrap_or(u64::MAX);
+        let (overshoot, outcome) = match class.evicts_from_disk() {
+            true => (0, "keys would be evicted"),
+            false => (max_bytes / OVERSHOOT_DIVISOR, "writes would be refused"),
+        };
+        if after <= max_bytes.saturating_add(overshoot).max(self.bytes_before) {
+            return Ok(());
+        }
+        Err(client.refusal(format!(
+            "the prefix `{}` would hold {after} bytes, but its class has max={max_bytes}, so {outcome}; raise max, or \
+             give the restored keys a class of their own with nomad class set",
+            self.owner.prefix.escape_ascii()
+        )))
+    }
+}

@@ -32,6 +32,8 @@
 #![forbid(unsafe_code)]
 
 mod error;
+#[doc(hidden)]
+pub mod time;
 mod select;
 mod key_ranges;
 mod compile;

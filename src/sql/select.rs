@@ -3,14 +3,15 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use super::time;
 use nodenomad_model::key::{KEY_MAX_BYTES, SYSTEM_PREFIX};
 use nodenomad_model::time::Timestamp;
 use nodenomad_query::{Expr, Parser, SyntaxError, TokenKind, Value};
 
 /// Maximum number of expressions in one clause.
 pub const COLUMNS_MAX: usize = 256;
-/// A smaller number is a Unix time by mistake: as a timestamp, it would be in January 1970.
-const TIMESTAMP_MIN: i64 = 100_000_000_000_000;
+/// A smaller timestamp is a mistake, because it would be in January 1970.
+const TIMESTAMP_MIN: Timestamp = Timestamp(100_000_000_000_000);
 
 const EXPORT_HINT: &str = "for full SQL, pipe `nomad query` or `nomad range` into DuckDB or SQLite";
 const WRITE_HINT: &str = "queries only read; write with nomad kv, nomad txn or nomad schema migrate";
@@ -216,12 +217,10 @@ fn prefix(parser: &mut Parser<'_>) -> Parsed<String> {
 
 fn as_of(parser: &mut Parser<'_>) -> Parsed<AsOf> {
     const WHAT: &str = "a time such as '-3m' or '2026-01-31T12:00:00Z', or a timestamp";
-    let timestamp = |number: i64| (number >= TIMESTAMP_MIN).then_some(AsOf::At(Timestamp(number as u64)));
-    let date = |text: &str| {
-        let since_1970 =
-            humantime::parse_rfc3339_weak(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
-        Some(AsOf::At(Timestamp::from_ms((since_1970.as_millis() as u64).max(1))))
+    let timestamp = |number: i64| {
+        Some(time::from_number(number.try_into().ok()?)).filter(|at| *at >= TIMESTAMP_MIN).map(AsOf::At)
     };
+    let date = |text: &str| time::parse_date(text).map(|date| AsOf::At(date.at.max(Timestamp::from_ms(1))));
     let (value, span) = constant(parser, WHAT)?;
     let as_of = match value {
         Value::Int(number) => timestamp(number),

@@ -76,3 +76,29 @@ fn conditions_on_the_key_narrow_the_scan() {
         assert_eq!(ranges.collect::<Vec<_>>().join(" "), expected, "{filter}");
     }
 }
+
+#[test]
+fn as_of_applies_the_offset_of_a_time() {
+    let as_of = |time: &str| {
+        let text = format!("SELECT a FROM '/u/' AS OF {time}");
+        let mut parser = nodenomad_query::Parser::new(&text, nodenomad_query::Dialect::Sql).unwrap();
+        super::select::parse(&mut parser).ok().and_then(|select| select.as_of)
+    };
+    let at = |ms| Some(super::select::AsOf::At(nodenomad_model::time::Timestamp::from_ms(ms)));
+    assert_eq!(as_of("'2026-12-26T00:51:00.411+02:00'"), at(1_798_239_060_411));
+    for time in [
+        "'2026-12-25T22:51:00Z'",
+        "'2026-12-25 22:51:00'",
+        "'2026-12-26T00:51:00+02:00'",
+        "'2026-12-25T17:51:00.000-05:00'",
+        "'2026-12-26 4:21 +0530'",
+        "1798239060",
+    ] {
+        assert_eq!(as_of(time), at(1_798_239_060_000), "{time}");
+    }
+    for time in
+        ["'2026-12-25T22:51:00.1+2'", "'2026-12-25T22:51:00.1+24:00'", "'2026-12-25T22:51.5Z'", "12345"]
+    {
+        assert_eq!(as_of(time), None, "{time}");
+    }
+}

@@ -7,22 +7,16 @@
 //! | date and time; seconds are optional; UTC unless a zone follows | `2026-12-25T23:51+01:00`, `2026-12-25 22:51:00 UTC` |
 //! | relative to the cluster time | `-3m` |
 
-use std::ops::Range;
 use std::time::Duration;
 
-use chrono::{DateTime, FixedOffset, Local, NaiveDateTime, TimeZone};
+use chrono::{DateTime, Local, TimeZone};
 
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
 use crate::output::ui::Ui;
 use nodenomad_client::Client;
 use nodenomad_model::time::Timestamp;
-
-/// Unix times from 2001 to 2286. As cluster timestamps, all these numbers would be in January 1970.
-const UNIX_SECONDS: Range<u64> = 1_000_000_000..10_000_000_000;
-const UNIX_MILLISECONDS: Range<u64> = 1_000_000_000_000..10_000_000_000_000;
-const FORMATS: [&str; 4] =
-    ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M"];
+use nodenomad_sql::time::{from_number, parse_date};
 
 /// A point in time given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,16 +35,16 @@ impl TimeArg {
         }
         match text.parse::<u64>() {
             Ok(0) => Err("timestamps start at 1".to_owned()),
-            Ok(seconds) if UNIX_SECONDS.contains(&seconds) => {
-                Ok(TimeArg::At(Timestamp::from_ms(seconds * 1000)))
-            }
-            Ok(ms) if UNIX_MILLISECONDS.contains(&ms) => Ok(TimeArg::At(Timestamp::from_ms(ms))),
-            Ok(timestamp) => Ok(TimeArg::At(Timestamp(timestamp))),
-            Err(_) => parse_date(text).ok_or_else(|| {
-                "expected a time such as -3m, 2026-01-31T12:00:00Z or 2026-01-31T13:00+01:00 (1970 or \
-                 later), or a timestamp as shown in `ts_text`"
-                    .to_owned()
-            }),
+            Ok(number) => Ok(TimeArg::At(from_number(number))),
+            Err(_) => match parse_date(text) {
+                Some(date) if date.has_zone => Ok(TimeArg::At(date.at)),
+                Some(date) => Ok(TimeArg::AssumedUtc(date.at)),
+                None => Err(
+                    "expected a time such as -3m, 2026-01-31T12:00:00Z or 2026-01-31T13:00+01:00 (1970 or \
+                             later), or a timestamp as shown in `ts_text`"
+                        .to_owned(),
+                ),
+            },
         }
     }
 
@@ -97,22 +91,6 @@ impl TimeArg {
 
 pub async fn cluster_time(client: &Client) -> Result<Timestamp, Failure> {
     Ok(client.fresh_snapshot().await.or_fail(|| "cannot read the cluster time".to_owned())?.at())
-}
-
-fn parse_date(text: &str) -> Option<TimeArg> {
-    let text = text.to_ascii_uppercase();
-    let (time, zone) =
-        FORMATS.iter().find_map(|format| NaiveDateTime::parse_and_remainder(&text, format).ok())?;
-    let offset: FixedOffset = match zone.trim() {
-        "" | "Z" | "UTC" | "GMT" => FixedOffset::east_opt(0)?,
-        hours if hours.len() == "+01".len() => format!("{hours}00").parse().ok()?,
-        // The parser ignores what follows an offset.
-        offset if offset.len() <= "+01:00".len() => offset.parse().ok()?,
-        _ => return None,
-    };
-    let ms = u64::try_from(offset.from_local_datetime(&time).single()?.timestamp_millis()).ok()?;
-    let at = Timestamp::from_ms(ms);
-    Some(if zone.is_empty() { TimeArg::AssumedUtc(at) } else { TimeArg::At(at) })
 }
 
 #[cfg(test)]

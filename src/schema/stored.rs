@@ -128,6 +128,12 @@ impl StoredSchema {
         !self.record.unverified && self.record.indexes.iter().all(|index| index.ready_at != 0)
     }
 
+    /// Returns true if a client must still read the rows or the index entries to finish the last change.
+    #[doc(hidden)]
+    pub fn has_work_left(&self) -> bool {
+        !self.is_complete() || !self.record.garbage.is_empty()
+    }
+
     /// Describes the state in a word or two.
     pub fn state(&self) -> &'static str {
         match &self.record {

@@ -30,7 +30,9 @@ impl Controller {
         let schemas = match &request.body {
             Some(schema_request::Body::Get(get)) => self.schema_get(get, user)?,
             Some(schema_request::Body::Apply(apply)) => vec![self.schema_apply(apply, user).await?],
-            Some(schema_request::Body::Drop(name)) => self.schema_drop(name).await?.into_iter().collect(),
+            Some(schema_request::Body::Drop(name)) => {
+                self.schema_drop(name, user).await?.into_iter().collect()
+            }
             Some(schema_request::Body::Progress(done)) => {
                 self.schema_progress(done).await?.into_iter().collect()
             }
@@ -86,6 +88,9 @@ impl Controller {
         let mut next =
             StoredSchema::successor(previous.as_ref(), schema, &apply.text, cluster.fences.number() + 1);
         (next.record.author, next.record.at_ms) = (user.to_owned(), self.clock.wall_ms());
+        if next.has_work_left() {
+            check_read_permission(&cluster, user, &next)?;
+        }
         check_prefix(&cluster, &next)?;
         let key = SystemKey::Schema(next.record.name.clone());
         let mut batch = MetadataBatch::default().put(&key, next.record.encode_to_vec(), stamp);
@@ -107,11 +112,12 @@ impl Controller {
         Ok(next.record)
     }
 
-    async fn schema_drop(&self, name: &str) -> Result<Option<SchemaRecord>, AdminError> {
+    async fn schema_drop(&self, name: &str, user: &str) -> Result<Option<SchemaRecord>, AdminError> {
         let Some((stored, stamp)) = self.stored_schema(name)? else { return Ok(None) };
         if stored.record.dropped {
             return Ok(Some(stored.record));
         }
+        check_read_permission(&self.view.current(), user, &stored)?;
         let record = stored.dropped(self.view.current().fences.number() + 1);
         let batch = MetadataBatch::default().put(
             &SystemKey::Schema(name.to_owned()),
@@ -203,6 +209,27 @@ fn is_visible(cluster: &ClusterMetadata, user: &str, stored: &StoredSchema) -> b
                 .any(|verb| user.rights.allows_key(verb, start.as_bytes()))
     });
     is_permitted || user.is_empty() || !cluster.access.is_enforced()
+}
+
+/// The client finishes a change by reading the rows or their index entries. The request for a drop does not name the
+/// prefix, so the receiving node cannot check this permission.
+fn check_read_permission(
+    cluster: &ClusterMetadata,
+    user: &str,
+    stored: &StoredSchema,
+) -> Result<(), AdminError> {
+    let range = stored.range();
+    let found = cluster.access.user(user);
+    let is_permitted = found
+        .is_some_and(|it| it.rights.allows_range(Verb::Read, range.start.as_bytes(), &range.end_to_wire()));
+    if is_permitted || user.is_empty() || !cluster.access.is_enforced() {
+        return Ok(());
+    }
+    Err(AdminError::Forbidden(format!(
+        "{user} may not read the keys under `{}`, which this change of the schema {} requires",
+        stored.record.prefix.escape_ascii(),
+        stored.record.name
+    )))
 }
 
 /// Refuses a schema whose prefix has another schema, a view, or a class under which the schema cannot be enforced.

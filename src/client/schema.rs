@@ -27,22 +27,37 @@
 //!   `cluster::schema::faults::indexes_equal_the_data_despite_faults`.
 //! - A migration changes each row once, however often it is interrupted: guarded by
 //!   `cluster::schema::changes::interrupted_migration_changes_each_row_once`.
+//! - A migration that its check refuses changes nothing, and its preview fails too: guarded by
+//!   `cluster::schema::migrations::a_refused_migration_changes_nothing`.
 
 mod error;
 mod records;
 mod pages;
+mod rewrite;
 mod check;
 mod backfill;
 mod apply;
+mod progress;
+mod unique;
+mod preview;
 mod migrate;
 
 pub use apply::{AppliedSchema, ApplyOptions, SchemaPlan};
 pub use check::{CheckReport, EXAMPLES_MAX, Finding};
 pub use error::SchemaError;
-pub use migrate::{Migration, MigrationPreview, PREVIEW_ROWS, RowChange};
 pub use nodenomad_query::SyntaxError;
 pub use nodenomad_schema::{
     Change, DefinitionError, EdgeType, GraphSchema, INDEXES_MAX, Impact, Index, SCHEMAS_MAX, Schema, Schemas,
     Shape, StoredSchema, TEXT_MAX_BYTES, VERSIONS_KEPT, Violation, compare,
 };
+#[doc(hidden)]
+pub use nodenomad_schema::{PROPERTY_NESTING_MAX, VERTEX_MAX_BYTES};
 pub use pages::{OnProgress, Phase};
+#[doc(hidden)]
+pub use preview::MigrateOptions;
+pub use preview::{MigrationPreview, PREVIEW_ROWS, RowChange};
+#[doc(hidden)]
+pub use progress::UnfinishedMigration;
+pub use rewrite::Migration;
+#[doc(hidden)]
+pub use unique::{GROUP_MAX_BYTES, GROUP_ROWS_MAX, GROUPS_MAX};

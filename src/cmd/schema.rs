@@ -150,9 +150,8 @@ async fn apply(global: &Global, file: &Path, expected_version: Option<u64>) -> R
     let (client, steps) = (session::connect(global).await?, Steps::resumable(&ui));
     let options = ApplyOptions { expected_version, progress: Some(&|phase, rows| steps.report(phase, rows)) };
     let applied = client.apply_schema_with(&text, &options).await;
-    let has_changed = steps.finish();
-    let applied =
-        applied.map_err(|error| report::resumable_failure("cannot apply the schema", error, has_changed))?;
+    steps.finish();
+    let applied = applied.map_err(|error| failure("cannot apply the schema", error))?;
     let (view, changes) = (SchemaView::from(&applied.schema), change_views(&applied.changes));
     let summary = || {
         let verb = if applied.is_new_version { "is now at" } else { "is already at" };
@@ -222,8 +221,13 @@ async fn list(ui: &Ui, client: &Client, name: Option<&str>) -> Result<(), Failur
         let header = [">VERSION", "APPLIED", "BY", "INDEXES"];
         return ui.list(&views(versions(client, name).await?), &header, row, |view| view.version.to_string());
     }
-    let all =
-        views(client.schemas().await.map_err(|error| failure("cannot list the schemas", error.into()))?);
+    let schemas = client.schemas().await.map_err(|error| failure("cannot list the schemas", error.into()))?;
+    let migrations = client.visible_migrations(&schemas).await;
+    let all: Vec<_> = schemas
+        .iter()
+        .zip(&migrations)
+        .map(|(stored, unfinished)| SchemaView::current(stored, unfinished))
+        .collect();
     let row = |view: &SchemaView| {
         let (prefix, kind, state) =
             (escape::cell(view.prefix.as_bytes()), view.kind.to_owned(), view.state.to_owned());
@@ -232,8 +236,15 @@ async fn list(ui: &Ui, client: &Client, name: Option<&str>) -> Result<(), Failur
     ui.list(&all, &["NAME", "PREFIX", "KIND", ">VERSION", "STATE", "INDEXES"], row, |view| {
         view.name.clone()
     })?;
-    for SchemaView { name, state, .. } in all.iter().filter(|view| view.state != "ready") {
+    for (SchemaView { name, state, .. }, unfinished) in all.iter().zip(&migrations) {
+        for migration in unfinished {
+            ui.note(&format!("{name}: {migration}"));
+        }
         let command = match *state {
+            "ready" => continue,
+            "migrating" => {
+                format!("the same nomad schema migrate {name} command, or --abandon to give it up")
+            }
             "dropping" => format!("nomad schema rm {name}"),
             _ => format!("nomad schema show {name} | nomad schema apply -"),
         };

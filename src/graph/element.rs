@@ -14,11 +14,11 @@ pub const ID_MAX_BYTES: usize = 1024;
 /// The maximum length of a label or an edge type, in bytes.
 pub const NAME_MAX_BYTES: usize = 255;
 /// The maximum size of a vertex's label and properties as JSON, in bytes.
-pub const VERTEX_MAX_BYTES: usize = 1 << 20;
+pub const VERTEX_MAX_BYTES: usize = nodenomad_client::schema::VERTEX_MAX_BYTES;
 /// The maximum size of an edge's properties as JSON, in bytes.
 pub const EDGE_MAX_BYTES: usize = 4096;
 /// The maximum nesting of arrays and objects in a property.
-pub const NESTING_MAX: usize = 32;
+pub const NESTING_MAX: usize = nodenomad_client::schema::PROPERTY_NESTING_MAX;
 /// The approximate memory that a string, a JSON value or an entry of a collection uses in addition to its content.
 pub(crate) const OVERHEAD_BYTES: usize = 48;
 

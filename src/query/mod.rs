@@ -39,6 +39,7 @@ mod display;
 mod operators;
 mod functions;
 mod evaluate;
+mod mismatch;
 mod sum;
 mod aggregate;
 pub mod codec;

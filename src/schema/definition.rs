@@ -6,6 +6,12 @@ use nodenomad_query::{Value, json};
 
 use super::shape::{Shape, Violation, excerpt, printable};
 
+/// The maximum size of a vertex's label and properties as JSON, in bytes.
+#[doc(hidden)]
+pub const VERTEX_MAX_BYTES: usize = 1 << 20;
+/// The maximum nesting of arrays and objects in a property of a vertex or an edge.
+#[doc(hidden)]
+pub const PROPERTY_NESTING_MAX: usize = 32;
 /// The field of a vertex that holds its label.
 pub(crate) const LABEL: &str = "label";
 /// Ends each name in the keys of a graph.
@@ -107,6 +113,13 @@ impl Schema {
             }
             _ => RowRole::Internal,
         }
+    }
+
+    /// If the key with this name holds a vertex, returns the vertex's ID.
+    #[doc(hidden)]
+    pub fn vertex_id<'k>(&self, name: &'k [u8]) -> Option<&'k [u8]> {
+        let rest = self.graph().and(name.strip_prefix(self.prefix.as_bytes()))?;
+        split_name(rest.strip_prefix(b"V")?).filter(|(_, after)| after.is_empty()).map(|(id, _)| id)
     }
 
     /// Returns the label under which a document is validated and indexed.

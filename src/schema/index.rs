@@ -106,6 +106,12 @@ pub fn progress_key(prefix: &[u8], definition: &str) -> Key {
     Index::new(prefix, PROGRESS_ID, false).key(&[&[0], blake3::hash(definition.as_bytes()).as_bytes()])
 }
 
+/// Returns the hash by which a migration recognizes a row's earlier value.
+#[doc(hidden)]
+pub fn fingerprint(value: &[u8]) -> [u8; 32] {
+    blake3::hash(value).into()
+}
+
 /// If `stored` is a key in the table of indexes, returns the schema's prefix and the index ID.
 pub fn parse_key(stored: &[u8]) -> Option<(&[u8], u64)> {
     let (length, rest) = stored.strip_prefix(&TABLE[..])?.split_first_chunk()?;

@@ -42,6 +42,8 @@ mod registry;
 mod update;
 
 pub use definition::{EdgeType, GraphSchema, IndexedField, Layout, RowRole, Schema};
+#[doc(hidden)]
+pub use definition::{PROPERTY_NESTING_MAX, VERTEX_MAX_BYTES};
 pub use evolution::{Change, Impact, compare};
 pub use index::Index;
 pub use parse::{DefinitionError, INDEXES_MAX, TEXT_MAX_BYTES};

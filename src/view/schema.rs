@@ -3,7 +3,9 @@
 use serde::Serialize;
 
 use super::escape;
-use nodenomad_client::schema::{Change, CheckReport, Impact, MigrationPreview, StoredSchema};
+use nodenomad_client::schema::{
+    Change, CheckReport, Impact, MigrationPreview, StoredSchema, UnfinishedMigration,
+};
 
 /// One version of a schema.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -91,6 +93,12 @@ impl From<&StoredSchema> for SchemaView {
 }
 
 impl SchemaView {
+    /// Describes the current version of a schema, whose state includes its unfinished migrations.
+    pub fn current(stored: &StoredSchema, migrations: &[UnfinishedMigration]) -> SchemaView {
+        let view = SchemaView::from(stored);
+        if migrations.is_empty() { view } else { SchemaView { state: "migrating", ..view } }
+    }
+
     /// Lists the indexed fields for a table cell.
     pub fn index_list(&self) -> String {
         let describe = |index: &IndexView| {

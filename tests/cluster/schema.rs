@@ -3,6 +3,7 @@
 mod changes;
 mod faults;
 mod fence;
+mod migrations;
 mod upgrade;
 mod writes;
 

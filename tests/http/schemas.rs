@@ -66,6 +66,12 @@ async fn a_schema_applies_to_every_protocol_and_user() {
     assert_eq!(refused["examples"][0], "/p/2: the field `age` is required");
     let migration = json!({"set": ["age = 0"], "where": "age IS NULL", "dry_run": true});
     assert_eq!(http.post("/v1/schemas/person/migrate").json(migration).await.ok()["changed"], 2);
+    let refused = http.post("/v1/schemas/person/migrate").json(json!({"set": ["mail = 'a'"]})).await;
+    let refused = refused.problem(409, "refused");
+    assert!(refused["examples"][0].as_str().unwrap().contains("must be unique"), "{refused}");
+    let refused = fails(&cluster, "schema migrate person --set age=mail*2", 1).err;
+    assert!(refused.contains("3 rows would be invalid; nothing was changed"), "{refused}");
+    succeeds(&cluster, "schema migrate person --abandon");
     std::fs::write(&file, required).unwrap();
     let migrate = format!("schema migrate person --to {} --set age=coalesce(age,0) -o json", file.display());
     assert_eq!(succeeds(&cluster, &migrate).json(), json!({"changed": 2, "version": 2}));

@@ -8,9 +8,11 @@ use std::time::Duration;
 use super::check::{Duplicates, validate};
 use super::error::SchemaError;
 use super::pages::{OnProgress, Phase};
+use crate::effects::Effects;
 use crate::error::Error;
 use crate::kv::Client;
 use crate::range::StoredRow;
+use nodenomad_model::access::Verb;
 use nodenomad_model::wire::{FieldName, SchemaProgress};
 use nodenomad_net::wire::{SchemaApply, schema_request};
 use nodenomad_schema::{Change, Impact, Index, RowRole, Schema, StoredSchema, Violation, compare};
@@ -77,6 +79,15 @@ impl SchemaPlan {
     /// Checks the rules that hold only for rows from before the change.
     pub(super) fn check_earlier_row(&self, row: &StoredRow, reused: &[FieldName]) -> Result<(), String> {
         let schema = &self.next.schema;
+        // A new graph would hide other keys, and block their writers. Each of its own keys has a name that ends in `00 01`.
+        if self.current.is_none() && schema.graph().is_some() {
+            let rest = row.key.name().strip_prefix(schema.prefix.as_bytes()).unwrap_or_default();
+            if !matches!(rest, [b'D' | b'V', name @ ..] if name.windows(2).any(|end| end == [0, 1])) {
+                return Err(
+                    "is not a row of a graph; a new graph needs a prefix without other keys".to_owned()
+                );
+            }
+        }
         match schema.role(row.key.name()) {
             RowRole::Edge(edge_type) => {
                 let is_blocked =
@@ -120,19 +131,34 @@ impl Client {
         text: &str,
         options: &ApplyOptions<'_>,
     ) -> Result<AppliedSchema, SchemaError> {
+        self.apply_schema_counted(text, options, &Effects::default()).await
+    }
+
+    /// Like [`Client::apply_schema_with`]. `effects` counts the changes of the schema's record.
+    #[doc(hidden)]
+    pub async fn apply_schema_counted(
+        &self,
+        text: &str,
+        options: &ApplyOptions<'_>,
+        effects: &Effects,
+    ) -> Result<AppliedSchema, SchemaError> {
         let (plan, progress) = (self.plan_schema(text).await?, options.progress.unwrap_or(&|_, _| {}));
         plan.require_version(options.expected_version)?;
+        if plan.next.has_work_left() {
+            self.require_permissions(&[Verb::Config, Verb::Read], &plan.next.range()).await?;
+        }
         let is_new_version = plan.is_new_version();
         if is_new_version {
             self.check_plan(&plan, progress).await?;
             self.store_plan(&plan).await?;
+            effects.commit(1);
         }
-        match self.finish_schema(&plan.next.record.name, progress).await {
+        match self.finish_steps(&plan.next.record.name, progress, effects).await {
             Err(error @ SchemaError::Rows { .. }) if is_new_version => {
-                self.roll_back(&plan, progress).await?;
-                Err(error)
+                Err(self.roll_back(&plan, progress).await.err().unwrap_or(error).after(effects))
             }
-            finished => Ok(AppliedSchema { schema: finished?, changes: plan.changes, is_new_version }),
+            Err(error) => Err(error.after(effects)),
+            Ok(schema) => Ok(AppliedSchema { schema, changes: plan.changes, is_new_version }),
         }
     }
 
@@ -186,15 +212,14 @@ impl Client {
     /// Stops enforcing a schema, and deletes its indexes and its earlier versions. The rows remain.
     pub async fn drop_schema(&self, name: &str) -> Result<(), SchemaError> {
         let name = name.to_ascii_lowercase();
-        self.get_named(&name, false)
-            .await?
-            .schemas
-            .pop()
-            .ok_or_else(|| SchemaError::NotFound(name.clone()))?;
-        self.schema_request(schema_request::Body::Drop(name.clone())).await?;
-        match self.finish_schema(&name, &|_, _| {}).await {
+        let stored = self.get_named(&name, false).await?.schemas.pop();
+        let stored = stored.ok_or_else(|| SchemaError::NotFound(name.clone()))?;
+        self.require_permissions(&[Verb::Config, Verb::Read], &stored.range()).await?;
+        let effects = Effects::default();
+        effects.record(1, self.schema_request(schema_request::Body::Drop(name.clone())).await)?;
+        match self.finish_steps(&name, &|_, _| {}, &effects).await {
             Ok(_) | Err(SchemaError::NotFound(_)) => Ok(()),
-            Err(error) => Err(error),
+            Err(error) => Err(error.after(&effects)),
         }
     }
 
@@ -203,6 +228,17 @@ impl Client {
         &self,
         name: &str,
         progress: OnProgress<'_>,
+    ) -> Result<StoredSchema, SchemaError> {
+        let effects = Effects::default();
+        self.finish_steps(name, progress, &effects).await.map_err(|error| error.after(&effects))
+    }
+
+    /// Like [`Client::finish_schema`], but the error describes only the step that failed.
+    pub(super) async fn finish_steps(
+        &self,
+        name: &str,
+        progress: OnProgress<'_>,
+        effects: &Effects,
     ) -> Result<StoredSchema, SchemaError> {
         loop {
             let stored = self.schema_in_force(name, progress).await?;
@@ -231,7 +267,7 @@ impl Client {
             } else {
                 return Ok(stored);
             }
-            self.schema_request(schema_request::Body::Progress(done)).await?;
+            effects.record(1, self.schema_request(schema_request::Body::Progress(done)).await)?;
         }
     }
 

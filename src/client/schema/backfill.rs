@@ -76,15 +76,20 @@ impl Client {
     ) -> Result<(), Error> {
         let mut done = 0;
         while let Some(page) = self.next_page(&mut remaining).await? {
-            let delete = |row: &StoredRow| operation_on(&row.key, operation::Change::Delete(Delete {}));
-            let mut deletes: Vec<_> = page.rows.iter().map(delete).collect();
-            while !deletes.is_empty() {
-                if let WriteOutcome::Applied { results, .. } = self.0.write(&deletes).await? {
-                    deletes.drain(..results.len());
-                }
-            }
             done += page.rows.len() as u64;
+            self.delete_hidden(page.rows.into_iter().map(|row| row.key).collect()).await?;
             progress(Phase::Cleaning, done);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete_hidden(&self, keys: Vec<Key>) -> Result<(), Error> {
+        let mut deletes: Vec<_> =
+            keys.iter().map(|key| operation_on(key, operation::Change::Delete(Delete {}))).collect();
+        while !deletes.is_empty() {
+            if let WriteOutcome::Applied { results, .. } = self.0.write(&deletes).await? {
+                deletes.drain(..results.len());
+            }
         }
         Ok(())
     }

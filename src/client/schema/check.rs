@@ -6,13 +6,14 @@ use bytes::Bytes;
 
 use super::error::SchemaError;
 use super::pages::{OnProgress, Page, Phase};
+use super::rewrite::parse_row;
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
 use crate::range::StoredRow;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::wire::IndexRecord;
-use nodenomad_schema::{RowRole, Schema, StoredSchema, Violation};
+use nodenomad_schema::{Schema, StoredSchema, Violation};
 
 /// Maximum number of problems that a report describes.
 pub const EXAMPLES_MAX: usize = 10;
@@ -129,11 +130,9 @@ pub(super) fn validate(schema: &Schema, row: &StoredRow) -> Result<(), String> {
     }
 }
 
-fn entries_of<'s>(stored: &'s StoredSchema, row: &StoredRow) -> Vec<(&'s IndexRecord, Key)> {
-    let is_document = row.kind == RowKind::Value && stored.schema.role(row.key.name()) == RowRole::Document;
-    let document =
-        row.value.as_ref().filter(|_| is_document).and_then(|value| Schema::parse_document(value).ok());
-    document.map(|document| stored.entries(row.key.name(), &document)).unwrap_or_default()
+pub(super) fn entries_of<'s>(stored: &'s StoredSchema, row: &StoredRow) -> Vec<(&'s IndexRecord, Key)> {
+    let document = parse_row(&stored.schema, row);
+    document.map(|(_, document)| stored.entries(row.key.name(), &document)).unwrap_or_default()
 }
 
 fn is_ready_in(page: &Page, index: &IndexRecord) -> bool {

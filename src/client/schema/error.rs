@@ -1,5 +1,6 @@
 //! Errors of the operations on schemas.
 
+use crate::effects::Effects;
 use crate::error::{Cause, Error};
 use nodenomad_schema::{Change, DefinitionError, VIOLATION};
 
@@ -39,7 +40,7 @@ pub enum SchemaError {
         /// Descriptions of the first few.
         examples: Vec<String>,
     },
-    /// A migration cannot rewrite a row. The rows before it are rewritten.
+    /// A migration cannot rewrite a row. This run has changed no row.
     #[error("cannot migrate {}: {reason}", key.escape_ascii())]
     Migration {
         /// The row's key.
@@ -47,6 +48,16 @@ pub enum SchemaError {
         /// What is wrong with the row or its result.
         reason: String,
     },
+}
+
+impl SchemaError {
+    /// Converts the error of one step into that of the whole operation.
+    pub(super) fn after(self, effects: &Effects) -> SchemaError {
+        match self {
+            SchemaError::Request(error) => effects.error(error).into(),
+            other => other,
+        }
+    }
 }
 
 impl Error {

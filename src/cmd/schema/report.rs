@@ -32,12 +32,19 @@ pub fn read_schema(path: &Path) -> Result<String, Failure> {
     Schema::decode_file(&bytes).and_then(parse).map_err(|error| failure(&what, error.into()))
 }
 
-/// Converts an error of a command that has changed nothing.
+/// Converts the error of an operation on a schema.
 pub fn failure(what: &str, error: SchemaError) -> Failure {
     let failed = |exit| Failure::new(exit, what).because(error.to_string());
     match &error {
-        SchemaError::Request(error) => OrFail::or_fail(Err::<(), _>(error.clone()), || what.to_owned())
-            .expect_err("the result is an error"),
+        SchemaError::Request(error) => {
+            let failure = OrFail::or_fail(Err::<(), _>(error.clone()), || what.to_owned())
+                .expect_err("the result is an error");
+            match error.partial() {
+                Some(_) => failure
+                    .hint("remove the cause, then run the same command again, which continues the work"),
+                None => failure,
+            }
+        }
         SchemaError::Definition(DefinitionError { hint, .. }) => {
             failed(Exit::Usage).hint(hint.as_deref().unwrap_or("nomad schema apply --help, for an example"))
         }
@@ -61,18 +68,8 @@ pub fn failure(what: &str, error: SchemaError) -> Failure {
             )
         }
         SchemaError::Migration { .. } => {
-            failed(Exit::No).hint("correct that row, then run the same command again")
+            failed(Exit::No).hint("correct the expressions; --restart starts at the first row")
         }
-    }
-}
-
-/// Like [`failure`], for a command that may have done a part of its work.
-pub fn resumable_failure(what: &str, error: SchemaError, has_changed: bool) -> Failure {
-    match error {
-        SchemaError::Request(_) if has_changed => {
-            failure(what, error).after_changes().hint("run the same command again, which continues the work")
-        }
-        _ => failure(what, error),
     }
 }
 
@@ -125,10 +122,9 @@ impl Steps {
             .set_position(rows);
     }
 
-    /// Removes the bar, and returns whether a step has changed anything.
-    pub fn finish(mut self) -> bool {
+    /// Removes the bar.
+    pub fn finish(mut self) {
         self.is_resumable = false;
-        *self.has_changed.get_mut()
     }
 }
 

@@ -4,15 +4,17 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::report::{Steps, counted, failure, read_schema, resumable_failure};
+use super::report::{Steps, counted, failure, read_schema};
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
-use nodenomad_client::Client;
-use nodenomad_client::schema::{Migration, MigrationPreview, SchemaError, SchemaPlan, SyntaxError};
+use nodenomad_client::schema::{
+    MigrateOptions, Migration, MigrationPreview, SchemaError, SchemaPlan, SyntaxError,
+};
+use nodenomad_client::{Client, Effects};
 use nodenomad_view::escape;
 use nodenomad_view::humanize::count;
 use nodenomad_view::schema::PreviewView;
@@ -25,7 +27,8 @@ const VALUE_COLUMNS: usize = 400;
 ///   nomad schema migrate person --set "label = city || ' ' || zip" --where "label IS NULL"
 ///   nomad schema migrate person --to v2.json --set "a = b" --unset b --where "b IS NOT NULL"
 ///
-/// Each row is changed once. Ctrl-C pauses the migration, and the same command continues it.
+/// All results are validated first, and each row is then changed once.
+/// Ctrl-C pauses the migration, and the same command continues it.
 /// Use --where to skip the rows that clients have already written in the new form.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
@@ -33,7 +36,7 @@ pub struct Rewrite {
     /// Name of the schema
     name: String,
     /// Set a field to the value of an expression of nomad query; can be repeated
-    #[arg(long, value_name = "FIELD = EXPRESSION", required_unless_present = "unset")]
+    #[arg(long, value_name = "FIELD = EXPRESSION", required_unless_present_any = ["unset", "abandon"])]
     set: Vec<String>,
     /// Remove a field; can be repeated
     #[arg(long, value_name = "FIELD")]
@@ -48,8 +51,11 @@ pub struct Rewrite {
     #[arg(long)]
     dry_run: bool,
     /// Start at the first row, even if this migration was interrupted
-    #[arg(long, conflicts_with = "dry_run")]
+    #[arg(long)]
     restart: bool,
+    /// Give up the unfinished migrations of the schema; their rows stay as they are
+    #[arg(long, conflicts_with_all = ["set", "unset", "condition", "to", "dry_run", "restart"])]
+    abandon: bool,
 }
 
 impl Rewrite {
@@ -63,17 +69,33 @@ impl Rewrite {
             let other = format!("the file describes the schema {}", plan.next.record.name);
             return Err(Failure::usage(what).because(other).hint("correct the name, or the file's title"));
         }
-        if self.dry_run {
-            let steps = Steps::new(&ui);
-            let preview =
-                client.preview_migration(&plan, &migration, &|phase, rows| steps.report(phase, rows)).await;
-            steps.finish();
-            return show_preview(&ui, &preview.map_err(|error| failure(&what, error))?);
+        if self.abandon {
+            return abandon(&ui, &client, &plan, &what).await;
         }
-        let steps = Steps::resumable(&ui);
-        let changed = self.execute(&ui, &client, &plan, &migration, &steps).await;
-        let has_changed = steps.finish();
-        let changed = changed.map_err(|error| resumable_failure(&what, error, has_changed))?;
+        let failed = |error| migration_failure(&what, error);
+        let others = self.other_migrations(&ui, &client, &plan, &migration).await.map_err(failed)?;
+        let steps = if self.dry_run { Steps::new(&ui) } else { Steps::resumable(&ui) };
+        let options = MigrateOptions {
+            restart: self.restart,
+            ignore_unfinished: others.is_some(),
+            progress: &|phase, rows| steps.report(phase, rows),
+        };
+        if self.dry_run {
+            others.iter().for_each(|others| ui.warn(others));
+            let preview = client.preview_migration_with(&plan, &migration, &options).await;
+            steps.finish();
+            return show_preview(&ui, &preview.map_err(failed)?);
+        }
+        if let Some(others) = &others
+            && !ui.confirm(&format!(
+                "{others}. Run a different migration, which may change these rows again?"
+            ))?
+        {
+            return Ok(Exit::No);
+        }
+        let changed = client.migrate_with(&plan, &migration, &options, &Effects::default()).await;
+        steps.finish();
+        let changed = changed.map_err(failed)?;
         let (name, version) = (&plan.next.record.name, plan.next.record.version);
         let summary = || {
             format!("changed {}; the schema {name} is at version {version}", counted(changed, "row", "rows"))
@@ -114,20 +136,61 @@ impl Rewrite {
         client.plan_schema(&text).await
     }
 
-    async fn execute(
+    /// If this migration is new and others are unfinished, describes them. Notes where a continued migration starts.
+    async fn other_migrations(
         &self,
         ui: &Ui,
         client: &Client,
         plan: &SchemaPlan,
         migration: &Migration,
-        steps: &Steps,
-    ) -> Result<u64, SchemaError> {
-        match client.migration_position(&plan.next, migration).await? {
-            Some(_) if self.restart => client.reset_migration(&plan.next, migration).await?,
-            Some(key) => ui.note(&format!("continuing after {}", escape::cell(&key))),
-            None => {}
+    ) -> Result<Option<String>, SchemaError> {
+        let Some(key) = client.migration_position(&plan.next, migration).await? else {
+            return describe_unfinished(client, plan).await;
+        };
+        if !self.restart {
+            ui.note(&format!("continuing after {}", escape::cell(&key)));
         }
-        client.migrate(plan, migration, &|phase, rows| steps.report(phase, rows)).await
+        Ok(None)
+    }
+}
+
+async fn describe_unfinished(client: &Client, plan: &SchemaPlan) -> Result<Option<String>, SchemaError> {
+    let unfinished = client.unfinished_migrations(&plan.next).await?;
+    let descriptions: Vec<_> = unfinished.iter().map(ToString::to_string).collect();
+    Ok((!descriptions.is_empty())
+        .then(|| format!("In {}, {}", plan.next.record.name, descriptions.join("; "))))
+}
+
+async fn abandon(ui: &Ui, client: &Client, plan: &SchemaPlan, what: &str) -> CommandResult {
+    if let Some(unfinished) = describe_unfinished(client, plan).await.map_err(|error| failure(what, error))?
+        && !ui.confirm(&format!("{unfinished}. Give it up, and leave these rows changed?"))?
+    {
+        return Ok(Exit::No);
+    }
+    client.abandon_migrations(&plan.next).await.map_err(|error| failure(what, error.into()))?;
+    ui.note(&format!("the schema {} has no unfinished migration", plan.next.record.name));
+    Ok(Exit::Done)
+}
+
+fn migration_failure(what: &str, error: SchemaError) -> Failure {
+    match &error {
+        SchemaError::Rows { rows, examples } => {
+            let summary = format!("{} would be invalid; nothing was changed", counted(*rows, "row", "rows"));
+            let failure =
+                examples.iter().fold(Failure::new(Exit::No, what).because(summary), Failure::because);
+            failure.hint("correct the expressions or the rows, or skip these rows with --where")
+        }
+        SchemaError::Request(request) => match request.partial() {
+            Some((changed, _)) => {
+                let what = format!(
+                    "{what} completely; the migration has changed {}",
+                    counted(changed, "row", "rows")
+                );
+                failure(&what, error)
+            }
+            None => failure(what, error),
+        },
+        _ => failure(what, error),
     }
 }
 

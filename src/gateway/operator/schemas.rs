@@ -10,16 +10,18 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::timeout;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{sleep, timeout};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use nodenomad_api::extract::read_body;
 use nodenomad_api::{Call, Code, Json, Path, Problem, Query};
-use nodenomad_client::Client;
-use nodenomad_client::schema::{self, ApplyOptions, Migration, SchemaError, StoredSchema, TEXT_MAX_BYTES};
+use nodenomad_client::schema::{
+    self, ApplyOptions, MigrateOptions, Migration, Phase, SchemaError, StoredSchema, TEXT_MAX_BYTES,
+};
+use nodenomad_client::{Client, Effects, Error};
 use nodenomad_view::schema::{ChangeView, CheckView, PreviewView, SchemaView};
 
 use super::admin::{missing, refused};
@@ -40,7 +42,7 @@ pub struct KeySchema {
     version: u64,
     /// `rows` or `graph`.
     kind: &'static str,
-    /// `ready`, or the work that remains: `unverified`, `indexing`, `cleaning up` or `dropping`.
+    /// `ready`, or the work that remains: `unverified`, `indexing`, `cleaning up`, `migrating` or `dropping`.
     state: &'static str,
     /// The user who applied this version.
     author: Option<String>,
@@ -106,6 +108,12 @@ pub struct RowMigration {
     /// Validates all results and returns the first five changes, but changes nothing.
     #[serde(default)]
     dry_run: bool,
+    /// Starts at the first row, even if this migration was interrupted.
+    #[serde(default)]
+    restart: bool,
+    /// Starts although another migration of the schema is unfinished.
+    #[serde(default)]
+    ignore_unfinished: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -136,7 +144,7 @@ pub fn routes() -> OpenApiRouter {
 async fn get_all(call: Call, _: NoQuery) -> Result<Json<KeySchemas>, Problem> {
     let all =
         call.client().schemas().await.map_err(|error| problem("cannot list the schemas", error.into()))?;
-    Ok(Json(KeySchemas { schemas: all.iter().map(KeySchema::from).collect() }))
+    Ok(Json(KeySchemas { schemas: describe_current(call.client(), &all).await }))
 }
 
 /// Get a schema
@@ -148,7 +156,7 @@ async fn get_all(call: Call, _: NoQuery) -> Result<Json<KeySchemas>, Problem> {
 async fn get(call: Call, _: NoQuery, Path(Name(name)): Path<Name>) -> Result<Json<KeySchema>, Problem> {
     let stored =
         current(call.client(), name).await.map_err(|error| problem("cannot read the schema", error))?;
-    Ok(Json(KeySchema::from(&stored)))
+    Ok(Json(describe_current(call.client(), &[stored]).await.swap_remove(0)))
 }
 
 /// List the versions of a schema
@@ -205,10 +213,12 @@ async fn put(
         ));
     }
     let client = call.client().clone();
+    let effects = Arc::new(Effects::default());
+    let counter = effects.clone();
     let apply = async move {
         if !query.dry_run {
             let options = ApplyOptions { expected_version: query.if_version, progress: None };
-            let applied = client.apply_schema_with(&text, &options).await?;
+            let applied = client.apply_schema_counted(&text, &options, &counter).await?;
             return Ok((applied.schema, applied.changes, applied.is_new_version));
         }
         let plan = client.plan_schema(&text).await?;
@@ -219,7 +229,11 @@ async fn put(
     };
     let (stored, changes, new_version) = match query.dry_run {
         true => jobs.run(&call, FAILED, apply).await?,
-        false => jobs.run_to_end(&call, FAILED, apply).await?,
+        false => jobs.run_to_end(&call, FAILED, apply).await.map_err(|mut problem| {
+            // A version that was rolled back has been in force meanwhile.
+            problem.is_partial |= !effects.is_empty();
+            problem
+        })?,
     };
     let changes = json!(changes.iter().map(ChangeView::from).collect::<Vec<_>>());
     Ok(Json(SchemaChange { schema: KeySchema::from(&stored), changes, new_version }))
@@ -265,8 +279,9 @@ async fn post_check(
 
 /// Rewrite the rows of a schema
 ///
-/// The migration pauses at the request's timeout, and the same request continues it. A request after the end starts a
-/// new migration. Needs the `config` permission, and permission to read and write the prefix.
+/// All results are validated before the first write. The request's timeout starts after that; the migration then
+/// pauses, and the same request continues it. A request after the end starts a new migration. An error after a write has
+/// the number of changed rows in `applied`. Needs the `config` permission, and permission to read and write the prefix.
 #[utoipa::path(post, path = "/v1/schemas/{name}/migrate", operation_id = "migrateSchema", tag = "Schemas",
     params(("name" = inline(Name), Path, example = "person")), request_body = RowMigration,
     responses((status = 200, description = "The migration has ended", body = RowMigrationResult)))]
@@ -287,26 +302,61 @@ async fn post_migrate(
         migration.and_then(|all| body.condition.iter().try_fold(all, |all, text| all.filter(text)));
     let migration = migration.map_err(|error| refused(FAILED, error, "correct the expression"))?;
     let client = call.client();
+    let effects = Effects::default();
+    let has_written = Notify::new();
+    let progress = |phase: Phase, _: u64| {
+        if phase != Phase::Checking {
+            has_written.notify_one();
+        }
+    };
+    let options = MigrateOptions {
+        restart: body.restart,
+        ignore_unfinished: body.ignore_unfinished,
+        progress: &progress,
+    };
     let migrate = async {
         let plan = client.plan_schema(&current(client, name).await?.record.text).await?;
         if body.dry_run {
-            let preview = PreviewView::from(&client.preview_migration(&plan, &migration, &|_, _| {}).await?);
+            let preview =
+                PreviewView::from(&client.preview_migration_with(&plan, &migration, &options).await?);
             return Ok(RowMigrationResult { changed: preview.changed, preview: Some(json!(preview)) });
         }
-        let changed = client.migrate(&plan, &migration, &|_, _| {}).await?;
+        let changed = client.migrate_with(&plan, &migration, &options, &effects).await?;
         Ok::<_, SchemaError>(RowMigrationResult { changed, preview: None })
     };
     if body.dry_run {
         return Ok(Json(jobs.run(&call, FAILED, migrate).await?));
     }
     let _permit = jobs.permit()?;
-    match timeout(call.timeout(), migrate).await {
-        Ok(Err(SchemaError::Request(error))) if error.retryable() => {
-            Err(unfinished("the migration is paused").because(error))
+    // The check cannot be continued, so a timeout that included it could prevent all progress.
+    let pause = async {
+        has_written.notified().await;
+        sleep(call.timeout()).await;
+    };
+    let result = tokio::select! {
+        biased;
+        result = migrate => result,
+        () = pause => {
+            let paused = unfinished("the migration is paused at the request's timeout");
+            return Err(paused.with("applied", effects.committed()));
         }
-        Ok(result) => result.map(Json).map_err(|error| problem(FAILED, error)),
-        Err(_) => Err(unfinished("the migration is paused at the request's timeout")),
-    }
+    };
+    result.map(Json).map_err(|error| match error {
+        SchemaError::Rows { rows, examples } => {
+            let cause = format!("{rows} of the rows would be invalid");
+            refused(FAILED, cause, "correct the expressions or the rows").with("examples", examples)
+        }
+        error => problem(FAILED, error),
+    })
+}
+
+async fn describe_current(client: &Client, schemas: &[StoredSchema]) -> Vec<KeySchema> {
+    let migrations = client.visible_migrations(schemas).await;
+    schemas
+        .iter()
+        .zip(migrations)
+        .map(|(stored, unfinished)| SchemaView::current(stored, &unfinished).into())
+        .collect()
 }
 
 async fn current(client: &Client, name: String) -> Result<StoredSchema, SchemaError> {
@@ -353,9 +403,6 @@ impl Jobs {
             }
         });
         match timeout(call.timeout(), receiver).await {
-            Ok(Ok(Err(SchemaError::Request(error)))) if error.retryable() => {
-                Err(unfinished(failed).because(error))
-            }
             Ok(Ok(result)) => result.map_err(|error| problem(failed, error)),
             _ => Err(unfinished("the change of the schema is not finished yet")),
         }
@@ -368,7 +415,14 @@ fn unfinished(what: &str) -> Problem {
 
 fn problem(failed: &str, error: SchemaError) -> Problem {
     match &error {
-        SchemaError::Request(nodenomad_client::Error::Invalid(cause)) if !cause.is_older_release() => {
+        SchemaError::Request(error) if error.partial().is_some() => {
+            let mut problem = Problem::from_batch_error(failed, error);
+            if problem.code == Code::Invalid {
+                problem.code = Code::Refused;
+            }
+            problem.hint("remove the cause, then send the same request again, which continues the work")
+        }
+        SchemaError::Request(Error::Invalid(cause)) if !cause.is_older_release() => {
             refused(failed, cause, "nomad schema ls")
         }
         SchemaError::Request(error) => Problem::from_error(failed, error),
@@ -386,15 +440,20 @@ fn problem(failed: &str, error: SchemaError) -> Problem {
         }
         SchemaError::Impossible(_) => refused(failed, &error, "use another name, or remove the schema first"),
         SchemaError::Migration { .. } => {
-            refused(failed, &error, "correct that row, then send the same request again")
+            refused(failed, &error, "correct the expressions; `restart` starts at the first row")
         }
     }
 }
 
 impl From<&StoredSchema> for KeySchema {
     fn from(stored: &StoredSchema) -> KeySchema {
-        let SchemaView { name, prefix, version, kind, state, author, applied_at_ms, indexes, text } =
-            stored.into();
+        SchemaView::from(stored).into()
+    }
+}
+
+impl From<SchemaView> for KeySchema {
+    fn from(view: SchemaView) -> KeySchema {
+        let SchemaView { name, prefix, version, kind, state, author, applied_at_ms, indexes, text } = view;
         KeySchema { name, prefix, version, kind, state, author, applied_at_ms, indexes: json!(indexes), text }
     }
 }

@@ -1,6 +1,8 @@
 //! Limits on schemas, indexes and the write fence.
 
-use nodenomad::client::schema::{INDEXES_MAX, SCHEMAS_MAX, TEXT_MAX_BYTES, VERSIONS_KEPT};
+use nodenomad::client::schema::{
+    GROUP_MAX_BYTES, GROUP_ROWS_MAX, GROUPS_MAX, INDEXES_MAX, SCHEMAS_MAX, TEXT_MAX_BYTES, VERSIONS_KEPT,
+};
 use nodenomad::model::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
 use nodenomad::node::txn::INDEX_CHANGES_MAX;
 use nodenomad_operator::SCHEMA_JOBS_MAX;
@@ -21,6 +23,12 @@ pub fn rows() -> Vec<Row> {
             VERSIONS_KEPT.to_string(),
             "the oldest is deleted",
             "cluster::schema::changes::only_the_last_hundred_versions_are_kept",
+        ),
+        (
+            "consecutive rows that exchange unique values in a schema migration; their size; such runs of rows",
+            format!("{GROUP_ROWS_MAX}; {}; {GROUPS_MAX}", bytes(GROUP_MAX_BYTES)),
+            "the migration is refused before its first write",
+            "client::schema::unique::a_group_is_bounded",
         ),
         (
             "index entries that one transaction changes",

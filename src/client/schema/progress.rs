@@ -1,0 +1,206 @@
+//! The progress rows of migrations, in the hidden keyspace.
+//!
+//! | key | value |
+//! |---|---|
+//! | [`Migration::progress_key`] | the number of changed rows in 8 bytes, and the name of the next key |
+//! | its successor | [`Details`]; clients up to release 0.3.0 neither read nor write this row |
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use prost::Message;
+
+use super::rewrite::{Migration, ValueWord};
+use crate::error::Error;
+use crate::kv::{Client, ReadOptions};
+use crate::range::StoredRow;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_schema::index::{PROGRESS_ID, fingerprint, progress_key};
+use nodenomad_schema::{Index, StoredSchema};
+
+/// A list of schemas comes from the meta leader, and waits only this long for the shard with the progress rows.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How far a migration has come.
+pub(super) struct Progress {
+    /// The first key that is not migrated.
+    pub next: Key,
+    /// The number of rows that were changed.
+    pub changed: u64,
+    pub details: Details,
+}
+
+#[derive(Clone, Message)]
+pub(super) struct Details {
+    #[prost(string, tag = "1")]
+    pub description: String,
+    /// The meaning at the start, which a later version of the schema must not change.
+    #[prost(enumeration = "ValueWord", tag = "2")]
+    pub value_word: i32,
+    /// The first and the last changed row. If both have their old values again, the migration was undone.
+    #[prost(message, repeated, tag = "3")]
+    pub witnesses: Vec<Witness>,
+}
+
+#[derive(Clone, Message)]
+pub(super) struct Witness {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    /// The fingerprint of the value before the migration.
+    #[prost(bytes = "vec", tag = "2")]
+    before: Vec<u8>,
+}
+
+/// A migration that has changed rows, and is running or was interrupted.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnfinishedMigration {
+    /// The assignments and the condition. Empty if a client of release 0.3.0 started the migration.
+    pub description: String,
+    /// The number of rows that were changed.
+    pub changed: u64,
+    /// The last key that the migration has passed.
+    pub position: Bytes,
+}
+
+impl Progress {
+    /// Returns the keys and the values of both rows.
+    pub fn encode(&self, key: &Key) -> [(Key, Bytes); 2] {
+        let position = [&self.changed.to_be_bytes()[..], self.next.name()].concat();
+        [(key.clone(), position.into()), (key.successor(), self.details.encode_to_vec().into())]
+    }
+
+    /// Counts a row that the migration changes.
+    pub fn add(&mut self, before: &StoredRow) {
+        self.changed += 1;
+        let name = before.key.name().to_vec();
+        let before = fingerprint(before.value.as_deref().unwrap_or_default()).to_vec();
+        self.details.witnesses.truncate(1);
+        self.details.witnesses.push(Witness { name, before });
+    }
+
+    fn position(&self) -> Bytes {
+        self.next.to_name().slice(..self.next.name().len().saturating_sub(1))
+    }
+}
+
+impl fmt::Display for UnfinishedMigration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.description.is_empty() {
+            true => f.write_str("a migration")?,
+            false => write!(f, "the migration `{}`", self.description.replace(char::is_control, " "))?,
+        }
+        let rows = if self.changed == 1 { "row" } else { "rows" };
+        write!(
+            f,
+            " is unfinished; it has changed {} {rows}, up to {}",
+            self.changed,
+            self.position.escape_ascii()
+        )
+    }
+}
+
+impl Client {
+    /// If a migration was interrupted, returns the last key that it has passed.
+    pub async fn migration_position(
+        &self,
+        stored: &StoredSchema,
+        migration: &Migration,
+    ) -> Result<Option<Bytes>, Error> {
+        Ok(self.read_progress(&migration.progress_key(stored), None).await?.map(|it| it.position()))
+    }
+
+    /// Discards the progress of an interrupted migration, so that its next run starts at the first row.
+    pub async fn reset_migration(&self, stored: &StoredSchema, migration: &Migration) -> Result<(), Error> {
+        self.delete_progress(&[migration.progress_key(stored)]).await
+    }
+
+    /// Discards the progress of all migrations of a schema. Their rows stay as they are.
+    #[doc(hidden)]
+    pub async fn abandon_migrations(&self, stored: &StoredSchema) -> Result<(), Error> {
+        self.delete_progress(&self.progress_keys(stored).await?).await
+    }
+
+    /// Returns the unfinished migrations of a schema. This needs the permission to read its prefix.
+    #[doc(hidden)]
+    pub async fn unfinished_migrations(
+        &self,
+        stored: &StoredSchema,
+    ) -> Result<Vec<UnfinishedMigration>, Error> {
+        let mut unfinished = Vec::new();
+        for key in self.progress_keys(stored).await? {
+            let progress = self.read_progress(&key, None).await?.filter(|it| it.changed > 0);
+            unfinished.extend(progress.map(|it| UnfinishedMigration {
+                position: it.position(),
+                changed: it.changed,
+                description: it.details.description,
+            }));
+        }
+        Ok(unfinished)
+    }
+
+    /// Returns the unfinished migrations of each schema, as far as the user can read them now.
+    #[doc(hidden)]
+    pub async fn visible_migrations(&self, schemas: &[StoredSchema]) -> Vec<Vec<UnfinishedMigration>> {
+        let client = self.with_timeout(self.0.timeout.min(LISTING_TIMEOUT));
+        let reads: Vec<_> = schemas.iter().map(|stored| client.unfinished_migrations(stored)).collect();
+        let found = join_all(reads).await.into_iter().zip(schemas);
+        found
+            .map(|(found, stored)| found.ok().filter(|_| !stored.record.dropped).unwrap_or_default())
+            .collect()
+    }
+
+    pub(super) async fn read_progress(
+        &self,
+        key: &Key,
+        at: Option<Timestamp>,
+    ) -> Result<Option<Progress>, Error> {
+        let keys = [key.clone(), key.successor()];
+        let mut found = self.get_many(&keys, &ReadOptions { at, ..ReadOptions::default() }).await?;
+        let [position, details] = keys.map(|key| found.remove(&key).flatten().map(|row| row.value.value));
+        let Some((changed, next)) = position.as_ref().and_then(|it| it.split_first_chunk()) else {
+            return Ok(None);
+        };
+        Ok(Some(Progress {
+            next: Key::FIRST_USER.sibling(next),
+            changed: u64::from_be_bytes(*changed),
+            details: details.and_then(|it| Details::decode(it).ok()).unwrap_or_default(),
+        }))
+    }
+
+    /// If the changed rows have their old values again, as after a restore, returns the key of the first.
+    pub(super) async fn first_undone_row(&self, progress: &Progress) -> Result<Option<Bytes>, Error> {
+        let witnesses = &progress.details.witnesses;
+        if witnesses.is_empty() {
+            return Ok(None);
+        }
+        let keys: Vec<Key> = witnesses.iter().map(|it| Key::FIRST_USER.sibling(&it.name)).collect();
+        let at = Some(self.fresh_snapshot_of(&keys.iter().map(KeyRange::of).collect::<Vec<_>>()).await?.at());
+        let found = self.get_many(&keys, &ReadOptions { at, ..ReadOptions::default() }).await?;
+        let is_undone = keys.iter().zip(witnesses).all(|(key, witness)| {
+            let now = found.get(key).and_then(Option::as_ref);
+            now.is_some_and(|now| witness.before == fingerprint(&now.value.value))
+        });
+        Ok(is_undone.then(|| keys[0].to_name()))
+    }
+
+    async fn progress_keys(&self, stored: &StoredSchema) -> Result<Vec<Key>, Error> {
+        let key_bytes = progress_key(&stored.record.prefix, "").as_bytes().len();
+        let mut remaining = Index::new(&stored.record.prefix, PROGRESS_ID, false).all();
+        let mut keys = Vec::new();
+        while let Some(page) = self.next_page(&mut remaining).await? {
+            keys.extend(
+                page.rows.into_iter().map(|row| row.key).filter(|key| key.as_bytes().len() == key_bytes),
+            );
+        }
+        Ok(keys)
+    }
+
+    /// Deletes progress rows with their details.
+    async fn delete_progress(&self, keys: &[Key]) -> Result<(), Error> {
+        self.delete_hidden(keys.iter().flat_map(|key| [key.clone(), key.successor()]).collect()).await
+    }
+}

@@ -68,7 +68,7 @@ pub fn failure(what: &str, error: SchemaError) -> Failure {
             )
         }
         SchemaError::Migration { .. } => {
-            failed(Exit::No).hint("correct the expressions; --restart starts at the first row")
+            failed(Exit::No).hint("correct the expressions, or add --restart if the rows were restored")
         }
     }
 }

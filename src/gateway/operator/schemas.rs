@@ -440,7 +440,7 @@ fn problem(failed: &str, error: SchemaError) -> Problem {
         }
         SchemaError::Impossible(_) => refused(failed, &error, "use another name, or remove the schema first"),
         SchemaError::Migration { .. } => {
-            refused(failed, &error, "correct the expressions; `restart` starts at the first row")
+            refused(failed, &error, "correct the expressions, or set `restart` if the rows were restored")
         }
     }
 }

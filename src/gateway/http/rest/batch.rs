@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::headers::{IDEMPOTENCY_KEY, refuse_condition};
+use super::headers::IDEMPOTENCY_KEY;
 use super::kv::BODY_MAX_BYTES;
 use nodenomad_api::data::convert;
 use nodenomad_api::extract::{NoParameters, read_body};
@@ -55,7 +55,6 @@ pub async fn batch(
     _: Query<NoParameters>,
     request: Request,
 ) -> Result<Json<BatchResult>, Problem> {
-    refuse_condition(request.headers())?;
     if request.headers().contains_key(IDEMPOTENCY_KEY) {
         return Err(Problem::invalid("a batch cannot have an Idempotency-Key, because it is not atomic")
             .hint("repeat a failed batch without the header, or use /v1/txn"));

@@ -122,15 +122,6 @@ pub fn write_condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem
     })
 }
 
-/// Refuses a condition in the headers of a request that writes several keys.
-pub fn refuse_condition(headers: &HeaderMap) -> Result<(), Problem> {
-    match headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
-        true => Err(Problem::invalid("If-Match and If-None-Match apply only to a single key")
-            .hint("put the conditions into the `if` of /v1/txn")),
-        false => Ok(()),
-    }
-}
-
 /// Evaluates `Range` for a value. As the standard allows, a header with several ranges or another unit is ignored.
 pub fn byte_range(headers: &HeaderMap, length: usize, version: Option<u64>) -> ByteRange {
     let parse = || {

@@ -79,8 +79,8 @@ async fn duplicates_take_effect_once_and_get_the_first_response() {
     assert_eq!(ann.put("/v1/kv?key=log/1").body("1").await.ok(), first);
 
     // A recorded response needs the permission, and a new user of the same name has no records.
-    succeeds(&cluster, "role add reader read:b");
-    succeeds(&cluster, "user add bob --role reader");
+    succeeds(&cluster, "role add only-b read:b");
+    succeeds(&cluster, "user add bob --role only-b");
     let read = |bob: &Http| {
         bob.post("/v1/txn")
             .header("idempotency-key", "read")
@@ -88,11 +88,11 @@ async fn duplicates_take_effect_once_and_get_the_first_response() {
     };
     let bob = Http::user(&cluster, 0, "bob").await;
     assert_eq!(read(&bob).await.ok()["results"][0]["row"]["value"], "1");
-    http.post("/v1/users/bob/roles").json(json!({ "revoke": ["reader"] })).await.ok();
+    http.post("/v1/users/bob/roles").json(json!({ "revoke": ["only-b"] })).await.ok();
     eventually("the role is revoked", async || bob.get("/v1/kv?key=b").await.status == 403).await;
     read(&bob).await.problem(403, "forbidden");
     http.delete("/v1/users/bob").await.expect(204);
-    succeeds(&cluster, "user add bob --role reader");
+    succeeds(&cluster, "user add bob --role only-b");
     http.put("/v1/kv?key=b").body("2").await.ok();
     assert_eq!(read(&Http::user(&cluster, 0, "bob").await).await.ok()["results"][0]["row"]["value"], "2");
 

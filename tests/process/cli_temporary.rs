@@ -49,6 +49,33 @@ fn command_gets_a_database_and_its_exit_code_is_passed_on() {
 }
 
 #[test]
+fn the_context_serves_the_sdks_even_after_nomad_has_updated_it() {
+    let home = TempDir::new().unwrap();
+    let mut child = shell(&home, r#"exec "$0" up --temporary -o jsonl"#).spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    let addresses: Value = serde_json::from_str(&line).unwrap();
+    let path = addresses["context"].as_str().unwrap();
+    let read = || toml::from_str::<toml::Table>(&std::fs::read_to_string(path).unwrap()).unwrap();
+
+    // `nomad` removes the duplicate endpoint.
+    let (context, mut outdated) = (read(), read());
+    outdated["endpoints"].as_array_mut().unwrap().push(context["endpoints"][0].clone());
+    std::fs::write(path, outdated.to_string()).unwrap();
+    shell(&home, r#""$0" status"#).env("NODENOMAD_CONTEXT", path).output().unwrap();
+    assert!(read() == context);
+
+    let (gateway, token) = (context["gateways"][0].as_str().unwrap(), context["token"].as_str().unwrap());
+    let (mut http, mut response) = (TcpStream::connect(gateway).unwrap(), String::new());
+    let head = format!("host: {gateway}\r\nauthorization: Bearer {token}\r\nconnection: close");
+    write!(http, "GET /v1/whoami HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+    http.read_to_string(&mut response).unwrap();
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert!(response.contains(r#""admin""#) && response.contains(r#""token""#), "{response}");
+}
+
+#[test]
 fn nothing_is_left_after_the_process_or_its_parent_is_killed() {
     let home = TempDir::new().unwrap();
     let abandoned = home.path().join("nodenomad-temporary-0");

@@ -9,6 +9,8 @@ use crate::support::{Cluster, free_port};
 
 /// The signature algorithms that a browser offers.
 const WITHOUT_ED25519: &[&str] = &["-sigalgs", "ecdsa_secp256r1_sha256:rsa_pss_rsae_sha256"];
+/// A gRPC client that offers Ed25519, as Node.js does.
+const GRPC: &[&str] = &["-alpn", "h2", "-x509_strict"];
 
 /// The output of `openssl`, if it succeeded.
 fn openssl(directory: &Path, arguments: &[&str]) -> Option<String> {
@@ -65,11 +67,20 @@ fn clients_with_and_without_ed25519_verify_the_gateway() {
     assert_eq!(handshake(&cluster, port, "released.pem", WITHOUT_ED25519), None);
     eventually(|| cluster.nomad(&["audit", "-o", "json"]).contains("TLS handshake failed"));
 
+    std::fs::copy(cluster.dir().join("gateway.pem"), cluster.dir().join("previous.pem")).unwrap();
     cluster.nomad(&["cert", "rotate-ca", "-y"]);
     assert!(handshake(&cluster, port, "released.pem", &[]).is_some());
-    assert_eq!(handshake(&cluster, port, "gateway.pem", WITHOUT_ED25519), None, "both CAs are replaced");
     save_all();
-    assert!(handshake(&cluster, port, "gateway.pem", WITHOUT_ED25519).is_some());
+    // An SDK context has only a gateway CA.
+    let sdks_verify =
+        |file| [WITHOUT_ED25519, GRPC].map(|options| handshake(&cluster, port, file, options).is_some());
+    assert_eq!(["previous.pem", "gateway.pem"].map(sdks_verify), [[true; 2]; 2]);
+    cluster.nomad(&["cert", "rotate-ca", "--now", "-y"]);
+    assert_eq!(
+        ["previous.pem", "gateway.pem"].map(sdks_verify),
+        [[false; 2], [true; 2]],
+        "both CAs are replaced"
+    );
 }
 
 #[test]

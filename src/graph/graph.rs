@@ -17,7 +17,7 @@ use crate::element::{Edge, EdgeId, GraphOptions, Properties, Vertex, validate_na
 use crate::error::GraphError;
 use crate::layout::{Layout, RowKey};
 use crate::rounds::{Rounds, SharedFuture};
-use nodenomad_client::schema::{ApplyOptions, GraphSchema, Shape, StoredSchema};
+use nodenomad_client::schema::{ApplyOptions, GraphSchema, SchemaError, Shape, StoredSchema};
 use nodenomad_client::{BatchOperation, Client, Effects, Error, RangeQuery, Snapshot, Txn};
 use nodenomad_model::access::Verb;
 use nodenomad_model::time::Timestamp;
@@ -77,7 +77,11 @@ impl Graph {
             validate_name("the name of a property", property)?;
             edges.insert(edge_type.clone(), json!({ "x-order-by": property }));
         }
-        if client.schema_of(prefix.as_bytes()).await?.is_some() {
+        let schema = json!({ "title": schema_name(prefix), "x-prefix": prefix, "x-graph": { "open": true, "edges": edges } });
+        let text = format!("{schema:#}\n");
+        let existing = client.schema_of(prefix.as_bytes()).await?.map(|it| (it.is_complete(), it.record));
+        // An interrupted call has left the same schema unverified.
+        if existing.as_ref().is_some_and(|(is_complete, it)| *is_complete || it.dropped || it.text != text) {
             return Err(GraphError::Invalid(format!("{prefix} already belongs to a graph or a schema")));
         }
         for reverse in [false, true] {
@@ -91,9 +95,9 @@ impl Graph {
                 Some(_) => continue,
             }));
         }
-        let schema = json!({ "title": schema_name(prefix), "x-prefix": prefix, "x-graph": { "open": true, "edges": edges } });
-        let only_new = ApplyOptions { expected_version: Some(0), ..ApplyOptions::default() };
-        let applied = client.apply_schema_with(&format!("{schema:#}\n"), &only_new).await?;
+        let expected_version = Some(existing.map_or(0, |(_, it)| it.version));
+        let options = ApplyOptions { expected_version, ..ApplyOptions::default() };
+        let applied = client.apply_schema_with(&text, &options).await?;
         Ok(Graph::new(client, layout, Definition::new(client, applied.schema)))
     }
 
@@ -128,21 +132,25 @@ impl Graph {
         let is_marked = client.get(&marker).await?.map(|row| row.value == DROPPED);
         // Unlike a definition, the list has a schema whose drop was interrupted.
         let schema = client.schemas().await?.into_iter().find(|schema| is_graph_at(schema, prefix));
-        let effects = Effects::default();
-        match schema {
-            Some(schema) => {
-                client.drop_schema(&schema.record.name).await?;
-                effects.commit(1);
-            }
-            None if is_marked == Some(true) => {}
-            None => return Err(GraphError::NoGraph(prefix.to_owned())),
+        if schema.is_none() && is_marked != Some(true) {
+            return Err(GraphError::NoGraph(prefix.to_owned()));
         }
         // A user's key with the marker's name must survive, at the price of a drop that cannot be resumed.
         let can_mark = is_marked != Some(false);
+        let effects = Effects::default();
+        // The marker precedes the removal of the schema, so that a repeated call always finds one of the two.
+        if is_marked.is_none() {
+            effects.record(1, client.with_claim(Owner::Graph, 0).put(&marker, DROPPED).await)?;
+        }
+        if let Some(schema) = schema {
+            let dropped = client.drop_schema(&schema.record.name).await.map_err(|error| match error {
+                SchemaError::Request(error) => GraphError::Client(effects.error(error)),
+                other => other.into(),
+            });
+            dropped.map_err(|error| error.after(!effects.is_empty()))?;
+            effects.commit(1);
+        }
         let delete = async {
-            if can_mark {
-                effects.record(1, client.put(&marker, DROPPED).await)?;
-            }
             effects.commit(effects.record(0, delete_rows(client, &layout, progress).await)?);
             if can_mark {
                 effects.record(1, client.delete(&marker).await)?;

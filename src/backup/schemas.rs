@@ -41,6 +41,16 @@ impl RestoreJob {
         Ok(!prefixes.iter().all(has_schema))
     }
 
+    /// Whether some of the selected keys belong to a graph in the backup.
+    pub(super) fn selects_graph(&self, manifest: &Manifest) -> bool {
+        let from = match &self.mapping {
+            KeyMapping::All => &[][..],
+            KeyMapping::Prefix { from, .. } => &from[..],
+        };
+        let mut schemas = manifest.schemas.iter().filter_map(|text| Schema::parse(text).ok());
+        schemas.any(|it| it.graph().is_some() && prefixes_overlap(it.prefix.as_bytes(), from))
+    }
+
     /// Applies the schemas of the restored prefixes. Call this after [`RestoreJob::run`].
     pub async fn restore_schemas(
         &self,

@@ -81,7 +81,11 @@ impl RestoreJob {
         let request = Request::new(Operation::Restore, to.clone(), &verbs);
         let plan = bulk::plan(&request, &catalog, &Permissions::from_rules(&request.needs));
         let plan = plan.map_err(|refusal| self.client.bulk_refusal(&refusal))?;
-        for span in plan.spans.iter().filter(|span| span.action == Action::Compare) {
+        // Renamed keys that are not the rows of a graph would damage one.
+        let is_foreign = from != to && !self.selects_graph(manifest);
+        let is_guarded =
+            |span: &&Span| span.action == Action::Compare || is_foreign && span.kind == Kind::Graph;
+        for span in plan.spans.iter().filter(is_guarded) {
             self.check_span(span, self.span_rows(manifest, changes, &span.range)?).await?;
         }
         for mut limited in limited_classes(&catalog.classes, &to) {
@@ -127,7 +131,7 @@ impl RestoreJob {
         Ok(early)
     }
 
-    /// Refuses any row for the memory tier, and collections for a prefix with available writes.
+    /// Refuses any row for the memory tier or a graph, and collections for a prefix with available writes.
     async fn check_span(&self, span: &Span, mut rows: SpanRows<'_>) -> Result<(), BackupError> {
         while let Some(mut found) = rows.next().await? {
             if span.kind == Kind::Available {

@@ -12,6 +12,7 @@ use super::map::Route;
 use super::range::RangeQuery;
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
+use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Class, Classes, PrefixClass, Storage};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::wire::{ClassChange, ClassReply, TierRequest, admin_request, reply, request};
@@ -89,8 +90,13 @@ impl Client {
     ) -> Result<bool, Error> {
         let affected = Affected::by(change, before, |class| class.storage == Storage::Memory);
         for entering in affected.entering.into_iter().filter(|_| !change.discard) {
-            match self.keys(RangeQuery { limit: Some(1), ..RangeQuery::new(entering) }).try_next().await {
+            let first = RangeQuery { limit: Some(1), ..RangeQuery::new(entering.clone()) };
+            match self.keys(first).try_next().await {
                 Ok(Some(_)) => return Err(self.has_keys(change)),
+                // If the shards find keys, the previous class is set again, which then needs this permission.
+                Err(Error::Forbidden(_)) if before.of(&entering.start).evicts_from_disk() => {
+                    self.require_permissions(&[Verb::Write], &entering).await?;
+                }
                 // The shards check for keys too, which needs no permission to read them.
                 Ok(None) | Err(Error::Forbidden(_)) => {}
                 Err(error) => return Err(error),

@@ -9,6 +9,7 @@ use crate::meta::metadata::{MetaError, MetadataBatch};
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Evict, Storage};
 use nodenomad_model::fence::{prefix_range, prefixes_overlap};
+use nodenomad_model::key::KeyRange;
 use nodenomad_model::materialized::VIEWS_MAX;
 use nodenomad_model::system::{Listing, NAME_MAX_BYTES, SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
@@ -103,6 +104,9 @@ impl Controller {
         let loses_rows = classes.spans_in(&target).map(|span| &span.owner.class).any(|class| {
             class.storage == Storage::Memory || class.evict != Evict::No || class.ttl_ms.is_some()
         });
+        let reads_memory = KeyRange::with_prefix(new.source.as_bytes()).is_ok_and(|source| {
+            classes.spans_in(&source).any(|span| span.owner.class.storage == Storage::Memory)
+        });
         if !is_name(&new.name) {
             Err(format!(
                 "the name of a view has 1 to {NAME_MAX_BYTES} of the characters a-z, 0-9, _, . and -"
@@ -120,6 +124,8 @@ impl Controller {
             Err(format!("the target prefix overlaps the source or the target of the view {}", other.name))
         } else if loses_rows {
             Err("the class of the target prefix expires or evicts keys, or keeps them in memory".to_owned())
+        } else if reads_memory {
+            Err("the query reads keys in the memory tier, whose changes a view cannot follow".to_owned())
         } else {
             Ok(())
         }

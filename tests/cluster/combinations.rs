@@ -46,20 +46,15 @@ const CASE_VARIABLE: &str = "NOMAD_CASE";
 /// Runs the cases whose name contains `filter`, and describes those that do not have the expected outcome.
 fn problems(operations: &'static [Operation], filter: &str) -> Vec<String> {
     let mut problems = Vec::new();
-    for operation in operations {
-        let mut cases = cases::of(operation);
-        cases.retain(|case| case.to_string().contains(filter) && !is_blocked(case));
-        let outcomes = cases::run(cases);
-        let interrupted = || outcomes.iter().filter(|(case, _)| case.variant == Variant::Interrupted);
-        if filter.is_empty()
-            && interrupted().any(|(_, outcome)| matches!(outcome, Outcome::Passed))
-            && !interrupted().any(|(_, outcome)| matches!(outcome, Outcome::Resumed))
-        {
+    for group in operations.chunk_by(|one, next| one.prepare.is_none() && next.prepare.is_none()) {
+        let is_selected = |case: &Case| case.to_string().contains(filter) && !is_blocked(case);
+        let outcomes = cases::run(group.iter().flat_map(cases::of).filter(is_selected).collect());
+        for operation in group.iter().filter(|it| filter.is_empty() && is_never_resumed(it, &outcomes)) {
             problems.push(format!("{}: no interruption came after a change", operation.name));
         }
         for (case, outcome) in outcomes {
             match (outcome, pending::find(&case)) {
-                (Outcome::Failed(problem), Some(pending)) if problem.contains(pending.symptom) => {}
+                (Outcome::Failed(problem), Some(pending)) if pending.explains(&problem) => {}
                 (Outcome::Failed(problem), _) => problems.push(format!("{case}: {problem}")),
                 (_, Some(pending)) => {
                     problems.push(format!(
@@ -72,6 +67,13 @@ fn problems(operations: &'static [Operation], filter: &str) -> Vec<String> {
         }
     }
     problems
+}
+
+/// Whether the interrupted cases of an operation test nothing, for example because all its keys fit into one page.
+fn is_never_resumed(operation: &Operation, outcomes: &[(Case, Outcome)]) -> bool {
+    let is_own = |case: &Case| case.operation.name == operation.name && case.variant == Variant::Interrupted;
+    let own = || outcomes.iter().filter(|(case, _)| is_own(case)).map(|(_, outcome)| outcome);
+    own().any(|it| matches!(it, Outcome::Passed)) && !own().any(|it| matches!(it, Outcome::Resumed))
 }
 
 /// An operation cannot be resumed to a result that it does not even reach without an interruption.
@@ -118,7 +120,7 @@ fn shard_changes_keep_the_state() {
 fn planted_bugs_are_found() {
     let bugs = [
         (Bug::EffectsForgotten, keys::OPERATIONS, "FLUSHALL / everything / interrupted"),
-        (Bug::PermissionsNotPlanned, definitions::OPERATIONS, "graph drop / a graph / without write"),
+        (Bug::PermissionsNotPlanned, definitions::OPERATIONS, "graph drop / a graph / without config"),
     ];
     for (bug, operations, case) in bugs {
         plant(Some(bug));

@@ -45,10 +45,10 @@ const LOG_DELAY: Duration = Duration::from_secs(5);
 
 const OVERWRITE: Operation = Operation {
     name: "restore --overwrite",
-    // A user who may not read the rows of a view does not learn of it.
-    targets: |kind| kind.is_definable() && !kind.is_view(),
     needs: &[Write],
-    prepare: |cluster| Box::pin(save_and_change(cluster, |_| true)),
+    // Without `read`, a restore does not notice views, or keys that it need not write.
+    helps: &[Read],
+    prepare: Some(|cluster| Box::pin(save_and_change(cluster, |_| true))),
     run: |call| Box::pin(restore(call, (call.prefix, call.prefix.to_owned()), true)),
     model: |state, call| write_saved(state, call, (call.prefix, call.prefix)),
     ..USUAL
@@ -58,12 +58,12 @@ const INTO_NEW_CLUSTER: Operation = Operation {
     name: "restore into a new cluster",
     targets: Kind::is_whole,
     needs: &[Config, Read, Write],
-    prepare: |cluster| {
+    prepare: Some(|cluster| {
         Box::pin(async {
             save(cluster).await;
             replace(cluster).await;
         })
-    },
+    }),
     run: |call| Box::pin(restore(call, ("", String::new()), call.is_repeated)),
     model: |state, call| {
         let saved = &saved(call).state;
@@ -97,19 +97,20 @@ pub const OPERATIONS: &[Operation] = &[
         name: "restore --overwrite of all keys",
         targets: Kind::is_whole,
         needs: &[Read, Write],
+        helps: &[],
         // Graphs and available writes have their own cases.
-        prepare: |cluster| {
+        prepare: Some(|cluster| {
             Box::pin(async {
                 end_available_writes(cluster).await;
                 save_and_change(cluster, |kind| !kind.is_graph()).await;
             })
-        },
+        }),
         ..OVERWRITE
     },
     Operation {
         name: "restore --as",
         needs: &[Read, Write],
-        prepare: |cluster| Box::pin(save(cluster)),
+        prepare: Some(|cluster| Box::pin(save(cluster))),
         run: |call| Box::pin(restore(call, (COPIED, format!("{}copy/", call.prefix)), call.is_repeated)),
         model: |state, call| {
             refuse_if(state.is_owned(0, call.prefix))?;
@@ -120,19 +121,19 @@ pub const OPERATIONS: &[Operation] = &[
     INTO_NEW_CLUSTER,
     Operation {
         name: "restore of the log into a new cluster",
-        prepare: |cluster| {
+        prepare: Some(|cluster| {
             Box::pin(async {
                 log_changes(cluster).await;
                 replace(cluster).await;
             })
-        },
+        }),
         ..INTO_NEW_CLUSTER
     },
     FROM_HISTORY,
     Operation {
         name: "restore --from history after FLUSHALL",
         targets: Kind::is_whole,
-        prepare: |cluster| {
+        prepare: Some(|cluster| {
             Box::pin(async {
                 end_available_writes(cluster).await;
                 // Default TTLs have their own case.
@@ -140,13 +141,13 @@ pub const OPERATIONS: &[Operation] = &[
                 save(cluster).await;
                 cluster.redis(0, split_args("FLUSHALL")).await;
             })
-        },
+        }),
         ..FROM_HISTORY
     },
     Operation {
         name: "restore --from history after a drop",
         targets: |kind| kind.is_graph() || kind.is_view(),
-        prepare: |cluster| Box::pin(save_and_drop(cluster)),
+        prepare: Some(|cluster| Box::pin(save_and_drop(cluster))),
         ..FROM_HISTORY
     },
 ];

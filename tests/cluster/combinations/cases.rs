@@ -20,6 +20,7 @@ const PAGE_ROWS: usize = 4;
 /// The number of writes after which each run of an interrupted case fails. A last run is not interrupted.
 const INTERRUPTIONS: [u32; 3] = [1, 2, 4];
 const DIFFERENCES_SHOWN: usize = 4;
+pub const WRONG_RESULT: &str = "the result differs from the model";
 
 #[derive(Clone, Copy)]
 pub struct Case {
@@ -44,7 +45,29 @@ pub enum Outcome {
     Resumed,
     /// The normal case covers this one, because the operation is refused or changes nothing.
     Redundant,
-    Failed(String),
+    Failed(Problem),
+}
+
+pub struct Problem {
+    pub summary: String,
+    pub differences: Vec<String>,
+}
+
+impl From<String> for Problem {
+    fn from(summary: String) -> Problem {
+        Problem { summary, differences: Vec::new() }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.summary)?;
+        self.differences.iter().take(DIFFERENCES_SHOWN).try_for_each(|text| write!(f, "\n    {text}"))?;
+        match self.differences.len().saturating_sub(DIFFERENCES_SHOWN) {
+            0 => Ok(()),
+            omitted => write!(f, "\n    and {omitted} more"),
+        }
+    }
 }
 
 impl fmt::Display for Case {
@@ -62,14 +85,15 @@ impl fmt::Display for Case {
 /// Returns all cases of an operation.
 pub fn of(operation: &'static Operation) -> Vec<Case> {
     let without = operation.needs.iter().copied().map(Variant::Without);
-    let partly = operation.needs.iter().copied().filter(|verb| verb.takes_keys()).map(Variant::Partly);
+    let is_partial = |verb: &Verb| verb.takes_keys() && operation.writes != Writes::Streamed;
+    let partly = operation.needs.iter().copied().filter(is_partial).map(Variant::Partly);
     let interrupted = (operation.writes != Writes::Once).then_some(Variant::Interrupted);
     let variants: Vec<_> = without.chain(partly).chain([Variant::Normal]).chain(interrupted).collect();
     let kinds = KINDS.iter().chain([&WHOLE]).filter(|kind| (operation.targets)(kind));
     kinds.flat_map(|kind| variants.iter().map(move |&variant| Case { operation, kind, variant })).collect()
 }
 
-/// Runs cases of one operation. They share a cluster, because starting one costs more than a case. A case gets a new
+/// Runs cases that have the same preparation. They share a cluster, because starting one costs more than a case. A case gets a new
 /// cluster if an earlier one has changed its target.
 pub fn run(cases: Vec<Case>) -> Vec<(Case, Outcome)> {
     let (mut remaining, mut outcomes) = (VecDeque::from(cases), Vec::new());
@@ -91,13 +115,16 @@ async fn run_in_one_cluster(
     cases: VecDeque<Case>,
 ) -> (Vec<(Case, Outcome)>, VecDeque<Case>) {
     let mut cluster = Cluster::with_fixture(world).await;
-    (cases[0].operation.prepare)(&mut cluster).await;
+    if let Some(prepare) = cases[0].operation.prepare {
+        prepare(&mut cluster).await;
+    }
     let mut state = cluster.settled_state().await;
     assert_eq!(state.differences(&state.clone().with_derived()), [""; 0], "the fixture is consistent");
     let (mut outcomes, mut deferred, mut changed) = (Vec::new(), VecDeque::new(), Vec::new());
     let mut is_damaged = false;
     for case in cases {
-        if is_damaged || changed.iter().any(|name| [case.kind.name, WHOLE.name].contains(name)) {
+        let overlaps = |kind: &&Kind| kind.name == case.kind.name || kind.is_whole() || case.kind.is_whole();
+        if is_damaged || changed.iter().any(overlaps) {
             deferred.push_back(case);
             continue;
         }
@@ -105,7 +132,7 @@ async fn run_in_one_cluster(
         let before = state.clone();
         let outcome = case.run(&cluster, &mut state).await.unwrap_or_else(Outcome::Failed);
         if !matches!(outcome, Outcome::Redundant) && !state.differences(&before).is_empty() {
-            changed.push(case.kind.name);
+            changed.push(case.kind);
             is_damaged = !state.differences(&state.clone().with_derived()).is_empty();
         }
         outcomes.push((case, outcome));
@@ -116,7 +143,7 @@ async fn run_in_one_cluster(
 
 impl Case {
     /// Runs the case, and updates `state`.
-    async fn run(&self, cluster: &Cluster, state: &mut State) -> Result<Outcome, String> {
+    async fn run(&self, cluster: &Cluster, state: &mut State) -> Result<Outcome, Problem> {
         let (before, mut goal) = (state.clone(), state.clone());
         let is_refused = (self.operation.model)(&mut goal, &Call::new(cluster, self.kind)).is_err();
         let goal = goal.with_derived();
@@ -136,18 +163,22 @@ impl Case {
             Variant::Without(_) | Variant::Partly(_) => {}
         }
         let Err(failure) = self.attempt(Call::new(cluster, self.kind), state).await? else {
-            return Err("the operation succeeded, but must be refused".to_owned());
+            return Err("the operation succeeded, but must be refused".to_owned().into());
         };
-        let differences = match (self.operation.writes, self.variant) {
-            (Writes::Streamed, Variant::Partly(_)) => state.differences_from_path(&before, &goal),
-            _ => state.differences(&before),
-        };
-        require_none(&format!("the refusal `{}` came after changes", failure.text), differences)?;
+        require_none(
+            &format!("the refusal `{}` came after changes", failure.text),
+            state.differences(&before),
+        )?;
         Ok(Outcome::Passed)
     }
 
     /// Interrupts the operation several times, and repeats it until it has finished.
-    async fn interrupt(&self, cluster: &Cluster, state: &mut State, goal: &State) -> Result<Outcome, String> {
+    async fn interrupt(
+        &self,
+        cluster: &Cluster,
+        state: &mut State,
+        goal: &State,
+    ) -> Result<Outcome, Problem> {
         let (before, mut outcome) = (state.clone(), Outcome::Passed);
         for writes in INTERRUPTIONS {
             let call = Call::new(cluster, self.kind).repeated(matches!(outcome, Outcome::Resumed));
@@ -168,7 +199,7 @@ impl Case {
     }
 
     /// Runs the operation once and updates `state`. Fails if the reply wrongly says that nothing changed.
-    async fn attempt(&self, call: Call<'_>, state: &mut State) -> Result<Reply, String> {
+    async fn attempt(&self, call: Call<'_>, state: &mut State) -> Result<Reply, Problem> {
         let rules = self.operation.needs.iter().filter(|verb| self.variant != Variant::Without(**verb));
         let rules = rules.chain(self.operation.helps).map(|&verb| {
             match (self.variant == Variant::Partly(verb), self.kind.has_keys()) {
@@ -187,15 +218,13 @@ impl Case {
     }
 }
 
-fn check_finished(reply: &Reply, state: &State, goal: &State) -> Result<(), String> {
+fn check_finished(reply: &Reply, state: &State, goal: &State) -> Result<(), Problem> {
     match reply {
-        Ok(()) => require_none("the result differs from the model", state.differences(goal)),
-        Err(failure) => Err(format!("the operation failed: {}", failure.text)),
+        Ok(()) => require_none(WRONG_RESULT, state.differences(goal)),
+        Err(failure) => Err(format!("the operation failed: {}", failure.text).into()),
     }
 }
 
-fn require_none(problem: &str, mut differences: Vec<String>) -> Result<(), String> {
-    let count = differences.len();
-    differences.truncate(DIFFERENCES_SHOWN);
-    if count == 0 { Ok(()) } else { Err(format!("{problem} ({count}):\n    {}", differences.join("\n    "))) }
+fn require_none(summary: &str, differences: Vec<String>) -> Result<(), Problem> {
+    if differences.is_empty() { Ok(()) } else { Err(Problem { summary: summary.to_owned(), differences }) }
 }

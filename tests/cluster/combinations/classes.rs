@@ -1,13 +1,16 @@
 //! Operations that change data classes.
 
 use nodenomad_model::access::Verb::{Config, Read, Write};
-use nodenomad_model::class::{Class, Evict, Storage, Writes};
+use nodenomad_model::class::{Evict, Storage, Writes};
 use nodenomad_net::wire::ClassChange;
 
-use super::kinds::Kind;
-use super::operation::{Call, Operation, USUAL};
+use super::kinds::{Kind, parse_class};
+use super::operation::{self, Call, Operation, Prepare, USUAL};
 use super::reply::Reply;
 use super::state::{State, Verdict, refuse_if};
+
+/// For classes that add shards, which would slow down the cases of other operations.
+const OWN_CLUSTERS: Option<Prepare> = Some(|_| Box::pin(async {}));
 
 /// An entry that runs `nomad class set PREFIX` with these arguments.
 macro_rules! class_set {
@@ -26,9 +29,7 @@ pub const OPERATIONS: &[Operation] = &[
     class_set!("session ttl=5h", &[Config]),
     // Without `read`, the client only warns that it cannot look for consumer groups.
     Operation { helps: &[Read], ..class_set!("persistent writes=available", &[Config]) },
-    class_set!("persistent max=1MiB evict=lru", &[Config, Write]),
     class_set!("ephemeral ttl=5h", &[Config]),
-    class_set!("ephemeral ttl=5h --discard", &[Config, Write]),
     Operation {
         name: "class unset",
         targets: Kind::has_class,
@@ -42,25 +43,38 @@ pub const OPERATIONS: &[Operation] = &[
         },
         ..USUAL
     },
+    Operation {
+        // Its steps are those of the first entry, so an interruption would only add more slow splits.
+        writes: operation::Writes::Once,
+        prepare: OWN_CLUSTERS,
+        ..class_set!("persistent max=1MiB evict=lru", &[Config, Write])
+    },
+    Operation {
+        // The other kinds differ in nothing that a discard looks at, and each would need two splits.
+        targets: |kind| !kind.boundaries().is_empty() || kind.has_schema() || kind.is_view(),
+        prepare: OWN_CLUSTERS,
+        ..class_set!("ephemeral ttl=5h --discard", &[Config, Write])
+    },
 ];
 
-/// Returns the class, its options, and whether keys on disk may be discarded.
-fn parse(arguments: &str) -> (String, Vec<String>, bool) {
-    let mut words = arguments.trim_end_matches(" --discard").split(' ').map(str::to_owned);
-    (words.next().unwrap(), words.collect(), arguments.ends_with("--discard"))
+/// Returns the class with its options, and whether keys on disk may be discarded.
+fn split_flag(arguments: &str) -> (&str, bool) {
+    (arguments.trim_end_matches(" --discard"), arguments.ends_with("--discard"))
 }
 
 async fn set(call: &Call<'_>, arguments: &str) -> Reply {
-    let (class, options, discard) = parse(arguments);
-    let change = ClassChange { prefix: call.prefix.into(), class, options, discard, dry_run: false };
+    let (arguments, discard) = split_flag(arguments);
+    let mut words = arguments.split(' ').map(str::to_owned);
+    let (prefix, class) = (call.prefix.into(), words.next().unwrap());
+    let change = ClassChange { prefix, class, options: words.collect(), discard, dry_run: false };
     call.client.change_class_and_wait(change).await?;
     Ok(())
 }
 
 /// Keys keep their values and expiry times, unless they change their tier.
 fn define(state: &mut State, prefix: &str, arguments: &str) -> Verdict {
-    let (name, options, discard) = parse(arguments);
-    let class = Class::parse(&name, &options).unwrap();
+    let (arguments, discard) = split_flag(arguments);
+    let class = parse_class(arguments);
     let (is_memory, evicts) = (class.storage == Storage::Memory, class.evict != Evict::No);
     let (schema, is_available) = (state.schema_of(0, prefix), class.writes == Writes::Available);
     let is_indexed = schema.is_some_and(|schema| schema.indexed_fields().next().is_some());

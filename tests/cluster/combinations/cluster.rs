@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::repository::Repository;
@@ -18,12 +19,16 @@ use nodenomad_model::class::Storage;
 use nodenomad_model::collection;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::row::RowKind;
+use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::RoleRecord;
-use nodenomad_net::wire::{AccessReply, AccessRequest, RolePut, UserTokenNew, access_request, admin_request};
+use nodenomad_model::wire::{CredentialKind, CredentialRecord, RoleRecord};
+use nodenomad_net::identity::{Secrets, UserToken};
+use nodenomad_net::wire::{AccessRequest, RolePut, access_request, admin_request};
+use nodenomad_node::meta::metadata::MetadataBatch;
 use nodenomad_simulation::World;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_sql::views::{View, ViewQuery};
+use prost::Message;
 use serde_json::{Value as Json, json};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
@@ -34,10 +39,14 @@ use crate::query::restricted_client;
 
 /// The name of the user who runs the operations, and of that user's role.
 const USER: &str = "user";
-/// Time for a view to follow its source, and for other background work to start.
+/// Time for a view to follow its source.
 const SETTLE_TIME: Duration = Duration::from_millis(300);
 const SETTLE_ATTEMPTS: u32 = 8;
+const TOKEN_LIFETIME_MS: u64 = 10 * 86_400_000;
 const VERTICES: u64 = 4;
+
+/// The key of a collection, and the timestamps of its rows.
+type CollectionVersion = (Key, Vec<Timestamp>);
 
 pub struct Cluster {
     pub world: Rc<World>,
@@ -48,8 +57,10 @@ pub struct Cluster {
     pub saved: Option<Saved>,
     admin_redis: Mutex<RespConnection>,
     user_redis: Mutex<RespConnection>,
-    /// The contents of collections, by their key and the timestamps of their rows.
-    collections: RefCell<BTreeMap<(Key, Vec<Timestamp>), Json>>,
+    /// The contents of the collections that were read so far.
+    collections: RefCell<BTreeMap<CollectionVersion, Rc<Json>>>,
+    /// Parsed values by their bytes. Most values are the same in each state, and are then compared by address.
+    values: RefCell<BTreeMap<Bytes, Rc<Json>>>,
 }
 
 /// An earlier state, to which a restore returns.
@@ -69,21 +80,28 @@ impl Cluster {
         let user = restricted_client(&world, USER, &[("monitor", "")]).await;
         let gateways = RedisGateways::new(&world);
         let log_in = async |name: &str| {
-            let new = UserTokenNew { user: name.to_owned(), ttl_ms: 86_400_000 };
-            let token = access(&admin, access_request::Body::UserTokenNew(new)).await.token.unwrap().text;
+            let token = issue_token(&world, name).await;
             let mut connection = gateways.connect(0).await.unwrap();
             let replies = connection.pipeline(&[split_args(&format!("AUTH {token}"))]).await;
             assert_eq!(replies, Some(vec![RespReply::Status("OK".into())]));
             Mutex::new(connection)
         };
         let (admin_redis, user_redis) = (log_in("root").await, log_in(USER).await);
-        Cluster { world, admin, user, saved: None, admin_redis, user_redis, collections: RefCell::default() }
+        Cluster {
+            world,
+            admin,
+            user,
+            saved: None,
+            admin_redis,
+            user_redis,
+            collections: RefCell::default(),
+            values: RefCell::default(),
+        }
     }
 
     /// Starts one node with every kind of state.
     pub async fn with_fixture(world: Rc<World>) -> Cluster {
-        let boundaries = KINDS.iter().filter_map(Kind::boundary).map(String::into_bytes);
-        let cluster = Cluster::start(world, boundaries.collect()).await;
+        let cluster = Cluster::start(world, KINDS.iter().flat_map(Kind::boundaries).collect()).await;
         for kind in KINDS {
             cluster.run_steps(kind, kind.setup).await;
         }
@@ -153,7 +171,7 @@ impl Cluster {
 
     /// Replaces the user's permissions, and waits until all nodes know them.
     pub async fn grant(&self, mut rules: Vec<Rule>) {
-        // A role cannot be empty.
+        // So that the role is never empty.
         rules.push(Rule { verb: Verb::Read, prefix: b"~unused".to_vec() });
         let (world, granted) = (&self.world, Permissions::from_rules(&rules));
         let is_known =
@@ -161,7 +179,8 @@ impl Cluster {
         if !(0..world.count()).all(is_known) {
             let rules = rules.iter().map(Rule::to_wire).collect();
             let role = Some(RoleRecord { name: USER.to_owned(), rules, ..RoleRecord::default() });
-            access(&self.admin, access_request::Body::RolePut(RolePut { role, replace: true })).await;
+            let body = Some(access_request::Body::RolePut(RolePut { role, replace: true }));
+            self.admin.admin(admin_request::Body::Access(AccessRequest { body })).await.unwrap();
             world
                 .until("all nodes know the role", 20 * SETTLE_TIME, || async {
                     (0..world.count()).all(is_known)
@@ -170,10 +189,10 @@ impl Cluster {
         }
     }
 
-    /// Reads the whole state, after views have had time to follow their sources.
+    /// Reads the whole state. If a view differs from its source, gives it some time to follow.
     pub async fn settled_state(&self) -> State {
         let mut state = State::default();
-        for attempt in 1..=SETTLE_ATTEMPTS {
+        for attempt in 0..SETTLE_ATTEMPTS {
             sleep(SETTLE_TIME * attempt).await;
             state = self.state().await;
             if state.views.values().all(|view| !view.is_dropping)
@@ -195,7 +214,7 @@ impl Cluster {
             if owner.class.storage == Storage::Memory {
                 let mut rows = admin.range(RangeQuery::new(KeyRange::with_prefix(&owner.prefix).unwrap()));
                 while let Some(row) = rows.try_next().await.unwrap() {
-                    state.keys.insert((0, text(&row.key)), entry(&row.value, row.expires_at_ms));
+                    state.keys.insert((0, text(&row.key)), self.entry(&row.value, row.expires_at_ms));
                 }
             }
         }
@@ -208,7 +227,7 @@ impl Cluster {
         let rows: Vec<StoredRow> = all.try_concat().await.unwrap();
         for row in rows.iter().filter(|row| row.kind != RowKind::Page) {
             let found = match row.kind {
-                RowKind::Value => entry(row.value.as_ref().unwrap(), row.expires_at_ms),
+                RowKind::Value => self.entry(row.value.as_ref().unwrap(), row.expires_at_ms),
                 _ => self.collection(row, &rows).await,
             };
             state.keys.insert((row.key.database().unwrap().number(), text(row.key.name())), found);
@@ -233,6 +252,12 @@ impl Cluster {
         state
     }
 
+    fn entry(&self, bytes: &Bytes, expires_at_ms: Option<u64>) -> Entry {
+        let parse = || Rc::new(serde_json::from_slice(bytes).unwrap_or_else(|_| json!(text(bytes))));
+        let value = self.values.borrow_mut().entry(bytes.clone()).or_insert_with(parse).clone();
+        Entry { value, collection: None, expires_at_ms }
+    }
+
     /// Reads all contents of a collection as a Redis client sees them, unless none of its rows has changed.
     async fn collection(&self, head: &StoredRow, rows: &[StoredRow]) -> Entry {
         let is_page = |row: &&StoredRow| row.key.owner_of_page().is_some_and(|(owner, _)| owner == head.key);
@@ -250,7 +275,7 @@ impl Cluster {
             };
             let command = split_args(&command.replace("{}", &text(head.key.name())));
             let reply = execute(&self.admin_redis, head.key.database().unwrap().number(), command).await;
-            self.collections.borrow_mut().insert(version.clone(), json!(format!("{kind} {reply:?}")));
+            self.collections.borrow_mut().insert(version.clone(), json!(format!("{kind} {reply:?}")).into());
         }
         let value = self.collections.borrow()[&version].clone();
         Entry { value, collection: Some(kind), expires_at_ms: head.expires_at_ms }
@@ -275,9 +300,24 @@ pub async fn write(client: &Client, kind: &Kind, rows: Vec<(String, Option<Json>
     client.database(Database::new(kind.database).unwrap()).batch(operations.collect()).await.map(drop)
 }
 
-async fn access(admin: &Client, body: access_request::Body) -> AccessReply {
-    let request = admin_request::Body::Access(AccessRequest { body: Some(body) });
-    admin.admin(request).await.unwrap().access.unwrap_or_default()
+/// Stores a token directly, because a simulated cluster has no certificate authority and so issues no credentials.
+async fn issue_token(world: &World, user: &str) -> UserToken {
+    let token = UserToken::generate(&Secrets::Simulated(world.rng.fork()));
+    let record = CredentialRecord {
+        id: token.id.clone(),
+        user: user.to_owned(),
+        kind: CredentialKind::CredentialToken.into(),
+        hash: token.secret_hash().to_vec().into(),
+        created_at_ms: world.now_ms(),
+        expires_at_ms: world.now_ms() + TOKEN_LIFETIME_MS,
+        ..CredentialRecord::default()
+    };
+    let change =
+        MetadataBatch::default().put(&SystemKey::Credential(token.id.clone()), record.encode_to_vec(), None);
+    let node = world.machine(0).node();
+    node.requests.metadata.commit(change).await.unwrap();
+    node.requests.controller.sync_view().await.unwrap();
+    token
 }
 
 async fn execute(connection: &Mutex<RespConnection>, database: u8, command: Vec<String>) -> RespReply {
@@ -287,11 +327,4 @@ async fn execute(connection: &Mutex<RespConnection>, database: u8, command: Vec<
 
 fn text(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
-}
-
-fn entry(value: &[u8], expires_at_ms: Option<u64>) -> Entry {
-    Entry {
-        expires_at_ms,
-        ..Entry::new(serde_json::from_slice(value).unwrap_or_else(|_| json!(text(value))))
-    }
 }

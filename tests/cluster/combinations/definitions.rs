@@ -1,5 +1,7 @@
 //! Operations on schemas, graphs and views.
 
+use std::rc::Rc;
+
 use nodenomad_client::schema::Migration;
 use nodenomad_graph::{Graph, GraphOptions};
 use nodenomad_model::access::Verb::{Config, Read, Write};
@@ -159,7 +161,7 @@ fn rewrite(state: &mut State, prefix: &str, change: fn(&mut Map<String, Json>)) 
     let end = if state.is_in_graph(0, prefix) { VERTEX_END } else { "" };
     for ((database, key), row) in &mut state.keys {
         if *database == 0 && key.starts_with(prefix) && key.ends_with(end) {
-            change(row.value.as_object_mut().unwrap());
+            change(Rc::make_mut(&mut row.value).as_object_mut().unwrap());
         }
     }
     Ok(())

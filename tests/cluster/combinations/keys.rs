@@ -12,7 +12,7 @@ const FLUSHDB: Operation = Operation {
     name: "FLUSHDB",
     targets: |kind| kind.is_whole() || kind.database != 0,
     needs: &[Write],
-    prepare: |cluster| Box::pin(end_available_writes(cluster)),
+    prepare: Some(|cluster| Box::pin(end_available_writes(cluster))),
     run: |call| Box::pin(call.redis("FLUSHDB")),
     model: |state, call| flush(state, |database| database == call.kind.database),
     ..USUAL
@@ -29,13 +29,8 @@ const FLUSHALL: Operation = Operation {
 pub const OPERATIONS: &[Operation] = &[
     FLUSHDB,
     FLUSHALL,
-    Operation {
-        name: "FLUSHDB with available writes",
-        targets: Kind::is_whole,
-        prepare: USUAL.prepare,
-        ..FLUSHDB
-    },
-    Operation { name: "FLUSHALL with available writes", prepare: USUAL.prepare, ..FLUSHALL },
+    Operation { name: "FLUSHDB with available writes", targets: Kind::is_whole, prepare: None, ..FLUSHDB },
+    Operation { name: "FLUSHALL with available writes", prepare: None, ..FLUSHALL },
     Operation {
         name: "kv batch",
         targets: Kind::has_keys,

@@ -1,7 +1,8 @@
-//! The table of the kinds of state. The fixture holds all of them, each under its own prefix.
+//! The table of the kinds of state. The fixture holds all of them, each under its own prefix, in key order.
 
 use std::ops::Range;
 
+use nodenomad_model::class;
 use serde_json::{Value as Json, json};
 
 /// One kind of state.
@@ -76,7 +77,7 @@ pub const KINDS: &[Kind] = &[
     },
     Kind { changes: &[Function(2)], ..rows("functions", "", &[Function(1)]) },
     rows("sessions", "/f/", &[Class("session ttl=10h"), Rows]),
-    rows("computed keys", "/g/", &[Class("computational spill=yes"), Rows]),
+    rows("computed keys", "/g/", &[Class("computational placement=balanced"), Rows]),
     rows("the memory tier", "/h/", &[Class("ephemeral ttl=10h"), Rows]),
     rows("an evicting class", "/i/", &[Class("persistent max=64KiB evict=lru"), Rows]),
     rows("available writes", "/j/", &[Rows, Schema(UNINDEXED), Class("persistent writes=available")]),
@@ -128,6 +129,20 @@ impl Kind {
         self.setup.iter().any(|step| matches!(step, View(_)))
     }
 
+    /// The shard boundaries of the kind. Those of a class with its own shards are created in advance, which is faster.
+    pub fn boundaries(&self) -> Vec<Vec<u8>> {
+        let has_own_shards = self.setup.iter().any(|step| match step {
+            Class(arguments) => parse_class(arguments).needs_own_shards(),
+            _ => false,
+        });
+        let ends = has_own_shards
+            .then(|| [self.prefix.to_owned(), format!("{}0", self.prefix.trim_end_matches('/'))]);
+        let mut boundaries: Vec<_> =
+            ends.into_iter().flatten().chain(self.boundary()).map(String::into_bytes).collect();
+        boundaries.sort();
+        boundaries
+    }
+
     /// The key at which the fixture splits the kind.
     pub fn boundary(&self) -> Option<String> {
         self.setup.iter().find_map(|step| match step {
@@ -147,6 +162,11 @@ pub fn documents(prefix: &str, numbers: Range<u64>, version: u64) -> Vec<(String
 pub fn edit(prefix: &str) -> Vec<(String, Option<Json>)> {
     let deleted = documents(prefix, 0..3, 1).into_iter().map(|(key, _)| (key, None));
     deleted.chain(documents(prefix, 3..7, 2)).chain(documents(prefix, ROWS - 1..ROWS + 2, 2)).collect()
+}
+
+pub fn parse_class(arguments: &str) -> class::Class {
+    let words: Vec<&str> = arguments.split(' ').collect();
+    class::Class::parse(words[0], &words[1..]).unwrap()
 }
 
 /// The name of the schema or view at a prefix.

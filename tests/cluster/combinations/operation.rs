@@ -16,6 +16,8 @@ use super::kinds::Kind;
 use super::reply::{self, Reply};
 use super::state::{State, Verdict};
 
+pub type Prepare = fn(&mut Cluster) -> LocalBoxFuture<'_, ()>;
+
 pub struct Operation {
     pub name: &'static str,
     /// Selects the kinds of state that the operation is aimed at, one after the other.
@@ -25,8 +27,8 @@ pub struct Operation {
     /// Permissions that the user has in every case, because they only improve the operation's checks.
     pub helps: &'static [Verb],
     pub writes: Writes,
-    /// Runs once on the fixture, with all permissions.
-    pub prepare: fn(&mut Cluster) -> LocalBoxFuture<'_, ()>,
+    /// Runs once on the fixture, with all permissions. Neighbors in a table that need no preparation share clusters.
+    pub prepare: Option<Prepare>,
     pub run: for<'a> fn(&'a Call<'a>) -> LocalBoxFuture<'a, Reply>,
     /// Makes the operation's changes to keys and definitions. Indexes and views follow by themselves.
     pub model: fn(&mut State, &Call<'_>) -> Verdict,
@@ -39,7 +41,8 @@ pub enum Writes {
     Once,
     /// In several requests, after it has checked all permissions.
     Planned,
-    /// In several requests, as its input arrives. It notices a forbidden key only when it gets there.
+    /// In several requests, as its input arrives. It notices a forbidden key only when it gets there, so a
+    /// permission for some keys is just another interruption.
     Streamed,
 }
 
@@ -50,7 +53,7 @@ pub const USUAL: Operation = Operation {
     needs: &[],
     helps: &[],
     writes: Writes::Planned,
-    prepare: |_| Box::pin(async {}),
+    prepare: None,
     run: |_| unreachable!("every operation runs something"),
     model: |_, _| Ok(()),
 };

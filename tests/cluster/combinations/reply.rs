@@ -53,7 +53,7 @@ impl From<SchemaError> for Failure {
     fn from(error: SchemaError) -> Failure {
         match error {
             SchemaError::Request(error) => error.into(),
-            SchemaError::NotInForce | SchemaError::Migration { .. } => Failure::new(&error, false),
+            SchemaError::NotInForce => Failure::new(&error, false),
             _ => Failure::new(&error, true),
         }
     }

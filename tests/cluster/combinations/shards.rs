@@ -1,4 +1,4 @@
-//! Operations on shards. None of them changes the state.
+//! Operations on shards. They keep the state, except that a split loses keys in memory.
 
 use std::time::Duration;
 
@@ -14,31 +14,42 @@ use super::reply::Reply;
 
 const JOB_LIMIT: Duration = Duration::from_secs(90);
 
-const SHARD_SPLIT: Operation = Operation {
-    name: "shard split",
+const MERGE: Operation = Operation {
+    name: "shard merge",
+    targets: |kind| kind.boundary().is_some(),
     needs: &[Operate],
     writes: Writes::Once,
-    run: |call| Box::pin(split(call)),
+    run: |call| Box::pin(merge(call)),
     ..USUAL
 };
 
 pub const OPERATIONS: &[Operation] = &[
-    SHARD_SPLIT,
+    MERGE,
     Operation {
-        name: "shard merge",
-        targets: |kind| kind.boundary().is_some(),
-        run: |call| Box::pin(merge(call)),
-        ..SHARD_SPLIT
+        name: "shard split",
+        targets: USUAL.targets,
+        run: |call| Box::pin(split(call)),
+        model: |state, call| {
+            if state.is_in_memory(0, call.prefix) {
+                state.keys.retain(|(_, key), _| !key.starts_with(call.prefix) || *key < split_key(call));
+            }
+            Ok(())
+        },
+        ..MERGE
     },
     Operation {
         name: "migrate",
-        // These kinds have a replica in every shard between them.
-        targets: |kind| kind.boundary().is_some() || kind.has_class(),
-        prepare: |cluster| Box::pin(add_nodes(cluster)),
+        // A shard holds several kinds, so one target for each shard is enough.
+        targets: |kind| !kind.boundaries().is_empty(),
+        prepare: Some(|cluster| Box::pin(add_nodes(cluster))),
         run: |call| Box::pin(migrate(call)),
-        ..SHARD_SPLIT
+        ..MERGE
     },
 ];
+
+fn split_key(call: &Call<'_>) -> String {
+    format!("{}03", call.prefix)
+}
 
 fn key(name: &str) -> Key {
     Key::from_name(name.as_bytes()).unwrap()
@@ -59,7 +70,7 @@ async fn wait_until_idle(cluster: &Cluster, is_done: impl Fn(&ClusterMap) -> boo
 }
 
 async fn split(call: &Call<'_>) -> Reply {
-    let at = key(&format!("{}03", call.prefix));
+    let at = key(&split_key(call));
     let shard = call.client.newest_map().await?.route(&at).unwrap().shard.0;
     let request = Body::ShardSplit(ShardSplit { shard, at: at.to_bytes() });
     run_job(call, request, |map| map.route(&at).is_some_and(|route| route.range.start == at)).await

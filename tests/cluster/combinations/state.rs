@@ -3,13 +3,14 @@
 //! Nothing here calls the code under test. Indexes and the rows of views are computed from the keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use nodenomad_model::class::{Class, Storage, Writes};
 use serde_json::{Value as Json, json};
 
 /// An expiry time that the model computes can differ by this much, because an operation takes time. The fixture is
 /// older than this, so a TTL that starts again is a difference.
-pub const EXPIRY_TOLERANCE_MS: u64 = 5_000;
+pub const EXPIRY_TOLERANCE_MS: u64 = 3_000;
 
 /// The model's verdict that an operation must fail without a change.
 pub struct Refused;
@@ -41,7 +42,7 @@ pub struct State {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
     /// A document, or a string with any other value or with all contents of a collection.
-    pub value: Json,
+    pub value: Rc<Json>,
     /// The Redis type of a collection.
     pub collection: Option<&'static str>,
     pub expires_at_ms: Option<u64>,
@@ -65,7 +66,7 @@ type Fact = (Json, Option<u64>);
 
 impl Entry {
     pub fn new(value: Json) -> Entry {
-        Entry { value, collection: None, expires_at_ms: None }
+        Entry { value: value.into(), collection: None, expires_at_ms: None }
     }
 
     pub fn has_consumer_groups(&self) -> bool {
@@ -177,7 +178,8 @@ impl State {
 
     /// Describes how this state differs from the expected one.
     pub fn differences(&self, expected: &State) -> Vec<String> {
-        let (found, expected) = (self.facts(), expected.facts());
+        let keys = self.unequal_keys(expected);
+        let (found, expected) = (self.facts(&keys), expected.facts(&keys));
         let names: BTreeSet<&String> = found.keys().chain(expected.keys()).collect();
         let differing = names.into_iter().filter(|name| !is_same(found.get(*name), expected.get(*name)));
         differing
@@ -191,7 +193,8 @@ impl State {
     /// or its new value, and indexes and views must equal the keys. The definitions that the operation changes can be in
     /// any state, and a graph need not be consistent yet.
     pub fn differences_from_path(&self, before: &State, goal: &State) -> Vec<String> {
-        let (found, old, new) = (self.facts(), before.facts(), goal.facts());
+        let keys = self.unequal_keys(before);
+        let (found, old, new) = (self.facts(&keys), before.facts(&keys), goal.facts(&keys));
         let names: BTreeSet<&String> = found.keys().chain(old.keys()).collect();
         let is_stray = |name: &&String| {
             let (found, old, new) = (found.get(*name), old.get(*name), new.get(*name));
@@ -212,7 +215,16 @@ impl State {
         stray.chain(self.differences(&derived)).collect()
     }
 
-    fn facts(&self) -> BTreeMap<String, Fact> {
+    fn unequal_keys<'a>(&'a self, other: &'a State) -> Vec<&'a (u8, String)> {
+        if self.keys == other.keys {
+            return Vec::new();
+        }
+        let all = self.keys.keys().chain(other.keys.keys());
+        all.filter(|key| self.keys.get(*key) != other.keys.get(*key)).collect()
+    }
+
+    /// Returns everything except the keys that are not selected.
+    fn facts(&self, selected: &[&(u8, String)]) -> BTreeMap<String, Fact> {
         let State { keys, classes, schemas, views, functions, indexes, damaged_graphs } = self;
         let mut facts = BTreeMap::new();
         let mut add = |name: String, value: Json| facts.insert(name, (value, None));
@@ -232,8 +244,8 @@ impl State {
         for prefix in damaged_graphs {
             add(format!("graph {prefix}"), json!("inconsistent"));
         }
-        for ((database, key), entry) in keys {
-            facts.insert(format!("key {database}:{key}"), (entry.value.clone(), entry.expires_at_ms));
+        for ((database, key), entry) in selected.iter().filter_map(|key| keys.get_key_value(*key)) {
+            facts.insert(format!("key {database}:{key}"), (Json::clone(&entry.value), entry.expires_at_ms));
         }
         facts
     }

@@ -17,11 +17,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, Peekable, StreamExt};
 use futures_util::{TryStreamExt, stream};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::collections::{CollectionCopy, CollectionHead, has_same_content, pages};
 use super::resume::same_expiry;
-use super::size_limit::{counted_bytes, limited_classes};
+use super::size_limit::{LimitedClass, counted_bytes, limited_classes};
 use nodenomad_client::{Client, Draft, Effects, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Action, Kind, Operation, Request};
@@ -40,6 +40,8 @@ pub const CHANGES_MAX_BYTES: usize = 8 << 20;
 pub const EXAMPLES_MAX: usize = 10;
 /// The range of the random delay before a conflicting batch is retried, in milliseconds.
 const RETRY_DELAY_MS: (u64, u64) = (20, 200);
+/// The time for measuring the other keys of a class with `max`. After it, only the restored keys count.
+const CLASS_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The key range and target time of a restore from history.
 pub struct HistoryRestore {
@@ -152,24 +154,41 @@ impl HistoryRestore {
                 }
             }
         }
-        for mut limited in limited_classes(&self.client.classes(), range) {
-            let now = self.client.fresh_snapshot().await?;
-            let now_ms = now.at().ms();
-            for span in std::mem::take(&mut limited.spans) {
-                let restored = span.intersection(range);
-                let replaced_bytes = live_bytes(&now, &restored, now_ms).await?;
-                let all_bytes = match live_bytes(&now, &span, now_ms).await {
-                    // The user may be allowed to read only the restored keys.
-                    Err(Error::Forbidden(_)) => replaced_bytes,
-                    bytes => bytes?,
-                };
-                limited.bytes_before += all_bytes;
-                limited.bytes_after +=
-                    all_bytes.saturating_sub(replaced_bytes) + live_bytes(&then, &restored, now_ms).await?;
-            }
-            limited.check(&self.client)?;
+        for limited in limited_classes(&self.client.classes(), range) {
+            self.check_size(range, limited).await?;
         }
         Ok(plan.with_action(Action::Skip).map(|span| span.range.clone()).collect())
+    }
+
+    /// Refuses a restore that would take a class beyond its `max`.
+    async fn check_size(&self, range: &KeyRange, mut limited: LimitedClass) -> Result<(), Error> {
+        let then = self.client.snapshot(self.at);
+        let now = self.client.fresh_snapshot_of(&limited.spans).await?;
+        let now_ms = now.at().ms();
+        for span in &limited.spans {
+            let restored = span.intersection(range);
+            limited.bytes_after += live_bytes(&then, &restored, now_ms).await?;
+            limited.bytes_before += live_bytes(&now, &restored, now_ms).await?;
+        }
+        if limited.bytes_after <= limited.bytes_before {
+            return Ok(());
+        }
+        // The history expires while the other keys of the class are read. For a large class, the undo matters more.
+        let all = async {
+            let mut bytes = 0;
+            for span in &limited.spans {
+                bytes += live_bytes(&now, span, now_ms).await?;
+            }
+            Ok(bytes)
+        };
+        let other_bytes = match timeout(CLASS_SCAN_TIMEOUT, all).await {
+            // The user may be allowed to read only the restored keys.
+            Err(_) | Ok(Err(Error::Forbidden(_))) => 0,
+            Ok(bytes) => bytes?.saturating_sub(limited.bytes_before),
+        };
+        limited.bytes_before += other_bytes;
+        limited.bytes_after += other_bytes;
+        limited.check(&self.client)
     }
 
     /// Restores the first batch of a range, and returns the start of the next batch.

@@ -153,7 +153,8 @@ impl RestoreJob {
         mut rows: SpanRows<'_>,
         limited: &mut LimitedClass,
     ) -> Result<(), BackupError> {
-        let pages = self.client.fresh_snapshot().await?.stored(span.clone(), Timestamp::ZERO);
+        let now = self.client.fresh_snapshot_of(std::slice::from_ref(span)).await?;
+        let pages = now.stored(span.clone(), Timestamp::ZERO);
         let mut existing = ExistingRows { pages: pages.fuse(), page: VecDeque::new(), replaced: None };
         while let Some(found) = rows.next().await? {
             for row in found {

@@ -145,7 +145,8 @@ impl Keyspace {
         while !new.unstaged.is_empty() {
             check_deadline(new.started_at)?;
             let batch = &new.take_batch();
-            let may_grow = !new.is_rebuild();
+            // A full prefix would refuse the commit of a transaction that also adds elements, and keep the copy.
+            let may_grow = !new.is_rebuild() || self.written.values().flatten().any(|it| it.may_have_grown);
             let write = |txn: Txn| async move {
                 txn.declare_growth(batch.iter().map(|(key, _)| (key, may_grow)))?;
                 batch.iter().cloned().try_for_each(|(key, page)| match page {

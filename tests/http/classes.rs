@@ -45,7 +45,10 @@ async fn a_class_applies_to_every_protocol_and_appears_in_the_displays() {
         (&changed["shards_added"], &changed["after"]["overrides"]),
         (&json!(2), &json!(["max=64KiB"]))
     );
-    http.put("/v1/kv?key=/q/large").body(vec![b'v'; 70_000]).await.expect(200);
+    http.put("/v1/kv?key=/q/large").body(vec![b'v'; 70_000]).await.problem(413, "too_large");
+    for key in ["/q/1", "/q/2"] {
+        http.put(&format!("/v1/kv?key={key}")).body(vec![b'v'; 35_000]).await.expect(200);
+    }
     let is_full = async || {
         let health = http.get("/v1/cluster").await.ok();
         health["problems"].as_array().unwrap().iter().any(|problem| problem["id"] == "classes//q/")

@@ -3,24 +3,30 @@
 //!
 //! `tests/version-1/` has small data directories that the release with cluster version 1 left when it was
 //! killed. Each comes with the output of `nomad range --prefix / -o jsonl` from just before. The ignored
-//! tests need the released executables and larger data directories. These are kept beside the repository, in
-//! one folder for each cluster version, and `.ci/run` runs the tests if it finds them.
+//! tests need the released executables and larger data directories. `NODENOMAD_RELEASES` names the folder that has
+//! them, with one subfolder for each cluster version.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::redis::RespConnection;
-use crate::support::commands::{fails, run, succeeds};
+use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, NOMAD, Node, free_port};
 use nodenomad::model::version::SUPPORTED;
 use serde_json::{Value, json};
 
-const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../shared/released");
 /// The number of writes that must succeed between two steps.
 const WRITES: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The path of a file of the released executables and data.
+fn released(name: &str) -> PathBuf {
+    let folder =
+        std::env::var_os("NODENOMAD_RELEASES").expect("NODENOMAD_RELEASES names the folder of the releases");
+    Path::new(&folder).join(name)
+}
 
 fn shell(command: &str, args: &[&Path]) -> Vec<u8> {
     let output = Command::new("sh").args(["-c", command, "sh"]).args(args).output().unwrap();
@@ -92,9 +98,9 @@ fn directories_of_version_1_keep_all_data() {
 }
 
 #[test]
-#[ignore = "needs the released executables and data"]
+#[ignore = "needs NODENOMAD_RELEASES"]
 fn directories_of_release_1_keep_all_data() {
-    let released = Path::new(RELEASED).join("1");
+    let released = released("1");
     for (name, count) in [("one", 1), ("three", 3)] {
         let mut cluster = Cluster::new(count);
         shell("tar -xJf $1 -C $2", &[&released.join(format!("{name}.tar.xz")), cluster.dir()]);
@@ -111,11 +117,27 @@ fn directories_of_release_1_keep_all_data() {
     }
 }
 
-/// The stopped cluster of release 2, with its backups and a restricted user's context.
-fn cluster_of_release_2() -> Cluster {
-    let cluster = Cluster::new(3);
-    shell("tar -xJf $1 -C $2", &[&Path::new(RELEASED).join("2/three.tar.xz"), cluster.dir()]);
+/// The stopped cluster of release 2 or later, with its backups and a restricted user's context.
+fn cluster_of_release(release: u32) -> Cluster {
+    let mut cluster = Cluster::new(3);
+    shell("tar -xJf $1 -C $2", &[&released(&format!("{release}/three.tar.xz")), cluster.dir()]);
+    if release >= 3 {
+        cluster.nodes[2].env.push(("NODENOMAD_ENCRYPTION_KEY_COMMAND", "printf %064d 3".to_owned()));
+    }
     cluster
+}
+
+/// What the cluster of a release contained when it was killed.
+fn recorded_contents(release: u32) -> Value {
+    serde_json::from_slice(&shell("xz -dc $1", &[&released(&format!("{release}/contents.json.xz"))])).unwrap()
+}
+
+/// The Redis keys of a release's cluster, as that release reads them.
+fn redis_contents_in_release(release: u32, recorded: &Value) -> Vec<String> {
+    let mut reference = cluster_of_release(release);
+    let old = released_program(&reference, release);
+    reference.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
+    redis_contents(&mut reference, recorded)
 }
 
 /// Starts the cluster, reads every Redis key of `recorded` completely, checks its type and length, and stops
@@ -155,16 +177,12 @@ fn redis_contents(cluster: &mut Cluster, recorded: &Value) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs the released executables and data"]
+#[ignore = "needs NODENOMAD_RELEASES"]
 fn directories_and_backups_of_release_2_keep_all_data() {
-    let recorded = shell("xz -dc $1", &[&Path::new(RELEASED).join("2/contents.json.xz")]);
-    let recorded: Value = serde_json::from_slice(&recorded).unwrap();
-    let mut reference = cluster_of_release_2();
-    let old = released_program(&reference, 2);
-    reference.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
-    let expected = redis_contents(&mut reference, &recorded["redis"]);
+    let recorded = recorded_contents(2);
+    let expected = redis_contents_in_release(2, &recorded["redis"]);
 
-    let mut cluster = cluster_of_release_2();
+    let mut cluster = cluster_of_release(2);
     assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "Redis keys differ at version 2");
     cluster.restart_all();
     let backups = cluster.dir().join("backup").display().to_string();
@@ -196,16 +214,92 @@ fn directories_and_backups_of_release_2_keep_all_data() {
     );
 }
 
+/// Asserts that the recorded commands print what they printed in the release.
+fn assert_same_outputs(cluster: &Cluster, recorded: &Value) {
+    for command in recorded["commands"].as_array().unwrap() {
+        let args: Vec<&str> =
+            command[0].as_array().unwrap().iter().map(|arg| arg.as_str().unwrap()).collect();
+        assert!(cluster.nomad(&args) == command[1], "the output of {args:?} has changed");
+    }
+}
+
+/// Encodes a recorded Redis reply as [`RespConnection::request`] returns it.
+fn resp(reply: &Value) -> String {
+    match reply {
+        Value::String(text) => format!(r"${}\r\n{text}\r\n", text.len()),
+        Value::Array(items) => format!(r"*{}\r\n{}", items.len(), items.iter().map(resp).collect::<String>()),
+        number => format!(r":{number}\r\n"),
+    }
+}
+
+/// Restarts the cluster with a Redis gateway, and checks all that release 3 recorded.
+fn assert_contents_of_release_3(cluster: &mut Cluster, recorded: &Value, counter: &str) {
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let port = free_port();
+    cluster.nodes[0].env.push(("NODENOMAD_REDIS", format!("127.0.0.1:{port}")));
+    cluster.nodes[0].env.push(("NODENOMAD_REDIS_USER", "admin".to_owned()));
+    cluster.restart_all();
+    cluster.nodes[0].env.clear();
+    let all = succeeds(cluster, "range --prefix /k/ -o jsonl").lines();
+    let values =
+        |rows: &[Value]| rows.iter().map(|row| json!([row["key"], row["value"]])).collect::<Vec<_>>();
+    assert!(values(&all) == values(recorded["rows"].as_array().unwrap()));
+    eventually(|| run(cluster, "kv get /cart/n").text() == counter);
+    assert_same_outputs(cluster, recorded);
+    let mut redis = RespConnection::open(port);
+    for command in recorded["redis_commands"].as_array().unwrap() {
+        let args: Vec<&str> =
+            command[0].as_array().unwrap().iter().map(|arg| arg.as_str().unwrap()).collect();
+        assert_eq!(redis.request(&args.join(" ")), resp(&command[1]), "{args:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs NODENOMAD_RELEASES"]
+fn directories_and_backups_of_release_3_keep_all_data() {
+    let recorded = recorded_contents(3);
+    let expected = redis_contents_in_release(3, &recorded["redis"]);
+    let mut cluster = cluster_of_release(3);
+    assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "the Redis keys differ");
+    // The outbox of n1 holds an increment that the backup lacks.
+    assert_contents_of_release_3(&mut cluster, &recorded, "2");
+    assert_rows_unchanged(
+        &succeeds(&cluster, "range --prefix /k/ -o jsonl").lines(),
+        recorded["rows"].as_array().unwrap(),
+    );
+    let ann = cluster.dir().join("ann.toml");
+    let as_ann = |args: &[&str]| Command::new(NOMAD).args(args).arg("-c").arg(&ann).output().unwrap();
+    assert_eq!(as_ann(&["kv", "get", "/k/0"]).stdout, b"-5");
+    assert_eq!(as_ann(&["kv", "put", "/k/0", "1"]).status.code(), Some(4));
+
+    // A rollback: the release opens the directories that this program has used.
+    let old = released_program(&cluster, 3);
+    cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
+    assert_contents_of_release_3(&mut cluster, &recorded, "2");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+
+    let mut restored = Cluster::single();
+    succeeds(&restored, &format!("restore {}", cluster.dir().join("backup").display()));
+    eventually(|| succeeds(&restored, "range --prefix /ages/ -o jsonl").lines().len() == 9);
+    assert_contents_of_release_3(&mut restored, &recorded, "1");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released executables and data"]
+#[ignore = "needs NODENOMAD_RELEASES"]
 async fn a_rolling_upgrade_from_release_1_loses_and_refuses_no_write() {
     rolling_upgrade(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released executables and data"]
+#[ignore = "needs NODENOMAD_RELEASES"]
 async fn a_rolling_upgrade_from_release_2_loses_and_refuses_no_write() {
     rolling_upgrade(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NODENOMAD_RELEASES"]
+async fn a_rolling_upgrade_from_release_3_loses_and_refuses_no_write() {
+    rolling_upgrade(3).await;
 }
 
 /// Upgrades a cluster from the released program to this one, downgrades it, and upgrades it again, one node
@@ -247,7 +341,7 @@ async fn rolling_upgrade(release: u32) {
 /// A cluster created before users existed stays open until an operator enforces permissions. The old
 /// administrator certificate then keeps its administrator role.
 #[test]
-#[ignore = "needs the released executables and data"]
+#[ignore = "needs NODENOMAD_RELEASES"]
 fn an_old_cluster_is_open_until_permissions_are_enforced() {
     let mut cluster = Cluster::new(3);
     let old = released_program(&cluster, 1);
@@ -284,7 +378,7 @@ fn an_old_cluster_is_open_until_permissions_are_enforced() {
 }
 
 #[test]
-#[ignore = "needs the released executables and data"]
+#[ignore = "needs NODENOMAD_RELEASES"]
 fn a_node_of_release_1_is_named_and_hides_no_upgraded_node() {
     // With two nodes, the first one is the only voter and leads every shard.
     let mut cluster = Cluster::new(2);
@@ -322,9 +416,6 @@ fn a_node_of_release_1_is_named_and_hides_no_upgraded_node() {
 /// Unpacks the released program whose highest cluster version is `release`.
 fn released_program(cluster: &Cluster, release: u32) -> PathBuf {
     let program = cluster.dir().join(format!("nomad-{release}"));
-    shell(
-        "xz -dc $1 > $2 && chmod +x $2",
-        &[&Path::new(RELEASED).join(format!("{release}/nomad.xz")), &program],
-    );
+    shell("xz -dc $1 > $2 && chmod +x $2", &[&released(&format!("{release}/nomad.xz")), &program]);
     program
 }

@@ -60,3 +60,14 @@ python_tools() {
     echo 'skipped: Python with zstandard, ruff and mypy cannot be installed'
     return 1
 }
+
+# Prints the path of a Redis 7.2 server, which it installs from conda-forge if it is missing.
+redis_server() {
+    local server
+    for server in "${NODENOMAD_REDIS_SERVER:-redis-server}" "$tools/redis-7.2/bin/redis-server"; do
+        [[ $("$server" --version 2>/dev/null) != *' v=7.2.'* ]] || { command -v "$server" && return; }
+    done
+    command -v micromamba >/dev/null &&
+        micromamba create --yes --quiet --prefix "$tools/redis-7.2" --channel conda-forge 'redis-server=7.2' >/dev/null &&
+        echo "$server"
+}

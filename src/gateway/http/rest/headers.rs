@@ -76,9 +76,13 @@ fn names_version(headers: &HeaderMap, name: HeaderName, version: Option<u64>) ->
 /// Refuses a header that restricts a request, unless the route evaluates it. Every REST request passes through here,
 /// so that a new route cannot ignore a precondition. A read may ignore `If-None-Match`, which only saves a transfer.
 pub fn refuse_unsupported(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), Problem> {
+    // These methods select no representation, so their preconditions are ignored (RFC 9110, 13.2.1).
+    if matches!(*method, Method::CONNECT | Method::OPTIONS | Method::TRACE) {
+        return Ok(());
+    }
     let is_read = method.is_safe();
     let is_key = matches!(path, "/v1/kv" | "/v1/kv/incr");
-    let is_setting_change = !is_read && path.starts_with("/v1/config/");
+    let is_setting_change = !matches!(*method, Method::GET | Method::HEAD) && path.starts_with("/v1/config/");
     if !is_read && headers.contains_key(CONTENT_RANGE) {
         return Err(Problem::invalid("Content-Range is not supported")
             .because("a request replaces the whole value, so an upload cannot be resumed")
@@ -183,6 +187,7 @@ mod tests {
             (Method::GET, "/v1/config/retention_ms", "if-none-match", true),
             (Method::DELETE, "/v1/config/retention_ms", "if-match", true),
             (Method::HEAD, "/v1/kv", "if-match", true),
+            (Method::TRACE, "/v1/config/retention_ms", "if-match", true),
             (Method::POST, "/v1/kv/incr", "if-none-match", true),
         ] {
             let result = refuse_unsupported(&method, path, &headers(&[(name, "*")]));

@@ -1,4 +1,7 @@
 //! Runs an etcd cluster and benchmarks it through its Rust client.
+//!
+//! The client follows etcd's documentation: writes go to the leader, reads go to all members, a range has an end key,
+//! and the history is compacted between measurements.
 
 use std::io;
 use std::net::TcpListener;
@@ -6,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
+use etcd_client::{Client, CompactionOptions, Compare, CompareOp, GetOptions, Txn, TxnOp};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -22,6 +25,8 @@ const LOADERS: u64 = 16;
 const LOAD_PUTS_MAX: u64 = 100;
 /// Value bytes per load transaction; etcd accepts at most 1.5 MiB.
 const LOAD_BYTES_MAX: usize = 1 << 20;
+/// Earlier releases copy their write buffer for every read, which makes reads several times slower after writes.
+const VERSION_MIN: [u32; 2] = [3, 5];
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Cluster {
@@ -31,8 +36,18 @@ pub struct Cluster {
     pub servers: Servers,
 }
 
-pub fn is_installed() -> bool {
-    Command::new("etcd").arg("--version").stdout(Stdio::null()).status().is_ok_and(|status| status.success())
+/// Returns the version of the installed etcd, or `None` if there is none.
+pub fn installed_version() -> Result<Option<String>> {
+    let Ok(output) = Command::new("etcd").arg("--version").output() else { return Ok(None) };
+    let banner = String::from_utf8_lossy(&output.stdout);
+    let version = banner.split_whitespace().nth(2).ok_or("`etcd --version` printed no version")?;
+    let numbers: Vec<u32> = version.split('.').map_while(|part| part.parse().ok()).collect();
+    if numbers[..] < VERSION_MIN[..] {
+        return Err(
+            format!("etcd {version} is too old for a fair comparison; install a current release").into()
+        );
+    }
+    Ok(Some(version.to_owned()))
 }
 
 impl Cluster {
@@ -73,17 +88,44 @@ impl Cluster {
         client.put("ready", "", None).await.is_ok()
     }
 
-    async fn clients(&self) -> Result<Vec<Client>> {
+    /// Returns the endpoint of the leader.
+    async fn leader(&self) -> Result<String> {
+        for endpoint in &self.endpoints {
+            let status = Client::connect([endpoint], None).await?.status().await?;
+            if status.header().is_some_and(|header| header.member_id() == status.leader()) {
+                return Ok(endpoint.clone());
+            }
+        }
+        Err("etcd has no leader".into())
+    }
+
+    /// Opens the connections for one kind of operation.
+    async fn clients(&self, kind: Operation) -> Result<Vec<Client>> {
+        let endpoints = match kind {
+            Operation::Get { .. } | Operation::Scan { .. } => self.endpoints.clone(),
+            _ => vec![self.leader().await?],
+        };
         let mut clients = Vec::new();
-        for n in 0..CONNECTIONS {
-            clients.push(Client::connect([&self.endpoints[n % self.endpoints.len()]], None).await?);
+        for endpoint in endpoints.iter().cycle().take(CONNECTIONS) {
+            clients.push(Client::connect([endpoint], None).await?);
         }
         Ok(clients)
     }
 
+    /// Removes the history of earlier measurements, and waits until all members have done so.
+    async fn compact(&self) -> Result<()> {
+        for endpoint in &self.endpoints {
+            let mut client = Client::connect([endpoint], None).await?;
+            let written = client.put("compacted", "", None).await?;
+            let revision = written.header().ok_or("etcd sent no revision")?.revision();
+            client.compact(revision, Some(CompactionOptions::new().with_physical())).await?;
+        }
+        Ok(())
+    }
+
     /// Puts every key once.
     pub async fn load(&self, keys: u64, value_bytes: usize) -> Result<()> {
-        let clients = self.clients().await?;
+        let clients = self.clients(Operation::Put).await?;
         let puts_per_txn = LOAD_PUTS_MAX.min((LOAD_BYTES_MAX / value_bytes).max(1) as u64);
         let mut tasks = Vec::new();
         for n in 0..LOADERS {
@@ -109,12 +151,13 @@ impl Cluster {
     }
 
     pub async fn measure(&self, workload: &Workload) -> Result<Measurement> {
+        self.compact().await?;
         if workload.protocol != Protocol::Native {
             let addresses: Vec<String> =
                 self.endpoints.iter().map(|url| url.replace("http://", "")).collect();
             return gateways::measure(System::Etcd, &addresses, &self.servers, workload).await;
         }
-        let clients = self.clients().await?;
+        let clients = self.clients(workload.kind).await?;
         let cpu_before = self.servers.cpu_seconds();
         let (start, length) = (Instant::now(), Duration::from_secs_f64(workload.seconds));
         let mut tasks = Vec::new();
@@ -149,7 +192,8 @@ async fn run_client(
         _ => None,
     };
     while Instant::now() < end {
-        let key = key(rng.random_range(0..workload.keys));
+        let number = rng.random_range(0..workload.keys);
+        let key = key(number);
         rng.fill_bytes(&mut value);
         let start = Instant::now();
         let result = match workload.kind {
@@ -159,7 +203,8 @@ async fn run_client(
                 client.get(key, Some(options)).await.map(drop)
             }
             Operation::Scan { rows } => {
-                let options = GetOptions::new().with_from_key().with_limit(rows as i64);
+                // With only a limit, etcd would count all keys after the first.
+                let options = GetOptions::new().with_range(crate::clients::key(number + rows));
                 client.get(key, Some(options)).await.map(drop)
             }
             Operation::Transfer => {

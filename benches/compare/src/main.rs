@@ -2,12 +2,11 @@
 //! machine over loopback.
 //!
 //! Run `cargo build --profile dist`, then `cargo run --release --manifest-path benches/compare/Cargo.toml`
-//! (see `--help`). On Debian, install `etcd-server` for the comparison and `protobuf-compiler` to build this
-//! program.
+//! (see `--help`). The comparison needs a current `etcd` in `PATH`, and building this program needs `protoc`.
 //!
 //! The result that matters is the ratio. In each of several rounds, the two systems run every workload one
 //! after the other, and the table shows the medians. nomad runs with mutual TLS and checksums, as always.
-//! etcd runs as its package starts it, without TLS. Both sync every write to disk. While one system is
+//! etcd runs with its defaults, without TLS. Both sync every write to disk. While one system is
 //! measured, the other is suspended with SIGSTOP so that its timers use no CPU time.
 
 mod clients;
@@ -243,6 +242,7 @@ async fn main() -> Result<()> {
         println!("{}", machine::describe());
         return disk::run(dir.path(), minutes).await;
     }
+    let etcd_version = etcd::installed_version()?;
     let workloads = workloads(&options);
     let split_keys = match options.set {
         // This split point sorts after all keys except the destinations of transfers.
@@ -256,12 +256,13 @@ async fn main() -> Result<()> {
         println!("{}", machine::describe());
         return cost::run(&nomad, &workloads).await;
     }
-    let etcd = match etcd::is_installed() && options.set != Set::Ycsb {
+    let etcd = match etcd_version.is_some() && options.set != Set::Ycsb {
         true => Some(etcd::Cluster::start(dir.path()).await?),
         false => None,
     };
-    if etcd.is_none() && options.set != Set::Ycsb {
-        eprintln!("etcd is not installed (Debian: etcd-server): only nomad is measured");
+    match etcd_version {
+        Some(version) => println!("etcd {version}"),
+        None => eprintln!("etcd is not installed: only nomad is measured"),
     }
     println!("{}", machine::describe());
     if let Some(minutes) = options.sustained {

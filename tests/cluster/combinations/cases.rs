@@ -1,4 +1,4 @@
-//! Generates the cases of an operation, runs them and judges their results.
+//! Generates the cases of an operation, runs them and checks their results.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures the cost of shards and replicas, disk use, and splits under load, on local clusters of three nodes.
 
-    cargo build --profile dist
-    benches/core.py --nomad target/dist/nomad [ROW ...]
+    cargo build --release
+    benches/core.py --nomad target/release/nomad [ROW ...]
 
 Repeat `--nomad` to compare builds. Needs Linux. The rows `disk`, `latency` and `split` take minutes each.
 """

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Compares the memory tier with the disk tier and with Redis, on one node each and in one run.
 
-    cargo build --profile dist
-    benches/memory_tier.py --nomad target/dist/nomad --redis-server redis-server
+    cargo build --release
+    benches/memory_tier.py --nomad target/release/nomad --redis-server redis-server
 
 Every measurement uses new servers on loopback ports, and the same client for all of them. Redis runs without
 persistence and with `allkeys-lru`. The exit code is 1 if a target is missed. Needs Linux, for the resident memory.
@@ -175,7 +175,7 @@ def unclassed(options, workload):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nomad", default="target/dist/nomad", help="the executable to measure")
+    parser.add_argument("--nomad", default="target/release/nomad", help="the executable to measure")
     parser.add_argument("--redis-server", default="redis-server")
     parser.add_argument("--baseline", help="an earlier executable, to compare the speed of keys without a class")
     parser.add_argument("--max-mib", type=int, default=128, help="`max` of the class, and `maxmemory` of Redis")

@@ -2,19 +2,16 @@
 //! estimate.
 //!
 //! ```sh
-//! cargo build --profile dist
-//! cargo bench --bench migration -- --nomad $PWD/target/dist/nomad  # a 256 MiB shard, 2,000 writes per second
-//! cargo bench --bench migration -- --mib 64 --writes 500           # TMPDIR selects the data directory
-//! cargo bench --bench migration -- --flush                         # flush first, so that no flush overlaps a migration
-//! cargo bench --bench migration -- --seconds                       # also print per-second statistics
+//! cargo bench --bench migration                           # a 256 MiB shard, 2,000 writes per second
+//! cargo bench --bench migration -- --mib 64 --writes 500  # TMPDIR selects the data directory
+//! cargo bench --bench migration -- --flush                # flush first, so that no flush overlaps a migration
+//! cargo bench --bench migration -- --seconds              # also print per-second statistics
+//! cargo bench --bench migration -- --nomad PATH           # measure another executable
 //! ```
 //!
 //! A virtual machine may have to request memory from its host if the memory was not used recently, which
 //! takes ten times as long as using it. `--warm-gib 5` touches that memory before each migration of an idle
 //! shard, which keeps this cost out of the measurement.
-//!
-//! Without `--nomad`, the benchmark measures the binary that Cargo builds with it, which has no link-time
-//! optimization.
 //!
 //! Four nodes run as processes on this machine. One user shard has replicas on three of them, and one replica
 //! is migrated to the fourth: first while idle, then while writes arrive at a constant rate. Write latency is

@@ -2,7 +2,7 @@
 """Measures a filtered aggregate in `nomad query`, beside DuckDB on the same JSON lines.
 
     pip install duckdb
-    benches/query.py target/dist/nomad [ROWS]
+    benches/query.py target/release/nomad [ROWS]
 
 It starts one node in a temporary directory, and measures at ROWS (default 1,000,000) and at ten times as many. Rows per
 CPU second count the processor time of the node and of the client, or of DuckDB. It needs Linux.

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Compares the Redis gateway with one Redis server that runs with `appendfsync always`, in alternating runs.
 
-    cargo build --profile dist
-    benches/redis_gateway.py --nomad target/dist/nomad [--nodes 1] [ROW ...]
+    cargo build --release
+    benches/redis_gateway.py --nomad target/release/nomad [--nodes 1] [ROW ...]
 
 Needs `redis-server` and `redis-benchmark` on the path. Repeat `--nomad` to compare builds. With three nodes,
 the row `queue` also compares one list that is used through one node with one that is used through all nodes.

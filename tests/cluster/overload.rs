@@ -1,7 +1,7 @@
 //! Admission control under open-loop load.
 //!
 //! The simulation has no CPU time, so a shard's capacity is fixed in another way: a log entry takes one round trip of
-//! 100 ms and holds at most 64 writes. `tests/process/overload.rs` overloads real processors.
+//! 100 ms and holds at most 64 writes. `benches/overload.rs` overloads real processors.
 
 use std::cell::Cell;
 use std::net::SocketAddr;

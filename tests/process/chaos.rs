@@ -179,7 +179,7 @@ fn history_is_linearizable_with_several_shards() {
     run_scenario(SHARDS, &[Fault::Kill, Fault::Terminate], &[Fault::Isolate, Fault::DropToLeader]);
 }
 
-/// Runs 64 client processes and three nodes at once. `--profile dist` is fast enough for that.
+/// Runs 64 client processes and three nodes at once. A release build is fast enough for that.
 #[test]
 #[ignore = "needs an optimised build"]
 fn history_is_linearizable_with_many_shards() {

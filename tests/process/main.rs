@@ -37,8 +37,6 @@ mod membership_mistakes;
 mod migration_crashes;
 mod partial_backup;
 mod probes;
-#[cfg(target_os = "linux")]
-mod overload;
 mod read_backup;
 mod redis;
 mod redis_types;

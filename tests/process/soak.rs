@@ -4,7 +4,7 @@
 //! restart would hide a leak. The last quarter must then need about as much as the quarter before it.
 //!
 //! ```sh
-//! NODENOMAD_SOAK_PROGRAM=target/dist/nomad cargo test --test process -- --ignored soak:: --nocapture
+//! NODENOMAD_SOAK_PROGRAM=target/release/nomad cargo test --test process -- --ignored soak:: --nocapture
 //! ```
 //!
 //! `NODENOMAD_SOAK_S` sets another duration. The resources do not level off within less than half an hour.

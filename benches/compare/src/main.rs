@@ -1,7 +1,7 @@
 //! Benchmarks a three-node nomad cluster against a three-node etcd cluster, with the same workloads, on this
 //! machine over loopback.
 //!
-//! Run `cargo build --profile dist`, then `cargo run --release --manifest-path benches/compare/Cargo.toml`
+//! Run `cargo build --release`, then `cargo run --release --manifest-path benches/compare/Cargo.toml`
 //! (see `--help`). The comparison needs a current `etcd` in `PATH`, and building this program needs `protoc`.
 //!
 //! The result that matters is the ratio. In each of several rounds, the two systems run every workload one
@@ -51,7 +51,7 @@ struct Options {
     #[arg(long, default_value = "")]
     only: String,
     /// Path of the nomad binary to measure
-    #[arg(long, default_value = "target/dist/nomad")]
+    #[arg(long, default_value = "target/release/nomad")]
     nomad: PathBuf,
     /// Set of workloads to run
     #[arg(long, value_enum, default_value_t = Set::Usual)]

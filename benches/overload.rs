@@ -1,13 +1,18 @@
-//! Overloads three real nodes that share part of one processor, with an open-loop load of ten times their peak
+//! Benchmarks overload: three real nodes share part of one processor, and get an open-loop load of ten times their peak
 //! throughput. With a whole processor, the nodes would serve more than a tenth of what another one can generate.
 //!
-//! Run it on a quiet Linux machine with `cargo test --release --test process overload:: -- --ignored --nocapture`. It
-//! needs `taskset` and two processors, and takes about two minutes. The targets for puts are:
+//! ```sh
+//! cargo bench --bench overload
+//! ```
 //!
-//! - The requests that succeed within their timeout are at least 80% of the peak throughput.
-//! - The p99 latency of a client that sends one request at a time is at most 5 times its value on the idle cluster.
-//!
-//! Gets have only the first target. They cost so little that one processor cannot always generate ten times their peak.
+//! It needs a quiet Linux machine with `taskset` and two processors, and takes about two minutes. For puts and for gets,
+//! it prints the throughput of the requests that succeed within their timeout, and the latency of a client that sends
+//! one request at a time. Gets cost so little that one processor cannot always generate ten times their peak.
+//! `tests/cluster/overload.rs` asserts the same properties in simulated time.
+
+#[allow(dead_code, reason = "the benchmark uses only part of the module")]
+#[path = "../tests/process/support/mod.rs"]
+mod support;
 
 use std::process::Command;
 use std::sync::Arc;
@@ -18,9 +23,9 @@ use futures_util::future::join_all;
 use nodenomad::client::Client;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::support::{Cluster, LOAD_LOCK};
+use support::Cluster;
 
-/// Over 5 s, the throughput varies by more than the 20% that the test allows.
+/// Over 5 s, the throughput varies by more than 20%.
 const MEASUREMENT: Duration = Duration::from_secs(15);
 /// The timeout of the heavy client. The load also runs this long before a measurement, so that the queues are full.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,6 +58,12 @@ fn pin(pid: u32, processors: &str) {
     assert!(pinned.status.success(), "{pinned:?}");
 }
 
+#[cfg(not(target_os = "linux"))]
+fn processor_time(_: &[i32]) -> Duration {
+    panic!("this benchmark needs Linux")
+}
+
+#[cfg(target_os = "linux")]
 fn processor_time(pids: &[i32]) -> Duration {
     let of_process = |&pid: &i32| {
         let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
@@ -154,16 +165,7 @@ fn light_latency(cluster: &Cluster, operation: Operation) -> [Duration; 2] {
     })
 }
 
-struct Measured {
-    peak: f64,
-    offered: f64,
-    goodput: f64,
-    idle_p99: Duration,
-    loaded_p99: Duration,
-}
-
-fn overload(operation: Operation) -> Measured {
-    let _alone = LOAD_LOCK.blocking_lock();
+fn overload(operation: Operation) {
     let processors = std::thread::available_parallelism().unwrap().get();
     assert!(processors >= 2, "the nodes and the load need separate processors");
     let (mut cluster, load) = (Cluster::new(3), runtime());
@@ -200,22 +202,9 @@ fn overload(operation: Operation) -> Measured {
         "{operation:?}: peaks {peaks:.0?}/s, offered {offered:.0}/s, succeeded {goodput:.0}/s, {refused} refusals; p50 \
          and p99 of the light client {idle:.1?} idle, {loaded:.1?} overloaded"
     );
-    Measured { peak, offered, goodput, idle_p99: idle[1], loaded_p99: loaded[1] }
 }
 
-#[test]
-#[ignore = "needs an optimized build and a quiet machine"]
-fn ten_times_the_puts_keep_throughput_and_a_light_clients_latency() {
-    let Measured { peak, offered, goodput, idle_p99, loaded_p99 } = overload(Operation::Put);
-    assert!(offered >= 9.0 * peak, "the generator is too slow");
-    assert!(goodput >= 0.8 * peak);
-    assert!(loaded_p99 <= 5 * idle_p99);
-}
-
-#[test]
-#[ignore = "needs an optimized build and a quiet machine"]
-fn too_many_gets_keep_throughput() {
-    let Measured { peak, offered, goodput, .. } = overload(Operation::Get);
-    assert!(offered >= 5.0 * peak, "the generator is too slow");
-    assert!(goodput >= 0.8 * peak);
+fn main() {
+    overload(Operation::Put);
+    overload(Operation::Get);
 }

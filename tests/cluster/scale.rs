@@ -1,7 +1,7 @@
 //! A large cluster in simulated time: its nodes join and serve, and are then lost permanently, one after the
 //! other.
 //!
-//! `cargo test --profile search --test cluster scale:: -- --ignored --nocapture` runs 100 nodes with 300
+//! `cargo test --test cluster scale:: -- --ignored --nocapture` runs 100 nodes with 300
 //! shards and loses 30 nodes. It takes a long time, and prints its timings.
 
 use std::collections::BTreeSet;

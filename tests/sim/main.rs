@@ -122,8 +122,7 @@ fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
 
 /// Returns the command that reproduces this run.
 fn reproduce_command(spec: &RunSpec, options: &Options) -> String {
-    let mut command =
-        format!("cargo test --profile search --test sim -- --seed {} --nodes {}", spec.seed, spec.nodes);
+    let mut command = format!("cargo test --test sim -- --seed {} --nodes {}", spec.seed, spec.nodes);
     if options.each && !options.shrink {
         command += " --each";
     }

@@ -309,6 +309,7 @@ async fn run_load(client: &Client) -> (u64, Duration) {
 /// working.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_wrong_passwords_does_not_block_other_clients() {
+    let _load_guard = crate::support::LOAD_LOCK.lock().await;
     let cluster = Cluster::start(1, "");
     cluster.nomad(&["user", "add", "ann"]);
     let (code, _, error) =

@@ -69,8 +69,8 @@ async fn writes_resume_after_the_leader_is_killed() {
     verify(&client, &records).await;
     let gap = records.iter().map(|record| record.longest_gap).max().unwrap();
     println!("writes resumed after {gap:?}");
-    // The target is 3 s. The bound is looser because other tests run on the same machine.
-    assert!(gap < Duration::from_secs(6), "{gap:?}");
+    // The duration depends on the load of the machine, so `cluster::faults` asserts it in simulated time.
+    assert!(gap < Duration::from_secs(10), "a write with the default timeout would have failed: {gap:?}");
     cluster.nodes[leader].restart();
     cluster.wait_for_equal_digests(&client, Duration::from_secs(30)).await;
 }

@@ -4,7 +4,8 @@
 //! `tests/version-1/` has small data directories that the release with cluster version 1 left when it was
 //! killed. Each comes with the output of `nomad range --prefix / -o jsonl` from just before. The ignored
 //! tests need the released executables and larger data directories. `NODENOMAD_RELEASES` names the folder that has
-//! them, with one subfolder for each cluster version.
+//! them, with one subfolder for each cluster version. `tests/tools/releases.py DIR` fills such a folder: it builds
+//! each release from its commit, and records the data that these tests expect.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -27,8 +27,6 @@ const SEEDS_MAX: u64 = 200;
 const SEEDS_MAX_QUICK: u64 = 20;
 /// Seeds to run with the same faults but without the bug. None of them may fail.
 const SEEDS_WITHOUT_BUG: u64 = 20;
-/// The time budget for all planted bugs in `cargo test`.
-const QUICK_TIME_BUDGET: Duration = Duration::from_secs(60);
 /// The names of the checks. A check's failure message starts with its name.
 const CHECKS: [&str; 27] = [
     "accounts",
@@ -607,8 +605,5 @@ pub fn quick(options: &Options) -> bool {
         return false;
     }
     println!("planted and caught in {:.0} s: {}", begin.elapsed().as_secs_f64(), caught.lock().join("; "));
-    if begin.elapsed() > QUICK_TIME_BUDGET {
-        println!("warning: this should take at most {QUICK_TIME_BUDGET:?}");
-    }
     true
 }

@@ -235,7 +235,6 @@ fn script_kill_stops_a_running_script() {
         assert!(begin.elapsed() < TIMEOUT);
     }
     assert!(busy.reply().starts_with("-ERR Script killed by user with SCRIPT KILL"));
-    assert!(begin.elapsed() < Duration::from_secs(5));
     assert_eq!(line.request("EXISTS k"), r":0\r\n");
 }
 

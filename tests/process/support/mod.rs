@@ -6,6 +6,7 @@ pub mod commands;
 pub mod namespaces;
 mod skip;
 pub mod terminal;
+mod threads;
 pub mod writers;
 
 use std::io::{BufRead, BufReader, Lines, Read, Write};

@@ -10,7 +10,7 @@ use nodenomad_client::{Client, RangeQuery};
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_seeds, simulate_with_limit};
-use tokio::time::sleep;
+use tokio::time::{advance, sleep};
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// These items fill two batches.
@@ -62,6 +62,15 @@ async fn wait_for_staged_pages(client: &Client) {
     while client.keys_and_pages(first.clone()).try_next().await.unwrap().is_none() {}
 }
 
+/// Lets an hour pass in a few leaps, because simulating all its heartbeats takes most of a minute.
+/// `gateway::pages_are_collected_at_once_after_a_delete_and_otherwise_within_an_hour` does simulate them.
+async fn skip_an_hour() {
+    for _ in 0..3 {
+        advance(HOUR / 3).await;
+        sleep(Duration::from_secs(20)).await;
+    }
+}
+
 async fn assert_items(connection: &mut RespConnection, key: &str, count: i64) {
     let expected = (0..count).map(|number| RespReply::Bulk(Some(item(number).into()))).collect();
     let found = execute(connection, &format!("LRANGE {key} 0 {}", count - 1)).await;
@@ -81,7 +90,7 @@ fn a_crash_during_a_rename_changes_nothing_and_leaves_no_pages() {
         let (reply, ()) = tokio::join!(biased; try_execute(&mut connections[0], "RENAME a z"), crash);
         assert_eq!((reply, execute(&mut connections[1], "EXISTS z").await), (None, RespReply::Integer(0)));
         assert_eq!(generations(&client).await.len(), 2);
-        sleep(HOUR).await;
+        skip_an_hour().await;
         assert_eq!(generations(&client).await, before);
         assert_items(&mut connections[1], "a", ITEMS).await;
     });
@@ -104,7 +113,7 @@ fn a_write_to_the_source_during_a_rename_is_kept() {
         // A copy whose commit has conflicted is left to the periodic scan, like that of a crashed node.
         let is_clean = || async { generations(&client).await.iter().all(|(owner, _)| owner == "z") };
         world.until("the pages of the source are removed", Duration::from_secs(60), is_clean).await;
-        sleep(HOUR).await;
+        skip_an_hour().await;
         assert_eq!(generations(&client).await.len(), 1, "the abandoned copy is removed");
     });
 }

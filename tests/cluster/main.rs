@@ -55,3 +55,6 @@ mod transactions;
 mod undo;
 mod upgrade;
 mod views;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

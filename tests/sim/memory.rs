@@ -1,8 +1,9 @@
 //! Detects memory leaks in long runs: allocated memory must not grow from round to round.
 
-use std::alloc::{GlobalAlloc, Layout, System};
+use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 
+use mimalloc::MiMalloc;
 use nodenomad_simulation::World;
 
 /// Allowed growth between the first quarter of the rounds and the end: this percentage plus `GROWTH_BYTES`.
@@ -15,8 +16,12 @@ const PAGE_BYTES: u64 = 4096;
 
 thread_local! {
     /// Bytes that this thread allocated, less those that it freed. Each simulation has one thread to itself.
-    /// Resident memory would also depend on how the system's allocator keeps free memory.
+    /// Resident memory would also depend on how the allocator keeps free memory.
     static ALLOCATED_BYTES: Cell<i64> = const { Cell::new(0) };
+}
+
+fn count(bytes: i64) {
+    ALLOCATED_BYTES.with(|total| total.set(total.get() + bytes));
 }
 
 struct CountingAllocator;
@@ -24,18 +29,18 @@ struct CountingAllocator;
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-// SAFETY: all calls are delegated to the system allocator.
+// SAFETY: all calls are delegated to mimalloc.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATED_BYTES.set(ALLOCATED_BYTES.get() + layout.size() as i64);
+        count(layout.size() as i64);
         // SAFETY: the caller upholds the contract of `alloc`.
-        unsafe { System.alloc(layout) }
+        unsafe { MiMalloc.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        ALLOCATED_BYTES.set(ALLOCATED_BYTES.get() - layout.size() as i64);
+        count(-(layout.size() as i64));
         // SAFETY: the caller upholds the contract of `dealloc`.
-        unsafe { System.dealloc(pointer, layout) }
+        unsafe { MiMalloc.dealloc(pointer, layout) }
     }
 }
 

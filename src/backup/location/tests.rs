@@ -262,6 +262,20 @@ async fn a_listing_that_cannot_be_completed_is_an_error_that_names_the_cause() {
 
 #[tokio::test]
 async fn transient_errors_are_retried() {
+    let faults = [
+        Fault::ErrorResponse(500, "InternalError"),
+        Fault::ErrorResponse(503, "SlowDown"),
+        Fault::ErrorResponse(429, ""),
+        Fault::ErrorResponse(400, "RequestTimeout"),
+        Fault::Slow(Duration::from_secs(3)),
+        Fault::Disconnect,
+        Fault::TruncateResponse,
+    ];
+    // Each case mostly waits for its backoff.
+    futures_util::future::join_all(faults.map(assert_is_retried)).await;
+}
+
+async fn assert_is_retried(fault: Fault) {
     let server = MockS3Server::start().await;
     let timeouts = Timeouts {
         idle_timeout: Duration::from_millis(500),
@@ -270,27 +284,19 @@ async fn transient_errors_are_retried() {
     };
     let location = open_at(&server, "s3://bucket/x", timeouts);
     let content = Bytes::from(vec![7; 300_000]);
-    for fault in [
-        Fault::ErrorResponse(500, "InternalError"),
-        Fault::ErrorResponse(503, "SlowDown"),
-        Fault::ErrorResponse(429, ""),
-        Fault::ErrorResponse(400, "RequestTimeout"),
-        Fault::Slow(Duration::from_secs(3)),
-        Fault::Disconnect,
-        Fault::TruncateResponse,
-    ] {
-        // Inject the fault twice, so that it also affects the request that follows a write.
-        let inject = || [fault; 2].map(|fault| server.once(fault));
-        inject();
-        location.put("a", content.clone()).await.unwrap_or_else(|error| panic!("{fault:?}: {error:?}"));
-        inject();
-        assert!(location.get("a").await.unwrap() == content, "{fault:?}");
-        inject();
-        assert_eq!(location.list("").await.unwrap().len(), 1, "{fault:?}");
-        inject();
-        location.remove("a").await.unwrap();
-        assert_eq!(names(&location, "").await, [""; 0], "{fault:?}");
-    }
+    // A server that has never responded is not retried.
+    location.list("").await.unwrap();
+    // Inject the fault twice, so that it also affects the request that follows a write.
+    let inject = || [fault; 2].map(|fault| server.once(fault));
+    inject();
+    location.put("a", content.clone()).await.unwrap_or_else(|error| panic!("{fault:?}: {error:?}"));
+    inject();
+    assert!(location.get("a").await.unwrap() == content, "{fault:?}");
+    inject();
+    assert_eq!(location.list("").await.unwrap().len(), 1, "{fault:?}");
+    inject();
+    location.remove("a").await.unwrap();
+    assert_eq!(names(&location, "").await, [""; 0], "{fault:?}");
 }
 
 fn kind(error: &LocationError) -> &'static str {

@@ -7,13 +7,13 @@ use std::process::{Child, Command, Stdio};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::NOMAD;
 use crate::support::commands::eventually;
+use crate::support::program;
 
 /// Runs a shell line in which `$0` is the executable. All directories that it could write to are in `home`.
 fn shell(home: &TempDir, line: &str) -> Command {
     let mut command = Command::new("sh");
-    command.args(["-c", line, NOMAD]).stdout(Stdio::piped());
+    command.args(["-c", line, program()]).stdout(Stdio::piped());
     for name in ["TMPDIR", "HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME"] {
         command.env(name, home.path());
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::writers::{Writers, verify};
-use crate::support::{Cluster, NOMAD};
+use crate::support::{Cluster, program};
 use nodenomad::cmd::private_file;
 use nodenomad::node::disk::encrypted::WrappingKey;
 
@@ -50,7 +50,7 @@ fn files_with(dir: &Path, text: &str) -> String {
 
 /// Runs `nomad serve` with these options, asserts that it exits with `code`, and returns its error.
 fn refused_start(cluster: &Cluster, options: &str, code: i32) -> String {
-    let mut serve = assert_cmd::Command::new(NOMAD);
+    let mut serve = assert_cmd::Command::new(program());
     serve.args(["serve", "--listen", "127.0.0.1:0", "--no-context", "--data"]).arg(&cluster.nodes[0].dir);
     let assert = serve.args(options.split_whitespace()).timeout(LIMIT).assert().code(code);
     String::from_utf8_lossy(&assert.get_output().stderr).into_owned()
@@ -142,6 +142,10 @@ async fn key_is_rotated_under_load() {
     cluster.nodes[0].env = vec![(KEY_FILE, key_file(&cluster, "key", &[1]))];
     cluster.start_all("g,t");
     let writers = Writers::start(&cluster.client().await, 8);
+    writers.wait_for(100, LIMIT).await;
+    // Only the first key of the source can become the unlock key.
+    key_file(&cluster, "key", &[1, 2]);
+    assert!(succeeds(&cluster, &rotate).err.contains(&format!("the unlock key is still {}", key_id(1))));
     for new in [2, 3] {
         writers.wait_for(100, LIMIT).await;
         let before = succeeds(&cluster, &status).json();
@@ -157,7 +161,6 @@ async fn key_is_rotated_under_load() {
     // The new key is appended by mistake, and then the key in use is removed.
     let ids = format!("encryption key-ids --encryption-key-file {}", key_file(&cluster, "key", &[3, 4]));
     assert_eq!(succeeds(&cluster, &ids).text().trim(), format!("{}\n{}", key_id(3), key_id(4)));
-    assert!(succeeds(&cluster, &rotate).err.contains(&format!("the unlock key is still {}", key_id(3))));
     assert!(fails(&cluster, &format!("{rotate} --to {}", key_id(4)), 1).err.contains(&key_id(3)));
     key_file(&cluster, "key", &[4]);
     eventually(|| run(&cluster, "doctor").text().contains(&format!("must provide key {}", key_id(3))));

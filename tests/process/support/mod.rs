@@ -70,7 +70,8 @@ pub struct Cluster {
     namespaces: Option<Arc<Namespaces>>,
 }
 
-fn program() -> &'static str {
+/// Returns the executable that clusters run. See [`PROGRAM_OVERRIDE`].
+pub fn program() -> &'static str {
     PROGRAM_OVERRIDE
         .get_or_init(|| std::env::var("NODENOMAD_TEST_EXECUTABLE").unwrap_or_else(|_| NOMAD.to_owned()))
 }

@@ -1,8 +1,8 @@
 //! # The command-line interface
 //!
 //! Each command has its own file, and the doc comments on its arguments are its help text. This is the only
-//! crate that accesses the environment, the home directory and the terminal. It sets up nodes and clients and
-//! displays their results.
+//! crate that accesses the home directory. Apart from the credentials of a bucket, which `backup` reads, it is also
+//! the only one that reads the environment. It sets up nodes and clients and displays their results.
 //!
 //! A command parses its arguments into types, connects (only [`cluster::session`] knows how), calls the client
 //! library, and prints through [`output::ui`]: results go to stdout, everything else to stderr. It ends with an
@@ -13,8 +13,8 @@
 //! JSON field names are stable; human-readable output is not. Input from files, lines and arguments is
 //! bounded in size. Output to a terminal is escaped, so data cannot inject control sequences.
 //!
-//! Relies on `client` for outcomes and retries, and on `node` for serving. Does not retry, route requests, or
-//! keep any state other than context files.
+//! Relies on `client` for outcomes and retries, and on `node` for serving. Does not retry or route requests. Its
+//! only state is the context files and the open transactions of `nomad txn`.
 
 pub mod output;
 pub mod input;

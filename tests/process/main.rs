@@ -25,6 +25,7 @@ mod diagnostics;
 mod documentation;
 mod durability;
 mod encryption;
+mod examples;
 mod formation;
 mod full_disk;
 mod gateway_interface;

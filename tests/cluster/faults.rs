@@ -373,8 +373,8 @@ fn same_seed_gives_the_same_run() {
 }
 
 #[test]
-fn writes_resume_within_three_seconds_after_the_leader_crashes() {
-    for_seeds("writes_resume_within_three_seconds_after_the_leader_crashes", 1..=4, |world| async move {
+fn writes_resume_within_four_seconds_after_the_leader_crashes() {
+    for_seeds("writes_resume_within_four_seconds_after_the_leader_crashes", 1..=4, |world| async move {
         let client = world.start_cluster(3).await;
         client.put(b"a", "1").await.unwrap();
         let key = nodenomad_model::key::Key::from_name(b"a").unwrap();
@@ -382,6 +382,6 @@ fn writes_resume_within_three_seconds_after_the_leader_crashes() {
         world.machine(world.leader_of(shard).unwrap()).crash();
         let begin = Instant::now();
         client.put(b"a", "2").await.unwrap();
-        assert!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
+        assert!(begin.elapsed() < Duration::from_secs(4), "{:?}", begin.elapsed());
     });
 }

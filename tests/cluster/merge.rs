@@ -281,7 +281,7 @@ fn start_writers(world: &Rc<World>, client: &Client, stop: &Rc<Cell<bool>>, name
             while !stop.get() {
                 let name = name(rng.between(0, 1000));
                 client.put(name.as_bytes(), Bytes::from_static(b"value")).await.expect("the write succeeds");
-                sleep(Duration::from_millis(rng.between(40, 120))).await;
+                sleep(Duration::from_millis(rng.between(10, 40))).await;
             }
         });
     }
@@ -294,7 +294,7 @@ fn busy_shards_are_split_by_load_and_one_hot_key_is_not() {
     for_seeds("busy_shards_are_split_by_load_and_one_hot_key_is_not", 1..=1, |world| async move {
         let client = world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
-        world.configure(&client, "split_per_s", "7").await;
+        world.configure(&client, "split_per_s", "20").await;
         let before = user_shard_count(&resharder).await;
         let stop = Rc::new(Cell::new(false));
         start_writers(&world, &client, &stop, |_| "a0500".to_owned());

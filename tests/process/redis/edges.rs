@@ -55,33 +55,50 @@ pub(super) fn generate_args<'f>(syntax: &'f str, rng: &Rng, args: &mut Vec<&'f s
     }
 }
 
+/// Tries each command of a group, and returns how many were sent and how many succeeded.
+fn try_group(line: &mut RespConnection, (group, create): (&str, &str), rng: &Rng) -> (usize, usize) {
+    let (mut sent, mut succeeded) = (0, 0);
+    let (create_a, create_z) = (create.replace('#', "a"), create.replace('#', "z"));
+    let commands = HELP.split(&format!("@{group}\n")).nth(1).expect(group).lines();
+    for command in commands.take_while(|command| !command.is_empty()) {
+        let [name, _, syntax, ..] = command.split(" | ").collect::<Vec<_>>()[..] else { panic!("{command}") };
+        for _ in 0..TRIES {
+            let mut args: Vec<&str> = name.split(' ').collect();
+            generate_args(syntax, rng, &mut args);
+            println!("{args:?}");
+            let command = args.join(" ");
+            // Commands do not block inside a transaction.
+            let transaction = ["MULTI", "DEL a z", &create_a, &create_z, &command, "EXEC"];
+            for command in transaction {
+                line.send(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+            }
+            let [.., executed] = transaction.map(|_| line.reply());
+            (sent, succeeded) = (sent + 1, succeeded + usize::from(!executed.contains("-E")));
+            if !is_blocking(name) && !args.contains(&"BLOCK") {
+                line.request(&command);
+            }
+        }
+    }
+    (sent, succeeded)
+}
+
 #[test]
 fn every_command_gets_a_reply_for_extreme_arguments() {
     let seed = std::env::var("NODENOMAD_REDIS_SEED").map_or(1, |seed| seed.parse().unwrap());
     let ((cluster, port), rng) = (start_gateway("admin"), Rng::from_seed(seed));
-    let (mut line, mut sent, mut succeeded) = (RespConnection::open(port), 0, 0);
-    for (group, create) in GROUPS {
-        let commands = HELP.split(&format!("@{group}\n")).nth(1).expect(group).lines();
-        for command in commands.take_while(|command| !command.is_empty()) {
-            let [name, _, syntax, ..] = command.split(" | ").collect::<Vec<_>>()[..] else {
-                panic!("{command}")
-            };
-            for _ in 0..TRIES {
-                let mut args: Vec<&str> = name.split(' ').collect();
-                generate_args(syntax, &rng, &mut args);
-                println!("{args:?}");
-                // Commands do not block inside a transaction.
-                for before in ["MULTI", "DEL a z", &create.replace('#', "a"), &create.replace('#', "z")] {
-                    line.request(before);
-                }
-                line.request(&args.join(" "));
-                (sent, succeeded) = (sent + 1, succeeded + usize::from(!line.request("EXEC").contains("-E")));
-                if !is_blocking(name) && !args.contains(&"BLOCK") {
-                    line.request(&args.join(" "));
-                }
-            }
-        }
-    }
+    let counts = std::thread::scope(|scope| {
+        // The groups share their commits. Each has its own database, which no boundary value names.
+        let mut database = 2;
+        let threads = GROUPS.map(|group| {
+            database += 1;
+            let (mut line, rng) = (RespConnection::open(port), rng.fork());
+            assert_eq!(line.request(&format!("SELECT {database}")), r"+OK\r\n");
+            scope.spawn(move || try_group(&mut line, group, &rng))
+        });
+        threads.map(|thread| thread.join().unwrap())
+    });
+    let sent: usize = counts.iter().map(|(sent, _)| sent).sum();
+    let succeeded: usize = counts.iter().map(|(_, succeeded)| succeeded).sum();
     assert!(
         sent > 100 * TRIES && succeeded > sent / 3,
         "only {succeeded} of {sent} commands succeeded, which is too few for a meaningful test"

@@ -1,7 +1,7 @@
 //! Lua scripts at the Redis gateway: atomicity, the cluster-wide script cache, and comparison with a real
 //! Redis.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
 use nodenomad::gateway::redis::script::calls::PUBLISHED_MAX;

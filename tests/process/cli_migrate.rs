@@ -237,6 +237,7 @@ fn apply_plan(c: &Cluster) {
     let last = applied.lines().pop().unwrap();
     assert_has_fields(&last, "plan moves moved under_way state reason started_at_ms ended_at_ms");
     assert_eq!((&last["state"], &last["moved"]), (&"done".into(), &count.into()), "{last}");
+    assert!(last["ended_at_ms"].as_u64() > Some(0), "the command returned before the plan ended: {last}");
     let again = fed("migrate apply -");
     assert!(again.code == 4 && again.err.contains("\ntry: "), "{again:?}");
     assert_eq!(run_with_input(c, "migrate apply -", b"{}").code, 2);

@@ -5,6 +5,7 @@
 //! - An attempt that definitely changed nothing is retried until the deadline.
 //! - After an attempt that may have reached a shard, no error claims that nothing was changed.
 //! - A request that is not idempotent ([`RetryKind::Once`]) is not retried after such an attempt.
+//! - The error reports the cause of the last attempt, unless the deadline left that attempt too little time.
 //!
 //! This module does not send requests or use the shard map.
 
@@ -208,7 +209,10 @@ impl Retry {
             AttemptError::Lost(cause) => {
                 self.reached = true;
                 self.attempt_ms = self.attempt_ms.saturating_mul(2);
-                self.last_cause = cause;
+                // If the outcome of a write becomes unknown, the missing response is the reason.
+                if self.kind != RetryKind::Read || !self.was_cut_short(&cause) {
+                    self.last_cause = cause;
+                }
                 self.mark_in_doubt(RetryAction::OtherMember)
             }
             AttemptError::Failure(node, failure) => {
@@ -237,8 +241,18 @@ impl Retry {
             Cause::NoMember { .. } => Some(RetryAction::RefreshMap { at_least: 0, pause: true }),
             _ => Some(RetryAction::OtherMember),
         };
-        self.last_cause = cause;
+        if !self.was_cut_short(&cause) {
+            self.last_cause = cause;
+        }
         next.ok_or_else(|| self.stop(Error::Invalid))
+    }
+
+    /// Whether a retry got no response only because the deadline followed its backoff closely. Such an attempt says
+    /// nothing about the member, so the cause of the previous attempt explains the failure better.
+    fn was_cut_short(&self, cause: &Cause) -> bool {
+        let is_last = self.deadline.saturating_duration_since(Instant::now()) < Duration::from_millis(1);
+        let is_brief = matches!(cause, Cause::NoAnswer { waited_ms, .. } if *waited_ms < BACKOFF_MAX_MS);
+        self.failed_attempts > 1 && is_last && is_brief
     }
 
     fn on_failure(
@@ -336,6 +350,25 @@ mod tests {
 
     fn lost() -> AttemptError {
         AttemptError::Lost(Cause::NoAnswer { who: NODE.to_string(), waited_ms: 1 })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_attempt_that_the_deadline_cuts_short_does_not_hide_the_cause() {
+        let error_after = async |kind, waited_ms, attempt: fn(Cause) -> AttemptError| {
+            let mut retry = retry(kind);
+            retry.on_error(failure_response(FailureCode::FailureBusy, 0)).unwrap();
+            tokio::time::sleep_until(retry.deadline()).await;
+            retry.on_error(attempt(Cause::NoAnswer { who: NODE.to_string(), waited_ms })).unwrap();
+            retry.attempt().unwrap_err()
+        };
+        let error = error_after(RetryKind::Write, 1, AttemptError::Unsent).await;
+        assert!(matches!(error, Error::TimedOut(Cause::Failure { .. })), "{error:?}");
+        let error = error_after(RetryKind::Read, 1, AttemptError::Lost).await;
+        assert!(matches!(error, Error::TimedOut(Cause::Failure { .. })), "{error:?}");
+        let error = error_after(RetryKind::Write, 1, AttemptError::Lost).await;
+        assert!(matches!(error, Error::Unknown(Cause::NoAnswer { .. })), "{error:?}");
+        let error = error_after(RetryKind::Read, ATTEMPT_MS, AttemptError::Lost).await;
+        assert!(matches!(error, Error::TimedOut(Cause::NoAnswer { .. })), "{error:?}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -155,11 +155,13 @@ impl PlanProgress {
         let in_progress = unsettled(plan, moving).len() as u64;
         let started = plan.moves.iter().filter(|planned| planned.migration != 0).count() as u64;
         let (moves, moved) = (plan.moves.len() as u64, started - in_progress.min(started));
-        let state = match (plan.stopped.is_empty(), in_progress) {
-            (true, _) if moved == moves => "done",
-            (true, _) => "running",
-            (false, 0) => "stopped",
-            (false, _) => "stopping",
+        // The cluster refuses the next plan until it has recorded the end of this one, shortly after the last move.
+        let has_ended = moves == 0 || (plan.ended_at_ms != 0 && in_progress == 0);
+        let state = match (plan.stopped.is_empty(), has_ended) {
+            (true, true) => "done",
+            (true, false) => "running",
+            (false, true) => "stopped",
+            (false, false) => "stopping",
         };
         PlanProgress {
             plan: plan.id,
@@ -260,7 +262,11 @@ mod tests {
         };
         assert_eq!(view(&record("", &[(1, false), (2, false), (3, false), (0, false)])), (1, 2, "running"));
         assert_eq!(view(&record("why", &[(1, false), (2, false), (0, false)])), (1, 1, "stopping"));
-        assert_eq!(view(&record("why", &[(1, false), (0, false)])), (1, 0, "stopped"));
-        assert_eq!(view(&record("", &[(1, false), (7, true)])), (2, 0, "done"));
+        let stopped = record("why", &[(1, false), (0, false)]);
+        assert_eq!(view(&stopped), (1, 0, "stopping"));
+        assert_eq!(view(&PlanRecord { ended_at_ms: 1, ..stopped }), (1, 0, "stopped"));
+        let done = record("", &[(1, false), (7, true)]);
+        assert_eq!(view(&done), (2, 0, "running"));
+        assert_eq!(view(&PlanRecord { ended_at_ms: 1, ..done }), (2, 0, "done"));
     }
 }

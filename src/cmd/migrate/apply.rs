@@ -157,11 +157,6 @@ async fn watch(ui: &Ui, client: &Client, id: PlanId) -> CommandResult {
                 .hint("nomad migrate ls")
         })?;
         let view = PlanProgress::new(&plan, &moving);
-        let is_finished = matches!(view.state, "done" | "stopped");
-        // The cluster refuses the next plan until it has recorded the end of this one, shortly after the last move.
-        if is_finished && plan.ended_at_ms == 0 {
-            continue;
-        }
         match &mut bars {
             Some(bars) => bars.draw(view.moved, view.moves, &unsettled(&plan, &moving)),
             None if last_reported.as_ref() != Some(&view) && ui.format() == Some(Format::Jsonl) => {
@@ -175,7 +170,7 @@ async fn watch(ui: &Ui, client: &Client, id: PlanId) -> CommandResult {
             }
             None => {}
         }
-        if is_finished {
+        if matches!(view.state, "done" | "stopped") {
             bars.iter().for_each(MigrationBars::clear);
             return report_result(ui, &view);
         }

@@ -111,7 +111,7 @@ async fn many_streams_take_bounded_memory_and_do_not_delay_a_shutdown() {
     let began = Instant::now();
     assert_eq!(cluster.nodes[0].terminate(), Some(0));
     println!("the shutdown took {:?}", began.elapsed());
-    assert!(began.elapsed() < Duration::from_secs(10), "a container runtime would have killed the node");
+    assert!(began.elapsed() < Duration::from_secs(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]

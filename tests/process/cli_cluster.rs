@@ -505,7 +505,7 @@ fn lose_quorum(cluster: &mut Cluster) {
     (0..3).filter(|n| *n != leader).for_each(|n| cluster.nodes[n].kill());
     let start = Instant::now();
     let written = run(cluster, "kv put /alone 1 --timeout 1s");
-    assert!(start.elapsed() < Duration::from_secs(10), "the command used the default timeout");
+    assert!(start.elapsed() < Duration::from_secs(5));
     assert!(matches!(written.code, 3 | 6), "{written:?}");
     cluster.restart_all();
     assert_eq!(succeeds(cluster, "kv get /a --timeout 20s").out, b"hello");

@@ -1,11 +1,8 @@
 //! Measures the cost of idle shards with real processes, and prints the results.
 //!
 //! Run it with `cargo test --release --test process idle_cost:: -- --ignored --nocapture`; it takes ten
-//! minutes. The targets for 300 idle shards, whether or not they were used before, are:
-//!
-//! - They cost a node less than 2% of a core and 150 MiB.
-//! - The first write to an idle shard takes less than 50 ms.
-//! - When the node with their leaders is killed, all shards have a new leader within 5 s.
+//! minutes. For 300 shards, both unused and after a load, it prints a node's CPU and memory use, the latency of the
+//! first write to an idle shard, and the duration of a failover.
 
 use std::time::{Duration, Instant};
 

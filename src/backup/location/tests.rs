@@ -284,7 +284,8 @@ async fn assert_is_retried(fault: Fault) {
     };
     let location = open_at(&server, "s3://bucket/x", timeouts);
     let content = Bytes::from(vec![7; 300_000]);
-    // A server that has never responded is not retried.
+    // An error response proves that the server exists, which ends `first_contact_timeout`.
+    server.once(Fault::ErrorResponse(500, "InternalError"));
     location.list("").await.unwrap();
     // Inject the fault twice, so that it also affects the request that follows a write.
     let inject = || [fault; 2].map(|fault| server.once(fault));

@@ -1,7 +1,7 @@
 //! Lua scripts at the Redis gateway: atomicity, the cluster-wide script cache, and comparison with a real
 //! Redis.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
 use nodenomad::gateway::redis::script::calls::PUBLISHED_MAX;
@@ -235,6 +235,7 @@ fn script_kill_stops_a_running_script() {
         assert!(begin.elapsed() < TIMEOUT);
     }
     assert!(busy.reply().starts_with("-ERR Script killed by user with SCRIPT KILL"));
+    assert!(begin.elapsed() < Duration::from_secs(5));
     assert_eq!(line.request("EXISTS k"), r":0\r\n");
 }
 

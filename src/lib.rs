@@ -27,13 +27,16 @@
 //! | `node` | the server; `machine`, `wal`, `store`, `memory_table` and `replication` inside it are crates of their own |
 //! | `sql` | the SQL subset: parser, planner and executor, and materialized views |
 //! | `view` | view models and their wording, for the command line, the monitor and the HTTP gateway |
+//! | `admin` | each administrative operation, for the command line, the monitor, REST and gRPC |
 //! | `gateway` | the Redis protocol, REST, gRPC, GraphQL and the web console; the folders inside it are crates of their own |
 //! | `outbox` | writes without a quorum: their storage, delivery and CRDT rules; it builds on `gateway` |
 //! | `backup` | backup and restore |
 //! | `tui` | the terminal monitor |
+//! | `services` | the background work of a node, which the server and the simulation start alike |
 //! | `cmd` | the command line |
 //!
-//! Dependencies point one way: `model <- net <- {client | node} <- view <- {gateway | backup | tui} <- cmd <- main`.
+//! Dependencies point one way:
+//! `model <- net <- {client | node} <- view <- admin <- {gateway | backup | tui} <- services <- cmd <- main`.
 //! `client` and `node` never import each other. Inside a crate, a file imports only the modules that `mod.rs` lists
 //! above it. A test reads the imports and checks both rules.
 //!

@@ -30,12 +30,14 @@ const LAYERS: &[(&str, u8)] = &[
     ("sql", 3),
     ("graph", 3),
     ("view", 3),
-    ("gateway", 4),
-    ("backup", 4),
-    ("tui", 4),
-    ("outbox", 5),
-    ("cmd", 6),
-    ("main", 7),
+    ("admin", 4),
+    ("gateway", 5),
+    ("backup", 5),
+    ("tui", 5),
+    ("outbox", 6),
+    ("services", 7),
+    ("cmd", 8),
+    ("main", 9),
 ];
 /// The crates, named without `nodenomad_`, and their folders under `src`. A folder is listed before its
 /// subfolders.
@@ -64,7 +66,9 @@ const CRATES: &[(&str, &[&str])] = &[
     ("sql", &["sql"]),
     ("graph", &["graph"]),
     ("view", &["view"]),
+    ("admin", &["admin"]),
     ("tui", &["tui"]),
+    ("services", &["services"]),
     ("cmd", &["cmd"]),
 ];
 /// Names that are too vague to describe anything.

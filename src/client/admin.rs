@@ -10,13 +10,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::cluster::Cluster;
 use super::error::{Cause, Error};
 use super::kv::{self, Client};
 use super::map::ClusterMap;
 use super::retry::{Retry, RetryKind};
-use super::routing::ReplicaChoice;
+use super::routing::{ReplicaChoice, ShardResponse};
+use super::warnings::Warnings;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::version::{ClusterVersion, OPERATION_HISTORY_SINCE};
+use nodenomad_net::trailer::{RequestTrailer, WorkerStatus, WorkersRequest, request_trailer};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
@@ -86,20 +89,41 @@ impl Client {
 
     /// Returns the status of all members, as reported to the meta leader.
     pub async fn status(&self) -> Result<StatusReply, Error> {
-        let request = request::Body::Status(StatusRequest { cluster: true });
-        match self.call_meta_leader(RetryKind::Read, request).await? {
-            (_, reply::Body::Status(status)) => Ok(status),
-            (node, _) => Err(kv::unexpected_response(node)),
-        }
+        Ok(self.status_with_workers().await?.0)
     }
 
     /// Returns monitoring data for the cluster from the meta leader.
     pub async fn monitor(&self, request: MonitorRequest) -> Result<MonitorReply, Error> {
-        let request = MonitorRequest { databases: true, ..request };
-        match self.call_meta_leader(RetryKind::Read, request::Body::Monitor(request)).await? {
-            (_, reply::Body::Monitor(response)) => Ok(response),
-            (node, _) => Err(kv::unexpected_response(node)),
+        Ok(self.monitor_with_workers(request).await?.0)
+    }
+
+    /// Like [`Client::status`], with the background workers of all members. An earlier release reports none.
+    #[doc(hidden)]
+    pub async fn status_with_workers(&self) -> Result<(StatusReply, Vec<WorkerStatus>), Error> {
+        let response = self.call_with_workers(request::Body::Status(StatusRequest { cluster: true })).await?;
+        match response.body {
+            reply::Body::Status(status) => Ok((status, response.trailer.workers)),
+            _ => Err(kv::unexpected_response(response.node)),
         }
+    }
+
+    /// Like [`Client::monitor`], with the background workers of all members. An earlier release reports none.
+    #[doc(hidden)]
+    pub async fn monitor_with_workers(
+        &self,
+        request: MonitorRequest,
+    ) -> Result<(MonitorReply, Vec<WorkerStatus>), Error> {
+        let request = request::Body::Monitor(MonitorRequest { databases: true, ..request });
+        let response = self.call_with_workers(request).await?;
+        match response.body {
+            reply::Body::Monitor(monitor) => Ok((monitor, response.trailer.workers)),
+            _ => Err(kv::unexpected_response(response.node)),
+        }
+    }
+
+    async fn call_with_workers(&self, request: request::Body) -> Result<ShardResponse, Error> {
+        let trailer = RequestTrailer { body: Some(request_trailer::Body::Workers(WorkersRequest {})) };
+        self.0.with_trailer(trailer).call_meta_leader(RetryKind::Read, request).await
     }
 
     /// Returns the status that one member reports for itself.
@@ -158,7 +182,18 @@ impl Client {
         }
     }
 
+    /// Returns a clone of this client, and the warnings of the admin changes that the clone makes.
+    #[doc(hidden)]
+    pub fn collecting_warnings(&self) -> (Client, Warnings) {
+        let warnings = Warnings::default();
+        (Client(Arc::new(self.0.with_warnings(warnings.clone())), self.1), warnings)
+    }
+
     /// Sends an admin request to the meta leader, to change or read cluster metadata.
+    ///
+    /// From cluster version 4 on, a change of users, roles, credentials, settings, classes, schemas or views returns
+    /// once all members obey it. If a member does not confirm that within two seconds, the change succeeds with a
+    /// warning in [`AdminReply::sentences`].
     pub async fn admin(&self, body: admin_request::Body) -> Result<AdminReply, Error> {
         let is_read_only = |access: &AccessRequest| match &access.body {
             Some(access_request::Body::Authority(access)) => {
@@ -222,7 +257,12 @@ impl Client {
         let on_behalf_of = self.0.on_behalf_of().map(Box::new);
         let request = request::Body::Admin(AdminRequest { body: Some(body), on_behalf_of });
         match self.call_meta_leader(nature, request).await? {
-            (_, reply::Body::Admin(response)) => Ok(response),
+            (_, reply::Body::Admin(response)) => {
+                if let Some(warnings) = self.0.warnings.as_ref().filter(|_| nature != RetryKind::Read) {
+                    warnings.extend(&response.sentences);
+                }
+                Ok(response)
+            }
             (node, _) if nature == RetryKind::Read => Err(kv::unexpected_response(node)),
             (node, _) => Err(Error::Unknown(kv::unexpected_response(node).cause().clone())),
         }
@@ -247,10 +287,19 @@ impl Client {
         nature: RetryKind,
         request: request::Body,
     ) -> Result<(NodeId, reply::Body), Error> {
-        let mut retry = Retry::new(nature, self.0.timeout);
-        let find = |map: &ClusterMap| map.shard(ShardId::META).cloned();
-        let response =
-            self.0.call_shard(&mut retry, ReplicaChoice::Leader, find, |_| request.clone()).await?;
+        let response = self.0.call_meta_leader(nature, request).await?;
         Ok((response.node, response.body))
+    }
+}
+
+impl Cluster {
+    async fn call_meta_leader(
+        &self,
+        nature: RetryKind,
+        request: request::Body,
+    ) -> Result<ShardResponse, Error> {
+        let mut retry = Retry::new(nature, self.timeout);
+        let find = |map: &ClusterMap| map.shard(ShardId::META).cloned();
+        self.call_shard(&mut retry, ReplicaChoice::Leader, find, |_| request.clone()).await
     }
 }

@@ -17,6 +17,7 @@ use nodenomad_model::collection::stream::Stream;
 use nodenomad_model::collection::{Collection, Kind, PageNumber, Pages};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::version::ACKNOWLEDGED_CHANGES_SINCE;
 use nodenomad_net::wire::{
     AdminReply, ClassChange, ClassProgress, MapRequest, RequestContext, admin_request, reply, request,
 };
@@ -166,8 +167,11 @@ impl Client {
             sleep(POLL_INTERVAL).await;
         }
         let map = self.newest_map().await.map_err(unknown)?;
-        let version = version.max(map.version);
-        join_all(map.members().map(|(node, _)| self.wait_for_node(node, version))).await;
+        // From that version on, the meta leader has already waited for the members.
+        if map.cluster_version < ACKNOWLEDGED_CHANGES_SINCE.0 {
+            let version = version.max(map.version);
+            join_all(map.members().map(|(node, _)| self.wait_for_node(node, version))).await;
+        }
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use futures_util::TryFutureExt;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -24,6 +25,7 @@ use super::map::{ClusterMap, Route};
 use super::pool::Pool;
 use super::retry::{ATTEMPT_MS, AttemptError};
 use super::session::Session;
+use super::warnings::Warnings;
 use super::write_queue::WriteQueues;
 use nodenomad_model::admission::{CallerId, Overload, TrafficClass};
 use nodenomad_model::class::Classes;
@@ -35,6 +37,7 @@ use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::CallError;
+use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Address, Transport};
 use nodenomad_net::wire::{
     MapReply, MapRequest, Reply, Request, RequestContext, RequestOrigin, reply, request,
@@ -102,6 +105,10 @@ pub(super) struct Cluster {
     pub(super) write_id: Option<CallerWriteId>,
     /// Sent with every request.
     pub(super) context: RequestContext,
+    /// Sent with every request. Members ignore it unless it may accompany the request.
+    trailer: RequestTrailer,
+    /// Receives the warnings of admin changes.
+    pub(super) warnings: Option<Warnings>,
     /// The component whose guarded keys this client writes.
     pub(super) claim: Option<Box<FenceMark>>,
     /// Allocated by the first write to the memory tier, because a gateway creates a client for each request.
@@ -197,6 +204,8 @@ impl Cluster {
             delegation: None,
             write_id: None,
             context,
+            trailer: RequestTrailer::default(),
+            warnings: None,
             claim: None,
             write_queues: OnceLock::new(),
         }
@@ -211,6 +220,8 @@ impl Cluster {
             timeout: delegation.timeout,
             delegation: Some(Arc::new(delegation)),
             write_id: None,
+            trailer: RequestTrailer::default(),
+            warnings: None,
             claim: None,
             write_queues: OnceLock::new(),
         }
@@ -228,9 +239,19 @@ impl Cluster {
             delegation,
             write_id: self.write_id,
             context,
+            trailer: self.trailer,
+            warnings: self.warnings.clone(),
             claim: self.claim.clone(),
             write_queues: OnceLock::new(),
         }
+    }
+
+    pub(super) fn with_trailer(&self, trailer: RequestTrailer) -> Cluster {
+        Cluster { trailer, ..self.with_context(self.context) }
+    }
+
+    pub(super) fn with_warnings(&self, warnings: Warnings) -> Cluster {
+        Cluster { warnings: Some(warnings), ..self.with_context(self.context) }
     }
 
     /// Distinguishes this client from the others that share its connections.
@@ -325,12 +346,22 @@ impl Cluster {
     }
 
     /// Sends one request to one member, without retries. A `Failure` response is also returned as an error.
-    pub(super) async fn call(
+    pub(super) fn call(
         &self,
         node: NodeId,
         body: request::Body,
         within: Duration,
-    ) -> Result<reply::Body, AttemptError> {
+    ) -> impl Future<Output = Result<reply::Body, AttemptError>> {
+        self.exchange(node, body, within).map_ok(|(body, _)| body)
+    }
+
+    /// Like [`Cluster::call`], and also returns the trailer of the response.
+    pub(super) async fn exchange(
+        &self,
+        node: NodeId,
+        body: request::Body,
+        within: Duration,
+    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         if let Some(Delegation { authorizer, .. }) = self.delegation.as_deref() {
             authorizer.authorize(&body).map_err(|refusal| AttemptError::Failure(node, refusal))?;
         }
@@ -364,7 +395,7 @@ impl Cluster {
         body: request::Body,
         within: Duration,
         end: Instant,
-    ) -> Result<reply::Body, AttemptError> {
+    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         let Some(address) = self.map.load().member(node).map(|member| member.address.clone()) else {
             return Err(AttemptError::Unsent(Cause::NoMember { node }));
         };
@@ -374,9 +405,18 @@ impl Cluster {
         };
         if let Some(local_node) = self.local_node.as_ref().filter(|local_node| local_node.node == node) {
             let request = self.build_request(body, within);
-            let reply = timeout_at(end, local_node.member.answer_in_context(request, self.context)).await;
+            let member = &local_node.member;
+            // Most requests have no trailer, and avoid the second allocation that answering one can take.
+            let reply = match self.trailer.body {
+                Some(_) => {
+                    timeout_at(end, member.answer_with_trailer(request, self.context, self.trailer)).await
+                }
+                None => timeout_at(end, member.answer_in_context(request, self.context))
+                    .await
+                    .map(|reply| (reply, ReplyTrailer::default())),
+            };
             return match reply {
-                Ok(reply) => self.handle_reply(node, reply),
+                Ok((reply, trailer)) => Ok((self.handle_reply(node, reply)?, trailer)),
                 Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),
             };
         }
@@ -417,25 +457,28 @@ impl Cluster {
         Request { id, timeout_ms, map_version, body: Some(body) }
     }
 
-    /// The context and the origin are extensions of the request, and are therefore appended to its encoding.
+    /// The context, the trailer and the origin are extensions of the request, and are therefore appended to its encoding.
     fn encode(&self, request: Request) -> bytes::Bytes {
         let origin = self.origin.load();
         let origin_bytes = origin.as_ref().map_or(0, |origin| origin.encoded_len());
-        let mut encoded =
-            Vec::with_capacity(request.encoded_len() + self.context.encoded_len() + origin_bytes);
+        let extension_bytes = self.context.encoded_len() + self.trailer.encoded_len() + origin_bytes;
+        let mut encoded = Vec::with_capacity(request.encoded_len() + extension_bytes);
         let written = request.encode(&mut encoded).and_then(|()| self.context.encode(&mut encoded));
+        let written = written.and_then(|()| self.trailer.encode(&mut encoded));
         let written =
             written.and_then(|()| origin.as_ref().map_or(Ok(()), |origin| origin.encode(&mut encoded)));
         written.expect("a vector grows as needed");
         encoded.into()
     }
 
-    fn decode_reply(&self, node: NodeId, response: bytes::Bytes) -> Result<reply::Body, AttemptError> {
-        let reply = Reply::decode(response);
-        self.handle_reply(
-            node,
-            reply.map_err(|_| AttemptError::Lost(Cause::Garbled { node, what: "it cannot be decoded" }))?,
-        )
+    fn decode_reply(
+        &self,
+        node: NodeId,
+        response: bytes::Bytes,
+    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
+        let garbled = |_| AttemptError::Lost(Cause::Garbled { node, what: "it cannot be decoded" });
+        let trailer = ReplyTrailer::decode(&response[..]).map_err(garbled)?;
+        Ok((self.handle_reply(node, Reply::decode(response).map_err(garbled)?)?, trailer))
     }
 
     fn handle_reply(&self, node: NodeId, reply: Reply) -> Result<reply::Body, AttemptError> {

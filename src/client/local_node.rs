@@ -12,6 +12,7 @@ use nodenomad_model::admission::CallerId;
 use nodenomad_model::class::Classes;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wire::Identity;
+use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, RequestContext, request};
 
 /// Serves requests with the same semantics as over the network: a write that was already proposed continues
@@ -23,6 +24,19 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// Like [`RequestHandler::answer`], with the request's caller, priority and trace.
     fn answer_in_context(&self, request: Request, _context: RequestContext) -> BoxFuture<'static, Reply> {
         self.answer(request)
+    }
+
+    /// Like [`RequestHandler::answer_in_context`], for a request with a trailer. By default, the trailer is ignored, as
+    /// it is by a node of an earlier release.
+    #[doc(hidden)]
+    fn answer_with_trailer(
+        &self,
+        request: Request,
+        context: RequestContext,
+        _trailer: RequestTrailer,
+    ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
+        let reply = self.answer_in_context(request, context);
+        Box::pin(async move { (reply.await, ReplyTrailer::default()) })
     }
 
     /// The node's current data classes, which the client then prefers to those of its cached shard map.

@@ -22,6 +22,8 @@ pub struct ClusterMap {
     pub version: u64,
     /// The ID of the cluster that the map describes.
     pub cluster_id: String,
+    /// 0 if the member that sent the map is too old to report it.
+    pub(super) cluster_version: u32,
     created_at_ms: Option<u64>,
     restored: Option<RestoreRecord>,
     classes: Classes,
@@ -84,6 +86,7 @@ impl ClusterMap {
         let mut map = ClusterMap {
             version: reply.version,
             cluster_id: reply.cluster_id,
+            cluster_version: reply.cluster_version,
             created_at_ms,
             restored: reply.restored,
             placement: reply.placement,

@@ -319,7 +319,7 @@ impl Cluster {
             let (shard, operations) = (route.shard.0, inside.cloned().collect());
             request::Body::Memory(MemoryRequest { shard, operations, ..*head })
         };
-        let ShardResponse { node, route, body } = self
+        let ShardResponse { node, route, body, .. } = self
             .call_shard(retry, ReplicaChoice::Leader, |map| map.route(first).cloned(), make_request)
             .await?;
         let is_valid = |response: &MemoryReply| {

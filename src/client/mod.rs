@@ -150,6 +150,7 @@ pub mod error;
 #[doc(hidden)]
 pub mod fault;
 mod effects;
+mod warnings;
 pub mod map;
 mod session;
 mod pool;
@@ -215,6 +216,8 @@ pub use txn::{
     BranchOperation, BranchOutcome, BranchResult, Branches, Draft, FinalizedTxn, PlannedWrite, Snapshot,
     TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES, TRIES_MAX, TRIES_WITHIN, TransactionOutcome, Txn,
 };
+#[doc(hidden)]
+pub use warnings::Warnings;
 pub use watch::Watch;
 
 pub use nodenomad_model::feed::{Change, ChangeKind, ChangeSet};

@@ -12,6 +12,7 @@ use super::map::{ClusterMap, Route};
 use super::retry::{AttemptError, Retry, RetryAction};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
+use nodenomad_net::trailer::ReplyTrailer;
 use nodenomad_net::wire::{FailureCode, reply, request};
 
 /// The shard map is refreshed after this many failed attempts of one operation, whatever their cause.
@@ -31,6 +32,7 @@ pub(super) struct ShardResponse {
     pub(super) node: NodeId,
     pub(super) route: Arc<Route>,
     pub(super) body: reply::Body,
+    pub(super) trailer: ReplyTrailer,
 }
 
 impl Cluster {
@@ -56,12 +58,12 @@ impl Cluster {
             // can be retried on another member.
             let is_brief = self.is_suspect(node) && retry.is_idempotent();
             let within = if is_brief { within / SUSPECT_TIMEOUT_DIVISOR } else { within };
-            match self.call(node, make(&route), within).await {
-                Ok(body) => {
+            match self.exchange(node, make(&route), within).await {
+                Ok((body, trailer)) => {
                     if choice == ReplicaChoice::Leader {
                         self.set_leader(route.shard, node);
                     }
-                    return Ok(ShardResponse { node, route, body });
+                    return Ok(ShardResponse { node, route, body, trailer });
                 }
                 Err(error) => self.handle_shard_error(retry, route.shard, node, error).await?,
             }

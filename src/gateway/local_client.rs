@@ -10,6 +10,7 @@ use nodenomad_client::{Client, Options};
 use nodenomad_model::class::Classes;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::rng::Rng;
+use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{Reply, Request, RequestContext};
 use nodenomad_node::serve::NodeRequestHandler;
@@ -27,6 +28,20 @@ impl RequestHandler for LocalMember {
 
     fn answer_in_context(&self, request: Request, context: RequestContext) -> BoxFuture<'static, Reply> {
         Box::pin(Arc::clone(&self.1).serve_in_process(self.0, request, context))
+    }
+
+    fn answer_with_trailer(
+        &self,
+        request: Request,
+        context: RequestContext,
+        trailer: RequestTrailer,
+    ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
+        let (node, requests) = (self.0, Arc::clone(&self.1));
+        Box::pin(async move {
+            let reply = Arc::clone(&requests).serve_in_process(node, request, context).await;
+            let trailer = requests.serve_trailer(trailer, &reply);
+            (reply, trailer)
+        })
     }
 
     fn classes(&self) -> Option<Classes> {

@@ -53,7 +53,7 @@ use super::wire;
 /// differently starts here, by raising `highest`. The new behavior is then enabled only by the shard's
 /// version (for log entries) or the cluster's version (for everything else).
 pub const SUPPORTED: VersionRange =
-    VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(3) };
+    VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(4) };
 
 /// From this version on, transactions are supported ([`super::txn`]): their steps in log entries, and their
 /// state on shards.
@@ -111,6 +111,10 @@ pub const OPERATION_HISTORY_SINCE: ClusterVersion = ClusterVersion(3);
 
 /// The first version in which a stream can have consumer groups.
 pub const CONSUMER_GROUPS_SINCE: ClusterVersion = ClusterVersion(3);
+
+/// From this version on, the meta leader responds to an admin change only once the members obey it.
+#[doc(hidden)]
+pub const ACKNOWLEDGED_CHANGES_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

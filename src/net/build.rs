@@ -2,8 +2,9 @@
 
 use std::io::{Error, Result};
 
-/// One file for each kind of peer. They import the other files.
-const MESSAGES: [&str; 3] = ["proto/client.proto", "proto/join.proto", "proto/member.proto"];
+/// One file for each kind of peer, and one for later additions. They import the other files.
+const MESSAGES: [&str; 4] =
+    ["proto/client.proto", "proto/join.proto", "proto/member.proto", "proto/trailer.proto"];
 
 /// Messages with secrets that must not reach a log. Their `Debug` implementations are in `wire.rs`.
 const SECRET: [&str; 5] = [

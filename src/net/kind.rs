@@ -42,6 +42,9 @@ pub const MEMORY_TABLE: u16 = 120;
 pub const FORMATION: u16 = 40;
 /// [`APPEND`] between regions: an `Append` as an LZ4 block, after its length in four little-endian bytes.
 pub const COMPRESSED_APPEND: u16 = 41;
+/// Waits for a change of the cluster metadata: `AwaitMetadata`, answered with `AwaitMetadataReply`.
+#[doc(hidden)]
+pub const AWAIT_METADATA: u16 = 42;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
@@ -116,6 +119,7 @@ pub const RULES: &[Rule] = &[
         AllowedCallers::Members,
         &[Class::Append, Class::Bulk],
     ),
+    rule(AWAIT_METADATA, "AWAIT_METADATA", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
 ];
 
 const fn rule(
@@ -220,6 +224,8 @@ mod tests {
             "Call FORMATION on Join by a stranger",
             "Call COMPRESSED_APPEND on Append by node n1",
             "Call COMPRESSED_APPEND on Bulk by node n1",
+            "Call AWAIT_METADATA on Control by node n1",
+            "Call AWAIT_METADATA on Append by node n1",
         ];
         assert_eq!(allowed, expected);
     }

@@ -97,6 +97,7 @@ pub mod peers;
 pub mod wire;
 mod request_context;
 pub mod kind;
+pub mod trailer;
 #[doc(hidden)]
 pub mod fair_semaphore;
 #[doc(hidden)]

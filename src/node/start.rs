@@ -327,6 +327,7 @@ fn prepare_requests(
         slow_log: Arc::default(),
         outdated: OnceLock::new(),
         metadata_caught_up: OnceLock::new(),
+        metadata_applied: watch::Sender::default(),
         restarted_at: opened
             .incarnations
             .own()
@@ -447,7 +448,14 @@ fn follow_cluster(
     let OpenedNode { shards, incarnations, handshake, settings_sender, holds_sender, .. } = opened;
     let NodeRequestHandler { exec, view, reports, addresses, disk_space, .. } = requests;
     let own = reports.node();
-    exec.spawn(agent::follow_addresses(view.clone(), addresses.clone(), settings_sender, holds_sender));
+    let applied = requests.metadata_applied.clone();
+    exec.spawn(agent::follow_addresses(
+        view.clone(),
+        addresses.clone(),
+        settings_sender,
+        holds_sender,
+        applied,
+    ));
     exec.spawn(tier_change::maintain(shards.clone(), view.clone()));
     exec.spawn(agent::watch_own_removal(view.clone(), own, handshake));
     exec.spawn(agent::follow_meta_replacement(reports.watch_meta_replacement(), shards.clone(), membership));

@@ -4,6 +4,7 @@
 //! minute.
 
 mod access;
+mod acknowledged;
 mod addresses;
 mod audit;
 mod backup;

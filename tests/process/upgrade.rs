@@ -274,6 +274,7 @@ fn directories_and_backups_of_release_3_keep_all_data() {
     assert_eq!(as_ann(&["kv", "put", "/k/0", "1"]).status.code(), Some(4));
 
     // A rollback: the release opens the directories that this program has used.
+    assert_eq!(succeeds(&cluster, "upgrade -o json").json()["version"], 3);
     let old = released_program(&cluster, 3);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
     assert_contents_of_release_3(&mut cluster, &recorded, "2");
@@ -304,7 +305,8 @@ async fn a_rolling_upgrade_from_release_3_loses_and_refuses_no_write() {
 }
 
 /// Upgrades a cluster from the released program to this one, downgrades it, and upgrades it again, one node
-/// at a time, while clients write. No write may be lost or refused.
+/// at a time, while clients write. Then finishes the upgrade, after which the released program refuses to start. No
+/// write may be lost or refused.
 async fn rolling_upgrade(release: u32) {
     let mut cluster = Cluster::new(3);
     let old = released_program(&cluster, release);
@@ -320,11 +322,20 @@ async fn rolling_upgrade(release: u32) {
             cluster.nodes[n].program.clone_from(&program);
             writers.wait_for(WRITES, TIMEOUT).await;
             cluster.nodes[n].restart();
+            // Status reports and admin changes work in each mix of releases, and leave nothing that prevents a rollback.
+            eventually(|| run(&cluster, "status").code == 0);
+            succeeds(&cluster, &format!("config set retention_ms {}m", 6 + n));
         }
         cluster.wait_until_replicated(&client, 3).await;
         let upgrade: Value = serde_json::from_str(&cluster.nomad(&["upgrade", "-o", "json"])).unwrap();
         assert_eq!(upgrade["version"], release);
     }
+    eventually(|| succeeds(&cluster, "upgrade -o json").json()["state"] == "ready");
+    assert_eq!(succeeds(&cluster, "upgrade finish -o json").json()["version"], SUPPORTED.highest.0);
+    writers.wait_for(WRITES, TIMEOUT).await;
+    assert_rollback_is_refused(&mut cluster.nodes[0], &old);
+    cluster.wait_until_replicated(&client, 3).await;
+    writers.wait_for(WRITES, TIMEOUT).await;
     let records = writers.stop().await;
     verify(&client, &records).await;
     cluster.wait_for_equal_digests(&client, TIMEOUT).await;
@@ -337,6 +348,19 @@ async fn rolling_upgrade(release: u32) {
     let output = Command::new(&old).args(all).arg("-c").arg(cluster.context()).output().unwrap();
     assert_rows_unchanged(&rows(cluster.nomad(&all).as_bytes()), &rows(&output.stdout));
     assert!(output.status.success() && !output.stdout.is_empty());
+}
+
+/// Restarts a node with `old`, which must name the version that it lacks and exit, and then with this program.
+fn assert_rollback_is_refused(node: &mut Node, old: &Path) {
+    assert_eq!(node.terminate(), Some(0));
+    node.program = Some(old.to_owned());
+    let (log_bytes, output) = (node.log().len(), node.spawn(&[]));
+    assert!(node.wait_for_exit().is_some_and(|code| code != 0), "{}", node.log());
+    drop(output);
+    let log = node.log().split_off(log_bytes);
+    assert!(log.contains(&format!("version {}", SUPPORTED.highest)), "{log}");
+    node.program = None;
+    node.restart();
 }
 
 /// A cluster created before users existed stays open until an operator enforces permissions. The old

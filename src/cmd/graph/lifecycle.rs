@@ -80,10 +80,11 @@ impl Create {
         if options.order.len() < self.order.len() {
             return Err(Failure::usage("an edge type can have only one order"));
         }
-        let client = session::connect(global).await?;
+        let (client, warnings) = session::connect(global).await?.collecting_warnings();
         let graph = Graph::create(&client, &self.graph.prefix, &options)
             .await
             .or_graph_fail("cannot create the graph")?;
+        warnings.take().iter().for_each(|warning| ui.warn(warning));
         let report = check(&ui, &graph, false).await.map_err(Failure::after_changes)?;
         let content = if report.vertices > 0 { format!(" with {}", counts(&report)) } else { String::new() };
         ui.note(&format!("created the graph {}{content}", cell(graph.prefix())));
@@ -120,9 +121,11 @@ impl DropGraph {
         if !ui.confirm(&format!("Remove the graph {} with all its vertices and edges?", cell(prefix)))? {
             return Ok(Exit::No);
         }
+        let (client, warnings) = client.collecting_warnings();
         let mut progress = Progress::start(&ui, "deleting", Unit::Keys, None);
         let dropped = Graph::drop_all(&client, prefix, |rows| progress.set_position(rows)).await;
         progress.finish();
+        warnings.take().iter().for_each(|warning| ui.warn(warning));
         dropped.or_graph_fail("cannot drop the graph").map_err(|failure| match failure.exit {
             Exit::No => failure.hint("nomad graph ls"),
             _ => failure,

@@ -33,6 +33,7 @@ use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Role, ShardMap};
 use nodenomad_model::membership;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::JobPhase;
 
 use super::addresses::AddressBook;
@@ -49,12 +50,13 @@ const SOLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Keeps this node's addresses, settings and history holds in sync with the cluster metadata. The addresses
-/// are also persisted.
+/// are also persisted. `applied` receives the timestamp up to which that is done.
 pub async fn follow_addresses(
     view: ClusterView,
     addresses: Arc<AddressBook>,
     settings: watch::Sender<Settings>,
     holds: watch::Sender<Holds>,
+    applied: watch::Sender<Timestamp>,
 ) {
     let mut changes = view.watch();
     let mut learned: Option<Arc<ClusterMetadata>> = None;
@@ -76,6 +78,7 @@ pub async fn follow_addresses(
             holds.clone_from(&cluster.backups.holds);
             differs
         });
+        applied.send_replace(cluster.map.version());
         if changes.changed().await.is_err() {
             return;
         }
@@ -264,7 +267,6 @@ mod tests {
     use super::*;
     use nodenomad_model::key::Key;
     use nodenomad_model::system::SystemKey;
-    use nodenomad_model::time::Timestamp;
     use nodenomad_model::wire::{JobRecord, ReplicaRecord, ReplicaRole, ShardRecord};
 
     const OWN: NodeId = NodeId(3);

@@ -86,7 +86,8 @@ impl TrustedKeys {
         self.publish();
     }
 
-    fn publish(&self) {
+    /// Publishes the keys of the current metadata, unless they are unchanged.
+    pub fn publish(&self) {
         let (cluster, now_ms) = (self.view.current(), self.clock.wall_ms());
         let mut vouched = self.vouched.lock();
         vouched.retain(|node, _| cluster.map.node(*node).is_none());

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::audit::{AuditCaller, AuditOutcome};
 use crate::meta::controller::admin::AdminCaller;
@@ -16,20 +17,23 @@ use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
     FailureCode, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
     NodeRequestKind, SchemaRequest, UpgradeRequestKind, access_request, admin_request, backup_request,
-    credential_revoke::Whose, request, schema_request, view_request,
+    credential_revoke::Whose, reply, request, schema_request, view_request,
 };
 use nodenomad_schema::Schema;
 
 use super::NodeRequestHandler;
+use super::acknowledgment::concerns_all_members;
 use super::failures::HandlerResult;
 use super::permissions::password_change;
 
 impl NodeRequestHandler {
-    /// Serves an admin request, and audits it if it changes anything.
+    /// Serves an admin request, and audits it if it changes anything. The members get until `deadline` to confirm a
+    /// change ([`super::acknowledgment`]).
     pub(super) async fn serve_admin(
         &self,
         from: &dyn Connection,
         id: u64,
+        deadline: Instant,
         mut req: AdminRequest,
     ) -> HandlerResult {
         // A gateway's caller who asks about their own permissions is not the peer of this connection.
@@ -46,7 +50,8 @@ impl NodeRequestHandler {
                 .map_or_else(|| AuditCaller::from_connection(from), AuditCaller::from);
             self.audit.begin_request(caller, description, id)
         });
-        let result = match password_change(&req) {
+        let needs_confirmation = audit_entry.is_some() && req.body.as_ref().is_some_and(concerns_all_members);
+        let mut result = match password_change(&req) {
             Some((set, current)) => self.change_password(from, set, current).await,
             None => self.admin(&AdminCaller::from_connection(from), req).await,
         };
@@ -60,6 +65,9 @@ impl NodeRequestHandler {
                 drop(audit_entry)
             }
             (Some(audit_entry), Err(failure)) => audit_entry.finish(&refused(failure)),
+        }
+        if needs_confirmation && let Ok(reply::Body::Admin(reply)) = &mut result {
+            reply.sentences.extend(self.await_members(deadline).await);
         }
         result
     }

@@ -19,6 +19,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
+use nodenomad_net::trailer::{self, RequestTrailer};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestContext, reply, request};
 use nodenomad_replication::stages::{self, Timeline};
@@ -87,10 +88,12 @@ impl NodeRequestHandler {
         self.wait_for_split_child(shard, timeout).await;
         let (summary, gate) = (Summary::of(id, shard, bytes, &body), self.gate(&body));
         let (result, timeline) = {
-            let (caller, serve) = (|| caller_of(from, &context), move || self.serve(from, id, body));
+            let deadline = start + timeout;
+            let (caller, serve) =
+                (|| caller_of(from, &context), move || self.serve(from, id, deadline, body));
             let recorded = pin!(stages::record(
                 Timeline::new(start),
-                self.serve_in_turn(gate, caller, start + timeout, serve).instrument(span.clone())
+                self.serve_in_turn(gate, caller, deadline, serve).instrument(span.clone())
             ));
             stages::finish(recorded).await
         };
@@ -153,10 +156,10 @@ impl NodeRequestHandler {
         }
     }
 
-    /// Encodes a reply. If too many large responses are already buffered, the reply to a read is replaced
+    /// Encodes a reply, with the answer to its request's trailer. If too many large responses are already buffered, the reply to a read is replaced
     /// with a refusal.
-    pub(super) fn encode_reply(&self, reply: Reply) -> Bytes {
-        let encoded = reply.encode_to_vec();
+    pub(super) fn encode_reply(&self, reply: Reply, requested: RequestTrailer) -> Bytes {
+        let encoded = trailer::encode(&reply, &self.serve_trailer(requested, &reply));
         // The result of a change must always be delivered.
         if matches!(&reply.body, Some(reply::Body::Outbox(it)) if it.overlay.is_none() && it.dead_letters.is_empty())
         {
@@ -191,7 +194,13 @@ impl NodeRequestHandler {
         }
     }
 
-    async fn serve(&self, from: &dyn Connection, id: u64, body: request::Body) -> HandlerResult {
+    async fn serve(
+        &self,
+        from: &dyn Connection,
+        id: u64,
+        deadline: Instant,
+        body: request::Body,
+    ) -> HandlerResult {
         // Rare and expensive handlers are boxed, to keep the futures of single-key requests small.
         match body {
             request::Body::Get(get) => self.get(get).await,
@@ -202,7 +211,7 @@ impl NodeRequestHandler {
             request::Body::Map(map) => Box::pin(self.map(map)).await,
             request::Body::Status(status) => self.status(status.cluster).await,
             request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
-            request::Body::Admin(admin) => Box::pin(self.serve_admin(from, id, admin)).await,
+            request::Body::Admin(admin) => Box::pin(self.serve_admin(from, id, deadline, admin)).await,
             request::Body::Outbox(req) => Box::pin(self.serve_outbox(from, id, *req)).await,
             request::Body::Monitor(req) => self.monitor(&req).await,
             request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,

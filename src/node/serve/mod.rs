@@ -35,6 +35,8 @@ mod outbox;
 mod origins;
 mod diagnostics;
 mod clients;
+mod trailer;
+mod acknowledgment;
 mod auditing;
 mod gateway_auth;
 mod refused_connections;
@@ -60,14 +62,16 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, ready};
 use prost::Message;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Replica, Role};
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::JobPhase;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::kind::{self, RpcShape};
 use nodenomad_net::rpc::{FrameStream, Service};
+use nodenomad_net::trailer::{ReportTrailer, RequestTrailer};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
     FailureCode, JoinReply, NodeHeartbeat, NodeHeartbeatReply, NodeStatus, Report, ReportReply,
@@ -120,6 +124,8 @@ pub struct NodeRequestHandler {
     pub restarted_at: Option<tokio::time::Instant>,
     /// Set once [`Self::view`] has every change that was committed before this node started.
     pub metadata_caught_up: std::sync::OnceLock<()>,
+    /// The timestamp up to which this node's view, settings and history holds follow the cluster metadata.
+    pub metadata_applied: watch::Sender<Timestamp>,
     /// Permits for requests that wait while their keys move to another shard.
     pub range_move_permits: Semaphore,
     /// Permits for watch requests that wait for changes.
@@ -201,7 +207,8 @@ impl NodeRequestHandler {
         match kind {
             kind::CLIENT_REQUEST => {
                 self.sample_encoded_origin(caller, &body);
-                self.encode_reply(self.serve_client(from, body).await)
+                let trailer = RequestTrailer::decode(&body[..]).unwrap_or_default();
+                self.encode_reply(self.serve_client(from, body).await, trailer)
             }
             kind::JOIN => encode(&Box::pin(self.join(from, body)).await),
             kind::FORMATION => encode(&Box::pin(self.serve_formation(from, body)).await),
@@ -220,6 +227,7 @@ impl NodeRequestHandler {
             kind::TRANSACTION => encode(&Box::pin(self.transactions.handle_request(body)).await),
             kind::MESSAGE => encode(&Box::pin(self.messages.handle_request(body)).await),
             kind::PULSE => encode(&Box::pin(self.heartbeat(caller, body)).await),
+            kind::AWAIT_METADATA => encode(&Box::pin(self.serve_await_metadata(body)).await),
             _ => unreachable!("call kind {kind} is allowed but has no handler"),
         }
     }
@@ -237,6 +245,7 @@ impl NodeRequestHandler {
     fn report(&self, caller: &Peer, body: Bytes) -> ReportReply {
         let TimeReport { time_ms, wall_ms } = self.clock.report_time();
         let reply = ReportReply { clock: self.clock.latest().0, time_ms, wall_ms, ..ReportReply::default() };
+        let trailer = ReportTrailer::decode(&body[..]).unwrap_or_default();
         let report = Report::decode(body).unwrap_or_default();
         let (status, incarnation) = (report.status, report.own);
         if status.is_none() {
@@ -256,6 +265,7 @@ impl NodeRequestHandler {
             Some(term) => {
                 let meta_replica = self.meta_replacement(&status).map_or(0, |replica| replica.0);
                 self.reports.record(term, status);
+                self.reports.record_workers(node, trailer.workers);
                 let measured_shards = self.reports.measured_shards();
                 ReportReply { accepted: true, meta_replica, measured_shards, ..reply }
             }

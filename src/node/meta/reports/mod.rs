@@ -11,6 +11,7 @@ pub mod leaders;
 pub mod regions;
 pub mod traffic;
 pub mod history;
+mod workers;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -39,6 +40,7 @@ use nodenomad_model::placement::Liveness;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::kind;
+use nodenomad_net::trailer::{self, ReportTrailer, WorkerStatus};
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{self, Link, NodeStatus};
 
@@ -111,6 +113,7 @@ struct ReceivedReports {
     /// For each node that has not reported yet, the time at which its silence was first queried.
     first_missed_at: BTreeMap<NodeId, Instant>,
     nodes: BTreeMap<NodeId, (Instant, Arc<NodeStatus>)>,
+    workers: BTreeMap<NodeId, Vec<WorkerStatus>>,
     traffic: TrafficStats,
     history: ActivityHistory,
 }
@@ -448,10 +451,11 @@ impl NodeReports {
     async fn send_report(&self, addresses: &AddressBook, leader: NodeId) -> bool {
         let (handshake, clock) = (self.own.sources.heartbeats.handshake(), &self.own.sources.clock);
         let report = wire::Report { status: Some(self.own_status()), own: handshake.own() };
+        let report = trailer::encode(&report, &ReportTrailer { workers: self.own_workers() });
         let sent_at_ms = clock.counter_ms();
         let response = tokio::time::timeout(REPORT_INTERVAL, async {
             let caller = addresses.peers().caller(leader, Class::Control).await.ok()?;
-            let response_bytes = caller.call(kind::REPORT, report.encode_to_vec().into()).await.ok()?;
+            let response_bytes = caller.call(kind::REPORT, report.into()).await.ok()?;
             wire::ReportReply::decode(response_bytes).ok()
         });
         // A leader that does not respond will be replaced, and the next report goes to its successor.

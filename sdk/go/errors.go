@@ -48,6 +48,10 @@ var kinds = map[codes.Code]error{
 type Error struct {
 	// Code is the node's stable name for the error, such as "not_a_number". It is empty if no node reported the error.
 	Code string
+	// Reason tells apart errors with the same code, such as "duplicate_value". Most errors have none.
+	Reason string
+	// Schema and Field name the rule that a write has violated.
+	Schema, Field string
 	// Message says what failed.
 	Message string
 	// Because lists the causes, outermost first.
@@ -123,6 +127,9 @@ func attemptError(err error, address string, writeSent bool) *Error {
 		if e, ok := detail.(*pb.Error); ok {
 			return &Error{
 				Code:           e.Code,
+				Reason:         e.Reason,
+				Schema:         e.Schema,
+				Field:          e.Field,
 				Message:        e.Error,
 				Because:        e.Because,
 				Hint:           e.Hint,

@@ -70,6 +70,12 @@ func TestWriteInDoubtAtTheDeadlineMatchesOnlyUnknownOutcome(t *testing.T) {
 	})
 }
 
+func TestErrorHasTheReasonThatTheNodeReports(t *testing.T) {
+	report := &pb.Error{Outcome: unchanged, Reason: "duplicate_value", Schema: "users", Field: "email"}
+	e := attemptError(nodeError(codes.InvalidArgument, report), "n1", true)
+	equal(t, []string{e.Reason, e.Schema, e.Field}, []string{"duplicate_value", "users", "email"})
+}
+
 func TestWriteThatWasNeverSentChangedNothing(t *testing.T) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
 		client := f.client(WithTimeout(time.Second))

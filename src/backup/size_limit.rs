@@ -11,6 +11,7 @@ use bytes::Bytes;
 use nodenomad_client::{Client, Error, StoredRow};
 use nodenomad_model::class::{Classes, PrefixClass};
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::reason;
 
 /// A prefix that does not evict can exceed its limit by the limit divided by this number, and so can its backup.
 const OVERSHOOT_DIVISOR: u64 = 10;
@@ -55,10 +56,7 @@ impl LimitedClass {
         if after <= max_bytes.saturating_add(overshoot).max(self.bytes_before) {
             return Ok(());
         }
-        Err(client.refusal(format!(
-            "the prefix `{}` would hold {after} bytes, but its class has max={max_bytes}, so {outcome}; raise max, or \
-             give the restored keys a class of their own with nomad class set",
-            self.owner.prefix.escape_ascii()
-        )))
+        let prefix = self.owner.prefix.escape_ascii();
+        Err(client.refusal(reason::fill(reason::CLASS_TOO_SMALL, &[&prefix, &after, &max_bytes, &outcome])))
     }
 }

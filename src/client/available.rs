@@ -9,16 +9,11 @@ use super::kv::Client;
 use super::write::WriteOutcome;
 use nodenomad_model::class::Writes;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::reason::{ACCEPTED, Reason};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Operation, Refusal, operation};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{AcceptResult, AcceptState, AvailableWrite, DeadLetterReason, FailureCode};
-
-/// The messages for one and for two copies. [`Cause`] is a released type, so it has no variant for them.
-const ACCEPTED: [&str; 2] = [
-    "the write was accepted (1 copy) but is not committed yet; do not repeat it",
-    "the write was accepted (2 copies) but is not committed yet; do not repeat it",
-];
 
 /// How far a successful write has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,8 +59,10 @@ impl WriteState {
 impl Error {
     /// If the write was accepted by an outbox but not committed, returns how many nodes store it.
     pub fn accepted_copies(&self) -> Option<u32> {
-        let Error::Unknown(Cause::Failure { message, .. }) = self else { return None };
-        (1..).zip(ACCEPTED).find(|(_, text)| *text == message.as_str()).map(|(copies, _)| copies)
+        let (Error::Unknown(_), Some(Reason::Accepted { copies })) = (self, self.reason()) else {
+            return None;
+        };
+        Some(copies)
     }
 }
 

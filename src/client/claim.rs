@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use super::error::{Cause, Error};
+use super::error::{Error, Reason};
 use super::kv::Client;
-use nodenomad_model::fence::{STALE_CLAIM, claim};
+use nodenomad_model::fence::claim;
 use nodenomad_model::wire::Owner;
 
 impl Client {
@@ -22,6 +22,6 @@ impl Client {
 impl Error {
     /// Whether a write was refused because the schema that it relies on has changed. Read the schema again, then retry.
     pub fn is_stale_claim(&self) -> bool {
-        matches!(self, Error::Invalid(Cause::Failure { message, .. }) if message == STALE_CLAIM)
+        matches!(self, Error::Invalid(_)) && self.reason() == Some(Reason::SchemaChanged)
     }
 }

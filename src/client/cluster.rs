@@ -27,9 +27,10 @@ use super::retry::{ATTEMPT_MS, AttemptError};
 use super::session::Session;
 use super::warnings::Warnings;
 use super::write_queue::WriteQueues;
-use nodenomad_model::admission::{CallerId, Overload, TrafficClass};
+use nodenomad_model::admission::{CallerId, TrafficClass};
 use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::reason::{Reason, recognize};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::FenceMark;
 use nodenomad_net::exec::Exec;
@@ -378,7 +379,7 @@ impl Cluster {
         match (flow, &response) {
             (Some(flow), Ok(_)) => self.congestion.record_success(flow),
             (Some(flow), Err(AttemptError::Failure(_, failure)))
-                if Overload::is_message(&failure.message) =>
+                if recognize(&failure.message) == Some(Reason::Overloaded) =>
             {
                 let was_late = left < self.timeout.min(Duration::from_millis(ATTEMPT_MS)) / 2;
                 self.congestion.record_refusal(flow, sent_at, was_late);

@@ -12,46 +12,51 @@ use bytes::Bytes;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyError;
-use nodenomad_model::tier;
+use nodenomad_model::reason::recognize;
 use nodenomad_model::txn::TransactionName;
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::transport::{Address, ConnectError};
 use nodenomad_net::wire::FailureCode;
 
+pub use nodenomad_model::reason::Reason;
+
+/// Ends the message of an error whose operation had no effect.
+const UNCHANGED: &str = "; nothing was changed";
+
 /// Why an operation failed, or why its outcome is unknown.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// No member could be reached. Retry, or check the network.
-    #[error("cannot reach any member of the cluster; nothing was changed")]
+    #[error("cannot reach any member of the cluster{UNCHANGED}")]
     Unreachable(#[source] Cause),
     /// A member was reached, but the operation did not complete in time. It is safe to retry.
-    #[error("timed out; nothing was changed")]
+    #[error("timed out{UNCHANGED}")]
     TimedOut(#[source] Cause),
     /// The request was sent, but no response reported its outcome. Read the data to find out whether the
     /// request was applied. A retry may apply it twice.
     #[error("{}", describe_unknown(.0))]
     Unknown(#[source] Cause),
     /// The operation conflicted with a concurrent write. Read the data again, then retry.
-    #[error("write conflict; nothing was changed")]
+    #[error("write conflict{UNCHANGED}")]
     Conflict(#[source] Cause),
     /// The user does not have permission for the operation, or the cluster rejected the certificate.
-    #[error("permission denied; nothing was changed")]
+    #[error("permission denied{UNCHANGED}")]
     Forbidden(#[source] Cause),
     /// The request is invalid.
-    #[error("invalid request; nothing was changed")]
+    #[error("invalid request{UNCHANGED}")]
     Invalid(#[source] Cause),
     /// The write adds data, but the disk of the shard's leader is full or the prefix has reached its class's `max`.
-    #[error("not enough space; nothing was changed")]
+    #[error("not enough space{UNCHANGED}")]
     Full(#[source] Cause),
     /// The shard, node or token does not exist.
-    #[error("not found; nothing was changed")]
+    #[error("not found{UNCHANGED}")]
     NotFound(#[source] Cause),
     /// The read timestamp is older than the history that the cluster retains.
     #[error("the timestamp is older than the retained history")]
     TooOld(#[source] Cause),
     /// A read encountered corrupt data or an internal error in the cluster.
-    #[error("the cluster cannot read its data; nothing was changed")]
+    #[error("the cluster cannot read its data{UNCHANGED}")]
     Damaged(#[source] Cause),
     /// A response violated the protocol. This indicates a bug.
     #[error("invalid response from the cluster")]
@@ -117,7 +122,7 @@ pub enum Cause {
     Failure {
         /// The node that responded.
         node: NodeId,
-        /// The kind of failure. Match on this code rather than on the message.
+        /// The kind of failure. Match on this code or on [`Cause::reason`], never on the message.
         code: FailureCode,
         /// The node's description of the failure.
         message: String,
@@ -266,14 +271,6 @@ pub enum Cause {
     },
 }
 
-/// The message with which every release rejects an unknown kind of request. Protobuf drops the unknown field,
-/// so the request appears empty.
-const UNKNOWN_REQUEST: &str = "an empty request";
-
-fn is_unknown_request(code: FailureCode, message: &str) -> bool {
-    code == FailureCode::FailureInvalid && message == UNKNOWN_REQUEST
-}
-
 fn describe_unknown(cause: &Cause) -> &'static str {
     match cause {
         Cause::Partial { applied: 1.., .. } => "the operation failed after a part of it was applied",
@@ -293,7 +290,7 @@ fn describe_partial(applied: u64, operations: u64, stopped_by: &Error) -> String
 /// Removes the claim that nothing was changed from the message of an error that ended only one step of an operation.
 #[doc(hidden)]
 pub fn without_outcome(message: &str) -> String {
-    message.replace("; nothing was changed", "")
+    message.replace(UNCHANGED, "")
 }
 
 /// Describes the error of one step and its causes in one line, without the claim that nothing was changed.
@@ -304,7 +301,7 @@ pub fn describe_step(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 fn describe_failure(node: NodeId, code: FailureCode, message: &str) -> String {
-    match is_unknown_request(code, message) {
+    match recognize(message) == Some(Reason::OlderRelease) {
         true => format!("{node} runs an older release, which does not support this request"),
         false => format!("{node} reported: {}", failure_message(code, message)),
     }
@@ -405,6 +402,20 @@ impl Error {
         }
     }
 
+    /// What caused the error, if it is one of the cases that programs may need to tell apart.
+    ///
+    /// ```
+    /// # use nodenomad_client::{Error, Reason};
+    /// fn is_email_taken(error: &Error) -> bool {
+    ///     matches!(error.reason(), Some(Reason::DuplicateValue { field, .. }) if field == "email")
+    /// }
+    /// ```
+    ///
+    /// A reason does not say whether anything was changed; [`Error::outcome`] does.
+    pub fn reason(&self) -> Option<Reason> {
+        self.cause().reason()
+    }
+
     /// For [`Cause::Partial`]: the number of applied operations, and the error of the step that failed.
     #[doc(hidden)]
     pub fn partial(&self) -> Option<(u64, &Error)> {
@@ -420,6 +431,23 @@ impl Error {
 }
 
 impl Cause {
+    /// The reason that this cause stands for. For [`Cause::Partial`], it is that of the step that failed.
+    pub fn reason(&self) -> Option<Reason> {
+        match self {
+            Cause::Failure { message, .. } => recognize(message),
+            Cause::ValueTooLong { .. } => Some(Reason::ValueTooLarge),
+            Cause::Connect { source, .. } => match &**source {
+                ConnectError::Refused { reason, .. } => recognize(reason),
+                _ => None,
+            },
+            // The steps after an accepted one were not sent, so the operation as a whole is not accepted.
+            Cause::Partial { source, .. } => {
+                source.reason().filter(|it| !matches!(it, Reason::Accepted { .. }))
+            }
+            _ => None,
+        }
+    }
+
     /// Converts this cause into the error of an operation that reached no member.
     pub(super) fn into_unreachable_error(self) -> Error {
         if self.is_refused_identity() { Error::Forbidden(self) } else { Error::Unreachable(self) }
@@ -432,17 +460,12 @@ impl Cause {
 
     /// Whether a node refused the request because it runs a release that does not know this kind of request.
     pub fn is_older_release(&self) -> bool {
-        matches!(self, Cause::Failure { code, message, .. } if is_unknown_request(*code, message))
+        matches!(self, Cause::Failure { .. }) && self.reason() == Some(Reason::OlderRelease)
     }
 
     /// Whether the request was refused because the memory tier does not support it.
     pub fn is_memory_tier(&self) -> bool {
-        matches!(self, Cause::Failure { message, .. } if tier::is_unsupported(message))
-    }
-
-    /// Whether a write must be sent to the memory tier instead.
-    pub(super) fn is_logged_write_refused(&self) -> bool {
-        matches!(self, Cause::Failure { message, .. } if message == tier::LOGGED_WRITE_REFUSED)
+        matches!(self, Cause::Failure { .. }) && self.reason() == Some(Reason::MemoryTier)
     }
 
     /// Whether the peer that responded belongs to a different cluster than expected.

@@ -29,6 +29,7 @@ use nodenomad_model::class::Storage;
 use nodenomad_model::evaluate::OPERATIONS_MAX;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::reason::MEMORY_FULL;
 use nodenomad_model::tier::unsupported;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::operation::Change;
@@ -369,10 +370,7 @@ fn error_of(node: NodeId, status: MemoryStatus) -> Error {
     match status {
         MemoryStatus::NotANumber => Error::Invalid(Cause::Refused { node, reason: Refusal::NotANumber }),
         MemoryStatus::Overflow => Error::Invalid(Cause::Refused { node, reason: Refusal::Overflow }),
-        MemoryStatus::Full => Error::Full(failure(
-            FailureCode::FailureFull,
-            "the prefix has used up its memory, and its class has evict=no",
-        )),
+        MemoryStatus::Full => Error::Full(failure(FailureCode::FailureFull, MEMORY_FULL)),
         MemoryStatus::TooLarge => Error::Invalid(failure(
             FailureCode::FailureTooLarge,
             "the value is larger than the memory of its shard; raise the `max` of its class",

@@ -197,7 +197,7 @@ pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 pub use context::{Context, ContextError};
 #[doc(hidden)]
 pub use effects::Effects;
-pub use error::{Cause, Error, ErrorOutcome, Trouble};
+pub use error::{Cause, Error, ErrorOutcome, Reason, Trouble};
 #[doc(hidden)]
 pub use kv::Meter;
 pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptions, Value};

@@ -21,10 +21,10 @@ use super::routing::{ReplicaChoice, ShardResponse};
 use super::session::Ticket;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
+use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
 use nodenomad_net::wire::{WriteRequest, reply, request};
-use nodenomad_schema::NEEDS_TRANSACTION;
 
 /// How often a write follows a shard that is changing between the disk tier and the memory tier.
 const TIER_SWITCHES_MAX: u32 = 4;
@@ -37,11 +37,6 @@ pub enum WriteOutcome {
     Applied { stamp: Timestamp, results: Vec<wire::Result> },
     /// The condition did not hold, and nothing was changed.
     ConditionFailed(wire::ConditionFailed),
-}
-
-/// Returns true if a node has refused a plain write because a key has an index.
-fn needs_transaction(error: &Error) -> bool {
-    matches!(error.cause(), Cause::Failure { message, .. } if message == NEEDS_TRANSACTION)
 }
 
 impl Cluster {
@@ -57,7 +52,7 @@ impl Cluster {
             }
             match self.write_to_disk(&first, operations).await {
                 Err(Error::Invalid(cause))
-                    if cause.is_logged_write_refused() && switches < TIER_SWITCHES_MAX =>
+                    if cause.reason() == Some(Reason::NeedsMemoryWrite) && switches < TIER_SWITCHES_MAX =>
                 {
                     (is_in_memory, switches) = (true, switches + 1);
                 }
@@ -74,7 +69,7 @@ impl Cluster {
             let response = self
                 .call_shard(&mut retry, ReplicaChoice::Leader, |map| map.route(first).cloned(), make_request)
                 .await;
-            if response.as_ref().is_err_and(needs_transaction) {
+            if response.as_ref().is_err_and(|error| error.reason() == Some(Reason::NeedsTransaction)) {
                 return Box::pin(self.write_as_transaction(&mut retry, (identity, ticket), operations)).await;
             }
             let response = response?;

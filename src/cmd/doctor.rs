@@ -19,12 +19,12 @@ use crate::backup::schedule;
 use crate::cluster::global::Global;
 use crate::cluster::{probe, session};
 use crate::input::path_arg::path_parser;
-use crate::input::unlock_keys::KEY_FILE_PROBLEM;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use nodenomad_client::{Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
+use nodenomad_model::reason;
 use nodenomad_model::txn::{TransactionName, TxnId};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::transport::quic::now_ms;
@@ -140,7 +140,7 @@ async fn cluster(client: &Client) -> Vec<Finding> {
             }
             Ok(status) => {
                 findings.extend(status.nodes.iter().flat_map(|own| &own.peer_problems).map(|problem| {
-                    let hint = match problem.starts_with(KEY_FILE_PROBLEM) {
+                    let hint = match reason::fits(reason::KEY_FILE_PROBLEM, problem) {
                         true => KEY_FILE_HINT,
                         false => {
                             "correct --peers or the secret file, or wipe the nodes of the unwanted cluster"

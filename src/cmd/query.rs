@@ -15,8 +15,9 @@ use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::results::{ResultPrinter, syntax_failure};
 use crate::output::ui::Ui;
-use nodenomad_client::{Client, Error};
+use nodenomad_client::Client;
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::reason::Reason;
 use nodenomad_query::TEXT_MAX_BYTES;
 use nodenomad_sql::{self as sql, Budget, Parameters, QueryError, QueryOptions, QueryStats, Rows, Value};
 
@@ -180,10 +181,8 @@ pub(crate) fn failure(error: QueryError) -> Failure {
         QueryError::Cluster(error) => {
             let failure =
                 Err::<(), _>(error.clone()).or_fail(|| WHAT.to_owned()).expect_err("it is an error");
-            return match error {
-                Error::Invalid(cause) if cause.to_string().contains("overflow") => {
-                    failure.hint(ARITHMETIC_HINT)
-                }
+            return match error.reason() {
+                Some(Reason::QueryOverflow) => failure.hint(ARITHMETIC_HINT),
                 _ => failure,
             };
         }
@@ -194,5 +193,5 @@ pub(crate) fn failure(error: QueryError) -> Failure {
         QueryError::Evaluation(_) => ARITHMETIC_HINT,
         _ => "nomad query --help",
     };
-    Failure::usage(WHAT).caused_by(&error).hint(hint)
+    Failure { reason: error.reason().map(Box::new), ..Failure::usage(WHAT).caused_by(&error).hint(hint) }
 }

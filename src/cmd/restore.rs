@@ -39,6 +39,7 @@ use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob, RestoreProgress};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::{Client, Snapshot};
+use nodenomad_model::reason::Reason;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
@@ -298,9 +299,11 @@ impl Restore {
 
 /// Replaces the hint for a restore that a class has refused.
 fn with_class_hint(failure: Failure) -> Failure {
-    match failure.exit == Exit::Usage && failure.because.iter().any(|cause| cause.contains("its class")) {
-        true => failure.hint("nomad class ls, then nomad class set PREFIX persistent for the restored keys"),
-        false => failure,
+    match failure.reason.as_deref() {
+        Some(Reason::ClassConflict | Reason::MemoryTier) => {
+            failure.hint("nomad class ls, then nomad class set PREFIX persistent for the restored keys")
+        }
+        _ => failure,
     }
 }
 

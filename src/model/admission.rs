@@ -20,6 +20,8 @@
 mod fair_queue;
 mod send_window;
 
+use crate::reason;
+
 pub use fair_queue::{CallerId, FairQueue, Position, TrafficClass, address_id, user_id};
 pub use send_window::{SEND_WINDOW_MIN, SendWindow};
 
@@ -53,21 +55,25 @@ pub struct Load {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Overload {
     /// The request would end after its deadline.
-    #[error("the node is overloaded: the request would take about {} ms, which exceeds its timeout", .needed_us.div_ceil(1000))]
+    #[error("{}", overloaded(&format!("the request would take about {} ms, which exceeds its timeout", .needed_us.div_ceil(1000))))]
     Deadline {
         /// The estimated time to wait and to execute.
         needed_us: u64,
     },
     /// The queue has no space for this caller.
-    #[error("the node is overloaded: too many requests are waiting, and this caller has used its share")]
+    #[error("{}", overloaded("too many requests are waiting, and this caller has used its share"))]
     Share,
 }
 
 impl Overload {
     /// Whether a `busy` failure has the message of such a refusal. The failure code also has other causes.
     pub fn is_message(message: &str) -> bool {
-        message.starts_with("the node is overloaded: ")
+        reason::fits(reason::OVERLOADED, message)
     }
+}
+
+fn overloaded(why: &str) -> String {
+    reason::fill(reason::OVERLOADED, &[&why])
 }
 
 /// The measured latency of one kind of request, and the concurrency limit that follows from it.

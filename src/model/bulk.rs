@@ -18,6 +18,7 @@ use crate::access::{Permissions, Rule, Verb};
 use crate::class::{Classes, Storage, Writes};
 use crate::fence::prefix_range;
 use crate::key::{Key, KeyRange};
+use crate::reason;
 use crate::wire::{Guard, Owner};
 
 /// What is done to the keys.
@@ -104,7 +105,7 @@ pub enum Refusal {
     #[error("the operation needs the permission `{0}`")]
     Permission(Rule),
     /// The operation cannot change the keys of this prefix.
-    #[error("the prefix `{}` {}", prefix.escape_ascii(), kind.obstacle())]
+    #[error("{}", kind.obstacle(prefix))]
     Span {
         /// The prefix of the graph, view or class.
         prefix: Bytes,
@@ -206,13 +207,14 @@ impl Catalog {
 }
 
 impl Kind {
-    fn obstacle(self) -> &'static str {
+    fn obstacle(self, prefix: &[u8]) -> String {
+        let prefix = prefix.escape_ascii();
         match self {
-            Kind::Plain => "holds ordinary keys",
-            Kind::Graph => "holds a graph",
-            Kind::View => "holds a materialized view",
-            Kind::Memory => "has storage=memory; change its class first",
-            Kind::Available => "has writes=available; change its class first",
+            Kind::Plain => format!("the prefix `{prefix}` holds ordinary keys"),
+            Kind::Graph => format!("the prefix `{prefix}` holds a graph"),
+            Kind::View => format!("the prefix `{prefix}` holds a materialized view"),
+            Kind::Memory => reason::fill(reason::CLASS_FORBIDS, &[&prefix, &"storage=memory"]),
+            Kind::Available => reason::fill(reason::CLASS_FORBIDS, &[&prefix, &"writes=available"]),
         }
     }
 }

@@ -93,7 +93,7 @@ pub enum GuardError {
 }
 
 /// The message of [`GuardError::StaleClaim`], by which clients recognize the error.
-pub const STALE_CLAIM: &str = "the schema has changed since the client read it";
+pub const STALE_CLAIM: &str = super::reason::STALE_CLAIM;
 
 /// Describes what a prefix with this owner is used for, as the predicate of a sentence.
 pub fn describe(owner: Owner) -> &'static str {

@@ -35,6 +35,7 @@
 #![forbid(unsafe_code)]
 
 pub mod wire;
+pub mod reason;
 pub mod id;
 pub mod incarnation;
 pub mod time;

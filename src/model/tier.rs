@@ -23,15 +23,12 @@
 //!   `cluster::memory_tier::sequences::disk_rows_do_not_survive_the_memory_tier`.
 
 use super::key::{Key, KeyError};
-use super::wire;
+use super::{reason, wire};
 
 pub use super::wire::ShardTier;
 
-/// The end of every message that refuses an operation because its keys are in the memory tier.
-const UNSUPPORTED_END: &str = "its class has storage=memory; to allow this, set the class with storage=disk";
 /// The message that refuses a write to the log of a memory shard. Clients recognize it, so it must never change.
-pub const LOGGED_WRITE_REFUSED: &str =
-    "the key is in the memory tier, which this client cannot write to; upgrade the client";
+pub const LOGGED_WRITE_REFUSED: &str = reason::LOGGED_WRITE_REFUSED;
 
 /// A shard's tier, and what the table of a memory shard must know about its history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,10 +89,10 @@ impl TierState {
 
 /// Returns the message that refuses a feature on a prefix in the memory tier. `what` is a plural, such as "watches".
 pub fn unsupported(what: &str, prefix: &[u8]) -> String {
-    format!("{what} are not supported under the prefix `{}`: {UNSUPPORTED_END}", prefix.escape_ascii())
+    reason::fill(reason::MEMORY_TIER, &[&what, &prefix.escape_ascii()])
 }
 
 /// Returns true if `message` comes from [`unsupported`].
 pub fn is_unsupported(message: &str) -> bool {
-    message.ends_with(UNSUPPORTED_END)
+    reason::fits(reason::MEMORY_TIER, message)
 }

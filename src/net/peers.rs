@@ -41,10 +41,9 @@ use crate::exec::Exec;
 use crate::happy_eyeballs::first_of;
 use crate::rng::Rng;
 use crate::rpc::Caller;
-use crate::transport::{
-    Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, Transport, UNKNOWN_KEY,
-};
+use crate::transport::{Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, Transport};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::reason::{Reason, recognize};
 
 /// The backoff after the first failed attempt, in milliseconds. The actual delay is random, between half of
 /// the backoff and all of it.
@@ -243,7 +242,9 @@ impl Pool {
         slot_state.caller = None;
         let result = self.attempt(&slot).await;
         match &result {
-            Err(ConnectError::Refused { reason, .. }) if reason == UNKNOWN_KEY => {
+            Err(ConnectError::Refused { reason, .. })
+                if recognize(reason) == Some(Reason::CertificateRevoked) =>
+            {
                 self.state.lock().refusing.insert(slot.node)
             }
             _ => self.state.lock().refusing.remove(&slot.node),

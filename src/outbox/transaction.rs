@@ -3,7 +3,7 @@
 use crate::merge;
 use crate::rows::{Need, Row, Rows};
 use crate::rules::Outcome;
-use nodenomad_client::{Error, FoundRow, Txn};
+use nodenomad_client::{Cause, Error, FoundRow, Txn};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::wire::{AcceptResult, AcceptState, Failure, FailureCode};
@@ -89,5 +89,11 @@ pub fn failure_of(error: Error) -> Failure {
             FailureCode::FailureTimeout
         }
     };
-    failure(code, error.cause())
+    match error {
+        // The message of a refusal is passed on unchanged, so that it keeps its reason.
+        Error::Invalid(Cause::Failure { message, .. }) | Error::Full(Cause::Failure { message, .. }) => {
+            failure(code, message)
+        }
+        _ => failure(code, error.cause()),
+    }
 }

@@ -6,6 +6,7 @@ use prost::Message;
 use crate::fault::{Bug, planted};
 use nodenomad_model::class::Class;
 use nodenomad_model::key::Key;
+use nodenomad_model::reason;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{AvailableWrite, DeadLetterReason, LaneOperation};
 
@@ -72,9 +73,7 @@ pub(crate) fn validate(write: &AvailableWrite, value_max_bytes: u64) -> Result<K
         return Err(format!("a write needs 1 to {ELEMENTS_MAX} elements, but this one has {elements}"));
     }
     match values.iter().map(Bytes::len).find(|bytes| *bytes as u64 > value_max_bytes) {
-        Some(bytes) => Err(format!(
-            "the value has {bytes} bytes, but the setting value_max_bytes allows at most {value_max_bytes}"
-        )),
+        Some(bytes) => Err(reason::fill(reason::VALUE_TOO_LARGE, &[&bytes, &value_max_bytes])),
         None => Ok(key),
     }
 }

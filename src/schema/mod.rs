@@ -47,7 +47,7 @@ pub use definition::{PROPERTY_NESTING_MAX, VERTEX_MAX_BYTES};
 pub use evolution::{Change, Impact, compare};
 pub use index::Index;
 pub use parse::{DefinitionError, INDEXES_MAX, TEXT_MAX_BYTES};
-pub use registry::{NEEDS_TRANSACTION, SCHEMAS_MAX, Schemas, VIOLATION};
+pub use registry::{SCHEMAS_MAX, Schemas};
 pub use shape::{JsonType, Shape, Violation};
 pub use stored::{StoredSchema, VERSIONS_KEPT};
 pub use update::IndexUpdate;

@@ -8,8 +8,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use nodenomad_model::fence::{governed_name, is_write, prefixes_overlap};
+use nodenomad_model::key::Key;
+use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::{Operation, SchemaRecord, operation};
+use nodenomad_model::wire::{IndexRecord, Operation, SchemaRecord, operation};
 
 use super::definition::RowRole;
 use super::index::{PROGRESS_ID, parse_key};
@@ -18,11 +20,6 @@ use super::stored::StoredSchema;
 
 /// Maximum number of schemas in a cluster.
 pub const SCHEMAS_MAX: usize = 256;
-/// The start of the message with which a node refuses a write that breaks a schema.
-pub const VIOLATION: &str = "schema violation: ";
-/// The message with which a node refuses a plain write of an indexed key. The client library then sends a transaction.
-pub const NEEDS_TRANSACTION: &str =
-    "the key has an index, so this release of the client must write it in a transaction";
 
 /// All schemas, including those that are being dropped. Their prefixes do not overlap. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -63,6 +60,14 @@ impl Schemas {
         self.of_document(stored).map(|(schema, _)| schema).filter(|schema| !schema.record.indexes.is_empty())
     }
 
+    /// Returns the schema and the index to which an entry belongs.
+    #[doc(hidden)]
+    pub fn index_of_entry(&self, entry: &Key) -> Option<(&StoredSchema, &IndexRecord)> {
+        let (prefix, id) = parse_key(entry.as_bytes())?;
+        let stored = self.0.get(prefix)?;
+        Some((stored.as_ref(), stored.record.indexes.iter().find(|index| index.id == id)?))
+    }
+
     /// Checks an operation against the schema of its key. The error is the message for the client.
     pub fn validate(&self, operation: &Operation) -> Result<(), String> {
         if !is_write(operation) || matches!(operation.change, Some(operation::Change::Delete(_))) {
@@ -87,5 +92,5 @@ impl Schemas {
 
 /// Formats the message with which a write is refused.
 pub(crate) fn describe_violation(stored: &StoredSchema, name: &[u8], violation: &Violation) -> String {
-    format!("{VIOLATION}{violation} (key {}, schema {})", name.escape_ascii(), stored.record.name)
+    reason::violation(&stored.record.name, name, &violation.path, &violation.problem)
 }

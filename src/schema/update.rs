@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use nodenomad_model::key::Key;
+use nodenomad_model::reason::NOT_UNIQUE;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::wire::{Delete, IndexRecord, Operation, Put, operation};
 
@@ -92,12 +93,8 @@ impl<'s> IndexUpdate<'s> {
             let change = match change.puts.pop() {
                 Some(put) if !change.puts.is_empty() || holder.is_some_and(|holder| *holder != put.value) => {
                     // The message does not name the other row, which the writer may not be allowed to read.
-                    let violation = Violation::new("must be unique, but another key has the same value");
-                    return Err(describe_violation(
-                        change.stored,
-                        &put.value,
-                        &violation.inside(&change.index.field),
-                    ));
+                    let violation = Violation::new(NOT_UNIQUE).inside(&change.index.field);
+                    return Err(describe_violation(change.stored, &put.value, &violation));
                 }
                 Some(put) => operation::Change::Put(put),
                 // Until a unique index is ready, the entry of a duplicate value can belong to another row.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use nodenomad_model::reason::Reason;
 use nodenomad_query::EvalError;
 
 /// Why a query has no result, or no further rows. A query changes nothing.
@@ -31,4 +32,15 @@ pub enum QueryError {
     /// The query has run for longer than [`Budget::time`](crate::Budget::time).
     #[error("the query takes longer than its budget of {}", humantime::format_duration(*.0))]
     Time(Duration),
+}
+
+impl QueryError {
+    /// What caused the error. An overflow has the same reason on a shard and in the client.
+    pub fn reason(&self) -> Option<Reason> {
+        match self {
+            QueryError::Cluster(error) => error.reason(),
+            QueryError::Evaluation(EvalError::Overflow(_)) => Some(Reason::QueryOverflow),
+            _ => None,
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Schemas through the command line, REST and gRPC, and for users with few permissions.
 
 use nodenomad_api::proto;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::process::commands::{fails, succeeds};
 use crate::support::{Cluster, Http};
@@ -10,6 +10,10 @@ const PERSON: &str = r#"{
   "title": "person", "x-prefix": "/p/",
   "properties": {"mail": {"type": "string", "x-unique": true}, "age": {"type": "integer"}}
 }"#;
+
+fn reason(error: &Value) -> Value {
+    json!([error["reason"], error["schema"], error["field"]])
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schema_applies_to_every_protocol_and_user() {
@@ -26,6 +30,12 @@ async fn a_schema_applies_to_every_protocol_and_user() {
     http.put("/v1/kv?key=/p/1").body(r#"{"mail": "a", "age": 1}"#).await.ok();
     let refused = http.put("/v1/kv?key=/p/2").body(r#"{"mail": "a"}"#).await.problem(400, "invalid");
     assert!(refused.to_string().contains("`mail` must be unique"), "{refused}");
+    assert_eq!(reason(&refused), json!(["duplicate_value", "person", "mail"]));
+    let line = r#"{"key": "/p/2", "value": "{\"mail\": \"a\"}"}"#;
+    let refused = http.post("/v1/batch").body(line).await.problem(400, "invalid");
+    assert_eq!(reason(&refused), json!(["duplicate_value", "person", "mail"]));
+    let malformed = http.post("/v1/txn").json(json!({"then": 1})).await.problem(400, "invalid");
+    assert_eq!(reason(&malformed), json!([null, null, null]));
     http.put("/v1/kv?key=/p/1")
         .header("if-none-match", "*")
         .body("{}")
@@ -38,7 +48,10 @@ async fn a_schema_applies_to_every_protocol_and_user() {
         .problem(400, "invalid");
     let put =
         proto::PutRequest { key: "/p/3".into(), value: r#"{"age": "old"}"#.into(), ..Default::default() };
-    assert!(http.call::<proto::PutResponse>("Kv/Put", &put).await.is_err());
+    let refused = http.call::<proto::PutResponse>("Kv/Put", &put).await.unwrap_err().expect(3, "invalid");
+    assert_eq!([refused.reason, refused.schema, refused.field], ["schema_violation", "person", "age"]);
+    let refused = serde_json::from_str(&fails(&cluster, "kv put /p/3 text -o json", 2).err).unwrap();
+    assert_eq!(reason(&refused), json!(["schema_violation", "person", null]));
     assert!(fails(&cluster, "kv put /p/3 text", 2).err.contains("is not valid JSON"));
 
     for (user, rule) in [("blind", "write:/p/"), ("partial", "read:/p/1"), ("full", "read:/p/")] {

@@ -196,6 +196,7 @@ fn check(files: &[(String, String)]) -> Vec<Violation> {
         violations.extend(check_restricted_calls(source));
         violations.extend(check_leftovers(source));
         violations.extend(check_select(source));
+        violations.extend(check_error_text(source));
         for (line, path, test) in imports(source) {
             violations.extend(check_layering(source, line, &path));
             if !test {
@@ -266,6 +267,25 @@ fn check_restricted_calls(source: &Source) -> Vec<Violation> {
         }
     }
     violations
+}
+
+/// Finds decisions that depend on the wording of an error, by the usual names of its text.
+fn check_error_text(source: &Source) -> Vec<Violation> {
+    // Apart from the first, these files read the errors of other software, which has no reasons.
+    const ALLOWED: [&str; 3] =
+        ["src/model/reason.rs", "src/gateway/redis/import/", "src/cmd/serve/settings_file.rs"];
+    const TEXTS: [&str; 6] = ["message", "error", "cause", "problem", "reason", "to_string()"];
+    const SEARCHES: [&str; 5] = [".contains(", ".starts_with(", ".ends_with(", ".strip_prefix(", ".find("];
+    if ALLOWED.iter().any(|allowed| source.path.starts_with(allowed)) {
+        return Vec::new();
+    }
+    let reads_text = |code: &str| {
+        let is_searched = |text| SEARCHES.iter().any(|search| code.contains(&format!("{text}{search}")));
+        TEXTS.into_iter().any(is_searched) || code.contains("message == ")
+    };
+    let message = "do not classify an error by its text: add a reason to `model::reason`, and match on that";
+    let lines = source.lines().filter(|(_, code, test)| !test && reads_text(code));
+    lines.map(|(line, ..)| source.violation(line, "error text", message)).collect()
 }
 
 fn check_leftovers(source: &Source) -> Vec<Violation> {
@@ -823,6 +843,18 @@ fn restricted_calls_are_checked() {
     ] {
         assert_eq!(broken(path, line), [], "{path}: {line}");
     }
+}
+
+#[test]
+fn classification_by_error_text_is_checked() {
+    for line in
+        ["cause.to_string().contains(\"class\")", "message == STALE", "failure.message.ends_with(END)"]
+    {
+        let code = format!("fn f() {{ {line} }}");
+        assert_eq!(broken("src/node/store.rs", &code), [("error text", 2)], "{line}");
+        assert_eq!(broken("src/model/reason.rs", &code), [], "{line}");
+    }
+    assert_eq!(broken("src/node/store.rs", "fn f() { error.reason() == Some(Reason::ClassFull) }"), []);
 }
 
 #[test]

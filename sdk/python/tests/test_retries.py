@@ -47,6 +47,13 @@ def test_a_permanent_error_is_not_retried(node: Node, client: nn.Client) -> None
     assert len(node.requests) == 1
 
 
+def test_an_error_has_the_reason_that_the_node_reports(node: Node, client: nn.Client) -> None:
+    node.will(reported(grpc.StatusCode.INVALID_ARGUMENT, "invalid", reason="duplicate_value", schema="s", field="f"))
+    with pytest.raises(nn.InvalidRequestError) as caught:
+        client.incr("k")
+    assert (caught.value.reason, caught.value.schema, caught.value.field) == ("duplicate_value", "s", "f")
+
+
 def test_an_inconclusive_error_does_not_resolve_a_doubt(node: Node, client: nn.Client) -> None:
     node.will(UNKNOWN, FORBIDDEN)
     with pytest.raises(nn.UnknownOutcomeError) as caught:

@@ -6,6 +6,9 @@ export type Outcome = "nothing_changed" | "unknown";
 /** What a node reported about a failure. */
 export interface ErrorDetails {
   code?: string | undefined;
+  reason?: string | undefined;
+  schema?: string | undefined;
+  field?: string | undefined;
   hint?: string | undefined;
   requestId?: string | undefined;
   key?: Buffer | undefined;
@@ -19,6 +22,12 @@ export class NomadError extends Error {
   readonly outcome: Outcome = "nothing_changed";
   /** A stable name such as `not_a_number`, if a node reported the error. */
   readonly code: string | undefined;
+  /** Tells apart errors with the same code, such as `duplicate_value`. Most errors have none. */
+  readonly reason: string | undefined;
+  /** The name of the schema that a write has violated. */
+  readonly schema: string | undefined;
+  /** The path of the field that violates the schema. */
+  readonly field: string | undefined;
   /** A command or an action that may fix the problem. */
   readonly hint: string | undefined;
   /** The ID under which the node logged the request. */
@@ -31,6 +40,9 @@ export class NomadError extends Error {
   constructor(message: string, details: ErrorDetails = {}) {
     super(message, details.cause === undefined ? undefined : { cause: details.cause });
     this.code = details.code;
+    this.reason = details.reason;
+    this.schema = details.schema;
+    this.field = details.field;
     this.hint = details.hint;
     this.requestId = details.requestId;
     this.key = details.key;

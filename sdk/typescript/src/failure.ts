@@ -95,6 +95,9 @@ function details({ report }: NodeFailure): ErrorDetails {
   return {
     code: report.code,
     hint: report.hint || undefined,
+    reason: report.reason || undefined,
+    schema: report.schema || undefined,
+    field: report.field || undefined,
     requestId: report.requestId || undefined,
     key: report.key.length > 0 ? report.key : undefined,
     transaction: report.transaction || undefined,

@@ -77,6 +77,12 @@ test("a permanent error is not retried", async () => {
   assert.equal(cluster.sent.length, 2);
 });
 
+test("an error has the reason that the node reports", async () => {
+  const details = { reason: "duplicate_value", schema: "users", field: "email" };
+  const cluster = new ScriptedCluster([nodeError(Status.INVALID_ARGUMENT, { code: "invalid", ...details })]);
+  await assert.rejects(cluster.client.put("k", "v"), details);
+});
+
 test("a retry waits as long as the node advises", async () => {
   const limited = nodeError(Status.RESOURCE_EXHAUSTED, { code: "rate_limited", retryable: true, retryAfterMs: 700n });
   const cluster = new ScriptedCluster([limited], { timeoutMs: 1000 });

@@ -2,7 +2,8 @@
 
 use crate::effects::Effects;
 use crate::error::{Cause, Error};
-use nodenomad_schema::{Change, DefinitionError, VIOLATION};
+use nodenomad_model::reason;
+use nodenomad_schema::{Change, DefinitionError};
 
 /// Why an operation on a schema failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -61,9 +62,10 @@ impl SchemaError {
 }
 
 impl Error {
-    /// If a write was refused because it breaks a schema, returns which rule it breaks.
+    /// If a write was refused because it breaks a schema, describes which rule it breaks. [`Error::reason`] has
+    /// the schema and the field.
     pub fn schema_violation(&self) -> Option<&str> {
         let Error::Invalid(Cause::Failure { message, .. }) = self else { return None };
-        message.strip_prefix(VIOLATION)
+        reason::violated_rule(message)
     }
 }

@@ -15,15 +15,13 @@ use zeroize::Zeroizing;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use nodenomad_model::text;
+use nodenomad_model::{reason, text};
 use nodenomad_node::disk::encrypted::WrappingKey;
 
 /// The maximum size of a key file, or of a key command's output, in bytes.
 pub const SOURCE_MAX_BYTES: u64 = 64 << 10;
 /// The time within which a key command must finish.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The start of the problem that a node reports about its key file.
-pub const KEY_FILE_PROBLEM: &str = "its key file would not unlock it at the next start";
 /// The variable that holds the keys themselves. It has no flag, because other users can read arguments.
 const KEY_VARIABLE: &str = "NODENOMAD_ENCRYPTION_KEY";
 
@@ -101,7 +99,7 @@ pub fn key_file_problem(path: &Path, needed: &str) -> Option<String> {
         Ok(_) => "it holds only other keys".to_owned(),
         Err(why) => why,
     };
-    Some(format!("{KEY_FILE_PROBLEM}: {} must provide key {needed}, but {why}", path.display()))
+    Some(reason::fill(reason::KEY_FILE_PROBLEM, &[&path.display(), &needed, &why]))
 }
 
 /// A core dump would write the keys to a disk.

@@ -8,7 +8,8 @@ use std::io;
 
 use crate::output::exit::Exit;
 use nodenomad_client as client;
-use nodenomad_tui::escape;
+use nodenomad_model::reason::{self, Reason};
+use nodenomad_view::escape;
 
 /// The maximum number of causes to report. A longer chain is not useful.
 const CAUSES_MAX: usize = 8;
@@ -32,12 +33,16 @@ pub struct Failure {
     pub hint: String,
     #[serde(rename = "exit_code", serialize_with = "as_number")]
     pub exit: Exit,
+    /// Boxed to keep results small.
+    #[serde(flatten, serialize_with = "as_members")]
+    pub reason: Option<Box<Reason>>,
 }
 
 impl Failure {
     /// Creates a failure with the default hint for its exit code.
     pub fn new(exit: Exit, error: impl Into<String>) -> Failure {
-        Failure { error: error.into(), because: Vec::new(), hint: default_hint(exit).to_owned(), exit }
+        let hint = default_hint(exit).to_owned();
+        Failure { error: error.into(), because: Vec::new(), hint, exit, reason: None }
     }
 
     /// Creates a failure for invalid arguments or input.
@@ -66,7 +71,7 @@ impl Failure {
         self
     }
 
-    /// Appends an error and its chain of sources as causes.
+    /// Appends an error and its chain of sources as causes, and takes the reason of a client error among them.
     pub fn caused_by(mut self, error: &(dyn StdError + 'static)) -> Failure {
         let mut next = Some(error);
         while let Some(error) = next.filter(|_| self.because.len() < CAUSES_MAX) {
@@ -74,6 +79,9 @@ impl Failure {
             // Many libraries repeat the source's message in their own.
             if !text.is_empty() && !self.because.last().is_some_and(|above| above.contains(&text)) {
                 self.because.push(text);
+            }
+            if let Some(reason) = error.downcast_ref().and_then(client::Cause::reason) {
+                self.reason = Some(Box::new(reason));
             }
             next = error.source();
         }
@@ -163,31 +171,31 @@ impl<T> OrFail<T> for io::Result<T> {
 
 /// Returns a more specific hint than the default for the error's exit code, if there is one.
 fn hint_for(error: &client::Error) -> Option<&'static str> {
-    match error {
-        client::Error::TooOld(_) => {
+    match (error, error.reason()) {
+        (client::Error::TooOld(_), _) => {
             Some("use a later time; nomad config get retention_ms shows how long old versions are kept")
         }
         // After a write with an unknown outcome, checking that write comes first.
-        client::Error::Forbidden(cause) if cause.is_refused_identity() => Some(LOGIN_HINT),
-        client::Error::Invalid(cause) if cause.is_older_release() => Some(UPGRADE_HINT),
-        error if error.cause().is_memory_tier() => {
+        (client::Error::Forbidden(cause), _) if cause.is_refused_identity() => Some(LOGIN_HINT),
+        (client::Error::Invalid(_), Some(Reason::OlderRelease)) => Some(UPGRADE_HINT),
+        (client::Error::Invalid(_), Some(Reason::MemoryTier)) => {
             Some("use a key outside the prefix, or nomad class set PREFIX ephemeral storage=disk")
         }
-        error if error.schema_violation().is_some() => {
+        (client::Error::Invalid(_), Some(Reason::SchemaViolation { .. } | Reason::DuplicateValue { .. })) => {
             Some("correct the value; nomad schema show NAME has the rules")
         }
-        error if error.cause().is_foreign() => Some(
+        _ if error.cause().is_foreign() => Some(
             "-c with a context for that cluster (DIR/admin.toml on its first node), or -e with another \
                  endpoint",
         ),
-        client::Error::NotFound(_) => Some("use a name that the `ls` subcommand lists"),
-        client::Error::Full(cause) if cause.to_string().contains("class") => {
+        (client::Error::NotFound(_), _) => Some("use a name that the `ls` subcommand lists"),
+        (client::Error::Full(_), Some(Reason::ClassFull)) => {
             Some("delete keys with nomad kv del, or raise max with nomad class set")
         }
-        client::Error::Full(_) => {
+        (client::Error::Full(_), _) => {
             Some("free disk space on that node, or delete keys with nomad kv del, which still works")
         }
-        client::Error::TimedOut(_) => Some("nomad status, then retry with a longer --timeout"),
+        (client::Error::TimedOut(_), _) => Some("nomad status, then retry with a longer --timeout"),
         _ => None,
     }
 }
@@ -208,6 +216,10 @@ fn default_hint(exit: Exit) -> &'static str {
 
 fn as_number<S: serde::Serializer>(exit: &Exit, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_u8(exit.code())
+}
+
+fn as_members<S: serde::Serializer>(reason: &Option<Box<Reason>>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(reason.as_deref().into_iter().flat_map(reason::members))
 }
 
 #[cfg(test)]
@@ -312,11 +324,11 @@ mod tests {
     }
 
     const HEAD: &str = "# Errors\n\nA failed command prints what failed, the cause and a hint, and exits with a code. With \
-         `-o json` it prints one object with the\nfields `error`, `because`, `try` and `exit_code`. The \
-         table lists the errors that a cluster or the network can cause, each with a\ntypical cause.\n\n| \
+         `-o json` it prints one object with the\nfields `error`, `because`, `try` and `exit_code`, and \
+         possibly a [reason](#reasons).\nThe table lists the errors that a cluster or the network can cause, each with a\ntypical cause.\n\n| \
          code | error | because | try |\n|---|---|---|---|\n";
 
-    /// Checks that `docs/errors.md` is up to date. Regenerates it if `NODENOMAD_TEST_WRITE=1` is set.
+    /// Checks that the first table of `docs/errors.md` is up to date. Regenerates it if `NODENOMAD_TEST_WRITE=1` is set.
     #[test]
     fn error_documentation_is_up_to_date() {
         let errors = typical_errors();
@@ -328,8 +340,9 @@ mod tests {
             let (because, hint) = (failure.because[1..].join(": "), failure.hint);
             format!("| {} | {} | {because} | {hint} |\n", failure.exit.code(), failure.because[0])
         });
-        let page = HEAD.to_owned() + &rows.collect::<String>();
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/errors.md");
+        let old = std::fs::read_to_string(&file).unwrap();
+        let page = HEAD.to_owned() + &rows.collect::<String>() + &old[old.find("\n## Reasons").unwrap()..];
         if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() {
             std::fs::write(&file, &page).unwrap();
         }
@@ -343,6 +356,34 @@ mod tests {
         assert_eq!(json["exit_code"], 2);
         assert_eq!(json["error"], "no");
         assert_eq!(json["because"][0], "why");
-        assert!(json["try"].is_string());
+        assert!(json["try"].is_string() && json.get("reason").is_none());
+    }
+
+    fn refusal(kind: fn(client::Cause) -> client::Error, message: String) -> client::Error {
+        kind(client::Cause::Failure { node: NodeId(2), code: FailureCode::FailureInvalid, message })
+    }
+
+    #[test]
+    fn json_failure_has_the_reason_of_a_wrapped_or_partial_error() {
+        let message = reason::violation("users", b"/u/1", "email", reason::NOT_UNIQUE);
+        let error = refusal(client::Error::Invalid, message);
+        let effects = client::Effects::default();
+        effects.commit(2);
+        let wrapped = client::schema::SchemaError::Request(error.clone());
+        for error in [&error as &dyn StdError, &wrapped, &effects.error(error.clone())] {
+            let json = serde_json::to_value(Failure::usage("no").caused_by(error)).unwrap();
+            let members = ["reason", "schema", "field"].map(|name| json[name].as_str());
+            assert_eq!(members, ["duplicate_value", "users", "email"].map(Some), "{json}");
+        }
+        let accepted = refusal(client::Error::Unknown, reason::ACCEPTED[0].to_owned());
+        assert_eq!(accepted.reason(), Some(Reason::Accepted { copies: 1 }));
+        assert_eq!(effects.error(accepted).reason(), None, "the rest of the batch was not accepted");
+    }
+
+    #[test]
+    fn only_a_full_class_gets_the_hint_to_raise_its_limit() {
+        let hint = |message: &str| hint_for(&refusal(client::Error::Full, message.to_owned())).unwrap();
+        assert!(hint(reason::MEMORY_FULL).contains("raise max"));
+        assert!(hint("no space is left in /srv/classic").contains("free disk space"));
     }
 }

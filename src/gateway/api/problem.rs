@@ -14,6 +14,7 @@ use super::proto;
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_model::key::KeyError;
+use nodenomad_model::reason::{self, Reason};
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::wire::FailureCode;
 
@@ -145,6 +146,8 @@ pub struct Problem(Box<Details>);
 #[derive(Clone, Debug)]
 pub struct Details {
     pub code: Code,
+    /// Tells apart errors that have the same code.
+    pub reason: Option<Reason>,
     pub error: String,
     pub because: Vec<String>,
     pub hint: String,
@@ -180,6 +183,7 @@ impl Problem {
     pub fn new(code: Code, error: impl Into<String>) -> Problem {
         Problem(Box::new(Details {
             code,
+            reason: None,
             error: shorten(error.into()),
             because: Vec::new(),
             hint: code.info().hint.to_owned(),
@@ -209,6 +213,12 @@ impl Problem {
         self
     }
 
+    /// Replaces the reason.
+    pub fn with_reason(mut self, reason: Option<Reason>) -> Problem {
+        self.reason = reason;
+        self
+    }
+
     /// Adds a member to the JSON object.
     pub fn with(mut self, name: &str, value: impl Serialize) -> Problem {
         self.members.insert(name.to_owned(), serde_json::to_value(value).unwrap_or_default());
@@ -220,7 +230,7 @@ impl Problem {
         if let Some(exhausted) = Exhausted::from_error(error) {
             return Problem::new(Code::Overloaded, what).because(memory_message(exhausted));
         }
-        let mut problem = Problem::new(code_of(error), what);
+        let mut problem = Problem::new(code_of(error), what).with_reason(error.reason());
         // The text of `Invalid` would wrongly blame the request for what the cluster's state refuses.
         let first: &dyn StdError = if matches!(error, Error::Invalid(_)) { error.cause() } else { error };
         for cause in std::iter::successors(Some(first), |&cause| cause.source()).take(CAUSES_MAX) {
@@ -283,6 +293,9 @@ impl Problem {
         set("exit_code", exit_code.into());
         set("outcome", if self.is_outcome_unknown() { "unknown" } else { "nothing_changed" }.into());
         set("request_id", request_id.into());
+        for (name, value) in self.reason.iter().flat_map(reason::members) {
+            set(name, value.into());
+        }
         if let Some(name) = &self.transaction {
             set("transaction", name.clone().into());
         }
@@ -300,8 +313,12 @@ impl Problem {
     pub fn to_proto(&self, request_id: &str, seen: u64) -> proto::Error {
         let outcome =
             if self.is_outcome_unknown() { proto::Outcome::Unknown } else { proto::Outcome::NothingChanged };
+        let reason = self.reason.as_ref();
         proto::Error {
             code: self.code.name(),
+            reason: reason.map(Reason::name).unwrap_or_default().to_owned(),
+            schema: reason.and_then(Reason::schema).unwrap_or_default().to_owned(),
+            field: shorten(reason.and_then(Reason::field).unwrap_or_default().to_owned()),
             error: self.error.clone(),
             because: self.because.clone(),
             hint: self.hint.clone(),
@@ -366,17 +383,13 @@ fn code_of(error: &Error) -> Code {
         Error::NotFound(_) => Code::NotFound,
         Error::TooOld(_) => Code::TooOld,
         Error::Damaged(_) | Error::Internal(_) => Code::Internal,
-        Error::Invalid(cause) if cause.is_older_release() => Code::ClusterVersion,
+        Error::Invalid(_) if error.reason() == Some(Reason::OlderRelease) => Code::ClusterVersion,
+        Error::Invalid(_) if error.reason() == Some(Reason::ValueTooLarge) => Code::TooLarge,
         Error::Invalid(cause) => match cause {
             Cause::Failure { code: FailureCode::FailureNotYet, .. } => Code::ClusterVersion,
             Cause::Failure { code: FailureCode::FailureTooLarge, .. }
-            | Cause::ValueTooLong { .. }
             | Cause::TransactionKeys { .. }
             | Cause::TransactionBytes { .. } => Code::TooLarge,
-            // Released nodes report this limit as `FailureInvalid`.
-            Cause::Failure { message, .. } if message.contains("setting value_max_bytes allows") => {
-                Code::TooLarge
-            }
             Cause::Refused { reason: Refusal::NotANumber, .. } | Cause::NotANumber { .. } => Code::NotANumber,
             Cause::Refused { reason: Refusal::Overflow, .. } | Cause::SumTooLarge { .. } => Code::Overflow,
             _ => Code::Invalid,

@@ -14,6 +14,7 @@ use crate::document::{PAGE_DEFAULT, PAGE_MAX, VERTEX};
 use crate::failure::Failure;
 use crate::source::{Condition, EdgeList, Link, Node, Page, Source, Window};
 use nodenomad_graph::Direction;
+use nodenomad_model::reason::Reason;
 use nodenomad_query::Parameters;
 use nodenomad_schema::{JsonType, Shape};
 
@@ -233,7 +234,11 @@ pub fn property(name: &str, stored_name: &str, shape: &Shape) -> Field {
         }
         let message =
             format!("a value of `{stored}` does not have the type {scalar}; run `nomad schema check`");
-        FieldFuture::new(std::future::ready(Err::<Option<Value>, _>(Failure::Invalid(message).into())))
+        let reason =
+            Reason::SchemaViolation { schema: source(&context).schema.clone(), field: Some(stored.clone()) };
+        FieldFuture::new(std::future::ready(Err::<Option<Value>, _>(
+            Failure::Data(message, Some(reason)).into(),
+        )))
     });
     if name == stored_name { field } else { field.description(format!("Stored as {stored_name:?}.")) }
 }

@@ -28,6 +28,8 @@ const CONDITION_COPIES: usize = 4;
 pub struct Source {
     client: Client,
     governor: Arc<Governor>,
+    /// The name of the schema.
+    pub schema: String,
     prefix: String,
     range: KeyRange,
     at: OnceCell<Timestamp>,
@@ -133,6 +135,7 @@ impl Source {
         Source {
             client: client.clone(),
             governor,
+            schema: stored.record.name.clone(),
             prefix: stored.schema.prefix.clone(),
             range: stored.range(),
             at: OnceCell::new_with(at),

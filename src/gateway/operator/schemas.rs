@@ -423,7 +423,7 @@ fn problem(failed: &str, error: SchemaError) -> Problem {
             problem.hint("remove the cause, then send the same request again, which continues the work")
         }
         SchemaError::Request(Error::Invalid(cause)) if !cause.is_older_release() => {
-            refused(failed, cause, "nomad schema ls")
+            refused(failed, cause, "nomad schema ls").with_reason(cause.reason())
         }
         SchemaError::Request(error) => Problem::from_error(failed, error),
         SchemaError::NotFound(name) => missing(format!("schema {name}"), "nomad schema ls"),

@@ -115,8 +115,7 @@ pub struct Refusal {
 }
 
 /// The reason that a node gives for refusing a valid certificate.
-pub const UNKNOWN_KEY: &str =
-    "this certificate was revoked, or its key was never registered with the cluster";
+pub const UNKNOWN_KEY: &str = nodenomad_model::reason::UNKNOWN_KEY;
 
 /// Makes and accepts connections.
 pub trait Transport: Send + Sync + 'static {

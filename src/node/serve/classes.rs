@@ -10,6 +10,7 @@ use crate::replica::{ReadRequest, Replica};
 use nodenomad_model::class::{Evict, PrefixClass, Storage, unmeasured_allowance};
 use nodenomad_model::key::Key;
 use nodenomad_model::map::ShardMap;
+use nodenomad_model::reason;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::wire::{Operation, Put, condition, operation};
 use nodenomad_net::wire::{Consistency, Failure, FailureCode, GetReply, request};
@@ -75,10 +76,7 @@ impl NodeRequestHandler {
         let prefix = owner.prefix.escape_ascii();
         if owner.class.evict == Evict::No && total >= max_bytes && !is_exempt {
             activity.count(&owner.prefix, |counts| counts.refused += 1);
-            let message = format!(
-                "the prefix `{prefix}` holds {total} bytes, and its class allows {max_bytes}; delete keys, or raise \
-                 `max` with nomad class set"
-            );
+            let message = reason::fill(reason::CLASS_FULL, &[&prefix, &total, &max_bytes]);
             return Err(failure(FailureCode::FailureFull, message));
         }
         let unmeasured = map.shard_of(key).and_then(|shard| {

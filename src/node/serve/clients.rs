@@ -18,6 +18,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
+use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
 use nodenomad_net::trailer::{self, RequestTrailer};
 use nodenomad_net::transport::{Connection, Peer};
@@ -71,7 +72,7 @@ impl NodeRequestHandler {
         let timeout = Duration::from_millis(u64::from(request.timeout_ms)).min(TIMEOUT_MAX);
         let Some(body) = request.body else {
             self.counts.undecodable.inc();
-            return self.reply(Err(failure(FailureCode::FailureInvalid, "an empty request")));
+            return self.reply(Err(failure(FailureCode::FailureInvalid, UNKNOWN_REQUEST)));
         };
         if let Err(refusal) = self.authorize_client(from, id, &body) {
             return self.reply(Err(refusal));

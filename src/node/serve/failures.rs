@@ -8,6 +8,7 @@ use crate::replica::{ReadError, WriteError};
 use crate::store::StoreError;
 use crate::txn::CommitError;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::reason;
 use nodenomad_model::time::ClockTooFarAhead;
 use nodenomad_net::wire::{Failure, FailureCode, reply};
 
@@ -29,7 +30,7 @@ pub(super) fn invalid(error: impl ToString) -> Failure {
 }
 
 pub(super) fn value_too_large(bytes: usize, limit: u64) -> Failure {
-    invalid(format!("the value has {bytes} bytes, but the setting value_max_bytes allows at most {limit}"))
+    invalid(reason::fill(reason::VALUE_TOO_LARGE, &[&bytes, &limit]))
 }
 
 pub(super) fn commit_failure(error: CommitError) -> Failure {

@@ -3,6 +3,7 @@
 use crate::audit::{AuditCaller, AuditOutcome};
 use crate::request_metrics::code_name;
 use nodenomad_model::access::Verb;
+use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::outbox_request::Body;
@@ -23,7 +24,7 @@ impl NodeRequestHandler {
             let message = format!("available writes require cluster version {HIDDEN_KEYSPACE_SINCE}");
             return Err(failure(FailureCode::FailureNotYet, message));
         }
-        let body = request.body.ok_or_else(|| invalid("an empty request"))?;
+        let body = request.body.ok_or_else(|| invalid(UNKNOWN_REQUEST))?;
         let (user, caller) = match (from.peer(), request.on_behalf_of) {
             (Peer::Node(_), Some(caller)) => {
                 (Some(caller.user.clone()).filter(|user| !user.is_empty()), AuditCaller::from(&caller))

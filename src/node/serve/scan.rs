@@ -25,6 +25,7 @@ use crate::replica::{ReadError, Replica};
 use crate::store::ScanOptions;
 use nodenomad_model::class::{Classes, Storage};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::reason;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
@@ -150,16 +151,13 @@ impl NodeRequestHandler {
         let classes = self.view.classes();
         let in_memory = classes.spans_in(range).find(|span| span.owner.class.storage == Storage::Memory);
         let Some(prefix) = in_memory.map(|span| span.owner.prefix.escape_ascii()) else { return Ok(()) };
-        Err(invalid(format!("{prefix} is in the memory tier, which queries cannot read")))
+        Err(invalid(reason::fill(reason::MEMORY_TIER, &[&"queries", &prefix])))
     }
 
     fn scan_failure(&self, error: ScanError) -> Failure {
         match error {
             ScanError::Read(error) => self.read_failure(error),
-            // The maintainer of a view relies on this wording to keep the key from the view's readers.
-            ScanError::Row(key, error) => {
-                invalid(format!("{error}, at the key {}", key.name().escape_ascii()))
-            }
+            ScanError::Row(key, error) => invalid(reason::at_key(&error, key.name())),
         }
     }
 }

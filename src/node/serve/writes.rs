@@ -13,12 +13,12 @@ use nodenomad_model::evaluate::check;
 use nodenomad_model::fence::{claim, is_write};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
+use nodenomad_model::reason::NEEDS_TRANSACTION;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
 use nodenomad_model::wire::{Operation, Outcome, Owner, Refusal, Write, operation, outcome};
 use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
-use nodenomad_schema::NEEDS_TRANSACTION;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, commit_failure, failure, invalid, value_too_large};

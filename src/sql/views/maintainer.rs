@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use nodenomad_client::{Client, Error, ReadOptions, Scan, ScanRange, Txn};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::materialized::{VIEW_ROWS_MAX, progress_key};
+use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
@@ -230,8 +231,8 @@ impl Maintainer {
             error.to_string()
         };
         // The readers of the view may have no permission for its source.
-        if let Some(at) = error.find(", at the key ") {
-            error.replace_range(at.., "; run the view's query to find the key");
+        if let Some(redacted) = reason::without_key(&error) {
+            error = format!("{redacted}; run the view's query to find the key");
         }
         let (txn, current) = self.begin().await?;
         if current.error == error {

@@ -113,7 +113,13 @@ type Error struct {
 	// For the unknown outcome of a transaction: its name, which `nomad txn outcome` accepts.
 	Transaction string `protobuf:"bytes,11,opt,name=transaction,proto3" json:"transaction,omitempty"`
 	// The highest timestamp that the node has seen. See `WriteId.first_seen`.
-	Seen          uint64 `protobuf:"varint,12,opt,name=seen,proto3" json:"seen,omitempty"`
+	Seen uint64 `protobuf:"varint,12,opt,name=seen,proto3" json:"seen,omitempty"`
+	// A stable name for the cause, such as `duplicate_value`, or empty. docs/errors.md lists all reasons.
+	Reason string `protobuf:"bytes,13,opt,name=reason,proto3" json:"reason,omitempty"`
+	// For `schema_violation` and `duplicate_value`: the name of the schema.
+	Schema string `protobuf:"bytes,14,opt,name=schema,proto3" json:"schema,omitempty"`
+	// For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole.
+	Field         string `protobuf:"bytes,15,opt,name=field,proto3" json:"field,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -232,11 +238,32 @@ func (x *Error) GetSeen() uint64 {
 	return 0
 }
 
+func (x *Error) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Error) GetSchema() string {
+	if x != nil {
+		return x.Schema
+	}
+	return ""
+}
+
+func (x *Error) GetField() string {
+	if x != nil {
+		return x.Field
+	}
+	return ""
+}
+
 var File_nomad_v1_error_proto protoreflect.FileDescriptor
 
 const file_nomad_v1_error_proto_rawDesc = "" +
 	"\n" +
-	"\x14nomad/v1/error.proto\x12\bnomad.v1\"\xd7\x02\n" +
+	"\x14nomad/v1/error.proto\x12\bnomad.v1\"\x9d\x03\n" +
 	"\x05Error\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x18\n" +
@@ -253,7 +280,10 @@ const file_nomad_v1_error_proto_rawDesc = "" +
 	"\x03key\x18\n" +
 	" \x01(\fR\x03key\x12 \n" +
 	"\vtransaction\x18\v \x01(\tR\vtransaction\x12\x12\n" +
-	"\x04seen\x18\f \x01(\x04R\x04seen*T\n" +
+	"\x04seen\x18\f \x01(\x04R\x04seen\x12\x16\n" +
+	"\x06reason\x18\r \x01(\tR\x06reason\x12\x16\n" +
+	"\x06schema\x18\x0e \x01(\tR\x06schema\x12\x14\n" +
+	"\x05field\x18\x0f \x01(\tR\x05field*T\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17OUTCOME_NOTHING_CHANGED\x10\x01\x12\x13\n" +

@@ -21,6 +21,9 @@ class Error(Exception):
 
     Attributes:
         code: A stable name for the kind of error, such as `conflict`.
+        reason: Tells apart errors with the same code, such as `duplicate_value`. Empty for most errors.
+        schema: For `schema_violation` and `duplicate_value`: the name of the schema.
+        field: For the same reasons: the path of the field. Empty for the value as a whole.
         because: The causes, outermost first.
         hint: A command or action that may fix the problem.
         request_id: The ID under which the node logged the request. Empty if no node reported the error.
@@ -36,6 +39,9 @@ class Error(Exception):
         message: str,
         *,
         code: str = "",
+        reason: str = "",
+        schema: str = "",
+        field: str = "",
         because: Sequence[str] = (),
         hint: str = "",
         request_id: str = "",
@@ -44,6 +50,9 @@ class Error(Exception):
     ) -> None:
         super().__init__(message)
         self.code = code or self.code
+        self.reason = reason
+        self.schema = schema
+        self.field = field
         self.because = tuple(because)
         self.hint = hint
         self.request_id = request_id
@@ -170,6 +179,9 @@ class AttemptError(Exception):
         return _CLASSES.get(self.status, Error)(
             self.report.error,
             code=self.report.code,
+            reason=self.report.reason,
+            schema=self.report.schema,
+            field=self.report.field,
             because=self.report.because,
             hint=self.report.hint,
             request_id=self.report.request_id,

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use crate::problem::{Code, Problem};
 use crate::proto::{self, condition::Test, operation::Kind};
 use nodenomad_model::key::{KEY_MAX_BYTES, Key, KeyError, KeyRange, VALUE_MAX_BYTES};
+use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::{self, operation::Change};
 
 /// Converts the name of a user key.
@@ -59,6 +60,7 @@ pub fn operation(operation: &proto::Operation) -> Result<wire::Operation, Proble
         Kind::Get(_) => Change::Get(wire::Get {}),
         Kind::Put(put) if put.value.len() > VALUE_MAX_BYTES => {
             return Err(Problem::new(Code::TooLarge, "the value is too large")
+                .with_reason(Some(Reason::ValueTooLarge))
                 .because(format!("it has {} bytes, but the limit is {VALUE_MAX_BYTES}", put.value.len())));
         }
         Kind::Put(proto::PutOperation { value, ttl_ms }) => {

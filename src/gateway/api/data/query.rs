@@ -87,5 +87,5 @@ fn problem(error: QueryError) -> Problem {
         QueryError::Evaluation(_) => (Code::Overflow, "compute with CAST(x AS REAL)"),
         _ => return Problem::invalid(WHAT).because(error),
     };
-    Problem::new(code, WHAT).because(error).hint(hint)
+    Problem::new(code, WHAT).with_reason(error.reason()).because(error).hint(hint)
 }

@@ -18,6 +18,7 @@ use nodenomad_client::{BatchOperation, Cause, Error, ReadOptions};
 use nodenomad_gateway::RequiredPermission;
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
+use nodenomad_model::reason::Reason;
 use nodenomad_model::text;
 use nodenomad_model::wire::{Delete, Operation, Put, operation};
 use nodenomad_net::wire::FailureCode;
@@ -113,10 +114,8 @@ async fn check_line(call: &Call, line: &[u8]) -> Result<Option<(Key, Option<Byte
         Some(BatchOperation::Delete { key }) => (convert::key(&key)?, None),
     };
     if value.as_ref().is_some_and(|value| value.len() > VALUE_MAX_BYTES) {
-        return Err(Problem::new(
-            Code::TooLarge,
-            format!("a value can have at most {VALUE_MAX_BYTES} bytes"),
-        ));
+        let error = format!("a value can have at most {VALUE_MAX_BYTES} bytes");
+        return Err(Problem::new(Code::TooLarge, error).with_reason(Some(Reason::ValueTooLarge)));
     }
     if !call.caller().is_allowed(RequiredPermission::Key(Verb::Write, key.as_bytes())) {
         call.caller().deny("write keys");
@@ -161,7 +160,7 @@ impl UniqueValues {
                 schema.is_some_and(|it| call.caller().is_allowed_on_range(Verb::Write, &it.range()));
             for entry in entries {
                 if let Some(earlier) = lines.insert(entry, *line) {
-                    return Err(duplicate(*line, &format!("line {earlier}")));
+                    return Err(self.duplicate(*line, entry, &format!("line {earlier}")));
                 }
                 readable.extend(can_read.then(|| entry.clone()));
             }
@@ -175,16 +174,21 @@ impl UniqueValues {
                 holder.is_some_and(|it| !self.rows.contains_key(&Key::FIRST_USER.sibling(&it.value.value)))
             };
             if let Some(entry) = entries.iter().find(is_taken) {
-                return Err(duplicate(lines[entry], "another key"));
+                return Err(self.duplicate(lines[entry], entry, "another key"));
             }
         }
         Ok(())
     }
-}
 
-fn duplicate(line: usize, holder: &str) -> Problem {
-    let problem = Problem::invalid("cannot write this key")
-        .because(format!("schema violation: a field must be unique, but {holder} has the same value"))
-        .hint("correct the value; nomad schema ls lists the unique fields");
-    at_line(line, problem)
+    fn duplicate(&self, line: usize, entry: &Key, holder: &str) -> Problem {
+        let reason = self.schemas.index_of_entry(entry).map(|(stored, index)| Reason::DuplicateValue {
+            schema: stored.record.name.clone(),
+            field: index.field.clone(),
+        });
+        let problem = Problem::invalid("cannot write this key")
+            .with_reason(reason)
+            .because(format!("schema violation: a field must be unique, but {holder} has the same value"))
+            .hint("correct the value; nomad schema ls lists the unique fields");
+        at_line(line, problem)
+    }
 }

@@ -14,6 +14,7 @@ use nodenomad_model::access::{
 };
 use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::map::ShardMap;
+use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ACCESS_SINCE, RATE_LIMITS_SINCE};
@@ -94,7 +95,7 @@ impl Controller {
         caller: &AdminCaller,
     ) -> Result<AdminReply, AdminError> {
         let body = request.body.as_ref();
-        let response = match body.ok_or_else(|| AdminError::Invalid("an empty request".to_owned()))? {
+        let response = match body.ok_or_else(|| AdminError::Invalid(UNKNOWN_REQUEST.to_owned()))? {
             Body::List(_) => Ok(self.access_list()),
             Body::Why(why) => self.access_why(why, caller),
             Body::Enforce(enforce) => self.enforce(*enforce, caller).await,

@@ -8,6 +8,7 @@ use prost::Message;
 use crate::meta::metadata::MetaError;
 use nodenomad_model::id::{PlanId, ShardId};
 use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::token::redact;
 use nodenomad_model::version::OPERATION_HISTORY_SINCE;
@@ -76,7 +77,7 @@ impl Controller {
         request: AdminRequest,
         caller: &AdminCaller,
     ) -> Result<AdminReply, AdminError> {
-        let body = request.body.ok_or_else(|| AdminError::Invalid("an empty request".to_owned()))?;
+        let body = request.body.ok_or_else(|| AdminError::Invalid(UNKNOWN_REQUEST.to_owned()))?;
         let user = match (&request.on_behalf_of, &caller.peer) {
             (Some(gateway_caller), Peer::Node(_)) => gateway_caller.user.as_str(),
             (_, Peer::Client(name)) => name,

@@ -13,6 +13,7 @@ use crate::meta::metadata::MetadataBatch;
 use nodenomad_model::backup::{
     HOLD_MAX_MS, HOLDS_MAX, INTERVAL_MAX_MS, INTERVAL_MIN_MS, LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS,
 };
+use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{Listing, SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::range_of;
@@ -106,7 +107,7 @@ impl Controller {
         user: &str,
     ) -> Result<AdminReply, AdminError> {
         match &request.body {
-            None => return Err(AdminError::Invalid("an empty request".to_owned())),
+            None => return Err(AdminError::Invalid(UNKNOWN_REQUEST.to_owned())),
             Some(Body::Hold(hold)) => self.history_hold(hold).await?,
             Some(Body::Done(done)) => self.backup_done(done).await?,
             Some(Body::Schedule(schedule)) => self.backup_schedule(schedule).await?,

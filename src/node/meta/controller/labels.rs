@@ -11,6 +11,7 @@ use nodenomad_model::label;
 use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_model::membership::MembershipRefusal;
 use nodenomad_model::placement::{Problem, first_worsened};
+use nodenomad_model::reason;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::version::LABELS_SINCE;
 use nodenomad_model::wire::LabelsRecord;
@@ -35,7 +36,7 @@ impl Controller {
         let record = LabelsRecord { labels, ..map.labels_record(node).cloned().unwrap_or_default() };
         let outlook = self.placement_outlook(&cluster, &liveness, &with_labels(map, node, &record))?;
         if let Some(problem) = first_worsened(&outlook.before, &outlook.after).filter(|_| !request.force) {
-            return Err(AdminError::Forbidden(format!("after this change, {}", problem.text)));
+            return Err(AdminError::Forbidden(reason::fill(reason::LABEL_NEEDED, &[&problem.text])));
         }
         if !request.dry_run && record.labels != map.labels(node) {
             self.write_labels(map, node, &record).await?;

@@ -10,6 +10,7 @@ use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Evict, Storage};
 use nodenomad_model::fence::{FenceError, Fences};
+use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::FENCE_SINCE;
@@ -36,7 +37,7 @@ impl Controller {
             Some(schema_request::Body::Progress(done)) => {
                 self.schema_progress(done).await?.into_iter().collect()
             }
-            None => return Err(AdminError::Invalid("an empty request".to_owned())),
+            None => return Err(AdminError::Invalid(UNKNOWN_REQUEST.to_owned())),
         };
         // The fence is read after the schemas, so it is at least as new.
         let (fences, _) = self.metadata.fences()?;

@@ -11,6 +11,7 @@ use nodenomad_model::class::{Evict, Storage};
 use nodenomad_model::fence::{prefix_range, prefixes_overlap};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::materialized::VIEWS_MAX;
+use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{Listing, NAME_MAX_BYTES, SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
@@ -33,7 +34,7 @@ impl Controller {
             Some(Body::List(_)) => {
                 self.views()?.into_iter().filter(|view| self.is_visible(view, user)).collect()
             }
-            None => return Err(AdminError::Invalid("an empty request".to_owned())),
+            None => return Err(AdminError::Invalid(UNKNOWN_REQUEST.to_owned())),
         };
         Ok(AdminReply { views, ..AdminReply::default() })
     }

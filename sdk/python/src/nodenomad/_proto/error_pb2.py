@@ -24,15 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cnodenomad/_proto/error.proto\x12\x08nomad.v1\"\xea\x01\n\x05\x45rror\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0f\n\x07\x62\x65\x63\x61use\x18\x03 \x03(\t\x12\x0c\n\x04hint\x18\x04 \x01(\t\x12\"\n\x07outcome\x18\x05 \x01(\x0e\x32\x11.nomad.v1.Outcome\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x12\n\nconclusive\x18\x07 \x01(\x08\x12\x11\n\tretryable\x18\x08 \x01(\x08\x12\x16\n\x0eretry_after_ms\x18\t \x01(\x04\x12\x0b\n\x03key\x18\n \x01(\x0c\x12\x13\n\x0btransaction\x18\x0b \x01(\t\x12\x0c\n\x04seen\x18\x0c \x01(\x04*T\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n\x17OUTCOME_NOTHING_CHANGED\x10\x01\x12\x13\n\x0fOUTCOME_UNKNOWN\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cnodenomad/_proto/error.proto\x12\x08nomad.v1\"\x99\x02\n\x05\x45rror\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0f\n\x07\x62\x65\x63\x61use\x18\x03 \x03(\t\x12\x0c\n\x04hint\x18\x04 \x01(\t\x12\"\n\x07outcome\x18\x05 \x01(\x0e\x32\x11.nomad.v1.Outcome\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x12\n\nconclusive\x18\x07 \x01(\x08\x12\x11\n\tretryable\x18\x08 \x01(\x08\x12\x16\n\x0eretry_after_ms\x18\t \x01(\x04\x12\x0b\n\x03key\x18\n \x01(\x0c\x12\x13\n\x0btransaction\x18\x0b \x01(\t\x12\x0c\n\x04seen\x18\x0c \x01(\x04\x12\x0e\n\x06reason\x18\r \x01(\t\x12\x0e\n\x06schema\x18\x0e \x01(\t\x12\r\n\x05\x66ield\x18\x0f \x01(\t*T\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n\x17OUTCOME_NOTHING_CHANGED\x10\x01\x12\x13\n\x0fOUTCOME_UNKNOWN\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'nodenomad._proto.error_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_OUTCOME']._serialized_start=279
-  _globals['_OUTCOME']._serialized_end=363
+  _globals['_OUTCOME']._serialized_start=326
+  _globals['_OUTCOME']._serialized_end=410
   _globals['_ERROR']._serialized_start=43
-  _globals['_ERROR']._serialized_end=277
+  _globals['_ERROR']._serialized_end=324
 # @@protoc_insertion_point(module_scope)

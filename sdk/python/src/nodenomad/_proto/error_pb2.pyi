@@ -72,6 +72,9 @@ class Error(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     TRANSACTION_FIELD_NUMBER: builtins.int
     SEEN_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    SCHEMA_FIELD_NUMBER: builtins.int
+    FIELD_FIELD_NUMBER: builtins.int
     code: builtins.str
     """A stable name for the kind of error, such as `conflict`. docs/http.md lists all codes."""
     error: builtins.str
@@ -96,6 +99,12 @@ class Error(google.protobuf.message.Message):
     """For the unknown outcome of a transaction: its name, which `nomad txn outcome` accepts."""
     seen: builtins.int
     """The highest timestamp that the node has seen. See `WriteId.first_seen`."""
+    reason: builtins.str
+    """A stable name for the cause, such as `duplicate_value`, or empty. docs/errors.md lists all reasons."""
+    schema: builtins.str
+    """For `schema_violation` and `duplicate_value`: the name of the schema."""
+    field: builtins.str
+    """For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole."""
     @property
     def because(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The causes, outermost first."""
@@ -115,7 +124,10 @@ class Error(google.protobuf.message.Message):
         key: builtins.bytes = ...,
         transaction: builtins.str = ...,
         seen: builtins.int = ...,
+        reason: builtins.str = ...,
+        schema: builtins.str = ...,
+        field: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["because", b"because", "code", b"code", "conclusive", b"conclusive", "error", b"error", "hint", b"hint", "key", b"key", "outcome", b"outcome", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "seen", b"seen", "transaction", b"transaction"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["because", b"because", "code", b"code", "conclusive", b"conclusive", "error", b"error", "field", b"field", "hint", b"hint", "key", b"key", "outcome", b"outcome", "reason", b"reason", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "schema", b"schema", "seen", b"seen", "transaction", b"transaction"]) -> None: ...
 
 global___Error = Error

@@ -62,6 +62,12 @@ export interface Error {
   transaction: string;
   /** The highest timestamp that the node has seen. See `WriteId.first_seen`. */
   seen: bigint;
+  /** A stable name for the cause, such as `duplicate_value`, or empty. docs/errors.md lists all reasons. */
+  reason: string;
+  /** For `schema_violation` and `duplicate_value`: the name of the schema. */
+  schema: string;
+  /** For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole. */
+  field: string;
 }
 
 function createBaseError(): Error {
@@ -78,6 +84,9 @@ function createBaseError(): Error {
     key: Buffer.alloc(0),
     transaction: "",
     seen: 0n,
+    reason: "",
+    schema: "",
+    field: "",
   };
 }
 
@@ -124,6 +133,15 @@ export const Error: MessageFns<Error> = {
         throw new globalThis.Error("value provided for field message.seen of type uint64 too large");
       }
       writer.uint32(96).uint64(message.seen);
+    }
+    if (message.reason !== "") {
+      writer.uint32(106).string(message.reason);
+    }
+    if (message.schema !== "") {
+      writer.uint32(114).string(message.schema);
+    }
+    if (message.field !== "") {
+      writer.uint32(122).string(message.field);
     }
     return writer;
   },
@@ -237,6 +255,30 @@ export const Error: MessageFns<Error> = {
             message.seen = reader.uint64() as bigint;
             continue;
           }
+          case 13: {
+            if (tag !== 106) {
+              break;
+            }
+
+            message.reason = reader.string();
+            continue;
+          }
+          case 14: {
+            if (tag !== 114) {
+              break;
+            }
+
+            message.schema = reader.string();
+            continue;
+          }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.field = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -268,6 +310,9 @@ export const Error: MessageFns<Error> = {
     message.key = object.key ?? Buffer.alloc(0);
     message.transaction = object.transaction ?? "";
     message.seen = (object.seen !== undefined && object.seen !== null) ? BigInt(object.seen) : 0n;
+    message.reason = object.reason ?? "";
+    message.schema = object.schema ?? "";
+    message.field = object.field ?? "";
     return message;
   },
 };

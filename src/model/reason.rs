@@ -1,0 +1,390 @@
+//! Error reasons as values, and the messages that carry them.
+//!
+//! A node's failure has only a coarse code and a message, and released clients decide by the message whether to send a
+//! transaction, change the tier or slow down. These messages are therefore part of the protocol, and must never be
+//! reworded. Each is a template here, which both the sender ([`fill`]) and the receiver ([`recognize`]) use.
+//!
+//! A template must match the whole message, and every message starts with the product's own words. A key or a field
+//! name that quotes a template therefore cannot give an error another reason.
+//!
+//! ## Invariants and what guards each
+//!
+//! - The messages are those of release 0.3.0: guarded by `tests::messages_and_names_never_change`.
+//! - Text from users does not change a reason: guarded by `tests::quoted_messages_do_not_change_the_reason`.
+
+use std::fmt::Display;
+
+/// What caused an error, where the kind of the error does not tell. Later releases add reasons.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reason {
+    /// The value does not match the schema of its key.
+    SchemaViolation {
+        /// The name of the schema.
+        schema: String,
+        /// The path of the field as the message shows it, such as `tags[2]`. `None` for the value as a whole.
+        field: Option<String>,
+    },
+    /// Another key has the same value in a unique field.
+    DuplicateValue {
+        /// The name of the schema.
+        schema: String,
+        /// The path of the field as the message shows it.
+        field: String,
+    },
+    /// The schema has changed since the client read it. Read it again, then retry.
+    SchemaChanged,
+    /// The value exceeds the setting `value_max_bytes`, or the upper limit of that setting.
+    ValueTooLarge,
+    /// The prefix has reached the `max` of its class, which does not evict keys.
+    ClassFull,
+    /// The class of a prefix does not allow a restore, a migration or the deletion of a range.
+    ClassConflict,
+    /// The keys are in the memory tier, which does not support the operation.
+    MemoryTier,
+    /// A change of labels would leave a class without the nodes that it needs.
+    LabelNeeded,
+    /// A number overflowed during the evaluation of a query.
+    QueryOverflow,
+    /// An outbox has stored the write, and will commit it later. Do not repeat the write.
+    Accepted {
+        /// The number of nodes that store the write.
+        copies: u32,
+    },
+    /// The node could not have finished the request in time, or has too many waiting requests.
+    Overloaded,
+    /// The node runs a release that does not know the request.
+    OlderRelease,
+    /// The client's certificate was revoked, or was never registered.
+    CertificateRevoked,
+    /// The key has an index, so the write needs a transaction. The client library sends one by itself.
+    NeedsTransaction,
+    /// The write must be sent to the memory tier. The client library does so by itself.
+    NeedsMemoryWrite,
+}
+
+impl Reason {
+    /// Returns the stable name under which the command line, REST and gRPC report this reason.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Reason::SchemaViolation { .. } => "schema_violation",
+            Reason::DuplicateValue { .. } => "duplicate_value",
+            Reason::SchemaChanged => "schema_changed",
+            Reason::ValueTooLarge => "value_too_large",
+            Reason::ClassFull => "class_full",
+            Reason::ClassConflict => "class_conflict",
+            Reason::MemoryTier => "memory_tier",
+            Reason::LabelNeeded => "label_needed",
+            Reason::QueryOverflow => "query_overflow",
+            Reason::Accepted { .. } => "accepted",
+            Reason::Overloaded => "overloaded",
+            Reason::OlderRelease => "older_release",
+            Reason::CertificateRevoked => "certificate_revoked",
+            Reason::NeedsTransaction => "needs_transaction",
+            Reason::NeedsMemoryWrite => "needs_memory_write",
+        }
+    }
+
+    /// Returns the name of the schema that a write has violated.
+    pub fn schema(&self) -> Option<&str> {
+        match self {
+            Reason::SchemaViolation { schema, .. } | Reason::DuplicateValue { schema, .. } => Some(schema),
+            _ => None,
+        }
+    }
+
+    /// Returns the path of the field that violates a schema.
+    pub fn field(&self) -> Option<&str> {
+        match self {
+            Reason::SchemaViolation { field, .. } => field.as_deref(),
+            Reason::DuplicateValue { field, .. } => Some(field),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the members that a reason adds to an error in JSON.
+pub fn members(reason: &Reason) -> impl Iterator<Item = (&'static str, &str)> {
+    let all = [("reason", Some(reason.name())), ("schema", reason.schema()), ("field", reason.field())];
+    all.into_iter().filter_map(|(name, value)| Some((name, value?)))
+}
+
+/// The start of every message that [`violation`] builds.
+pub const VIOLATION: &str = "schema violation: ";
+/// The problem of a field in a [`violation`] that has the reason [`Reason::DuplicateValue`].
+pub const NOT_UNIQUE: &str = "must be unique, but another key has the same value";
+/// A writer relies on a guard that has changed.
+pub const STALE_CLAIM: &str = "the schema has changed since the client read it";
+/// Takes the size of the value and the limit.
+pub const VALUE_TOO_LARGE: &str = "the value has {} bytes, but the setting value_max_bytes allows at most {}";
+/// Takes the prefix, its size and the limit.
+pub const CLASS_FULL: &str = "the prefix `{}` holds {} bytes, and its class allows {}; delete keys, or raise `max` with nomad class set";
+/// Like [`CLASS_FULL`], in the memory tier.
+pub const MEMORY_FULL: &str = "the prefix has used up its memory, and its class has evict=no";
+/// Takes the prefix and the option of its class that prevents a bulk operation.
+pub const CLASS_FORBIDS: &str = "the prefix `{}` has {}; change its class first";
+/// Takes the prefix, its size after a restore, the limit and the consequence.
+pub const CLASS_TOO_SMALL: &str = "the prefix `{}` would hold {} bytes, but its class has max={}, so {}; raise max, \
+     or give the restored keys a class of their own with nomad class set";
+/// Takes a feature and the prefix. It has a reason only for the [`MEMORY_TIER_LACKS`].
+pub const MEMORY_TIER: &str = "{} are not supported under the prefix `{}`: its class has storage=memory; to allow \
+     this, set the class with storage=disk";
+/// The features that nodes and clients name in [`MEMORY_TIER`].
+pub const MEMORY_TIER_LACKS: [&str; 6] =
+    ["collections", "local reads", "queries", "snapshots", "transactions", "watches"];
+/// Takes the placement problem that a change of labels would cause.
+pub const LABEL_NEEDED: &str = "after this change, {}";
+/// The messages for a write that one node, and that two nodes, have stored in their outboxes.
+pub const ACCEPTED: [&str; 2] = [
+    "the write was accepted (1 copy) but is not committed yet; do not repeat it",
+    "the write was accepted (2 copies) but is not committed yet; do not repeat it",
+];
+/// Takes the limit of admission control that the request has met.
+pub const OVERLOADED: &str = "the node is overloaded: {}";
+/// Rejects an unknown kind of request. Protobuf drops the unknown field, so the request appears empty.
+pub const UNKNOWN_REQUEST: &str = "an empty request";
+/// Refuses a connection whose certificate is valid.
+pub const UNKNOWN_KEY: &str =
+    "this certificate was revoked, or its key was never registered with the cluster";
+/// Refuses a plain write of an indexed key.
+pub const NEEDS_TRANSACTION: &str =
+    "the key has an index, so this release of the client must write it in a transaction";
+/// Refuses a write to the log of a memory shard.
+pub const LOGGED_WRITE_REFUSED: &str =
+    "the key is in the memory tier, which this client cannot write to; upgrade the client";
+/// Takes the file, the ID of the key and the cause. It is a problem in a node's report, so it has no [`Reason`].
+pub const KEY_FILE_PROBLEM: &str =
+    "its key file would not unlock it at the next start: {} must provide key {}, but {}";
+/// Separates the error of an expression from the key of the row on which it occurred.
+const AT_KEY: &str = ", at the key ";
+
+const TEMPLATES: [(&str, Reason); 15] = [
+    (STALE_CLAIM, Reason::SchemaChanged),
+    (VALUE_TOO_LARGE, Reason::ValueTooLarge),
+    (CLASS_FULL, Reason::ClassFull),
+    (MEMORY_FULL, Reason::ClassFull),
+    (CLASS_FORBIDS, Reason::ClassConflict),
+    (CLASS_TOO_SMALL, Reason::ClassConflict),
+    (LABEL_NEEDED, Reason::LabelNeeded),
+    ("numeric overflow in {}, at the key {}", Reason::QueryOverflow),
+    (ACCEPTED[0], Reason::Accepted { copies: 1 }),
+    (ACCEPTED[1], Reason::Accepted { copies: 2 }),
+    (OVERLOADED, Reason::Overloaded),
+    (UNKNOWN_REQUEST, Reason::OlderRelease),
+    (UNKNOWN_KEY, Reason::CertificateRevoked),
+    (NEEDS_TRANSACTION, Reason::NeedsTransaction),
+    (LOGGED_WRITE_REFUSED, Reason::NeedsMemoryWrite),
+];
+
+/// Builds a message by replacing each `{}` of a template with the next argument.
+pub fn fill(template: &str, arguments: &[&dyn Display]) -> String {
+    debug_assert_eq!(template.matches("{}").count(), arguments.len(), "{template}");
+    let arguments = arguments.iter().map(ToString::to_string).chain([String::new()]);
+    template.split("{}").zip(arguments).map(|(text, argument)| format!("{text}{argument}")).collect()
+}
+
+/// Whether [`fill`] can build `message` from `template`.
+pub fn fits(template: &str, message: &str) -> bool {
+    let Some((leading, last)) = template.rsplit_once("{}") else { return template == message };
+    let mut parts = leading.split("{}");
+    let rest = parts.next().and_then(|first| message.strip_prefix(first)?.strip_suffix(last));
+    rest.and_then(|rest| parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))).is_some()
+}
+
+/// Returns the reason that a message carries.
+pub fn recognize(message: &str) -> Option<Reason> {
+    if let Some(rule) = violated_rule(message) {
+        return parse_violation(rule);
+    }
+    // This template starts with an argument, which would match any other message that ends with a user's text.
+    if MEMORY_TIER_LACKS.iter().any(|feature| message.starts_with(feature)) && fits(MEMORY_TIER, message) {
+        return Some(Reason::MemoryTier);
+    }
+    TEMPLATES.into_iter().find(|(template, _)| fits(template, message)).map(|(_, reason)| reason)
+}
+
+/// Builds the message that refuses a write because of a schema. `field` is empty for the value as a whole.
+pub fn violation(schema: &str, key: &[u8], field: &str, problem: &str) -> String {
+    // Backticks delimit the field, so those in a user's names are escaped.
+    let escape = |text: &str| text.replace('`', "\\x60");
+    let subject =
+        if field.is_empty() { "the value".to_owned() } else { format!("the field `{}`", escape(field)) };
+    let key = escape(&key.escape_ascii().to_string());
+    format!("{VIOLATION}{subject} {problem} (key {key}, schema {schema})")
+}
+
+/// If `message` is a [`violation`], returns its description of the rule.
+pub fn violated_rule(message: &str) -> Option<&str> {
+    message.strip_prefix(VIOLATION)
+}
+
+fn parse_violation(rule: &str) -> Option<Reason> {
+    // The name of a schema has no spaces, so a key cannot imitate it.
+    let (rule, schema) = rule.strip_suffix(')')?.rsplit_once(", schema ")?;
+    let schema = schema.to_owned();
+    let Some((field, problem)) = rule.strip_prefix("the field `").and_then(|rest| rest.split_once("` "))
+    else {
+        return Some(Reason::SchemaViolation { schema, field: None });
+    };
+    let field = field.to_owned();
+    // Release 0.3.0 does not escape backticks, so with another one, `problem` could be a part of the field's name.
+    Some(match problem.starts_with(NOT_UNIQUE) && !problem.contains('`') {
+        true => Reason::DuplicateValue { schema, field },
+        false => Reason::SchemaViolation { schema, field: Some(field) },
+    })
+}
+
+/// Builds the message for an expression that failed on the row `key`.
+pub fn at_key(error: &dyn Display, key: &[u8]) -> String {
+    format!("{error}{AT_KEY}{}", key.escape_ascii())
+}
+
+/// If `text` ends with a message from [`at_key`], returns the part before the key.
+pub fn without_key(text: &str) -> Option<&str> {
+    text.split_once(AT_KEY).map(|(error, _)| error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Messages as built here, each with the text of release 0.3.0 and the name of its reason.
+    fn snapshot() -> Vec<(String, &'static str, &'static str)> {
+        vec![
+            (
+                violation("users", b"/u/\xff", "tags[2]", "is required"),
+                "schema violation: the field `tags[2]` is required (key /u/\\xff, schema users)",
+                "schema_violation",
+            ),
+            (
+                violation("users", b"/u/1", "", "is not valid JSON"),
+                "schema violation: the value is not valid JSON (key /u/1, schema users)",
+                "schema_violation",
+            ),
+            (
+                violation("users", b"/u/1", "email", NOT_UNIQUE),
+                "schema violation: the field `email` must be unique, but another key has the same value (key /u/1, \
+                 schema users)",
+                "duplicate_value",
+            ),
+            (STALE_CLAIM.into(), "the schema has changed since the client read it", "schema_changed"),
+            (
+                fill(VALUE_TOO_LARGE, &[&9, &8]),
+                "the value has 9 bytes, but the setting value_max_bytes allows at most 8",
+                "value_too_large",
+            ),
+            (
+                fill(CLASS_FULL, &[&"/q/", &9, &8]),
+                "the prefix `/q/` holds 9 bytes, and its class allows 8; delete keys, or raise `max` with nomad \
+                 class set",
+                "class_full",
+            ),
+            (
+                MEMORY_FULL.into(),
+                "the prefix has used up its memory, and its class has evict=no",
+                "class_full",
+            ),
+            (
+                fill(CLASS_FORBIDS, &[&"/q/", &"storage=memory"]),
+                "the prefix `/q/` has storage=memory; change its class first",
+                "class_conflict",
+            ),
+            (
+                fill(CLASS_TOO_SMALL, &[&"/q/", &9, &8, &"keys would be evicted"]),
+                "the prefix `/q/` would hold 9 bytes, but its class has max=8, so keys would be evicted; raise max, \
+                 or give the restored keys a class of their own with nomad class set",
+                "class_conflict",
+            ),
+            (
+                fill(MEMORY_TIER, &[&"transactions and snapshot reads", &"/c/"]),
+                "transactions and snapshot reads are not supported under the prefix `/c/`: its class has \
+                 storage=memory; to allow this, set the class with storage=disk",
+                "memory_tier",
+            ),
+            (fill(LABEL_NEEDED, &[&"the class"]), "after this change, the class", "label_needed"),
+            (at_key(&"numeric overflow in +", b"k"), "numeric overflow in +, at the key k", "query_overflow"),
+            (
+                ACCEPTED[0].into(),
+                "the write was accepted (1 copy) but is not committed yet; do not repeat it",
+                "accepted",
+            ),
+            (
+                ACCEPTED[1].into(),
+                "the write was accepted (2 copies) but is not committed yet; do not repeat it",
+                "accepted",
+            ),
+            (fill(OVERLOADED, &[&"why"]), "the node is overloaded: why", "overloaded"),
+            (UNKNOWN_REQUEST.into(), "an empty request", "older_release"),
+            (
+                UNKNOWN_KEY.into(),
+                "this certificate was revoked, or its key was never registered with the cluster",
+                "certificate_revoked",
+            ),
+            (
+                NEEDS_TRANSACTION.into(),
+                "the key has an index, so this release of the client must write it in a transaction",
+                "needs_transaction",
+            ),
+            (
+                LOGGED_WRITE_REFUSED.into(),
+                "the key is in the memory tier, which this client cannot write to; upgrade the client",
+                "needs_memory_write",
+            ),
+        ]
+    }
+
+    fn name_of(message: &str) -> Option<&'static str> {
+        recognize(message).map(|reason| reason.name())
+    }
+
+    #[test]
+    fn messages_and_names_never_change() {
+        let snapshot = snapshot();
+        for (built, released, name) in &snapshot {
+            assert_eq!((built.as_str(), name_of(released)), (*released, Some(*name)));
+        }
+        for (template, _) in TEMPLATES {
+            assert!(
+                snapshot.iter().any(|(built, ..)| fits(template, built)),
+                "add to the snapshot: {template}"
+            );
+        }
+        assert_eq!(
+            fill(KEY_FILE_PROBLEM, &[&"/k", &"c0", &"it is empty"]),
+            "its key file would not unlock it at the next start: /k must provide key c0, but it is empty"
+        );
+    }
+
+    #[test]
+    fn the_manual_lists_every_reason() {
+        let page = include_str!("../../docs/errors.md");
+        for (.., name) in snapshot() {
+            assert!(page.contains(&format!("\n| `{name}` |")), "add {name} to docs/errors.md");
+        }
+    }
+
+    #[test]
+    fn quoted_messages_do_not_change_the_reason() {
+        let violated =
+            |field: &str| Reason::SchemaViolation { schema: "s".into(), field: Some(field.into()) };
+        let imitations = [format!("a` {NOT_UNIQUE} (key "), "k, schema other)".to_owned(), "{}".to_owned()];
+        for text in snapshot().into_iter().map(|(built, ..)| built).chain(imitations) {
+            let key = text.as_bytes();
+            let escaped = text.replace('`', "\\x60");
+            assert_eq!(recognize(&violation("s", key, &text, "is required")), Some(violated(&escaped)));
+            assert_eq!(recognize(&violation("s", key, "a", &format!("is {text}"))), Some(violated("a")));
+            let duplicate = Reason::DuplicateValue { schema: "s".into(), field: escaped };
+            assert_eq!(recognize(&violation("s", key, &text, NOT_UNIQUE)), Some(duplicate));
+            assert_eq!(name_of(&at_key(&"numeric overflow in +", key)), Some("query_overflow"));
+            assert_eq!(name_of(&fill(CLASS_FULL, &[&text, &9, &8])), Some("class_full"));
+            assert_eq!(name_of(&fill(MEMORY_TIER, &[&"watches", &text])), Some("memory_tier"));
+            assert_eq!(name_of(&format!("there is no setting {text}")), None);
+            assert_eq!(name_of(&format!("the prefix `{text}` holds a graph")), None);
+            let too_large = at_key(&"a text is too large to evaluate", key);
+            assert_eq!(name_of(&too_large), None);
+            assert_eq!(without_key(&too_large), Some("a text is too large to evaluate"));
+        }
+        let unescaped = format!("{VIOLATION}the field `a` {NOT_UNIQUE} (key ` is required (key k, schema s)");
+        assert_eq!(name_of(&unescaped), Some("schema_violation"));
+    }
+}

@@ -8,7 +8,6 @@
 
 mod writer;
 mod record;
-pub(crate) mod cells;
 mod table;
 mod input;
 
@@ -35,8 +34,6 @@ use nodenomad_client::{BatchOperation, Cause, Client, Error};
 use nodenomad_model::time::Timestamp;
 use nodenomad_view::batch::change::Change;
 
-pub use cells::CELLS_MAX;
-pub use input::TITLE_LINES_MAX;
 use input::{Input, TableOptions};
 pub(crate) use record::parse;
 use writer::{BatchWriter, GroupResult};

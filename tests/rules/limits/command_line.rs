@@ -2,8 +2,7 @@
 
 use nodenomad::client::{TRIES_MAX, TRIES_WITHIN};
 use nodenomad::cmd::cluster::context_file;
-use nodenomad::cmd::input::{lines, secret_input, unlock_keys};
-use nodenomad::cmd::kv::batch;
+use nodenomad::cmd::input::{cells, detect, lines, secret_input, unlock_keys};
 use nodenomad::cmd::{backup, bench, console, private_file, txn, up};
 use nodenomad::model::script;
 
@@ -14,7 +13,7 @@ pub fn rows() -> Vec<Row> {
     vec![
         (
             "lines above the header of a CSV file; cells per row",
-            format!("{}; {}", batch::TITLE_LINES_MAX, batch::CELLS_MAX),
+            format!("{}; {}", detect::TITLE_LINES_MAX, cells::CELLS_MAX),
             "rejected",
             AMBIGUOUS,
         ),

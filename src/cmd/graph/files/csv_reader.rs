@@ -12,16 +12,14 @@ use tokio::io::AsyncBufRead;
 
 use super::property::{PropertyType, infer};
 use super::spreadsheet::{is_total_caption, unguard};
-use crate::input::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
-use crate::kv::batch::cells::{Cell, Dialect, Splitter};
+use crate::input::cells::{Cell, Dialect};
+use crate::input::detect::splits;
+use crate::input::lines::{Lines, SAVE_AS_UTF8};
+use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
 use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
 use nodenomad_model::text;
-use nodenomad_tui::escape;
-
-pub const DELIMITERS: [u8; 4] = *b"\t,;|";
-const HINT: &str =
-    "correct the row; put a cell in double quotes if it contains the delimiter, a quote or a line break";
+use nodenomad_view::escape;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
@@ -51,11 +49,8 @@ pub struct Header {
 }
 
 pub struct CsvReader<R> {
-    pub lines: Lines<R>,
-    /// The line on which the latest row starts.
-    pub line: u64,
+    pub rows: Rows<R>,
     header: Header,
-    splitter: Splitter,
     /// The columns that have had a warning.
     warned: BTreeSet<usize>,
     /// For each column without a type, whether its first value was a number.
@@ -112,10 +107,7 @@ fn property_column(name: &str) -> Column {
 impl Header {
     /// Returns the header if the line names the columns of vertices or edges.
     pub fn parse(line: &[u8], delimiters: &[u8]) -> Option<Header> {
-        let headers = delimiters.iter().filter_map(|&delimiter| {
-            let is_padded = line.split(|byte| *byte == delimiter).nth(1).is_some_and(|s| s.starts_with(b" "));
-            let dialect = Dialect { delimiter, has_quotes: true, is_padded };
-            let cells = Splitter::new(dialect).push(line, b"\n").ok()??;
+        let headers = splits(line, delimiters, true).filter_map(|(dialect, cells)| {
             let columns = {
                 let texts = cells.iter().map(text_of).collect::<Option<Vec<_>>>()?;
                 columns(&texts.iter().map(|text| &**text).collect::<Vec<&str>>())?
@@ -162,8 +154,8 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
     /// Creates a reader. `lines` must be positioned after the header.
     pub fn new(lines: Lines<R>, header: Header) -> Result<CsvReader<R>, Failure> {
         header.check_unique()?;
-        let (line, splitter) = (lines.number(), Splitter::new(header.dialect));
-        Ok(CsvReader { lines, line, header, splitter, warned: BTreeSet::new(), is_numeric: BTreeMap::new() })
+        let rows = Rows::new(lines, header.dialect);
+        Ok(CsvReader { rows, header, warned: BTreeSet::new(), is_numeric: BTreeMap::new() })
     }
 
     pub async fn next(
@@ -171,34 +163,14 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         defaults: &RecordDefaults,
         warn: &dyn Fn(&str),
     ) -> Result<Option<Element>, Failure> {
-        while let Some(cells) = self.row().await? {
+        while let Some(cells) = self.rows.next(|_, cause| invalid(cause)).await? {
             if cells == self.header.cells {
-                warn(&format!("line {} repeats the header and is skipped", self.line));
+                warn(&format!("line {} repeats the header and is skipped", self.rows.line()));
             } else if !cells.iter().all(|cell| cell.is_blank() || (cells.len() == 1 && cell.text == b"```")) {
                 return self.element(&cells, defaults, warn).map(Some);
             }
         }
         Ok(None)
-    }
-
-    async fn row(&mut self) -> Result<Option<Vec<Cell>>, Failure> {
-        let Some(mut line) = self.lines.next().await? else { return Ok(None) };
-        self.line = self.lines.number();
-        // Concatenated files have a byte order mark before each header.
-        if line.starts_with(b"\xef\xbb\xbf") {
-            line.drain(..text::BOM.len_utf8());
-        }
-        let mut bytes = 0;
-        loop {
-            bytes += line.len() + self.lines.ending().len();
-            if let Some(cells) = self.splitter.push(&line, self.lines.ending()).map_err(invalid)? {
-                return Ok(Some(cells));
-            }
-            match self.lines.next().await? {
-                Some(next) if bytes + next.len() <= LINE_MAX_BYTES => line = next,
-                _ => return Err(invalid("a quote opens in this row and is not closed")),
-            }
-        }
     }
 
     fn element(
@@ -225,7 +197,7 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
             let text: &str = &text;
             let mut warn_once = |message: String| {
                 if self.warned.insert(index) {
-                    warn(&format!("line {}: {message}", self.line));
+                    warn(&format!("line {}: {message}", self.rows.line()));
                 }
             };
             match column {
@@ -305,5 +277,5 @@ fn assemble(
 }
 
 fn invalid(reason: impl Into<String>) -> Failure {
-    Failure::usage("invalid row").because(reason).hint(HINT)
+    Failure::usage("invalid row").because(reason).hint(ROW_HINT)
 }

@@ -1,20 +1,15 @@
-//! Detects the format of an import from its content, and reads its vertices and edges.
-//!
-//! The first line that is not blank or a comment may begin JSON or XML. Otherwise the input is a table, and the lines
-//! above its header are a title.
+//! Reads the vertices and edges of an import in JSON, GraphML or a table.
 
 use tokio::io::AsyncBufRead;
 
-use super::csv_reader::{CsvReader, DELIMITERS, Header};
+use super::csv_reader::{CsvReader, Header};
 use super::graphml_reader::GraphmlReader;
+use crate::input::detect::{Format, Formats, begins_json, detect};
 use crate::input::json_values::JsonValues;
-use crate::input::lines::{Lines, is_annotation};
+use crate::input::lines::Lines;
 use crate::output::failure::Failure;
 use nodenomad_graph::{Element, RecordDefaults};
-use nodenomad_tui::escape;
 
-/// The most lines of text above the header of a table.
-const TITLE_LINES_MAX: usize = 50;
 const JSON_HINT: &str =
     r#"write a vertex as {"id":"a","name":"Alice"} and an edge as {"from":"a","type":"knows","to":"b"}"#;
 
@@ -27,45 +22,12 @@ pub enum Reader<R> {
 impl<R: AsyncBufRead + Unpin> Reader<R> {
     /// Reads up to the first record.
     pub async fn open(source: R, warn: &dyn Fn(&str)) -> Result<Reader<R>, Failure> {
-        let (mut lines, mut delimiters, mut title) = (Lines::new(source), DELIMITERS.to_vec(), None);
-        let mut title_lines = 0;
-        while title_lines <= TITLE_LINES_MAX
-            && let Some(line) = lines.next().await?
-        {
-            match line.trim_ascii() {
-                // Excel reads and writes this line.
-                _ if line.len() == 5 && line[..4].eq_ignore_ascii_case(b"sep=") => delimiters = vec![line[4]],
-                blank if blank.iter().all(|byte| DELIMITERS.contains(byte) || b"\" ".contains(byte)) => {}
-                [b'<', ..] if title.is_none() => {
-                    lines.put_back(line);
-                    return Ok(Reader::Graphml(Box::new(GraphmlReader::new(lines))));
-                }
-                start if title.is_none() && begins_json(start) => {
-                    lines.put_back(line);
-                    break;
-                }
-                _ => match Header::parse(&line, &delimiters) {
-                    Some(header) => {
-                        if title.is_some() {
-                            warn(&format!(
-                                "the header is in line {}; the text above it is skipped",
-                                lines.number()
-                            ));
-                        }
-                        return Ok(Reader::Csv(Box::new(CsvReader::new(lines, header)?)));
-                    }
-                    None if is_annotation(&line) => {}
-                    None => {
-                        title.get_or_insert(line);
-                        title_lines += 1;
-                    }
-                },
-            }
-        }
-        match title {
-            Some(line) => Err(unknown_format(&line)),
-            None => Ok(Reader::Json(Box::new(JsonValues::new(lines)))),
-        }
+        let mut lines = Lines::new(source);
+        Ok(match detect(&mut lines, &GraphFormats, None, warn).await? {
+            Format::Document(Document::Json) => Reader::Json(Box::new(JsonValues::new(lines))),
+            Format::Document(Document::Graphml) => Reader::Graphml(Box::new(GraphmlReader::new(lines))),
+            Format::Table(header) => Reader::Csv(Box::new(CsvReader::new(lines, header)?)),
+        })
     }
 
     pub async fn next(
@@ -89,7 +51,7 @@ impl<R: AsyncBufRead + Unpin> Reader<R> {
     pub fn line(&self) -> u64 {
         match self {
             Reader::Json(values) => values.position().line,
-            Reader::Csv(table) => table.line,
+            Reader::Csv(table) => table.rows.line(),
             Reader::Graphml(document) => document.lines.number(),
         }
     }
@@ -98,31 +60,41 @@ impl<R: AsyncBufRead + Unpin> Reader<R> {
     pub fn bytes(&self) -> u64 {
         match self {
             Reader::Json(values) => values.bytes(),
-            Reader::Csv(table) => table.lines.bytes(),
+            Reader::Csv(table) => table.rows.bytes(),
             Reader::Graphml(document) => document.lines.bytes(),
         }
     }
 }
 
-/// A `[` alone is not enough, because a title may be in brackets.
-fn begins_json(line: &[u8]) -> bool {
-    match line {
-        [b'[', rest @ ..] => matches!(rest.trim_ascii_start(), [] | [b'{' | b']', ..]),
-        _ => line.starts_with(b"{"),
-    }
+struct GraphFormats;
+
+#[derive(Default)]
+enum Document {
+    #[default]
+    Json,
+    Graphml,
 }
 
-fn unknown_format(line: &[u8]) -> Failure {
-    let failure = Failure::usage("the input is not JSON, GraphML or a table with a header");
-    match line {
-        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
-            failure.because("it is a spreadsheet or a ZIP archive").hint("save the sheet as CSV UTF-8")
+impl Formats for GraphFormats {
+    type Document = Document;
+    type Layout = Header;
+    const COMMAND: &'static str = "nomad graph import -";
+    const COLUMNS: &'static str = "the columns of vertices or edges";
+
+    fn document(&self, line: &[u8]) -> Option<Document> {
+        if line.starts_with(b"<") {
+            Some(Document::Graphml)
+        } else {
+            begins_json(line).then_some(Document::Json)
         }
-        [0x1f, 0x8b, ..] => {
-            failure.because("it is compressed with gzip").hint("gzip -dc FILE | nomad graph import -")
-        }
-        _ => failure
-            .because(format!("it begins with `{}`", escape::short(line, 60)))
-            .hint("add a header with the column `id` for vertices, or `from` and `to` for edges"),
+    }
+
+    fn header(&self, line: &[u8], delimiters: &[u8]) -> Option<Header> {
+        Header::parse(line, delimiters)
+    }
+
+    fn unknown(&self) -> Failure {
+        Failure::usage("the input is not JSON, GraphML or a table with a header")
+            .hint("add a header with the column `id` for vertices, or `from` and `to` for edges")
     }
 }

@@ -3,7 +3,7 @@ use serde_json::json;
 use super::property::PropertyTypes;
 use super::reader::Reader;
 use super::writer::{FileFormat, Writer};
-use crate::kv::batch::cells::{Dialect, Splitter};
+use crate::input::cells::{Dialect, Splitter};
 use nodenomad_graph::{Edge, Element, RecordDefaults, Vertex};
 
 const FORMULAS: [&str; 12] = [
@@ -110,6 +110,7 @@ async fn tables_are_read_as_spreadsheets_save_them() {
     let utf16 = format!("\u{feff}{}", plain.replace(',', "\t").replace('\n', "\r\n"));
     for input in [
         plain.as_bytes().to_vec(),
+        format!("# export\n[\"People\"]\n<none>\n{plain}").into(),
         utf16.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         "\u{feff}sep=;\r\nPeople;;\r\n;;\r\nID;name;age;zip;active;\r\n1;Zoë;30;01234;TRUE;\r\n;;;;;\r\n"
             .into(),
@@ -145,6 +146,7 @@ async fn graphml_of_other_programs_is_read() {
 async fn malformed_files_are_rejected_with_the_cause() {
     for (input, cause) in [
         ("a,b\n1,2\n", "not JSON, GraphML or a table"),
+        ("\nPK\x03\x04", "line 2: the input is not JSON"),
         ("id,name\n1,Smith, John\n", "the table has 2 columns"),
         ("id,name\nTotal\n", "the table has 2 columns"),
         ("id,name,age,score\n1,Ann,30,1.5\nTotal,,30,1.5\n", "only `Total` and numbers"),

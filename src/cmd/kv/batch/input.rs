@@ -1,24 +1,20 @@
-//! Format detection for batches: JSON or a table, decided by the content, so that pipes work like files.
+//! The input formats of a batch: JSON, or a table whose header names a key and a value column.
 //!
-//! The first line that is not blank or a comment may begin JSON. Otherwise the input is a table, whose header is the
-//! first line that names a key and a value column; lines above the header are a title. A table without a header needs
-//! `--columns`, unless its first row is unmistakably data: two cells, of which the first begins with `/`.
+//! A table without a header needs `--columns`, unless its first row is unmistakably data: two cells, of which the first
+//! begins with `/`.
 
 use tokio::io::AsyncBufRead;
 
-use super::cells::{Cell, Dialect, Splitter};
 use super::record;
 use super::table::{Layout, Table, has_required_columns};
 use super::writer::at_position;
+use crate::input::cells::{Cell, Dialect};
+use crate::input::detect::{self, Format, Formats, begins_json};
 use crate::input::json_values::{JsonValues, ValuePosition};
 use crate::input::lines::{Lines, is_annotation};
 use crate::output::failure::Failure;
-use nodenomad_tui::escape;
 use nodenomad_view::batch::change::{Change, FIELD_LIST, Field};
-
-/// The most lines of text above the header of a table.
-pub const TITLE_LINES_MAX: usize = 50;
-const DELIMITERS: [u8; 4] = *b"\t,;|";
+use nodenomad_view::escape;
 
 /// How to read a table that does not describe itself.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -75,50 +71,17 @@ pub enum Input<R> {
 impl<R: AsyncBufRead + Unpin> Input<R> {
     /// Reads up to the first record.
     pub async fn open(source: R, options: &TableOptions, warn: &dyn Fn(&str)) -> Result<Input<R>, Failure> {
-        let (mut lines, mut options) = (Lines::new(source), options.clone());
+        let mut lines = Lines::new(source);
         while lines.number() < options.skip && lines.next().await?.is_some() {}
-        let (mut unrecognized, mut title_lines, mut has_comments) = (None, 0, false);
-        while title_lines <= TITLE_LINES_MAX
-            && let Some(line) = lines.next().await?
-        {
-            let (number, trimmed) = (lines.number(), line.trim_ascii());
-            if let [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', delimiter] = line.as_slice() {
-                // Excel reads and writes this line.
-                options.delimiter.get_or_insert(*delimiter);
-                continue;
-            }
-            if trimmed.iter().all(|byte| DELIMITERS.contains(byte) || b"\" ".contains(byte)) {
-                continue;
-            }
-            if unrecognized.is_none() && options.columns.is_none() && begins_json(trimmed) {
-                lines.put_back(line);
-                break;
-            }
-            if let Some(layout) = options.header(&line) {
-                if title_lines > 0 {
-                    warn(&format!("the header is in line {number}; the text above it is skipped"));
+        match detect::detect(&mut lines, options, options.delimiter, warn).await? {
+            Format::Document(()) => Ok(Input::Json(Box::new(JsonValues::new(lines)))),
+            Format::Table(layout) => {
+                if !layout.header.is_empty() {
+                    check_header(&layout, options.columns.is_none(), warn)?;
                 }
-                check_header(&layout, options.columns.is_none(), warn)?;
-                return Ok(Input::Table(Box::new(Table::new(lines, layout))));
+                Ok(Input::Table(Box::new(Table::new(lines, layout))))
             }
-            // With `--columns`, `#` may begin a key.
-            if is_annotation(&line) && (options.columns.is_none() || trimmed.starts_with(b"```")) {
-                has_comments = true;
-                continue;
-            }
-            if unrecognized.is_none()
-                && let Some(layout) = options.headerless(&line).map_err(|failure| at_line(number, failure))?
-            {
-                if has_comments {
-                    warn(&format!("the data begins in line {number}; the comments above it are skipped"));
-                }
-                lines.put_back(line);
-                return Ok(Input::Table(Box::new(Table::new(lines, layout))));
-            }
-            unrecognized.get_or_insert_with(|| at_line(number, unknown_format(&line)));
-            title_lines += 1;
         }
-        unrecognized.map_or_else(|| Ok(Input::Json(Box::new(JsonValues::new(lines)))), Err)
     }
 
     /// Returns the next change and its position in the input, or `None` at the end.
@@ -146,22 +109,21 @@ impl<R: AsyncBufRead + Unpin> Input<R> {
     }
 }
 
-impl TableOptions {
-    /// Returns the possible ways to split a first row into several cells. A row that continues on the next
-    /// line has no cells yet.
-    fn splits(&self, line: &[u8]) -> Vec<(Dialect, Vec<Cell>)> {
-        let delimiters = self.delimiter.as_ref().map_or(&DELIMITERS[..], std::slice::from_ref);
-        let split = |&delimiter: &u8| {
-            let is_padded = line.split(|byte| *byte == delimiter).nth(1)?.starts_with(b" ") && !self.literal;
-            let dialect = Dialect { delimiter, has_quotes: !self.literal, is_padded };
-            let cells = Splitter::new(dialect).push(line, b"\n").ok()?.unwrap_or_default();
-            (cells.len() != 1).then_some((dialect, cells))
-        };
-        delimiters.iter().filter_map(split).collect()
+impl Formats for TableOptions {
+    type Document = ();
+    type Layout = Layout;
+    const COMMAND: &'static str = "nomad kv batch";
+    const COLUMNS: &'static str = "a `key` and a `value` column";
+
+    fn document(&self, line: &[u8]) -> Option<()> {
+        // An array of other values is rejected, and the JSON reader explains best why.
+        let is_array =
+            matches!(line.strip_prefix(b"[").map(<[u8]>::trim_ascii_start), Some([b'[' | b'"', ..]));
+        (self.columns.is_none() && (begins_json(line) || is_array)).then_some(())
     }
 
-    fn header(&self, line: &[u8]) -> Option<Layout> {
-        self.splits(line).into_iter().find_map(|(dialect, header)| {
+    fn header(&self, line: &[u8], delimiters: &[u8]) -> Option<Layout> {
+        splits(line, delimiters, !self.literal).into_iter().find_map(|(dialect, header)| {
             let named = header.iter().rposition(|cell| !cell.is_blank())? + 1;
             let field = |cell: &Cell| Field::named(&String::from_utf8_lossy(&cell.text));
             let columns: Vec<_> = header[..named].iter().map(field).collect();
@@ -174,14 +136,11 @@ impl TableOptions {
         })
     }
 
-    /// The layout of a table whose first row is this line, if the line is known to be data.
-    fn headerless(&self, line: &[u8]) -> Result<Option<Layout>, Failure> {
-        let has_tabs = self.delimiter.map_or(line.contains(&b'\t'), |delimiter| delimiter == b'\t');
+    fn first_row(&self, line: &[u8], delimiters: &[u8]) -> Result<Option<Layout>, Failure> {
+        let has_tabs = delimiters == b"\t" || (delimiters.contains(&b'\t') && line.contains(&b'\t'));
         let has_ambiguous_quotes = has_tabs && self.columns.is_none() && !self.literal;
-        let delimiter = if has_tabs { Some(b'\t') } else { self.delimiter };
-        let options =
-            TableOptions { delimiter, literal: self.literal || has_ambiguous_quotes, ..self.clone() };
-        let mut splits = options.splits(line);
+        let delimiters = if has_tabs { &b"\t"[..] } else { delimiters };
+        let mut splits = splits(line, delimiters, !self.literal && !has_ambiguous_quotes);
         let columns = match &self.columns {
             Some(Columns(columns)) => columns.clone(),
             None if line.starts_with(b"/") || line.starts_with(b"\"/") => {
@@ -203,15 +162,23 @@ impl TableOptions {
                 .hint("--delimiter CHAR, or --skip N if the data begins later")),
         }
     }
+
+    fn is_comment(&self, line: &[u8]) -> bool {
+        // With `--columns`, `#` may begin a key.
+        is_annotation(line) && (self.columns.is_none() || line.trim_ascii().starts_with(b"```"))
+    }
+
+    fn unknown(&self) -> Failure {
+        Failure::usage("the input is neither JSON nor a table with a header").hint(
+            "add the header key,value; or pass --columns key,value, with --skip 1 if the header has other names",
+        )
+    }
 }
 
-/// Returns true if the line starts a JSON document. A `[` alone is not enough, because a title may be in
-/// brackets.
-fn begins_json(line: &[u8]) -> bool {
-    match line {
-        [b'[', rest @ ..] => matches!(rest.trim_ascii_start(), [] | [b'{' | b'[' | b']' | b'"', ..]),
-        _ => line.starts_with(b"{"),
-    }
+/// Returns the possible ways to split a first row into several cells.
+fn splits(line: &[u8], delimiters: &[u8], has_quotes: bool) -> Vec<(Dialect, Vec<Cell>)> {
+    let splits = detect::splits(line, delimiters, has_quotes);
+    splits.filter(|(dialect, cells)| line.contains(&dialect.delimiter) && cells.len() != 1).collect()
 }
 
 fn check_header(layout: &Layout, names_columns: bool, warn: &dyn Fn(&str)) -> Result<(), Failure> {
@@ -232,21 +199,4 @@ fn check_header(layout: &Layout, names_columns: bool, warn: &dyn Fn(&str)) -> Re
         warn(&format!("these columns are not imported: {}", ignored.join(", ")));
     }
     Ok(())
-}
-
-fn at_line(line: u64, failure: Failure) -> Failure {
-    at_position(ValuePosition { line, ..ValuePosition::default() }, failure)
-}
-
-fn unknown_format(line: &[u8]) -> Failure {
-    let failure = Failure::usage("the input is neither JSON nor a table with a header");
-    match line {
-        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
-            failure.because("it is a spreadsheet or a ZIP archive").hint("save the sheet as CSV UTF-8")
-        }
-        [0x1f, 0x8b, ..] => failure.because("it is compressed with gzip").hint("gzip -dc FILE | nomad kv batch"),
-        _ => failure
-            .because(format!("it begins with `{}`, and no line names a `key` and a `value` column", escape::short(line, 60)))
-            .hint("add the header key,value; or pass --columns key,value, with --skip 1 if the header has other names"),
-    }
 }

@@ -5,18 +5,16 @@
 
 use tokio::io::AsyncBufRead;
 
-use super::cells::{Cell, Dialect, Splitter};
 use super::record;
 use super::writer::at_position;
+use crate::input::cells::{Cell, Dialect};
 use crate::input::json_values::ValuePosition;
-use crate::input::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
+use crate::input::lines::{Lines, SAVE_AS_UTF8};
+use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
 use nodenomad_model::text;
-use nodenomad_tui::escape;
 use nodenomad_view::batch::change::{Change, Field, InvalidRecord, Record};
-
-const HINT: &str =
-    "correct the row; put a cell in double quotes if it contains the delimiter, a quote or a line break";
+use nodenomad_view::escape;
 
 /// The columns of a table and how its cells are written.
 pub struct Layout {
@@ -37,9 +35,8 @@ pub fn has_required_columns(columns: &[Option<Field>]) -> bool {
 
 /// A reader of rows.
 pub struct Table<R> {
-    lines: Lines<R>,
+    rows: Rows<R>,
     layout: Layout,
-    splitter: Splitter,
     position: ValuePosition,
     has_warned_of_cr: bool,
 }
@@ -47,8 +44,8 @@ pub struct Table<R> {
 impl<R: AsyncBufRead + Unpin> Table<R> {
     /// Creates a reader. `lines` must be positioned at the first data row.
     pub fn new(lines: Lines<R>, layout: Layout) -> Table<R> {
-        let splitter = Splitter::new(layout.dialect);
-        Table { lines, layout, splitter, position: ValuePosition::default(), has_warned_of_cr: false }
+        let rows = Rows::new(lines, layout.dialect);
+        Table { rows, layout, position: ValuePosition::default(), has_warned_of_cr: false }
     }
 
     /// Returns the position of the most recently read row.
@@ -57,12 +54,16 @@ impl<R: AsyncBufRead + Unpin> Table<R> {
     }
 
     pub fn bytes(&self) -> u64 {
-        self.lines.bytes()
+        self.rows.bytes()
     }
 
     /// Returns the change in the next data row, or `None` at the end.
     pub async fn next(&mut self, warn: &dyn Fn(&str)) -> Result<Option<Change>, Failure> {
-        while let Some(cells) = self.row().await? {
+        let invalid = |line: u64, cause: &str| {
+            at_position(ValuePosition { line, ..ValuePosition::default() }, record::invalid(cause, ROW_HINT))
+        };
+        while let Some(cells) = self.rows.next(invalid).await? {
+            self.position = ValuePosition { line: self.rows.line(), on_line: 1, ..self.position };
             if cells.iter().all(Cell::is_blank) || self.is_decoration(&cells) {
                 continue;
             }
@@ -92,30 +93,6 @@ impl<R: AsyncBufRead + Unpin> Table<R> {
                 && self.position.number == 0
                 && cells.iter().all(is_rule))
     }
-
-    async fn row(&mut self) -> Result<Option<Vec<Cell>>, Failure> {
-        let Some(mut line) = self.lines.next().await? else { return Ok(None) };
-        let position = ValuePosition { line: self.lines.number(), on_line: 1, ..self.position };
-        self.position = position;
-        let invalid = |reason: &str| at_position(position, record::invalid(reason, HINT));
-        // Concatenated files have a BOM before each header.
-        if line.starts_with(text::BOM.encode_utf8(&mut [0; 4]).as_bytes()) {
-            line.drain(..text::BOM.len_utf8());
-        }
-        let mut bytes = 0;
-        loop {
-            bytes += line.len() + self.lines.ending().len();
-            if let Some(cells) =
-                self.splitter.push(&line, self.lines.ending()).map_err(|reason| invalid(&reason))?
-            {
-                return Ok(Some(cells));
-            }
-            match self.lines.next().await? {
-                Some(next) if bytes + next.len() <= LINE_MAX_BYTES => line = next,
-                _ => return Err(invalid("a quote opens in this row and is not closed")),
-            }
-        }
-    }
 }
 
 impl Layout {
@@ -130,7 +107,7 @@ impl Layout {
             return Err(record::invalid("the text is not valid UTF-8", SAVE_AS_UTF8));
         }
         let change = self.record(cells).and_then(Record::into_change);
-        record::with_valid_key(change.map_err(|reason| record::invalid(reason, HINT))?)
+        record::with_valid_key(change.map_err(|reason| record::invalid(reason, ROW_HINT))?)
     }
 
     fn record(&self, cells: Vec<Cell>) -> Result<Record, InvalidRecord> {

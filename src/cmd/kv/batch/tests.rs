@@ -7,6 +7,8 @@ use tokio::io::AsyncWriteExt;
 
 use super::writer::GROUP_MAX_CHANGES;
 use super::*;
+use crate::input::cells::{self, CELLS_MAX};
+use crate::input::detect::TITLE_LINES_MAX;
 
 type Sent = Arc<Mutex<Vec<Vec<Change>>>>;
 
@@ -230,6 +232,11 @@ async fn skipped_parts_of_a_table_are_reported() {
 }
 
 #[tokio::test]
+async fn a_title_may_look_like_xml() {
+    assert_eq!(read("<Export>\nkey,value\n/a,1").await[0], "/a=1");
+}
+
+#[tokio::test]
 async fn cells_and_json_values_are_stored_as_written() {
     assert_eq!(
         read("change,key,value,value_b64\n,/a,,\nput,\" b\", 007 ,\nDEL,/c,,\n,/d,,eA==").await,
@@ -265,7 +272,7 @@ async fn a_table_may_have_no_header() {
 async fn ambiguous_input_is_refused_with_its_line_and_cause() {
     let (wide, title) = (",".repeat(CELLS_MAX), "title\n".repeat(TITLE_LINES_MAX + 1));
     let (wide, title) = (format!("key,value\n/a{wide}"), format!("{title}key,value"));
-    let cases: [(&[u8], u64, &str); 21] = [
+    let cases: [(&[u8], u64, &str); 23] = [
         (b"key,value\n/a,1,5", 2, "3 cells"),
         (b"key,value,\n/a,1,5", 2, "3 cells"),
         (b"key,value\n/a", 2, "no `value`"),
@@ -282,6 +289,8 @@ async fn ambiguous_input_is_refused_with_its_line_and_cause() {
         (b"PK\x03\x04", 1, "spreadsheet"),
         (wide.as_bytes(), 2, "more than 16384 cells"),
         (title.as_bytes(), 1, "no line names"),
+        (b"\x1f\x8b\x08", 1, "gzip -dc FILE | nomad kv batch"),
+        (br#"[["/a","1"]]"#, 1, "invalid operation"),
         (br#"{"key":"/a","value":null}"#, 1, "`value` is null"),
         (br#"{"key":"/a","value":"1","Value":"2"}"#, 1, "twice"),
         (br#"{"key":"/a","value":"1","tll":"1m"}"#, 1, "unknown field `tll`"),

@@ -1,0 +1,56 @@
+//! A streaming reader of the rows of a CSV or TSV table. A row has at most [`LINE_MAX_BYTES`].
+
+use tokio::io::AsyncBufRead;
+
+use super::cells::{Cell, Dialect, Splitter};
+use super::lines::{LINE_MAX_BYTES, Lines};
+use crate::output::failure::Failure;
+use nodenomad_model::text;
+
+/// The hint for a row that cannot be split, or that does not fit the header.
+pub const ROW_HINT: &str =
+    "correct the row; put a cell in double quotes if it contains the delimiter, a quote or a line break";
+
+pub struct Rows<R> {
+    lines: Lines<R>,
+    splitter: Splitter,
+    line: u64,
+}
+
+impl<R: AsyncBufRead + Unpin> Rows<R> {
+    pub fn new(lines: Lines<R>, dialect: Dialect) -> Rows<R> {
+        Rows { line: lines.number(), lines, splitter: Splitter::new(dialect) }
+    }
+
+    /// The line on which the latest row starts.
+    pub fn line(&self) -> u64 {
+        self.line
+    }
+
+    /// The number of input bytes read so far.
+    pub fn bytes(&self) -> u64 {
+        self.lines.bytes()
+    }
+
+    /// Returns the next row, or `None` at the end. `invalid` receives the first line of a malformed row, and the cause.
+    pub async fn next(&mut self, invalid: fn(u64, &str) -> Failure) -> Result<Option<Vec<Cell>>, Failure> {
+        let Some(mut line) = self.lines.next().await? else { return Ok(None) };
+        self.line = self.lines.number();
+        // Concatenated files have a byte order mark before each header.
+        if line.starts_with(b"\xef\xbb\xbf") {
+            line.drain(..text::BOM.len_utf8());
+        }
+        let mut bytes = 0;
+        loop {
+            bytes += line.len() + self.lines.ending().len();
+            let row = self.splitter.push(&line, self.lines.ending());
+            if let Some(cells) = row.map_err(|cause| invalid(self.line, &cause))? {
+                return Ok(Some(cells));
+            }
+            match self.lines.next().await? {
+                Some(next) if bytes + next.len() <= LINE_MAX_BYTES => line = next,
+                _ => return Err(invalid(self.line, "a quote opens in this row and is not closed")),
+            }
+        }
+    }
+}

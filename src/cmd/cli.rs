@@ -22,7 +22,7 @@ use crate::doctor::Doctor;
 use crate::encryption::Encryption;
 use crate::graph::GraphCommand;
 use crate::health::Health;
-use crate::help::Help;
+use crate::help::{self, Help};
 use crate::kv::Kv;
 use crate::lock::Lock;
 use crate::login::Login;
@@ -57,13 +57,13 @@ use crate::why::Why;
 
 /// A distributed, sharded, strongly consistent key-value database
 ///
-/// One executable contains the server, the client and the administration tools. To get started:
+/// One executable contains the server, the client and the administration tools.
 ///
-///   nomad demo                      a two-minute demonstration of fault tolerance
-///   nomad up                        run a local cluster that keeps its data
-///   nomad top                       monitor the cluster
-///   nomad kv put hello world        write a key
-///   nomad kv get hello              read it back
+///   nomad demo                 a two-minute demonstration of fault tolerance
+///   nomad up                   run a local cluster that keeps its data
+///   nomad top                  monitor the cluster
+///   nomad kv put hello world   write a key
+///   nomad kv get hello         read it back
 #[derive(Debug, Parser)]
 #[command(
     name = "nomad",
@@ -229,7 +229,13 @@ impl Command {
 pub fn command() -> clap::Command {
     let rows = DESCRIPTIONS.iter().map(|(exit, meaning)| format!("  {:>3}  {meaning}\n", exit.code()));
     let codes: String = rows.collect();
-    Cli::command().after_long_help(format!("Exit codes:\n{codes}"))
+    help::with_groups(with_rm(Cli::command())).after_long_help(format!("Exit codes:\n{codes}"))
+}
+
+/// Makes `rm` an alias of every removal command that has another name.
+fn with_rm(command: clap::Command) -> clap::Command {
+    let is_removal = matches!(command.get_name(), "del" | "rem" | "remove" | "drop");
+    if is_removal { command.visible_alias("rm") } else { command.mut_subcommands(with_rm) }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `nomad help`: prints the same text as `--help`, and help topics that are not commands.
+//! The grouped command list of `nomad --help`, and `nomad help`, which also has topics that are not commands.
 
 use crate::cluster::global::Global;
 use crate::output::exit::{DESCRIPTIONS, Exit};
@@ -7,6 +7,34 @@ use crate::output::table;
 
 /// The only help topic that is not a command.
 const EXIT_CODES: &str = "exit-codes";
+
+/// The headings of `nomad --help`, and the commands under each.
+pub const GROUPS: [(&str, &str); 6] = [
+    ("Getting started", "demo up shell console completions man version help"),
+    ("Data", "kv range query set map list txn lock graph view schema class outbox redis"),
+    ("Cluster", "serve status node token shard migrate ring config upgrade"),
+    ("Access", "login context user role access cert encryption audit"),
+    ("Backup", "backup restore recover"),
+    ("Diagnostics", "top doctor health why debug meta bench"),
+];
+
+/// Lists the commands of `tree` under [`GROUPS`]. This takes a template, because clap has no headings for commands.
+pub fn with_groups(tree: clap::Command) -> clap::Command {
+    let header = tree.get_styles().get_header();
+    let literal = tree.get_styles().get_literal();
+    let width = tree.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in GROUPS {
+        template += &format!("\n{header}{heading}:{header:#}\n");
+        for name in names.split(' ') {
+            let about =
+                tree.find_subcommand(name).and_then(clap::Command::get_about).cloned().unwrap_or_default();
+            template += &format!("  {literal}{name:width$}{literal:#}  {about}\n");
+        }
+    }
+    template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    tree.help_template(template)
+}
 
 /// Show help for a command, or list the exit codes
 ///

@@ -77,6 +77,49 @@ fn help(command: &clap::Command, text: &mut String) {
     }
 }
 
+#[test]
+fn every_command_is_in_exactly_one_group() {
+    let tree = cmd::command();
+    let mut commands: Vec<&str> = tree.get_subcommands().map(clap::Command::get_name).collect();
+    let mut grouped: Vec<&str> = cmd::help::GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+    commands.sort_unstable();
+    grouped.sort_unstable();
+    assert_eq!(grouped, commands, "update GROUPS in src/cmd/help.rs");
+}
+
+/// The list of commands is not wrapped, so each summary must be short enough.
+#[test]
+fn the_top_level_help_fits_80_columns() {
+    let mut tree = cmd::command().term_width(80);
+    for help in [tree.render_help().to_string(), tree.render_long_help().to_string()] {
+        let long: Vec<&str> = help.lines().filter(|line| line.chars().count() > 80).collect();
+        assert!(long.is_empty(), "{long:#?}");
+        assert!(help.contains("\nBackup:\n  backup       Create and manage backups"), "{help}");
+    }
+}
+
+#[test]
+fn every_removal_command_accepts_rm() {
+    const REMOVALS: [&str; 8] = ["rm", "del", "delete", "rem", "remove", "drop", "erase", "destroy"];
+    let tree = cmd::command();
+    let mut parents = vec![&tree];
+    let mut count = 0;
+    while let Some(parent) = parents.pop() {
+        parents.extend(parent.get_subcommands());
+        for name in
+            parent.get_subcommands().map(clap::Command::get_name).filter(|name| REMOVALS.contains(name))
+        {
+            let found = parent.find_subcommand("rm").map(clap::Command::get_name);
+            assert_eq!(found, Some(name), "`{} rm`", parent.get_name());
+            count += 1;
+        }
+    }
+    assert!(count >= 15, "only {count} removal commands were found");
+    // The derived parser knows only the commands' own names.
+    let matches = tree.try_get_matches_from(["nomad", "kv", "rm", "k"]).expect("a valid command");
+    <cmd::cli::Cli as clap::FromArgMatches>::from_arg_matches(&matches).expect("the alias selects `del`");
+}
+
 const NODE_SETTINGS_HEADER: &str = "\
 # Settings
 

@@ -1,5 +1,11 @@
-//! Tests the documentation's examples: runs every `nomad …` command in the pages' shell blocks, in order,
-//! against one cluster of four nodes.
+//! Runs the examples of the manual.
+//!
+//! Each page with a plan in `documentation/` is one test, with its own cluster; [`plan`] describes the format. The README
+//! and the page on moving shards share a cluster of four nodes, because their examples depend on where the replicas are.
+
+mod page;
+mod plan;
+mod shell;
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -9,6 +15,42 @@ use crate::support::Cluster;
 use crate::support::commands::{run, succeeds};
 use nodenomad::client::Client;
 use nodenomad::model::id::ShardId;
+
+/// Defines a test for each of these pages of `docs/`.
+macro_rules! planned_pages {
+    ($($page:ident)*) => {
+        const PLANNED_PAGES: &[&str] = &[$(stringify!($page)),*];
+        $(
+            #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+            async fn $page() {
+                plan::run(&stringify!($page).replace('_', "-")).await;
+            }
+        )*
+    };
+}
+
+planned_pages! {
+    access available_writes backup classes consistency console data_types encryption files graphs memory_tier
+    placement queries redis schemas slow_requests testing troubleshooting tuning tutorial upgrading views watching
+}
+
+const SHARED_CLUSTER_PAGES: [&str; 2] = ["README.md", "docs/moving-shards.md"];
+
+/// The pages with commands that this module does not run, and why.
+const OTHER_PAGES: [(&str, &str); 12] = [
+    ("docs/transactions.md", "cli_txn.rs runs it"),
+    ("docs/http.md", "tests/tools/test_manual.py runs it"),
+    ("docs/graphql.md", "tests/tools/test_manual.py and test_graphql.py run it"),
+    ("docs/rust.md", "its commands compile the programs that examples.rs runs"),
+    ("docs/performance.md", "its commands compile and run long benchmarks"),
+    ("docs/formation.md", "it needs several machines"),
+    ("docs/regions.md", "it needs several machines"),
+    ("docs/running.md", "it needs several machines"),
+    ("docs/deploy/compose.md", "it needs a container runtime"),
+    ("docs/deploy/debian.md", "it installs a package and a service"),
+    ("docs/deploy/kubernetes.md", "it needs a Kubernetes cluster"),
+    ("docs/deploy/releases.md", "it builds and verifies release files"),
+];
 
 /// Commands that start nodes are skipped. The `support` module starts nodes in the same way.
 const SERVE_COMMAND: &str = "nomad serve";
@@ -25,6 +67,33 @@ const ALLOWED_EXIT_CODES: [(&str, i32); 2] = [
 /// How long a migration or split may have to wait for the previous one.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 
+#[test]
+fn every_page_with_commands_is_run_or_listed() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut paths = vec![root.join("README.md"), root.join("docs")];
+    let mut found = Vec::new();
+    while let Some(path) = paths.pop() {
+        let name = path.strip_prefix(root).unwrap().to_str().unwrap();
+        if path.is_dir() {
+            paths.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if name.ends_with(".md") && page::blocks(name).iter().any(page::Block::has_commands) {
+            found.push(name.to_owned());
+        }
+    }
+    for (name, reason) in OTHER_PAGES {
+        assert!(
+            found.iter().any(|page| page == name),
+            "{name} has no commands, but is listed because {reason}"
+        );
+    }
+    found.retain(|page| {
+        !PLANNED_PAGES.iter().any(|name| *page == format!("docs/{}.md", name.replace('_', "-")))
+            && !SHARED_CLUSTER_PAGES.contains(&page.as_str())
+            && !OTHER_PAGES.iter().any(|(name, _)| page == name)
+    });
+    assert!(found.is_empty(), "add a plan for each of {found:?}, or list it in OTHER_PAGES with a reason");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documented_commands_succeed() {
     let mut cluster = Cluster::new(4);
@@ -39,7 +108,7 @@ async fn documented_commands_succeed() {
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut executed = 0;
-    for page in ["README.md", "docs/moving-shards.md"] {
+    for page in SHARED_CLUSTER_PAGES {
         let text = std::fs::read_to_string(root.join(page)).unwrap();
         for line in text.split("```sh\n").skip(1).flat_map(|rest| rest.split("```").next().unwrap().lines()) {
             for command in commands(line) {

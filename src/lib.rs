@@ -63,12 +63,80 @@
 #![forbid(unsafe_code)]
 
 #[doc(inline)]
-pub use {nodenomad_client as client, nodenomad_model as model, nodenomad_net as net};
+pub use {nodenomad_client as client, nodenomad_graph as graph};
 #[doc(inline)]
 pub use {nodenomad_query as query, nodenomad_sql as sql};
 
-#[doc(inline)]
-pub use nodenomad_graph as graph;
+// `model` and `net` list the modules of release 0.3.0 by name. A newer module of their crates stays internal, so its
+// types can gain fields and variants without breaking a program.
+
+/// The cluster's data types and deterministic logic, without any I/O.
+///
+/// Applications mostly need [`key`](model::key) for keys and ranges, [`time`](model::time) for timestamps, and
+/// [`id`](model::id) for the IDs of nodes and shards.
+pub mod model {
+    #[doc(inline)]
+    pub use nodenomad_model::{
+        access, admission, assign, backup, backup_runs, capacity, checksum, class, cluster_time, collection,
+        config, dedup, evaluate, feed, fence, forecast, formation, glob, history, id, incarnation, job, key,
+        label, latency, leadership, load_history, locality, map, materialized, membership, memory, placement,
+        retention, ring, row, script, setting_history, sizing, stages, state, system, text, tier, tiering,
+        time, timeline, token, trace_parent, txn, version, why, wire, workload,
+    };
+
+    // Aliases for the names in earlier releases.
+    #[doc(hidden)]
+    pub use nodenomad_model::{life, merge, migration, pacing, plan, repeat, split, verify};
+}
+
+/// Authenticated connections and remote procedure calls.
+///
+/// Applications mostly need [`identity`](net::identity) for certificates, [`transport`](net::transport) for addresses,
+/// and [`wire`](net::wire) for the messages of administrative requests.
+pub mod net {
+    #[doc(hidden)]
+    pub use nodenomad_net::{commit_delay, fair_semaphore, http, listener};
+    #[doc(inline)]
+    pub use nodenomad_net::{
+        exec, happy_eyeballs, identity, io_digest, kind, peers, renewal, rng, rpc, tls, transport, wire,
+    };
+
+    /// Fault points, planted bugs and knobs for deterministic simulation. Only tests activate them.
+    pub mod fault {
+        #[doc(inline)]
+        pub use nodenomad_net::fault::*;
+
+        // Release 0.2.0 defined these functions as `const`, unless the feature `simulation` was enabled.
+
+        /// Returns `false`. Only a simulation fires fault points.
+        #[cfg(not(feature = "simulation"))]
+        pub const fn fault(_: Point) -> bool {
+            false
+        }
+
+        /// Returns `false`. Only a simulation plants bugs.
+        #[cfg(not(feature = "simulation"))]
+        pub const fn planted(_: Bug) -> bool {
+            false
+        }
+
+        #[cfg(not(feature = "simulation"))]
+        #[doc(hidden)]
+        pub const fn first_told(_: Bug, _: (u64, u64), now: bool) -> bool {
+            now
+        }
+    }
+
+    /// The name of [`fault`] in release 0.1.0.
+    #[doc(hidden)]
+    pub mod trouble {
+        pub use super::fault::{Bug, Point, fault as trouble, planted};
+    }
+
+    // Aliases for the names in earlier releases.
+    #[doc(hidden)]
+    pub use nodenomad_net::{chance, passage};
+}
 
 #[cfg(feature = "server")]
 #[doc(hidden)]

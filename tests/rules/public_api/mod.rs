@@ -1,7 +1,8 @@
-//! Names every item of `client`, `model` and `net` that was public in a release, so that removing or renaming one
-//! fails to compile. Keep the old name as a `#[doc(hidden)]` alias instead of editing these lists.
+//! Fails to compile when a released name disappears, or when a released exhaustive type grows. `.ci/signatures`
+//! compares everything else with the last release.
 //!
-//! The lists come from rustdoc's JSON output for each release, with hidden items. They check names, not signatures.
+//! `exhaustive` is generated. The other files name the items of releases 0.1.0 and 0.2.0, including those that are now
+//! hidden aliases, which that script does not cover. Keep an old name as an alias instead of editing these lists.
 
 #![allow(
     dead_code,
@@ -64,6 +65,28 @@ macro_rules! oneof {
             use super::any;
             value.encode(output);
             let _ = <$type>::merge(any(), any(), any(), input, any());
+        };
+    };
+}
+
+/// All fields of a struct.
+macro_rules! all_fields {
+    ($type:ty : $($name:tt)*) => {
+        const _: fn(&$type) = |value| {
+            type Struct = $type;
+            let Struct { $($name: _),* } = value;
+        };
+    };
+}
+
+/// All variants of an enum, each with all its fields in parentheses.
+macro_rules! all_variants {
+    ($type:ty : $($name:ident $(($($field:tt)+))?)+) => {
+        const _: fn(&$type) -> bool = |value| {
+            type Enum = $type;
+            match value {
+                $(Enum::$name { $($($field: _),+)? })|+ => true,
+            }
         };
     };
 }

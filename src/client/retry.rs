@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::error::{Cause, Error};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wire::Refusal;
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::wire::{Failure, FailureCode};
@@ -92,7 +93,7 @@ pub(super) struct Retry {
     kind: RetryKind,
     deadline: Instant,
     attempt_ms: u64,
-    backoff_ms: u64,
+    backoff: Backoff,
     redirects: u32,
     refusals: u32,
     /// Whether an attempt may have reached a shard without a response reporting its outcome.
@@ -117,7 +118,7 @@ impl Retry {
             kind,
             deadline: Instant::now() + timeout,
             attempt_ms: ATTEMPT_MS,
-            backoff_ms: BACKOFF_MIN_MS,
+            backoff: Backoff::from_ms(BACKOFF_MIN_MS, BACKOFF_MAX_MS),
             redirects: 0,
             refusals: 0,
             in_doubt: false,
@@ -172,9 +173,7 @@ impl Retry {
 
     /// Sleeps with exponential backoff and jitter, but not past the deadline.
     pub(super) async fn back_off(&mut self, rng: &Rng) {
-        let delay_ms = rng.between(self.backoff_ms / 2, self.backoff_ms + 1);
-        self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MAX_MS);
-        let end = Instant::now() + Duration::from_millis(delay_ms);
+        let end = Instant::now() + self.backoff.half_jitter(rng);
         tokio::time::sleep_until(end.min(self.deadline)).await;
     }
 

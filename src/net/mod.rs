@@ -85,6 +85,7 @@
 #![warn(missing_docs)]
 
 pub mod rng;
+pub mod backoff;
 pub mod io_digest;
 pub mod fault;
 pub mod exec;

@@ -37,6 +37,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use crate::backoff::Backoff;
 use crate::exec::Exec;
 use crate::happy_eyeballs::first_of;
 use crate::rng::Rng;
@@ -99,7 +100,7 @@ struct ConnectionSlot {
 #[derive(Default)]
 struct SlotState {
     caller: Option<Caller>,
-    failures: u32,
+    backoff: Option<Backoff>,
     failed: Option<FailedAttempt>,
 }
 
@@ -252,10 +253,9 @@ impl Pool {
         match &result {
             Ok(caller) => *slot_state = SlotState { caller: Some(caller.clone()), ..SlotState::default() },
             Err(error) => {
-                let longest_ms = (BACKOFF_MIN_MS << slot_state.failures.min(16)).min(BACKOFF_MAX_MS);
-                let wait_ms = self.rng.between(longest_ms / 2, longest_ms + 1);
-                let retry_at = Instant::now() + Duration::from_millis(wait_ms);
-                slot_state.failures += 1;
+                let backoff =
+                    slot_state.backoff.get_or_insert(Backoff::from_ms(BACKOFF_MIN_MS, BACKOFF_MAX_MS));
+                let retry_at = Instant::now() + backoff.half_jitter(&self.rng);
                 slot_state.failed = Some(FailedAttempt { reason: describe(error), retry_at });
                 let (node, class) = (slot.node, slot.class);
                 tracing::debug!(%node, ?class, address = %slot.address, error = describe(error), "cannot connect");

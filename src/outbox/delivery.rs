@@ -21,6 +21,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::HORIZON_MS;
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::wire::{DeadLetterReason, LaneLength};
 
 /// Maximum number of operations in one transaction, and their approximate size.
@@ -50,13 +51,19 @@ enum Step {
 struct Attempt {
     operations: usize,
     conflicts: u32,
+    backoff: Backoff,
     /// The cluster has rejected the first operation for this reason.
     rejected: Option<String>,
 }
 
 impl Default for Attempt {
     fn default() -> Attempt {
-        Attempt { operations: BATCH_OPERATIONS, conflicts: 0, rejected: None }
+        Attempt {
+            operations: BATCH_OPERATIONS,
+            conflicts: 0,
+            backoff: Backoff::from_ms(4, 128),
+            rejected: None,
+        }
     }
 }
 
@@ -102,7 +109,7 @@ impl Outbox {
                     if attempt.conflicts > CONFLICTS_BEFORE_HALVING {
                         attempt.operations = count.div_ceil(2);
                     }
-                    sleep(Duration::from_millis(self.rng.between(1, 2 << attempt.conflicts.min(6)))).await;
+                    sleep(attempt.backoff.full_jitter(&self.rng)).await;
                     continue;
                 }
                 // Halving finds the operation that the cluster rejects, for example for a schema or a size limit.

@@ -45,6 +45,7 @@ use nodenomad_model::system::{Counter, SystemKey, is_name};
 use nodenomad_model::token::{self, Accepted};
 use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, LABELS_SINCE, VersionRange};
 use nodenomad_model::wire::{LabelsRecord, NodeRecord, TokenRecord};
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::identity::request_key_hash;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
@@ -330,7 +331,7 @@ pub async fn join_cluster(
     let mut last = String::from("no address given");
     let mut wrong_cluster = None;
     let deadline = tokio::time::Instant::now() + timeout;
-    let mut backoff = Duration::from_millis(100);
+    let mut backoff = Backoff::from_ms(100, 2000);
     while tokio::time::Instant::now() < deadline {
         let mut next = transport::resolve_all(&**dialer, addresses).await;
         let address_count = next.len();
@@ -352,8 +353,7 @@ pub async fn join_cluster(
         if let Some(error) = wrong_cluster.take_if(|_| address_count == 1) {
             return Err(error);
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(Duration::from_secs(2));
+        tokio::time::sleep(backoff.delay()).await;
     }
     if let Some(error) = wrong_cluster {
         return Err(error);

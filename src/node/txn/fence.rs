@@ -15,6 +15,7 @@ use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{
     FenceMark, Identity, Operation, PendingChange, RaiseFence, Refusal, Step, outcome, step,
 };
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Bug, planted};
 
 use super::TxnCoordinator;
@@ -23,9 +24,8 @@ use super::route::RouteError;
 
 /// Timeout for raising the number on one shard.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay between attempts to bring a change into force. It doubles up to `BACKOFF_MAX`.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The delays between attempts to bring a change into force.
+const BACKOFF: Backoff = Backoff::from_ms(10, 1000);
 
 /// The message for a write that must be retried because this node's rules are outdated.
 pub const OUTDATED_RULES: &str = "this node has not received the latest schema change yet";
@@ -84,19 +84,18 @@ impl TxnCoordinator {
     pub async fn run_fence_driver(self, mut stop: watch::Receiver<bool>) {
         let (metadata, mut views) = (MetadataStore::new(self.deps.shards.clone()), self.deps.view.watch());
         let drive = async {
-            let (mut backoff, mut number) = (BACKOFF_MIN, 0);
+            let (mut backoff, mut number) = (BACKOFF, 0);
             while views.wait_for(|cluster| !cluster.fences.pending().is_empty()).await.is_ok() {
                 let latest = self.deps.view.current().fences.number();
                 if std::mem::replace(&mut number, latest) != latest {
-                    backoff = BACKOFF_MIN;
+                    backoff = BACKOFF;
                 }
                 if metadata.leader_term().is_some()
                     && let Err(error) = self.finish_changes(&metadata).await
                 {
                     tracing::debug!(%error, "cannot record that a schema change is in force");
                 }
-                sleep(backoff).await;
-                backoff = (backoff * 2).min(BACKOFF_MAX);
+                sleep(backoff.delay()).await;
             }
         };
         tokio::select! {

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::wire::{Outcome, Step};
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::kind;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{
@@ -23,9 +24,8 @@ use super::TxnCoordinator;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Additional timeout for each MiB that the member has to write.
 const RESPONSE_TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
-/// The initial backoff after a failed attempt. It doubles up to `BACKOFF_MAX`.
-const BACKOFF_MIN: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_millis(200);
+/// The delays after failed attempts.
+const BACKOFF: Backoff = Backoff::from_ms(5, 200);
 
 /// Why a routed request got no usable response before its deadline.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -72,7 +72,7 @@ impl TxnCoordinator {
         body: step_request::Body,
         deadline: Instant,
     ) -> Result<step_reply::Body, RouteError> {
-        let (mut attempt, mut leader_hint, mut backoff) = (0, None, BACKOFF_MIN);
+        let (mut attempt, mut leader_hint, mut backoff) = (0, None, BACKOFF);
         let (mut maybe_executed, mut last_error) = (false, "no known shard holds the key".to_owned());
         let limit = RESPONSE_TIMEOUT + RESPONSE_TIMEOUT_PER_MIB * (body.encoded_len() >> 20) as u32;
         loop {
@@ -93,7 +93,7 @@ impl TxnCoordinator {
                         last_error = failure.message;
                         match code {
                             PeerFailureCode::PeerFull if !maybe_executed => return Err(RouteError::Full),
-                            PeerFailureCode::PeerNotLeader if leader_node != 0 && backoff < BACKOFF_MAX => {
+                            PeerFailureCode::PeerNotLeader if leader_node != 0 && !backoff.is_at_max() => {
                                 leader_hint = Some(NodeId(leader_node));
                             }
                             PeerFailureCode::PeerFailed => maybe_executed = true,
@@ -111,8 +111,7 @@ impl TxnCoordinator {
                 }
             }
             attempt += 1;
-            sleep(backoff.min(deadline.saturating_duration_since(Instant::now()))).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            sleep(backoff.delay().min(deadline.saturating_duration_since(Instant::now()))).await;
         }
     }
 

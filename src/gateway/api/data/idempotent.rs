@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use prost::Message;
 
-use super::write::{Backoff, CANNOT_COMMIT, Written, key_dependency, read_set};
+use super::write::{CANNOT_COMMIT, ConflictRetry, Written, key_dependency, read_set};
 use super::{convert, read};
 use crate::call::Call;
 use crate::json::memory_for;
@@ -101,7 +101,7 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
     let client = client_for(call, &request);
     let keys = keys_to_read(&request)?;
     let ranges: Vec<KeyRange> = keys.iter().chain([&record_key]).map(KeyRange::of).collect();
-    let (mut backoff, mut last_conflict) = (Backoff::new(call), None);
+    let (mut backoff, mut last_conflict) = (ConflictRetry::new(call), None);
     loop {
         let now = read::snapshot(call, &ranges).await?;
         if let Some(recorded) = lookup(&client, &record_key, now, &request_hash, user_created_at_ms).await? {

@@ -4,8 +4,6 @@
 //! through any node. The client number is hashed with the user's name, so that no user can read or displace the
 //! outcomes of another.
 
-use std::time::Duration;
-
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +23,7 @@ use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::span_of;
 use nodenomad_model::wire::{self, ReadSetEntry, read_set_entry};
+use nodenomad_net::backoff::Backoff;
 
 /// How many keys of a read set are read again at a time.
 const READ_SET_CHUNK: usize = 256;
@@ -102,7 +101,7 @@ pub async fn txn(call: &Call, request: proto::TxnRequest) -> Result<proto::TxnRe
     let client = client_for(call, request.id)?;
     // A retry only looks the outcome up, which must work after the snapshot has expired.
     transaction.relies_on = read_set(call, &request, !request.id.is_some_and(|id| id.retry)).await?;
-    let (mut backoff, may_retry) = (Backoff::new(call), request.id.is_none() && request.at == 0);
+    let (mut backoff, may_retry) = (ConflictRetry::new(call), request.id.is_none() && request.at == 0);
     let committed = loop {
         match client.forward_commit(transaction.clone()).await {
             Err(Error::Conflict(_)) if may_retry && backoff.wait(call).await => {}
@@ -247,20 +246,25 @@ fn write_problem(what: &str, error: &Error, id: Option<proto::WriteId>) -> Probl
     problem
 }
 
-/// Exponential backoff with jitter between the attempts of a transaction that conflicts.
-pub(super) struct Backoff {
+/// Limits and spaces the attempts of a transaction that conflicts.
+pub(super) struct ConflictRetry {
     attempts: u32,
+    backoff: Backoff,
     deadline: Instant,
 }
 
-impl Backoff {
-    pub fn new(call: &Call) -> Backoff {
-        Backoff { attempts: 1, deadline: Instant::now() + call.timeout() }
+impl ConflictRetry {
+    pub fn new(call: &Call) -> ConflictRetry {
+        ConflictRetry {
+            attempts: 1,
+            backoff: Backoff::from_ms(8, 512),
+            deadline: Instant::now() + call.timeout(),
+        }
     }
 
     /// Waits before the next attempt. Returns `false` if no attempt is left.
     pub async fn wait(&mut self, call: &Call) -> bool {
-        let delay = Duration::from_millis(call.host().rng().between(1, 4 << self.attempts.min(7)));
+        let delay = self.backoff.full_jitter(call.host().rng());
         self.attempts += 1;
         let may_retry = self.attempts <= TRIES_MAX && Instant::now() + delay < self.deadline;
         if may_retry {

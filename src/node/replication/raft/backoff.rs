@@ -4,17 +4,17 @@
 //! a full append. Instead, the connection pauses for increasing intervals and then sends a single append.
 //! Normal replication resumes once the follower accepts one.
 //!
-//! Guarantees: a follower that has space again receives entries within [`PAUSE_MAX`]. A follower that has
+//! Guarantees: a follower that has space again receives entries within 8 s. A follower that has
 //! never rejected an append is never delayed.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-const PAUSE_MIN: Duration = Duration::from_millis(500);
-pub const PAUSE_MAX: Duration = Duration::from_secs(8);
+use nodenomad_net::backoff::Backoff;
+
+const PAUSES: Backoff = Backoff::from_ms(500, 8000);
 
 /// The backoff state of one connection. Clones share state.
 #[derive(Clone, Debug, Default)]
@@ -24,20 +24,20 @@ pub struct AppendBackoff(Arc<Mutex<Option<Pause>>>);
 #[derive(Clone, Copy, Debug)]
 struct Pause {
     until: Instant,
-    length: Duration,
+    next: Backoff,
 }
 
 impl AppendBackoff {
     /// Records that entries were rejected for lack of disk space.
     pub fn record_rejection(&self) {
         let (mut pause, now) = (self.0.lock(), Instant::now());
-        let length = match *pause {
+        let mut next = match *pause {
             // This append was already in flight when the pause began.
             Some(pause) if now < pause.until => return,
-            Some(pause) => (2 * pause.length).min(PAUSE_MAX),
-            None => PAUSE_MIN,
+            Some(pause) => pause.next,
+            None => PAUSES,
         };
-        *pause = Some(Pause { until: now + length, length });
+        *pause = Some(Pause { until: now + next.delay(), next });
     }
 
     /// Resets the backoff, because the follower accepted an append.

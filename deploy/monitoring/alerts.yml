@@ -236,6 +236,18 @@ groups:
           description: Automatic renewal has failed. The node's log has the reason.
           runbook: nomad doctor
 
+  - name: nodenomad-workers
+    rules:
+      # Summed over the nodes, because tasks move with the leaders.
+      - alert: NodeNomadBackgroundWorkStalled
+        expr: sum by (job) (nodenomad_worker_tasks{job=~"nodenomad.*", state=~"stopped|lagging|retrying"}) > 0
+        for: 10m
+        labels: {severity: warn}
+        annotations:
+          summary: Background work of {{ $labels.job }} has stalled
+          description: A view has stopped or lags, a schema change is unfinished, or another task keeps failing.
+          runbook: nomad doctor
+
   - name: nodenomad-backups
     rules:
       # The threshold is two intervals of a daily schedule. A cluster that never had a backup does not alert.

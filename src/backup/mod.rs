@@ -14,7 +14,6 @@
 //! | creating, verifying and pruning backups | [`plan`], [`history_hold`], [`create`]; [`rows`], [`check`]; [`retention`] |
 //! | reporting the progress of backups and restores to the cluster | [`run_report`] |
 //! | the log of all changes between backups | [`log`] |
-//! | backups and log writing that the cluster runs automatically | [`scheduled`] |
 //! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`schemas`], [`views`], `resume`, `size_limit`; the dry run is [`preview`] |
 //! | turning the data of a cluster that has lost its quorum into a backup | [`recovery`] |
 //! | restoring keys from the cluster's own MVCC history | [`history_restore`] |
@@ -43,7 +42,6 @@ pub mod run_report;
 pub mod create;
 pub mod log;
 pub mod retention;
-pub mod scheduled;
 pub mod recovery;
 pub mod collections;
 mod resume;

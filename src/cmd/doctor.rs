@@ -176,16 +176,16 @@ async fn cluster(client: &Client) -> Vec<Finding> {
     if let Some(cause) = &lost_quorum {
         findings.insert(0, Finding::new(Severity::Bad, cause, probe::RECOVER_HINT));
     }
-    match client.monitor(MonitorRequest::default()).await {
+    match client.monitor_with_workers(MonitorRequest::default()).await {
         Err(_) if lost_quorum.is_some() => {}
         Err(error) => {
             let text = format!("cannot get the cluster's status: {error}");
             findings.push(Finding::new(Severity::Bad, text, "nomad status"));
         }
-        Ok(mut reply) => {
+        Ok((mut reply, workers)) => {
             let map = reply.map.take().unwrap_or(MapReply::default());
             findings.extend(clock(reply.now_ms));
-            let model = ViewModel::new(&map, &reply);
+            let model = ViewModel::new(&map, &reply).with_workers(&workers);
             let (trends, hot_spots) =
                 tokio::join!(capacity::trends(client, &model), capacity::hot_spots(client, &model, |_| true));
             let forecasts = capacity::forecasts(&model, &trends);

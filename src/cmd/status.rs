@@ -6,7 +6,7 @@ use crate::cluster::{probe, session};
 use crate::config;
 use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
 use nodenomad_client::Client;
@@ -16,6 +16,7 @@ use nodenomad_net::wire::{BackupsGet, backup_request::Body};
 use nodenomad_tui::humanize::short_duration;
 use nodenomad_tui::view::{Cluster, Health};
 use nodenomad_view::advice::advice;
+use nodenomad_view::workers::{self, WorkerView};
 
 /// The summary lists at most this many data classes.
 const CLASSES_SHOWN_MAX: usize = 8;
@@ -23,7 +24,7 @@ const CLASSES_SHOWN_MAX: usize = 8;
 /// Show whether the cluster is healthy
 ///
 /// The cluster is healthy if every node is up and every shard has a leader and all its replicas. Exits with
-/// code 1 otherwise.
+/// code 1 otherwise. A stopped or lagging view and an unfinished schema change are only warnings.
 #[derive(Debug, clap::Args)]
 pub struct Status {
     #[command(flatten)]
@@ -55,9 +56,15 @@ pub async fn health(client: &Client) -> Result<Health, Failure> {
     // Report health even if the caller cannot read the settings.
     let replicas = async { Ok(config::fetch_settings(client).await.unwrap_or_default().replicas) };
     // In parallel, so that a cluster without a quorum costs one timeout.
-    let reports = async { Ok::<_, Failure>((session::status(client).await?, session::map(client).await?)) };
-    let (replicas, (status, map)) = tokio::try_join!(replicas, reports)?;
-    let health = Cluster::new(&map, &status).health(replicas);
+    let reports = async {
+        let status =
+            client.status_with_workers().await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
+        Ok::<_, Failure>((status, session::map(client).await?))
+    };
+    let (replicas, ((status, tasks), map)) = tokio::try_join!(replicas, reports)?;
+    let cluster = Cluster::new(&map, &status);
+    let health =
+        Health { workers: workers::views(&tasks, |node| cluster.is_up(node)), ..cluster.health(replicas) };
     // Likewise, report health even if the backup status cannot be read.
     let backups = schedule::request_backup_status(client, Body::Get(BackupsGet {})).await.unwrap_or_default();
     let backup_oldest_ms = backups.last.as_ref().map(|last| last.oldest_ms).filter(|time_ms| *time_ms > 0);
@@ -115,6 +122,8 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
             format!("{}: writes that add data are refused (nomad doctor)", full.join(", ")),
         ));
     }
+    let warnings = health.workers.iter().filter_map(WorkerView::warning);
+    rows.extend(warnings.map(|(text, hint)| ("warning", format!("{text} ({hint})"))));
     if let Some((problem, hint)) = advice {
         rows.extend([("problem", problem), ("try", hint.to_owned())]);
     }
@@ -145,6 +154,7 @@ mod tests {
             backup_time_ms: None,
             backup_oldest_ms: None,
             backup_log_ms: None,
+            workers: Vec::new(),
         };
         assert!(!render(&healthy, "healthy", None).contains("disk"));
         let full = Health { full_disks: vec![1, 3], ..healthy };

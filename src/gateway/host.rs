@@ -21,13 +21,11 @@ use tokio_rustls::server::TlsStream;
 
 use super::caller::Caller;
 use super::changes::{ChangeHub, ChangeStream};
-use super::class_upkeep::ClassUpkeep;
 use super::function_store::FunctionStore;
 use super::key_watch::KeyWatch;
 use super::local_client;
 use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
-use super::page_gc::PageCollector;
 use super::ticket::{TICKET_LIFETIME, Ticket};
 use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
@@ -90,11 +88,10 @@ impl MetadataChanges {
 }
 
 impl Host {
-    /// Creates the host, and starts the garbage collector of collection pages and the upkeep of data classes. Every
-    /// node does so, with or without a gateway.
+    /// Creates the host of a node.
     pub fn start(node: NodeHandle, certificate: Option<Arc<OperatorCertificate>>, rng: Rng) -> Host {
         let Budgets { gateway_connections: all, gateway_requests, gateway_execution, .. } = node.budgets;
-        let host = Host(Arc::new(HostState {
+        Host(Arc::new(HostState {
             rng,
             client: OnceCell::new(),
             tls: TlsAcceptor::new(&node, certificate),
@@ -103,16 +100,7 @@ impl Host {
             execution_memory: Budget::new(gateway_execution as usize),
             changes: ChangeHub::new(node.node, node.exec, gateway_execution as usize / 2),
             node,
-        }));
-        let own = host.clone();
-        host.until_stopped(async move {
-            PageCollector { node: &own.0.node, client: &|| own.client().boxed() }.run().await
-        });
-        let own = host.clone();
-        host.until_stopped(async move {
-            ClassUpkeep { node: &own.0.node, client: &|| own.client().boxed() }.run().await
-        });
-        host
+        }))
     }
 
     pub fn node(&self) -> NodeId {

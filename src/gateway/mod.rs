@@ -28,8 +28,7 @@
 //! | [`changes`] | change streams that share watches |
 //! | [`ticket`] | signed proofs of a login, for cookies |
 //! | [`memory`] | the budgets for requests and replies |
-//! | [`page_gc`] | garbage collection of collection pages, which runs on every node |
-//! | `class_upkeep` | renewal and eviction for data classes, which run on every node |
+//! | [`page_gc`] | removes the pages of a deleted collection |
 //!
 //! ## Invariants and what guards each
 //!
@@ -46,7 +45,6 @@ pub mod local_client;
 pub mod operator_certificate;
 pub mod tls;
 pub mod page_gc;
-mod class_upkeep;
 pub mod channels;
 pub mod key_watch;
 mod caller;
@@ -55,7 +53,6 @@ mod shared_writes;
 mod subscription;
 pub mod changes;
 pub mod ticket;
-pub mod views;
 mod host;
 
 pub use caller::{Caller, Denied, OPERATION_TIMEOUT};

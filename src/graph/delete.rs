@@ -3,15 +3,19 @@
 //! A vertex with few edges is deleted together with them. Otherwise one transaction deletes the vertex and writes its
 //! `D` row and tombstone. From that timestamp readers hide its edges, no edge to it can be created, and its ID cannot be
 //! used again. [`Graph::finish_deletion`] then removes the edges in batches, always with all their rows, and the two
-//! markers last. Any client can continue that work, and several can do so at once.
+//! markers last. Any client can continue that work, and several can do so at once. The cluster continues it if
+//! no client does.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use futures_util::TryStreamExt;
 
 use crate::element::{Element, validate_id};
 use crate::error::GraphError;
 use crate::graph::{Definition, Graph};
 use crate::layout::{RowKey, key_of};
-use nodenomad_client::{RangeQuery, Row, Txn};
+use nodenomad_client::{Consistency, RangeQuery, ReadOptions, Row, Txn};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -92,6 +96,25 @@ impl Graph {
             (position, total) = (Some(next), total + edges);
             progress(total);
         }
+    }
+
+    /// The pending deletions, each with the first key that remains in its vertex's lists. The reads are stale, so that
+    /// they do not wake an idle shard.
+    #[doc(hidden)]
+    pub async fn deletion_positions(&self) -> Result<BTreeMap<String, Option<Bytes>>, GraphError> {
+        let keys = |range, limit| {
+            let options = ReadOptions { consistency: Consistency::Stale, at: None };
+            self.client().keys(RangeQuery { limit, options, ..RangeQuery::new(range) })
+        };
+        let markers: Vec<_> = keys(self.layout().header(), None).try_collect().await?;
+        let mut positions = BTreeMap::new();
+        for marker in &markers {
+            if let Some(RowKey::Deletion(id)) = self.layout().parse(&marker.key) {
+                let first = keys(self.layout().lists(id), Some(1)).try_next().await?;
+                positions.insert(id.to_owned(), first.map(|listed| listed.key));
+            }
+        }
+        Ok(positions)
     }
 
     /// Returns the next position and the number of edges removed, or `None` if the deletion is complete.

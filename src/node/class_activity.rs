@@ -2,7 +2,7 @@
 //! for renewal, and counts of events.
 //!
 //! Request handlers and status reports use this state. The background tasks that measure, evict and renew need a
-//! client, so they are in the gateway crate. Nothing here survives a restart, and nothing needs to.
+//! client, so they are in the services crate. Nothing here survives a restart, and nothing needs to.
 
 use std::collections::{BTreeMap, BTreeSet};
 

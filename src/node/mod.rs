@@ -18,6 +18,7 @@
 //! | cross-shard features | [`txn`]: transactions; [`change_feed`]: watches; [`pubsub`]: publish/subscribe |
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
 //! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events, and [`slow_log`] slow requests |
+//! | background work | [`worker`] runs the tasks of the services above this crate; [`worker_states`] holds their states |
 //! | readiness | [`readiness`] collects the reasons why a node is not ready; [`catch_up`] is the rule after a start |
 //! | the node as a whole | [`start`], [`running`]; [`server`] runs a node on real hardware; [`inspect`] checks the files of a stopped node |
 //!
@@ -51,6 +52,7 @@ pub mod readiness;
 pub mod http_metrics;
 pub mod request_origins;
 pub mod class_activity;
+pub mod worker_states;
 pub mod request_metrics;
 pub mod slow_log;
 pub mod disk_space;
@@ -79,6 +81,7 @@ pub mod serve;
 pub mod metrics;
 pub mod http;
 pub mod running;
+pub mod worker;
 pub mod start;
 pub mod inspect;
 pub mod salvage;

@@ -10,6 +10,7 @@ use crate::http_metrics::HttpMetrics;
 use crate::outbox::OutboxLink;
 use crate::redis_metrics::RedisMetrics;
 use crate::request_origins::RequestOrigins;
+use crate::worker_states::WorkerStates;
 use nodenomad_net::kind::RULES;
 use nodenomad_net::wire::{Failure, FailureCode, reply, request};
 
@@ -48,6 +49,7 @@ pub struct RequestMetrics {
     pub redis: RedisMetrics,
     pub http: HttpMetrics,
     pub outbox: OutboxLink,
+    pub workers: WorkerStates,
 }
 
 /// The index of a request's operation, as [`RequestMetrics::record_request`] expects it.
@@ -143,6 +145,7 @@ impl Default for RequestMetrics {
             redis: RedisMetrics::default(),
             http: HttpMetrics::default(),
             outbox: OutboxLink::default(),
+            workers: WorkerStates::default(),
         }
     }
 }

@@ -73,5 +73,5 @@ mod service;
 
 pub use merge::{MERGE_SOURCE_MAX_BYTES, MERGE_TIME_MAX};
 pub use overlay::OVERLAY_MAX_BYTES;
-pub use service::start;
+pub use service::Recovery;
 pub use state::OUTBOX_MAX_BYTES;

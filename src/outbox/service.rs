@@ -19,34 +19,46 @@ use crate::writer::{JOBS_MAX, Writer};
 use nodenomad_model::class::Writes;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{Failure, FailureCode, LaneHeader, LaneLength, OutboxReply, OutboxStatus};
 use nodenomad_node::disk::Disk;
+use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::outbox::OutboxService;
 use nodenomad_node::server::NodeHandle;
+use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 
-const READ_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Reads a node's outbox from its files. The outbox then runs until the node stops.
+pub struct Recovery {
+    pub node: NodeHandle,
+    pub rng: Rng,
+}
 
-/// Runs the outbox of a node until the node stops.
-pub fn start(node: NodeHandle, rng: Rng) {
-    node.clone().until_stopped(async move {
-        let stored = loop {
-            let disk = Arc::clone(&node.requests.disk);
-            match node.exec.blocking(move || recover(&*disk)).await {
-                Ok(stored) => break stored,
-                Err(error) => {
-                    tracing::error!(%error, "cannot read the outbox; this node accepts no available writes")
-                }
-            }
-            tokio::time::sleep(READ_RETRY_DELAY).await;
-        };
+impl Worker for Recovery {
+    const NAME: &'static str = "outbox";
+    const RETRY: Backoff = Backoff::from_ms(10_000, 10_000);
+    type State = ();
+
+    fn tasks(&self, _: &ClusterMetadata) -> Vec<Task<()>> {
+        vec![Task::on_every_node(())]
+    }
+
+    async fn step(&self, _: &mut ()) -> Result<Step, WorkerError> {
+        let disk = Arc::clone(&self.node.requests.disk);
+        let stored = self.node.exec.blocking(move || recover(&*disk)).await.map_err(|error| {
+            tracing::error!(%error, "cannot read the outbox; this node accepts no available writes");
+            WorkerError::new("cannot read its files, so the node accepts no available writes", error)
+        })?;
         let (jobs, queue) = mpsc::channel(JOBS_MAX);
-        let writer = open(node, rng, stored, jobs);
+        let writer = open(self.node.clone(), self.rng.clone(), stored, jobs);
         let outbox = Arc::clone(&writer.outbox);
         outbox.counts().register(Arc::<Outbox>::downgrade(&outbox));
-        tokio::join!(biased; writer.run(queue), outbox.raise_floors(), flush_classes(&outbox.node));
-    });
+        self.node.until_stopped(async move {
+            tokio::join!(biased; writer.run(queue), outbox.raise_floors(), flush_classes(&outbox.node));
+        });
+        Ok(Step::pause(Duration::MAX))
+    }
 }
 
 /// Flushes the metadata whenever the classes change while one has available writes. A node that restarts without a

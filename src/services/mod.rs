@@ -1,1 +1,80 @@
-//! Background services of a node.
+//! # Background services of a node
+//!
+//! Each service is a [`nodenomad_node::worker::Worker`] that acts with the node's privileges. `nomad serve` and the
+//! simulation both start them with [`start`].
+//!
+//! | module | tasks | where they run |
+//! |---|---|---|
+//! | `views` | one per materialized view | the meta leader |
+//! | `schemas` | one per unfinished schema change, which it only reports | the meta leader |
+//! | `vertex_removal` | one per graph | the meta leader |
+//! | `backups` | the schedule, the log, and checks of new locations | the meta leader |
+//! | `page_gc` | removal of the pages of deleted collections | every node |
+//! | `class_upkeep` | renewal of TTLs; one task per shard with a size limit | every node; the shard's leader |
+//! | [`nodenomad_outbox`] | recovery of the outbox, which then runs by itself | every node |
+
+#![forbid(unsafe_code)]
+// The future of a request nests deeply, and the compiler recurses to compute its layout.
+#![recursion_limit = "256"]
+
+mod context;
+mod views;
+mod schemas;
+mod vertex_removal;
+mod backups;
+mod page_gc;
+mod class_upkeep;
+
+pub use backups::OpenRepository;
+
+use context::Context;
+use nodenomad_net::rng::Rng;
+use nodenomad_node::server::NodeHandle;
+use nodenomad_node::worker;
+
+/// The services to run. A server runs all of them, and a simulation may leave some out.
+#[derive(Clone, Default)]
+pub struct Services {
+    pub outbox: bool,
+    /// Page collection, renewal and eviction.
+    pub upkeep: bool,
+    pub views: bool,
+    pub schemas: bool,
+    pub graphs: bool,
+    pub backups: Option<OpenRepository>,
+}
+
+impl Services {
+    pub fn all(open: OpenRepository) -> Services {
+        Services { outbox: true, upkeep: true, views: true, schemas: true, graphs: true, backups: Some(open) }
+    }
+}
+
+/// Runs services until the node stops.
+pub fn start(node: NodeHandle, services: Services, rng: Rng) {
+    let context = Context::new(node.clone(), rng.clone());
+    if services.outbox {
+        worker::start(&node, nodenomad_outbox::Recovery { node: node.clone(), rng: rng.clone() }, &rng);
+    }
+    if services.upkeep {
+        worker::start(&node, page_gc::DeletedPages(context.clone()), &rng);
+        worker::start(&node, page_gc::PageScan(context.clone()), &rng);
+        worker::start(&node, class_upkeep::Renewal(context.clone()), &rng);
+        worker::start(&node, class_upkeep::SizeLimits(context.clone()), &rng);
+    }
+    if services.views {
+        worker::start(&node, views::Views(context.clone()), &rng);
+    }
+    if services.schemas {
+        worker::start(&node, schemas::SchemaChanges, &rng);
+    }
+    if services.graphs {
+        worker::start(&node, vertex_removal::VertexRemoval(context.clone()), &rng);
+    }
+    if let Some(open) = services.backups {
+        let backups = backups::Backups { context, open };
+        worker::start(&node, backups::Log(backups.clone()), &rng);
+        worker::start(&node, backups::Schedule(backups.clone()), &rng);
+        node.until_stopped(backups.serve_probes());
+    }
+}

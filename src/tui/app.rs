@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use nodenomad_model::id::{MigrationId, ShardId};
 use nodenomad_model::state::MigrationState;
+use nodenomad_net::trailer::WorkerStatus;
 use nodenomad_net::wire::{MapReply, MigrationRequestKind, MonitorReply, MonitorRequest};
 
 use super::history::MetricsHistory;
@@ -59,7 +60,7 @@ pub enum Event {
     /// A mouse event, with the clickable areas of the current frame.
     Mouse(MouseEvent, ClickableAreas),
     Size(u16, u16),
-    Response(Box<MonitorReply>),
+    Response(Box<MonitorReply>, Vec<WorkerStatus>),
     /// A poll failed, with this error message.
     Failed(String),
     /// The result of an admin request, as a message for the user.
@@ -160,8 +161,8 @@ impl App {
                 self.size = Rect::new(0, 0, width, height);
                 None
             }
-            Event::Response(response) => {
-                self.apply_response(*response);
+            Event::Response(response, workers) => {
+                self.apply_response(*response, &workers);
                 None
             }
             Event::Failed(why) => {
@@ -176,13 +177,13 @@ impl App {
         }
     }
 
-    fn apply_response(&mut self, mut response: MonitorReply) {
+    fn apply_response(&mut self, mut response: MonitorReply, workers: &[WorkerStatus]) {
         if let Some(map) = response.map.take() {
             self.map = map;
         }
         self.pin_selection();
         self.history.record(&response);
-        self.live = Some(Arc::new(ViewModel::new(&self.map, &response)));
+        self.live = Some(Arc::new(ViewModel::new(&self.map, &response).with_workers(workers)));
         (self.last_response_at, self.poll_error) = (Some(self.now), None);
     }
 

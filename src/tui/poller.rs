@@ -9,15 +9,18 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use nodenomad_client::{Client, Error};
+use nodenomad_net::trailer::WorkerStatus;
 use nodenomad_net::wire::{MonitorReply, MonitorRequest};
 
 use super::app::Event;
+
+type Polled = (MonitorReply, Vec<WorkerStatus>);
 
 pub struct Poller {
     client: Client,
     interval: Duration,
     due: Instant,
-    in_flight: Option<BoxFuture<'static, Result<MonitorReply, Error>>>,
+    in_flight: Option<BoxFuture<'static, Result<Polled, Error>>>,
 }
 
 impl Poller {
@@ -33,12 +36,12 @@ impl Poller {
             tokio::time::sleep_until(self.due).await;
             self.due = Instant::now() + self.interval;
             let client = self.client.clone();
-            self.in_flight = Some(Box::pin(async move { client.monitor(request).await }));
+            self.in_flight = Some(Box::pin(async move { client.monitor_with_workers(request).await }));
         }
         let response = self.in_flight.as_mut().expect("the request was started above").await;
         self.in_flight = None;
         match response {
-            Ok(response) => Event::Response(Box::new(response)),
+            Ok((response, workers)) => Event::Response(Box::new(response), workers),
             Err(error) => Event::Failed(error.to_string()),
         }
     }

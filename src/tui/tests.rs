@@ -30,7 +30,7 @@ fn app(allows_changes: bool) -> App {
 }
 
 fn deliver(app: &mut App, (map, response): (MapReply, MonitorReply), now: Instant) {
-    app.update(Event::Response(Box::new(MonitorReply { map: Some(map), ..response })), now);
+    app.update(Event::Response(Box::new(MonitorReply { map: Some(map), ..response }), Vec::new()), now);
 }
 
 fn populated_app(allows_changes: bool) -> App {

@@ -18,6 +18,7 @@ use nodenomad_net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
 
 use super::classes::{self, ClassView};
 use super::escape;
+use super::workers::WorkerView;
 use regions::{RegionView, regions};
 
 /// A node that has not reported for longer than this is shown as silent.
@@ -141,6 +142,9 @@ pub struct Health {
     /// The first and last time to which the backup log can restore.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_log_ms: Option<(u64, u64)>,
+    /// The background tasks of the nodes that are up. Their problems do not affect `healthy`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub workers: Vec<WorkerView>,
 }
 
 /// The outboxes of all nodes, according to their last reports.
@@ -232,6 +236,7 @@ impl<'a> Cluster<'a> {
             backup_time_ms: None,
             backup_oldest_ms: None,
             backup_log_ms: None,
+            workers: Vec::new(),
         }
     }
 
@@ -372,7 +377,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn is_up(&self, node: u64) -> bool {
+    pub fn is_up(&self, node: u64) -> bool {
         self.statuses.get(&node).is_some_and(|status| {
             status.silent_ms < SILENT_AFTER_MS && status.condition() != NodeCondition::Silent
         })

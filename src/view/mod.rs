@@ -17,6 +17,7 @@ pub mod batch;
 pub mod watch;
 pub mod severity;
 pub mod classes;
+pub mod workers;
 pub mod cluster;
 pub mod migration;
 pub mod plan;

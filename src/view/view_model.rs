@@ -9,6 +9,7 @@ use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord};
+use nodenomad_net::trailer::WorkerStatus;
 use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
 
 use super::backups;
@@ -18,6 +19,7 @@ use super::cluster::{Cluster, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
 use super::migration::MigrationView;
 use super::severity::Severity;
+use super::workers;
 
 /// Disk usage that triggers a warning, in percent.
 const DISK_FULL_PERCENT: u64 = 85;
@@ -88,6 +90,8 @@ pub enum Topic {
     /// The number of nodes to add.
     NodeCount,
     HotShard(ShardId),
+    /// A background task, by its kind and its subject or node.
+    Worker(String, String),
 }
 
 #[derive(Clone, Debug)]
@@ -177,6 +181,28 @@ impl ViewModel {
             plans: response.plans.clone(),
             replicas: response.replicas,
         }
+    }
+
+    /// Adds the background tasks that came with the response, and their warnings.
+    pub fn with_workers(mut self, statuses: &[WorkerStatus]) -> ViewModel {
+        self.health.workers =
+            workers::views(statuses, |node| self.node(node).is_some_and(|it| it.view.is_up()));
+        self.messages.extend(self.health.workers.iter().filter_map(|worker| {
+            let (text, hint) = worker.warning()?;
+            let which = if worker.subject.is_empty() {
+                NodeId(worker.node).to_string()
+            } else {
+                worker.subject.clone()
+            };
+            Some(HealthMessage {
+                state: Severity::Warning,
+                text,
+                hint,
+                topic: Topic::Worker(worker.kind.clone(), which),
+            })
+        }));
+        self.messages.sort_by_key(|message| std::cmp::Reverse(message.state));
+        self
     }
 
     /// The highest severity of all health messages.

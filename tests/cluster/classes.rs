@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, Consistency, Error, PutOptions, RangeQuery, ReadOptions, Txn};
-use nodenomad_gateway::Host;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::wire::{ShardMerge, ViewRecord, ViewRequest, admin_request, view_request};
@@ -30,8 +29,7 @@ async fn execute(connection: &mut RespConnection, command: &str) -> RespReply {
 /// Starts the background tasks that `nomad serve` runs on every node.
 fn start_upkeep(world: &World, n: usize) {
     let machine = world.machine(n);
-    let (address, rng) = (machine.address.clone(), world.rng.fork());
-    machine.spawn(|node| async move { drop(Host::start(node.handle(address), None, rng)) });
+    machine.start_upkeep(world.rng.fork());
 }
 
 async fn cluster_with_upkeep(world: &Rc<World>) -> Client {
@@ -193,7 +191,7 @@ fn every_kind_of_write_gets_the_default_ttl() {
 #[test]
 fn an_update_keeps_a_key_permanent_and_a_replacement_does_not() {
     for_seeds("an_update_keeps_a_key_permanent_and_a_replacement_does_not", [1], |world| async move {
-        world.outboxes.set(true);
+        world.services.borrow_mut().outbox = true;
         let client = world.start_single_node().await;
         let mut redis = RedisGateways::new(&world).connect(0).await.unwrap();
         // The command that creates the key, the commands that follow the class, and whether the key stays permanent.

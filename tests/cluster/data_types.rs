@@ -18,7 +18,7 @@ fn result(state: Result<WriteState, Error>) -> i64 {
 #[test]
 fn types_read_back_what_was_written_on_both_kinds_of_prefix() {
     for_seeds("types_read_back_what_was_written_on_both_kinds_of_prefix", [1], |world| async move {
-        world.outboxes.set(true);
+        world.services.borrow_mut().outbox = true;
         let client = world.start_cluster(3).await;
         client.set_class(b"cart/", "persistent", &["writes=available"]).await.unwrap();
         client.set_class(b"mem/", "ephemeral", &[]).await.unwrap();
@@ -70,7 +70,7 @@ fn types_read_back_what_was_written_on_both_kinds_of_prefix() {
 #[test]
 fn every_write_says_whether_it_was_committed() {
     for_seeds("every_write_says_whether_it_was_committed", [1], |world| async move {
-        world.outboxes.set(true);
+        world.services.borrow_mut().outbox = true;
         let admin = world.start_cluster(3).await;
         let (address, client) = world.client_of("minority", &[2]).await;
         admin.set_class(b"cart/", "persistent", &["writes=available"]).await.unwrap();

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use nodenomad_client::{Client, RangeQuery};
-use nodenomad_gateway::Host;
 use nodenomad_model::dedup::WINDOW_MAX;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
@@ -204,8 +203,7 @@ async fn with_hashes(world: &Rc<World>, names: &str) -> (Client, RespConnection)
     let client = world.start_cluster(3).await;
     world.transfer_all_leaders(&client, 1).await;
     for machine in [1, 2].map(|n| world.machine(n)) {
-        let (address, rng) = (machine.address.clone(), world.rng.fork());
-        machine.spawn(|node| async move { drop(Host::start(node.handle(address), None, rng)) });
+        machine.start_upkeep(world.rng.fork());
     }
     let mut connection = RedisGateways::new(world).connect(0).await.unwrap();
     let fields: String = (0..100).map(|n| format!(" field{n} {}", "v".repeat(100))).collect();

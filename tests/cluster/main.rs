@@ -56,6 +56,7 @@ mod transactions;
 mod undo;
 mod upgrade;
 mod views;
+mod workers;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

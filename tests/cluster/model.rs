@@ -367,7 +367,7 @@ fn the_cluster_matches_the_model() {
 #[test]
 fn a_cluster_with_available_writes_matches_the_model() {
     for_seeds("a_cluster_with_available_writes_matches_the_model", seeds(1..3), |world| {
-        world.outboxes.set(true);
+        world.services.borrow_mut().outbox = true;
         compare(world, None, &[(Step::Available, 6)])
     });
 }

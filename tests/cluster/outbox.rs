@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     async fn with_nodes(world: Rc<World>, nodes: usize, options: &[&str]) -> Cluster {
-        world.outboxes.set(true);
+        world.services.borrow_mut().outbox = true;
         let client =
             if nodes == 1 { world.start_single_node().await } else { world.start_cluster(nodes).await };
         let cluster = Cluster { world, client };
@@ -254,7 +254,7 @@ impl Cluster {
             machine.cut_power();
         }
         assert!(machine.start().await);
-        if machine.has_outbox.get() {
+        if machine.services.borrow().outbox {
             self.request(n, Body::Lanes(true)).await.unwrap();
         }
     }

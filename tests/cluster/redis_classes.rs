@@ -138,7 +138,7 @@ fn commands_that_span_tiers_work_or_name_the_prefix() {
 #[test]
 fn available_keys_reply_like_disk_keys_or_say_accepted() {
     for_seeds("available_keys_reply_like_disk_keys_or_say_accepted", [1], |world| async move {
-        world.outboxes.set(true);
+        world.services.borrow_mut().outbox = true;
         let client = world.start_cluster(3).await;
         client.set_class(b"cart/", "persistent", &["writes=available"]).await.unwrap();
         let gateways = RedisGateways::new(&world);

@@ -21,6 +21,7 @@ use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{MigrationBegin, admin_request};
 use nodenomad_node::wal::SEGMENT_BYTES;
+use nodenomad_services::Services;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
@@ -48,10 +49,28 @@ async fn start_cluster(world: &World, nodes: usize) -> Client {
 }
 
 /// Runs the view task of `nomad serve` on a node, until the node dies.
-fn serve(world: &World, n: usize) -> JoinHandle<()> {
-    let machine = world.machine(n);
-    machine
-        .spawn(|node| nodenomad_gateway::views::run(node.handle(machine.address.clone()), world.rng.fork()))
+fn serve(world: &World, n: usize) {
+    world.machine(n).start_services(Services { views: true, ..Services::default() }, world.rng.fork());
+}
+
+/// Advances the only view outside the runner. Like the maintainer of a deposed leader, it never learns of a drop.
+fn maintain(world: &World) -> JoinHandle<()> {
+    let (machine, rng) = (world.machine(0), world.rng.fork());
+    let node = machine.node().handle(machine.address.clone());
+    machine.spawn(|_| async move {
+        let view = loop {
+            match node.requests.controller.views().unwrap().pop() {
+                Some(view) if node.view.current().fences.is_in_force(view.target.as_bytes()) => break view,
+                _ => sleep(Duration::from_millis(100)).await,
+            }
+        };
+        let maintainer = Maintainer::new(&local_client::connect(&node, "views", &rng).await, view);
+        loop {
+            if maintainer.advance(false).await.is_err() {
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+    })
 }
 
 async fn create(client: &Client, text: &str) -> View {
@@ -137,7 +156,7 @@ async fn check_during(
 fn a_view_equals_its_query_during_crashes_and_splits() {
     for_seeds("a_view_equals_its_query_during_crashes_and_splits", 1..=2, |world| async move {
         let client = start_cluster(&world, 3).await;
-        (0..3).for_each(|n| drop(serve(&world, n)));
+        (0..3).for_each(|n| serve(&world, n));
         write_randomly(&client, &world.rng).await;
         let (view, resharder) = (create(&client, BY_CITY).await, Resharder::new(&world).await);
         arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::RequestKeys, 5));
@@ -149,7 +168,7 @@ fn a_view_equals_its_query_during_crashes_and_splits() {
                 world.machine(maintainer).cut_power();
                 sleep(world.random_duration_ms(500, 4000)).await;
                 world.machine(maintainer).start().await;
-                drop(serve(&world, maintainer));
+                serve(&world, maintainer);
                 resharder.wait_until_settled(ShardId(split.child)).await;
             }
         };
@@ -165,7 +184,7 @@ fn a_view_equals_its_query_during_crashes_and_splits() {
 fn a_view_equals_its_query_while_its_shards_move() {
     for_seeds("a_view_equals_its_query_while_its_shards_move", [1], |world| async move {
         let client = start_cluster(&world, 4).await;
-        (0..4).for_each(|n| drop(serve(&world, n)));
+        (0..4).for_each(|n| serve(&world, n));
         let (view, resharder) = (create(&client, BY_CITY).await, Resharder::new(&world).await);
         let moves = async {
             // Both shards of the source, and the shard of the target and of the hidden rows.
@@ -199,7 +218,8 @@ async fn move_leader_of(world: &World, resharder: &Resharder, name: &str) {
 fn two_maintainers_apply_each_change_once() {
     for_seeds("two_maintainers_apply_each_change_once", [1], |world| async move {
         let client = start_cluster(&world, 1).await;
-        drop((serve(&world, 0), serve(&world, 0)));
+        serve(&world, 0);
+        drop(maintain(&world));
         let view = create(&client, BY_CITY).await;
         assert!(check_during(&world, &client, &view, sleep(Duration::from_secs(8))).await >= 10);
         assert_catches_up(&client, &view).await;
@@ -211,12 +231,12 @@ fn a_view_is_rebuilt_only_if_its_history_is_gone() {
     for_seeds("a_view_is_rebuilt_only_if_its_history_is_gone", [1], |world| async move {
         let client = start_cluster(&world, 1).await;
         world.configure(&client, "retention_ms", "30s").await;
-        let task = serve(&world, 0);
+        let task = maintain(&world);
         client.put(b"h/1", r#"{"city": "Oslo", "x": 1}"#).await.unwrap();
         let view = create(&client, BY_CITY).await;
         sleep(Duration::from_secs(120)).await;
         task.abort();
-        let task = serve(&world, 0);
+        let task = maintain(&world);
         client.put(b"h/2", r#"{"city": "Lima", "x": 2}"#).await.unwrap();
         let idle = assert_catches_up(&client, &view).await;
         assert_eq!((idle.builds, idle.rows), (1, 2));
@@ -228,7 +248,7 @@ fn a_view_is_rebuilt_only_if_its_history_is_gone() {
             client.put(b"h/3", r#"{"city": "Rome", "x": 3}"#).await.unwrap();
             sleep(Duration::from_secs(5)).await;
         }
-        drop(serve(&world, 0));
+        serve(&world, 0);
         assert_eq!(assert_catches_up(&client, &view).await.builds, 2);
         assert_eq!(query(&client, "SELECT key FROM 'v/'").await, json!([["v/Lima"], ["v/Rome"]]));
     });
@@ -238,7 +258,7 @@ fn a_view_is_rebuilt_only_if_its_history_is_gone() {
 fn only_the_view_writes_its_target() {
     for_seeds("only_the_view_writes_its_target", [1], |world| async move {
         let client = start_cluster(&world, 1).await;
-        drop(serve(&world, 0));
+        serve(&world, 0);
         let text = ViewQuery::parse("SELECT count(*) AS n FROM 'h/'").unwrap();
         client.put(b"w/mine", "1").await.unwrap();
         for target in ["w/", "h/x", ""] {
@@ -250,15 +270,8 @@ fn only_the_view_writes_its_target() {
         assert!(View::create(&client, "other", &text, "v/").await.is_err());
         assert!(matches!(client.put(b"v/total", "1").await, Err(Error::Invalid(_))));
 
-        // This maintainer never learns of the drop, like that of a deposed leader.
-        let (machine, rng) = (world.machine(0), world.rng.fork());
-        let (node, record) =
-            (machine.node().handle(machine.address.clone()), machine.node().requests.controller.views());
-        machine.spawn(|_| async move {
-            Maintainer::new(&local_client::connect(&node, "views", &rng).await, record.unwrap().remove(0))
-                .run()
-                .await;
-        });
+        drop(maintain(&world));
+        sleep(Duration::from_secs(1)).await;
         view.delete(&client).await.unwrap();
         client.put(b"h/1", "1").await.unwrap();
         sleep(Duration::from_secs(30)).await;
@@ -275,7 +288,7 @@ fn only_the_view_writes_its_target() {
 fn a_view_stops_at_an_error_and_resumes() {
     for_seeds("a_view_stops_at_an_error_and_resumes", [1], |world| async move {
         let client = start_cluster(&world, 1).await;
-        drop(serve(&world, 0));
+        serve(&world, 0);
         client.put(b"h/1", i64::MAX.to_string()).await.unwrap();
         let view = create(&client, "SELECT sum(value) FROM 'h/'").await;
         let written = client.put(b"h/2", "1").await.unwrap();
@@ -299,7 +312,7 @@ fn a_view_can_replace_all_its_rows_but_not_exceed_the_limit() {
         machine.segment_bytes.set(SEGMENT_BYTES);
         assert!(machine.start().await);
         let client = world.client("alone").await.with_timeout(Duration::from_secs(60));
-        drop(serve(&world, 0));
+        serve(&world, 0);
         let rows =
             |first: usize| (0..VIEW_ROWS_MAX).map(move |n| (format!("h/{n}"), (first + n).to_string()));
         load(&client, rows(0)).await;
@@ -317,7 +330,7 @@ fn a_view_can_replace_all_its_rows_but_not_exceed_the_limit() {
 fn a_view_needs_permission_for_its_source_and_its_target() {
     for_seeds("a_view_needs_permission_for_its_source_and_its_target", [1], |world| async move {
         let admin = start_cluster(&world, 1).await;
-        drop(serve(&world, 0));
+        serve(&world, 0);
         admin.put(b"h/1", "5").await.unwrap();
         let rules = [("read", "h/"), ("read", "v/"), ("write", "v/"), ("read", "r/")];
         let ann = restricted_client(&world, "ann", &rules).await;
@@ -345,7 +358,7 @@ fn a_view_needs_permission_for_its_source_and_its_target() {
 fn a_restore_rebuilds_views() {
     for_seeds("a_restore_rebuilds_views", [1], |world| async move {
         let client = start_cluster(&world, 1).await;
-        drop(serve(&world, 0));
+        serve(&world, 0);
         client.put(b"h/1", "5").await.unwrap();
         let view = create(&client, "SELECT sum(value) FROM 'h/'").await;
         let ((repository, _), none) = (backup::repository().await, backup::overlay(1 << 20));
@@ -399,7 +412,7 @@ fn a_restore_rebuilds_views() {
 fn a_flush_skips_views_and_graphs() {
     for_seeds("a_flush_skips_views_and_graphs", [1], |world| async move {
         let client = start_cluster(&world, 1).await;
-        let _task = serve(&world, 0);
+        serve(&world, 0);
         let graph = Graph::create(&client, "g/", &GraphOptions::default()).await.unwrap();
         graph.put_vertex(&Vertex::new("a")).await.unwrap();
         graph.put_vertex(&Vertex::new("b")).await.unwrap();

@@ -168,6 +168,14 @@ CASES = [
         nodes("nodenomad_certificate_end_time_seconds", f"{30 * DAY}x61", "0x61"),
     ),
     Case(
+        "BackgroundWorkStalled",
+        11,
+        # The meta shard's leader changes.
+        nodes("nodenomad_worker_tasks", "1x5 0x6", "0x5 1x6", state="stopped"),
+        series("nodenomad_worker_tasks", "5x11", state="idle")
+        | series("nodenomad_worker_tasks", "1x8 0x3", state="lagging"),
+    ),
+    Case(
         "BackupOld",
         49 * 60,
         series("nodenomad_backup_timestamp_seconds", "1x3000"),

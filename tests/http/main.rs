@@ -22,6 +22,7 @@ mod query;
 mod schemas;
 #[cfg(target_os = "linux")]
 mod streams;
+mod workers;
 mod operator;
 mod operator_access;
 mod operator_actions;

@@ -27,6 +27,7 @@ use nodenomad_node::store::{CacheBudget, MemoryBudget, StoreOptions};
 use nodenomad_node::versions::VersionTracker;
 use nodenomad_node::wal::{BALLAST_PIECES, WalError, WalOptions};
 use nodenomad_node::wall_clock::SimWallClock;
+use nodenomad_services::Services;
 use tokio::task::{JoinHandle, LocalSet};
 
 /// The simulated duration of each piece of blocking work.
@@ -55,8 +56,10 @@ pub struct Machine {
     paused: Rc<Pause>,
     starts: Cell<u64>,
     lost: Cell<bool>,
-    /// Whether the node runs an outbox. A change takes effect at the next start.
-    pub has_outbox: Cell<bool>,
+    /// The node's background services. A change takes effect at the next start.
+    pub services: RefCell<Services>,
+    /// The last start at which page collection, renewal and eviction were started.
+    upkeep_start: Cell<u64>,
     /// The memory limit from which the node derives its budgets. A change takes effect at the next start.
     pub memory_bytes: Cell<u64>,
     /// The size of a WAL segment, which also limits a log entry. A change takes effect at the next start.
@@ -117,7 +120,8 @@ impl Machine {
             paused: Rc::default(),
             starts: Cell::new(0),
             lost: Cell::new(false),
-            has_outbox: Cell::new(false),
+            services: RefCell::default(),
+            upkeep_start: Cell::new(0),
             memory_bytes: Cell::new(16 << 30),
             segment_bytes: Cell::new(SEGMENT_BYTES),
             supports: Cell::new(SUPPORTED),
@@ -140,7 +144,8 @@ impl Machine {
             paused: Rc::default(),
             starts: Cell::new(0),
             lost: Cell::new(false),
-            has_outbox: self.has_outbox.clone(),
+            services: self.services.clone(),
+            upkeep_start: Cell::new(0),
             memory_bytes: self.memory_bytes.clone(),
             segment_bytes: self.segment_bytes.clone(),
             supports: self.supports.clone(),
@@ -223,11 +228,26 @@ impl Machine {
             .as_mut()
             .expect("the process is alive, because its startup task succeeded")
             .node = Some(node);
-        if self.has_outbox.get() {
-            let (address, rng) = (self.address.clone(), self.rng.fork());
-            self.spawn(|node| async move { nodenomad_outbox::start(node.handle(address), rng) });
+        let services = self.services.borrow().clone();
+        let Services { outbox, upkeep, views, schemas, graphs, backups } = &services;
+        // Without services, the machine's sequence of random numbers stays as it is.
+        if *outbox || *upkeep || *views || *schemas || *graphs || backups.is_some() {
+            self.start_services(services, self.rng.fork());
         }
         Ok(true)
+    }
+
+    /// Starts more services in the running process. They end with it.
+    pub fn start_services(&self, mut services: Services, rng: Rng) {
+        // Several tests and gateways ask for the upkeep, which a process must run only once.
+        services.upkeep = services.upkeep && self.upkeep_start.replace(self.starts()) != self.starts();
+        let address = self.address.clone();
+        self.spawn(|node| async move { nodenomad_services::start(node.handle(address), services, rng) });
+    }
+
+    /// Starts page collection, renewal and eviction in the running process, unless it runs them.
+    pub fn start_upkeep(&self, rng: Rng) {
+        self.start_services(Services { upkeep: true, ..Services::default() }, rng);
     }
 
     /// Lists the files in a directory of the disk.

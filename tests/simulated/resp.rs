@@ -58,6 +58,9 @@ impl RedisGateways {
         let known = self.open.borrow().get(&process).and_then(Weak::upgrade);
         let (stream, other_end) = duplex(PIPE_BYTES);
         let (address, rng) = (machine.address.clone(), self.world.rng.fork());
+        if known.is_none() {
+            machine.start_upkeep(rng.clone());
+        }
         let started = machine.spawn(|node| async move {
             let gateway = match known {
                 Some(gateway) => gateway,

@@ -20,6 +20,7 @@ use nodenomad_node::member::{Bootstrap, Member, Seed};
 use nodenomad_node::meta::join;
 use nodenomad_node::replica::{Replica, parse_directory};
 use nodenomad_node::wal::GroupId;
+use nodenomad_services::Services;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -47,8 +48,8 @@ pub struct World {
     pub supports: Cell<VersionRange>,
     /// The label of the region and zone of new machines.
     pub zone: RefCell<String>,
-    /// Whether the nodes on new machines run an outbox.
-    pub outboxes: Cell<bool>,
+    /// The background services of the nodes on new machines. By default, they run none.
+    pub services: RefCell<Services>,
     /// The labels of new machines.
     pub labels: RefCell<Vec<String>>,
     /// The size of the WAL segments of new machines, which limits the size of an entry.
@@ -68,7 +69,7 @@ impl World {
             clock_freeze: Rc::default(),
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
-            outboxes: Cell::new(false),
+            services: RefCell::default(),
             labels: RefCell::default(),
             segment_bytes: Cell::new(SEGMENT_BYTES),
             clients: Cell::new(0),
@@ -119,7 +120,7 @@ impl World {
         machine.wall.set_offset_ms(self.rng.between(0, 100) as i64 - 50);
         machine.supports.set(self.supports.get());
         machine.segment_bytes.set(self.segment_bytes.get());
-        machine.has_outbox.set(self.outboxes.get());
+        machine.services.replace(self.services.borrow().clone());
         machine.zone.replace(self.zone.borrow().clone());
         machine.labels.replace(self.labels.borrow().clone());
         self.machines.borrow_mut().push(machine.clone());

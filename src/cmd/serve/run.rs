@@ -46,6 +46,7 @@ use nodenomad_node::server::{
 };
 use nodenomad_node::storage::{self, StorageOptions};
 use nodenomad_node::wal::WalError;
+use nodenomad_services::Services;
 
 /// How often context files are compared with the current membership.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,8 +80,6 @@ impl Serve {
             started = start(&config, certificate, readiness.clone()) => started?,
         };
         let redis = start_redis_gateway(&config, &server, &host).await?;
-        backups::start(&server);
-        server.handle().until_stopped(nodenomad_gateway::views::run(server.handle(), Rng::system()));
         super::otlp::start(server.handle());
         drop(starting);
         let ready = server.ready_info();
@@ -169,7 +168,7 @@ async fn start_redis_gateway(
     Ok(opened.ok())
 }
 
-/// Starts the node and its HTTP gateway, whose address `node.json` announces.
+/// Starts the node, its background services and its HTTP gateway, whose address `node.json` announces.
 async fn start(
     config: &ServeConfig,
     certificate: Option<Arc<OperatorCertificate>>,
@@ -177,9 +176,9 @@ async fn start(
 ) -> Result<(Server, Host), Failure> {
     let keys = unlock_keys(config).await?;
     let mut host = None;
-    let before_ready = |ready: &ReadyInfo, node| {
+    let before_ready = |ready: &ReadyInfo, node: NodeHandle| {
         contexts::store_admin_context(&config.data, ready)?;
-        nodenomad_outbox::start(NodeHandle::clone(&node), Rng::system());
+        nodenomad_services::start(node.clone(), Services::all(backups::opener(node.exec)), Rng::system());
         nodenomad_http::open(
             host.insert(Host::start(node, certificate, Rng::system())),
             config.http_options.clone(),

@@ -10,12 +10,13 @@ use nodenomad_model::latency::FINE;
 use nodenomad_view::history::{CURRENT_WINDOW_MS, TimeSlot};
 use nodenomad_view::settings;
 use nodenomad_view::view_model::{HealthMessage, Topic};
+use nodenomad_view::workers::WorkerView;
 
 use super::classes::DataClass;
 use super::observer::Observation;
 use super::outlook::HealthProblem;
 use super::state::{OperatorState, SharedState};
-use super::values::{NoQuery, NodeName, Severity};
+use super::values::{NoQuery, NodeName, Severity, non_empty};
 
 /// A forecast is not worth a longer delay of the health report.
 const SETTINGS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,8 +56,41 @@ pub struct ClusterHealth {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub classes: Vec<DataClass>,
+    /// The background tasks of the nodes that are up. Omitted without a quorum.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub workers: Vec<WorkerTask>,
     /// The requests of the last five seconds. Null without a quorum.
     pub load: Option<Load>,
+}
+
+/// A background task on one node.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct WorkerTask {
+    pub node: NodeName,
+    /// The kind of work, such as `view`.
+    pub kind: String,
+    /// What the task works on, such as the name of a view.
+    pub subject: Option<String>,
+    /// `idle`, `busy`, `lagging`, `retrying` or `stopped`.
+    pub state: &'static str,
+    /// Why the last step failed.
+    pub error: Option<String>,
+    /// How long the task has been failing, or how far it lags.
+    pub for_ms: u64,
+}
+
+impl From<WorkerView> for WorkerTask {
+    fn from(WorkerView { node, kind, subject, state, error, for_ms }: WorkerView) -> WorkerTask {
+        WorkerTask {
+            node: NodeName(node),
+            kind,
+            subject: non_empty(subject),
+            state,
+            error: non_empty(error),
+            for_ms,
+        }
+    }
 }
 
 /// Request rates and latency percentiles. A percentile is 0 if there were no requests.
@@ -129,6 +163,7 @@ pub async fn summarize(call: &Call, state: &OperatorState, seen: &Observation) -
         problems,
         notes: model.messages.iter().filter(is_note).map(|message| message.text.clone()).collect(),
         classes: health.classes.iter().map(DataClass::from).collect(),
+        workers: health.workers.iter().cloned().map(WorkerTask::from).collect(),
         load: quorum.then(|| state.observer.history.lock().sum(model.now_ms, CURRENT_WINDOW_MS).into()),
     }
 }

@@ -93,7 +93,7 @@ impl Observer {
         let (term, moment, event) = self.history.lock().position();
         let map_version = known.as_ref().map_or(0, |map| map.version);
         let request = MonitorRequest { map_version, term, moment, event, ..MonitorRequest::default() };
-        let mut response = client.monitor(request).await?;
+        let (mut response, workers) = client.monitor_with_workers(request).await?;
         let map = response.map.take().map(Arc::new).or(known).unwrap_or_default();
         *self.map.lock() = Some(map.clone());
         *self.replicas.lock() = Some(response.replicas);
@@ -104,7 +104,7 @@ impl Observer {
                 history.record(&response);
             }
         }
-        Ok(Observation { model: ViewModel::new(&map, &response), outage: None })
+        Ok(Observation { model: ViewModel::new(&map, &response).with_workers(&workers), outage: None })
     }
 
     fn combine_statuses(

@@ -136,6 +136,7 @@ impl Outlook {
                 shard_problem(model, &shards, plain(format!("shards/{}", status.replace(' ', "-"))))
             }
             Topic::Class(prefix) => plain(format!("classes/{prefix}")),
+            Topic::Worker(kind, which) => plain(format!("workers/{}/{which}", kind.replace(' ', "-"))),
             Topic::Region(name) => plain(format!("regions/{name}")),
             Topic::DiskGrowth(id) => {
                 HealthProblem { nodes: vec![NodeName(id.0)], ..plain("capacity/disk".to_owned()) }

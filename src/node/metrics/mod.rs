@@ -36,6 +36,7 @@ mod metric;
 mod log;
 mod memory;
 mod outbox;
+mod workers;
 mod memory_tier;
 mod consensus;
 mod replication;
@@ -108,6 +109,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         consensus::METRICS,
         replication::METRICS,
         outbox::METRICS,
+        workers::METRICS,
         log::METRICS,
         memory::METRICS,
         memory_tier::METRICS,

@@ -1,4 +1,4 @@
-//! The loop that builds one view, keeps it current, and deletes it.
+//! The steps that build one view, advance it, and delete it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,9 +15,7 @@ use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
 use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::wire::{
-    BackupRequest, HistoryHold, ViewProgress, ViewRecord, admin_request, backup_request,
-};
+use nodenomad_net::wire::{ViewProgress, ViewRecord};
 use nodenomad_query::Groups;
 
 use super::catalog::{check_empty, decode_progress};
@@ -31,16 +29,10 @@ use crate::plan::PARALLEL_SHARDS;
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// An idle view advances this often, so that garbage collection does not pass its timestamp.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The delay after a failed request.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The delay after an error that only a change of the data can resolve.
-const ERROR_DELAY: Duration = Duration::from_secs(30);
 /// A step ends with the first transaction at which it has this many keys.
 const STEP_KEYS: usize = 20_000;
 /// Maximum size of the groups of a build or a step. The rows and the buckets must fit in one transaction.
 const GROUPS_MAX_BYTES: usize = 32 << 20;
-/// A build that has outlasted the history holds it for this long at a time.
-const HOLD_TTL: Duration = Duration::from_secs(300);
 
 /// Maintains one view. Its client must belong to a member of the cluster.
 pub struct Maintainer {
@@ -48,36 +40,18 @@ pub struct Maintainer {
     view: ViewRecord,
 }
 
+/// The result of [`Maintainer::advance`].
+pub struct Advanced {
+    /// The rows now equal the query at this timestamp.
+    pub at: Timestamp,
+    /// Whether the whole query was run.
+    pub was_build: bool,
+}
+
 impl Maintainer {
     /// The guard of the view's target must be in force.
     pub fn new(client: &Client, view: ViewRecord) -> Maintainer {
         Maintainer { client: client.with_claim(Owner::View, view.since), view }
-    }
-
-    /// Keeps the view current. Never returns. After the view has been dropped, all its commits are refused.
-    pub async fn run(&self) {
-        // The number of times in a row that the history was too short. The first time, a new build is enough.
-        let mut too_old = 0;
-        loop {
-            let result = match too_old {
-                0 | 1 => self.advance(too_old == 1).await,
-                _ => self.build_with_hold().await,
-            };
-            match result {
-                Ok(()) => too_old = 0,
-                Err(QueryError::Cluster(Error::TooOld(_))) => too_old = (too_old + 1).min(2),
-                Err(QueryError::Cluster(error))
-                    if !matches!(error, Error::Invalid(_)) || error.is_stale_claim() =>
-                {
-                    tracing::debug!(view = self.view.name, %error, cause = %error.cause(), "retrying a step of a view");
-                    sleep(RETRY_DELAY).await;
-                }
-                Err(error) => {
-                    let is_recorded = self.record_error(&error).await.is_ok();
-                    sleep(if is_recorded { ERROR_DELAY } else { RETRY_DELAY }).await;
-                }
-            }
-        }
     }
 
     /// Deletes the view's rows, buckets and progress.
@@ -88,8 +62,9 @@ impl Maintainer {
         Ok(txn.commit().await.map(drop)?)
     }
 
-    /// Performs one step, after a build if the view needs one.
-    async fn advance(&self, must_build: bool) -> Result<(), QueryError> {
+    /// Builds the view if it needs that, and otherwise performs one step. After the view has been dropped, all commits
+    /// are refused.
+    pub async fn advance(&self, must_build: bool) -> Result<Advanced, QueryError> {
         let query =
             ViewQuery::parse(&self.view.query).map_err(|error| QueryError::Refused(error.to_string()))?;
         if query.query.prefix != self.view.source {
@@ -99,33 +74,11 @@ impl Maintainer {
         if let Some(prefix) = self.client.memory_prefixes(&self.source()).first() {
             return Err(QueryError::Refused(format!("{} is in the memory tier", prefix.escape_ascii())));
         }
-        let (_, mut progress) = self.begin().await?;
-        if must_build || progress.at == 0 || !progress.error.is_empty() {
-            progress = self.build(&query, progress).await?;
-        }
-        self.step(&query, progress).await
-    }
-
-    /// Holds the history until the first step after the build has read at the build's timestamp.
-    async fn build_with_hold(&self) -> Result<(), QueryError> {
-        let hold = |ttl: Duration| {
-            let hold =
-                HistoryHold { name: format!("view-{}", self.view.since), for_ms: ttl.as_millis() as u64 };
-            let request = BackupRequest { body: Some(backup_request::Body::Hold(hold)) };
-            self.client.admin(admin_request::Body::Backup(request))
-        };
-        hold(HOLD_TTL).await?;
-        let mut advance = std::pin::pin!(self.advance(true));
-        loop {
-            match timeout(HOLD_TTL / 5, &mut advance).await {
-                Ok(result) => {
-                    // If this request fails, the hold expires by itself.
-                    _ = hold(Duration::ZERO).await;
-                    return result;
-                }
-                Err(_) => _ = hold(HOLD_TTL).await,
-            }
-        }
+        let (_, before) = self.begin().await?;
+        let was_build = must_build || before.at == 0 || !before.error.is_empty();
+        let after =
+            if was_build { self.build(&query, before).await? } else { self.step(&query, before).await? };
+        Ok(Advanced { at: Timestamp(after.at), was_build })
     }
 
     async fn build(&self, query: &ViewQuery, before: ViewProgress) -> Result<ViewProgress, QueryError> {
@@ -147,7 +100,7 @@ impl Maintainer {
         self.commit(query, &before, at, &Update::Replace(groups)).await
     }
 
-    async fn step(&self, query: &ViewQuery, before: ViewProgress) -> Result<(), QueryError> {
+    async fn step(&self, query: &ViewQuery, before: ViewProgress) -> Result<ViewProgress, QueryError> {
         let after = Timestamp(before.at);
         let mut changes = self.client.watch(self.source(), Some(after)).await?;
         if let Ok(change) = timeout(IDLE_INTERVAL, changes.try_next()).await {
@@ -158,7 +111,7 @@ impl Maintainer {
         let (keys, at) = self.changed_keys(after).await?;
         let old = self.aggregate(query, keys.clone(), after).await?;
         let new = self.aggregate(query, keys, at).await?;
-        self.commit(query, &before, at, &Update::Difference { before: old, after: new }).await.map(drop)
+        self.commit(query, &before, at, &Update::Difference { before: old, after: new }).await
     }
 
     /// Returns a timestamp, and all keys that changed after `after` and at or before that timestamp.
@@ -224,7 +177,8 @@ impl Maintainer {
         self.commit_progress(&txn, &progress).await.map(|()| progress)
     }
 
-    async fn record_error(&self, error: &QueryError) -> Result<(), QueryError> {
+    /// Stores why the view has stopped, for its readers. The next call of [`Maintainer::advance`] builds it again.
+    pub async fn record_error(&self, error: &QueryError) -> Result<(), QueryError> {
         let mut error = if let QueryError::Cluster(error) = error {
             error.cause().to_string()
         } else {

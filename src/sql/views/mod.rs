@@ -38,4 +38,4 @@ mod maintainer;
 pub use catalog::{View, ViewContents, ViewStatus};
 pub use definition::ViewQuery;
 #[doc(hidden)]
-pub use maintainer::Maintainer;
+pub use maintainer::{Advanced, Maintainer};

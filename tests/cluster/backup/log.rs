@@ -1,17 +1,17 @@
 //! The backup log for point-in-time restore, which the current meta leader writes.
 
-use futures_util::future::BoxFuture;
+use std::future::{pending, ready};
+
+use futures_util::FutureExt;
 use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::log::segment::LogStore;
 use nodenomad_backup::log::write::LogWriter;
-use nodenomad_backup::scheduled::{self, BackupEnvironment};
-use nodenomad_gateway::local_client;
 use nodenomad_model::backup::{LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS, LOG_LATE_MS};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_node::disk::sim::DiskOp;
-use nodenomad_node::server::NodeHandle;
+use nodenomad_services::{OpenRepository, Services};
 use tokio::time::timeout;
 
 use super::*;
@@ -21,28 +21,16 @@ const CLUSTER: &str = "simulated";
 /// A location that never answers, like a mistyped S3 endpoint.
 const UNRESPONSIVE: &str = "s3://unresponsive";
 
-struct TestEnvironment(NodeHandle, Rng, Repository);
-
-impl BackupEnvironment for TestEnvironment {
-    fn client(&self) -> BoxFuture<'_, Client> {
-        Box::pin(local_client::connect(&self.0, "backup", &self.1))
-    }
-
-    fn open<'a>(&'a self, location: &'a str) -> BoxFuture<'a, Result<Repository, BackupError>> {
-        if location == UNRESPONSIVE {
-            return Box::pin(std::future::pending());
-        }
-        Box::pin(async { Ok(self.2.clone()) })
-    }
-}
-
 /// Runs the scheduled backup task of `nomad serve` on a node until the node dies.
 fn serve(world: &World, n: usize, repository: &Repository) {
-    let machine = world.machine(n);
-    let parts = machine.node().handle(machine.address.clone());
-    machine.spawn(|_| {
-        scheduled::run(parts.clone(), TestEnvironment(parts, world.rng.fork(), repository.clone()))
+    let repository = repository.clone();
+    let open: OpenRepository = std::sync::Arc::new(move |location| match &*location {
+        UNRESPONSIVE => pending().boxed(),
+        _ => ready(Ok(repository.clone())).boxed(),
     });
+    world
+        .machine(n)
+        .start_services(Services { backups: Some(open), ..Services::default() }, world.rng.fork());
 }
 
 /// Enables the backup log. Retention is one second, so only the log holds history.

@@ -139,7 +139,7 @@ fn a_full_prefix_refuses_writes_until_keys_are_deleted() {
 #[test]
 fn a_full_prefix_can_be_drained() {
     for_seeds("a_full_prefix_can_be_drained", [1], |world| async move {
-        world.outboxes.set(true);
+        world.services.borrow_mut().outbox = true;
         let client = world.start_single_node().await;
         let gateways = RedisGateways::new(&world);
         let mut redis = gateways.connect(0).await.unwrap();

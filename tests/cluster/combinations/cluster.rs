@@ -25,6 +25,7 @@ use nodenomad_model::wire::{CredentialKind, CredentialRecord, RoleRecord};
 use nodenomad_net::identity::{Secrets, UserToken};
 use nodenomad_net::wire::{AccessRequest, RolePut, access_request, admin_request};
 use nodenomad_node::meta::metadata::MetadataBatch;
+use nodenomad_services::Services;
 use nodenomad_simulation::World;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_sql::views::{View, ViewQuery};
@@ -73,7 +74,7 @@ pub struct Saved {
 impl Cluster {
     /// Starts one node without data.
     pub async fn start(world: Rc<World>, split_at: Vec<Vec<u8>>) -> Cluster {
-        world.outboxes.set(true);
+        world.services.borrow_mut().outbox = true;
         world.bootstrap_split_at(split_at).await;
         maintain_views(&world, 0);
         let admin = restricted_client(&world, "root", &Verb::ALL.map(|verb| (verb.name(), ""))).await;
@@ -284,9 +285,7 @@ impl Cluster {
 
 /// Runs the task of `nomad serve` that maintains views.
 pub fn maintain_views(world: &World, n: usize) {
-    let machine = world.machine(n);
-    machine
-        .spawn(|node| nodenomad_gateway::views::run(node.handle(machine.address.clone()), world.rng.fork()));
+    world.machine(n).start_services(Services { views: true, ..Services::default() }, world.rng.fork());
 }
 
 /// Writes documents in a batch, and deletes the keys that have none.

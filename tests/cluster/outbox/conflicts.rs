@@ -1,6 +1,5 @@
 //! Late writes that meet other writes, other types, revoked users and wrong clocks.
 
-use nodenomad_gateway::Host;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{AccessRecord, UserRecord};
@@ -231,8 +230,7 @@ fn a_late_delete_removes_only_what_it_observed() {
         let faults = Armed::generate(cluster.world.rng.fork()).without_points();
         arm(faults.with_knob(Knob::TransactionPartBytes, 32 << 10).with_knob(Knob::ProposalWrites, 2));
         for machine in (0..3).map(|n| cluster.world.machine(n)) {
-            let (address, rng) = (machine.address.clone(), cluster.world.rng.fork());
-            machine.spawn(|node| async move { drop(Host::start(node.handle(address), None, rng)) });
+            machine.start_upkeep(cluster.world.rng.fork());
         }
         let fill = |name, count: u32| write(name, Change::SetAdd(items(0..count)));
         cluster

@@ -100,11 +100,11 @@ fn shards_split_and_merge_under_a_lane() {
         cluster.restart(0).await;
         cluster.send(0, both(1)).await;
         // The lanes stay on disk while the node takes part in the split.
-        machine.has_outbox.set(false);
+        machine.services.borrow_mut().outbox = false;
         cluster.restart(0).await;
         cluster.cut_off(0, false);
         reshard(&resharder, Admin::ShardSplit(ShardSplit { shard: 1, at: key("a/m").to_bytes() })).await;
-        machine.has_outbox.set(true);
+        machine.services.borrow_mut().outbox = true;
         cluster.restart(0).await;
         let writes = async {
             for item in 2..=40 {

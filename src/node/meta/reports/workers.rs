@@ -10,9 +10,11 @@ use super::NodeReports;
 const WORKERS_MAX: usize = 1024;
 
 impl NodeReports {
-    /// Returns the states of this node's workers.
+    /// Returns the states of this node's workers, worst first.
     pub fn own_workers(&self) -> Vec<WorkerStatus> {
-        Vec::new()
+        let mut workers = self.own.sources.requests.workers.statuses();
+        workers.truncate(WORKERS_MAX);
+        workers
     }
 
     /// Records the workers of a node whose report has just been recorded.

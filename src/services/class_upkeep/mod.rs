@@ -1,4 +1,4 @@
-//! Background work for data classes on disk ([`nodenomad_model::class`]), which runs on every node.
+//! Background work for data classes on disk ([`nodenomad_model::class`]).
 //!
 //! | module | work |
 //! |---|---|
@@ -11,34 +11,19 @@
 mod renewal;
 mod size_limit;
 
-use futures_util::future::BoxFuture;
+pub use renewal::Renewal;
+pub use size_limit::SizeLimits;
 
 use nodenomad_client::{Client, Error};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Check, Condition, Operation, Transaction, condition, operation};
-use nodenomad_node::class_activity::ClassActivity;
-use nodenomad_node::server::NodeHandle;
+use nodenomad_net::backoff::Backoff;
 
 /// The number of conditional writes that a task has in progress.
 const CONCURRENT_WRITES: usize = 128;
-
-/// The background tasks of one node.
-pub(super) struct ClassUpkeep<'a> {
-    pub node: &'a NodeHandle,
-    /// Connects on first use, because most nodes never need a client.
-    pub client: &'a (dyn Fn() -> BoxFuture<'a, &'a Client> + Sync),
-}
-
-impl ClassUpkeep<'_> {
-    pub async fn run(&self) {
-        tokio::join!(biased; self.renew_used_keys(), self.enforce_size_limits());
-    }
-
-    fn activity(&self) -> &ClassActivity {
-        &self.node.requests.counts.classes
-    }
-}
+/// The failure of some keys must not delay the work on the others.
+const RETRY: Backoff = Backoff::from_ms(10, 10);
 
 /// Returns an operation that applies `change` only if the key's newest version still has this timestamp.
 fn if_unchanged(key: &Key, stamp: Timestamp, change: operation::Change) -> Operation {

@@ -16,41 +16,55 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::sleep;
 
-use super::{CONCURRENT_WRITES, ClassUpkeep, apply_all, if_unchanged};
+use super::{CONCURRENT_WRITES, RETRY, apply_all, if_unchanged};
+use crate::context::{Context, request_failed};
 use nodenomad_client::forward::WriteOutcome;
 use nodenomad_client::{Client, Error, FoundRow, ReadOptions};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::wire::{Put, operation};
+use nodenomad_net::backoff::Backoff;
+use nodenomad_node::meta::view::ClusterMetadata;
+use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 
 /// How long a renewal waits, so that it does not abort the transaction or compare-and-set that read the key.
 const DELAY: Duration = Duration::from_millis(50);
 
-impl ClassUpkeep<'_> {
-    pub(super) async fn renew_used_keys(&self) {
-        loop {
-            self.activity().wait_for_renewals().await;
-            sleep(DELAY).await;
-            let client = (self.client)().await.peeking();
-            let renewals: Vec<_> =
-                self.activity().take_renewals().into_iter().map(|key| self.renew(&client, key)).collect();
-            stream::iter(renewals).buffer_unordered(CONCURRENT_WRITES).count().await;
-        }
+pub struct Renewal(pub Context);
+
+impl Worker for Renewal {
+    const NAME: &'static str = "renewal";
+    const RETRY: Backoff = RETRY;
+    type State = ();
+
+    fn tasks(&self, _: &ClusterMetadata) -> Vec<Task<()>> {
+        vec![Task::on_every_node(())]
     }
 
-    async fn renew(&self, client: &Client, key: Key) {
-        if let Err(error) = self.try_renew(client, &key).await {
-            tracing::debug!(%error, "cannot renew a key; its next read will try again");
-        }
+    async fn ready(&self, _: &mut ()) {
+        self.0.activity().wait_for_renewals().await;
     }
 
-    async fn try_renew(&self, client: &Client, key: &Key) -> Result<(), Error> {
+    /// A key whose renewal fails is queued again by its next read.
+    async fn step(&self, _: &mut ()) -> Result<Step, WorkerError> {
+        sleep(DELAY).await;
+        let client = self.0.client().await.peeking();
+        let keys = self.0.activity().take_renewals();
+        let renewals: Vec<_> = keys.iter().map(|key| self.renew(&client, key)).collect();
+        let results: Vec<_> = stream::iter(renewals).buffer_unordered(CONCURRENT_WRITES).collect().await;
+        results.into_iter().collect::<Result<(), _>>().map(|()| Step::default()).map_err(request_failed)
+    }
+}
+
+impl Renewal {
+    async fn renew(&self, client: &Client, key: &Key) -> Result<(), Error> {
         let classes = client.classes();
         let Some(owner) = classes.find(key) else { return Ok(()) };
         // The read that queued the key may have been stale, and the key may have been written since.
         let found = client.get_many(std::slice::from_ref(key), &ReadOptions::default()).await?;
         let Some(FoundRow { value: row, kind }) = found.into_values().flatten().next() else { return Ok(()) };
-        let is_due = owner.class.is_renewal_due(row.expires_at_ms.unwrap_or(0), self.node.clock.peek().ms());
+        let is_due =
+            owner.class.is_renewal_due(row.expires_at_ms.unwrap_or(0), self.0.node.clock.peek().ms());
         let Some(ttl_ms) = owner.class.ttl_ms.filter(|_| is_due) else { return Ok(()) };
         let put = Put { value: row.value, ttl_ms, kind: kind.number(), ..Put::default() };
         let renewal = if_unchanged(key, row.stamp, operation::Change::Put(put));
@@ -60,7 +74,7 @@ impl ClassUpkeep<'_> {
             RowKind::Collection | RowKind::Page => apply_all(client, vec![renewal]).await?,
         };
         if is_renewed {
-            self.activity().count(&owner.prefix, |counts| counts.renewed += 1);
+            self.0.activity().count(&owner.prefix, |counts| counts.renewed += 1);
         }
         Ok(())
     }

@@ -7,7 +7,7 @@
 //! delays them ([`unmeasured_allowance`]). Measurements reach the other nodes through the status reports.
 //!
 //! A collection is one key with the size of its head and pages. Eviction deletes the head, and
-//! [`page_gc`](crate::page_gc) removes the pages.
+//! [`crate::page_gc`] removes the pages.
 //!
 //! ## Invariants and what guards each
 //!
@@ -17,14 +17,14 @@
 //!   `cluster::classes::limits::overwrites_do_not_count_towards_the_limit`.
 //! - A split causes no evictions: guarded by `cluster::classes::limits::a_split_does_not_count_keys_twice`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CONCURRENT_WRITES, ClassUpkeep, apply_all, if_unchanged};
+use super::{CONCURRENT_WRITES, RETRY, apply_all, if_unchanged};
+use crate::context::{Context, request_failed};
 use nodenomad_client::forward::WriteOutcome;
 use nodenomad_model::class::{
     Evict, EvictionPlan, PrefixClass, UsageSampler, eviction_plan, unmeasured_allowance,
@@ -34,10 +34,13 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Delete, operation};
+use nodenomad_net::backoff::Backoff;
+use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::replica::Replica;
 use nodenomad_node::store::ScanOptions;
+use nodenomad_node::worker::{Scope, Step, Task, Worker, WorkerError};
 
-/// Interval between checks for new leaderships and for changes of a shard.
+/// Interval between checks for changes of a shard.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The rows, and their bytes, that a scan reads before it pauses.
 const SCAN_ROWS: usize = 1000;
@@ -69,59 +72,71 @@ struct StoredKey {
     generation: Option<u64>,
 }
 
-impl ClassUpkeep<'_> {
-    pub(super) async fn enforce_size_limits(&self) {
-        let (mut views, mut watched) = (self.node.view.watch(), BTreeSet::new());
-        let mut running = FuturesUnordered::new();
-        loop {
-            let cluster = views.borrow_and_update().clone();
-            self.activity().retain_classes(&cluster.map);
-            let has_limits = cluster.map.classes().iter().any(|it| it.class.disk_limit().is_some());
-            for replica in if has_limits { self.node.requests.shards.all().to_vec() } else { Vec::new() } {
-                if self.limited_class(&replica).is_some() && watched.insert(replica.shard) {
-                    running.push(self.watch_shard(replica));
-                }
-            }
-            drop(cluster);
-            tokio::select! {
-                biased;
-                Some(shard) = running.next() => {
-                    watched.remove(&shard);
-                }
-                changed = views.changed() => if changed.is_err() { return },
-                () = sleep(CHECK_INTERVAL), if has_limits => {}
-            }
-        }
+pub struct SizeLimits(pub Context);
+
+pub struct ShardTask {
+    shard: ShardId,
+    last: Option<Scan>,
+    /// Whether a write waits for a new measurement.
+    is_needed: bool,
+}
+
+impl Worker for SizeLimits {
+    const NAME: &'static str = "size limit";
+    const RETRY: Backoff = RETRY;
+    type State = ShardTask;
+
+    fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<ShardTask>> {
+        self.0.activity().retain_classes(&cluster.map);
+        let limited = cluster.map.classes().iter().filter(|owner| owner.class.disk_limit().is_some());
+        let shards = limited.flat_map(|owner| cluster.map.shards_in(&owner.range));
+        let task = |shard: ShardId| {
+            let state = ShardTask { shard, last: None, is_needed: false };
+            Task { scope: Scope::Leader(shard), subject: shard.to_string(), version: 0, state }
+        };
+        shards.map(|shard| task(shard.id)).collect()
     }
 
+    async fn step(&self, task: &mut ShardTask) -> Result<Step, WorkerError> {
+        let mut failure = None;
+        let replica = self.0.node.requests.shards.get(task.shard);
+        if let Some(replica) = &replica
+            && let Some((range, owner, max_bytes)) = self.limited_class(replica)
+        {
+            let last = task.last.as_ref();
+            if last.is_none_or(|last| self.is_scan_due(replica, last, &range, &owner, task.is_needed)) {
+                task.last = self.scan(replica, &range, &owner, None, &mut failure).await;
+            }
+            // Another shard's figures may still include keys that it has evicted. They are the oldest, so the plan
+            // assigns them to that shard again, and not to this one.
+            if task.last.is_some()
+                && owner.class.evict != Evict::No
+                && let Some(plan) = self.plan(task.shard, &owner, max_bytes)
+            {
+                task.last = self.scan(replica, &range, &owner, Some(plan), &mut failure).await;
+            }
+        } else {
+            task.last = None;
+            self.0.activity().remove_measurement(task.shard);
+        }
+        task.is_needed =
+            timeout(CHECK_INTERVAL, self.0.activity().measurement_needed.notified()).await.is_ok();
+        failure.map_or(Ok(Step::default()), Err)
+    }
+
+    fn end(&self, task: ShardTask) {
+        self.0.activity().remove_measurement(task.shard);
+    }
+}
+
+impl SizeLimits {
     /// The shard's range, class and limit, if this node leads the shard and its class has a limit.
     fn limited_class(&self, replica: &Replica) -> Option<(KeyRange, Arc<PrefixClass>, u64)> {
         let is_leader = replica.group.leadership().here;
         let range = is_leader.then(|| replica.store.state(|state| state.range.clone()))??;
-        let owner = Arc::clone(self.node.view.classes().covering(&range)?);
+        let owner = Arc::clone(self.0.node.view.classes().covering(&range)?);
         let max_bytes = owner.class.disk_limit()?;
         Some((range, owner, max_bytes))
-    }
-
-    /// Enforces the limit until this node no longer leads the shard or the limit is removed.
-    async fn watch_shard(&self, replica: Arc<Replica>) -> ShardId {
-        let (mut last, mut is_needed) = (None::<Scan>, false);
-        while let Some((range, owner, max_bytes)) = self.limited_class(&replica) {
-            if last.as_ref().is_none_or(|last| self.is_scan_due(&replica, last, &range, &owner, is_needed)) {
-                last = self.scan(&replica, &range, &owner, None).await;
-            }
-            // Another shard's figures may still include keys that it has evicted. They are the oldest, so the plan
-            // assigns them to that shard again, and not to this one.
-            if last.is_some()
-                && owner.class.evict != Evict::No
-                && let Some(plan) = self.plan(replica.shard, &owner, max_bytes)
-            {
-                last = self.scan(&replica, &range, &owner, Some(plan)).await;
-            }
-            is_needed = timeout(CHECK_INTERVAL, self.activity().measurement_needed.notified()).await.is_ok();
-        }
-        self.activity().remove_measurement(replica.shard);
-        replica.shard
     }
 
     fn is_scan_due(
@@ -133,16 +148,16 @@ impl ClassUpkeep<'_> {
         is_write_waiting: bool,
     ) -> bool {
         let (mut total, mut shards, max_bytes) = (0, 0, owner.class.max_bytes.unwrap_or(u64::MAX));
-        self.activity().visit_usage(&self.node.view.current().map, owner, |_, usage| {
+        self.0.activity().visit_usage(&self.0.node.view.current().map, owner, |_, usage| {
             (total, shards) = (total + usage.bytes, shards + 1);
         });
-        let unmeasured = replica.store.written_bytes() - last.written_bytes;
+        let unmeasured = replica.store.written_bytes().abs_diff(last.written_bytes);
         if last.range != *range
             || is_write_waiting && unmeasured > unmeasured_allowance(total, shards, max_bytes)
         {
             return true;
         }
-        let has_changed = unmeasured > 0 || last.first_expiry <= self.node.clock.peek();
+        let has_changed = unmeasured > 0 || last.first_expiry <= self.0.node.clock.peek();
         let is_urgent = total + unmeasured * shards as u64 >= max_bytes;
         let factor = if is_urgent { URGENT_PAUSE_FACTOR } else { ROUTINE_PAUSE_FACTOR };
         has_changed && last.ended_at.elapsed() >= last.took * factor
@@ -150,7 +165,7 @@ impl ClassUpkeep<'_> {
 
     fn plan(&self, shard: ShardId, owner: &PrefixClass, max_bytes: u64) -> Option<EvictionPlan> {
         let (mut all, mut own) = (Vec::new(), None);
-        self.activity().visit_usage(&self.node.view.current().map, owner, |id, usage| {
+        self.0.activity().visit_usage(&self.0.node.view.current().map, owner, |id, usage| {
             own = own.or((id == shard).then_some(all.len()));
             all.push(usage.clone());
         });
@@ -158,17 +173,18 @@ impl ClassUpkeep<'_> {
     }
 
     /// Evicts the keys that `plan` selects, and publishes the usage of the others. Returns `None` if the scan did not
-    /// reach the end.
+    /// reach the end. An eviction that fails is stored in `failure`.
     async fn scan(
         &self,
         replica: &Replica,
         range: &KeyRange,
         owner: &Arc<PrefixClass>,
         mut plan: Option<EvictionPlan>,
+        failure: &mut Option<WorkerError>,
     ) -> Option<Scan> {
         let (start, written_bytes) = (Instant::now(), replica.store.written_bytes());
         let options =
-            ScanOptions { live_at: self.node.clock.peek(), ..ScanOptions::newest(SCAN_ROWS, SCAN_BYTES) };
+            ScanOptions { live_at: self.0.node.clock.peek(), ..ScanOptions::newest(SCAN_ROWS, SCAN_BYTES) };
         let (mut sampler, mut first_expiry) = (UsageSampler::default(), Timestamp::MAX);
         let (mut next, mut keys) = (Some(range.start.clone()), Vec::<StoredKey>::new());
         while let Some(from) = next {
@@ -185,40 +201,50 @@ impl ClassUpkeep<'_> {
             let unfinished = keys.pop_if(|_| next.is_some());
             let (victims, others): (Vec<_>, Vec<_>) =
                 keys.drain(..).partition(|key| take_victim(&mut plan, key));
-            let survivors = self.evict(owner, victims).await;
+            let survivors = self.evict(owner, victims, failure).await;
             others.iter().chain(&survivors).for_each(|key| sampler.add(key.written_at, key.bytes));
             keys.extend(unfinished);
             sleep(SCAN_PAUSE).await;
         }
-        self.activity().set_measurement(replica.shard, range, sampler.finish(), written_bytes);
+        self.0.activity().set_measurement(replica.shard, range, sampler.finish(), written_bytes);
         let (range, ended_at) = (range.clone(), Instant::now());
         Some(Scan { range, written_bytes, first_expiry, ended_at, took: ended_at - start })
     }
 
     /// Deletes keys unless they have changed, and returns those that it did not delete.
-    async fn evict(&self, owner: &PrefixClass, victims: Vec<StoredKey>) -> Vec<StoredKey> {
+    async fn evict(
+        &self,
+        owner: &PrefixClass,
+        victims: Vec<StoredKey>,
+        failure: &mut Option<WorkerError>,
+    ) -> Vec<StoredKey> {
         if victims.is_empty() {
             return victims;
         }
-        let (client, count) = ((self.client)().await, victims.len());
+        let (client, count) = (self.0.client().await, victims.len());
         let delete = |victim: &StoredKey| {
             if_unchanged(&victim.key, victim.stamp, operation::Change::Delete(Delete {}))
         };
         // One transaction keeps up with writers that send batches. It fails as a whole if one key has changed.
         let all = victims.iter().map(delete).collect();
         if apply_all(client, all).await.unwrap_or(false) {
-            self.activity().count(&owner.prefix, |counts| counts.evicted += count as u64);
+            self.0.activity().count(&owner.prefix, |counts| counts.evicted += count as u64);
             return Vec::new();
         }
-        let delete_alone = |victim: StoredKey| async move {
-            let outcome = client.forward_write(delete(&victim)).await;
-            let outcome = outcome.inspect_err(|error| tracing::debug!(%error, "cannot evict a key"));
-            (!matches!(outcome, Ok(WriteOutcome::Applied { .. }))).then_some(victim)
-        };
+        let delete_alone =
+            |victim: StoredKey| async move { (client.forward_write(delete(&victim)).await, victim) };
         let deletes: Vec<_> = victims.into_iter().map(delete_alone).collect();
         let results: Vec<_> = stream::iter(deletes).buffer_unordered(CONCURRENT_WRITES).collect().await;
-        let survivors: Vec<_> = results.into_iter().flatten().collect();
-        self.activity().count(&owner.prefix, |counts| counts.evicted += (count - survivors.len()) as u64);
+        let mut survivors = Vec::new();
+        for (outcome, victim) in results {
+            match outcome {
+                Ok(WriteOutcome::Applied { .. }) => continue,
+                Ok(_) => {}
+                Err(error) => *failure = Some(request_failed(error)),
+            }
+            survivors.push(victim);
+        }
+        self.0.activity().count(&owner.prefix, |counts| counts.evicted += (count - survivors.len()) as u64);
         survivors
     }
 }

@@ -1,0 +1,42 @@
+//! What the services of one node share.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use tokio::sync::OnceCell;
+
+use nodenomad_client::Client;
+use nodenomad_client::error::{describe_step, without_outcome};
+use nodenomad_gateway::local_client;
+use nodenomad_net::rng::Rng;
+use nodenomad_node::class_activity::ClassActivity;
+use nodenomad_node::server::NodeHandle;
+use nodenomad_node::worker::WorkerError;
+
+/// A node and its in-process client. Clones share the client.
+#[derive(Clone)]
+pub struct Context {
+    pub node: NodeHandle,
+    rng: Rng,
+    client: Arc<OnceCell<Client>>,
+}
+
+impl Context {
+    pub fn new(node: NodeHandle, rng: Rng) -> Context {
+        Context { node, rng, client: Arc::default() }
+    }
+
+    pub fn activity(&self) -> &ClassActivity {
+        &self.node.requests.counts.classes
+    }
+
+    /// Connects on first use, because most nodes never need a client.
+    pub async fn client(&self) -> &Client {
+        self.client.get_or_init(|| local_client::connect(&self.node, "services", &self.rng).boxed()).await
+    }
+}
+
+/// Describes a failed request. The summary omits the error's causes, which can name keys.
+pub fn request_failed(error: nodenomad_client::Error) -> WorkerError {
+    WorkerError::new(without_outcome(&error.to_string()), describe_step(&error))
+}

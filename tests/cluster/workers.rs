@@ -1,0 +1,262 @@
+//! The runner of background work, and the states that its workers report.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use nodenomad_backup::run_report::{RunKind, RunReporter};
+use nodenomad_client::Client;
+use nodenomad_graph::{DELETION_ROWS, Deletion, Edge, Graph, GraphOptions, Vertex};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::KeyRange;
+use nodenomad_net::backoff::Backoff;
+use nodenomad_net::trailer::WorkerState::{self, WorkerBusy, WorkerLagging, WorkerRetrying, WorkerStopped};
+use nodenomad_net::trailer::WorkerStatus;
+use nodenomad_net::wire::{SchemaApply, SchemaRequest, admin_request, schema_request};
+use nodenomad_node::meta::view::ClusterMetadata;
+use nodenomad_node::worker::{self, Scope, Step, Task, Worker, WorkerError};
+use nodenomad_services::Services;
+use nodenomad_simulation::machine::EXEC;
+use nodenomad_simulation::{World, for_seeds};
+use nodenomad_sql::views::{View, ViewQuery};
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// A worker whose steps record their time, and fail while `fails` is set.
+#[derive(Clone)]
+struct Recorder {
+    scope: Scope,
+    record: Arc<Mutex<Record>>,
+}
+
+#[derive(Default)]
+struct Record {
+    steps: Vec<Instant>,
+    ends: u32,
+    fails: bool,
+}
+
+impl Worker for Recorder {
+    const NAME: &'static str = "recorder";
+    const RETRY: Backoff = Backoff::from_ms(1000, 4000);
+    type State = ();
+
+    fn tasks(&self, _: &ClusterMetadata) -> Vec<Task<()>> {
+        vec![Task { scope: self.scope, ..Task::on_every_node(()) }]
+    }
+
+    async fn step(&self, _: &mut ()) -> Result<Step, WorkerError> {
+        let mut record = self.record.lock();
+        record.steps.push(Instant::now());
+        if record.fails {
+            Err(WorkerError::new("it fails", "a secret"))
+        } else {
+            Ok(Step::pause(Duration::from_millis(100)))
+        }
+    }
+
+    fn end(&self, _: ()) {
+        self.record.lock().ends += 1;
+    }
+}
+
+fn start_recorder(world: &World, n: usize, scope: Scope) -> Arc<Mutex<Record>> {
+    let (machine, rng) = (world.machine(n), world.rng.fork());
+    let recorder = Recorder { scope, record: Arc::default() };
+    let (address, record) = (machine.address.clone(), recorder.record.clone());
+    machine.spawn(|node| async move { worker::start(&node.handle(address), recorder, &rng) });
+    record
+}
+
+/// The tasks of one kind that the cluster's status lists.
+async fn tasks(client: &Client, kind: &str) -> Vec<WorkerStatus> {
+    let (_, workers) = client.status_with_workers().await.unwrap();
+    workers.into_iter().filter(|worker| worker.kind == kind).collect()
+}
+
+async fn wait_for_state(world: &World, client: &Client, kind: &str, state: WorkerState) -> WorkerStatus {
+    let is_reached = || async { tasks(client, kind).await.iter().any(|task| task.state() == state) };
+    world.until(&format!("the {kind} is {state:?}"), LIMIT, is_reached).await;
+    tasks(client, kind).await.remove(0)
+}
+
+fn enable_services(world: &World) {
+    world.services.replace(Services {
+        upkeep: true,
+        views: true,
+        schemas: true,
+        graphs: true,
+        ..Services::default()
+    });
+}
+
+async fn create_view(client: &Client, query: &str) -> View {
+    let view = View::create(client, "total", &ViewQuery::parse(query).unwrap(), "v/").await.unwrap();
+    assert_eq!(view.wait_for(client, None).await.unwrap().error, None);
+    view
+}
+
+#[test]
+fn tasks_follow_the_meta_leader() {
+    for_seeds("tasks_follow_the_meta_leader", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_leader(ShardId::META, 0).await;
+        let records = [0, 1, 2].map(|n| start_recorder(&world, n, Scope::Leader(ShardId::META)));
+        for leader in [0, 1, 0] {
+            world.transfer_leader(ShardId::META, leader).await;
+            sleep(Duration::from_secs(2)).await;
+            records.iter().for_each(|record| record.lock().steps.clear());
+            sleep(Duration::from_secs(1)).await;
+            let working: Vec<_> = (0..3).filter(|n| !records[*n].lock().steps.is_empty()).collect();
+            assert_eq!(working, [leader]);
+            let reported: Vec<_> = tasks(&client, "recorder").await.iter().map(|task| task.node).collect();
+            assert_eq!(reported, [world.machine(leader).id().0]);
+        }
+        assert_eq!(records.map(|record| record.lock().ends), [1, 1, 0]);
+    });
+}
+
+#[test]
+fn a_failing_task_backs_off_and_reports_its_error() {
+    for_seeds("a_failing_task_backs_off_and_reports_its_error", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let follower = (world.wait_for_leader(ShardId::META).await + 1) % 3;
+        let record = start_recorder(&world, follower, Scope::EveryNode);
+        record.lock().fails = true;
+        sleep(Duration::from_secs(20)).await;
+        let steps = record.lock().steps.clone();
+        assert!(steps.len() > 4);
+        for (pair, longest_ms) in steps.windows(2).zip([1000, 2000, 4000, 4000]) {
+            assert!(
+                (longest_ms / 2..=longest_ms + 1).contains(&(pair[1] - pair[0]).as_millis()),
+                "{steps:?}"
+            );
+        }
+        let task = wait_for_state(&world, &client, "recorder", WorkerRetrying).await;
+        assert_eq!((task.node, &*task.detail), (world.machine(follower).id().0, "it fails"));
+        assert!(task.for_ms > 15_000, "the time counts from the first failure: {task:?}");
+
+        record.lock().fails = false;
+        assert_eq!(wait_for_state(&world, &client, "recorder", WorkerState::WorkerIdle).await.detail, "");
+    });
+}
+
+#[test]
+fn a_view_that_overflows_is_reported() {
+    for_seeds("a_view_that_overflows_is_reported", [1], |world| async move {
+        enable_services(&world);
+        let client = world.start_single_node().await;
+        create_view(&client, "SELECT sum(value) FROM 'h/'").await;
+        for key in [b"h/1", b"h/2"] {
+            client.put(key, (1_i64 << 62).to_string()).await.unwrap();
+        }
+        assert_eq!(wait_for_state(&world, &client, "view", WorkerStopped).await.subject, "total");
+        let metrics = world.machine(0).node().metrics.text();
+        assert!(metrics.contains("nodenomad_worker_tasks{state=\"stopped\"} 1\n"), "{metrics}");
+        client.delete(b"h/2").await.unwrap();
+        wait_for_state(&world, &client, "view", WorkerBusy).await;
+    });
+}
+
+#[test]
+fn a_view_stops_while_its_target_is_full() {
+    for_seeds("a_view_stops_while_its_target_is_full", [1], |world| async move {
+        enable_services(&world);
+        let client = world.start_single_node().await;
+        client.set_class(b"v/", "persistent", &["max=64KiB"]).await.unwrap();
+        let view = create_view(&client, "SELECT value, count(*) FROM 'h/' GROUP BY value").await;
+        let mut rows = 0;
+        let error = loop {
+            assert!(rows < 400, "the target's limit is not enforced");
+            let mut at = None;
+            for _ in 0..20 {
+                rows += 1;
+                at = Some(
+                    client.put(format!("h/{rows}").as_bytes(), format!("\"{rows:x>500}\"")).await.unwrap(),
+                );
+            }
+            let status = tokio::time::timeout(LIMIT, view.wait_for(&client, at)).await;
+            match status.expect("the view advances or stops").unwrap().error {
+                Some(error) => break error,
+                None => sleep(Duration::from_secs(2)).await,
+            }
+        };
+        assert!(error.contains("`v/`") && error.contains("raise `max`"), "{error}");
+        assert_eq!(wait_for_state(&world, &client, "view", WorkerStopped).await.detail, "not enough space");
+
+        client.set_class(b"v/", "persistent", &["max=1MiB"]).await.unwrap();
+        wait_for_state(&world, &client, "view", WorkerBusy).await;
+        let status = view.status(&client).await.unwrap();
+        assert_eq!((status.error, status.rows), (None, rows));
+    });
+}
+
+#[test]
+fn a_view_without_a_quorum_lags() {
+    for_seeds("a_view_without_a_quorum_lags", [1], |world| async move {
+        enable_services(&world);
+        let client = world.start_cluster(5).await;
+        create_view(&client, "SELECT count(*) FROM 'h/'").await;
+        sleep(Duration::from_secs(70)).await;
+        assert_eq!(tasks(&client, "view").await[0].state(), WorkerBusy, "an idle view does not lag");
+
+        // Two of the source's three voters stop, and three of the meta shard's five remain.
+        let (map, key) = (client.newest_map().await.unwrap(), KeyRange::with_prefix(b"h/").unwrap().start);
+        let voters = map.route(&key).unwrap().replicas.iter().filter(|replica| replica.voter);
+        let machines: Vec<_> = voters.take(2).map(|it| world.machine(world.machine_index(it.node))).collect();
+        machines.iter().for_each(|machine| machine.crash());
+        sleep(Duration::from_secs(30)).await;
+        assert!(wait_for_state(&world, &client, "view", WorkerLagging).await.for_ms >= 60_000);
+        for machine in &machines {
+            assert!(machine.start().await);
+        }
+        wait_for_state(&world, &client, "view", WorkerBusy).await;
+    });
+}
+
+#[test]
+fn an_unfinished_schema_change_is_reported() {
+    for_seeds("an_unfinished_schema_change_is_reported", [1], |world| async move {
+        enable_services(&world);
+        let client = world.start_single_node().await;
+        let text =
+            r#"{"title": "p", "x-prefix": "p/", "properties": {"m": {"type": "string", "x-unique": true}}}"#;
+        // The only request of a client that is interrupted before it checks the rows.
+        let apply = schema_request::Body::Apply(SchemaApply { text: text.to_owned(), expected_version: 0 });
+        client.admin(admin_request::Body::Schema(SchemaRequest { body: Some(apply) })).await.unwrap();
+        assert_eq!(wait_for_state(&world, &client, "schema", WorkerLagging).await.subject, "p");
+        client.apply_schema(text).await.unwrap();
+        world
+            .until("the task has ended", LIMIT, || async { tasks(&client, "schema").await.is_empty() })
+            .await;
+    });
+}
+
+#[test]
+fn an_interrupted_vertex_removal_is_finished() {
+    for_seeds("an_interrupted_vertex_removal_is_finished", [1], |world| async move {
+        enable_services(&world);
+        let client = world.start_single_node().await;
+        let graph = Graph::create(&client, "/g/", &GraphOptions::default()).await.unwrap();
+        graph.put_vertices(&["hub", "rim"].map(Vertex::new)).await.unwrap();
+        let edges: Vec<_> = (0..=DELETION_ROWS).map(|n| Edge::new("rim", format!("t{n}"), "hub")).collect();
+        for batch in edges.chunks(500) {
+            graph.put_edges(batch).await.unwrap();
+        }
+        let restore = RunReporter::start(&client, EXEC, 1, RunKind::Restore(KeyRange::user()), "history");
+        assert_eq!(graph.delete_vertex("hub").await.unwrap(), Deletion::Pending);
+        let pending = || async { graph.snapshot().await.unwrap().pending_deletions() };
+        sleep(Duration::from_secs(90)).await;
+        assert_eq!(pending().await, ["hub"]);
+
+        restore.finish(None).await;
+        sleep(Duration::from_secs(45)).await;
+        assert_eq!(pending().await, [""; 0]);
+        graph.put_vertex(&Vertex::new("hub")).await.unwrap();
+        let snapshot = graph.snapshot().await.unwrap();
+        assert_eq!(snapshot.check().await.unwrap().examples, [""; 0]);
+        assert_eq!(snapshot.edge(&edges[DELETION_ROWS].id).await.unwrap(), None);
+    });
+}

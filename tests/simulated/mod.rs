@@ -6,6 +6,7 @@
 //!
 //! A run that fails prints its seed and the command that reproduces it.
 
+pub mod indexes;
 pub mod ledger;
 pub mod log_capture;
 pub mod machine;

@@ -25,6 +25,7 @@ mod redis;
 mod txn_scenarios;
 mod fault_injector;
 mod run_spec;
+mod services;
 mod time_workload;
 mod totals;
 mod admin_ops;
@@ -49,6 +50,8 @@ const TRANSACTIONS: &str = "sim --seeds 1..3 --nodes 3 --transactions";
 const BRIEF: &str = "sim --seeds 1..9 --nodes 4 --mode brief";
 /// The runs with Redis gateway clients that `cargo test` performs.
 const REDIS: &str = "sim --seeds 1..3 --nodes 3 --redis";
+/// The runs with all background services that `cargo test` performs.
+const SERVICES: &str = "sim --seeds 1..4 --mode services";
 /// The runs that `cargo test` performs twice, to check determinism. The first is an ordinary run. The second
 /// has many nodes and every kind of fault that fits into one run. That excludes log corruption, because no
 /// machine may be lost after it.
@@ -145,6 +148,7 @@ fn reproduce_command(spec: &RunSpec, options: &Options) -> String {
         Mode::Safety => "",
         Mode::Liveness => " --mode liveness",
         Mode::Brief => " --mode brief",
+        Mode::Services => " --mode services",
     };
     if options.shrink || options.schedule.is_some() {
         command += &format!(" --schedule '{}'", Schedule(spec.rounds[0].clone()));
@@ -212,9 +216,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Performs the `cargo test` runs with transactions and with the Redis gateway.
+/// Performs the `cargo test` runs with transactions, with the Redis gateway and with the background services.
 fn run_other_workloads() -> Result<(), ExitCode> {
-    for arguments in [TRANSACTIONS, BRIEF, REDIS] {
+    for arguments in [TRANSACTIONS, BRIEF, REDIS, SERVICES] {
         let options = Options::parse_from(arguments.split(' '));
         run_seeds(options.seeds.clone().into_iter().flatten(), &options)?;
     }

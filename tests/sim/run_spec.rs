@@ -12,7 +12,7 @@ use crate::fault_run::execute_run;
 use crate::faults::{self, Fault, FaultKind, Schedule};
 use crate::planted::BugPlan;
 use crate::totals::RunStats;
-use crate::{Options, brief};
+use crate::{Options, brief, services};
 use nodenomad_simulation::trace::first_difference;
 
 /// Mixed into the seed to derive the random numbers for the faults, and for the faults of later rounds.
@@ -35,6 +35,8 @@ pub enum Mode {
     /// Short, dense fault injection with clock skew beyond all bounds, for transactions only (with --redis:
     /// for Redis clients only), so that thousands of seeds can be tried
     Brief,
+    /// Views, indexes, eviction, the outbox and scheduled backups run together during short fault injection
+    Services,
 }
 
 /// The parameters that fully determine a run.
@@ -125,6 +127,11 @@ impl RunSpec {
                     brief::run(world, self.clone())
                 })
             }
+            None if self.mode == Mode::Services => {
+                nodenomad_simulation::simulate_with_limit(self.limit(), self.seed, |world| {
+                    Box::pin(services::run(world, self.clone()))
+                })
+            }
             None => nodenomad_simulation::simulate_with_limit(self.limit(), self.seed, |world| {
                 execute_run(world, self.clone())
             }),
@@ -165,18 +172,21 @@ fn generate_round(rng: &Rng, nodes: usize, options: &Options, plan: Option<&'sta
         (false, _) => options.faults.clone(),
         (true, Some(plan)) => plan.kinds.to_vec(),
         (true, None) if options.mode == Mode::Brief => brief::KINDS.to_vec(),
+        (true, None) if options.mode == Mode::Services => services::KINDS.to_vec(),
         (true, None) => FaultKind::defaults(),
     };
     let is_liveness = options.mode == Mode::Liveness;
     if is_liveness {
         kinds.retain(|kind| !kind.destroys_replicas());
     }
-    // A lost machine stays lost, so later rounds could not lose another one.
-    if options.rounds > 1 {
+    // A lost machine stays lost, so later rounds could not lose another one. It also takes the only copy of some
+    // available writes with it.
+    if options.rounds > 1 || options.mode == Mode::Services {
         kinds.retain(|kind| *kind != FaultKind::Lose);
     }
     let default_bounds = match options.mode {
         Mode::Brief => brief::BOUNDS_MS,
+        Mode::Services => services::BOUNDS_MS,
         Mode::Safety | Mode::Liveness => (faults::FAULT_WINDOW_MS, faults::FAULT_MAX_MS),
     };
     let mut generated = match options.each {

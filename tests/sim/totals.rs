@@ -25,6 +25,8 @@ pub struct RunStats {
     pub compared: u64,
     pub disk_checks: u64,
     pub simulated: Duration,
+    /// How much work of the background services was checked, by kind.
+    pub work: BTreeMap<&'static str, u64>,
     /// If a machine stayed faulty, how long writes took on the other machines.
     pub liveness: Option<LivenessStats>,
     /// The trace's lines, if they were kept. `hash` is their hash.
@@ -40,6 +42,7 @@ impl RunStats {
             .fault_points
             .iter()
             .for_each(|(point, fired)| *self.fault_points.entry(*point).or_default() += fired);
+        stats.work.iter().for_each(|(kind, count)| *self.work.entry(kind).or_default() += count);
         self.operations += stats.operations;
         self.unknown += stats.unknown;
         self.stops += stats.stops;
@@ -113,7 +116,9 @@ impl Totals {
                  was {gap:?}"
             )
         });
-        format!("{}; fault points: {}{liveness}", self.line(), counts(&self.sum.fault_points))
+        let work: Vec<String> = self.sum.work.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
+        let work = if work.is_empty() { String::new() } else { format!("; checked: {}", work.join(", ")) };
+        format!("{}; fault points: {}{liveness}{work}", self.line(), counts(&self.sum.fault_points))
     }
 }
 

@@ -32,6 +32,15 @@ const SHARDS_WAIT: Duration = Duration::from_secs(600);
 const NOT_CHECKED: &str = "consumer groups and updates of sorted sets do not work with writes=available, and this user \
                            may not read the keys to check for them";
 
+/// The first keys that would lose some of their commands under `writes=available`.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct UnfitKeys {
+    /// A stream with consumer groups, whose consumers could no longer read it.
+    pub stream: Option<Bytes>,
+    pub sorted_set: Option<Bytes>,
+}
+
 /// For reading only the head of a collection.
 struct NoPages;
 
@@ -88,7 +97,23 @@ impl Client {
     pub async fn change_class_and_wait(&self, change: ClassChange) -> Result<AdminReply, Error> {
         let before = self.newest_map().await?.classes().clone();
         let involves_memory = self.check_tier_change(&change, &before).await?;
-        let warning = self.check_available_change(&change, &before).await?;
+        let warning = match self.check_available_change(&change, &before).await {
+            Ok(UnfitKeys { stream: Some(name), .. }) => {
+                return Err(self.0.refusal_by_class(format!(
+                    "the stream `{}` has consumer groups, which do not work with writes=available; give the stream its \
+                     own class, or remove its groups with XGROUP DESTROY",
+                    name.escape_ascii()
+                )));
+            }
+            Ok(UnfitKeys { sorted_set, .. }) => sorted_set.map(|name| {
+                format!(
+                    "with writes=available, sorted sets such as `{}` cannot be updated",
+                    name.escape_ascii()
+                )
+            }),
+            Err(Error::Forbidden(_)) => Some(NOT_CHECKED.to_owned()),
+            Err(error) => return Err(error),
+        };
         let mut reply = self.admin(admin_request::Body::ClassChange(change.clone())).await?;
         if let Some(class) = &mut reply.class {
             class.warnings.extend(warning);
@@ -110,40 +135,27 @@ impl Client {
         Ok(self.admin(request).await?.class.unwrap_or_default().pending)
     }
 
-    /// Refuses to give `writes=available` to a stream with consumer groups, whose consumers could no longer read it.
-    /// Returns a warning about other keys that lose their commands.
-    async fn check_available_change(
+    /// Scans the keys to which a change gives `writes=available`, up to the first stream with consumer groups.
+    #[doc(hidden)]
+    pub async fn check_available_change(
         &self,
         change: &ClassChange,
         before: &Classes,
-    ) -> Result<Option<String>, Error> {
-        let mut warning = None;
+    ) -> Result<UnfitKeys, Error> {
+        let mut found = UnfitKeys::default();
         for range in Affected::by(change, before, |class| class.writes == Writes::Available).entering {
             let mut keys = self.keys(RangeQuery::new(range.clone()));
-            loop {
-                let ListedKey { key, collection } = match keys.try_next().await {
-                    Ok(Some(listed)) => listed,
-                    Ok(None) => break,
-                    Err(Error::Forbidden(_)) => return Ok(Some(NOT_CHECKED.to_owned())),
-                    Err(error) => return Err(error),
-                };
-                let kind = collection.and_then(|tag| Kind::from_head(&[tag]));
-                if kind == Some(Kind::Stream) && self.has_consumer_groups(range.start.sibling(&key)).await? {
-                    return Err(self.0.refusal_by_class(format!(
-                        "the stream `{}` has consumer groups, which do not work with writes=available; give the \
-                         stream its own class, or remove its groups with XGROUP DESTROY",
-                        key.escape_ascii()
-                    )));
-                }
-                if kind == Some(Kind::SortedSet) && warning.is_none() {
-                    let name = key.escape_ascii();
-                    warning = Some(format!(
-                        "with writes=available, sorted sets such as `{name}` cannot be updated"
-                    ));
+            while let Some(ListedKey { key, collection }) = keys.try_next().await? {
+                match collection.and_then(|tag| Kind::from_head(&[tag])) {
+                    Some(Kind::Stream) if self.has_consumer_groups(range.start.sibling(&key)).await? => {
+                        return Ok(UnfitKeys { stream: Some(key), ..found });
+                    }
+                    Some(Kind::SortedSet) if found.sorted_set.is_none() => found.sorted_set = Some(key),
+                    _ => {}
                 }
             }
         }
-        Ok(warning)
+        Ok(found)
     }
 
     async fn has_consumer_groups(&self, key: Key) -> Result<bool, Error> {

@@ -193,6 +193,8 @@ pub mod login;
 pub use available::WriteState;
 pub use batch::{BatchOperation, BatchSummary, Batcher};
 pub use cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
+#[doc(hidden)]
+pub use class::UnfitKeys;
 pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 pub use context::{Context, ContextError};
 #[doc(hidden)]

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use nodenomad_net::wire::{Failure, OutboxReply, OutboxStatus, outbox_request};
+use nodenomad_net::wire::{ClassChange, Failure, OutboxReply, OutboxStatus, outbox_request};
 
 /// What the node needs from its outbox.
 pub trait OutboxService: Send + Sync + 'static {
@@ -20,6 +20,9 @@ pub trait OutboxService: Send + Sync + 'static {
         user: Option<String>,
         request: outbox_request::Body,
     ) -> BoxFuture<'static, Result<OutboxReply, Failure>>;
+
+    /// Whether a change would give `writes=available` to a stream with consumer groups. False if the keys cannot be read.
+    fn cuts_off_consumers(self: Arc<Self>, change: ClassChange) -> BoxFuture<'static, bool>;
 
     fn status(&self) -> OutboxStatus;
 }

@@ -22,7 +22,9 @@ use nodenomad_model::key::Key;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::outbox_request::Body;
-use nodenomad_net::wire::{Failure, FailureCode, LaneHeader, LaneLength, OutboxReply, OutboxStatus};
+use nodenomad_net::wire::{
+    ClassChange, Failure, FailureCode, LaneHeader, LaneLength, OutboxReply, OutboxStatus,
+};
 use nodenomad_node::disk::Disk;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::outbox::OutboxService;
@@ -205,6 +207,16 @@ impl OutboxService for Outbox {
         request: Body,
     ) -> BoxFuture<'static, Result<OutboxReply, Failure>> {
         Box::pin(self.dispatch(user, request))
+    }
+
+    fn cuts_off_consumers(self: Arc<Self>, change: ClassChange) -> BoxFuture<'static, bool> {
+        Box::pin(async move {
+            let client = self.client().await;
+            client
+                .check_available_change(&change, &client.classes())
+                .await
+                .is_ok_and(|found| found.stream.is_some())
+        })
     }
 
     fn status(&self) -> OutboxStatus {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_net::wire::ClassChange;
+use nodenomad_net::wire::admin_request::Body;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::sleep;
@@ -179,6 +180,7 @@ fn available_keys_reply_like_disk_keys_or_say_accepted() {
 #[test]
 fn available_writes_cannot_cut_off_a_consumer_group() {
     for_seeds("available_writes_cannot_cut_off_a_consumer_group", [1], |world| async move {
+        world.services.borrow_mut().outbox = true;
         let client = world.start_single_node().await;
         let connection = &mut RedisGateways::new(&world).connect(0).await.unwrap();
         for command in ["XADD av/a 1 f v", "ZADD av/z 1 a", "XGROUP CREATE av/jobs g 0 MKSTREAM"] {
@@ -195,6 +197,11 @@ fn available_writes_cannot_cut_off_a_consumer_group() {
         };
         let refusal = set_available().await.unwrap_err().cause().to_string();
         assert!(refusal.contains("the stream `av/jobs` has consumer groups"), "{refusal}");
+        // An older client, or one whose user may not read the keys, relies on the meta leader.
+        let (class, options) = ("persistent".to_owned(), vec!["writes=available".to_owned()]);
+        let unchecked = ClassChange { prefix: "av/".into(), class, options, ..Default::default() };
+        let refusal = client.admin(Body::ClassChange(unchecked)).await.unwrap_err().cause().to_string();
+        assert!(refusal.contains("a stream under this prefix has consumer groups"), "{refusal}");
         assert!(client.newest_map().await.unwrap().classes().is_empty());
 
         client.set_class(b"av/jobs", "persistent", &[]).await.unwrap();

@@ -53,7 +53,7 @@ impl NodeRequestHandler {
         let needs_confirmation = audit_entry.is_some() && req.body.as_ref().is_some_and(concerns_all_members);
         let mut result = match password_change(&req) {
             Some((set, current)) => self.change_password(from, set, current).await,
-            None => self.admin(&AdminCaller::from_connection(from), req).await,
+            None => self.admin(&AdminCaller::from_connection(from), req, deadline).await,
         };
         match (audit_entry, &result) {
             (None, _) => {}

@@ -324,7 +324,15 @@ impl NodeRequestHandler {
         }))
     }
 
-    pub(super) async fn admin(&self, caller: &AdminCaller, request: wire::AdminRequest) -> HandlerResult {
+    pub(super) async fn admin(
+        &self,
+        caller: &AdminCaller,
+        request: wire::AdminRequest,
+        deadline: Instant,
+    ) -> HandlerResult {
+        if let Some(wire::admin_request::Body::ClassChange(change)) = &request.body {
+            self.check_consumers(change, deadline).await?;
+        }
         self.confirm_meta_leader().await?;
         let response = self.controller.serve_for(request, caller).await;
         response.map(reply::Body::Admin).map_err(|error| self.admin_failure(error))

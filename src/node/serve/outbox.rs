@@ -1,5 +1,7 @@
 //! Passes authorized requests to the node's outbox ([`crate::outbox`]), and audits the changes that operators make.
 
+use tokio::time::{Instant, timeout};
+
 use crate::audit::{AuditCaller, AuditOutcome};
 use crate::request_metrics::code_name;
 use nodenomad_model::access::Verb;
@@ -7,7 +9,7 @@ use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::outbox_request::Body;
-use nodenomad_net::wire::{FailureCode, OutboxRequest, reply};
+use nodenomad_net::wire::{ClassChange, Failure, FailureCode, OutboxRequest, reply};
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid};
@@ -49,6 +51,26 @@ impl NodeRequestHandler {
             self.audit.record_limited(&caller, &change, &outcome, Some(id));
         }
         result.map(|reply| reply::Body::Outbox(Box::new(reply)))
+    }
+
+    /// Refuses to give `writes=available` to a stream with consumer groups. A client checks that first, and without a
+    /// time limit, unless it is older or its user may not read the keys. For that user, the refusal names no key.
+    pub(super) async fn check_consumers(
+        &self,
+        change: &ClassChange,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let outbox = self.counts.outbox.service().filter(|_| self.metadata.leader_term().is_some());
+        let Some(outbox) = outbox else { return Ok(()) };
+        // The change itself needs the other half of the time.
+        let limit = deadline.saturating_duration_since(Instant::now()) / 2;
+        match timeout(limit, outbox.cuts_off_consumers(change.clone())).await {
+            Ok(true) => Err(invalid(
+                "a stream under this prefix has consumer groups, which do not work with writes=available; give the \
+                 stream its own class, or remove its groups with XGROUP DESTROY",
+            )),
+            Ok(false) | Err(_) => Ok(()),
+        }
     }
 
     /// Whether a user has a permission for a key now. The outbox asks when it delivers a write, which can be long

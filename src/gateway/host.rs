@@ -371,6 +371,11 @@ impl Host {
         caller.name().and_then(|name| access.user(name)).map_or(0, |user| user.record.created_at_ms)
     }
 
+    /// The metadata timestamp at which the caller's user was created. `None` for a user from before cluster version 4.
+    pub fn user_incarnation(&self, caller: &Caller) -> Option<u64> {
+        Some(self.0.node.requests.view.current().user_incarnations.get(caller.name()?)?.0)
+    }
+
     /// Authorizes a transaction as its commit would, for a gateway that may answer without sending it.
     pub fn authorize_commit(&self, caller: &Caller, transaction: Transaction) -> Result<(), Failure> {
         let commit = CommitRequest { transaction: Some(transaction), ..CommitRequest::default() };

@@ -116,6 +116,10 @@ pub const CONSUMER_GROUPS_SINCE: ClusterVersion = ClusterVersion(3);
 #[doc(hidden)]
 pub const ACKNOWLEDGED_CHANGES_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, a new user gets a record that distinguishes it from earlier users of the same name.
+#[doc(hidden)]
+pub const USER_INCARNATIONS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

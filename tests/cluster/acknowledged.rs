@@ -16,7 +16,7 @@ use nodenomad_net::fault::{Armed, arm};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
     AccessRequest, ClassChange, CommitRequest, ConfigSet, FailureCode, SchemaApply, SchemaRequest, UserAdd,
-    UserGrant, access_request, reply, request, schema_request,
+    UserGrant, UserRemove, access_request, reply, request, schema_request,
 };
 use nodenomad_node::meta::metadata::MetadataBatch;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
@@ -176,4 +176,29 @@ fn an_unreachable_member_is_named_and_then_not_waited_for() {
         client.set_class(b"k", "persistent", &["ttl=1h"]).await.unwrap();
         assert!(begin.elapsed() < Duration::from_millis(400), "{:?}", begin.elapsed());
     });
+}
+
+/// Earlier releases derive the identity of a gRPC write from the user's name alone, and a retry must match it.
+#[test]
+fn only_users_created_since_version_4_have_an_incarnation() {
+    assert_obeyed_since_version_4(
+        "only_users_created_since_version_4_have_an_incarnation",
+        async |world, client| {
+            let mut incarnations = Vec::new();
+            for _ in 0..2 {
+                let remove = access_request::Body::UserRemove(UserRemove { name: "ann".to_owned() });
+                for change in [add_user("ann", "reader"), access(remove)] {
+                    client.admin(change).await.unwrap();
+                    let node = world.machine(META_LEADER).node();
+                    node.requests.controller.sync_view().await.unwrap();
+                    incarnations.push(node.view.current().user_incarnations.get("ann").copied());
+                }
+            }
+            match incarnations[..] {
+                [Some(first), None, Some(second), None] if first != second => true,
+                [None, None, None, None] => false,
+                _ => panic!("{incarnations:?}"),
+            }
+        },
+    );
 }

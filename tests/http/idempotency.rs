@@ -102,6 +102,30 @@ async fn duplicates_take_effect_once_and_get_the_first_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_user_does_not_inherit_the_write_ids_of_its_name() {
+    let cluster = Cluster::single();
+    for expected in [1, 2] {
+        succeeds(&cluster, "user add bob --role writer");
+        let bob = Http::user(&cluster, 0, "bob").await;
+        let gateways: proto::GatewaysResponse =
+            bob.call("Kv/Gateways", &proto::GatewaysRequest {}).await.unwrap();
+        for retry in [false, true] {
+            let id = proto::WriteId {
+                client: 7,
+                sequence: 1,
+                lowest_awaited: 1,
+                first_seen: gateways.seen,
+                retry,
+            };
+            let incr = proto::IncrRequest { key: "count".into(), by: 1, id: Some(id) };
+            let response: proto::IncrResponse = bob.call("Kv/Incr", &incr).await.unwrap();
+            assert_eq!(response.value, expected);
+        }
+        succeeds(&cluster, "user rm bob -y");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_write_whose_response_was_lost_is_applied_once_at_any_node() {
     let (mut cluster, _client) = Cluster::start_replicated(3, "m").await;
     let doomed = Http::admin(&cluster, 2).await;

@@ -14,6 +14,7 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::shard_record;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::{NodeState, ShardMap};
+use nodenomad_model::meta_key::MetadataKey;
 use nodenomad_model::system::{Counter, Listing, SystemKey, take_ids};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ClusterVersion, UpgradeStage, VersionRange, upgrade_stage};
@@ -72,7 +73,7 @@ impl MetadataBatch {
     /// not exist.
     pub fn put(
         mut self,
-        key: &SystemKey,
+        key: &impl MetadataKey,
         value: impl Into<Bytes>,
         expected: Option<Timestamp>,
     ) -> MetadataBatch {
@@ -105,7 +106,7 @@ impl MetadataBatch {
     }
 
     /// Deletes a record, on the condition that its timestamp is still `expected`.
-    pub fn delete(mut self, key: &SystemKey, expected: Timestamp) -> MetadataBatch {
+    pub fn delete(mut self, key: &impl MetadataKey, expected: Timestamp) -> MetadataBatch {
         let delete = operation::Change::Delete(Delete {});
         let condition = Some(unchanged(Some(expected)));
         self.0.push(Operation { key: key.key().to_bytes(), condition, change: Some(delete) });
@@ -138,7 +139,7 @@ impl MetadataStore {
     }
 
     /// Reads a record from the local replica, with its timestamp for a compare-and-set.
-    pub fn read(&self, key: &SystemKey) -> Result<Option<(Bytes, Timestamp)>, MetaError> {
+    pub fn read(&self, key: &impl MetadataKey) -> Result<Option<(Bytes, Timestamp)>, MetaError> {
         let version = self.replica()?.store.get(&key.key(), None)?;
         Ok(version.and_then(|version| Some((version.value?, version.stamp))))
     }

@@ -6,6 +6,7 @@
 //! Every node updates its view on every change, so updates are incremental. All rows are read again only if a
 //! change may have been flushed to the file before the view saw it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use nodenomad_model::fence::Fences;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::ShardMap;
+use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
@@ -44,6 +46,8 @@ pub struct ClusterMetadata {
     pub map: ShardMap,
     pub settings: Settings,
     pub access: Directory,
+    /// When each user was created. Users from before cluster version 4 are missing.
+    pub user_incarnations: Arc<BTreeMap<String, Timestamp>>,
     pub backups: Backups,
     pub fences: Fences,
     pub schemas: Schemas,
@@ -163,6 +167,13 @@ impl ClusterMetadata {
             let value = version.value.as_deref();
             if let Err(error) = self.map.set(key, value, version.stamp) {
                 tracing::error!(%error, "cannot parse a record of the cluster metadata");
+            }
+            if let Some(MetaKey::UserIncarnation(user)) = MetaKey::parse(key) {
+                let incarnations = Arc::make_mut(&mut self.user_incarnations);
+                match value {
+                    Some(_) => incarnations.insert(user, version.stamp),
+                    None => incarnations.remove(&user),
+                };
             }
             let Some(system) = SystemKey::parse(key) else { continue };
             if let Err(error) = self.access.set(&system, value) {

@@ -233,7 +233,14 @@ fn client_for(call: &Call, id: Option<proto::WriteId>) -> Result<Client, Problem
         )));
     }
     let user = call.caller().name().unwrap_or_default();
-    let hash = blake3::Hasher::new().update(&client.to_be_bytes()).update(user.as_bytes()).finalize();
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&client.to_be_bytes()).update(user.as_bytes());
+    // A new user must not get the outcomes of an earlier user of that name. Without an incarnation, the hash is that of
+    // earlier releases, so that a retry is recognized across an upgrade.
+    if let Some(incarnation) = call.host().user_incarnation(call.caller()) {
+        hasher.update(b"\0").update(&incarnation.to_be_bytes());
+    }
+    let hash = hasher.finalize();
     let client = u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
     let identity = wire::Identity { client, sequence, first_seen, lowest_awaited };
     Ok(call.client().with_write_id(CallerWriteId { identity, in_doubt: retry }))

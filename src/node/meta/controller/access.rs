@@ -14,10 +14,11 @@ use nodenomad_model::access::{
 };
 use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::map::ShardMap;
+use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ACCESS_SINCE, RATE_LIMITS_SINCE};
+use nodenomad_model::version::{ACCESS_SINCE, RATE_LIMITS_SINCE, USER_INCARNATIONS_SINCE};
 use nodenomad_model::wire::{AccessRecord, UserRecord};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
@@ -230,7 +231,11 @@ impl Controller {
             roles: updated_roles(&edit.before, &[], add.roles.iter(), &[])?,
             created_at_ms,
         };
-        edit.put(&SystemKey::User(add.name.clone()), &record)?.commit_grant().await?;
+        let mut edit = edit.put(&SystemKey::User(add.name.clone()), &record)?;
+        if edit.map.cluster_version() >= USER_INCARNATIONS_SINCE {
+            edit.change = edit.change.put(&MetaKey::UserIncarnation(add.name.clone()), "", None);
+        }
+        edit.commit_grant().await?;
         Ok(AccessReply { users: vec![record], ..AccessReply::default() })
     }
 
@@ -241,6 +246,10 @@ impl Controller {
         let mut edit = edit.delete(&SystemKey::User(name.to_owned()))?;
         for id in credential_ids {
             edit = edit.delete(&SystemKey::Credential(id))?;
+        }
+        let incarnation = MetaKey::UserIncarnation(name.to_owned());
+        if let Some((_, read_at)) = self.metadata.read(&incarnation)? {
+            edit.change = edit.change.delete(&incarnation, read_at);
         }
         edit.commit_revocation().await?;
         Ok(AccessReply::default())

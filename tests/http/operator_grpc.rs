@@ -4,7 +4,7 @@ use nodenomad_api::proto::{self, config_request::Change, order_request::Order, p
 
 use crate::operator::settled_cluster;
 use crate::support::process::commands::succeeds;
-use crate::support::{Http, eventually};
+use crate::support::{Cluster, Http, eventually};
 
 const INVALID_ARGUMENT: u32 = 3;
 const NOT_FOUND: u32 = 5;
@@ -98,4 +98,27 @@ async fn replica_is_migrated_and_restored_and_a_plan_is_applied() {
     let computed = plan(Some(plan_request::Request::Move(migrate))).await.plan.unwrap();
     assert_eq!(plan(Some(plan_request::Request::Apply(computed))).await.applied[0].moves, 1);
     eventually("the plan is done", async || plan(None).await.applied[0].state == "done").await;
+}
+
+#[tokio::test]
+async fn every_protocol_names_a_node_that_has_not_confirmed_a_change() {
+    // With two nodes, the first one is the only voter.
+    let mut cluster = Cluster::start(2, "");
+    let http = Http::admin(&cluster, 0).await;
+    cluster.nodes[1].kill();
+    let change = Some(Change::Value("5m".to_owned()));
+    let request = proto::ConfigRequest { name: "undo_window_ms".to_owned(), change, if_version: None };
+    let grpc: proto::ConfigResponse = http.call("Cluster/Config", &request).await.unwrap();
+    let [warning] = &grpc.warnings[..] else { panic!("{grpc:?}") };
+    assert!(warning.contains("not confirmed by n2;"), "{warning}");
+
+    let rest =
+        http.put("/v1/config/undo_window_ms").json(serde_json::json!({"value": "6m"})).await.expect(200);
+    assert_eq!(rest.header("nomad-warning"), warning);
+    for command in
+        ["config set undo_window_ms 7m", "user add ann --role reader", "class set /c/ persistent ttl=1h"]
+    {
+        let output = succeeds(&cluster, command);
+        assert!(output.err.contains(warning), "{command}: {output:?}");
+    }
 }

@@ -5,7 +5,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use serde::Serialize;
 
 use crate::cluster::context_file::Context;
 use crate::cluster::global::Global;
@@ -13,17 +12,17 @@ use crate::cluster::session;
 use crate::input::path_arg::path_parser;
 use crate::input::unlock_keys::UnlockKeyArgs;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::CommandResult;
 use crate::output::format;
 use crate::output::ui::Ui;
 use crate::rescue;
+use nodenomad_admin::access;
 use nodenomad_client::Client;
 use nodenomad_model::access::Verb;
 use nodenomad_model::access::directory::key_id;
 use nodenomad_net::identity::{key_hash, pem};
-use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AccessEnforce, AccessList, AccessReply, AccessRequest, AccessWhy, admin_request};
-use nodenomad_view::access::{AffectedUser, affected_users};
+use nodenomad_net::wire::AccessReply;
+use nodenomad_view::access::AffectedUser;
 
 /// Check and enforce permissions
 #[derive(Debug, Subcommand)]
@@ -68,13 +67,6 @@ pub enum Access {
     },
 }
 
-#[derive(Serialize)]
-struct WhyView {
-    allowed: bool,
-    enforced: bool,
-    because: String,
-}
-
 fn parse_verb(text: &str) -> Result<Verb, String> {
     Verb::from_name(text).ok_or_else(|| format!("expected one of {}", Verb::ALL.map(Verb::name).join(", ")))
 }
@@ -97,9 +89,7 @@ impl Access {
                 if !ui.confirm("Give every certificate of this cluster full access?")? {
                     return Ok(Exit::No);
                 }
-                let body = Body::Enforce(AccessEnforce { off: true });
-                request(&client, body, || "cannot turn off permission enforcement".to_owned()).await?;
-                ui.warn("every certificate now has full access; to undo this, run nomad access enforce");
+                ui.warned(access::open(&client).await?);
                 Ok(Exit::Done)
             }
         }
@@ -109,9 +99,7 @@ impl Access {
 async fn why(ui: &Ui, client: &Client, user: String, verb: Verb, key: Option<OsString>) -> CommandResult {
     let user = if user == "-" { String::new() } else { user };
     let key = key.unwrap_or_default().as_bytes().to_vec();
-    let body = Body::Why(AccessWhy { user, verb: verb.name().to_owned(), key: key.into() });
-    let reply = request(client, body, || "cannot check the permission".to_owned()).await?;
-    let view = WhyView { allowed: reply.allowed, enforced: reply.enforced, because: reply.sentence };
+    let view = access::why(client, user, verb, key.into()).await?;
     let page = || match view.enforced {
         true => view.because.clone(),
         false => format!(
@@ -124,12 +112,10 @@ async fn why(ui: &Ui, client: &Client, user: String, verb: Verb, key: Option<OsS
 }
 
 async fn enforce(ui: &Ui, client: &Client, own_certificate: Option<String>, dry_run: bool) -> CommandResult {
-    let directory = list(client).await?;
-    if directory.enforced {
+    let Some(mut users) = access::preview_enforcement(client).await? else {
         ui.note("permissions are already enforced");
         return Ok(Exit::Done);
-    }
-    let mut users = affected_users(client, &directory).await;
+    };
     // The caller who turns on enforcement keeps full access.
     users.retain(|affected| affected.id.is_none() || affected.id != own_certificate);
     let row = |affected: &AffectedUser| {
@@ -149,12 +135,8 @@ async fn enforce(ui: &Ui, client: &Client, own_certificate: Option<String>, dry_
     if !ui.confirm("Enforce permissions from now on?")? {
         return Ok(Exit::No);
     }
-    let body = Body::Enforce(AccessEnforce { off: false });
-    request(client, body, || "cannot turn on permission enforcement".to_owned()).await?;
-    ui.note(
-        "permissions are now enforced, and your certificate has the admin role; to undo this, run nomad \
-         access open",
-    );
+    ui.report(access::enforce(client).await?);
+    ui.note("your certificate has the admin role; to undo this, run nomad access open");
     Ok(Exit::Done)
 }
 
@@ -162,31 +144,6 @@ async fn enforce(ui: &Ui, client: &Client, own_certificate: Option<String>, dry_
 fn own_certificate_id(context: &Context) -> Option<String> {
     let certificates = pem::certificates(context.cert.as_ref()?).ok()?;
     Some(key_id(&key_hash(certificates.first()?).ok()?))
-}
-
-/// Fetches all users, roles and credentials.
-pub async fn list(client: &Client) -> Result<AccessReply, Failure> {
-    request(client, Body::List(AccessList {}), || "cannot list users and roles".to_owned()).await
-}
-
-/// Sends a request about users and roles. On failure, `what` supplies the error message.
-pub async fn request(
-    client: &Client,
-    body: Body,
-    what: impl FnOnce() -> String,
-) -> Result<AccessReply, Failure> {
-    let body = admin_request::Body::Access(AccessRequest { body: Some(body) });
-    Ok(session::admin(client, body, what).await?.access.unwrap_or_default())
-}
-
-/// Whether a request to create a user or role failed because the name is taken. The exit code alone could also mean
-/// a conflict with a concurrent change.
-pub async fn is_taken(
-    client: &Client,
-    failure: &Failure,
-    has_name: impl FnOnce(AccessReply) -> bool,
-) -> bool {
-    failure.exit == Exit::Conflict && list(client).await.is_ok_and(has_name)
 }
 
 /// Warns if permissions are not enforced, because roles then have no effect.

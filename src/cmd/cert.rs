@@ -11,10 +11,10 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::ui::Ui;
+use nodenomad_admin::certs;
 use nodenomad_client::Client;
-use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::AccessReply;
 use nodenomad_net::wire::credential_revoke::Whose;
-use nodenomad_net::wire::{AccessReply, CredentialRevoke};
 use nodenomad_view::access::{CredentialView, credential, revocation_target};
 
 /// The number of characters of an ID that the table shows. This prefix is enough to identify a credential.
@@ -63,7 +63,7 @@ impl Cert {
         if let Cert::RotateCa { now } = self {
             return authority::rotate(&ui, &client, now).await;
         }
-        let directory = access::list(&client).await?;
+        let directory = nodenomad_admin::access::directory(&client).await?;
         match self {
             Cert::Ls => {
                 let views: Vec<CredentialView> = directory.credentials.iter().map(credential).collect();
@@ -82,16 +82,7 @@ async fn revoke(ui: &Ui, client: &Client, directory: &AccessReply, input: &str) 
     if !ui.confirm(&format!("Revoke the credentials of {input}?"))? {
         return Ok(Exit::No);
     }
-    let body = Body::CredentialRevoke(CredentialRevoke { whose: Some(whose.clone()) });
-    let revoked = access::request(client, body, || format!("cannot revoke {input}")).await;
-    let revoked = revoked.map_err(|failure| failure.hint("nomad cert ls"))?.credentials.len();
-    ui.note(&match revoked {
-        0 => format!("{input} had no credentials"),
-        _ => format!("revoked {input} and closed its connections"),
-    });
-    if let (Whose::Node(node), 1..) = (whose, revoked) {
-        ui.note(&format!("to rebuild its replicas on other nodes, run nomad node remove n{node} --force"));
-    }
+    ui.report(certs::revoke(client, input, whose).await?);
     Ok(Exit::Done)
 }
 

@@ -20,7 +20,7 @@ use nodenomad_model::key::Key;
 use nodenomad_view::classes::{self, ClassView};
 use nodenomad_view::cluster::Cluster;
 
-/// Give key prefixes their own TTL, storage, replicas and consistency
+/// Set the TTL, storage, replicas and consistency of key prefixes
 ///
 /// A class applies to all keys with its prefix in database 0, through every protocol. The longest matching
 /// prefix wins. Keys that match no prefix are persistent.

@@ -8,14 +8,13 @@ use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
+use nodenomad_admin::config::Change;
 use nodenomad_client::Client;
 use nodenomad_model::config::{self, Settings};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_model::wire::SettingChange;
-use nodenomad_net::wire::ConfigSet;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_tui::escape;
+use nodenomad_view::escape;
 use nodenomad_view::settings::{self, SettingView, views};
 
 /// Read and change cluster settings
@@ -82,27 +81,17 @@ impl Config {
                     .expect("the name was validated above");
                 ui.show(setting, || setting.shown.clone(), || setting.value.to_string())?;
             }
-            Config::Set { name, value } => {
-                // Reject an invalid value before connecting. The cluster validates it again.
-                let number = find_setting(&name)?.parse(&value).map_err(|error| usage_failure(&error))?;
-                let client = session::connect(global).await?;
-                let body = Body::ConfigSet(ConfigSet { name: name.clone(), value, ..ConfigSet::default() });
-                session::admin(&client, body, || format!("cannot set {name}")).await?;
-                let shown = find_setting(&name)?.show(number);
-                ui.note(&format!("{name} is now {shown}; nomad config reset {name} restores the default"));
-            }
-            Config::Reset { name } => {
-                let default = find_setting(&name)?;
-                let client = session::connect(global).await?;
-                let body =
-                    Body::ConfigSet(ConfigSet { name: name.clone(), reset: true, ..ConfigSet::default() });
-                session::admin(&client, body, || format!("cannot reset {name}")).await?;
-                ui.note(&format!("{name} is back to its default, {}", default.show(default.default)));
-            }
+            Config::Set { name, value } => change(global, Change::named(&name, Some(value))?).await?,
+            Config::Reset { name } => change(global, Change::named(&name, None)?).await?,
             Config::History { name } => list_history(global, name.as_deref()).await?,
         }
         Ok(Exit::Done)
     }
+}
+
+async fn change(global: &Global, change: Change) -> Result<(), Failure> {
+    global.ui().report(nodenomad_admin::config::change(&session::connect(global).await?, change).await?);
+    Ok(())
 }
 
 async fn list_history(global: &Global, name: Option<&str>) -> Result<(), Failure> {
@@ -148,9 +137,5 @@ pub async fn fetch_settings(client: &Client) -> Result<Settings, Failure> {
 }
 
 fn find_setting(name: &str) -> Result<&'static config::Setting, Failure> {
-    config::setting(name).map_err(|error| usage_failure(&error))
-}
-
-fn usage_failure(error: &config::ConfigError) -> Failure {
-    Failure::usage(error.to_string()).hint("nomad config ls")
+    config::setting(name).map_err(|error| Failure::usage(error.to_string()).hint("nomad config ls"))
 }

@@ -14,8 +14,6 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::access;
-use crate::backup::schedule;
 use crate::cluster::global::Global;
 use crate::cluster::{probe, session};
 use crate::input::path_arg::path_parser;
@@ -28,10 +26,7 @@ use nodenomad_model::reason;
 use nodenomad_model::txn::{TransactionName, TxnId};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::transport::quic::now_ms;
-use nodenomad_net::wire::{
-    BackupsGet, MapReply, MonitorRequest, PlacementGet, TransactionContention, admin_request,
-    backup_request::Body,
-};
+use nodenomad_net::wire::{MapReply, MonitorRequest, TransactionContention};
 use nodenomad_tui::escape;
 use nodenomad_tui::humanize;
 use nodenomad_tui::theme::Severity;
@@ -198,22 +193,21 @@ async fn cluster(client: &Client) -> Vec<Finding> {
 
 /// Reports the classes whose placement the nodes do not satisfy.
 async fn placement(client: &Client) -> Vec<Finding> {
-    let reply = client.admin(admin_request::Body::PlacementGet(PlacementGet::default())).await;
-    let warnings = reply.ok().and_then(|reply| reply.placement).unwrap_or_default().warnings;
+    let warnings = nodenomad_admin::classes::placement(client, 0).await.unwrap_or_default().warnings;
     warnings.into_iter().map(|warning| Finding::new(Severity::Warning, warning.text, warning.hint)).collect()
 }
 
 /// Reports if permissions are not enforced. If the caller is not allowed to list users, they must be
 /// enforced.
 async fn permissions(client: &Client) -> Option<Finding> {
-    access::list(client).await.ok().filter(|reply| !reply.enforced)?;
+    nodenomad_admin::access::directory(client).await.ok().filter(|reply| !reply.enforced)?;
     let text = "permissions are not enforced: every certificate has full access";
     Some(Finding::new(Severity::Busy, text, "nomad access enforce --dry-run"))
 }
 
 /// Reports if there is no backup. The cluster's own status covers all other backup problems.
 async fn backups(client: &Client) -> Option<Finding> {
-    let reply = schedule::request_backup_status(client, Body::Get(BackupsGet {})).await.ok()?;
+    let reply = nodenomad_admin::backups::status(client).await.ok()?;
     let text = "there is no backup: if all replicas are lost, the data cannot be recovered";
     reply
         .last

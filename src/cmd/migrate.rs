@@ -21,13 +21,11 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use crate::output::{format, log};
+use nodenomad_admin::config;
+use nodenomad_admin::migrations::{self, Control, LIMIT_SETTING, Move};
+use nodenomad_admin::plans::{self, Event};
 use nodenomad_client::Client;
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{
-    ConfigSet, MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, MigrationStatus,
-    plan_get,
-};
 
 pub use bars::MigrationBars;
 pub use view::MigrationView;
@@ -164,63 +162,62 @@ impl Migrate {
             None => self.start(&client, global).await,
             Some(MigrateCommand::Ls(watch)) => {
                 let once = async |ui: &Ui| {
-                    let all: Vec<_> = list(&client).await?.iter().map(MigrationView::new).collect();
+                    let all = migrations::list(&client).await?;
                     ui.list(&all, &view::HEADER, view::row, |migration| migration.id.to_string())?;
                     Ok(Exit::Done)
                 };
                 watch.show(&ui, once).await
             }
             Some(MigrateCommand::Plan { drain, join, rebalance: _, shard, to, from }) => {
-                let what = match (drain, join, shard.zip(to)) {
-                    (Some(node), ..) => plan_get::What::DrainNode(node.0),
-                    (_, Some(node), _) => plan_get::What::JoinNode(node.0),
-                    (.., Some((shard, to))) => plan_get::What::Move(move_request(shard, from, to, true)),
-                    _ => plan_get::What::Rebalance(true),
+                let event = match (drain, join, shard.zip(to)) {
+                    (Some(node), ..) => Event::Drain(node),
+                    (_, Some(node), _) => Event::Join(node),
+                    (.., Some((shard, to))) => Event::Move(Move { shard, from, to, force: true }),
+                    _ => Event::Rebalance,
                 };
-                let plan = plan::fetch(&client, what, || "cannot create the plan".to_owned()).await;
-                plan::show(&plan.map_err(|failure| failure.hint("nomad node ls; nomad shard ls"))?, &ui)?;
+                plan::show(&ui.warned(plans::compute(&client, event).await?), &ui)?;
                 Ok(Exit::Done)
             }
             Some(MigrateCommand::Apply(apply)) => apply::run(&ui, &client, &apply.file, apply.detach).await,
             Some(MigrateCommand::Plans) => apply::list(&ui, &client).await,
             Some(MigrateCommand::Stop { id }) => apply::stop(&ui, &client, id).await,
             Some(MigrateCommand::Show { id, watch: false }) => {
-                let view = MigrationView::new(&find(&client, id).await?);
+                let view = migrations::find(&client, id).await?;
                 ui.show(&view, || view::page(&view), || view.state.to_string())?;
                 Ok(Exit::Done)
             }
             Some(MigrateCommand::Show { id, watch: true }) => {
-                watch::until_finished(&ui, &client, find(&client, id).await?, watch::WatchUntil::Served).await
+                watch::until_finished(
+                    &ui,
+                    &client,
+                    migrations::find(&client, id).await?,
+                    watch::WatchUntil::Served,
+                )
+                .await
             }
             Some(MigrateCommand::Pause { id }) => {
-                control(&client, id, MigrationRequestKind::OrderPause, "pause").await?;
-                ui.note(&format!("{id} is paused; to resume: nomad migrate resume {id}"));
+                ui.report(migrations::control(&client, id, Control::Pause).await?);
+                ui.note(&format!("to resume: nomad migrate resume {id}"));
                 Ok(Exit::Done)
             }
             Some(MigrateCommand::Resume { id }) => {
-                control(&client, id, MigrationRequestKind::OrderResume, "resume").await?;
-                ui.note(&format!("{id} resumed; to watch: nomad migrate show {id} --watch"));
+                ui.report(migrations::control(&client, id, Control::Resume).await?);
+                ui.note(&format!("to watch: nomad migrate show {id} --watch"));
                 Ok(Exit::Done)
             }
-            Some(MigrateCommand::Cancel { id }) => {
-                let started = control(&client, id, MigrationRequestKind::OrderCancel, "cancel").await?;
-                watch::until_rolled_back(&ui, &client, started).await
-            }
+            Some(MigrateCommand::Cancel { id }) => watch::roll_back(&ui, &client, id, Control::Cancel).await,
+            Some(MigrateCommand::Undo { id }) => watch::roll_back(&ui, &client, id, Control::Undo).await,
             Some(MigrateCommand::Limit { rate }) => {
                 let value = if rate == "none" { "0" } else { rate.trim_end_matches("/s") };
-                let name = "migration_bytes_per_s".to_owned();
-                let body =
-                    Body::ConfigSet(ConfigSet { name, value: value.to_owned(), ..ConfigSet::default() });
-                session::admin(&client, body, || format!("cannot limit migrations to {rate}")).await?;
+                ui.warned(
+                    config::change(&client, config::Change::named(LIMIT_SETTING, Some(value.to_owned()))?)
+                        .await?,
+                );
                 ui.note(&match value {
                     "0" => "the migration rate is unlimited".to_owned(),
                     _ => format!("each node sends at most {value}/s of migration data"),
                 });
                 Ok(Exit::Done)
-            }
-            Some(MigrateCommand::Undo { id }) => {
-                let started = control(&client, id, MigrationRequestKind::OrderUndo, "undo").await?;
-                watch::until_rolled_back(&ui, &client, started).await
             }
         }
     }
@@ -228,28 +225,19 @@ impl Migrate {
     async fn start(self, client: &Client, global: &Global) -> CommandResult {
         let (shard, to) =
             self.shard.zip(self.to).ok_or_else(|| Failure::usage("--shard and --to are required"))?;
-        let body = Body::MigrationBegin(MigrationBegin {
-            keep_p99_us: self.keep_p99.map_or(0, |keep| keep.as_micros() as u64),
-            ..move_request(shard, self.from, to, self.force)
-        });
-        let what = || format!("cannot move {shard} to {to}");
-        let started = session::admin(client, body, what).await.map_err(|failure| match failure.exit {
-            Exit::Usage | Exit::Forbidden => failure.hint(format!("nomad shard show {shard}; nomad node ls")),
-            Exit::No => failure.hint("nomad shard ls; nomad node ls"),
-            Exit::Unknown | Exit::Conflict => failure.hint("nomad migrate ls"),
-            _ => failure,
-        })?;
-        let status = single(started.migrations)?;
         let ui = global.ui();
+        let one = Move { shard, from: self.from, to, force: self.force };
+        let view = ui.warned(
+            migrations::start(client, one, self.keep_p99.map_or(0, |keep| keep.as_micros() as u64)).await?,
+        );
         if self.from.is_none() {
-            let from = NodeId(status.source_node);
+            let from = NodeId(view.source);
             ui.note(&format!(
                 "moving the replica on {from}, the fullest node that has one (use --from to choose)"
             ));
         }
-        let id = MigrationId(status.id);
+        let id = MigrationId(view.id);
         if self.detach {
-            let view = MigrationView::new(&status);
             ui.show(
                 &view,
                 || format!("{id} started; to watch: nomad migrate show {id} --watch"),
@@ -258,50 +246,6 @@ impl Migrate {
             return Ok(Exit::Done);
         }
         let until = if self.wait { watch::WatchUntil::Over } else { watch::WatchUntil::Served };
-        watch::until_finished(&ui, client, status, until).await
+        watch::until_finished(&ui, client, view, until).await
     }
-}
-
-fn move_request(shard: ShardId, from: Option<NodeId>, to: NodeId, force: bool) -> MigrationBegin {
-    let from_node = from.map_or(0, |from| from.0);
-    MigrationBegin { shard: shard.0, from_node, to_node: to.0, force, ..MigrationBegin::default() }
-}
-
-/// Returns all migrations that the cluster has a record of, oldest first.
-pub async fn list(client: &Client) -> Result<Vec<MigrationStatus>, Failure> {
-    let body = Body::MigrationList(MigrationList {});
-    Ok(session::admin(client, body, || "cannot list the migrations".to_owned()).await?.migrations)
-}
-
-/// Returns the migration with this ID.
-pub async fn find(client: &Client, id: MigrationId) -> Result<MigrationStatus, Failure> {
-    let found = list(client).await?.into_iter().find(|status| status.id == id.0);
-    found.ok_or_else(|| {
-        Failure::new(Exit::No, format!("migration {id} does not exist"))
-            .because("finished migrations are kept for one day")
-            .hint("nomad migrate ls")
-    })
-}
-
-/// Sends a pause, resume, cancel or undo request for a migration, and returns the migration's status at that
-/// time.
-pub async fn control(
-    client: &Client,
-    id: MigrationId,
-    kind: MigrationRequestKind,
-    verb: &str,
-) -> Result<MigrationStatus, Failure> {
-    let body = Body::MigrationOrder(MigrationRequest { id: id.0, order: kind.into() });
-    let what = || format!("cannot {verb} {id}");
-    let response = session::admin(client, body, what).await;
-    let response = response
-        .map_err(|failure| failure.hint_or_list("nomad migrate ls", format!("nomad migrate show {id}")))?;
-    single(response.migrations)
-}
-
-/// Extracts the single migration from a response.
-pub fn single(mut migrations: Vec<MigrationStatus>) -> Result<MigrationStatus, Failure> {
-    let missing =
-        || Failure::new(Exit::Unknown, "the response contains no migration").hint("nomad migrate ls");
-    migrations.pop().ok_or_else(missing)
 }

@@ -13,13 +13,10 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use crate::output::{format, log, table};
+use nodenomad_admin::nodes::{self, Options};
 use nodenomad_client::Client;
-use nodenomad_model::class::Writes;
 use nodenomad_model::id::NodeId;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{NodeRequest, NodeRequestKind, plan_get};
-use nodenomad_tui::view::{Cluster, NodeView};
-use nodenomad_view::advice::{lost_redundancy, refused_node_hint};
+use nodenomad_view::cluster::{Cluster, NodeView};
 
 /// List, label, drain and remove nodes
 #[derive(Debug, Subcommand)]
@@ -88,14 +85,13 @@ impl Node {
             Node::Show { id, watch } => watch.show(&ui, async |ui| show(ui, &client, id).await).await,
             Node::Label(label) => label.run(&ui, &client).await,
             Node::Drain { id, wait, force, dry_run } => {
-                drain(&client, global, id, (wait, force, dry_run)).await
+                drain(&ui, &client, id, Options { force, dry_run }, wait).await
             }
             Node::Undrain { id } => {
-                request(&client, id, NodeRequestKind::NodeUndrain, (false, false), "undrain").await?;
-                ui.note(&format!("{id} is no longer draining"));
+                ui.report(nodes::undrain(&client, id, Options::default()).await?);
                 Ok(Exit::Done)
             }
-            Node::Remove { id, force, dry_run } => remove(&client, global, id, (force, dry_run)).await,
+            Node::Remove { id, force, dry_run } => remove(&ui, &client, id, Options { force, dry_run }).await,
         }
     }
 }
@@ -133,87 +129,45 @@ async fn show(ui: &Ui, client: &Client, id: NodeId) -> CommandResult {
     Ok(Exit::Done)
 }
 
-async fn drain(
-    client: &Client,
-    global: &Global,
-    node: NodeId,
-    (wait, force, dry_run): (bool, bool, bool),
-) -> CommandResult {
-    let ui = global.ui();
-    let what = plan_get::What::DrainNode(node.0);
-    let plan = plan::fetch(client, what, || format!("cannot drain {node}")).await;
-    let plan = plan.map_err(|failure| failure.hint("nomad node ls"))?;
-    if dry_run {
-        plan::show(&plan, &ui)?;
-        request(client, node, NodeRequestKind::NodeDrain, (force, true), "drain").await?;
+async fn drain(ui: &Ui, client: &Client, node: NodeId, options: Options, wait: bool) -> CommandResult {
+    if options.dry_run {
+        plan::show(&ui.warned(nodes::drain(client, node, options).await?), ui)?;
         return Ok(Exit::Done);
     }
-    if force && !ui.confirm(&format!("Drain {node}, even if that leaves its shards with fewer replicas?"))? {
-        return Ok(Exit::No);
+    let mut seen = Vec::new();
+    if options.force {
+        seen = nodes::drain(client, node, Options { dry_run: true, ..options }).await?.warnings;
+        ui.warn_all(&seen);
+        if !ui.confirm(&format!("Drain {node}, even if that leaves its shards with fewer replicas?"))? {
+            return Ok(Exit::No);
+        }
     }
-    request(client, node, NodeRequestKind::NodeDrain, (force, false), "drain").await?;
+    ui.report(nodes::drain(client, node, options).await?.except(&seen));
     if !wait {
-        ui.note(&format!("{node} is draining: {}", plan.summary()));
         ui.note(&format!(
             "to follow it: nomad node drain {node} --wait; to cancel it: nomad node undrain {node}"
         ));
         return Ok(Exit::Done);
     }
-    let exit = drain::watch(&ui, client, node).await?;
+    let exit = drain::watch(ui, client, node).await?;
     if exit == Exit::Done {
         ui.note(&format!("{node} holds no more shards; to remove it: nomad node remove {node}"));
     }
     Ok(exit)
 }
 
-async fn remove(
-    client: &Client,
-    global: &Global,
-    node: NodeId,
-    (force, dry_run): (bool, bool),
-) -> CommandResult {
-    let ui = global.ui();
-    request(client, node, NodeRequestKind::NodeRemove, (force, true), "remove").await?;
-    if let Some(warning) = lost_redundancy(client, node).await {
-        ui.warn(&warning);
-    }
-    if let Ok(writes @ 1..) = drain::undelivered_writes(client, node).await {
-        ui.warn(&format!(
-            "{node} has undelivered writes ({writes}), which are lost unless a second node has them; to export them, \
-             run nomad outbox ls --data DIR on its machine"
-        ));
-    }
-    if dry_run {
-        ui.note(&format!("{node} can be removed"));
+async fn remove(ui: &Ui, client: &Client, node: NodeId, options: Options) -> CommandResult {
+    let preview = nodes::remove(client, node, Options { dry_run: true, ..options }).await?;
+    ui.warn_all(&preview.warnings);
+    if options.dry_run {
+        ui.note(&preview.summary);
         return Ok(Exit::Done);
     }
     if !ui.confirm(&format!("Remove {node} from the cluster permanently?"))? {
         return Ok(Exit::No);
     }
-    request(client, node, NodeRequestKind::NodeRemove, (force, false), "remove").await?;
-    ui.note(&format!("{node} was removed; you can delete its data directory once it has stopped"));
-    // The checks above cannot know what the node has accepted since its last report.
-    if client.classes().iter().any(|it| it.class.writes == Writes::Available) {
-        ui.warn(&format!(
-            "{node} may have accepted writes that it has not reported; before you delete its data directory, run \
-             nomad outbox ls --data DIR on its machine"
-        ));
-    }
+    ui.report(nodes::remove(client, node, options).await?.except(&preview.warnings));
     Ok(Exit::Done)
-}
-
-/// Sends an admin request to drain, undrain or remove a node. With `dry_run`, only checks that it would be
-/// accepted.
-pub async fn request(
-    client: &Client,
-    node: NodeId,
-    kind: NodeRequestKind,
-    (force, dry_run): (bool, bool),
-    verb: &str,
-) -> Result<(), Failure> {
-    let body = Body::NodeOrder(NodeRequest { node: node.0, order: kind.into(), force, dry_run });
-    let response = session::admin(client, body, || format!("cannot {verb} {node}")).await;
-    response.map(|_| ()).map_err(|failure| failure.hint(refused_node_hint(node, kind)))
 }
 
 fn row(node: &NodeView, has_regions: bool) -> Vec<String> {

@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use futures_util::future::join_all;
 use serde_json::json;
 
 use crate::cluster::global::Global;
@@ -15,14 +14,12 @@ use crate::cluster::session;
 use crate::input::path_arg::path_parser;
 use crate::input::unlock_keys::UnlockKeyArgs;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
-use crate::output::format;
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
-use nodenomad_client::{Client, Error};
-use nodenomad_net::wire::outbox_request::Body;
-use nodenomad_net::wire::{AcceptState, MergeFunction};
-use nodenomad_outbox::lane_file::LaneName;
-use nodenomad_tui::escape;
+use nodenomad_admin::outbox::{self, Resolution};
+use nodenomad_client::Client;
+use nodenomad_net::wire::LaneId;
+use nodenomad_view::escape;
 
 /// Inspect writes that were accepted without a quorum
 ///
@@ -90,7 +87,7 @@ pub enum Merge {
 #[derive(Clone, Debug)]
 pub enum Target {
     Letters(RangeInclusive<u64>),
-    Lane(LaneName),
+    Lane(LaneId),
 }
 
 fn parse_numbers(text: &str) -> Result<RangeInclusive<u64>, String> {
@@ -102,11 +99,12 @@ fn parse_numbers(text: &str) -> Result<RangeInclusive<u64>, String> {
 }
 
 fn parse_target(text: &str) -> Result<Target, String> {
-    let Some((node, number)) = text.strip_prefix('n').and_then(|lane| lane.split_once('/')) else {
-        return parse_numbers(text).map(Target::Letters);
-    };
-    let lane = node.parse().ok().zip(number.parse().ok()).map(|(node, number)| LaneName { node, number });
-    lane.map(Target::Lane).ok_or_else(|| "expected a lane as nomad outbox ls shows it".to_owned())
+    match text.starts_with('n') {
+        true => outbox::parse_lane(text)
+            .map(Target::Lane)
+            .ok_or_else(|| "expected a lane as nomad outbox ls shows it".to_owned()),
+        false => parse_numbers(text).map(Target::Letters),
+    }
 }
 
 impl Outbox {
@@ -119,8 +117,8 @@ impl Outbox {
             }
             Outbox::Apply { letters } => {
                 let client = session::connect(global).await?;
-                let numbers = existing(&client, &letters).await?;
-                resolve(&ui, &client, &numbers, true).await?;
+                let numbers = outbox::existing(&client, &letters).await?;
+                resolve(&ui, &client, &numbers, Resolution::Apply).await?;
             }
             Outbox::Drop { targets } => {
                 return drop_all(&ui, &session::connect(global).await?, targets).await;
@@ -131,51 +129,13 @@ impl Outbox {
     }
 }
 
-/// The numbers of the dead letters in these ranges. Fails if a range has none.
-async fn existing(client: &Client, ranges: &[RangeInclusive<u64>]) -> Result<Vec<u64>, Failure> {
-    let mut numbers = Vec::new();
-    for range in ranges {
-        let (before, mut next) = (numbers.len(), *range.start());
-        while range.contains(&next) {
-            let page = client.outbox(None, Body::DeadLetters(next)).await;
-            let page = page.or_fail(|| "cannot list the dead letters".to_owned())?;
-            numbers
-                .extend(page.dead_letters.iter().map(|letter| letter.number).filter(|it| range.contains(it)));
-            if page.number == 0 {
-                break;
-            }
-            next = page.number;
-        }
-        if numbers.len() == before {
-            let error = match range.start() == range.end() {
-                true => format!("dead letter {} does not exist", range.start()),
-                false => format!("no dead letter has a number from {} to {}", range.start(), range.end()),
-            };
-            return Err(Failure::new(Exit::No, error).hint("nomad outbox ls"));
-        }
-    }
-    numbers.sort_unstable();
-    numbers.dedup();
-    Ok(numbers)
-}
-
-async fn resolve(ui: &Ui, client: &Client, numbers: &[u64], apply: bool) -> Result<(), Failure> {
-    let (verb, done) = if apply { ("apply", "applied") } else { ("drop", "dropped") };
+async fn resolve(ui: &Ui, client: &Client, numbers: &[u64], resolution: Resolution) -> Result<(), Failure> {
+    let done = if resolution == Resolution::Apply { "applied" } else { "dropped" };
     for (count, number) in numbers.iter().enumerate() {
-        let what = || format!("cannot {verb} dead letter {number}");
-        let body = if apply { Body::Apply(*number) } else { Body::Discard(*number) };
-        let result = client.outbox(None, body).await.or_fail(what).and_then(|reply| {
-            match reply.results.first().filter(|result| result.state() == AcceptState::AcceptRefused) {
-                None => Ok(()),
-                Some(refused) => Err(Failure::new(Exit::No, what())
-                    .because(refused.message.clone())
-                    .hint(format!("change the key and retry, or run nomad outbox drop {number}"))),
-            }
-        });
-        result.map_err(|failure| match count {
-            0 => failure,
-            _ => failure.after_changes().because(format!("the {count} before it were {done}")),
-        })?;
+        ui.warned(outbox::resolve(client, *number, resolution).await.map_err(|error| match count {
+            0 => Failure::from(error),
+            _ => Failure::from(error).after_changes().because(format!("the {count} before it were {done}")),
+        })?);
     }
     let (letters, text) = (json!({ done: numbers }), format!("{done} {}", listing::letters(numbers.len())));
     ui.after_write().show(&letters, || text, || numbers.len().to_string())
@@ -191,48 +151,28 @@ async fn drop_all(ui: &Ui, client: &Client, targets: Vec<Target>) -> CommandResu
         }
     }
     if !ranges.is_empty() {
-        let numbers = existing(client, &ranges).await?;
+        let numbers = outbox::existing(client, &ranges).await?;
         if !ui.confirm(&format!("Discard {} permanently?", listing::letters(numbers.len())))? {
             return Ok(Exit::No);
         }
-        resolve(ui, client, &numbers, false).await?;
+        resolve(ui, client, &numbers, Resolution::Discard).await?;
     }
     Ok(Exit::Done)
 }
 
 /// Gives up on the lost writes of a lane. Returns false if the user declines.
-async fn skip(ui: &Ui, client: &Client, lane: LaneName) -> Result<bool, Failure> {
-    let what = || format!("cannot drop the lost writes of lane {lane}");
-    let (lanes, _) = listing::lanes(ui, client).await?;
-    if let Some(intact) = lanes.iter().find(|it| it.lane == lane.to_string() && it.lost == 0) {
-        return Err(Failure::new(Exit::No, what())
-            .because(format!("n{} still has intact writes of it", intact.node))
-            .hint("wait for their delivery; nomad outbox ls"));
-    }
+async fn skip(ui: &Ui, client: &Client, lane: LaneId) -> Result<bool, Failure> {
+    let name = outbox::lane_name(lane);
+    let seen = outbox::drop_lane(client, lane, true).await?.warnings;
+    ui.warn_all(&seen);
     if !ui.confirm(&format!(
-        "Give up on the lost writes of lane {lane}? A node that is down may still have them."
+        "Give up on the lost writes of lane {name}? A node that is down may still have them."
     ))? {
         return Ok(false);
     }
-    let map = client.map();
-    let requests = map.members().map(|(node, _)| client.outbox(Some(node), Body::Skip(lane.into())));
-    let replies = join_all(requests).await;
-    if replies.iter().all(Result::is_err) {
-        let is_relevant = |error: &Error| !matches!(error, Error::NotFound(_));
-        return match replies.into_iter().filter_map(Result::err).find(is_relevant) {
-            Some(error) => Err(error).or_fail(what),
-            None => Err(Failure::new(Exit::No, what())
-                .because("no node is waiting for them")
-                .hint("nomad outbox ls")),
-        };
-    }
-    let count: u64 = replies.iter().flatten().map(|reply| reply.number).sum();
-    let text = format!("lost writes dropped from lane {lane}: {}", format::count(count));
-    ui.after_write().show(
-        &json!({ "lane": lane.to_string(), "lost": count }),
-        || text,
-        || count.to_string(),
-    )?;
+    let dropped = outbox::drop_lane(client, lane, false).await?.except(&seen);
+    let lost = dropped.result;
+    ui.after_write().summarize(&dropped, &json!({ "lane": name, "lost": lost }), lost.to_string())?;
     Ok(true)
 }
 
@@ -240,36 +180,18 @@ impl Merge {
     async fn run(self, ui: &Ui, client: &Client) -> Result<(), Failure> {
         let (name, source) = match self {
             Merge::Get { name } => {
-                let function = function(client, &name).await?;
+                let function = outbox::function(client, &name).await?;
                 let text = || escape::value(function.source.trim_end().as_bytes());
                 let shown = json!({ "name": name, "source": function.source, "version": function.version.to_string() });
                 return ui.show(&shown, text, || function.source.trim_end().to_owned());
             }
-            Merge::Del { name } => (function(client, &name).await?.name, String::new()),
+            Merge::Del { name } => (name, None),
             Merge::Put { name, file } => {
-                let what = || format!("cannot read {}", file.display());
-                let source =
-                    std::fs::read_to_string(&file).map_err(|error| Failure::from_io(what(), &error))?;
-                if source.trim().is_empty() {
-                    return Err(Failure::usage(format!("{} is empty", file.display()))
-                        .hint("write the body of a function, such as: return current .. late"));
-                }
-                (name, source)
+                let unreadable = |error| Failure::from_io(format!("cannot read {}", file.display()), &error);
+                (name, Some(std::fs::read_to_string(&file).map_err(unreadable)?))
             }
         };
-        let done = if source.is_empty() { "deleted" } else { "stored" };
-        let function = MergeFunction { name: name.clone(), source, version: 0 };
-        let stored = client.outbox(None, Body::FunctionSet(function)).await;
-        stored.or_fail(|| format!("cannot change merge function {name}"))?;
-        ui.note(&format!("{done} merge function {name}"));
+        ui.report(outbox::set_function(client, &name, source).await?);
         Ok(())
     }
-}
-
-async fn function(client: &Client, name: &str) -> Result<MergeFunction, Failure> {
-    let reply = client.outbox(None, Body::FunctionGet(name.to_owned())).await;
-    reply.or_fail(|| format!("cannot read merge function {name}"))?.function.ok_or_else(|| {
-        Failure::new(Exit::No, format!("merge function {name} does not exist"))
-            .hint(format!("nomad outbox merge put {name} FILE"))
-    })
 }

@@ -17,9 +17,8 @@ use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::{format, table};
-use nodenomad_client::Client;
-use nodenomad_net::identity::{Identity, NodeKey, certificate_expiry_ms};
-use nodenomad_net::wire::{AccessRequest, AccessRescue, access_request, admin_request};
+use nodenomad_admin::certs;
+use nodenomad_net::identity::{Identity, certificate_expiry_ms};
 use nodenomad_node::disk::encrypted::WrappingKey;
 use nodenomad_node::member::{Member, read_file};
 use nodenomad_node::server::IDENTITY_FILE;
@@ -49,7 +48,8 @@ pub async fn rescue(
         failure.hint(format!("start the node, then retry: nomad serve --data {}", data.display()))
     })?;
     reserve(&file)?;
-    let issued = certificate(&client).await.and_then(|identity| {
+    let issued = certs::rescue(&client).await.map_err(explain).and_then(|issued| {
+        let identity = ui.report(issued);
         let context = Context { name: NAME.to_owned(), endpoints: session::members(&client), ..node };
         session::with_identity(context, &identity).write(&file)?;
         Ok(identity)
@@ -65,7 +65,6 @@ pub async fn rescue(
         ])
     };
     ui.show(&view, page, || view.file.clone())?;
-    ui.note("the rescue was recorded in the node's log and in nomad audit");
     Ok(Exit::Done)
 }
 
@@ -100,21 +99,12 @@ fn node_context(data: &Path, keys: &[WrappingKey]) -> Result<Context, Failure> {
     Ok(session::with_identity(context, &identity))
 }
 
-async fn certificate(client: &Client) -> Result<Identity, Failure> {
-    let what = || "cannot get a certificate".to_owned();
-    let key = NodeKey::generate().map_err(|error| Failure::new(Exit::Bug, what()).caused_by(&error))?;
-    let body = access_request::Body::Rescue(AccessRescue { csr_der: key.csr_der.into() });
-    let body = admin_request::Body::Access(AccessRequest { body: Some(body) });
-    let response = session::admin(client, body, what).await.map_err(|failure| match failure.exit {
+fn explain(error: nodenomad_admin::Error) -> Failure {
+    let failure = Failure::from(error);
+    match failure.exit {
         Exit::Unreachable | Exit::Unknown => failure
             .because("cluster metadata can be changed only while a majority of the meta shard's replicas is running")
             .hint("start more nodes and retry; nomad status shows which nodes are down"),
         _ => failure,
-    })?;
-    let issued = response.access.unwrap_or_default();
-    Ok(Identity {
-        ca_der: issued.ca_der.to_vec(),
-        cert_der: issued.certificate_der.to_vec(),
-        key_der: key.key_der,
-    })
+    }
 }

@@ -14,8 +14,9 @@ use crate::input::path_arg::{expand_tilde, path_parser};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
-use nodenomad_client::Client;
+use nodenomad_admin::schemas;
 use nodenomad_client::schema::{ApplyOptions, Change, SchemaError, StoredSchema, compare};
+use nodenomad_client::{Client, Effects};
 use nodenomad_view::escape;
 use nodenomad_view::humanize::datetime;
 use nodenomad_view::schema::{ChangeView, CheckView, SchemaView};
@@ -90,8 +91,7 @@ impl Schema {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         match self {
-            Schema::Apply { file, dry_run: true, .. } => return check_file(global, &file).await,
-            Schema::Apply { file, if_version, .. } => apply(global, &file, if_version).await?,
+            Schema::Apply { file, if_version, dry_run } => apply(global, &file, if_version, dry_run).await?,
             Schema::Diff { subject, old: None, .. } => {
                 let text = read_schema(&expand_tilde(Path::new(&subject)))?;
                 let plan = session::connect(global).await?.plan_schema(&text).await;
@@ -126,11 +126,10 @@ impl Schema {
                 if !ui.confirm(&format!("Remove the schema {name} with its indexes and all its versions?"))? {
                     return Ok(Exit::No);
                 }
-                client
-                    .drop_schema(&name)
-                    .await
-                    .map_err(|error| failure(&format!("cannot remove the schema {name}"), error))?;
-                ui.note(&format!("removed the schema {name}; its rows are unchanged"));
+                let removed = schemas::remove(&client, &name).await;
+                ui.report(
+                    removed.map_err(|error| failure(&format!("cannot remove the schema {name}"), error))?,
+                );
             }
         }
         Ok(Exit::Done)
@@ -145,40 +144,28 @@ fn escape_line(line: &str) -> String {
     line.chars().map(escape).collect()
 }
 
-async fn apply(global: &Global, file: &Path, expected_version: Option<u64>) -> Result<(), Failure> {
+async fn apply(
+    global: &Global,
+    file: &Path,
+    expected_version: Option<u64>,
+    dry_run: bool,
+) -> Result<(), Failure> {
     let (ui, text) = (global.ui(), read_schema(file)?);
     let (client, steps) = (session::connect(global).await?, Steps::resumable(&ui));
     let options = ApplyOptions { expected_version, progress: Some(&|phase, rows| steps.report(phase, rows)) };
-    let applied = client.apply_schema_with(&text, &options).await;
-    steps.finish();
-    let applied = applied.map_err(|error| failure("cannot apply the schema", error))?;
-    let (view, changes) = (SchemaView::from(&applied.schema), change_views(&applied.changes));
-    let summary = || {
-        let verb = if applied.is_new_version { "is now at" } else { "is already at" };
-        let lines = applied.changes.iter().map(|change| format!("\n  {change}"));
-        format!("the schema {} {verb} version {}{}", view.name, view.version, lines.collect::<String>())
+    let outcome = match dry_run {
+        true => schemas::preview(&client, &text, &options).await,
+        false => schemas::apply(&client, &text, &options, &Effects::default()).await,
     };
-    let result = json!({"schema": view, "changes": changes, "new_version": applied.is_new_version});
-    ui.show(&result, summary, || view.version.to_string())
-}
-
-async fn check_file(global: &Global, file: &Path) -> CommandResult {
-    let (ui, text) = (global.ui(), read_schema(file)?);
-    let failed = |error| failure("the schema could not be applied", error);
-    let (client, steps) = (session::connect(global).await?, Steps::new(&ui));
-    let plan = client.plan_schema(&text).await.map_err(failed)?;
-    let checked = client.check_plan(&plan, &|phase, rows| steps.report(phase, rows)).await;
     steps.finish();
-    checked.map_err(failed)?;
-    let (name, version) = (&plan.next.record.name, plan.next.record.version);
-    let summary = || {
-        let verb = if plan.is_new_version() { "would be at" } else { "is already at" };
-        let lines = plan.changes.iter().map(|change| format!("\n  {change}"));
-        format!("the schema {name} {verb} version {version}{}", lines.collect::<String>())
-    };
-    let result = json!({"changes": change_views(&plan.changes), "new_version": plan.is_new_version()});
-    ui.show(&result, summary, || version.to_string())?;
-    Ok(Exit::Done)
+    let outcome = outcome.map_err(|error| failure("cannot apply the schema", error))?;
+    let applied = &outcome.result;
+    let mut result =
+        json!({"changes": change_views(&applied.changes), "new_version": applied.is_new_version});
+    if !dry_run {
+        result["schema"] = json!(SchemaView::from(&applied.schema));
+    }
+    ui.summarize(&outcome, &result, applied.schema.record.version.to_string())
 }
 
 fn change_views(changes: &[Change]) -> Vec<ChangeView> {
@@ -196,10 +183,7 @@ fn list_changes(ui: &Ui, changes: &[Change]) -> Result<(), Failure> {
 
 /// Returns the stored versions of a schema, oldest first. The list is not empty.
 async fn versions(client: &Client, name: &str) -> Result<Vec<StoredSchema>, Failure> {
-    let found = client.schema_versions(name).await.map_err(SchemaError::from);
-    let found = found
-        .and_then(|all| if all.is_empty() { Err(SchemaError::NotFound(name.to_owned())) } else { Ok(all) });
-    found.map_err(|error| failure("cannot read the schema", error))
+    schemas::versions(client, name).await.map_err(|error| failure("cannot read the schema", error))
 }
 
 fn select(versions: &[StoredSchema], number: Option<u64>) -> Result<&StoredSchema, Failure> {

@@ -10,15 +10,15 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::system::SystemKey;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{LeadSet, MetaGet, Row as MetaRow};
-use nodenomad_tui::view::{Cluster, ShardView};
+use nodenomad_net::wire::Row as MetaRow;
+use nodenomad_view::cluster::{Cluster, ReplicaView, ShardView};
+use nodenomad_view::metadata;
 
 mod missing;
 mod merge;
@@ -129,33 +129,21 @@ async fn show(ui: &Ui, client: &Client, id: ShardId) -> CommandResult {
 /// Fetches the record of the shard's running job, if there is one.
 async fn job(client: &Client, shard: ShardId) -> Result<Option<MetaRow>, Failure> {
     let key = SystemKey::Job(shard).key();
-    let body = Body::MetaGet(MetaGet { start: key.to_name(), ..MetaGet::default() });
-    let response = session::admin(client, body, || format!("cannot read the job status of {shard}")).await?;
-    Ok(response.rows.into_iter().find(|row| row.key == key.to_bytes()))
+    let rows = metadata::rows(client, &key.to_name())
+        .await
+        .or_fail(|| format!("cannot read the job status of {shard}"))?;
+    Ok(rows.into_iter().find(|row| row.key == key.to_bytes()))
 }
 
 async fn lead(ui: &Ui, client: &Client, shard: ShardId, to: NodeId) -> CommandResult {
-    let body = Body::LeadSet(LeadSet { shard: shard.0, node: to.0 });
-    let response =
-        session::admin(client, body, || format!("cannot transfer the leadership of {shard} to {to}")).await;
-    let response = response.map_err(|failure| {
-        failure
-            .hint_or_list("nomad shard ls; nomad node ls", format!("nomad shard show {shard}; nomad node ls"))
-    })?;
-    let reply = response.lead.unwrap_or_default();
-    let (before, write_pause_us) = (reply.before, reply.write_pause_us);
+    let outcome = nodenomad_admin::shards::lead(client, shard, to).await?;
+    let reply = &outcome.result;
     // Wait so that the next `shard ls` shows the new leader. The transfer has succeeded even if this times
     // out.
     let _ = tokio::time::timeout(LEADER_VISIBLE_TIMEOUT, wait_until_listed(client, shard, to)).await;
-    let view = LeadView { shard: shard.0, before, leader: to.0, write_pause_us };
-    let text = || match before == to.0 {
-        true => format!("{to} already leads {shard}"),
-        false => {
-            let waited = format::format_duration(write_pause_us.div_ceil(1000));
-            format!("{to} now leads {shard} (previously {}); writes waited at most {waited}", NodeId(before))
-        }
-    };
-    ui.show(&view, text, || to.to_string())?;
+    let view =
+        LeadView { shard: shard.0, before: reply.before, leader: to.0, write_pause_us: reply.write_pause_us };
+    ui.summarize(&outcome, &view, to.to_string())?;
     Ok(Exit::Done)
 }
 
@@ -172,7 +160,7 @@ async fn wait_until_listed(client: &Client, shard: ShardId, leader: NodeId) {
 
 fn row(shard: &ShardView) -> Vec<String> {
     // A learner is shown in parentheses, and an unhealthy replica with `!`.
-    let replica = |replica: &nodenomad_tui::view::ReplicaView| {
+    let replica = |replica: &ReplicaView| {
         let sign = if replica.state.is_healthy() { "" } else { "!" };
         let node = NodeId(replica.node);
         if replica.role == "learner" { format!("({node}{sign})") } else { format!("{node}{sign}") }

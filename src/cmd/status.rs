@@ -1,6 +1,5 @@
 //! `nomad status`: a summary of the cluster's health.
 
-use crate::backup::schedule;
 use crate::cluster::global::Global;
 use crate::cluster::{probe, session};
 use crate::config;
@@ -12,7 +11,6 @@ use crate::output::{format, table};
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{BackupsGet, backup_request::Body};
 use nodenomad_tui::humanize::short_duration;
 use nodenomad_tui::view::{Cluster, Health};
 use nodenomad_view::advice::advice;
@@ -66,7 +64,7 @@ pub async fn health(client: &Client) -> Result<Health, Failure> {
     let health =
         Health { workers: workers::views(&tasks, |node| cluster.is_up(node)), ..cluster.health(replicas) };
     // Likewise, report health even if the backup status cannot be read.
-    let backups = schedule::request_backup_status(client, Body::Get(BackupsGet {})).await.unwrap_or_default();
+    let backups = nodenomad_admin::backups::status(client).await.unwrap_or_default();
     let backup_oldest_ms = backups.last.as_ref().map(|last| last.oldest_ms).filter(|time_ms| *time_ms > 0);
     let backup_log_ms = backups.log.and_then(|log| log.window_ms());
     let backup_time_ms = backups.last.map(|last| Timestamp(last.at).ms()).filter(|time_ms| *time_ms > 0);

@@ -14,11 +14,11 @@ use clap::FromArgMatches;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::CompleteEnv;
 
+use crate::cli;
 use crate::cluster::context_file::Contexts;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::completions::VARIABLE;
-use crate::{cli, migrate};
 use nodenomad_client::Client;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 
@@ -95,10 +95,10 @@ async fn nodes(client: &Client) -> Vec<CompletionCandidate> {
 }
 
 async fn migrations(client: &Client) -> Vec<CompletionCandidate> {
-    let all = migrate::list(client).await.unwrap_or_default();
-    let one = |one: &nodenomad_net::wire::MigrationStatus| {
-        let (shard, target) = (ShardId(one.shard), NodeId(one.target_node));
-        candidate(MigrationId(one.id), format!("{shard} to {target}, {}", one.state))
+    let all = nodenomad_admin::migrations::list(client).await.unwrap_or_default();
+    let one = |one: &crate::migrate::MigrationView| {
+        let (shard, target) = (ShardId(one.shard), NodeId(one.target));
+        candidate(MigrationId(one.id), format!("{shard} to {target}, {}", one.state.word()))
     };
     // List the most recent migration first, because it is the most likely choice.
     all.iter().rev().map(one).collect()

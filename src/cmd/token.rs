@@ -12,10 +12,8 @@ use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
 use crate::output::{format, table};
+use nodenomad_admin::tokens;
 use nodenomad_model::wire::TokenRecord;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{TokenList, TokenNew, TokenRevoke};
-use nodenomad_view::access::join_command;
 
 /// Create, list and revoke join tokens for new nodes
 #[derive(Debug, Subcommand)]
@@ -33,9 +31,9 @@ pub enum Token {
     },
     /// List join tokens (no secrets)
     Ls,
-    /// Revoke a join token
+    /// Revoke a join token or a login token
     Revoke {
-        /// Token ID, as shown by `token ls`
+        /// Token ID, as shown by `token ls` or `user token`
         id: String,
     },
     /// Print a new secret file for `nomad serve --peers`, or rotate a cluster's secret
@@ -70,12 +68,8 @@ impl Token {
             Token::New { ttl, uses } => {
                 let client = session::connect(global).await?;
                 let ttl_ms = ttl.as_millis() as u64;
-                let body = Body::TokenNew(TokenNew { ttl_ms, uses });
-                let token = session::admin(&client, body, || "cannot create a token".to_owned()).await?.token;
-                // Use the member list from connection time. Another request could fail after the token has
-                // been created.
-                let join = join_command(&session::members(&client), &token);
-                let new = NewToken { token, ttl_ms, uses, join };
+                let issued = ui.warned(tokens::for_nodes(&client, ttl_ms, uses).await?);
+                let new = NewToken { token: issued.token, ttl_ms, uses, join: issued.command };
                 let page = || {
                     let validity = format!("{} use(s), within {}", uses, format::format_duration(ttl_ms));
                     table::pairs(&[
@@ -87,20 +81,13 @@ impl Token {
                 ui.show(&new, page, || new.token.clone())?;
             }
             Token::Ls => {
-                let client = session::connect(global).await?;
-                let body = Body::TokenList(TokenList {});
-                let listed = session::admin(&client, body, || "cannot list the tokens".to_owned()).await?;
-                let tokens: Vec<TokenView> = listed.tokens.into_iter().map(view).collect();
+                let listed = tokens::list_for_nodes(&session::connect(global).await?).await?;
+                let tokens: Vec<TokenView> = listed.into_iter().map(view).collect();
                 ui.list(&tokens, &["ID", "CREATED", "EXPIRES", ">USES LEFT", "NODES"], row, |token| {
                     token.id.clone()
                 })?;
             }
-            Token::Revoke { id } => {
-                let client = session::connect(global).await?;
-                let body = Body::TokenRevoke(TokenRevoke { id: id.clone() });
-                session::admin(&client, body, || format!("cannot revoke the token {id}")).await?;
-                ui.note(&format!("the token {id} can no longer be used"));
-            }
+            Token::Revoke { id } => ui.report(tokens::revoke(&session::connect(global).await?, &id).await?),
         }
         Ok(Exit::Done)
     }

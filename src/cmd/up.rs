@@ -34,8 +34,6 @@ use crate::output::{format, program_name};
 use crate::{private_file, status};
 use nodenomad_client::Client;
 use nodenomad_model::access::ADMIN;
-use nodenomad_net::wire::TokenNew;
-use nodenomad_net::wire::admin_request::Body;
 
 /// The maximum number of nodes in a local cluster.
 pub const NODES_MAX: u64 = 9;
@@ -291,10 +289,7 @@ async fn connect(dir: &Path, files: &[NodeFile]) -> Result<Client, Failure> {
 async fn join_credentials(dir: &Path, files: &[NodeFile]) -> Result<(String, String), Failure> {
     let members = files.iter().map(|file| file.quic.as_str()).collect::<Vec<_>>().join(",");
     let client = connect(dir, files).await?;
-    let body = Body::TokenNew(TokenNew { ttl_ms: TOKEN_TTL_MS, uses: 1 });
-    let reply =
-        session::admin(&client, body, || "cannot create a join token for the new node".to_owned()).await?;
-    Ok((members, reply.token))
+    Ok((members, nodenomad_admin::tokens::for_nodes(&client, TOKEN_TTL_MS, 1).await?.result.token))
 }
 
 /// How a command selects this cluster.

@@ -5,14 +5,12 @@ use clap::Subcommand;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::CommandResult;
 use crate::output::table;
-use nodenomad_client::Client;
+use nodenomad_admin::upgrade;
 use nodenomad_model::id::format_nodes;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{UpgradeRequest, UpgradeRequestKind};
-use nodenomad_tui::humanize;
-use nodenomad_view::upgrade::{NodeView, UpgradeView, obstacle, view};
+use nodenomad_view::humanize;
+use nodenomad_view::upgrade::{NodeView, UpgradeView};
 
 /// Show the cluster version, and hold or finish an upgrade
 ///
@@ -39,39 +37,16 @@ impl Upgrade {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         let client = session::connect(global).await?;
-        if let Some(order) = self.order {
-            let question = "Raise the cluster version? Nodes cannot go back to an older release afterwards.";
-            if matches!(order, UpgradeAction::Finish) && !ui.confirm_on_terminal(question)? {
-                return Ok(Exit::No);
-            }
-            order.send(&client).await?;
-        }
-        let view = view(&client).await.or_fail(unreadable)?;
+        let question = "Raise the cluster version? Nodes cannot go back to an older release afterwards.";
+        let view = match self.order {
+            None => upgrade::status(&client).await?,
+            Some(UpgradeAction::Hold) => ui.warned(upgrade::hold(&client).await?),
+            Some(UpgradeAction::Finish) if !ui.confirm_on_terminal(question)? => return Ok(Exit::No),
+            Some(UpgradeAction::Finish) => ui.warned(upgrade::finish(&client).await?),
+        };
         ui.show(&view, || render(&view), || view.version.to_string())?;
         Ok(Exit::Done)
     }
-}
-
-impl UpgradeAction {
-    async fn send(self, client: &Client) -> Result<(), Failure> {
-        let (order, what) = match self {
-            UpgradeAction::Hold => (UpgradeRequestKind::UpgradeHold, "cannot hold the upgrade"),
-            UpgradeAction::Finish => (UpgradeRequestKind::UpgradeFinish, "cannot finish the upgrade"),
-        };
-        if matches!(self, UpgradeAction::Finish)
-            && let Some(cause) = obstacle(client).await.or_fail(unreadable)?
-        {
-            return Err(Failure::new(Exit::Conflict, what)
-                .because(cause)
-                .hint("install a newer release on those nodes, then retry"));
-        }
-        let body = Body::UpgradeOrder(UpgradeRequest { order: order.into() });
-        session::admin(client, body, || what.to_owned()).await.map(drop)
-    }
-}
-
-fn unreadable() -> String {
-    "cannot read the cluster metadata".to_owned()
 }
 
 fn render(view: &UpgradeView) -> String {

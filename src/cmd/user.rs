@@ -1,6 +1,5 @@
 //! `nomad user`: manages users, their roles and their credentials.
 
-mod own_password;
 mod secrets;
 
 use std::path::PathBuf;
@@ -18,11 +17,11 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
 use crate::{access, private_file};
+use nodenomad_admin::certs;
+use nodenomad_admin::users::{self, RoleChange};
 use nodenomad_client::Client;
-use nodenomad_net::identity::{Identity, NodeKey, certificate_expiry_ms};
-use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AccessReply, CertificateIssue, UserAdd, UserGrant, UserRemove};
-use nodenomad_view::access::{UserView, users};
+use nodenomad_net::identity::certificate_expiry_ms;
+use nodenomad_view::access::{UserView, user};
 
 /// Manage users, their roles and their credentials
 #[derive(Debug, Subcommand)]
@@ -125,36 +124,26 @@ impl User {
         let client = session::connect(global).await?;
         match command {
             User::Add { name, role } => {
-                let body = Body::UserAdd(UserAdd { name: name.clone(), roles: role });
-                let added = access::request(&client, body, || format!("cannot add {name}")).await;
-                if let Err(failure) = &added
-                    && access::is_taken(&client, failure, |all| all.users.iter().any(|it| it.name == name))
-                        .await
-                {
-                    return Err(Failure::new(Exit::Conflict, format!("the user {name} already exists"))
-                        .hint(format!(
-                            "nomad user grant {name} ROLE to add a role, or choose another name"
-                        )));
-                }
-                let added =
-                    added.map_err(|failure| failure.hint_or_list("nomad role ls", "nomad user ls"))?;
-                ui.note(&format!(
-                    "{}; to issue a certificate: nomad user cert {name}",
-                    describe_roles(&added, &name)
-                ));
+                ui.report(users::add(&client, &name, role).await?);
+                ui.note(&format!("to issue a certificate: nomad user cert {name}"));
             }
             User::Ls => list(&ui, &client).await?,
             User::Rm { name } => {
                 if !ui.confirm(&format!("Remove user {name} and all their credentials?"))? {
                     return Ok(Exit::No);
                 }
-                let body = Body::UserRemove(UserRemove { name: name.clone() });
-                let removed = access::request(&client, body, || format!("cannot remove {name}")).await;
-                removed.map_err(|failure| failure.hint("nomad user ls"))?;
-                ui.note(&format!("removed user {name} and closed their connections"));
+                ui.report(users::remove(&client, &name).await?);
             }
-            User::Grant { name, roles } => change_roles(&ui, &client, name, roles, Vec::new()).await?,
-            User::Revoke { name, roles } => change_roles(&ui, &client, name, Vec::new(), roles).await?,
+            User::Grant { name, roles: grant } => {
+                ui.report(
+                    users::change_roles(&client, &name, RoleChange { grant, revoke: Vec::new() }).await?,
+                );
+            }
+            User::Revoke { name, roles: revoke } => {
+                ui.report(
+                    users::change_roles(&client, &name, RoleChange { grant: Vec::new(), revoke }).await?,
+                );
+            }
             User::Cert { .. } | User::Token { .. } | User::Password { .. } => {
                 unreachable!("handled above")
             }
@@ -163,32 +152,9 @@ impl User {
     }
 }
 
-async fn change_roles(
-    ui: &Ui,
-    client: &Client,
-    name: String,
-    add: Vec<String>,
-    take: Vec<String>,
-) -> Result<(), Failure> {
-    let body = Body::UserGrant(UserGrant { name: name.clone(), add, take });
-    let changed = access::request(client, body, || format!("cannot change the roles of {name}")).await;
-    let changed =
-        changed.map_err(|failure| failure.hint_or_list("nomad user ls; nomad role ls", "nomad user ls"))?;
-    ui.note(&describe_roles(&changed, &name));
-    Ok(())
-}
-
-/// Describes the user's current roles.
-fn describe_roles(reply: &AccessReply, name: &str) -> String {
-    match reply.users.first().map(|user| &user.roles) {
-        Some(roles) if !roles.is_empty() => format!("{name} has the roles {}", roles.join(", ")),
-        _ => format!("{name} has no role yet (nomad user grant {name} ROLE)"),
-    }
-}
-
 async fn list(ui: &Ui, client: &Client) -> Result<(), Failure> {
-    let directory = access::list(client).await?;
-    let views = users(&directory);
+    let directory = nodenomad_admin::access::directory(client).await?;
+    let views: Vec<_> = directory.users.iter().map(|it| user(it, &directory.credentials)).collect();
     let row = |user: &UserView| {
         vec![
             user.name.clone(),
@@ -222,8 +188,9 @@ async fn certificate(
     let target = global.target()?;
     let client = session::connect(global).await?;
     reserve(&file)?;
-    let issued = issue(&client, &name, ttl).await;
-    let written = issued.and_then(|identity| {
+    let new = certs::NewCertificate { ttl_ms: ttl.map_or(0, |ttl| ttl.as_millis() as u64), csr_der: None };
+    let written = certs::issue(&client, &name, new).await.map_err(Failure::from).and_then(|issued| {
+        let (_, identity) = ui.warned(issued);
         if output_format == CertificateFormat::Pem {
             let written = private_file::write(&file, identity.to_pem().as_bytes());
             return written.or_fail(|| format!("cannot write {}", file.display())).map(|()| identity);
@@ -260,25 +227,4 @@ fn usage_example(file: &str, output_format: CertificateFormat) -> String {
             format!("redis-cli --tls --cacert {file} --cert {file} --key {file} -h HOST -p PORT")
         }
     }
-}
-
-/// Requests a certificate for a user, for a key that is generated locally.
-async fn issue(client: &Client, name: &str, ttl: Option<Duration>) -> Result<Identity, Failure> {
-    let what = || format!("cannot issue a certificate for {name}");
-    let key = NodeKey::generate().map_err(|error| Failure::new(Exit::Bug, what()).caused_by(&error))?;
-    let body = Body::CertificateIssue(CertificateIssue {
-        user: name.to_owned(),
-        csr_der: key.csr_der.into(),
-        ttl_ms: ttl.map_or(0, |ttl| ttl.as_millis() as u64),
-    });
-    let issued = access::request(client, body, what).await;
-    let issued = issued.map_err(|failure| {
-        let add = format!("nomad user add {name} --role ROLE, then retry");
-        failure.hint_or_list(&add, "nomad user ls")
-    })?;
-    Ok(Identity {
-        ca_der: issued.ca_der.to_vec(),
-        cert_der: issued.certificate_der.to_vec(),
-        key_der: key.key_der,
-    })
 }

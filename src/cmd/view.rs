@@ -6,16 +6,16 @@ use serde_json::json;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::results::{ResultPrinter, syntax_failure};
 use crate::output::ui::Ui;
+use nodenomad_admin::views::{self, failure};
 use nodenomad_client::Client;
-use nodenomad_sql::QueryError;
-use nodenomad_sql::views::{self, ViewQuery, ViewStatus};
-use nodenomad_tui::escape;
+use nodenomad_sql::views::{View as Definition, ViewQuery, ViewStatus};
+use nodenomad_view::escape;
 
-/// Manage materialized views: query results that the cluster keeps current
+/// Manage materialized views (query results that stay current)
 #[derive(Debug, clap::Subcommand)]
 pub enum View {
     /// Create a view, and wait until its rows are built
@@ -55,7 +55,7 @@ pub enum View {
 #[derive(Serialize)]
 struct Listed {
     #[serde(flatten)]
-    view: views::View,
+    view: Definition,
     state: &'static str,
     rows: u64,
     /// The timestamp as text, because JavaScript would round it.
@@ -77,37 +77,28 @@ impl View {
             View::Show { name } => show(&ui, &session::connect(global).await?, &name).await,
             View::Drop { name } => {
                 let client = session::connect(global).await?;
-                let view = find(&client, &name).await?;
-                view.delete(&client).await.or_fail(|| format!("cannot drop the view {name}"))?;
-                let text =
-                    format!("dropped the view {name}, and deleted its rows under {}", cell(&view.target));
-                ui.show(&json!({ "dropped": name }), || text, || name.clone()).map(|()| Exit::Done)
+                let dropped = views::remove(&client, &views::find(&client, &name).await?).await?;
+                ui.summarize(&dropped, &json!({ "dropped": name }), name).map(|()| Exit::Done)
             }
         }
     }
 }
 
 async fn create(ui: &Ui, client: &Client, name: &str, query: &ViewQuery, target: &str) -> CommandResult {
-    let view = views::View::create(client, name, query, target).await;
-    let view = view.map_err(|error| failure(format!("cannot create the view {name}"), error))?;
-    ui.note(&format!("building the view {name}; after ctrl-C, the build continues in the cluster"));
-    let status = view.wait_for(client, None).await;
-    let status =
-        status.map_err(|error| failure(format!("cannot wait for the view {name}"), error).after_changes())?;
+    let (view, _) = ui.report(views::create(client, name, query, target).await?);
+    ui.note("after ctrl-C, the build continues in the cluster");
+    let interrupted =
+        |error| Failure::from(failure(format!("cannot wait for the view {name}"), error)).after_changes();
+    let status = view.wait_for(client, None).await.map_err(interrupted)?;
     if let Some(error) = status.error {
         return Err(stopped(name, error));
     }
     let text = format!("the view {name} has {} under {}", rows(status.rows), cell(target));
-    ui.show(&listed(view, status), || text, || name.to_owned()).map(|()| Exit::Done)
+    ui.show(&listed((view, status)), || text, || name.to_owned()).map(|()| Exit::Done)
 }
 
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
-    let mut all = Vec::new();
-    for view in views::View::list(client).await.or_fail(|| "cannot list the views".to_owned())? {
-        let status = view.status(client).await;
-        let status = status.map_err(|error| failure(format!("cannot read the view {}", view.name), error))?;
-        all.push(listed(view, status));
-    }
+    let all: Vec<Listed> = views::list(client).await?.into_iter().map(listed).collect();
     if all.is_empty() && !ui.is_json() {
         ui.note("there are no views; nomad view create --help shows how to create one");
         return Ok(Exit::Done);
@@ -125,7 +116,7 @@ async fn list(ui: &Ui, client: &Client) -> CommandResult {
 }
 
 async fn show(ui: &Ui, client: &Client, name: &str) -> CommandResult {
-    let view = find(client, name).await?;
+    let view = views::find(client, name).await?;
     let contents =
         view.read(client).await.map_err(|error| failure(format!("cannot read the view {name}"), error))?;
     let (mut printer, status) = (ResultPrinter::new(ui, &contents.columns), contents.status);
@@ -148,14 +139,7 @@ async fn show(ui: &Ui, client: &Client, name: &str) -> CommandResult {
     }
 }
 
-async fn find(client: &Client, name: &str) -> Result<views::View, Failure> {
-    let all = views::View::list(client).await.or_fail(|| "cannot list the views".to_owned())?;
-    let missing =
-        || Failure::new(Exit::No, format!("there is no view {name} that you can read")).hint("nomad view ls");
-    all.into_iter().find(|view| view.name == name).ok_or_else(missing)
-}
-
-fn listed(view: views::View, status: ViewStatus) -> Listed {
+fn listed((view, status): (Definition, ViewStatus)) -> Listed {
     let (state, age_ms) = (view.state(&status), status.age_ms());
     Listed {
         view,
@@ -171,13 +155,6 @@ fn stopped(name: &str, error: String) -> Failure {
     Failure::new(Exit::No, format!("the view {name} has stopped"))
         .because(error)
         .hint(format!("correct the data, and the view resumes within a minute; or nomad view drop {name}"))
-}
-
-fn failure(what: String, error: QueryError) -> Failure {
-    match error {
-        QueryError::Cluster(error) => Err::<(), _>(error).or_fail(|| what).expect_err("it is an error"),
-        other => Failure::usage(what).caused_by(&other),
-    }
 }
 
 fn rows(count: u64) -> String {

@@ -6,12 +6,11 @@ use serde::Serialize;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::CommandResult;
 use crate::output::table;
 use crate::txn;
+use nodenomad_admin::why::{self, Subject};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{WhyGet, why_get::What};
 
 /// Explain the state of a shard, node, migration or transaction
 ///
@@ -48,29 +47,15 @@ struct WhyView {
 
 impl Why {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (what, subject, list) = match self {
+        let subject = match self {
             Why::Txn { txn: name } => {
                 return show(global, WhyView { sentences: txn::why::why(global, &name).await? });
             }
-            Why::Shard { id } => (What::Shard(id.0), id.to_string(), "nomad shard ls"),
-            Why::Node { id } => (What::Node(id.0), id.to_string(), "nomad node ls"),
-            Why::Migration { id } => (What::Migration(id.0), id.to_string(), "nomad migrate ls"),
+            Why::Shard { id } => Subject::Shard(id.0),
+            Why::Node { id } => Subject::Node(id.0),
+            Why::Migration { id } => Subject::Migration(id.0),
         };
-        let client = session::connect(global).await?;
-        let body = Body::WhyGet(WhyGet { what: Some(what) });
-        let response = session::admin(&client, body, || format!("cannot explain {subject}")).await;
-        let response = response.map_err(|failure| match failure.exit {
-            Exit::No => failure.hint(list),
-            _ => failure,
-        })?;
-        if response.sentences.is_empty() {
-            return Err(Failure::new(
-                Exit::Unknown,
-                format!("the cluster returned no explanation for {subject}"),
-            )
-            .hint(list));
-        }
-        show(global, WhyView { sentences: response.sentences })
+        show(global, WhyView { sentences: why::explain(&session::connect(global).await?, subject).await? })
     }
 }
 

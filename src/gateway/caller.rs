@@ -108,6 +108,11 @@ impl Caller {
         self.0.requests.permits(&self.0.identity, need)
     }
 
+    /// Whether the caller has every permission that the node requires for a request.
+    pub fn is_allowed_to_send(&self, body: &request::Body) -> bool {
+        self.0.requests.permits_request(&self.0.identity, body)
+    }
+
     /// Whether the caller has a permission on every key in a range.
     pub fn is_allowed_on_range(&self, verb: Verb, range: &KeyRange) -> bool {
         self.is_allowed(RequiredPermission::Range(

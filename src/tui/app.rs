@@ -14,10 +14,10 @@ use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, MouseButton, MouseEvent,
 use ratatui::layout::{Position, Rect};
 use tokio::time::Instant;
 
+use nodenomad_admin::migrations::Control;
 use nodenomad_model::id::{MigrationId, ShardId};
-use nodenomad_model::state::MigrationState;
 use nodenomad_net::trailer::WorkerStatus;
-use nodenomad_net::wire::{MapReply, MigrationRequestKind, MonitorReply, MonitorRequest};
+use nodenomad_net::wire::{MapReply, MonitorReply, MonitorRequest};
 
 use super::history::MetricsHistory;
 use super::keys::{self, KeyAction};
@@ -74,7 +74,7 @@ pub enum Event {
 pub enum Effect {
     Quit,
     Copy(String),
-    AdminRequest { migration: u64, order: MigrationRequestKind },
+    AdminRequest { migration: u64, order: Control },
 }
 
 /// The freshness of the displayed data.
@@ -285,10 +285,10 @@ impl App {
             }
             KeyAction::Enlarge => self.pane = (self.pane + 1) % (self.screen.panes() + 1),
             KeyAction::Help => self.shows_help = true,
-            KeyAction::Pause => self.confirm(MigrationRequestKind::OrderPause),
-            KeyAction::Resume => self.confirm(MigrationRequestKind::OrderResume),
-            KeyAction::Cancel => self.confirm(MigrationRequestKind::OrderCancel),
-            KeyAction::Undo => self.confirm(MigrationRequestKind::OrderUndo),
+            KeyAction::Pause => self.confirm(Control::Pause),
+            KeyAction::Resume => self.confirm(Control::Resume),
+            KeyAction::Cancel => self.confirm(Control::Cancel),
+            KeyAction::Undo => self.confirm(Control::Undo),
         }
         None
     }
@@ -377,12 +377,7 @@ impl App {
             }
             Screen::Migrations => {
                 let migration = self.selected_migration()?;
-                let verb = match migration.state {
-                    MigrationState::Running | MigrationState::Waiting => "pause",
-                    MigrationState::Paused => "resume",
-                    _ if migration.undo_left_ms > 0 => "undo",
-                    _ => "show",
-                };
+                let verb = Control::allowed(migration).first().map_or("show", |action| action.name());
                 Some(format!("nomad migrate {verb} {}", MigrationId(migration.id)))
             }
         }

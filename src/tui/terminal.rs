@@ -21,9 +21,9 @@ use ratatui::backend::CrosstermBackend;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
+use nodenomad_admin::migrations::{self, Control};
 use nodenomad_client::Client;
 use nodenomad_model::id::MigrationId;
-use nodenomad_net::wire::{MigrationRequest, MigrationRequestKind, admin_request};
 
 use super::app::{App, Effect, Event, Options};
 use super::draw;
@@ -166,18 +166,9 @@ fn copy(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-async fn send_migration_request(client: Client, migration: u64, kind: MigrationRequestKind) -> Event {
-    let id = MigrationId(migration);
-    let order = MigrationRequest { id: migration, order: kind.into() };
-    let status = match kind {
-        MigrationRequestKind::OrderPause => "is being paused",
-        MigrationRequestKind::OrderResume => "is being resumed",
-        MigrationRequestKind::OrderCancel => "is being cancelled",
-        MigrationRequestKind::OrderUndo => "is being undone",
-        MigrationRequestKind::OrderUnspecified => "is unchanged",
-    };
-    match client.admin(admin_request::Body::MigrationOrder(order)).await {
-        Ok(_) => Event::AdminResult(format!("{id} {status}")),
-        Err(error) => Event::AdminResult(format!("request for {id} failed: {error}")),
-    }
+async fn send_migration_request(client: Client, migration: u64, action: Control) -> Event {
+    Event::AdminResult(match migrations::control(&client, MigrationId(migration), action).await {
+        Ok(outcome) => [vec![outcome.summary], outcome.warnings].concat().join("; "),
+        Err(error) => error.to_string(),
+    })
 }

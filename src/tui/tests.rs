@@ -18,7 +18,7 @@ use super::draw::{clickable_areas, draw, lines};
 use super::keys;
 use super::tabs::Screen;
 use super::theme::TerminalCapabilities;
-use nodenomad_net::wire::{MapReply, MigrationRequestKind, MonitorReply};
+use nodenomad_net::wire::{MapReply, MonitorReply};
 
 const SIZES: [(u16, u16); 6] = [(160, 50), (100, 30), (80, 24), (60, 15), (20, 3), (1, 1)];
 const EVERY: Duration = Duration::from_secs(1);
@@ -156,7 +156,7 @@ async fn changes_need_allow_changes_and_confirmation() {
     assert!(frame(&app, (80, 24)).contains("Pause m40, which moves s3 to n3?"));
     assert_eq!(
         press(&mut app, "y"),
-        Some(Effect::AdminRequest { migration: 40, order: MigrationRequestKind::OrderPause })
+        Some(Effect::AdminRequest { migration: 40, order: nodenomad_admin::migrations::Control::Pause })
     );
     app.update(Event::AdminResult("m40 is being paused".to_owned()), Instant::now());
     assert!(frame(&app, (80, 24)).contains("m40 is being paused"));

@@ -63,21 +63,14 @@ pub struct AffectedUser {
     pub silent_ms: Option<u64>,
 }
 
-pub fn users(directory: &AccessReply) -> Vec<UserView> {
-    let credentials = |user: &UserRecord| {
-        let is_owner = |owner: CredentialOwner<'_>| owner == CredentialOwner::User(&user.name);
-        directory.credentials.iter().filter(|credential| is_owner(CredentialOwner::of(credential))).count()
-    };
-    directory
-        .users
-        .iter()
-        .map(|user| UserView {
-            name: user.name.clone(),
-            roles: user.roles.clone(),
-            created_at_ms: user.created_at_ms,
-            credentials: credentials(user),
-        })
-        .collect()
+pub fn user(user: &UserRecord, credentials: &[CredentialRecord]) -> UserView {
+    let owned = credentials.iter().filter(|it| CredentialOwner::of(it) == CredentialOwner::User(&user.name));
+    UserView {
+        name: user.name.clone(),
+        roles: user.roles.clone(),
+        created_at_ms: user.created_at_ms,
+        credentials: owned.count(),
+    }
 }
 
 pub fn credential(credential: &CredentialRecord) -> CredentialView {
@@ -117,11 +110,6 @@ pub fn roles(custom_roles: &[RoleRecord]) -> Vec<RoleView> {
     built_in_roles.chain(custom_roles).collect()
 }
 
-/// Why the rule `VERB:` is rejected. It is usually the result of an unset shell variable.
-pub fn empty_prefix(verb: &str) -> String {
-    format!("`{verb}:` has an empty prefix, which would allow all keys")
-}
-
 pub fn is_valid_password(password: &str) -> bool {
     password.chars().count() >= PASSWORD_MIN_CHARS && password.len() <= PASSWORD_MAX_BYTES
 }
@@ -144,9 +132,9 @@ pub fn revocation_target(directory: &AccessReply, name: &str) -> Option<Whose> {
     name.parse::<NodeId>().ok().map(|node| Whose::Node(node.0))
 }
 
-/// The command with which a new node joins the members at these addresses.
-pub fn join_command(members: &[String], token: &str) -> String {
-    format!("nomad serve --data DIR --join {} --token {token}", members.join(","))
+/// Formats the members' addresses for a command. It sends no request, which could fail after a secret has been created.
+pub fn addresses(client: &Client) -> String {
+    client.members().into_iter().map(|(_, address)| address.0).collect::<Vec<_>>().join(",")
 }
 
 /// Returns the users whose roles grant `verb` on `key`, each with the sentence that `nomad access why` prints.
@@ -210,6 +198,6 @@ pub async fn affected_users(client: &Client, directory: &AccessReply) -> Vec<Aff
 }
 
 /// Formats the addresses and the CA fingerprint for a `nomad login` command.
-pub fn login_target(members: &[String], reply: &AccessReply) -> String {
-    format!("{} --ca {}", members.join(","), fingerprint(&reply.ca_der))
+pub fn login_target(client: &Client, reply: &AccessReply) -> String {
+    format!("{} --ca {}", addresses(client), fingerprint(&reply.ca_der))
 }

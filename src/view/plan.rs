@@ -176,11 +176,6 @@ impl PlanProgress {
     }
 }
 
-/// Why a plan cannot be applied, if the change at `index` only adds or removes a replica.
-pub fn not_a_move(index: usize) -> String {
-    format!("change {} of the plan is not a move; the cluster makes such changes automatically", index + 1)
-}
-
 /// Returns the moves of a plan that have started and have not yet cut over or rolled back.
 pub fn unsettled(plan: &PlanRecord, moving: &[MigrationView]) -> Vec<MigrationView> {
     let started = plan.moves.iter().filter(|planned| planned.migration != 0 && !planned.over);

@@ -6,16 +6,15 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::args::address_for_nodes;
-use crate::backup::schedule::{CHECK_LOCATION, request_backup_status};
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::{format, table};
+use nodenomad_admin::backups::{self, CHECK_LOCATION};
 use nodenomad_client::Client;
 use nodenomad_model::wire::BackupLog;
-use nodenomad_net::wire::{BackupsGet, backup_request::Body};
-use nodenomad_tui::escape;
+use nodenomad_view::escape;
 
 /// How long the command waits for a new log to start, and how often it polls.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,7 +65,7 @@ impl Log {
         let client = session::connect(global).await?;
         let log = match location {
             Some(location) => enable(&client, location, self.keep).await?,
-            None if self.off => request_backup_status(&client, Body::Log(BackupLog::default())).await?.log,
+            None if self.off => backups::set_log(&client, BackupLog::default()).await?.result.log,
             None => current(&client).await?,
         };
         let status = log.map(LogStatus::new).unwrap_or_default();
@@ -76,7 +75,7 @@ impl Log {
 }
 
 async fn current(client: &Client) -> Result<Option<BackupLog>, Failure> {
-    Ok(request_backup_status(client, Body::Get(BackupsGet {})).await?.log)
+    Ok(backups::status(client).await?.log)
 }
 
 /// Enables the log. If the cluster cannot use a new location, the previous configuration is restored, so that
@@ -84,7 +83,7 @@ async fn current(client: &Client) -> Result<Option<BackupLog>, Failure> {
 async fn enable(client: &Client, location: String, keep: Duration) -> Result<Option<BackupLog>, Failure> {
     let before = current(client).await?.unwrap_or_default();
     let requested = BackupLog { place: location, keep_ms: keep.as_millis() as u64, ..BackupLog::default() };
-    let (mut log, started) = (request_backup_status(client, Body::Log(requested)).await?.log, Instant::now());
+    let (mut log, started) = (backups::set_log(client, requested).await?.result.log, Instant::now());
     while log.as_ref().is_some_and(|log| log.since == 0 && log.failed.is_empty())
         && started.elapsed() < START_TIMEOUT
     {
@@ -94,7 +93,7 @@ async fn enable(client: &Client, location: String, keep: Duration) -> Result<Opt
     let is_unusable =
         |log: &mut BackupLog| log.since == 0 && !log.failed.is_empty() && log.place != before.place;
     let Some(BackupLog { place: location, failed, .. }) = log.take_if(is_unusable) else { return Ok(log) };
-    request_backup_status(client, Body::Log(before)).await?;
+    backups::set_log(client, before).await?;
     Err(Failure::new(Exit::No, format!("cannot write the backup log to {location}"))
         .because(escaped(&failed))
         .hint(CHECK_LOCATION))

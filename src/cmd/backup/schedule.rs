@@ -8,15 +8,12 @@ use crate::backup::args::address_for_nodes;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::CommandResult;
 use crate::output::format;
+use nodenomad_admin::backups;
 use nodenomad_backup::retention::RetentionRule;
 use nodenomad_model::wire::BackupSchedule;
-use nodenomad_net::wire::{BackupReply, BackupRequest, BackupsGet, admin_request, backup_request::Body};
-
-/// The hint for a location that the nodes cannot use.
-pub const CHECK_LOCATION: &str = "nomad backup ls LOCATION on each node, with the environment of its nomad serve; each node needs the \
-     folder or the bucket's credentials, and NODENOMAD_BACKUP_KEY_FILE if the backups are encrypted";
+use nodenomad_net::wire::BackupReply;
 
 /// Schedule automatic backups, or show the schedule
 ///
@@ -79,36 +76,22 @@ struct LastBackup {
 
 impl Schedule {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let body = match (self.place, self.every) {
-            (Some(place), Some(every)) => Body::Schedule(BackupSchedule {
+        let schedule = match (self.place, self.every) {
+            (Some(place), Some(every)) => Some(BackupSchedule {
                 place: address_for_nodes(&place)?,
                 every_ms: every.as_millis() as u64,
                 keep: self.keep.unwrap_or_default(),
                 bytes_per_s: self.limit.unwrap_or(0),
             }),
-            _ if self.off => Body::Schedule(BackupSchedule::default()),
-            _ => Body::Get(BackupsGet {}),
+            _ => self.off.then(BackupSchedule::default),
         };
         let client = session::connect(global).await?;
-        let status = request_backup_status(&client, body).await?;
-        let status = ScheduleStatus::new(status);
+        let status = ScheduleStatus::new(match schedule {
+            Some(schedule) => global.ui().warned(backups::set_schedule(&client, schedule).await?),
+            None => backups::status(&client).await?,
+        });
         global.ui().show(&status, || status.page(), || status.place.clone().unwrap_or_default())?;
         Ok(Exit::Done)
-    }
-}
-
-/// Sends a backup admin request, and returns the cluster's backup configuration and status.
-pub async fn request_backup_status(
-    client: &nodenomad_client::Client,
-    body: Body,
-) -> Result<BackupReply, Failure> {
-    let body = admin_request::Body::Backup(BackupRequest { body: Some(body) });
-    let response = client.admin(body).await;
-    let is_unusable = matches!(response, Err(nodenomad_client::Error::NotFound(_)));
-    match response.or_fail(|| "cannot read or change the backup configuration".to_owned()) {
-        Ok(response) => Ok(response.backup.unwrap_or_default()),
-        Err(failure) if is_unusable => Err(failure.hint(CHECK_LOCATION)),
-        Err(failure) => Err(failure),
     }
 }
 

@@ -7,22 +7,18 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::access;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
-use crate::output::format;
 use crate::output::ui::Ui;
+use nodenomad_admin::certs::{self, FORGET_WARNING};
 use nodenomad_client::Client;
-use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_net::identity::{Identity, fingerprint, pem};
-use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AuthorityRequest, AuthorityRequestKind, AuthorityState};
+use nodenomad_net::wire::AuthorityState;
 
 /// How often the progress of a rotation is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-const EXPORT_AGAIN: &str = "export them again with nomad context export --sdk and nomad cert ca";
 
 #[derive(Serialize)]
 struct AuthorityView {
@@ -55,12 +51,7 @@ pub async fn print(ui: &Ui, global: &Global) -> CommandResult {
         return Err(Failure::new(Exit::No, "this cluster has no certificates")
             .because("it was started with --insecure, so its nodes do not use TLS"));
     };
-    let request = Body::Authority(AuthorityRequest { order: AuthorityRequestKind::AuthorityGateway.into() });
-    let gateway = access::request(&client, request, String::new)
-        .await
-        .ok()
-        .map(|it| it.ca_der)
-        .filter(|der| !der.is_empty());
+    let gateway = certs::gateway_authority(&client).await.ok();
     if gateway.is_none() {
         ui.warn(
             "cannot get the gateway CA (needed by clients without Ed25519): the meta shard has no leader, \
@@ -79,16 +70,14 @@ pub async fn print(ui: &Ui, global: &Global) -> CommandResult {
 }
 
 pub async fn rotate(ui: &Ui, client: &Client, now: bool) -> CommandResult {
-    let mut state = request(client, AuthorityRequestKind::AuthorityLook).await?;
-    if now && state.stage == "replaced" {
-        ui.warn(&format!(
-            "SDK contexts and CA files from before the rotation will stop working; {EXPORT_AGAIN}"
-        ));
+    let mut state = certs::authority(client).await?;
+    if now && state.result.stage == "replaced" {
+        ui.warn(FORGET_WARNING);
         if !ui.confirm("Stop trusting all certificates signed by the old CA?")? {
             return Ok(Exit::No);
         }
-        state = request(client, AuthorityRequestKind::AuthorityForget).await?;
-    } else if state.stage == "settled" {
+        state = certs::forget_authority(client).await?.except(&[FORGET_WARNING.to_owned()]);
+    } else if state.result.stage == "settled" {
         if now {
             return Err(
                 Failure::new(Exit::No, "there is no old CA to stop trusting").hint("nomad cert rotate-ca")
@@ -97,51 +86,20 @@ pub async fn rotate(ui: &Ui, client: &Client, now: bool) -> CommandResult {
         if !ui.confirm("Replace the cluster's certificate authority?")? {
             return Ok(Exit::No);
         }
-        state = request(client, AuthorityRequestKind::AuthorityReplace).await?;
+        state = certs::replace_authority(client).await?;
     }
+    ui.warn_all(&state.warnings);
     let mut last_message = String::new();
-    while matches!(state.stage.as_str(), "announced" | "renewing") {
-        let message = describe(&state);
-        if message != last_message {
-            ui.note(&message);
-            last_message = message;
+    while matches!(state.result.stage.as_str(), "announced" | "renewing") {
+        if state.summary != last_message {
+            ui.note(&state.summary);
+            last_message = state.summary;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        state = request(client, AuthorityRequestKind::AuthorityLook).await?;
+        state = certs::authority(client).await?;
     }
-    let message = describe(&state);
-    let AuthorityState { stage, fingerprint, past_until_ms, .. } = state;
+    let AuthorityState { stage, fingerprint, past_until_ms, .. } = state.result;
     let view = AuthorityView { stage, fingerprint, past_until_ms };
-    ui.show(&view, || message, || view.stage.clone())?;
+    ui.show(&view, || state.summary, || view.stage.clone())?;
     Ok(Exit::Done)
-}
-
-async fn request(client: &Client, kind: AuthorityRequestKind) -> Result<AuthorityState, Failure> {
-    let body = Body::Authority(AuthorityRequest { order: kind.into() });
-    let answer =
-        access::request(client, body, || "cannot replace the certificate authority".to_owned()).await;
-    let answer = answer.map_err(|failure| failure.hint("nomad cert rotate-ca"))?;
-    let old = || {
-        Failure::new(Exit::Usage, "the cluster runs an older release that cannot rotate its CA")
-            .hint("nomad upgrade")
-    };
-    answer.authority.map(|state| *state).ok_or_else(old)
-}
-
-fn describe(state: &AuthorityState) -> String {
-    let waiting: Vec<NodeId> = state.waiting_for.iter().copied().map(NodeId).collect();
-    let waiting = match waiting.is_empty() {
-        true => String::new(),
-        false => format!(": waiting for {}", format_nodes(&waiting)),
-    };
-    match state.stage.as_str() {
-        "announced" => format!("distributing the new CA to the nodes{waiting}"),
-        "renewing" => format!("nodes are renewing their certificates with the new CA{waiting}"),
-        "replaced" => format!(
-            "the new CA is active; certificates from the old CA are valid until {}, or until you run nomad \
-             cert rotate-ca --now\nSDK contexts and CA files also work until then; {EXPORT_AGAIN}",
-            format::datetime(state.past_until_ms)
-        ),
-        _ => "the cluster has one certificate authority".to_owned(),
-    }
 }

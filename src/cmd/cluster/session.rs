@@ -20,7 +20,7 @@ use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::identity::Identity;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::BindError;
-use nodenomad_net::wire::{AdminReply, MapReply, StatusReply, admin_request};
+use nodenomad_net::wire::{MapReply, StatusReply};
 
 /// The client library enforces the timeout itself. This margin is a fallback for cases in which it does not.
 const GRACE: Duration = Duration::from_millis(250);
@@ -97,15 +97,6 @@ pub fn members(client: &Client) -> Vec<String> {
 /// Fetches the status of all nodes.
 pub async fn status(client: &Client) -> Result<StatusReply, Failure> {
     client.status().await.or_fail(|| "cannot get the status of the nodes".to_owned())
-}
-
-/// Sends an admin request. On failure, `what` supplies the error message.
-pub async fn admin(
-    client: &Client,
-    body: admin_request::Body,
-    what: impl FnOnce() -> String,
-) -> Result<AdminReply, Failure> {
-    client.admin(body).await.or_fail(what)
 }
 
 /// Returns the members' addresses, ordered by node ID.

@@ -18,11 +18,10 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::ui::Ui;
-use crate::{access, private_file};
+use crate::private_file;
+use nodenomad_admin::{certs, tokens};
 use nodenomad_client::Client;
 use nodenomad_net::identity::pem;
-use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AuthorityRequest, AuthorityRequestKind, UserTokenNew};
 
 /// How long to wait for the HTTP address of a node that has just started for the first time.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -124,7 +123,7 @@ impl Export {
         self.file.as_deref().map(context_file::reserve).transpose()?;
         let mut token = None;
         if let Some(user) = self.user.or_else(|| gateways::user_of(&context)) {
-            let created = create_token(&client, user, self.ttl).await;
+            let created = create_token(&ui, &client, user, self.ttl).await;
             if let (Err(_), Some(file)) = (&created, &self.file) {
                 let _ = std::fs::remove_file(file);
             }
@@ -174,27 +173,21 @@ async fn gateway_addresses(ui: &Ui, client: &Client) -> Result<Vec<String>, Fail
 
 /// Returns only the gateway CA, because some gRPC libraries cannot use the cluster CA's Ed25519 key.
 async fn gateway_ca(client: &Client) -> Result<Vec<u8>, Failure> {
-    let what = || "cannot get the gateway CA".to_owned();
-    let body = Body::Authority(AuthorityRequest { order: AuthorityRequestKind::AuthorityGateway.into() });
-    match access::request(client, body, what).await?.ca_der {
-        der if der.is_empty() => {
-            Err(Failure::usage(what()).because("the cluster runs an older release").hint("nomad upgrade"))
-        }
-        der => Ok(der.to_vec()),
-    }
+    Ok(certs::gateway_authority(client).await?.to_vec())
 }
 
-async fn create_token(client: &Client, user: String, ttl: Duration) -> Result<(String, TokenView), Failure> {
-    let body = Body::UserTokenNew(UserTokenNew { user: user.clone(), ttl_ms: ttl.as_millis() as u64 });
-    let reply = access::request(client, body, || format!("cannot create a token for {user}")).await;
-    let reply = reply.map_err(|failure| match failure.exit {
-        Exit::No => failure.hint("nomad user ls"),
+async fn create_token(
+    ui: &Ui,
+    client: &Client,
+    user: String,
+    ttl: Duration,
+) -> Result<(String, TokenView), Failure> {
+    let issued = tokens::for_user(client, &user, ttl.as_millis() as u64).await.map_err(Failure::from);
+    let issued = ui.warned(issued.map_err(|failure| match failure.exit {
         Exit::Forbidden => {
             failure.hint(format!("as an administrator: nomad context export --sdk --user {user}"))
         }
         _ => failure,
-    })?;
-    let credential = reply.credentials.into_iter().next().unwrap_or_default();
-    let view = TokenView { user, token_id: credential.id, expires_at_ms: credential.expires_at_ms };
-    Ok((reply.token.map(|token| token.text).unwrap_or_default(), view))
+    })?);
+    Ok((issued.token, TokenView { user, token_id: issued.id, expires_at_ms: issued.expires_at_ms }))
 }

@@ -14,10 +14,9 @@ use crate::cluster::local_node::LocalNode;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
+use nodenomad_admin::{config, tokens};
 use nodenomad_client::Client;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{ConfigSet, TokenNew};
-use nodenomad_tui::view::{Cluster, ShardView};
+use nodenomad_view::cluster::{Cluster, ShardView};
 
 /// The initial number of nodes, which is also the number of replicas of each shard.
 pub const NODES: u64 = 3;
@@ -150,14 +149,13 @@ impl DemoCluster {
 
 /// Sets a cluster setting.
 pub async fn set_config(client: &Client, name: &str, value: &str) -> Result<(), Failure> {
-    let set = ConfigSet { name: name.to_owned(), value: value.to_owned(), ..ConfigSet::default() };
-    session::admin(client, Body::ConfigSet(set), || format!("cannot set {name}")).await.map(drop)
+    config::change(client, config::Change::named(name, Some(value.to_owned()))?).await?;
+    Ok(())
 }
 
 /// Creates a join token for `uses` nodes.
 async fn create_token(client: &Client, uses: u32) -> Result<String, Failure> {
-    let body = Body::TokenNew(TokenNew { ttl_ms: TOKEN_TTL_MS, uses });
-    Ok(session::admin(client, body, || "cannot create a join token".to_owned()).await?.token)
+    Ok(tokens::for_nodes(client, TOKEN_TTL_MS, uses).await?.result.token)
 }
 
 /// Returns the current state of all shards.

@@ -7,16 +7,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::demo::cluster::{self, DemoCluster};
-use crate::migrate::plan;
-use crate::migrate::{self, MigrationBars, MigrationView};
-use crate::node::{self, drain};
+use crate::migrate::{MigrationBars, MigrationView};
+use crate::node::drain;
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
+use nodenomad_admin::{migrations, nodes, plans};
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::MigrationState;
-use nodenomad_net::wire::{NodeRequestKind, plan_get};
 
 /// The migration rate limit per node, low enough for the progress to be visible.
 pub const MIGRATION_RATE: &str = "5MiB";
@@ -70,11 +69,9 @@ async fn wait_for_share(
     loop {
         // Fetch the plan first, so that a migration that starts between the two requests is counted twice and
         // not missed.
-        let join = plan_get::What::JoinNode(node.0);
-        let planned =
-            plan::fetch(client, join, || format!("cannot get the rebalancing plan for {node}")).await?;
-        let moves = migrate::list(client).await?;
-        let moves = moves.iter().map(MigrationView::new).filter(|migration| migration.target == node.0);
+        let planned = plans::compute(client, plans::Event::Join(node)).await?.result;
+        let moves =
+            migrations::list(client).await?.into_iter().filter(|migration| migration.target == node.0);
         let (done, pending): (Vec<_>, Vec<_>) =
             moves.partition(|migration| migration.state == MigrationState::Done);
         if let Some(bars) = bars {
@@ -104,9 +101,9 @@ async fn wait_for_share(
 
 /// Drains, removes and stops a node.
 pub async fn drain(ui: &Ui, cluster: &mut DemoCluster, client: &Client, node: NodeId) -> Result<(), Failure> {
-    node::request(client, node, NodeRequestKind::NodeDrain, (false, false), "drain").await?;
+    nodes::drain(client, node, nodes::Options::default()).await?;
     drain::watch(ui, client, node).await?;
-    node::request(client, node, NodeRequestKind::NodeRemove, (false, false), "remove").await?;
+    nodes::remove(client, node, nodes::Options::default()).await?;
     cluster.node(node.0)?.stop().await;
     Ok(())
 }

@@ -7,19 +7,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::session;
 use crate::demo::cluster::{self, shards};
 use crate::demo::rebalance::MIGRATION_RATE;
-use crate::migrate::{self, MigrationBars, MigrationView};
+use crate::migrate::{MigrationBars, MigrationView};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
+use nodenomad_admin::migrations::{self, Control, Move};
 use nodenomad_client::Client;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 use nodenomad_model::job::migration::Stage;
 use nodenomad_model::state::MigrationState;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{MigrationBegin, MigrationRequestKind};
 
 /// How long the migrations of these steps can be undone.
 const UNDO_WINDOW: &str = "1m";
@@ -56,10 +54,10 @@ pub async fn cancel(ui: &Ui, client: &Client) -> Result<Rollback, Failure> {
         _ => true,
     };
     wait_until(ui, client, id, is_half_copied).await?;
-    match roll_back(client, id, MigrationRequestKind::OrderCancel, "cancel").await {
+    match roll_back(client, id, Control::Cancel).await {
         Err(failure) if failure.exit == Exit::Forbidden => {
             ui.note("  the cutover happened before the cancellation; undoing the migration instead");
-            roll_back(client, id, MigrationRequestKind::OrderUndo, "undo").await
+            roll_back(client, id, Control::Undo).await
         }
         result => result,
     }
@@ -73,19 +71,15 @@ pub async fn undo(ui: &Ui, client: &Client) -> Result<Rollback, Failure> {
     let view = wait_until(ui, client, id, |_| false).await?;
     let (shard, to) = (ShardId(view.shard), NodeId(view.target));
     ui.note(&format!("  {shard} is now served by {to}; reverting with: nomad migrate undo {id}"));
-    roll_back(client, id, MigrationRequestKind::OrderUndo, "undo").await
+    roll_back(client, id, Control::Undo).await
 }
 
 /// Starts migrating the leader replica of a shard to a node that has no replica of it.
 async fn start_migration(client: &Client) -> Result<MigrationId, Failure> {
     let deadline = Instant::now() + MIGRATION_TIMEOUT;
     loop {
-        let (shard, from, to) = choose_migration(client).await?;
-        let begin =
-            MigrationBegin { shard, from_node: from, to_node: to, force: true, ..MigrationBegin::default() };
-        let what = || format!("cannot move s{shard} from n{from} to n{to}");
-        match session::admin(client, Body::MigrationBegin(begin), what).await {
-            Ok(started) => return migrate::single(started.migrations).map(|status| MigrationId(status.id)),
+        match migrations::start(client, choose_migration(client).await?, 0).await.map_err(Failure::from) {
+            Ok(started) => return Ok(MigrationId(started.result.id)),
             // The previous migration is about to finish.
             Err(failure) if failure.exit == Exit::Unreachable && Instant::now() < deadline => {}
             Err(failure) => return Err(failure),
@@ -94,13 +88,18 @@ async fn start_migration(client: &Client) -> Result<MigrationId, Failure> {
     }
 }
 
-async fn choose_migration(client: &Client) -> Result<(u64, u64, u64), Failure> {
+async fn choose_migration(client: &Client) -> Result<Move, Failure> {
     let members = client.newest_map().await.ok().map(|map| map.members().map(|(node, _)| node.0).collect());
     let members: Vec<u64> = members.unwrap_or_default();
     for shard in shards(client).await?.iter().filter(|shard| shard.id != 0) {
         let is_free = |node: &&u64| shard.replicas.iter().all(|replica| replica.node != **node);
         if let (Some(from), Some(to)) = (shard.leader, members.iter().find(is_free)) {
-            return Ok((shard.id, from, *to));
+            return Ok(Move {
+                shard: ShardId(shard.id),
+                from: Some(NodeId(from)),
+                to: NodeId(*to),
+                force: true,
+            });
         }
     }
     Err(Failure::new(Exit::Unreachable, "no shard can be migrated: every node has a replica of every shard"))
@@ -115,7 +114,7 @@ async fn wait_until(
 ) -> Result<MigrationView, Failure> {
     let (deadline, mut bars) = (Instant::now() + MIGRATION_TIMEOUT, MigrationBars::start(ui));
     loop {
-        let view = MigrationView::new(&migrate::find(client, id).await?);
+        let view = migrations::find(client, id).await?;
         if condition(&view) || view.is_settled() || Instant::now() >= deadline {
             bars.iter().for_each(MigrationBars::clear);
             return Ok(view);
@@ -128,16 +127,11 @@ async fn wait_until(
 }
 
 /// Requests a cancel or an undo, and waits until the rollback completes.
-async fn roll_back(
-    client: &Client,
-    id: MigrationId,
-    action: MigrationRequestKind,
-    verb: &str,
-) -> Result<Rollback, Failure> {
+async fn roll_back(client: &Client, id: MigrationId, action: Control) -> Result<Rollback, Failure> {
     let requested_at = Instant::now();
-    let at_request = MigrationView::new(&migrate::control(client, id, action, verb).await?);
+    let at_request = migrations::control(client, id, action).await?.result;
     loop {
-        let view = MigrationView::new(&migrate::find(client, id).await?);
+        let view = migrations::find(client, id).await?;
         if matches!(view.state, MigrationState::RolledBack | MigrationState::Undone) {
             let pause = Duration::from_micros(view.write_pause_us.unwrap_or(0));
             return Ok(Rollback {

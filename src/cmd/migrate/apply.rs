@@ -7,64 +7,37 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cluster::session;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{self, Format, Ui};
+use nodenomad_admin::plans::{self, SavedPlan};
 use nodenomad_client::Client;
 use nodenomad_model::id::PlanId;
 use nodenomad_model::job::plan::MOVES_MAX;
-use nodenomad_model::wire::{PlanRecord, PlannedMove};
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{PlanApply, PlanList, PlanStop};
-use nodenomad_view::plan::{PlanProgress, not_a_move, unsettled};
+use nodenomad_model::wire::PlanRecord;
+use nodenomad_view::plan::{PlanProgress, unsettled};
 
 use super::bars::MigrationBars;
-use super::view::MigrationView;
 
 /// Maximum size of a plan file. It is far more than a plan with `MOVES_MAX` moves needs.
 const PLAN_MAX_BYTES: u64 = 8 << 20;
 /// Interval between status checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The fields of a saved plan that are needed to execute it.
-#[derive(Deserialize)]
-struct PlanFile {
-    made_for: String,
-    changes: Vec<FileChange>,
-}
-
-#[derive(Deserialize)]
-struct FileChange {
-    shard: u64,
-    source: Option<u64>,
-    target: Option<u64>,
-}
-
 /// Submits the plan in a file or on stdin, and watches it unless `detach` is set.
 pub async fn run(ui: &Ui, client: &Client, file: &Path, detach: bool) -> CommandResult {
-    let request = read(file)?;
-    if request.moves.is_empty() {
+    let plan = read(file)?;
+    if plan.changes.is_empty() {
         let view = PlanProgress::new(&PlanRecord::default(), &[]);
         ui.show(&view, || "the plan has no moves".to_owned(), String::new)?;
         return Ok(Exit::Done);
     }
-    let body = Body::PlanApply(request);
-    let response =
-        session::admin(client, body, || format!("cannot apply the plan in {}", file.display())).await;
-    let response = response.map_err(|failure| match failure.exit {
-        Exit::Usage | Exit::Forbidden | Exit::No => failure
-            .hint("create a new plan with nomad migrate plan ... -o json; see also nomad migrate plans"),
-        _ => failure,
-    })?;
-    let plan = single(response.plans)?;
-    let id = PlanId(plan.id);
+    let view = ui.warned(plans::apply(client, plan).await?);
+    let id = PlanId(view.plan);
     if detach {
-        let view = PlanProgress::new(&plan, &[]);
         let text = || format!("{id} started; to follow it: nomad migrate plans, nomad migrate ls");
         ui.show(&view, text, || id.to_string())?;
         return Ok(Exit::Done);
@@ -74,9 +47,7 @@ pub async fn run(ui: &Ui, client: &Client, file: &Path, detach: bool) -> Command
 
 /// Prints all plans that the cluster has a record of.
 pub async fn list(ui: &Ui, client: &Client) -> CommandResult {
-    let moving = fetch_migrations(client).await?;
-    let all = fetch_plans(client).await?;
-    let views: Vec<PlanProgress> = all.iter().map(|plan| PlanProgress::new(plan, &moving)).collect();
+    let views = plans::list(client).await?;
     let header = ["ID", ">MOVES", ">MOVED", ">RUNNING", "STATE", "REASON"];
     let row = |view: &PlanProgress| {
         let reason = view.reason.clone().unwrap_or_default();
@@ -90,19 +61,12 @@ pub async fn list(ui: &Ui, client: &Client) -> CommandResult {
 
 /// Stops a plan from starting further moves.
 pub async fn stop(ui: &Ui, client: &Client, id: PlanId) -> CommandResult {
-    let body = Body::PlanStop(PlanStop { id: id.0 });
-    let response = session::admin(client, body, || format!("cannot stop {id}")).await;
-    let plan = single(response.map_err(|failure| failure.hint("nomad migrate plans"))?.plans)?;
-    let view = PlanProgress::new(&plan, &fetch_migrations(client).await?);
-    let text = || match view.state {
-        "done" => format!("{id} has already finished"),
-        _ => format!("{id} starts no more moves; {} are still running: nomad migrate ls", view.in_progress),
-    };
-    ui.show(&view, text, || view.state.to_owned())?;
+    let stopped = plans::stop(client, id).await?;
+    ui.summarize(&stopped, &stopped.result, stopped.result.state.to_owned())?;
     Ok(Exit::Done)
 }
 
-fn read(file: &Path) -> Result<PlanApply, Failure> {
+fn read(file: &Path) -> Result<SavedPlan, Failure> {
     let shown = || format!("cannot read the plan in {}", file.display());
     let mut text = Vec::new();
     let source: Box<dyn Read> = match file == Path::new("-") {
@@ -119,17 +83,11 @@ fn read(file: &Path) -> Result<PlanApply, Failure> {
     let invalid = |because: String| {
         Failure::usage(shown()).because(because).hint("nomad migrate plan --drain NODE -o json > plan.json")
     };
-    let plan: PlanFile = serde_json::from_slice(&text).map_err(|error| invalid(error.to_string()))?;
+    let plan: SavedPlan = serde_json::from_slice(&text).map_err(|error| invalid(error.to_string()))?;
     if plan.changes.len() > MOVES_MAX {
         return Err(invalid(format!("the plan has more than {MOVES_MAX} moves")));
     }
-    let moves = plan.changes.iter().enumerate().map(|(n, change)| match (change.source, change.target) {
-        (Some(from_node), Some(to_node)) => {
-            Ok(PlannedMove { shard: change.shard, from_node, to_node, ..PlannedMove::default() })
-        }
-        _ => Err(invalid(not_a_move(n))),
-    });
-    Ok(PlanApply { made_for: plan.made_for, moves: moves.collect::<Result<_, _>>()? })
+    Ok(plan)
 }
 
 /// Watches a plan until it has finished or stopped.
@@ -149,10 +107,9 @@ async fn watch(ui: &Ui, client: &Client, id: PlanId) -> CommandResult {
             }
             _ = ticker.tick() => {}
         }
-        let still_running = |failure: Failure| failure.after_changes().hint("nomad migrate plans");
-        let moving = fetch_migrations(client).await.map_err(still_running)?;
-        let plan = fetch_plans(client).await.map_err(still_running)?.into_iter().find(|plan| plan.id == id.0);
-        let plan = plan.ok_or_else(|| {
+        let still_running = |error| Failure::from(error).after_changes().hint("nomad migrate plans");
+        let (all, moving) = plans::records(client).await.map_err(still_running)?;
+        let plan = all.into_iter().find(|plan| plan.id == id.0).ok_or_else(|| {
             Failure::new(Exit::Unknown, format!("the cluster no longer has a record of {id}"))
                 .hint("nomad migrate ls")
         })?;
@@ -193,20 +150,6 @@ fn report_result(ui: &Ui, view: &PlanProgress) -> CommandResult {
     Ok(Exit::Done)
 }
 
-async fn fetch_migrations(client: &Client) -> Result<Vec<MigrationView>, Failure> {
-    Ok(super::list(client).await?.iter().map(MigrationView::new).collect())
-}
-
-async fn fetch_plans(client: &Client) -> Result<Vec<PlanRecord>, Failure> {
-    let body = Body::PlanList(PlanList {});
-    Ok(session::admin(client, body, || "cannot list the plans".to_owned()).await?.plans)
-}
-
-fn single(mut plans: Vec<PlanRecord>) -> Result<PlanRecord, Failure> {
-    let missing = || Failure::new(Exit::Unknown, "the response contains no plan").hint("nomad migrate plans");
-    plans.pop().ok_or_else(missing)
-}
-
 /// The arguments of `nomad migrate apply`.
 #[derive(Debug, clap::Args)]
 pub struct Apply {
@@ -228,12 +171,10 @@ mod tests {
         let file = dir.path().join("plan.json");
         let move_count = |text: &str| {
             std::fs::write(&file, text).unwrap();
-            read(&file).map(|request| request.moves.len()).map_err(|failure| failure.exit)
+            read(&file).map(|plan| plan.changes.len()).map_err(|failure| failure.exit)
         };
         let change = r#"{"shard":1,"source":2,"target":3,"bytes":1,"may_fail":1,"reason":"drain"}"#;
         assert_eq!(move_count(&format!(r#"{{"made_for":"x","changes":[{change}]}}"#)), Ok(1));
-        let growth = r#"{"shard":1,"source":null,"target":3,"bytes":1,"may_fail":1,"reason":"grow"}"#;
-        assert_eq!(move_count(&format!(r#"{{"made_for":"x","changes":[{growth}]}}"#)), Err(Exit::Usage));
         for nonsense in ["", "{", "[]", r#"{"changes":[]}"#, "\u{0}"] {
             assert_eq!(move_count(nonsense), Err(Exit::Usage), "{nonsense:?}");
         }

@@ -1,29 +1,14 @@
 //! Migration plans: a dry run that shows which replicas a drain, join, rebalance or move would affect.
 
-use crate::cluster::session;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
 use crate::output::{format, table};
-use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{PlanGet, plan_get};
 use nodenomad_view::plan::{ChangeView, PlanView};
 
 const HEADER: [&str; 6] = ["SHARD", "FROM", "TO", ">BYTES", ">MAY FAIL", "REASON"];
 /// A change of a class or a label that copies more than this many bytes needs confirmation.
 const UNCONFIRMED_MAX_BYTES: u64 = 1 << 30;
-
-/// Requests a plan from the cluster.
-pub async fn fetch(
-    client: &Client,
-    what: plan_get::What,
-    failed: impl FnOnce() -> String,
-) -> Result<PlanView, Failure> {
-    let body = Body::PlanGet(PlanGet { what: Some(what) });
-    let response = session::admin(client, body, failed).await?;
-    Ok(PlanView::new(&response.plan.unwrap_or_default()))
-}
 
 /// Prints the plan.
 pub fn show(plan: &PlanView, ui: &Ui) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 use crate::output::{format, table};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 
-pub use nodenomad_tui::migration::{MigrationView, stages};
+pub use nodenomad_view::migration::{MigrationView, stages};
 
 pub const HEADER: [&str; 8] = ["ID", "SHARD", "FROM", "TO", "STAGE", "STATE", ">DONE", "REASON"];
 

@@ -15,11 +15,11 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{self, LabelPosition};
 use crate::output::ui::{self, Format, Ui};
+use nodenomad_admin::migrations::{self, Control};
 use nodenomad_client::Client;
 use nodenomad_model::id::MigrationId;
 use nodenomad_model::job::migration::Stage;
 use nodenomad_model::state::MigrationState;
-use nodenomad_net::wire::MigrationStatus;
 
 use super::view::{MigrationView, stages};
 
@@ -43,7 +43,7 @@ pub enum WatchUntil {
 pub async fn until_finished(
     ui: &Ui,
     client: &Client,
-    initial: MigrationStatus,
+    initial: MigrationView,
     until: WatchUntil,
 ) -> CommandResult {
     let Some(view) = watch(ui, client, initial, until).await? else { return Ok(Exit::Interrupted) };
@@ -54,20 +54,18 @@ pub async fn until_finished(
     }
 }
 
-/// Watches a migration that was asked to roll back. Fails with exit code 1 if it was too late to roll back.
-pub async fn until_rolled_back(ui: &Ui, client: &Client, initial: MigrationStatus) -> CommandResult {
+/// Cancels or undoes a migration, and watches it. Fails with exit code 1 if it was too late to roll back.
+pub async fn roll_back(ui: &Ui, client: &Client, id: MigrationId, action: Control) -> CommandResult {
+    let initial = ui.warned(migrations::control(client, id, action).await?);
     let Some(view) = watch(ui, client, initial, WatchUntil::Served).await? else {
         return Ok(Exit::Interrupted);
     };
     match view.state {
         MigrationState::RolledBack | MigrationState::Undone => Ok(Exit::Done),
         MigrationState::Failed => Err(failed(&view)),
-        _ => {
-            let id = MigrationId(view.id);
-            Err(Failure::new(Exit::No, format!("{id} was not rolled back"))
-                .because("the cutover happened before the request arrived")
-                .hint(format!("nomad migrate undo {id}")))
-        }
+        _ => Err(Failure::new(Exit::No, format!("{id} was not rolled back"))
+            .because("the cutover happened before the request arrived")
+            .hint(format!("nomad migrate undo {id}"))),
     }
 }
 
@@ -81,7 +79,7 @@ fn failed(view: &MigrationView) -> Failure {
 async fn watch(
     ui: &Ui,
     client: &Client,
-    initial: MigrationStatus,
+    initial: MigrationView,
     until: WatchUntil,
 ) -> Result<Option<MigrationView>, Failure> {
     let id = MigrationId(initial.id);
@@ -89,7 +87,7 @@ async fn watch(
         signal(SignalKind::interrupt()).or_fail(|| "cannot install the signal handler".to_owned())?;
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let mut reporter = ProgressReporter::start(ui);
-    let mut view = MigrationView::new(&initial);
+    let mut view = initial;
     let mut settled = None;
     loop {
         let ended = match until {
@@ -113,9 +111,8 @@ async fn watch(
             }
             _ = ticker.tick() => {}
         }
-        let still_running =
-            |failure: Failure| failure.after_changes().hint(format!("nomad migrate show {id}"));
-        view = MigrationView::new(&super::find(client, id).await.map_err(still_running)?);
+        let found = migrations::find(client, id).await.map_err(Failure::from);
+        view = found.map_err(|failure| failure.after_changes().hint(format!("nomad migrate show {id}")))?;
     }
 }
 
@@ -217,6 +214,7 @@ fn progress_text(view: &MigrationView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodenomad_net::wire::MigrationStatus;
 
     #[test]
     fn stages_between_two_polls_are_reported() {

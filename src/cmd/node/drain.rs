@@ -8,10 +8,11 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::session;
-use crate::migrate::{self, MigrationBars, MigrationView};
+use crate::migrate::{MigrationBars, MigrationView};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
+use nodenomad_admin::{migrations, nodes};
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::map::NodeState;
@@ -43,15 +44,18 @@ pub async fn watch(ui: &Ui, client: &Client, node: NodeId) -> CommandResult {
         let with_hint = |failure: Failure| failure.after_changes().hint(format!("nomad node show {node}"));
         let map = session::map(client).await.map_err(with_hint)?;
         let remaining = user_replica_count(&map, node);
-        let moving = migrate::list(client).await.map_err(with_hint)?;
-        let moving =
-            moving.iter().map(MigrationView::new).filter(|one| one.source == node.0 && !one.is_over());
+        let moving = migrations::list(client).await.map_err(|error| with_hint(error.into()))?;
+        let moving = moving.into_iter().filter(|one| one.source == node.0 && !one.is_over());
         progress.update(remaining, &moving.collect::<Vec<_>>());
         let is_target = |known: &&NodeRecord| known.node == node.0;
         let is_draining =
             map.nodes.iter().find(is_target).is_some_and(|known| known.state == NodeState::Draining.name());
         match remaining {
-            0 if undelivered_writes(client, node).await.map_err(with_hint)? == 0 => {
+            0 if nodes::undelivered_writes(client, node)
+                .await
+                .map_err(|error| with_hint(error.into()))?
+                == 0 =>
+            {
                 progress.clear();
                 return Ok(Exit::Done);
             }
@@ -68,13 +72,6 @@ pub async fn watch(ui: &Ui, client: &Client, node: NodeId) -> CommandResult {
             _ => {}
         }
     }
-}
-
-/// Counts the writes in a node's outbox, according to its last report.
-pub async fn undelivered_writes(client: &Client, node: NodeId) -> Result<u64, Failure> {
-    let status = session::status(client).await?;
-    let outbox = status.nodes.iter().find(|status| status.node == node.0).and_then(|it| it.outbox.as_deref());
-    Ok(outbox.map_or(0, |outbox| outbox.pending + outbox.copies))
 }
 
 /// Counts the replicas of user shards on a node.

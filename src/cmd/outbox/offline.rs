@@ -4,11 +4,12 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::listing::WriteView;
+use super::listing::write_text;
 use crate::cluster::data_dir;
 use crate::output::failure::Failure;
 use crate::output::format;
 use crate::output::ui::Ui;
+use nodenomad_admin::outbox::WriteView;
 use nodenomad_net::wire::LaneOperation;
 use nodenomad_node::disk::encrypted::WrappingKey;
 use nodenomad_node::member::Member;
@@ -40,12 +41,11 @@ pub(super) fn list(ui: &Ui, dir: &Path, keys: &[WrappingKey]) -> Result<(), Fail
         lane: lane.to_string(),
         state: if operation.is_some() { "possibly delivered" } else { "lost" },
         accepted_ms: operation.as_ref().map(|operation| operation.accepted_ms),
-        write: operation.as_ref().and_then(|operation| operation.write.as_ref()).map(WriteView::new),
+        write: operation.as_ref().and_then(|operation| operation.write.clone()).map(WriteView::new),
         user: operation.and_then(|operation| operation.user),
     };
     let pending: Vec<PendingView> = read(dir, keys)?.into_iter().map(view).collect();
-    let text =
-        |pending: &PendingView| pending.write.as_ref().map_or("-".to_owned(), |write| write.text.clone());
+    let text = |pending: &PendingView| write_text(pending.write.as_ref());
     let row = |pending: &PendingView| {
         let accepted = pending.accepted_ms.map_or("-".to_owned(), format::datetime);
         vec![pending.lane.clone(), accepted, text(pending), pending.state.to_owned()]

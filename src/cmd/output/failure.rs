@@ -109,15 +109,6 @@ impl Failure {
         self
     }
 
-    /// Sets the hint. If the object was not found, uses `list` instead, a command that lists the existing
-    /// objects.
-    pub fn hint_or_list(self, list: &str, hint: impl Into<String>) -> Failure {
-        match self.exit {
-            Exit::No => self.hint(list),
-            _ => self.hint(hint),
-        }
-    }
-
     /// Whether the failure has no message to print.
     pub fn is_silent(&self) -> bool {
         self.error.is_empty()

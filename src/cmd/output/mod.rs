@@ -6,6 +6,7 @@ pub mod format;
 pub mod table;
 pub mod stdio;
 pub mod ui;
+mod outcome;
 pub mod progress;
 pub mod results;
 pub mod log;

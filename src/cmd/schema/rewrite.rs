@@ -11,6 +11,7 @@ use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
+use nodenomad_admin::schemas;
 use nodenomad_client::schema::{
     MigrateOptions, Migration, MigrationPreview, SchemaError, SchemaPlan, SyntaxError,
 };
@@ -93,14 +94,11 @@ impl Rewrite {
         {
             return Ok(Exit::No);
         }
-        let changed = client.migrate_with(&plan, &migration, &options, &Effects::default()).await;
+        let changed = schemas::migrate(&client, &plan, &migration, &options, &Effects::default()).await;
         steps.finish();
         let changed = changed.map_err(failed)?;
-        let (name, version) = (&plan.next.record.name, plan.next.record.version);
-        let summary = || {
-            format!("changed {}; the schema {name} is at version {version}", counted(changed, "row", "rows"))
-        };
-        ui.show(&json!({"changed": changed, "version": version}), summary, || changed.to_string())?;
+        let result = json!({"changed": changed.result, "version": plan.next.record.version});
+        ui.summarize(&changed, &result, changed.result.to_string())?;
         Ok(Exit::Done)
     }
 
@@ -124,14 +122,7 @@ impl Rewrite {
     async fn plan(&self, client: &Client, text: Option<String>) -> Result<SchemaPlan, SchemaError> {
         let text = match text {
             Some(text) => text,
-            None => {
-                client
-                    .schema(&self.name)
-                    .await?
-                    .ok_or_else(|| SchemaError::NotFound(self.name.clone()))?
-                    .record
-                    .text
-            }
+            None => schemas::current(client, &self.name).await?.record.text,
         };
         client.plan_schema(&text).await
     }
@@ -145,7 +136,7 @@ impl Rewrite {
         migration: &Migration,
     ) -> Result<Option<String>, SchemaError> {
         let Some(key) = client.migration_position(&plan.next, migration).await? else {
-            return describe_unfinished(client, plan).await;
+            return schemas::unfinished(client, plan).await;
         };
         if !self.restart {
             ui.note(&format!("continuing after {}", escape::cell(&key)));
@@ -154,15 +145,8 @@ impl Rewrite {
     }
 }
 
-async fn describe_unfinished(client: &Client, plan: &SchemaPlan) -> Result<Option<String>, SchemaError> {
-    let unfinished = client.unfinished_migrations(&plan.next).await?;
-    let descriptions: Vec<_> = unfinished.iter().map(ToString::to_string).collect();
-    Ok((!descriptions.is_empty())
-        .then(|| format!("In {}, {}", plan.next.record.name, descriptions.join("; "))))
-}
-
 async fn abandon(ui: &Ui, client: &Client, plan: &SchemaPlan, what: &str) -> CommandResult {
-    if let Some(unfinished) = describe_unfinished(client, plan).await.map_err(|error| failure(what, error))?
+    if let Some(unfinished) = schemas::unfinished(client, plan).await.map_err(|error| failure(what, error))?
         && !ui.confirm(&format!("{unfinished}. Give it up, and leave these rows changed?"))?
     {
         return Ok(Exit::No);

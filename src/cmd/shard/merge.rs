@@ -12,7 +12,6 @@ use crate::output::ui::Ui;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::JobRecord;
-use nodenomad_net::wire::{ShardMerge, admin_request::Body};
 
 use super::missing::MissingReplicas;
 use super::{POLL_INTERVAL, SLOW_NOTICE_AFTER, job};
@@ -29,12 +28,7 @@ struct MergeView {
 
 pub async fn merge(ui: &Ui, client: &Client, shard: ShardId) -> CommandResult {
     let begin = Instant::now();
-    let body = Body::ShardMerge(ShardMerge { shard: shard.0 });
-    let response = session::admin(client, body, || format!("cannot merge {shard}")).await;
-    let response = response.map_err(|failure| {
-        failure.hint("nomad shard ls shows which shards are adjacent; nomad why shard ID".to_owned())
-    })?;
-    let absorbed = ShardId(response.gone);
+    let absorbed = ui.warned(nodenomad_admin::shards::merge(client, shard).await?);
     let (mut has_noted, mut because) = (false, String::new());
     let mut missing = MissingReplicas::new(&[shard, absorbed]);
     loop {

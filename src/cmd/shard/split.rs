@@ -10,11 +10,11 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::ui::Ui;
+use nodenomad_admin::shards::{self, SplitOptions};
 use nodenomad_client::{Client, ReadOptions};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
-use nodenomad_net::wire::{ShardSplit, SplitReply, admin_request::Body};
-use nodenomad_tui::escape;
+use nodenomad_view::escape;
 
 use super::missing::MissingReplicas;
 use super::{POLL_INTERVAL, SLOW_NOTICE_AFTER, job};
@@ -32,17 +32,13 @@ struct SplitView {
 }
 
 pub async fn split(ui: &Ui, client: &Client, shard: ShardId, at: Option<OsString>) -> CommandResult {
-    let at = match &at {
-        Some(arg) => {
-            let name = format::parse_user_key(arg)?;
-            Key::from_name(&name).expect("the key was validated above").to_bytes()
-        }
-        None => Default::default(),
-    };
+    let at = at.as_deref().map(format::parse_user_key).transpose()?;
+    let at = at.map(|name| Key::from_name(&name).expect("the key was validated above"));
     let begin = Instant::now();
-    let started = start_split(ui, client, &ShardSplit { shard: shard.0, at }).await?;
-    let child = ShardId(started.child);
-    let at = Key::from_internal(started.at).map(|key| key.display_name()).unwrap_or_default();
+    let on_scan =
+        || ui.note(&format!("scanning all of {shard} to find its midpoint; --at KEY skips this scan"));
+    let options = SplitOptions { at, scan_timeout: None, on_scan: Some(&on_scan) };
+    let (child, at) = ui.warned(shards::split(client, shard, options).await?);
     wait_for_split(ui, client, (shard, child), &at).await?;
     let took_ms = begin.elapsed().as_millis() as u64;
     let view = SplitView { shard: shard.0, child: child.0, at: escape::JsonKey::new(&at), took_ms };
@@ -52,30 +48,6 @@ pub async fn split(ui: &Ui, client: &Client, shard: ShardId, at: Option<OsString
     };
     ui.show(&view, text, || child.to_string())?;
     Ok(Exit::Done)
-}
-
-/// Repeats the request until the split starts. Without a key, the leader first scans the whole shard to find
-/// its midpoint.
-async fn start_split(ui: &Ui, client: &Client, request: &ShardSplit) -> Result<SplitReply, Failure> {
-    let shard = ShardId(request.shard);
-    let mut has_noted = false;
-    loop {
-        let body = Body::ShardSplit(request.clone());
-        let response = session::admin(client, body, || format!("cannot split {shard}")).await;
-        let response = response.map_err(|failure| {
-            failure
-                .hint_or_list("nomad shard ls", format!("nomad shard show {shard}; nomad why shard {shard}"))
-        })?;
-        let started = response.split.unwrap_or_default();
-        if !started.later {
-            return Ok(started);
-        }
-        if !std::mem::replace(&mut has_noted, true) {
-            ui.note(&format!("scanning all of {shard} to find its midpoint; --at KEY skips this scan"));
-        }
-        // A short pause is enough, because each request already waits on the server.
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// Waits until the map contains both shards and the new shard serves a read of its first key.

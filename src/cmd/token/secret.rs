@@ -4,7 +4,6 @@
 
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
@@ -16,8 +15,6 @@ use crate::output::failure::{CommandResult, Failure};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::identity::cluster_secret::ClusterSecret;
 use nodenomad_net::transport::quic::now_ms;
-use nodenomad_net::wire::SecretRotate;
-use nodenomad_net::wire::admin_request::Body;
 
 /// How long a new secret file authorizes its nodes to found a cluster, in milliseconds.
 const FOUNDING_WINDOW_MS: u64 = 24 * 3600 * 1000;
@@ -63,6 +60,6 @@ impl Secret {
 
 async fn register(global: &Global, secret: &ClusterSecret) -> Result<(), Failure> {
     let client = session::connect(global).await?;
-    let body = Body::SecretRotate(SecretRotate { public_key: Bytes::copy_from_slice(secret.public_key()) });
-    session::admin(&client, body, || "cannot rotate the secret".to_owned()).await.map(drop)
+    global.ui().warned(nodenomad_admin::tokens::rotate_secret(&client, secret).await?);
+    Ok(())
 }

@@ -19,7 +19,6 @@ use tokio::time::{sleep, timeout};
 
 use super::janitor::DisposableDir;
 use super::{admin_file, new_node, start};
-use crate::access;
 use crate::cluster::context_file::{Context, write_with_sdk_fields};
 use crate::cluster::local_node::{LocalNode, child_pid, die_with_parent};
 use crate::cluster::session;
@@ -27,8 +26,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{ColorChoice, Ui};
 use nodenomad_model::access::ADMIN;
-use nodenomad_net::wire::UserTokenNew;
-use nodenomad_net::wire::access_request::Body;
 
 /// The parent is polled, because Linux's parent-death signal also fires when only the spawning thread exits.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -141,9 +138,7 @@ async fn start_nodes(dir: &Path, nodes: &mut [LocalNode], split_at: &[String]) -
 
 async fn create_token(context: &Context) -> Result<String, Failure> {
     let client = session::connect_to(context, CONNECT_TIMEOUT).await?;
-    let body = Body::UserTokenNew(UserTokenNew { user: ADMIN.to_owned(), ttl_ms: TOKEN_TTL_MS });
-    let reply = access::request(&client, body, || "cannot create a token for the SDKs".to_owned()).await?;
-    Ok(reply.token.map(|token| token.text).unwrap_or_default())
+    Ok(nodenomad_admin::tokens::for_user(&client, ADMIN, TOKEN_TTL_MS).await?.result.token)
 }
 
 /// Returns when no node is left. A test may kill the others on purpose.

@@ -27,7 +27,8 @@ pub(super) fn complete(generated: &utoipa::openapi::OpenApi) -> Value {
     let mut description = serde_json::to_value(generated).expect("a description is serializable");
     description["info"]["description"] = "The REST API of NodeNomad. Every node serves all keys and all operator \
         actions. Timestamps are strings, because JavaScript and jq round numbers above 2^53. A key or value that is not \
-        UTF-8 is in a field whose name ends with `_b64`. Unknown parameters and fields are refused."
+        UTF-8 is in a field whose name ends with `_b64`. Unknown parameters and fields are refused. An operator \
+        action returns each of its warnings in a `Nomad-Warning` header."
         .into();
     description["security"] = json!([{ "token": [] }]);
     rest::constraints::add(&mut description);

@@ -4,15 +4,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use nodenomad_admin::access;
 use nodenomad_api::json::{Base64, Text, either};
 use nodenomad_api::{Call, Json, Problem, Query};
 use nodenomad_model::access::Verb;
-use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AccessEnforce, AccessWhy};
-use nodenomad_view::access::{self, affected_users};
+use nodenomad_view::access::permitted_users;
 
 use super::action::ActionOptions;
-use super::admin::{self, refused};
+use super::admin::{ForCaller, Warned, refused};
 use super::values::{Name, NoOptions, NoQuery};
 
 /// A permission. Only `read` and `write` apply to keys.
@@ -110,15 +109,9 @@ struct AffectedUser {
     responses((status = 200, description = "The decision", body = Decision)))]
 pub async fn get_why(call: Call, Query(query): Query<WhyQuery>) -> Result<Json<Decision>, Problem> {
     let user = query.user.map(|user| user.0).unwrap_or_default();
-    let why = AccessWhy {
-        user,
-        verb: Verb::from(query.verb).name().to_owned(),
-        key: key(query.key, query.key_b64)?,
-    };
-    let reply =
-        admin::access(&call, Body::Why(why), "cannot check the permission", "nomad access why --help")
-            .await?;
-    Ok(Json(Decision { allowed: reply.allowed, enforced: reply.enforced, because: reply.sentence }))
+    let decision = access::why(call.client(), user, query.verb.into(), key(query.key, query.key_b64)?).await;
+    let access::Decision { allowed, enforced, because } = decision.for_caller(&call)?;
+    Ok(Json(Decision { allowed, enforced, because }))
 }
 
 /// List the users with a permission
@@ -127,8 +120,9 @@ pub async fn get_why(call: Call, Query(query): Query<WhyQuery>) -> Result<Json<D
 #[utoipa::path(get, path = "/v1/access/who", operation_id = "listPermittedUsers", tag = "Access", params(WhoQuery),
     responses((status = 200, description = "The users whose roles grant the permission", body = PermittedUsers)))]
 pub async fn get_who(call: Call, Query(query): Query<WhoQuery>) -> Result<Json<PermittedUsers>, Problem> {
-    let (key, directory) = (key(query.key, query.key_b64)?, admin::directory(&call).await?);
-    let permitted = access::permitted_users(&directory, query.verb.into(), &key);
+    let key = key(query.key, query.key_b64)?;
+    let directory = access::directory(call.client()).await.for_caller(&call)?;
+    let permitted = permitted_users(&directory, query.verb.into(), &key);
     let permitted =
         permitted.map_err(|error| refused("cannot check the permission", error, "omit the key"))?;
     let users = permitted.into_iter().map(|(user, because)| PermittedUser {
@@ -149,24 +143,21 @@ pub async fn post_enforce(
     call: Call,
     _: NoQuery,
     Json(options): Json<ActionOptions>,
-) -> Result<Json<Enforcement>, Problem> {
-    let directory = admin::directory(&call).await?;
-    if directory.enforced {
-        return Ok(Json(Enforcement { enforced: true, affected: Vec::new() }));
-    }
-    let affected = affected_users(call.client(), &directory).await.into_iter();
-    let affected = affected.map(|access::AffectedUser { name, id, keeps, silent_ms }| AffectedUser {
-        name,
-        id,
-        keeps,
-        silent_ms,
+) -> Result<Warned<Json<Enforcement>>, Problem> {
+    let affected = access::preview_enforcement(call.client()).await.for_caller(&call)?;
+    let enforced = affected.is_none() || !options.dry_run;
+    let warnings = match affected.is_some() && enforced {
+        true => access::enforce(call.client()).await.for_caller(&call)?.warnings,
+        false => Vec::new(),
+    };
+    let affected = affected.into_iter().flatten();
+    let affected = affected.map(|it| AffectedUser {
+        name: it.name,
+        id: it.id,
+        keeps: it.keeps,
+        silent_ms: it.silent_ms,
     });
-    if !options.dry_run {
-        let body = Body::Enforce(AccessEnforce { off: false });
-        admin::access(&call, body, "cannot turn on permission enforcement", "nomad user ls; nomad cert ls")
-            .await?;
-    }
-    Ok(Json(Enforcement { enforced: !options.dry_run, affected: affected.collect() }))
+    Ok(Warned(warnings, Json(Enforcement { enforced, affected: affected.collect() })))
 }
 
 /// Stop enforcing permissions
@@ -174,10 +165,13 @@ pub async fn post_enforce(
 /// Gives every certificate of the cluster full access. Needs the `access` permission.
 #[utoipa::path(post, path = "/v1/access/open", operation_id = "openAccess", tag = "Access", request_body = NoOptions,
     responses((status = 200, description = "Permissions are not enforced", body = Enforcement)))]
-pub async fn post_open(call: Call, _: NoQuery, _: Json<NoOptions>) -> Result<Json<Enforcement>, Problem> {
-    let body = Body::Enforce(AccessEnforce { off: true });
-    admin::access(&call, body, "cannot turn off permission enforcement", "nomad status").await?;
-    Ok(Json(Enforcement { enforced: false, affected: Vec::new() }))
+pub async fn post_open(
+    call: Call,
+    _: NoQuery,
+    _: Json<NoOptions>,
+) -> Result<Warned<Json<Enforcement>>, Problem> {
+    let opened = access::open(call.client()).await.for_caller(&call)?;
+    Ok(Warned(opened.warnings, Json(Enforcement { enforced: false, affected: Vec::new() })))
 }
 
 /// An empty key stands for all keys.

@@ -7,8 +7,10 @@ use axum::response::{AppendHeaders, IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoResponses, ToSchema};
 
+use nodenomad_admin::Outcome;
 use nodenomad_api::Json;
 
+use super::admin::Warned;
 use super::migration_status::Migration;
 use super::plans::Plan;
 use super::values::ShardName;
@@ -42,11 +44,24 @@ pub struct ActionOptions {
     pub dry_run: bool,
 }
 
+impl Action {
+    pub fn new<T>(outcome: &Outcome<T>, command: String, dry_run: bool) -> Action {
+        Action {
+            dry_run,
+            summary: outcome.summary.clone(),
+            command,
+            warnings: outcome.warnings.clone(),
+            ..Action::default()
+        }
+    }
+}
+
 impl IntoResponse for Action {
     fn into_response(mut self) -> Response {
         let location = self.progress_at.take().filter(|_| !self.dry_run);
         let status = if location.is_some() { StatusCode::ACCEPTED } else { StatusCode::OK };
-        (status, AppendHeaders(location.map(|path| (LOCATION, path))), Json(self)).into_response()
+        let location = AppendHeaders(location.map(|path| (LOCATION, path)));
+        Warned(self.warnings.clone(), (status, location, Json(self))).into_response()
     }
 }
 
@@ -69,7 +84,7 @@ pub fn flag(is_set: bool, name: &str) -> String {
 
 /// Quotes bytes as one argument for a shell.
 pub fn shell_word(bytes: &[u8]) -> String {
-    match bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(byte)) {
+    match bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:=".contains(byte)) {
         true => bytes.escape_ascii().to_string(),
         false => format!("$'{}'", bytes.escape_ascii()),
     }

@@ -1,62 +1,64 @@
-//! Sends admin requests on behalf of the caller, and classifies their errors.
+//! Converts the errors and warnings of [`nodenomad_admin`] to responses.
 //!
 //! The meta leader reports some refusals as invalid or forbidden requests, for example "the node still holds
 //! replicas". In this API, 400 means that a request violates the schema, and 403 that the caller lacks a permission.
 //! Every other refusal is therefore 409.
 
-use nodenomad_api::{Call, Code, OrProblem, Problem};
+use axum::http::StatusCode;
+use axum::response::{AppendHeaders, IntoResponse, Response};
+
+use nodenomad_admin::{ErrorKind, Outcome};
+use nodenomad_api::{Call, Code, Problem};
 use nodenomad_client::{Cause, Error};
-use nodenomad_gateway::RequiredPermission;
-use nodenomad_model::access::Verb;
-use nodenomad_model::version::ClusterVersion;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{
-    AccessList, AccessReply, AccessRequest, AdminReply, FailureCode, MigrationList, access_request,
-};
-use nodenomad_view::migration::MigrationView;
+use nodenomad_net::wire::{AdminRequest, FailureCode, request};
 
-/// Sends a request to the meta leader. `failed` is the error message, and `hint` helps if the cluster refuses.
-pub async fn send(call: &Call, body: Body, failed: &str, hint: &str) -> Result<AdminReply, Problem> {
-    let is_permitted = is_permitted(call, &body);
-    call.client().admin(body).await.map_err(|error| classify(&error, is_permitted, failed, hint))
+/// The number and the length of the warnings in a response's headers, which proxies limit to a few KiB.
+const WARNING_HEADERS_MAX: usize = 6;
+const WARNING_MAX_CHARS: usize = 400;
+
+/// A response with a `Nomad-Warning` header for each warning, because not every response has a body.
+pub struct Warned<R>(pub Vec<String>, pub R);
+
+impl<R: IntoResponse> IntoResponse for Warned<R> {
+    fn into_response(self) -> Response {
+        let header = |warning: &String| {
+            let ascii = warning.chars().map(|c| if matches!(c, ' '..='~') { c } else { '?' });
+            ("nomad-warning", ascii.take(WARNING_MAX_CHARS).collect::<String>())
+        };
+        (AppendHeaders(self.0.iter().take(WARNING_HEADERS_MAX).map(header)), self.1).into_response()
+    }
 }
 
-/// Like [`send`], for a request about users, roles or credentials.
-pub async fn access(
-    call: &Call,
-    body: access_request::Body,
-    failed: &str,
-    hint: &str,
-) -> Result<AccessReply, Problem> {
-    let body = Body::Access(AccessRequest { body: Some(body) });
-    Ok(send(call, body, failed, hint).await?.access.unwrap_or_default())
+pub fn no_content<T>(outcome: Outcome<T>) -> Warned<StatusCode> {
+    Warned(outcome.warnings, StatusCode::NO_CONTENT)
 }
 
-/// Fetches all users, roles and credentials.
-pub async fn directory(call: &Call) -> Result<AccessReply, Problem> {
-    access(call, access_request::Body::List(AccessList {}), "cannot list users and roles", "nomad status")
-        .await
+/// Converts the error of an operation. Its status depends on the caller's permissions.
+pub trait ForCaller<T> {
+    fn for_caller(self, call: &Call) -> Result<T, Problem>;
 }
 
-/// Fetches all migrations, oldest first.
-pub async fn migrations(call: &Call) -> Result<Vec<MigrationView>, Problem> {
-    let listed =
-        send(call, Body::MigrationList(MigrationList {}), "cannot list the migrations", "nomad status")
-            .await?;
-    Ok(listed.migrations.iter().map(MigrationView::new).collect())
-}
-
-/// Fails below cluster version `since`, where the meta leader may run a release that would ignore part of a request.
-pub async fn require_version(
-    call: &Call,
-    since: ClusterVersion,
-    failed: &str,
-    feature: &str,
-) -> Result<(), Problem> {
-    match call.client().cluster_version().await.or_problem(failed)? {
-        Some(version) if version >= since => Ok(()),
-        _ => Err(Problem::new(Code::ClusterVersion, failed)
-            .because(format!("{feature} require cluster version {since}"))),
+impl<T> ForCaller<T> for Result<T, nodenomad_admin::Error> {
+    fn for_caller(self, call: &Call) -> Result<T, Problem> {
+        self.map_err(|nodenomad_admin::Error { kind, what, because, hint }| {
+            let code = match kind {
+                ErrorKind::Cluster { error, request: sent } => {
+                    let sent = sent.map(|body| {
+                        request::Body::Admin(AdminRequest { body: Some(*body), on_behalf_of: None })
+                    });
+                    let is_permitted = sent.is_some_and(|sent| call.caller().is_allowed_to_send(&sent));
+                    return classify(&error, is_permitted, &what, hint);
+                }
+                ErrorKind::Missing => Code::NotFound,
+                ErrorKind::Invalid | ErrorKind::Refused | ErrorKind::NotReady => Code::Refused,
+                ErrorKind::Taken => Code::Conflict,
+                ErrorKind::ClusterVersion => Code::ClusterVersion,
+                ErrorKind::Unknown => Code::UnknownOutcome,
+                ErrorKind::Internal => Code::Internal,
+            };
+            hint.into_iter()
+                .fold(because.into_iter().fold(Problem::new(code, what), Problem::because), Problem::hint)
+        })
     }
 }
 
@@ -70,31 +72,7 @@ pub fn refused(failed: &str, cause: impl ToString, hint: &str) -> Problem {
     Problem::new(Code::Refused, failed).because(cause).hint(hint)
 }
 
-/// Extracts the record from the response to a change.
-pub fn only<T>(mut records: Vec<T>, what: &str) -> Result<T, Problem> {
-    records
-        .pop()
-        .ok_or_else(|| Problem::new(Code::UnknownOutcome, format!("the response contains no {what}")))
-}
-
-/// Converts the error of a read that follows a change, because the error must not say that nothing was changed.
-pub fn after_change(error: Error) -> Error {
-    Error::Unknown(error.cause().clone())
-}
-
-/// Whether the caller has the permissions for a request. This only selects the status; the node authorizes.
-fn is_permitted(call: &Call, body: &Body) -> bool {
-    let verb = match body {
-        Body::Access(_) | Body::TokenNew(_) | Body::TokenRevoke(_) | Body::SecretRotate(_) => Verb::Access,
-        Body::ConfigSet(_) => Verb::Config,
-        Body::MigrationList(_) | Body::PlanGet(_) | Body::PlanList(_) | Body::WhyGet(_) => Verb::Monitor,
-        Body::TokenList(_) | Body::Backup(_) => Verb::Monitor,
-        _ => Verb::Operate,
-    };
-    call.caller().is_allowed(RequiredPermission::Cluster(verb))
-}
-
-pub fn classify(error: &Error, is_permitted: bool, failed: &str, hint: &str) -> Problem {
+fn classify(error: &Error, is_permitted: bool, failed: &str, hint: Option<String>) -> Problem {
     let problem = Problem::from_error(failed, error);
     let code = match (problem.code, error.cause()) {
         (Code::Invalid, _) => Code::Refused,
@@ -104,7 +82,8 @@ pub fn classify(error: &Error, is_permitted: bool, failed: &str, hint: &str) -> 
         (code @ (Code::NotFound | Code::Conflict), _) => code,
         _ => return problem,
     };
-    Problem::new(code, failed).because(error.cause()).hint(hint)
+    hint.into_iter()
+        .fold(Problem::new(code, failed).because(error.cause()).with_reason(error.reason()), Problem::hint)
 }
 
 #[cfg(test)]
@@ -115,7 +94,7 @@ mod tests {
     #[test]
     fn only_a_missing_permission_is_forbidden() {
         let cause = |code| Cause::Failure { node: NodeId(1), code, message: "no".to_owned() };
-        let code = |error: Error, is_permitted| classify(&error, is_permitted, "", "").code;
+        let code = |error: Error, is_permitted| classify(&error, is_permitted, "", None).code;
         assert_eq!(code(Error::Forbidden(cause(FailureCode::FailureForbidden)), false), Code::Forbidden);
         assert_eq!(code(Error::Forbidden(cause(FailureCode::FailureForbidden)), true), Code::Refused);
         assert_eq!(code(Error::Invalid(cause(FailureCode::FailureInvalid)), true), Code::Refused);
@@ -123,5 +102,14 @@ mod tests {
         assert_eq!(code(Error::TimedOut(cause(FailureCode::FailureBusy)), true), Code::Conflict);
         assert_eq!(code(Error::TimedOut(Cause::NoRoute), true), Code::Unavailable);
         assert_eq!(code(Error::Unknown(cause(FailureCode::FailureBusy)), true), Code::UnknownOutcome);
+    }
+
+    #[test]
+    fn warning_headers_are_valid_and_bounded() {
+        let hostile = format!("a\r\n\u{e9}{}", "x".repeat(5000));
+        let response = Warned(vec![hostile; 100], StatusCode::NO_CONTENT).into_response();
+        let headers: Vec<_> = response.headers().get_all("nomad-warning").iter().collect();
+        assert_eq!((response.status(), headers.len()), (StatusCode::NO_CONTENT, WARNING_HEADERS_MAX));
+        assert!(headers[0].len() == WARNING_MAX_CHARS && headers[0].as_bytes().starts_with(b"a???x"));
     }
 }

@@ -6,12 +6,12 @@
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use nodenomad_admin::backups;
 use nodenomad_api::{Call, Json, Problem};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, BackupRunKind, BackupRunState};
-use nodenomad_net::wire::{BackupReply, BackupRequest, BackupsGet, admin_request, backup_request};
 
-use super::admin;
+use super::admin::ForCaller;
 use super::values::{NoQuery, non_empty, non_zero};
 
 /// What the cluster knows about its backups.
@@ -91,7 +91,7 @@ pub struct BackupSchedule {
 #[utoipa::path(get, path = "/v1/backups", operation_id = "getBackups", tag = "Backups",
     responses((status = 200, description = "The state of backups and restores", body = Backups)))]
 pub async fn get(call: Call, _: NoQuery) -> Result<Json<Backups>, Problem> {
-    let reply = fetch(&call).await?;
+    let reply = backups::status(call.client()).await.for_caller(&call)?;
     let done = reply.last.unwrap_or_default();
     let (oldest_ms, failed) = (non_zero(done.oldest_ms), non_empty(done.failed));
     let last = non_zero(Timestamp(done.at).ms()).map(|time_ms| LastBackup {
@@ -127,22 +127,13 @@ pub async fn get(call: Call, _: NoQuery) -> Result<Json<Backups>, Problem> {
 #[utoipa::path(get, path = "/v1/backups/schedule", operation_id = "getBackupSchedule", tag = "Backups",
     responses((status = 200, description = "The schedule", body = BackupSchedule)))]
 pub async fn get_schedule(call: Call, _: NoQuery) -> Result<Json<BackupSchedule>, Problem> {
-    let schedule = fetch(&call).await?.schedule.unwrap_or_default();
+    let schedule = backups::status(call.client()).await.for_caller(&call)?.schedule.unwrap_or_default();
     Ok(Json(BackupSchedule {
         location: non_empty(schedule.place),
         every_ms: non_zero(schedule.every_ms),
         keep: non_empty(schedule.keep),
         bytes_per_s: non_zero(schedule.bytes_per_s),
     }))
-}
-
-async fn fetch(call: &Call) -> Result<BackupReply, Problem> {
-    let body =
-        admin_request::Body::Backup(BackupRequest { body: Some(backup_request::Body::Get(BackupsGet {})) });
-    Ok(admin::send(call, body, "cannot read the state of backups", "nomad status")
-        .await?
-        .backup
-        .unwrap_or_default())
 }
 
 fn run(run: wire::BackupRun) -> BackupRun {

@@ -7,18 +7,14 @@ use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use nodenomad_api::{Call, Code, Json, Path, Problem};
-use nodenomad_model::access::directory::key_id;
+use nodenomad_admin::{access::directory, certs};
+use nodenomad_api::{Call, Json, Path, Problem};
 use nodenomad_model::wire::CredentialRecord;
-use nodenomad_net::identity::{NodeKey, certificate_expiry_ms, fingerprint, pem, request_key_hash};
-use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::credential_revoke::Whose;
-use nodenomad_net::wire::{
-    AccessReply, AuthorityRequest, AuthorityRequestKind, CertificateIssue, CredentialRevoke,
-};
+use nodenomad_net::identity::{certificate_expiry_ms, fingerprint, pem};
+use nodenomad_net::wire::AuthorityState;
 use nodenomad_view::access::{self, CredentialView};
 
-use super::admin::{self, missing, only, refused};
+use super::admin::{ForCaller, Warned, missing, refused};
 use super::values::{CredentialTtlMs, Name, NoBody, NoOptions, NoQuery, NodeName, non_zero};
 
 /// A certificate, token or password, without its secret.
@@ -89,7 +85,7 @@ pub struct Authorities {
 #[utoipa::path(get, path = "/v1/certs", operation_id = "listCredentials", tag = "Credentials",
     responses((status = 200, description = "All credentials, ordered by ID", body = Credentials)))]
 pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Credentials>, Problem> {
-    Ok(credentials(&admin::directory(&call).await?.credentials))
+    Ok(credentials(&directory(call.client()).await.for_caller(&call)?.credentials))
 }
 
 /// Issue a certificate
@@ -103,35 +99,23 @@ pub async fn post(
     call: Call,
     _: NoQuery,
     Json(new): Json<NewCertificate>,
-) -> Result<(StatusCode, Json<IssuedCertificate>), Problem> {
-    let failed = format!("cannot issue a certificate for {}", new.user.0);
-    let unusable =
-        |cause: String| refused(&failed, cause, "openssl req -new -newkey ed25519 -nodes -subj /CN=client");
-    let (csr_der, key_der) = match &new.csr {
-        Some(text) => {
-            (pem_body(text).ok_or_else(|| unusable("`csr` is not in PEM format".to_owned()))?, None)
-        }
-        None => {
-            let key =
-                NodeKey::generate().map_err(|error| Problem::new(Code::Internal, &failed).because(error))?;
-            (key.csr_der, Some(key.key_der))
-        }
-    };
-    let id = key_id(&request_key_hash(&csr_der).map_err(|error| unusable(error.to_string()))?);
-    let issue = CertificateIssue {
-        user: new.user.0,
-        csr_der: csr_der.into(),
-        ttl_ms: new.ttl_ms.map_or(0, |ttl| ttl.0),
-    };
-    let issued = admin::access(&call, Body::CertificateIssue(issue), &failed, "nomad user ls").await?;
+) -> Result<Warned<(StatusCode, Json<IssuedCertificate>)>, Problem> {
+    let Name(user) = new.user;
+    let hint = "openssl req -new -newkey ed25519 -nodes -subj /CN=client";
+    let not_pem =
+        || refused(&format!("cannot issue a certificate for {user}"), "`csr` is not in PEM format", hint);
+    let csr_der = new.csr.as_deref().map(|text| pem_body(text).ok_or_else(not_pem)).transpose()?;
+    let request = certs::NewCertificate { ttl_ms: new.ttl_ms.map_or(0, |ttl| ttl.0), csr_der };
+    let outcome = certs::issue(call.client(), &user, request).await.for_caller(&call)?;
+    let (id, identity) = outcome.result;
     let issued = IssuedCertificate {
         id,
-        certificate: pem::encode("CERTIFICATE", &issued.certificate_der),
-        ca_certificate: pem::encode("CERTIFICATE", &issued.ca_der),
-        private_key: key_der.map(|der| pem::encode("PRIVATE KEY", &der)),
-        expires_at_ms: certificate_expiry_ms(&issued.certificate_der).unwrap_or_default(),
+        certificate: pem::encode("CERTIFICATE", &identity.cert_der),
+        ca_certificate: pem::encode("CERTIFICATE", &identity.ca_der),
+        private_key: new.csr.is_none().then(|| pem::encode("PRIVATE KEY", &identity.key_der)),
+        expires_at_ms: certificate_expiry_ms(&identity.cert_der).unwrap_or_default(),
     };
-    Ok((StatusCode::CREATED, Json(issued)))
+    Ok(Warned(outcome.warnings, (StatusCode::CREATED, Json(issued))))
 }
 
 /// Revoke credentials
@@ -147,14 +131,12 @@ pub async fn delete(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<Json<Credentials>, Problem> {
-    let whose: Option<Whose> = access::revocation_target(&admin::directory(&call).await?, &name);
+) -> Result<Warned<Json<Credentials>>, Problem> {
+    let whose = access::revocation_target(&directory(call.client()).await.for_caller(&call)?, &name);
     let whose =
         whose.ok_or_else(|| missing(format!("a user, node or credential `{name}`"), "nomad cert ls"))?;
-    let body = Body::CredentialRevoke(CredentialRevoke { whose: Some(whose) });
-    Ok(credentials(
-        &admin::access(&call, body, &format!("cannot revoke {name}"), "nomad cert ls").await?.credentials,
-    ))
+    let revoked = certs::revoke(call.client(), &name, whose).await.for_caller(&call)?;
+    Ok(Warned(revoked.warnings, credentials(&revoked.result)))
 }
 
 /// Get the certificate authorities
@@ -163,9 +145,8 @@ pub async fn delete(
 #[utoipa::path(get, path = "/v1/ca", operation_id = "getAuthorities", tag = "Credentials",
     responses((status = 200, description = "The cluster CA and the gateway CA", body = Authorities)))]
 pub async fn get_ca(call: Call, _: NoQuery) -> Result<Json<Authorities>, Problem> {
-    const FAILED: &str = "cannot read the certificate authority";
-    let cluster = rotation(authority(&call, AuthorityRequestKind::AuthorityLook, FAILED).await?)?;
-    let der = authority(&call, AuthorityRequestKind::AuthorityGateway, FAILED).await?.ca_der;
+    let cluster = rotation(certs::authority(call.client()).await.for_caller(&call)?.result);
+    let der = certs::gateway_authority(call.client()).await.for_caller(&call)?;
     let (gateway_certificate, gateway_fingerprint) = (pem::encode("CERTIFICATE", &der), fingerprint(&der));
     Ok(Json(Authorities { cluster, gateway_certificate, gateway_fingerprint }))
 }
@@ -180,10 +161,9 @@ pub async fn post_rotate(
     call: Call,
     _: NoQuery,
     _: Json<NoOptions>,
-) -> Result<(StatusCode, Json<Rotation>), Problem> {
-    let reply =
-        authority(&call, AuthorityRequestKind::AuthorityReplace, "cannot replace the certificate authority");
-    Ok((StatusCode::ACCEPTED, Json(rotation(reply.await?)?)))
+) -> Result<Warned<(StatusCode, Json<Rotation>)>, Problem> {
+    let started = certs::replace_authority(call.client()).await.for_caller(&call)?;
+    Ok(Warned(started.warnings, (StatusCode::ACCEPTED, Json(rotation(started.result)))))
 }
 
 /// Stop trusting the previous certificate authority
@@ -191,33 +171,22 @@ pub async fn post_rotate(
 /// The status is 409 unless a rotation has reached the stage `replaced`. Needs the `access` permission.
 #[utoipa::path(post, path = "/v1/ca/forget", operation_id = "forgetAuthority", tag = "Credentials",
     request_body = NoOptions, responses((status = 200, description = "The rotation is complete", body = Rotation)))]
-pub async fn post_forget(call: Call, _: NoQuery, _: Json<NoOptions>) -> Result<Json<Rotation>, Problem> {
-    let reply = authority(
-        &call,
-        AuthorityRequestKind::AuthorityForget,
-        "cannot remove the previous certificate authority",
-    );
-    Ok(Json(rotation(reply.await?)?))
+pub async fn post_forget(
+    call: Call,
+    _: NoQuery,
+    _: Json<NoOptions>,
+) -> Result<Warned<Json<Rotation>>, Problem> {
+    let ended = certs::forget_authority(call.client()).await.for_caller(&call)?;
+    Ok(Warned(ended.warnings, Json(rotation(ended.result))))
 }
 
-async fn authority(call: &Call, kind: AuthorityRequestKind, failed: &str) -> Result<AccessReply, Problem> {
-    admin::access(
-        call,
-        Body::Authority(AuthorityRequest { order: kind.into() }),
-        failed,
-        "nomad cert rotate-ca --help",
-    )
-    .await
-}
-
-fn rotation(reply: AccessReply) -> Result<Rotation, Problem> {
-    let state = *only(Vec::from_iter(reply.authority), "certificate authority")?;
-    Ok(Rotation {
+fn rotation(state: AuthorityState) -> Rotation {
+    Rotation {
         stage: state.stage,
         fingerprint: state.fingerprint,
         waiting_for: state.waiting_for.into_iter().map(NodeName).collect(),
         past_until_ms: non_zero(state.past_until_ms),
-    })
+    }
 }
 
 fn credentials(records: &[CredentialRecord]) -> Json<Credentials> {

@@ -1,22 +1,18 @@
-//! `/v1/classes`: reads and changes the data classes of key prefixes.
+//! `/v1/classes`: reads and changes the data classes of key prefixes, and lists candidates for the cold tier.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use nodenomad_admin::classes::{self, Change, IdleView, Options};
 use nodenomad_api::json::{Base64, Text, either};
 use nodenomad_api::{Call, Json, Problem, Query};
-use nodenomad_model::class::PrefixClass;
-use nodenomad_model::version::CLASSES_SINCE;
-use nodenomad_net::wire::ClassChange;
 use nodenomad_view::classes::ClassView;
 
-use super::admin;
+use super::admin::{ForCaller, Warned};
 use super::state::SharedState;
-use super::values::{NoBody, NoQuery};
-
-const HINT: &str = "nomad class set --help";
+use super::values::{NoBody, NoQuery, Quantity, ShardName};
 
 /// The class of a key prefix.
 #[derive(Debug, Serialize, ToSchema)]
@@ -103,6 +99,37 @@ pub struct DataClassChange {
     warnings: Vec<String>,
 }
 
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct AdviceQuery {
+    /// List the shards that have received no request for this long. The default is the setting `cold_after_ms`.
+    #[param(inline, nullable = false)]
+    idle_ms: Option<Quantity>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct IdleShards {
+    pub shards: Vec<IdleShard>,
+    pub summary: String,
+    /// Why the list may be incomplete.
+    pub warnings: Vec<String>,
+}
+
+/// A shard outside the cold tier that holds data and receives no requests.
+#[derive(Serialize, ToSchema)]
+pub struct IdleShard {
+    pub shard: ShardName,
+    /// The range, formatted for display.
+    pub label: String,
+    /// The estimated size.
+    pub bytes: u64,
+    /// The time since its last request.
+    pub idle_ms: u64,
+    /// `auto` if its class moves it to the cold tier, and otherwise `fixed`.
+    pub tier: &'static str,
+}
+
 /// List data classes
 ///
 /// Keys that match no prefix are persistent. Needs the `monitor` permission.
@@ -124,14 +151,9 @@ pub async fn put(
     call: Call,
     Query(query): Query<ChangeQuery>,
     Json(new): Json<NewDataClass>,
-) -> Result<Json<DataClassChange>, Problem> {
-    const FAILED: &str = "cannot set the class";
-    // An empty name would remove the class.
-    if new.class.is_empty() {
-        return Err(admin::refused(FAILED, "the name of the class is empty", HINT));
-    }
+) -> Result<Warned<Json<DataClassChange>>, Problem> {
     let options = new.options.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    change(&call, query, (new.class, options), FAILED).await
+    change(&call, query, Some((new.class, options))).await
 }
 
 /// Remove the class of a prefix
@@ -144,37 +166,51 @@ pub async fn delete(
     call: Call,
     Query(query): Query<ChangeQuery>,
     _: NoBody,
-) -> Result<Json<DataClassChange>, Problem> {
-    change(&call, query, Default::default(), "cannot remove the class").await
+) -> Result<Warned<Json<DataClassChange>>, Problem> {
+    change(&call, query, None).await
+}
+
+/// List candidates for the cold tier
+///
+/// Lists the shards that have not been used for a long time. Needs the `monitor` permission.
+#[utoipa::path(get, path = "/v1/classes/advice", operation_id = "adviseClasses", tag = "Settings", params(AdviceQuery),
+    responses((status = 200, description = "The idle shards", body = IdleShards)))]
+pub async fn get_advice(
+    call: Call,
+    Query(query): Query<AdviceQuery>,
+) -> Result<Warned<Json<IdleShards>>, Problem> {
+    let idle = advise(&call, query.idle_ms.map_or(0, |idle| idle.0)).await?;
+    Ok(Warned(idle.warnings.clone(), Json(idle)))
+}
+
+pub async fn advise(call: &Call, idle_ms: u64) -> Result<IdleShards, Problem> {
+    let advice = classes::advise(call.client(), idle_ms).await.for_caller(call)?;
+    let shards = advice.result.into_iter().map(|IdleView { shard, idle_ms, tier }| {
+        let label = format!("{} to {}", shard.display_start(), shard.display_end());
+        IdleShard { shard: ShardName(shard.id), label, bytes: shard.bytes, idle_ms, tier }
+    });
+    Ok(IdleShards { shards: shards.collect(), summary: advice.summary, warnings: advice.warnings })
 }
 
 async fn change(
     call: &Call,
     query: ChangeQuery,
-    (class, options): (String, Vec<String>),
-    failed: &str,
-) -> Result<Json<DataClassChange>, Problem> {
+    class: Option<(String, Vec<String>)>,
+) -> Result<Warned<Json<DataClassChange>>, Problem> {
     let ChangeQuery { prefix, prefix_b64, dry_run, discard } = query;
     let prefix = either("prefix", prefix, prefix_b64)?
         .ok_or_else(|| Problem::invalid("either `prefix` or `prefix_b64` is required"))?;
-    admin::require_version(call, CLASSES_SINCE, failed, "data classes").await?;
-    let change = ClassChange { prefix, class, options, dry_run, discard };
-    // Every refusal as forbidden is a missing permission here.
-    let reply = call.client().change_class_and_wait(change).await;
-    let reply =
-        reply.map_err(|error| admin::classify(&error, false, failed, HINT))?.class.unwrap_or_default();
-    let view = |record: Option<_>| {
-        let owner = PrefixClass::from_record(&record?).ok()?;
-        Some(DataClass::from(&ClassView::new(Some(&owner))))
-    };
-    let (before, after) = (view(reply.before), view(reply.after));
-    Ok(Json(DataClassChange {
-        before,
-        after,
+    let change = Change::new(prefix, class).for_caller(call)?;
+    let outcome =
+        classes::change(call.client(), &change, Options { discard, dry_run }).await.for_caller(call)?;
+    let changed = DataClassChange {
+        before: outcome.result.before.as_ref().map(DataClass::from),
+        after: outcome.result.after.as_ref().map(DataClass::from),
         dry_run,
-        shards_added: reply.shards_added,
-        warnings: reply.warnings,
-    }))
+        shards_added: outcome.result.shards_added,
+        warnings: outcome.warnings.clone(),
+    };
+    Ok(Warned(outcome.warnings, Json(changed)))
 }
 
 impl From<&ClassView> for DataClass {

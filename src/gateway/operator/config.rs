@@ -6,14 +6,12 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoResponses, ToSchema};
 
+use nodenomad_admin::config::Change;
 use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem};
 use nodenomad_model::config::{self, TABLE};
-use nodenomad_model::version::OPERATION_HISTORY_SINCE;
-use nodenomad_net::wire::ConfigSet;
-use nodenomad_net::wire::admin_request::Body;
 use nodenomad_view::settings::{self, SettingView};
 
-use super::admin::{self, refused};
+use super::admin::{ForCaller, Warned};
 use super::values::{Name, NoBody, NoQuery, Quantity};
 
 const HINT: &str = "nomad config ls";
@@ -100,7 +98,7 @@ pub async fn put(
     Path(name): Path<Name>,
     headers: HeaderMap,
     Json(new): Json<NewValue>,
-) -> Result<Setting, Problem> {
+) -> Result<Warned<Setting>, Problem> {
     let value = match new.value {
         SettingValue::Number(number) => number.0.to_string(),
         SettingValue::Text(text) => text,
@@ -123,7 +121,7 @@ pub async fn delete(
     Path(name): Path<Name>,
     headers: HeaderMap,
     _: NoBody,
-) -> Result<Setting, Problem> {
+) -> Result<Warned<Setting>, Problem> {
     change(&call, &name.0, None, expected_version(&headers)?).await
 }
 
@@ -160,25 +158,21 @@ pub async fn change(
     name: &str,
     value: Option<String>,
     if_version: Option<u64>,
-) -> Result<Setting, Problem> {
+) -> Result<Warned<Setting>, Problem> {
     let setting = definition(name)?;
-    let failed = format!("cannot {} {name}", if value.is_some() { "set" } else { "reset" });
-    let number = value.as_deref().map(|text| setting.parse(text)).transpose();
-    let number = number.map_err(|error| refused(&failed, error, HINT))?.unwrap_or(setting.default);
-    if if_version.is_some() {
-        admin::require_version(call, OPERATION_HISTORY_SINCE, &failed, "conditional changes").await?;
-    }
-    let (reset, value) = (value.is_none(), value.unwrap_or_default());
-    let body = Body::ConfigSet(ConfigSet { name: name.to_owned(), value, reset, expected_stamp: if_version });
-    let reply = admin::send(call, body, &failed, HINT).await.map_err(|mut problem| {
-        if problem.code == Code::Conflict && if_version.is_some() {
-            problem.code = Code::ConditionFailed;
-            return problem.hint("read the setting again, then retry");
-        }
-        problem
-    })?;
-    let version = reply.config.and_then(|config| Some(config.settings.first()?.stamp));
-    Ok(Setting::new(setting, number, version.unwrap_or(0)))
+    let mut change = Change::new(setting, value).for_caller(call)?;
+    change.if_version = if_version;
+    let value = change.value;
+    let changed = nodenomad_admin::config::change(call.client(), change).await.for_caller(call).map_err(
+        |mut problem| {
+            if problem.code == Code::Conflict && if_version.is_some() {
+                problem.code = Code::ConditionFailed;
+                return problem.hint("read the setting again, then retry");
+            }
+            problem
+        },
+    )?;
+    Ok(Warned(changed.warnings, Setting::new(setting, value, changed.result)))
 }
 
 fn definition(name: &str) -> Result<&'static config::Setting, Problem> {

@@ -4,14 +4,17 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 
+use nodenomad_admin::outbox::WriteView;
 use nodenomad_api::proto;
 
 use super::action::Action;
+use super::classes::{IdleShard, IdleShards};
 use super::config::Setting;
 use super::health::{ClusterHealth, Load};
-use super::migration_status::{Migration, MigrationAction};
+use super::migration_status::Migration;
 use super::monitor::{MonitorEvent, ShardSummary, Update};
 use super::nodes::Node;
+use super::outbox::{DeadLetter, Outbox, OutboxLane};
 use super::outlook::HealthProblem;
 use super::plans::{DiskSpace, Plan, PlanProgress, PlannedChange};
 use super::shards::{Replica, Shard};
@@ -65,7 +68,9 @@ values! {
     String => String: |same| same;
     &'static str => String: str::to_owned;
     NodeName, ShardName, MigrationName, PlanName => String: |name| name.to_string();
-    MigrationAction => String: |action| action.name().to_owned();
+    WriteView => proto::OutboxWrite: |write| proto::OutboxWrite {
+        key: write.raw_key, operation: write.operation.to_owned(), arguments: write.raw_arguments, ttl_ms: write.ttl_ms
+    };
     Severity => i32: |severity| i32::from(match severity {
         Severity::Good => proto::Severity::Good,
         Severity::Busy => proto::Severity::Busy,
@@ -102,6 +107,11 @@ messages! {
     DiskSpace => DiskSpace { node, needed_bytes, free_bytes }
     PlanProgress => PlanProgress { id, moves, moved, in_progress, state, reason, started_at_ms, ended_at_ms }
     Setting => Setting { name, value, text, default, unit, doc, allowed, version }
+    IdleShards => AdviseResponse { shards, summary, warnings }
+    IdleShard => IdleShard { shard, label, bytes, idle_ms, tier }
+    Outbox => OutboxResponse { lanes, unreachable_nodes, dead_letters, next, warnings }
+    OutboxLane => OutboxLane { lane, node, pending, bytes, oldest_ms, lost, problem }
+    DeadLetter => DeadLetter { number, node, accepted_ms, user, reason, message, write }
 }
 
 impl IntoProto<proto::Shard> for Shard {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use nodenomad_model::state::MigrationState;
+use nodenomad_admin::migrations::Control;
 use nodenomad_view::migration::MigrationView;
 
 use super::values::{MigrationName, NodeName, ShardName};
@@ -44,42 +44,25 @@ pub struct Migration {
     /// How much longer the migration can be undone.
     pub undo_left_ms: u64,
     /// The actions that its state allows.
-    pub actions: Vec<MigrationAction>,
+    #[schema(value_type = Vec<MigrationAction>)]
+    pub actions: Vec<&'static str>,
     /// The result, once the migration is settled.
     pub summary: Option<String>,
 }
 
 /// An action on a migration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum MigrationAction {
+#[derive(ToSchema)]
+#[schema(rename_all = "snake_case")]
+#[expect(dead_code, reason = "only the derived description is used")]
+enum MigrationAction {
     Pause,
     Resume,
     Cancel,
     Undo,
 }
 
-impl MigrationAction {
-    pub fn name(self) -> &'static str {
-        match self {
-            MigrationAction::Pause => "pause",
-            MigrationAction::Resume => "resume",
-            MigrationAction::Cancel => "cancel",
-            MigrationAction::Undo => "undo",
-        }
-    }
-}
-
 impl From<&MigrationView> for Migration {
     fn from(view: &MigrationView) -> Migration {
-        let actions = match view.state {
-            MigrationState::Running | MigrationState::Waiting => {
-                vec![MigrationAction::Pause, MigrationAction::Cancel]
-            }
-            MigrationState::Paused => vec![MigrationAction::Resume, MigrationAction::Cancel],
-            MigrationState::Done if view.undo_left_ms > 0 => vec![MigrationAction::Undo],
-            _ => Vec::new(),
-        };
         Migration {
             id: MigrationName(view.id),
             shard: ShardName(view.shard),
@@ -101,7 +84,7 @@ impl From<&MigrationView> for Migration {
             started_at_ms: view.started_at_ms,
             ended_at_ms: view.ended_at_ms,
             undo_left_ms: view.undo_left_ms,
-            actions,
+            actions: Control::allowed(view).iter().map(|action| action.name()).collect(),
             summary: view.is_settled().then(|| view.outcome()),
         }
     }

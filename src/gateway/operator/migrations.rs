@@ -6,22 +6,22 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 
+use nodenomad_admin::Outcome;
+use nodenomad_admin::migrations::{self, Control, LIMIT_SETTING};
+use nodenomad_admin::plans::{self, Event};
 use nodenomad_api::{Call, Json, Path, Problem, Query};
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{MigrationBegin, MigrationRequest, MigrationRequestKind, plan_get::What};
-use nodenomad_view::humanize::{format_duration, size};
+use nodenomad_model::id::MigrationId;
 use nodenomad_view::migration::MigrationView;
 
 use super::action::{Action, ActionOptions, Started, flag};
-use super::admin::{self, missing, only, refused};
+use super::admin::{ForCaller, Warned};
 use super::config;
-use super::migration_status::{Migration, MigrationAction};
-use super::plans::{self, Move};
+use super::migration_status::Migration;
+use super::plans::{Move, Plan};
 use super::values::{LatencyMs, MigrationName, NoQuery, NodeName, Quantity, ShardName, WaitMs};
 
 /// How often a waiting request polls the meta leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const LIMIT_SETTING: &str = "migration_bytes_per_s";
 
 #[derive(Serialize, ToSchema)]
 pub struct Migrations {
@@ -70,7 +70,7 @@ pub struct MigrationLimit {
 #[utoipa::path(get, path = "/v1/migrations", operation_id = "listMigrations", tag = "Migrations",
     responses((status = 200, description = "The migrations", body = Migrations)))]
 pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Migrations>, Problem> {
-    let all = admin::migrations(&call).await?;
+    let all = migrations::list(call.client()).await.for_caller(&call)?;
     Ok(Json(Migrations { migrations: all.iter().map(Migration::from).collect() }))
 }
 
@@ -98,7 +98,8 @@ pub async fn get(
 ) -> Result<Json<Migration>, Problem> {
     let deadline = Instant::now() + Duration::from_millis(query.wait_ms.map_or(0, |wait| wait.0));
     loop {
-        let migration = find(&call, id).await?;
+        let migration =
+            Migration::from(&migrations::find(call.client(), MigrationId(id.0)).await.for_caller(&call)?);
         if migration.settled || Instant::now() >= deadline {
             return Ok(Json(migration));
         }
@@ -108,7 +109,7 @@ pub async fn get(
 
 /// Pause a migration
 ///
-/// The status is 409 after the cutover. Needs the `operate` and `monitor` permissions.
+/// The status is 409 after the cutover. Needs the `operate` permission; a dry run needs `monitor`.
 #[utoipa::path(post, path = "/v1/migrations/{id}/pause", operation_id = "pauseMigration", tag = "Migrations",
     params(("id" = inline(MigrationName), Path)), request_body = ActionOptions, responses(Started))]
 pub async fn post_pause(
@@ -117,12 +118,12 @@ pub async fn post_pause(
     Path(id): Path<MigrationName>,
     Json(options): Json<ActionOptions>,
 ) -> Result<Action, Problem> {
-    control(&call, id, MigrationAction::Pause, options.dry_run).await
+    control(&call, id, Control::Pause, options.dry_run).await
 }
 
 /// Resume a paused migration
 ///
-/// Needs the `operate` and `monitor` permissions.
+/// Needs the `operate` permission; a dry run needs `monitor`.
 #[utoipa::path(post, path = "/v1/migrations/{id}/resume", operation_id = "resumeMigration", tag = "Migrations",
     params(("id" = inline(MigrationName), Path)), request_body = ActionOptions, responses(Started))]
 pub async fn post_resume(
@@ -131,13 +132,13 @@ pub async fn post_resume(
     Path(id): Path<MigrationName>,
     Json(options): Json<ActionOptions>,
 ) -> Result<Action, Problem> {
-    control(&call, id, MigrationAction::Resume, options.dry_run).await
+    control(&call, id, Control::Resume, options.dry_run).await
 }
 
 /// Cancel a migration
 ///
 /// Rolls the migration back. The status is 409 after the cutover, and for a migration that belongs to a drain; cancel
-/// the drain instead. Needs the `operate` and `monitor` permissions.
+/// the drain instead. Needs the `operate` permission; a dry run needs `monitor`.
 #[utoipa::path(post, path = "/v1/migrations/{id}/cancel", operation_id = "cancelMigration", tag = "Migrations",
     params(("id" = inline(MigrationName), Path)), request_body = ActionOptions, responses(Started))]
 pub async fn post_cancel(
@@ -146,13 +147,13 @@ pub async fn post_cancel(
     Path(id): Path<MigrationName>,
     Json(options): Json<ActionOptions>,
 ) -> Result<Action, Problem> {
-    control(&call, id, MigrationAction::Cancel, options.dry_run).await
+    control(&call, id, Control::Cancel, options.dry_run).await
 }
 
 /// Undo a migration
 ///
 /// Moves the replica back after the cutover, without copying data. The status is 409 once `undo_left_ms` is 0. Needs
-/// the `operate` and `monitor` permissions.
+/// the `operate` permission; a dry run needs `monitor`.
 #[utoipa::path(post, path = "/v1/migrations/{id}/undo", operation_id = "undoMigration", tag = "Migrations",
     params(("id" = inline(MigrationName), Path)), request_body = ActionOptions, responses(Started))]
 pub async fn post_undo(
@@ -161,7 +162,7 @@ pub async fn post_undo(
     Path(id): Path<MigrationName>,
     Json(options): Json<ActionOptions>,
 ) -> Result<Action, Problem> {
-    control(&call, id, MigrationAction::Undo, options.dry_run).await
+    control(&call, id, Control::Undo, options.dry_run).await
 }
 
 /// Get the migration rate limit
@@ -183,101 +184,47 @@ pub async fn put_limit(
     call: Call,
     _: NoQuery,
     Json(limit): Json<MigrationLimit>,
-) -> Result<Json<MigrationLimit>, Problem> {
-    config::change(&call, LIMIT_SETTING, Some(limit.bytes_per_s.0.to_string()), None).await?;
-    Ok(Json(limit))
+) -> Result<Warned<Json<MigrationLimit>>, Problem> {
+    let changed = config::change(&call, LIMIT_SETTING, Some(limit.bytes_per_s.0.to_string()), None).await?;
+    Ok(Warned(changed.0, Json(limit)))
 }
 
 pub async fn start(call: &Call, request: NewMigration) -> Result<Action, Problem> {
     let NewMigration { shard, to, from, keep_p99_ms, force, dry_run } = request;
-    let keep_p99_us = keep_p99_ms.map_or(0, |keep| keep.0 * 1000);
-    let begin = MigrationBegin { keep_p99_us, ..Move { shard, to, from }.to_wire(force)? };
+    let one = Move { shard, to, from }.with_force(force);
     let command = format!(
         "nomad migrate --shard {shard} --to {to}{}{}{}",
         from.map_or(String::new(), |from| format!(" --from {from}")),
         keep_p99_ms.map_or(String::new(), |keep| format!(" --keep-p99 {}ms", keep.0)),
         flag(force, "force")
     );
-    let failed = format!("cannot move {shard} to {to}");
     if dry_run {
-        let plan = plans::compute(call, What::Move(begin), &failed).await?;
+        let plan = Plan::from(plans::compute(call.client(), Event::Move(one)).await.for_caller(call)?.result);
         let source = plan.changes.first().and_then(|change| change.source);
         let source = source.map_or(String::new(), |source| format!(" from {source}"));
         let summary = format!("{shard} would move{source} to {to}: {}", plan.summary);
         let warnings = plan.warnings.clone();
         return Ok(Action { dry_run, summary, command, warnings, plan: Some(plan), ..Action::default() });
     }
-    let hint = format!("nomad shard show {shard}; nomad node ls; nomad migrate ls");
-    let started =
-        only(admin::send(call, Body::MigrationBegin(begin), &failed, &hint).await?.migrations, "migration")?;
-    let migration = Migration::from(&MigrationView::new(&started));
-    Ok(Action {
-        summary: format!("{} is moving {shard} from {} to {to}", migration.id, migration.source),
-        command,
-        progress_at: Some(format!("/v1/migrations/{}", migration.id)),
-        migration: Some(migration),
-        ..Action::default()
-    })
+    let started = migrations::start(call.client(), one, keep_p99_ms.map_or(0, |keep| keep.0 * 1000)).await;
+    Ok(with_migration(&started.for_caller(call)?, command, dry_run))
 }
 
 pub async fn control(
     call: &Call,
     id: MigrationName,
-    action: MigrationAction,
+    action: Control,
     dry_run: bool,
 ) -> Result<Action, Problem> {
-    let (failed, hint) = (format!("cannot {} {id}", action.name()), format!("nomad migrate show {id}"));
-    let mut migration = find(call, id).await?;
-    // The cluster reports an ended migration as missing, and has no dry run for these actions.
-    if (dry_run || migration.ended_at_ms.is_some()) && !migration.actions.contains(&action) {
-        let because = match action {
-            MigrationAction::Undo if migration.state == "done" => "its undo window has ended".to_owned(),
-            _ => format!("the migration is {}", migration.state.replace('_', " ")),
-        };
-        return Err(refused(&failed, because, &hint));
-    }
-    if !dry_run {
-        let kind = match action {
-            MigrationAction::Pause => MigrationRequestKind::OrderPause,
-            MigrationAction::Resume => MigrationRequestKind::OrderResume,
-            MigrationAction::Cancel => MigrationRequestKind::OrderCancel,
-            MigrationAction::Undo => MigrationRequestKind::OrderUndo,
-        };
-        let body = Body::MigrationOrder(MigrationRequest { id: id.0, order: kind.into() });
-        let status = only(admin::send(call, body, &failed, &hint).await?.migrations, "migration")?;
-        migration = Migration::from(&MigrationView::new(&status));
-    }
-    let Migration { shard, source, bytes_done, undo_left_ms, .. } = migration;
-    let is = if dry_run { "would be" } else { "is" };
-    let summary = match action {
-        MigrationAction::Pause => format!("{id} {is} paused"),
-        MigrationAction::Resume => format!("{id} {is} resumed"),
-        MigrationAction::Cancel => format!("{id} {is} canceled, so {shard} stays on {source}"),
-        MigrationAction::Undo if dry_run => format!(
-            "{shard} would return to {source} without copying data; this is possible for another {}",
-            format_duration(undo_left_ms)
-        ),
-        MigrationAction::Undo => format!("{shard} is returning to {source}"),
+    let outcome = match dry_run {
+        true => migrations::preview(call.client(), MigrationId(id.0), action).await,
+        false => migrations::control(call.client(), MigrationId(id.0), action).await,
     };
-    let is_wasted = action == MigrationAction::Cancel && bytes_done > 0;
-    Ok(Action {
-        dry_run,
-        summary,
-        command: format!("nomad migrate {} {id}", action.name()),
-        warnings: Vec::from_iter(
-            is_wasted.then(|| format!("the {} copied so far are discarded", size(bytes_done))),
-        ),
-        migration: Some(migration),
-        progress_at: Some(format!("/v1/migrations/{id}")),
-        ..Action::default()
-    })
+    Ok(with_migration(&outcome.for_caller(call)?, format!("nomad migrate {} {id}", action.name()), dry_run))
 }
 
-async fn find(call: &Call, id: MigrationName) -> Result<Migration, Problem> {
-    let found = admin::migrations(call).await?.into_iter().find(|view| view.id == id.0);
-    let view = found.ok_or_else(|| {
-        missing(format!("migration {id}"), "nomad migrate ls")
-            .because("finished migrations are kept for one day")
-    })?;
-    Ok(Migration::from(&view))
+fn with_migration(outcome: &Outcome<MigrationView>, command: String, dry_run: bool) -> Action {
+    let migration = Migration::from(&outcome.result);
+    let progress_at = Some(format!("/v1/migrations/{}", migration.id));
+    Action { migration: Some(migration), progress_at, ..Action::new(outcome, command, dry_run) }
 }

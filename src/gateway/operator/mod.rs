@@ -1,8 +1,8 @@
 //! # The operator endpoints of the HTTP gateway
 //!
-//! This crate serves what the CLI's administrative commands offer, over REST and as the gRPC service
-//! `nomad.v1.Cluster`. Both protocols call the same functions. The figures and sentences come from
-//! [`nodenomad_view`], as the CLI's do. Unlike the CLI's JSON, responses use names such as `n1` for IDs.
+//! This crate serves the operations of [`nodenomad_admin`] and the view models of [`nodenomad_view`], over REST and as
+//! the gRPC service `nomad.v1.Cluster`. It only parses requests and encodes responses, so both protocols agree with
+//! the CLI. Unlike the CLI's JSON, responses use names such as `n1` for IDs.
 //!
 //! ## Invariants and what guards each
 //!
@@ -38,6 +38,7 @@ mod migration_status;
 mod action;
 mod migrations;
 mod nodes;
+mod outbox;
 mod shards;
 mod shard_actions;
 mod monitor;
@@ -77,6 +78,7 @@ pub fn rest() -> OpenApiRouter {
         .merge(history::routes())
         .merge(schemas::routes())
         .merge(views::routes())
+        .merge(outbox::routes())
         .layer(Extension(Arc::<OperatorState>::default()))
 }
 
@@ -103,6 +105,7 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(nodes::get, nodes::delete))
         .routes(routes!(nodes::post_drain))
         .routes(routes!(nodes::post_undrain))
+        .routes(routes!(nodes::post_labels))
         .routes(routes!(shards::get_all))
         .routes(routes!(shards::get))
         .routes(routes!(shard_actions::post_split))
@@ -122,6 +125,7 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(config::get_all))
         .routes(routes!(config::get, config::put, config::delete))
         .routes(routes!(classes::get_all, classes::put, classes::delete))
+        .routes(routes!(classes::get_advice))
         .routes(routes!(upgrade::get))
         .routes(routes!(upgrade::post_hold))
         .routes(routes!(upgrade::post_finish))

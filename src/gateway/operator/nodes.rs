@@ -1,19 +1,16 @@
-//! `/v1/nodes`: lists, drains and removes nodes.
+//! `/v1/nodes`: lists, labels, drains and removes nodes.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use nodenomad_admin::nodes::{self, LabelChange, Options};
 use nodenomad_api::{Call, Json, Path, Problem, Query};
 use nodenomad_model::id::NodeId;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{NodeRequest, NodeRequestKind, plan_get::What};
-use nodenomad_view::advice::{lost_redundancy, refused_node_hint};
 use nodenomad_view::view_model::NodeRow;
 
-use super::action::{Action, ActionOptions, Started, flag};
-use super::admin::{self, missing};
+use super::action::{Action, ActionOptions, Started, flag, shell_word};
+use super::admin::{ForCaller, missing};
 use super::observer::Observation;
-use super::plans;
 use super::state::SharedState;
 use super::values::{NoBody, NoQuery, NodeName, Severity};
 
@@ -87,6 +84,24 @@ pub struct NodeOptions {
     pub force: bool,
 }
 
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"set": ["disk=ssd"]})))]
+pub struct NodeLabels {
+    /// The labels to add or replace, as `KEY=VALUE`.
+    #[serde(default)]
+    pub set: Vec<String>,
+    /// The keys of the labels to remove.
+    #[serde(default)]
+    pub remove: Vec<String>,
+    /// Proceed even if a class then has too few nodes.
+    #[serde(default)]
+    pub force: bool,
+    /// Only describe the change.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
 /// List nodes
 ///
 /// Works without a quorum. Needs the `monitor` permission.
@@ -158,60 +173,64 @@ pub async fn delete(
     remove(&call, id, options).await
 }
 
+/// Change a node's labels
+///
+/// Replicas move as their classes require, which `plan` shows. The status is 409 if a label is invalid, or if a class
+/// would have too few nodes and `force` is not set. Needs the `operate` permission.
+#[utoipa::path(post, path = "/v1/nodes/{id}/labels", operation_id = "labelNode", tag = "Nodes",
+    params(("id" = inline(NodeName), Path)), request_body = NodeLabels,
+    responses((status = 200, description = "The labels were changed, or can be changed", body = Action)))]
+pub async fn post_labels(
+    call: Call,
+    _: NoQuery,
+    Path(id): Path<NodeName>,
+    Json(labels): Json<NodeLabels>,
+) -> Result<Action, Problem> {
+    label(&call, id, labels).await
+}
+
 pub fn find(seen: &Observation, id: NodeName) -> Result<Node, Problem> {
     seen.model.node(id.0).map(Node::from).ok_or_else(|| missing(format!("node {id}"), "nomad node ls"))
 }
 
-pub async fn drain(call: &Call, id: NodeName, options: NodeOptions) -> Result<Action, Problem> {
-    let plan = plans::compute(call, What::DrainNode(id.0), &format!("cannot drain {id}")).await?;
-    request(call, id, NodeRequestKind::NodeDrain, options, "drain").await?;
-    let is = if options.dry_run { "would be drained" } else { "is draining" };
-    Ok(Action {
-        dry_run: options.dry_run,
-        summary: format!("{id} {is}: {}", plan.summary),
-        command: format!("nomad node drain {id}{}", flag(options.force, "force")),
-        warnings: plan.warnings.clone(),
-        plan: Some(plan),
-        progress_at: Some(format!("/v1/nodes/{id}")),
-        ..Action::default()
-    })
+pub async fn drain(
+    call: &Call,
+    id: NodeName,
+    NodeOptions { dry_run, force }: NodeOptions,
+) -> Result<Action, Problem> {
+    let outcome =
+        nodes::drain(call.client(), NodeId(id.0), Options { force, dry_run }).await.for_caller(call)?;
+    let action = Action::new(&outcome, format!("nomad node drain {id}{}", flag(force, "force")), dry_run);
+    Ok(Action { plan: Some(outcome.result.into()), progress_at: Some(format!("/v1/nodes/{id}")), ..action })
 }
 
 pub async fn undrain(call: &Call, id: NodeName, dry_run: bool) -> Result<Action, Problem> {
-    request(call, id, NodeRequestKind::NodeUndrain, NodeOptions { dry_run, force: false }, "undrain").await?;
-    let summary =
-        format!("{id} {}", if dry_run { "would receive replicas again" } else { "is no longer draining" });
-    Ok(Action { dry_run, summary, command: format!("nomad node undrain {id}"), ..Action::default() })
+    let outcome = nodes::undrain(call.client(), NodeId(id.0), Options { force: false, dry_run }).await;
+    Ok(Action::new(&outcome.for_caller(call)?, format!("nomad node undrain {id}"), dry_run))
 }
 
-pub async fn remove(call: &Call, id: NodeName, options: NodeOptions) -> Result<Action, Problem> {
-    let kind = NodeRequestKind::NodeRemove;
-    request(call, id, kind, NodeOptions { dry_run: true, ..options }, "remove").await?;
-    // The warning counts the members in the cached map, which can be outdated. It is best effort.
-    let _ = call.client().newest_map().await;
-    let warnings = Vec::from_iter(lost_redundancy(call.client(), NodeId(id.0)).await);
-    let summary = if options.dry_run {
-        format!("{id} can be removed")
-    } else {
-        request(call, id, kind, options, "remove").await?;
-        format!("{id} was removed; you can delete its data directory once it has stopped")
-    };
-    let command = format!("nomad node remove {id}{}", flag(options.force, "force"));
-    Ok(Action { dry_run: options.dry_run, summary, command, warnings, ..Action::default() })
-}
-
-async fn request(
+pub async fn remove(
     call: &Call,
     id: NodeName,
-    kind: NodeRequestKind,
-    options: NodeOptions,
-    verb: &str,
-) -> Result<(), Problem> {
-    let NodeOptions { dry_run, force } = options;
-    let body = Body::NodeOrder(NodeRequest { node: id.0, order: kind.into(), force, dry_run });
-    admin::send(call, body, &format!("cannot {verb} {id}"), &refused_node_hint(NodeId(id.0), kind))
-        .await
-        .map(drop)
+    NodeOptions { dry_run, force }: NodeOptions,
+) -> Result<Action, Problem> {
+    let outcome =
+        nodes::remove(call.client(), NodeId(id.0), Options { force, dry_run }).await.for_caller(call)?;
+    Ok(Action::new(&outcome, format!("nomad node remove {id}{}", flag(force, "force")), dry_run))
+}
+
+pub async fn label(call: &Call, id: NodeName, labels: NodeLabels) -> Result<Action, Problem> {
+    let NodeLabels { set, remove, force, dry_run } = labels;
+    let added = set.iter().map(|label| format!(" {}", shell_word(label.as_bytes())));
+    let removed = remove.iter().map(|key| format!(" --remove={}", shell_word(key.as_bytes())));
+    let command =
+        format!("nomad node label {id}{}{}", added.chain(removed).collect::<String>(), flag(force, "force"));
+    let outcome =
+        nodes::label(call.client(), NodeId(id.0), LabelChange { set, remove }, Options { force, dry_run })
+            .await;
+    let outcome = outcome.for_caller(call)?;
+    let action = Action::new(&outcome, command, dry_run);
+    Ok(Action { plan: Some(outcome.result.plan.into()), ..action })
 }
 
 impl From<&NodeRow> for Node {

@@ -1,7 +1,4 @@
 //! `/v1/plans`: dry runs of replica placement, and their execution.
-//!
-//! A computed plan is not stored. The caller sends it back to apply it, and its fingerprint guarantees that the
-//! placement has not changed in between.
 
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
@@ -10,14 +7,14 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use nodenomad_admin::migrations;
+use nodenomad_admin::plans::{self, Event, SavedChange, SavedPlan};
 use nodenomad_api::json::{Object, present};
 use nodenomad_api::{Call, Json, Path, Problem};
-use nodenomad_model::wire::{PlanRecord, PlannedMove};
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{MigrationBegin, PlanApply, PlanGet, PlanList, PlanStop, plan_get::What};
+use nodenomad_model::id::{NodeId, PlanId, ShardId};
 use nodenomad_view::plan::{self, PlanView};
 
-use super::admin::{self, missing, only};
+use super::admin::{ForCaller, Warned, missing};
 use super::values::{NoOptions, NoQuery, NodeName, PlanName, Quantity, ShardName, True};
 
 /// A dry run: the changes that an event would cause.
@@ -159,15 +156,20 @@ struct ChangeToApply {
 /// changed. Needs the `monitor` permission.
 #[utoipa::path(post, path = "/v1/plans", operation_id = "computePlan", tag = "Plans", request_body = PlanRequest,
     responses((status = 200, description = "The plan", body = Plan)))]
-pub async fn post(call: Call, _: NoQuery, Json(request): Json<PlanRequest>) -> Result<Json<Plan>, Problem> {
-    let what = match (request.drain, request.join, request.rebalance, request.one_move) {
-        (Some(node), None, None, None) => What::DrainNode(node.0),
-        (None, Some(node), None, None) => What::JoinNode(node.0),
-        (None, None, Some(True), None) => What::Rebalance(true),
-        (None, None, None, Some(Object(one))) => What::Move(one.to_wire(true)?),
+pub async fn post(
+    call: Call,
+    _: NoQuery,
+    Json(request): Json<PlanRequest>,
+) -> Result<Warned<Json<Plan>>, Problem> {
+    let event = match (request.drain, request.join, request.rebalance, request.one_move) {
+        (Some(node), None, None, None) => Event::Drain(NodeId(node.0)),
+        (None, Some(node), None, None) => Event::Join(NodeId(node.0)),
+        (None, None, Some(True), None) => Event::Rebalance,
+        (None, None, None, Some(Object(one))) => Event::Move(one.with_force(true)),
         _ => return Err(Problem::invalid("set exactly one of `drain`, `join`, `rebalance` and `move`")),
     };
-    Ok(Json(compute(&call, what, "cannot create the plan").await?))
+    let plan = plans::compute(call.client(), event).await.for_caller(&call)?;
+    Ok(Warned(plan.warnings, Json(plan.result.into())))
 }
 
 /// Apply a plan
@@ -182,9 +184,11 @@ pub async fn post_apply(
     _: NoQuery,
     Json(plan): Json<PlanToApply>,
 ) -> Result<impl IntoResponse, Problem> {
-    let changes = plan.changes.iter().map(|Object(change)| (change.shard, change.source, change.target));
-    let started = apply(&call, plan.made_for, changes.collect()).await?;
-    Ok((StatusCode::ACCEPTED, [(LOCATION, format!("/v1/plans/{}", started.id))], Json(started)))
+    let changes = plan.changes.iter().map(|Object(change)| saved(change.shard, change.source, change.target));
+    let plan = SavedPlan { changes: changes.collect(), made_for: plan.made_for };
+    let started = plans::apply(call.client(), plan).await.for_caller(&call)?;
+    let location = [(LOCATION, format!("/v1/plans/{}", PlanName(started.result.plan)))];
+    Ok(Warned(started.warnings, (StatusCode::ACCEPTED, location, Json(PlanProgress::from(started.result)))))
 }
 
 /// List applied plans
@@ -219,58 +223,23 @@ pub async fn post_stop(
     _: NoQuery,
     Path(id): Path<PlanName>,
     _: Json<NoOptions>,
-) -> Result<Json<PlanProgress>, Problem> {
-    Ok(Json(stop(&call, id).await?))
-}
-
-pub async fn compute(call: &Call, what: What, failed: &str) -> Result<Plan, Problem> {
-    let body = Body::PlanGet(PlanGet { what: Some(what) });
-    let response = admin::send(call, body, failed, "nomad node ls; nomad shard ls").await?;
-    Ok(PlanView::new(&response.plan.unwrap_or_default()).into())
-}
-
-/// Each change is a shard, its source and its target.
-pub async fn apply(
-    call: &Call,
-    made_for: String,
-    changes: Vec<(ShardName, Option<NodeName>, Option<NodeName>)>,
-) -> Result<PlanProgress, Problem> {
-    const FAILED: &str = "cannot apply the plan";
-    const HINT: &str = "create a new plan; see also nomad migrate plans";
-    let moves = changes.into_iter().enumerate().map(|(index, (shard, source, target))| {
-        let (from, to) =
-            source.zip(target).ok_or_else(|| admin::refused(FAILED, plan::not_a_move(index), HINT))?;
-        Ok(PlannedMove { shard: shard.0, from_node: from.0, to_node: to.0, ..PlannedMove::default() })
-    });
-    let body = Body::PlanApply(PlanApply { made_for, moves: moves.collect::<Result<_, Problem>>()? });
-    let started = only(admin::send(call, body, FAILED, HINT).await?.plans, "plan")?;
-    Ok(plan::PlanProgress::new(&started, &[]).into())
+) -> Result<Warned<Json<PlanProgress>>, Problem> {
+    let stopped = plans::stop(call.client(), PlanId(id.0)).await.for_caller(&call)?;
+    Ok(Warned(stopped.warnings, Json(stopped.result.into())))
 }
 
 pub async fn list(call: &Call) -> Result<Vec<PlanProgress>, Problem> {
-    let plans =
-        admin::send(call, Body::PlanList(PlanList {}), "cannot list the plans", "nomad status").await?.plans;
-    // Read afterwards, so that every migration that a plan has started is in the list.
-    let migrations = admin::migrations(call).await?;
-    Ok(plans.iter().map(|one: &PlanRecord| plan::PlanProgress::new(one, &migrations).into()).collect())
+    Ok(plans::list(call.client()).await.for_caller(call)?.into_iter().map(PlanProgress::from).collect())
 }
 
-pub async fn stop(call: &Call, id: PlanName) -> Result<PlanProgress, Problem> {
-    // Read first, so that an error never follows the change.
-    let migrations = admin::migrations(call).await?;
-    let body = Body::PlanStop(PlanStop { id: id.0 });
-    let stopped = admin::send(call, body, &format!("cannot stop {id}"), "nomad migrate plans").await?;
-    Ok(plan::PlanProgress::new(&only(stopped.plans, "plan")?, &migrations).into())
+pub fn saved(shard: ShardName, source: Option<NodeName>, target: Option<NodeName>) -> SavedChange {
+    SavedChange { shard: shard.0, source: source.map(|node| node.0), target: target.map(|node| node.0) }
 }
 
 impl Move {
-    pub fn to_wire(self, force: bool) -> Result<MigrationBegin, Problem> {
-        let from_node = match self.from {
-            // On the wire, 0 lets the cluster choose.
-            Some(node @ NodeName(0)) => return Err(missing(format!("node {node}"), "nomad node ls")),
-            from => from.map_or(0, |node| node.0),
-        };
-        Ok(MigrationBegin { shard: self.shard.0, from_node, to_node: self.to.0, force, keep_p99_us: 0 })
+    pub fn with_force(self, force: bool) -> migrations::Move {
+        let from = self.from.map(|node| NodeId(node.0));
+        migrations::Move { shard: ShardId(self.shard.0), from, to: NodeId(self.to.0), force }
     }
 }
 

@@ -9,15 +9,12 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
-use nodenomad_api::{Call, Code, Json, Path, Problem};
-use nodenomad_model::access::{AccessError, RULES_MAX, Rule, built_in};
-use nodenomad_model::version::RATE_LIMITS_SINCE;
-use nodenomad_model::wire::{RoleRecord, RuleRecord};
-use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{RolePut, RoleRemove};
+use nodenomad_admin::{access::directory, roles};
+use nodenomad_api::{Call, Json, Path, Problem};
+use nodenomad_model::access::{AccessError, RULES_MAX, Rule};
 use nodenomad_view::access::{self, RoleView};
 
-use super::admin::{self, missing, only, refused};
+use super::admin::{ForCaller, Warned, missing, no_content};
 use super::values::{Name, NoBody, NoQuery, RequestRate, parsed, text_schema};
 
 /// A named set of permissions.
@@ -31,6 +28,9 @@ pub struct Role {
     /// The role is predefined and cannot be changed.
     built_in: bool,
     description: &'static str,
+    /// In the response to a change: probable mistakes in the rules, and nodes that have not confirmed the change.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -63,20 +63,18 @@ pub struct RoleDefinition {
 }
 
 /// A rule with valid syntax.
-struct RuleText(RuleRecord);
+struct RuleText(String);
 
 impl FromStr for RuleText {
     type Err = String;
 
     fn from_str(text: &str) -> Result<RuleText, String> {
-        let (verb, prefix) = text.split_once(':').unwrap_or((text, ""));
-        match Rule::parse(text.as_bytes()) {
-            Ok(_) if prefix.is_empty() && text.ends_with(':') => Err(access::empty_prefix(verb)),
-            // A reserved prefix has valid syntax. The cluster refuses it.
-            Ok(_) | Err(AccessError::System) => {
-                Ok(RuleText(RuleRecord { verb: verb.to_owned(), prefix: prefix.to_owned().into() }))
+        match roles::parse_rule("", text.as_bytes()) {
+            // A reserved prefix has valid syntax, and is refused later.
+            Err(error) if Rule::parse(text.as_bytes()) != Err(AccessError::System) => {
+                Err(error.because.unwrap_or(error.what))
             }
-            Err(error) => Err(error.to_string()),
+            _ => Ok(RuleText(text.to_owned())),
         }
     }
 }
@@ -103,7 +101,7 @@ impl ToSchema for RuleText {}
 #[utoipa::path(get, path = "/v1/roles", operation_id = "listRoles", tag = "Roles",
     responses((status = 200, description = "All roles", body = Roles)))]
 pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Roles>, Problem> {
-    Ok(Json(Roles { roles: roles(&admin::directory(&call).await?.roles) }))
+    Ok(Json(Roles { roles: list(&call).await? }))
 }
 
 /// Create a role
@@ -115,8 +113,12 @@ pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Roles>, Problem> {
         headers(("Location" = String, description = "The URL of the role")))))]
 pub async fn post(call: Call, _: NoQuery, Json(new): Json<NewRole>) -> Result<impl IntoResponse, Problem> {
     let NewRole { name, rules, requests_per_s } = new;
-    let role = store(&call, name, RoleDefinition { rules, requests_per_s }, false).await?;
-    Ok((StatusCode::CREATED, [(LOCATION, format!("/v1/roles/{}", role.name))], Json(role)))
+    let location = [(LOCATION, format!("/v1/roles/{}", name.0))];
+    Ok((
+        StatusCode::CREATED,
+        location,
+        store(&call, name, RoleDefinition { rules, requests_per_s }, false).await?,
+    ))
 }
 
 /// Get a role
@@ -126,7 +128,7 @@ pub async fn post(call: Call, _: NoQuery, Json(new): Json<NewRole>) -> Result<im
     params(("name" = inline(Name), Path, example = "reader")),
     responses((status = 200, description = "The role", body = Role)))]
 pub async fn get(call: Call, _: NoQuery, Path(Name(name)): Path<Name>) -> Result<Json<Role>, Problem> {
-    let found = roles(&admin::directory(&call).await?.roles).into_iter().find(|role| role.name == name);
+    let found = list(&call).await?.into_iter().find(|role| role.name == name);
     found.map(Json).ok_or_else(|| missing(format!("role {name}"), "nomad role ls"))
 }
 
@@ -142,8 +144,8 @@ pub async fn put(
     _: NoQuery,
     Path(name): Path<Name>,
     Json(role): Json<RoleDefinition>,
-) -> Result<Json<Role>, Problem> {
-    Ok(Json(store(&call, name, role, true).await?))
+) -> Result<Warned<Json<Role>>, Problem> {
+    store(&call, name, role, true).await
 }
 
 /// Remove a role
@@ -157,45 +159,36 @@ pub async fn delete(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<StatusCode, Problem> {
-    let failed = format!("cannot remove the role {name}");
-    let hint = format!("nomad user revoke USER {name}, for each user who has the role");
-    match admin::access(&call, Body::RoleRemove(RoleRemove { name: name.clone() }), &failed, &hint).await {
-        Ok(_) => Ok(StatusCode::NO_CONTENT),
-        Err(problem) if problem.code != Code::NotFound => Err(problem),
-        Err(_) if built_in(&name).is_some() => {
-            Err(refused(&failed, AccessError::BuiltIn(name), "nomad role ls"))
-        }
-        Err(problem) => Err(problem.hint("nomad role ls")),
-    }
+) -> Result<Warned<StatusCode>, Problem> {
+    roles::remove(call.client(), &name).await.for_caller(&call).map(no_content)
 }
 
-async fn store(call: &Call, Name(name): Name, role: RoleDefinition, replace: bool) -> Result<Role, Problem> {
-    let failed = format!("cannot create the role {name}");
+async fn store(
+    call: &Call,
+    Name(name): Name,
+    role: RoleDefinition,
+    replace: bool,
+) -> Result<Warned<Json<Role>>, Problem> {
     if role.rules.len() > RULES_MAX {
-        return Err(Problem::invalid(failed).because(AccessError::Rules));
+        return Err(Problem::invalid(format!("cannot create the role {name}")).because(AccessError::Rules));
     }
-    if role.requests_per_s.is_some() {
-        admin::require_version(call, RATE_LIMITS_SINCE, &failed, "rate limits").await?;
-    }
-    let role = RoleRecord {
-        name,
-        rules: role.rules.into_iter().map(|rule| rule.0).collect(),
-        requests_per_s: role.requests_per_s.map_or(0, |rate| rate.0),
-    };
-    let stored =
-        admin::access(call, Body::RolePut(RolePut { role: Some(role), replace }), &failed, "nomad role ls")
-            .await?;
-    only(roles(&stored.roles).into_iter().filter(|role| !role.built_in).collect(), "role")
+    let rules: Result<_, _> =
+        role.rules.iter().map(|rule| roles::parse_rule(&name, rule.0.as_bytes())).collect();
+    let requests_per_s = role.requests_per_s.map(|rate| rate.0);
+    let definition = roles::Definition { rules: rules.for_caller(call)?, requests_per_s, replace };
+    let stored = roles::put(call.client(), &name, definition).await.for_caller(call)?;
+    Ok(Warned(stored.warnings.clone(), Json(Role { warnings: stored.warnings, ..stored.result.into() })))
 }
 
-fn roles(custom: &[RoleRecord]) -> Vec<Role> {
-    let role = |RoleView { name, rules, requests_per_s, built_in, meaning }| Role {
-        name,
-        rules,
-        requests_per_s,
-        built_in,
-        description: meaning,
-    };
-    access::roles(custom).into_iter().map(role).collect()
+async fn list(call: &Call) -> Result<Vec<Role>, Problem> {
+    Ok(access::roles(&directory(call.client()).await.for_caller(call)?.roles)
+        .into_iter()
+        .map(Role::from)
+        .collect())
+}
+
+impl From<RoleView> for Role {
+    fn from(RoleView { name, rules, requests_per_s, built_in, meaning }: RoleView) -> Role {
+        Role { name, rules, requests_per_s, built_in, description: meaning, warnings: Vec::new() }
+    }
 }

@@ -16,6 +16,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use nodenomad_admin::schemas::{self, current};
 use nodenomad_api::extract::read_body;
 use nodenomad_api::{Call, Code, Json, Path, Problem, Query};
 use nodenomad_client::schema::{
@@ -24,7 +25,7 @@ use nodenomad_client::schema::{
 use nodenomad_client::{Client, Effects, Error};
 use nodenomad_view::schema::{ChangeView, CheckView, PreviewView, SchemaView};
 
-use super::admin::{missing, refused};
+use super::admin::{Warned, missing, no_content, refused};
 use super::values::{Name, NoBody, NoQuery};
 
 /// Maximum number of changes, checks and migrations of schemas that one node runs at a time.
@@ -155,7 +156,7 @@ async fn get_all(call: Call, _: NoQuery) -> Result<Json<KeySchemas>, Problem> {
     responses((status = 200, description = "The current version", body = KeySchema)))]
 async fn get(call: Call, _: NoQuery, Path(Name(name)): Path<Name>) -> Result<Json<KeySchema>, Problem> {
     let stored =
-        current(call.client(), name).await.map_err(|error| problem("cannot read the schema", error))?;
+        current(call.client(), &name).await.map_err(|error| problem("cannot read the schema", error))?;
     Ok(Json(describe_current(call.client(), &[stored]).await.swap_remove(0)))
 }
 
@@ -170,15 +171,10 @@ async fn get_versions(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
 ) -> Result<Json<KeySchemas>, Problem> {
-    match call.client().schema_versions(&name).await {
-        Ok(all) if !all.is_empty() => {
-            Ok(Json(KeySchemas { schemas: all.iter().map(KeySchema::from).collect() }))
-        }
-        found => Err(problem(
-            "cannot read the schema",
-            found.map_or_else(Into::into, |_| SchemaError::NotFound(name)),
-        )),
-    }
+    let all = schemas::versions(call.client(), &name)
+        .await
+        .map_err(|error| problem("cannot read the schema", error))?;
+    Ok(Json(KeySchemas { schemas: all.iter().map(KeySchema::from).collect() }))
 }
 
 /// Create a schema or its next version
@@ -198,7 +194,7 @@ async fn put(
     Path(Name(name)): Path<Name>,
     Query(query): Query<ApplyQuery>,
     request: Request,
-) -> Result<Json<SchemaChange>, Problem> {
+) -> Result<Warned<Json<SchemaChange>>, Problem> {
     const FAILED: &str = "cannot apply the schema";
     let body = read_body(request, 4 * TEXT_MAX_BYTES).await?;
     let text = schema::Schema::decode_file(&body).map_err(|error| Problem::invalid(FAILED).because(error))?;
@@ -216,18 +212,13 @@ async fn put(
     let effects = Arc::new(Effects::default());
     let counter = effects.clone();
     let apply = async move {
-        if !query.dry_run {
-            let options = ApplyOptions { expected_version: query.if_version, progress: None };
-            let applied = client.apply_schema_counted(&text, &options, &counter).await?;
-            return Ok((applied.schema, applied.changes, applied.is_new_version));
+        let options = ApplyOptions { expected_version: query.if_version, progress: None };
+        match query.dry_run {
+            true => schemas::preview(&client, &text, &options).await,
+            false => schemas::apply(&client, &text, &options, &counter).await,
         }
-        let plan = client.plan_schema(&text).await?;
-        plan.require_version(query.if_version)?;
-        client.check_plan(&plan, &|_, _| {}).await?;
-        let is_new_version = plan.is_new_version();
-        Ok::<_, SchemaError>((plan.next, plan.changes, is_new_version))
     };
-    let (stored, changes, new_version) = match query.dry_run {
+    let outcome = match query.dry_run {
         true => jobs.run(&call, FAILED, apply).await?,
         false => jobs.run_to_end(&call, FAILED, apply).await.map_err(|mut problem| {
             // A version that was rolled back has been in force meanwhile.
@@ -235,8 +226,14 @@ async fn put(
             problem
         })?,
     };
-    let changes = json!(changes.iter().map(ChangeView::from).collect::<Vec<_>>());
-    Ok(Json(SchemaChange { schema: KeySchema::from(&stored), changes, new_version }))
+    let applied = outcome.result;
+    let changes = json!(applied.changes.iter().map(ChangeView::from).collect::<Vec<_>>());
+    let change = SchemaChange {
+        schema: KeySchema::from(&applied.schema),
+        changes,
+        new_version: applied.is_new_version,
+    };
+    Ok(Warned(outcome.warnings, Json(change)))
 }
 
 /// Remove a schema
@@ -251,11 +248,11 @@ async fn delete(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<StatusCode, Problem> {
+) -> Result<Warned<StatusCode>, Problem> {
     let client = call.client().clone();
-    jobs.run_to_end(&call, "cannot remove the schema", async move { client.drop_schema(&name).await })
-        .await?;
-    Ok(StatusCode::NO_CONTENT)
+    jobs.run_to_end(&call, "cannot remove the schema", async move { schemas::remove(&client, &name).await })
+        .await
+        .map(no_content)
 }
 
 /// Check the rows and indexes of a schema
@@ -291,7 +288,7 @@ async fn post_migrate(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
     Json(body): Json<RowMigration>,
-) -> Result<Json<RowMigrationResult>, Problem> {
+) -> Result<Warned<Json<RowMigrationResult>>, Problem> {
     const FAILED: &str = "cannot migrate the schema";
     if body.set.is_empty() && body.unset.is_empty() {
         return Err(refused(FAILED, "the migration changes no field", "give `set` or `unset`"));
@@ -315,17 +312,23 @@ async fn post_migrate(
         progress: &progress,
     };
     let migrate = async {
-        let plan = client.plan_schema(&current(client, name).await?.record.text).await?;
+        let plan = client.plan_schema(&current(client, &name).await?.record.text).await?;
         if body.dry_run {
             let preview =
                 PreviewView::from(&client.preview_migration_with(&plan, &migration, &options).await?);
-            return Ok(RowMigrationResult { changed: preview.changed, preview: Some(json!(preview)) });
+            let is_new = client.migration_position(&plan.next, &migration).await?.is_none();
+            let others = schemas::unfinished(client, &plan).await?.filter(|_| is_new);
+            let result = RowMigrationResult { changed: preview.changed, preview: Some(json!(preview)) };
+            return Ok(Warned(Vec::from_iter(others), Json(result)));
         }
-        let changed = client.migrate_with(&plan, &migration, &options, &effects).await?;
-        Ok::<_, SchemaError>(RowMigrationResult { changed, preview: None })
+        let outcome = schemas::migrate(client, &plan, &migration, &options, &effects).await?;
+        Ok::<_, SchemaError>(Warned(
+            outcome.warnings,
+            Json(RowMigrationResult { changed: outcome.result, preview: None }),
+        ))
     };
     if body.dry_run {
-        return Ok(Json(jobs.run(&call, FAILED, migrate).await?));
+        return jobs.run(&call, FAILED, migrate).await;
     }
     let _permit = jobs.permit()?;
     // The check cannot be continued, so a timeout that included it could prevent all progress.
@@ -341,7 +344,7 @@ async fn post_migrate(
             return Err(paused.with("applied", effects.committed()));
         }
     };
-    result.map(Json).map_err(|error| match error {
+    result.map_err(|error| match error {
         SchemaError::Rows { rows, examples } => {
             let cause = format!("{rows} of the rows would be invalid");
             refused(FAILED, cause, "correct the expressions or the rows").with("examples", examples)
@@ -357,10 +360,6 @@ async fn describe_current(client: &Client, schemas: &[StoredSchema]) -> Vec<KeyS
         .zip(migrations)
         .map(|(stored, unfinished)| SchemaView::current(stored, &unfinished).into())
         .collect()
-}
-
-async fn current(client: &Client, name: String) -> Result<StoredSchema, SchemaError> {
-    client.schema(&name).await?.ok_or(SchemaError::NotFound(name))
 }
 
 impl Jobs {

@@ -7,21 +7,24 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 
+use nodenomad_admin::migrations::Control;
+use nodenomad_admin::outbox::{Resolution, parse_lane};
+use nodenomad_admin::plans::{Event, SavedPlan};
 use nodenomad_api::grpc::unary;
 use nodenomad_api::proto::{self, config_request, order_request::Order, plan_request, why_request};
 use nodenomad_api::{Call, Problem};
-use nodenomad_net::wire::plan_get::What;
+use nodenomad_model::id::{NodeId, PlanId};
 
+use super::admin::{ForCaller, Warned};
 use super::messages::IntoProto;
-use super::migration_status::MigrationAction;
 use super::migrations::{self, NewMigration};
-use super::nodes::{self, Node, NodeOptions};
-use super::plans::{self, Move};
+use super::nodes::{self, Node, NodeLabels, NodeOptions};
+use super::plans::{self, Move, Plan, PlanProgress};
 use super::shards::{self, Shard};
 use super::state::OperatorState;
-use super::values::{LatencyMs, NodeName, non_zero};
+use super::values::{LatencyMs, NodeName, PlanName, non_zero};
 use super::why::{self, Subject};
-use super::{config, health, monitor, shard_actions};
+use super::{classes, config, health, monitor, outbox, shard_actions};
 
 tokio::task_local! {
     /// A gRPC method takes no extractors, so it gets the shared state from its task.
@@ -39,6 +42,11 @@ pub fn routes() -> Router {
         ("Plan", unary(plan)),
         ("Why", unary(explain)),
         ("Config", unary(configure)),
+        ("Label", unary(label)),
+        ("Advise", unary(advise)),
+        ("Outbox", unary(list_outbox)),
+        ("Resolve", unary(resolve)),
+        ("Function", unary(function)),
     ];
     let add = |router: Router, (name, method)| router.route(&format!("/nomad.v1.Cluster/{name}"), method);
     let state = Arc::<OperatorState>::default();
@@ -102,38 +110,52 @@ async fn order(call: Call, request: proto::OrderRequest) -> Result<proto::Action
             shard_actions::lead(call, &state, name("shard", &lead.shard)?, name("to", &lead.to)?, dry_run)
                 .await
         }
-        Order::PauseMigration(id) => control(id, MigrationAction::Pause).await,
-        Order::ResumeMigration(id) => control(id, MigrationAction::Resume).await,
-        Order::CancelMigration(id) => control(id, MigrationAction::Cancel).await,
-        Order::UndoMigration(id) => control(id, MigrationAction::Undo).await,
+        Order::PauseMigration(id) => control(id, Control::Pause).await,
+        Order::ResumeMigration(id) => control(id, Control::Resume).await,
+        Order::CancelMigration(id) => control(id, Control::Cancel).await,
+        Order::UndoMigration(id) => control(id, Control::Undo).await,
     };
     Ok(action?.into_proto())
 }
 
 async fn plan(call: Call, request: proto::PlanRequest) -> Result<proto::PlanResponse, Problem> {
     use plan_request::Request;
-    let applied =
-        |plans: Vec<plans::PlanProgress>| proto::PlanResponse { plan: None, applied: plans.into_proto() };
-    let what = match request.request {
-        None => return Ok(applied(plans::list(&call).await?)),
-        Some(Request::Stop(id)) => return Ok(applied(vec![plans::stop(&call, name("stop", &id)?).await?])),
+    let changed =
+        |outcome: nodenomad_admin::Outcome<nodenomad_view::plan::PlanProgress>| proto::PlanResponse {
+            plan: None,
+            applied: vec![PlanProgress::from(outcome.result).into_proto()],
+            warnings: outcome.warnings,
+        };
+    let event = match request.request {
+        None => {
+            return Ok(proto::PlanResponse {
+                applied: plans::list(&call).await?.into_proto(),
+                ..Default::default()
+            });
+        }
+        Some(Request::Stop(id)) => {
+            let id = PlanId(name::<PlanName>("stop", &id)?.0);
+            return nodenomad_admin::plans::stop(call.client(), id).await.for_caller(&call).map(changed);
+        }
         Some(Request::Apply(plan)) => {
             let changes = plan.changes.iter().map(|change| {
                 let (source, target) =
                     (optional("source", change.source())?, optional("target", change.target())?);
-                Ok((name("shard", &change.shard)?, source, target))
+                Ok(plans::saved(name("shard", &change.shard)?, source, target))
             });
-            let changes = changes.collect::<Result<_, Problem>>()?;
-            return Ok(applied(vec![plans::apply(&call, plan.made_for, changes).await?]));
+            let plan =
+                SavedPlan { changes: changes.collect::<Result<_, Problem>>()?, made_for: plan.made_for };
+            return nodenomad_admin::plans::apply(call.client(), plan).await.for_caller(&call).map(changed);
         }
-        Some(Request::Drain(node)) => What::DrainNode(name::<NodeName>("drain", &node)?.0),
-        Some(Request::Join(node)) => What::JoinNode(name::<NodeName>("join", &node)?.0),
-        Some(Request::Rebalance(true)) => What::Rebalance(true),
+        Some(Request::Drain(node)) => Event::Drain(NodeId(name::<NodeName>("drain", &node)?.0)),
+        Some(Request::Join(node)) => Event::Join(NodeId(name::<NodeName>("join", &node)?.0)),
+        Some(Request::Rebalance(true)) => Event::Rebalance,
         Some(Request::Rebalance(false)) => return Err(Problem::invalid("`rebalance` must be true")),
-        Some(Request::Move(request)) => What::Move(one_move(&request)?.to_wire(true)?),
+        Some(Request::Move(request)) => Event::Move(one_move(&request)?.with_force(true)),
     };
-    let plan = plans::compute(&call, what, "cannot create the plan").await?;
-    Ok(proto::PlanResponse { plan: Some(plan.into_proto()), applied: Vec::new() })
+    let computed = nodenomad_admin::plans::compute(call.client(), event).await.for_caller(&call)?;
+    let plan = Some(Plan::from(computed.result).into_proto());
+    Ok(proto::PlanResponse { plan, applied: Vec::new(), warnings: computed.warnings })
 }
 
 async fn explain(call: Call, request: proto::WhyRequest) -> Result<proto::WhyResponse, Problem> {
@@ -150,14 +172,64 @@ async fn explain(call: Call, request: proto::WhyRequest) -> Result<proto::WhyRes
 async fn configure(call: Call, request: proto::ConfigRequest) -> Result<proto::ConfigResponse, Problem> {
     use config_request::Change;
     let proto::ConfigRequest { name, change, if_version } = request;
-    let settings = match change {
-        None if name.is_empty() => config::list(&call).await?,
-        None => vec![config::read(&call, &name).await?],
-        Some(Change::Value(value)) => vec![config::change(&call, &name, Some(value), if_version).await?],
-        Some(Change::Reset(true)) => vec![config::change(&call, &name, None, if_version).await?],
+    let changed = |Warned(warnings, setting): Warned<config::Setting>| (vec![setting], warnings);
+    let (settings, warnings) = match change {
+        None if name.is_empty() => (config::list(&call).await?, Vec::new()),
+        None => (vec![config::read(&call, &name).await?], Vec::new()),
+        Some(Change::Value(value)) => changed(config::change(&call, &name, Some(value), if_version).await?),
+        Some(Change::Reset(true)) => changed(config::change(&call, &name, None, if_version).await?),
         Some(Change::Reset(false)) => return Err(Problem::invalid("`reset` must be true")),
     };
-    Ok(proto::ConfigResponse { settings: settings.into_proto() })
+    Ok(proto::ConfigResponse { settings: settings.into_proto(), warnings })
+}
+
+async fn label(call: Call, request: proto::LabelRequest) -> Result<proto::ActionResponse, Problem> {
+    let proto::LabelRequest { node, set, remove, force, dry_run } = request;
+    Ok(nodes::label(&call, name("node", &node)?, NodeLabels { set, remove, force, dry_run })
+        .await?
+        .into_proto())
+}
+
+async fn advise(call: Call, request: proto::AdviseRequest) -> Result<proto::AdviseResponse, Problem> {
+    Ok(classes::advise(&call, request.idle_ms).await?.into_proto())
+}
+
+async fn list_outbox(call: Call, request: proto::OutboxRequest) -> Result<proto::OutboxResponse, Problem> {
+    Ok(outbox::list(&call, request.from).await?.into_proto())
+}
+
+async fn resolve(call: Call, request: proto::ResolveRequest) -> Result<proto::ActionResponse, Problem> {
+    use proto::resolve_request::Resolution as Request;
+    let action = match request.resolution.ok_or_else(|| Problem::invalid("`resolution` is not set"))? {
+        Request::ApplyLetter(number) => outbox::resolve(&call, number, Resolution::Apply).await,
+        Request::DropLetter(number) => outbox::resolve(&call, number, Resolution::Discard).await,
+        Request::DropLane(lane) => {
+            outbox::drop_lane(
+                &call,
+                parse_lane(&lane).ok_or_else(|| Problem::invalid("invalid `drop_lane`"))?,
+            )
+            .await
+        }
+    };
+    Ok(action?.into_proto())
+}
+
+async fn function(call: Call, request: proto::FunctionRequest) -> Result<proto::FunctionResponse, Problem> {
+    use nodenomad_admin::outbox::{function, set_function};
+    use proto::function_request::Change;
+    let stored = match request.change {
+        None => function(call.client(), &request.name).await,
+        Some(Change::Source(source)) => {
+            set_function(call.client(), &request.name, Some(source)).await.map(|it| it.result)
+        }
+        Some(Change::Delete(true)) => {
+            set_function(call.client(), &request.name, None).await.map(|it| it.result)
+        }
+        Some(Change::Delete(false)) => return Err(Problem::invalid("`delete` must be true")),
+    };
+    stored
+        .for_caller(&call)
+        .map(|stored| proto::FunctionResponse { source: stored.source, version: stored.version })
 }
 
 fn one_move(request: &proto::MigrateRequest) -> Result<Move, Problem> {

@@ -4,15 +4,11 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use nodenomad_api::{Call, Code, Json, Path, Problem, Query};
-use nodenomad_model::wire::{CredentialKind, CredentialRecord, TokenRecord};
-use nodenomad_net::wire::credential_revoke::Whose;
-use nodenomad_net::wire::{
-    CredentialRevoke, TokenList, TokenNew, TokenRevoke, UserTokenNew, access_request, admin_request,
-};
-use nodenomad_view::access::{join_command, login_target};
+use nodenomad_admin::tokens::{self, Issued};
+use nodenomad_api::{Call, Json, Path, Problem, Query};
+use nodenomad_model::wire::{CredentialRecord, TokenRecord};
 
-use super::admin::{self, only};
+use super::admin::{ForCaller, Warned, no_content};
 use super::values::{CredentialTtlMs, JoinTtlMs, JoinUses, Name, NoBody, NoQuery, NodeName};
 
 const JOIN_TTL_DEFAULT_MS: u64 = 3600 * 1000;
@@ -125,14 +121,15 @@ pub struct IssuedToken {
 pub async fn get_all(call: Call, Query(query): Query<TokenQuery>) -> Result<Json<Tokens>, Problem> {
     let mut tokens = Vec::new();
     if query.kind != Some(TokenKind::User) && query.user.is_none() {
-        let body = admin_request::Body::TokenList(TokenList {});
-        let listed = admin::send(&call, body, "cannot list the tokens", "nomad status").await?;
-        tokens.extend(listed.tokens.into_iter().map(Token::from));
+        tokens.extend(
+            tokens::list_for_nodes(call.client()).await.for_caller(&call)?.into_iter().map(Token::from),
+        );
     }
     if query.kind != Some(TokenKind::Join) {
         let is_listed =
             |token: &CredentialRecord| query.user.as_ref().is_none_or(|user| user.0 == token.user);
-        tokens.extend(user_tokens(&call).await?.filter(is_listed).map(Token::from));
+        let all = tokens::list_for_users(call.client()).await.for_caller(&call)?;
+        tokens.extend(all.into_iter().filter(is_listed).map(Token::from));
     }
     Ok(Json(Tokens { tokens }))
 }
@@ -146,31 +143,23 @@ pub async fn post(
     call: Call,
     _: NoQuery,
     Json(new): Json<NewToken>,
-) -> Result<(StatusCode, Json<IssuedToken>), Problem> {
-    let members: Vec<String> = call.client().members().into_iter().map(|(_, address)| address.0).collect();
-    let issued = match new {
+) -> Result<Warned<(StatusCode, Json<IssuedToken>)>, Problem> {
+    let (kind, issued) = match new {
         NewToken::Join(NewJoinToken { ttl_ms, uses, .. }) => {
             let ttl_ms = ttl_ms.map_or(JOIN_TTL_DEFAULT_MS, |ttl| ttl.0);
-            let body =
-                admin_request::Body::TokenNew(TokenNew { ttl_ms, uses: uses.map_or(1, |uses| uses.0) });
-            let reply = admin::send(&call, body, "cannot create a token", "nomad token ls").await?;
-            let TokenRecord { id, expires_at_ms, .. } = only(reply.tokens, "token")?;
-            let command = join_command(&members, &reply.token);
-            IssuedToken { id, kind: TokenKind::Join, token: reply.token, expires_at_ms, command }
+            (TokenKind::Join, tokens::for_nodes(call.client(), ttl_ms, uses.map_or(1, |uses| uses.0)).await)
         }
-        NewToken::User(NewUserToken { user: Name(user), ttl_ms, .. }) => {
-            let failed = format!("cannot create a token for {user}");
-            let new = UserTokenNew { user, ttl_ms: ttl_ms.map_or(USER_TTL_DEFAULT_MS, |ttl| ttl.0) };
-            let reply =
-                admin::access(&call, access_request::Body::UserTokenNew(new), &failed, "nomad user ls")
-                    .await?;
-            let command = format!("nomad login {} --token -", login_target(&members, &reply));
-            let CredentialRecord { id, expires_at_ms, .. } = only(reply.credentials, "token")?;
-            let token = reply.token.map(|token| token.text).unwrap_or_default();
-            IssuedToken { id, kind: TokenKind::User, token, expires_at_ms, command }
+        NewToken::User(NewUserToken { user, ttl_ms, .. }) => {
+            let ttl_ms = ttl_ms.map_or(USER_TTL_DEFAULT_MS, |ttl| ttl.0);
+            (TokenKind::User, tokens::for_user(call.client(), &user.0, ttl_ms).await)
         }
     };
-    Ok((StatusCode::CREATED, Json(issued)))
+    let issued = issued.for_caller(&call)?;
+    let Issued { id, token, expires_at_ms, command } = issued.result;
+    Ok(Warned(
+        issued.warnings,
+        (StatusCode::CREATED, Json(IssuedToken { id, kind, token, expires_at_ms, command })),
+    ))
 }
 
 /// Revoke a token
@@ -185,24 +174,8 @@ pub async fn delete(
     _: NoQuery,
     Path(Name(id)): Path<Name>,
     _: NoBody,
-) -> Result<StatusCode, Problem> {
-    let (failed, hint) = (format!("cannot revoke the token {id}"), "nomad token ls; nomad cert ls");
-    let body = admin_request::Body::TokenRevoke(TokenRevoke { id: id.clone() });
-    // Trying the join token first records a denied caller in the audit log as the attempt that it was.
-    match admin::send(&call, body, &failed, hint).await {
-        Err(problem) if problem.code == Code::NotFound => {
-            user_tokens(&call).await?.find(|token| token.id == id).ok_or(problem)?;
-            let revoke = CredentialRevoke { whose: Some(Whose::Id(id)) };
-            admin::access(&call, access_request::Body::CredentialRevoke(revoke), &failed, hint).await?;
-        }
-        revoked => drop(revoked?),
-    }
-    Ok(StatusCode::NO_CONTENT)
-}
-
-async fn user_tokens(call: &Call) -> Result<impl Iterator<Item = CredentialRecord> + use<>, Problem> {
-    let credentials = admin::directory(call).await?.credentials.into_iter();
-    Ok(credentials.filter(|credential| credential.kind() == CredentialKind::CredentialToken))
+) -> Result<Warned<StatusCode>, Problem> {
+    tokens::revoke(call.client(), &id).await.for_caller(&call).map(no_content)
 }
 
 impl From<TokenRecord> for Token {

@@ -3,12 +3,11 @@
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use nodenomad_api::{Call, Json, OrProblem, Problem};
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{UpgradeRequest, UpgradeRequestKind};
-use nodenomad_view::upgrade::{self, UpgradeView};
+use nodenomad_admin::upgrade;
+use nodenomad_api::{Call, Json, Problem};
+use nodenomad_view::upgrade::{NodeView, UpgradeView};
 
-use super::admin::{self, after_change, refused};
+use super::admin::{ForCaller, Warned};
 use super::values::{NoOptions, NoQuery, NodeName};
 
 /// The progress of a rolling upgrade.
@@ -44,7 +43,7 @@ struct NodeVersions {
 #[utoipa::path(get, path = "/v1/upgrade", operation_id = "getUpgrade", tag = "Upgrades",
     responses((status = 200, description = "The progress of the upgrade", body = Upgrade)))]
 pub async fn get(call: Call, _: NoQuery) -> Result<Json<Upgrade>, Problem> {
-    read(&call).await
+    Ok(Json(upgrade::status(call.client()).await.for_caller(&call)?.into()))
 }
 
 /// Hold the cluster version
@@ -53,10 +52,9 @@ pub async fn get(call: Call, _: NoQuery) -> Result<Json<Upgrade>, Problem> {
 /// `operate` and `monitor` permissions.
 #[utoipa::path(post, path = "/v1/upgrade/hold", operation_id = "holdUpgrade", tag = "Upgrades",
     request_body = NoOptions, responses((status = 200, description = "The upgrade is held", body = Upgrade)))]
-pub async fn post_hold(call: Call, _: NoQuery, _: Json<NoOptions>) -> Result<Json<Upgrade>, Problem> {
-    // Fails before the change if the caller cannot read the result.
-    read(&call).await.map(drop)?;
-    order(&call, UpgradeRequestKind::UpgradeHold, "cannot hold the upgrade").await
+pub async fn post_hold(call: Call, _: NoQuery, _: Json<NoOptions>) -> Result<Warned<Json<Upgrade>>, Problem> {
+    let held = upgrade::hold(call.client()).await.for_caller(&call)?;
+    Ok(Warned(held.warnings, Json(held.result.into())))
 }
 
 /// Finish an upgrade
@@ -65,30 +63,23 @@ pub async fn post_hold(call: Call, _: NoQuery, _: Json<NoOptions>) -> Result<Jso
 /// is 409 if some node does not support the next version. Needs the `operate` and `monitor` permissions.
 #[utoipa::path(post, path = "/v1/upgrade/finish", operation_id = "finishUpgrade", tag = "Upgrades",
     request_body = NoOptions, responses((status = 200, description = "The upgrade is finished", body = Upgrade)))]
-pub async fn post_finish(call: Call, _: NoQuery, _: Json<NoOptions>) -> Result<Json<Upgrade>, Problem> {
-    const FAILED: &str = "cannot finish the upgrade";
-    if let Some(cause) = upgrade::obstacle(call.client()).await.or_problem(FAILED)? {
-        return Err(refused(FAILED, cause, "install a newer release on those nodes, then retry"));
-    }
-    order(&call, UpgradeRequestKind::UpgradeFinish, FAILED).await
-}
-
-async fn order(call: &Call, kind: UpgradeRequestKind, failed: &str) -> Result<Json<Upgrade>, Problem> {
-    admin::send(call, Body::UpgradeOrder(UpgradeRequest { order: kind.into() }), failed, "nomad upgrade")
-        .await?;
-    let view = upgrade::view(call.client()).await.map_err(after_change);
-    Ok(Json(view.or_problem("cannot read the result of the change")?.into()))
-}
-
-async fn read(call: &Call) -> Result<Json<Upgrade>, Problem> {
-    Ok(Json(upgrade::view(call.client()).await.or_problem("cannot read the cluster version")?.into()))
+pub async fn post_finish(
+    call: Call,
+    _: NoQuery,
+    _: Json<NoOptions>,
+) -> Result<Warned<Json<Upgrade>>, Problem> {
+    let finished = upgrade::finish(call.client()).await.for_caller(&call)?;
+    Ok(Warned(finished.warnings, Json(finished.result.into())))
 }
 
 impl From<UpgradeView> for Upgrade {
     fn from(view: UpgradeView) -> Upgrade {
         let UpgradeView { version, state, next, lacking, held, settle_ms, nodes } = view;
-        let nodes = nodes.into_iter().map(|upgrade::NodeView { node, program, lowest, highest }| {
-            NodeVersions { node: NodeName(node.0), program, lowest, highest }
+        let nodes = nodes.into_iter().map(|NodeView { node, program, lowest, highest }| NodeVersions {
+            node: NodeName(node.0),
+            program,
+            lowest,
+            highest,
         });
         let lacking = lacking.iter().map(|node| NodeName(node.0)).collect();
         Upgrade { version, state, next, lacking, held, settle_ms, nodes: nodes.collect() }

@@ -6,19 +6,17 @@ use axum::response::IntoResponse;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use nodenomad_admin::{access::directory, users};
 use nodenomad_api::{Call, Json, Path, Problem};
 use nodenomad_model::access::ROLES_OF_USER_MAX;
+use nodenomad_model::wire::{CredentialRecord, UserRecord};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::identity::password::{PASSWORD_MAX_BYTES, PasswordHash, normalize};
-use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AccessReply, PasswordSet, Secret, UserAdd, UserGrant, UserRemove};
 use nodenomad_view::access::{self, PASSWORD_MIN_CHARS, UserView};
 
-use super::admin::{self, missing, only, refused};
+use super::admin::{ForCaller, Warned, missing, no_content, refused};
 use super::state::SharedState;
 use super::values::{Name, NoBody, NoQuery, texts};
-
-const HINT: &str = "nomad user ls; nomad role ls";
 
 /// A user.
 #[derive(Serialize, ToSchema)]
@@ -78,8 +76,11 @@ pub struct NewPassword {
 #[utoipa::path(get, path = "/v1/users", operation_id = "listUsers", tag = "Users",
     responses((status = 200, description = "All users", body = Users)))]
 pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Users>, Problem> {
-    let directory = admin::directory(&call).await?;
-    Ok(Json(Users { enforced: directory.enforced, users: users(&directory).collect() }))
+    let all = directory(call.client()).await.for_caller(&call)?;
+    Ok(Json(Users {
+        enforced: all.enforced,
+        users: all.users.iter().map(|it| user(it, &all.credentials)).collect(),
+    }))
 }
 
 /// Add a user
@@ -91,10 +92,9 @@ pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Users>, Problem> {
         headers(("Location" = String, description = "The URL of the user")))))]
 pub async fn post(call: Call, _: NoQuery, Json(new): Json<NewUser>) -> Result<impl IntoResponse, Problem> {
     let name = new.name.0;
-    let body = Body::UserAdd(UserAdd { name: name.clone(), roles: role_names(new.roles)? });
-    let added = admin::access(&call, body, &format!("cannot add {name}"), HINT).await?;
-    let user = only(users(&added).collect(), "user")?;
-    Ok((StatusCode::CREATED, [(LOCATION, format!("/v1/users/{name}"))], Json(user)))
+    let added = users::add(call.client(), &name, role_names(new.roles)?).await.for_caller(&call)?;
+    let location = [(LOCATION, format!("/v1/users/{name}"))];
+    Ok(Warned(added.warnings, (StatusCode::CREATED, location, Json(user(&added.result, &[])))))
 }
 
 /// Get a user
@@ -103,7 +103,8 @@ pub async fn post(call: Call, _: NoQuery, Json(new): Json<NewUser>) -> Result<im
 #[utoipa::path(get, path = "/v1/users/{name}", operation_id = "getUser", tag = "Users",
     params(("name" = inline(Name), Path)), responses((status = 200, description = "The user", body = User)))]
 pub async fn get(call: Call, _: NoQuery, Path(Name(name)): Path<Name>) -> Result<Json<User>, Problem> {
-    let found = users(&admin::directory(&call).await?).find(|user| user.name == name);
+    let all = directory(call.client()).await.for_caller(&call)?;
+    let found = all.users.iter().find(|it| it.name == name).map(|it| user(it, &all.credentials));
     found.map(Json).ok_or_else(|| missing(format!("user {name}"), "nomad user ls"))
 }
 
@@ -118,10 +119,8 @@ pub async fn delete(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<StatusCode, Problem> {
-    let failed = format!("cannot remove {name}");
-    admin::access(&call, Body::UserRemove(UserRemove { name }), &failed, "nomad user ls").await?;
-    Ok(StatusCode::NO_CONTENT)
+) -> Result<Warned<StatusCode>, Problem> {
+    users::remove(call.client(), &name).await.for_caller(&call).map(no_content)
 }
 
 /// Grant and revoke roles
@@ -136,13 +135,12 @@ pub async fn post_roles(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
     Json(change): Json<RoleChange>,
-) -> Result<Json<User>, Problem> {
-    let failed = format!("cannot change the roles of {name}");
-    let grant = UserGrant { name, add: role_names(change.grant)?, take: role_names(change.revoke)? };
+) -> Result<Warned<Json<User>>, Problem> {
+    let change = users::RoleChange { grant: role_names(change.grant)?, revoke: role_names(change.revoke)? };
     // Read first, because the change can revoke the caller's own permission.
-    let credentials = admin::directory(&call).await?.credentials;
-    let changed = admin::access(&call, Body::UserGrant(grant), &failed, HINT).await?;
-    Ok(Json(only(users(&AccessReply { credentials, ..changed }).collect(), "user")?))
+    let credentials = directory(call.client()).await.for_caller(&call)?.credentials;
+    let changed = users::change_roles(call.client(), &name, change).await.for_caller(&call)?;
+    Ok(Warned(changed.warnings, Json(user(&changed.result, &credentials))))
 }
 
 /// Set a user's password
@@ -157,7 +155,7 @@ pub async fn put_password(
     state: SharedState,
     Path(Name(user)): Path<Name>,
     Json(new): Json<NewPassword>,
-) -> Result<StatusCode, Problem> {
+) -> Result<Warned<StatusCode>, Problem> {
     let failed = format!("cannot set the password of {user}");
     if !(PASSWORD_MIN_CHARS..=PASSWORD_MAX_BYTES).contains(&new.password.chars().count()) {
         return Err(Problem::invalid(failed).because(access::password_rule()));
@@ -174,9 +172,8 @@ pub async fn put_password(
             PasswordHash::new(password.as_bytes(), &Secrets::System).to_text()
         })
         .await;
-    let set = PasswordSet { user, password: hash, current: new.current.map(|text| Secret { text }) };
-    admin::access(&call, Body::PasswordSet(set), &failed, "nomad user ls").await?;
-    Ok(StatusCode::NO_CONTENT)
+    let new = users::NewPassword { hash, current: new.current };
+    users::set_password(call.client(), &user, new).await.for_caller(&call).map(no_content)
 }
 
 fn role_names(roles: Vec<Name>) -> Result<Vec<String>, Problem> {
@@ -186,11 +183,7 @@ fn role_names(roles: Vec<Name>) -> Result<Vec<String>, Problem> {
     }
 }
 
-fn users(directory: &AccessReply) -> impl Iterator<Item = User> + use<> {
-    access::users(directory).into_iter().map(|UserView { name, roles, created_at_ms, credentials }| User {
-        name,
-        roles,
-        created_at_ms,
-        credentials,
-    })
+fn user(record: &UserRecord, credentials: &[CredentialRecord]) -> User {
+    let UserView { name, roles, created_at_ms, credentials } = access::user(record, credentials);
+    User { name, roles, created_at_ms, credentials }
 }

@@ -7,14 +7,12 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem, Ts};
-use nodenomad_sql::QueryError;
-use nodenomad_sql::views::{View, ViewQuery};
+use nodenomad_admin::views;
+use nodenomad_api::{Call, Code, Json, Path, Problem, Ts};
+use nodenomad_sql::views::{View, ViewQuery, ViewStatus};
 
-use super::admin::{after_change, classify, missing, refused};
+use super::admin::{ForCaller, Warned, no_content, refused};
 use super::values::{Name, NoBody, NoQuery};
-
-const HINT: &str = "nomad view ls";
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -61,11 +59,8 @@ pub fn routes() -> OpenApiRouter {
 #[utoipa::path(get, path = "/v1/views", operation_id = "listViews", tag = "Views",
     responses((status = 200, description = "The views, oldest first", body = MaterializedViews)))]
 async fn get_all(call: Call, _: NoQuery) -> Result<Json<MaterializedViews>, Problem> {
-    let mut views = Vec::new();
-    for view in list(&call).await? {
-        views.push(describe(&call, view).await.map_err(|error| problem("cannot read a view", error))?);
-    }
-    Ok(Json(MaterializedViews { views }))
+    let all = views::list(call.client()).await.for_caller(&call)?;
+    Ok(Json(MaterializedViews { views: all.into_iter().map(describe).collect() }))
 }
 
 /// Get a materialized view
@@ -79,8 +74,9 @@ async fn get(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
 ) -> Result<Json<MaterializedView>, Problem> {
-    let view = find(&call, &name).await?;
-    describe(&call, view).await.map(Json).map_err(|error| problem("cannot read the view", error))
+    let view = views::find(call.client(), &name).await.for_caller(&call)?;
+    let status = views::status(call.client(), &view).await.for_caller(&call)?;
+    Ok(Json(describe((view, status))))
 }
 
 /// Create a materialized view
@@ -96,22 +92,15 @@ async fn put(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
     Json(body): Json<ViewDefinition>,
-) -> Result<Json<MaterializedView>, Problem> {
+) -> Result<Warned<Json<MaterializedView>>, Problem> {
     const FAILED: &str = "cannot create the view";
     let query = ViewQuery::parse(&body.query).map_err(|error| {
         refused(FAILED, &error, error.hint.as_deref().unwrap_or("correct the query"))
             .with("line", error.line)
             .with("column", error.column)
     })?;
-    let created = View::create(call.client(), &name, &query, &body.target).await;
-    let view = created.map_err(|error| problem(FAILED, error))?;
-    describe(&call, view).await.map(Json).map_err(|error| {
-        let error = match error {
-            QueryError::Cluster(error) => after_change(error).into(),
-            other => other,
-        };
-        problem("the view was created, but cannot be read", error)
-    })
+    let created = views::create(call.client(), &name, &query, &body.target).await.for_caller(&call)?;
+    Ok(Warned(created.warnings, Json(describe(created.result))))
 }
 
 /// Drop a materialized view
@@ -126,30 +115,19 @@ async fn delete(
     _: NoQuery,
     Path(Name(name)): Path<Name>,
     _: NoBody,
-) -> Result<StatusCode, Problem> {
-    let view = find(&call, &name).await?;
-    match timeout(call.timeout(), view.delete(call.client())).await {
-        Ok(Ok(())) => Ok(StatusCode::NO_CONTENT),
-        Ok(Err(error)) => Err(problem("cannot drop the view", error.into())),
+) -> Result<Warned<StatusCode>, Problem> {
+    let view = views::find(call.client(), &name).await.for_caller(&call)?;
+    match timeout(call.timeout(), views::remove(call.client(), &view)).await {
+        Ok(removed) => removed.for_caller(&call).map(no_content),
         Err(_) => Err(Problem::new(Code::UnknownOutcome, "the view has not been deleted yet")
             .hint("send the same request again; the status is 404 once the view is gone")),
     }
 }
 
-async fn list(call: &Call) -> Result<Vec<View>, Problem> {
-    View::list(call.client()).await.or_problem("cannot list the views")
-}
-
-async fn find(call: &Call, name: &str) -> Result<View, Problem> {
-    let found = list(call).await?.into_iter().find(|view| view.name == name);
-    found.ok_or_else(|| missing(format!("view {name}"), HINT))
-}
-
-async fn describe(call: &Call, view: View) -> Result<MaterializedView, QueryError> {
-    let status = view.status(call.client()).await?;
+fn describe((view, status): (View, ViewStatus)) -> MaterializedView {
     let (state, at, age_ms) = (view.state(&status), status.at.map(|at| Ts(at.0)), status.age_ms());
     let View { name, query, source, target, .. } = view;
-    Ok(MaterializedView {
+    MaterializedView {
         name,
         query,
         source,
@@ -159,12 +137,5 @@ async fn describe(call: &Call, view: View) -> Result<MaterializedView, QueryErro
         at,
         age_ms,
         error: status.error,
-    })
-}
-
-fn problem(failed: &str, error: QueryError) -> Problem {
-    match error {
-        QueryError::Cluster(error) => classify(&error, false, failed, HINT),
-        other => refused(failed, other, HINT),
     }
 }

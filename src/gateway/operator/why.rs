@@ -4,15 +4,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use nodenomad_admin::why::{self, Subject as Object};
 use nodenomad_api::json::Base64;
 use nodenomad_api::{Call, Json, OrProblem, Problem, Query};
 use nodenomad_client::TransactionName;
 use nodenomad_model::key::Key;
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{WhyGet, why_get::What};
 use nodenomad_view::escape;
 
-use super::admin::{self, missing};
+use super::admin::{ForCaller, missing};
 use super::state::SharedState;
 use super::values::{MigrationName, NodeName, ShardName};
 
@@ -84,18 +83,17 @@ pub async fn get(
 }
 
 pub async fn explain(call: &Call, subject: Subject) -> Result<Vec<String>, Problem> {
+    let ask = |object| why::explain(call.client(), object);
     match subject {
-        Subject::Shard(id) => request(call, What::Shard(id.0), id.to_string(), "nomad shard ls").await,
-        Subject::Node(id) => request(call, What::Node(id.0), id.to_string(), "nomad node ls").await,
-        Subject::Migration(id) => {
-            request(call, What::Migration(id.0), id.to_string(), "nomad migrate ls").await
-        }
+        Subject::Shard(id) => ask(Object::Shard(id.0)).await.for_caller(call),
+        Subject::Node(id) => ask(Object::Node(id.0)).await.for_caller(call),
+        Subject::Migration(id) => ask(Object::Migration(id.0)).await.for_caller(call),
         Subject::Key(name) => {
             let shown = escape::short(&name, 60);
             let map = call.client().newest_map().await.or_problem("cannot fetch the shard map")?;
             let route = Key::from_name(&name).ok().and_then(|key| map.route(&key));
             let id = route.ok_or_else(|| missing(format!("a shard for {shown}"), "nomad shard ls"))?.shard;
-            let of_shard = request(call, What::Shard(id.0), id.to_string(), "nomad shard ls").await?;
+            let of_shard = ask(Object::Shard(id.0)).await.for_caller(call)?;
             Ok([format!("The key {shown} is in {id}.")].into_iter().chain(of_shard).collect())
         }
         Subject::Transaction(text) => {
@@ -107,9 +105,4 @@ pub async fn explain(call: &Call, subject: Subject) -> Result<Vec<String>, Probl
             call.client().why_transaction(&name).await.or_problem("cannot get the transaction's outcome")
         }
     }
-}
-
-async fn request(call: &Call, what: What, subject: String, hint: &str) -> Result<Vec<String>, Problem> {
-    let body = Body::WhyGet(WhyGet { what: Some(what) });
-    Ok(admin::send(call, body, &format!("cannot explain {subject}"), hint).await?.sentences)
 }

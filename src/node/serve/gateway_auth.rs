@@ -132,6 +132,14 @@ impl NodeRequestHandler {
         self.has_valid_credential(caller, access) && is_permitted(access, caller.name(), permission)
     }
 
+    /// Whether the caller has every permission that a request needs. A refusal is not audited.
+    pub fn permits_request(&self, caller: &GatewayCaller, body: &request::Body) -> bool {
+        let mut check = |permission: RequiredPermission<'_>| {
+            self.permits(caller, permission).then_some(()).ok_or_else(Failure::default)
+        };
+        gateway_permissions(body, &mut check).is_ok()
+    }
+
     /// Returns how many requests per second the caller's user can make at one node, or `None` if there is no limit.
     pub fn rate_limit(&self, caller: &GatewayCaller) -> Option<u32> {
         self.view.current().access.rate_limit(caller.name()?)

@@ -1,0 +1,34 @@
+//! Reads and changes the cluster's schedule of backups and its backup log.
+
+use nodenomad_client::Client;
+use nodenomad_model::wire::{BackupLog, BackupSchedule};
+use nodenomad_net::wire::backup_request::Body;
+use nodenomad_net::wire::{BackupReply, BackupRequest, BackupsGet, admin_request};
+
+use super::error::Error;
+use super::outcome::Outcome;
+use super::request::Request;
+
+/// The hint for a location that the nodes cannot use.
+pub const CHECK_LOCATION: &str = "nomad backup ls LOCATION on each node, with the environment of its nomad serve; each node needs the \
+     folder or the bucket's credentials, and NODENOMAD_BACKUP_KEY_FILE if the backups are encrypted";
+
+pub async fn status(client: &Client) -> Result<BackupReply, Error> {
+    Ok(send(client, Body::Get(BackupsGet {}), "cannot read the state of backups").await?.result)
+}
+
+/// Replaces the schedule. One without a location turns scheduled backups off.
+pub async fn set_schedule(client: &Client, schedule: BackupSchedule) -> Result<Outcome<BackupReply>, Error> {
+    send(client, Body::Schedule(schedule), "cannot change the backup schedule").await
+}
+
+/// Replaces the configuration of the log. One without a location turns the log off.
+pub async fn set_log(client: &Client, log: BackupLog) -> Result<Outcome<BackupReply>, Error> {
+    send(client, Body::Log(log), "cannot change the backup log").await
+}
+
+async fn send(client: &Client, body: Body, what: &str) -> Result<Outcome<BackupReply>, Error> {
+    let request = Request::new(admin_request::Body::Backup(BackupRequest { body: Some(body) }), what);
+    let (reply, outcome) = request.list(CHECK_LOCATION).send(client).await?;
+    Ok(outcome.with("changed the configuration of backups", reply.backup.unwrap_or_default()))
+}

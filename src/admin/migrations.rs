@@ -1,0 +1,155 @@
+//! Starts, lists and controls migrations. The cluster executes them, whether or not a caller waits.
+
+use nodenomad_client::Client;
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::state::MigrationState;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind};
+use nodenomad_view::humanize::{format_duration, size};
+use nodenomad_view::migration::MigrationView;
+
+use super::error::{Error, ErrorKind};
+use super::outcome::Outcome;
+use super::request::{Request, only};
+
+/// The setting that limits the rate of migrations.
+pub const LIMIT_SETTING: &str = "migration_bytes_per_s";
+const LIST: &str = "nomad migrate ls";
+
+/// The move of one replica.
+#[derive(Clone, Copy)]
+pub struct Move {
+    pub shard: ShardId,
+    /// `None` chooses the fullest node that has a replica.
+    pub from: Option<NodeId>,
+    pub to: NodeId,
+    /// Proceeds even if the move needlessly puts two replicas in one zone.
+    pub force: bool,
+}
+
+/// An action on a migration that has started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Control {
+    Pause,
+    Resume,
+    Cancel,
+    Undo,
+}
+
+impl Move {
+    pub(crate) fn to_wire(self, keep_p99_us: u64) -> Result<MigrationBegin, Error> {
+        // On the wire, 0 lets the cluster choose.
+        if self.from == Some(NodeId(0)) {
+            return Err(Error::missing("node n0".to_owned(), "nomad node ls"));
+        }
+        let from_node = self.from.map_or(0, |node| node.0);
+        Ok(MigrationBegin {
+            shard: self.shard.0,
+            from_node,
+            to_node: self.to.0,
+            force: self.force,
+            keep_p99_us,
+        })
+    }
+}
+
+impl Control {
+    pub fn name(self) -> &'static str {
+        match self {
+            Control::Pause => "pause",
+            Control::Resume => "resume",
+            Control::Cancel => "cancel",
+            Control::Undo => "undo",
+        }
+    }
+
+    /// The actions that a migration's state allows.
+    pub fn allowed(migration: &MigrationView) -> &'static [Control] {
+        match migration.state {
+            MigrationState::Running | MigrationState::Waiting => &[Control::Pause, Control::Cancel],
+            MigrationState::Paused => &[Control::Resume, Control::Cancel],
+            MigrationState::Done if migration.undo_left_ms > 0 => &[Control::Undo],
+            _ => &[],
+        }
+    }
+}
+
+/// Returns the migrations that run or have ended within the last day, oldest first.
+pub async fn list(client: &Client) -> Result<Vec<MigrationView>, Error> {
+    let request = Request::new(Body::MigrationList(MigrationList {}), "cannot list the migrations");
+    Ok(request.send(client).await?.0.migrations.iter().map(MigrationView::new).collect())
+}
+
+pub async fn find(client: &Client, id: MigrationId) -> Result<MigrationView, Error> {
+    let missing = || {
+        Error::missing(format!("migration {id}"), LIST).because("finished migrations are kept for one day")
+    };
+    list(client).await?.into_iter().find(|view| view.id == id.0).ok_or_else(missing)
+}
+
+/// Starts a migration, which is throttled while p99 latency exceeds `keep_p99_us`. 0 uses the cluster's setting.
+pub async fn start(client: &Client, one: Move, keep_p99_us: u64) -> Result<Outcome<MigrationView>, Error> {
+    let Move { shard, to, .. } = one;
+    let request =
+        Request::new(Body::MigrationBegin(one.to_wire(keep_p99_us)?), format!("cannot move {shard} to {to}"));
+    let request = request.hint(format!("nomad shard show {shard}; nomad node ls; {LIST}"));
+    let (reply, outcome) = request.list("nomad shard ls; nomad node ls").send(client).await?;
+    let view = MigrationView::new(&only(reply.migrations, "migration", LIST)?);
+    Ok(outcome.with(
+        format!("{} is moving {shard} from {} to {to}", MigrationId(view.id), NodeId(view.source)),
+        view,
+    ))
+}
+
+/// Pauses, resumes, cancels or undoes a migration, and returns its state at that time.
+pub async fn control(
+    client: &Client,
+    id: MigrationId,
+    action: Control,
+) -> Result<Outcome<MigrationView>, Error> {
+    let kind = match action {
+        Control::Pause => MigrationRequestKind::OrderPause,
+        Control::Resume => MigrationRequestKind::OrderResume,
+        Control::Cancel => MigrationRequestKind::OrderCancel,
+        Control::Undo => MigrationRequestKind::OrderUndo,
+    };
+    let body = Body::MigrationOrder(MigrationRequest { id: id.0, order: kind.into() });
+    let request = Request::new(body, format!("cannot {} {id}", action.name()));
+    let (reply, outcome) = request.hint(format!("nomad migrate show {id}")).list(LIST).send(client).await?;
+    Ok(describe(MigrationView::new(&only(reply.migrations, "migration", LIST)?), action, false)
+        .warn(outcome.warnings))
+}
+
+/// The dry run of [`control`]. The cluster has none, so this checks only the migration's state.
+pub async fn preview(
+    client: &Client,
+    id: MigrationId,
+    action: Control,
+) -> Result<Outcome<MigrationView>, Error> {
+    let view = find(client, id).await?;
+    let because = match (action, view.state) {
+        _ if Control::allowed(&view).contains(&action) => return Ok(describe(view, action, true)),
+        (Control::Undo, MigrationState::Done) => "its undo window has ended".to_owned(),
+        (_, state) => format!("the migration is {}", state.word().replace('_', " ")),
+    };
+    let error = Error::new(ErrorKind::Refused, format!("cannot {} {id}", action.name()));
+    Err(error.because(because).hint(format!("nomad migrate show {id}")))
+}
+
+fn describe(view: MigrationView, action: Control, dry_run: bool) -> Outcome<MigrationView> {
+    let (id, shard, source) = (MigrationId(view.id), ShardId(view.shard), NodeId(view.source));
+    let is = if dry_run { "would be" } else { "is" };
+    let summary = match action {
+        Control::Pause => format!("{id} {is} paused"),
+        Control::Resume => format!("{id} {is} resumed"),
+        Control::Cancel => format!("{id} {is} canceled, so {shard} stays on {source}"),
+        Control::Undo if dry_run => format!(
+            "{shard} would return to {source} without copying data; this is possible for another {}",
+            format_duration(view.undo_left_ms)
+        ),
+        Control::Undo => format!("{shard} is returning to {source}"),
+    };
+    let is_wasted = action == Control::Cancel && view.bytes_done > 0;
+    let warning = is_wasted.then(|| format!("the {} copied so far are discarded", size(view.bytes_done)));
+    Outcome::new(summary, view).warn(warning)
+}

@@ -1,0 +1,107 @@
+//! Creates, replaces and removes roles, which are named sets of permissions with an optional rate limit.
+
+use nodenomad_client::Client;
+use nodenomad_model::access::{AccessError, Rule, built_in};
+use nodenomad_model::version::RATE_LIMITS_SINCE;
+use nodenomad_model::wire::RoleRecord;
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::{RolePut, RoleRemove};
+use nodenomad_view::access::{RoleView, roles};
+use nodenomad_view::escape;
+
+use super::access::is_taken;
+use super::error::{Error, ErrorKind};
+use super::outcome::Outcome;
+use super::request::{Request, only, require_version};
+
+const LIST: &str = "nomad role ls";
+
+pub struct Definition {
+    pub rules: Vec<Rule>,
+    /// Limits the REST and gRPC requests of each user with this role, at each node.
+    pub requests_per_s: Option<u32>,
+    /// Replaces the role if it exists.
+    pub replace: bool,
+}
+
+/// Parses one rule for a role.
+pub fn parse_rule(role: &str, text: &[u8]) -> Result<Rule, Error> {
+    let invalid = |cause: String| {
+        Error::new(ErrorKind::Invalid, format!("cannot create the role {role}")).because(cause)
+    };
+    match Rule::parse(text) {
+        Err(error) => Err(invalid(error.to_string()).hint("nomad role add --help shows the syntax of rules")),
+        // Usually the result of an unset shell variable.
+        Ok(Rule { verb, prefix }) if prefix.is_empty() && text.ends_with(b":") => {
+            let error = invalid(format!("`{verb}:` has an empty prefix, which would allow all keys"));
+            Err(error.hint(format!("{verb}:PREFIX for some keys, or {verb} without a colon for all keys")))
+        }
+        Ok(rule) => Ok(rule),
+    }
+}
+
+pub async fn put(client: &Client, name: &str, definition: Definition) -> Result<Outcome<RoleView>, Error> {
+    let Definition { rules, requests_per_s, replace } = definition;
+    let what = format!("cannot create the role {name}");
+    if requests_per_s.is_some() {
+        require_version(client, RATE_LIMITS_SINCE, &what, "rate limits").await?;
+    }
+    let role = RoleRecord {
+        name: name.to_owned(),
+        rules: rules.iter().map(Rule::to_wire).collect(),
+        requests_per_s: requests_per_s.unwrap_or(0),
+    };
+    let sent =
+        Request::access(Body::RolePut(RolePut { role: Some(role), replace }), what).send_access(client).await;
+    if let Err(error) = &sent
+        && !replace
+        && is_taken(client, error, |all| all.roles.iter().any(|it| it.name == name)).await
+    {
+        let error = Error::new(ErrorKind::Taken, format!("the role {name} already exists"));
+        return Err(error.hint("replace it with --replace or PUT, or choose another name"));
+    }
+    let (reply, outcome) = sent?;
+    let allowed: Vec<String> = rules.iter().map(describe).collect();
+    let allows = (!allowed.is_empty()).then(|| format!("the role {name} allows: {}", allowed.join("; ")));
+    let limits = requests_per_s
+        .map(|limit| format!("the role {name} limits REST and gRPC to {limit}/s per user and node"));
+    let stored = only(roles(&reply.roles).into_iter().filter(|role| !role.built_in).collect(), "role", LIST)?;
+    let summary = Vec::from_iter(allows.into_iter().chain(limits)).join("\n");
+    Ok(outcome.warn(rules.iter().filter_map(probable_mistake)).with(summary, stored))
+}
+
+/// Removes a role that no user has.
+pub async fn remove(client: &Client, name: &str) -> Result<Outcome, Error> {
+    let request = Request::access(
+        Body::RoleRemove(RoleRemove { name: name.to_owned() }),
+        format!("cannot remove the role {name}"),
+    );
+    let hint = format!("nomad user revoke USER {name}, for each user who has the role");
+    match request.hint(hint).list(LIST).send(client).await {
+        Err(error) if error.is_not_found() && built_in(name).is_some() => {
+            Err(Error { kind: ErrorKind::Refused, ..error }.because(AccessError::BuiltIn(name.to_owned())))
+        }
+        sent => Ok(sent?.1.with(format!("removed the role {name}"), ())),
+    }
+}
+
+/// A warning for a prefix that is valid, but looks like a pattern or a list of rules.
+fn probable_mistake(rule: &Rule) -> Option<String> {
+    let prefix = escape::cell(&rule.prefix);
+    let starts_a_rule = |part: &[u8]| Rule::parse(part.trim_ascii()).is_ok();
+    if rule.prefix.split(|byte| b", ".contains(byte)).skip(1).any(starts_a_rule) {
+        Some(format!("`{prefix}` is one prefix; pass each rule as a separate argument"))
+    } else {
+        rule.prefix
+            .contains(&b'*')
+            .then(|| format!("the * in `{prefix}` is a literal character, not a wildcard"))
+    }
+}
+
+fn describe(rule: &Rule) -> String {
+    match (rule.verb.takes_keys(), &rule.prefix[..]) {
+        (false, _) => rule.verb.to_string(),
+        (true, []) => format!("{} all keys", rule.verb),
+        (true, prefix) => format!("{} keys that start with {}", rule.verb, escape::cell(prefix)),
+    }
+}

@@ -1,0 +1,101 @@
+//! Adds and removes users, and changes their roles and passwords.
+
+use nodenomad_client::Client;
+use nodenomad_model::wire::UserRecord;
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::{AccessReply, PasswordSet, Secret, UserAdd, UserGrant, UserRemove};
+use nodenomad_view::access::login_target;
+
+use super::access::is_taken;
+use super::error::{Error, ErrorKind};
+use super::outcome::Outcome;
+use super::request::{Request, only};
+
+const LIST: &str = "nomad user ls";
+
+/// Both lists take effect together.
+#[derive(Default)]
+pub struct RoleChange {
+    pub grant: Vec<String>,
+    pub revoke: Vec<String>,
+}
+
+pub struct NewPassword {
+    /// The text of the password's hash. The caller computes it, because that takes a thread and several MiB.
+    pub hash: String,
+    /// With the current password, users can change their own without the `access` permission.
+    pub current: Option<String>,
+}
+
+/// A password that was set.
+pub struct Password {
+    /// The ID of the credential.
+    pub id: String,
+    /// A command that uses it.
+    pub command: String,
+}
+
+pub async fn add(client: &Client, name: &str, roles: Vec<String>) -> Result<Outcome<UserRecord>, Error> {
+    let request = Request::access(
+        Body::UserAdd(UserAdd { name: name.to_owned(), roles }),
+        format!("cannot add {name}"),
+    );
+    let sent = request.hint(LIST).list("nomad role ls").send_access(client).await;
+    if let Err(error) = &sent
+        && is_taken(client, error, |all| all.users.iter().any(|it| it.name == name)).await
+    {
+        let error = Error::new(ErrorKind::Taken, format!("the user {name} already exists"));
+        return Err(error.hint(format!("nomad user grant {name} ROLE to add a role, or choose another name")));
+    }
+    describe(sent?)
+}
+
+pub async fn change_roles(
+    client: &Client,
+    name: &str,
+    change: RoleChange,
+) -> Result<Outcome<UserRecord>, Error> {
+    let body = Body::UserGrant(UserGrant { name: name.to_owned(), add: change.grant, take: change.revoke });
+    let request = Request::access(body, format!("cannot change the roles of {name}"));
+    describe(request.hint(LIST).list("nomad user ls; nomad role ls").send_access(client).await?)
+}
+
+/// Removes a user and all their credentials.
+pub async fn remove(client: &Client, name: &str) -> Result<Outcome, Error> {
+    let request = Request::access(
+        Body::UserRemove(UserRemove { name: name.to_owned() }),
+        format!("cannot remove {name}"),
+    );
+    Ok(request
+        .hint(LIST)
+        .send(client)
+        .await?
+        .1
+        .with(format!("removed user {name} and closed their connections"), ()))
+}
+
+pub async fn set_password(client: &Client, name: &str, new: NewPassword) -> Result<Outcome<Password>, Error> {
+    let hint =
+        if new.current.is_some() { "retry, or ask an administrator to set the password" } else { LIST };
+    let set = PasswordSet {
+        user: name.to_owned(),
+        password: new.hash,
+        current: new.current.map(|text| Secret { text }),
+    };
+    let request = Request::access(Body::PasswordSet(set), format!("cannot set the password of {name}"));
+    let (reply, outcome) = request.hint(hint).send_access(client).await?;
+    let password = Password {
+        id: reply.credentials.first().map(|credential| credential.id.clone()).unwrap_or_default(),
+        command: format!("nomad login {} --user {name}", login_target(client, &reply)),
+    };
+    Ok(outcome.with(format!("{name} has a new password"), password))
+}
+
+fn describe((reply, outcome): (AccessReply, Outcome)) -> Result<Outcome<UserRecord>, Error> {
+    let user = only(reply.users, "user", LIST)?;
+    let summary = match (&user.name, &user.roles[..]) {
+        (name, []) => format!("{name} has no role yet (nomad user grant {name} ROLE)"),
+        (name, roles) => format!("{name} has the roles {}", roles.join(", ")),
+    };
+    Ok(outcome.with(summary, user))
+}

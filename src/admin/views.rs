@@ -1,0 +1,74 @@
+//! Creates, lists and drops materialized views.
+
+use nodenomad_client::Client;
+use nodenomad_sql::QueryError;
+use nodenomad_sql::views::{View, ViewQuery, ViewStatus};
+use nodenomad_view::escape;
+
+use super::error::{Error, ErrorKind, after_change};
+use super::outcome::Outcome;
+
+const LIST: &str = "nomad view ls";
+
+/// Returns the views whose rows the caller is allowed to read, oldest first.
+pub async fn list(client: &Client) -> Result<Vec<(View, ViewStatus)>, Error> {
+    let mut all = Vec::new();
+    for view in definitions(client).await? {
+        all.push((view.clone(), status(client, &view).await?));
+    }
+    Ok(all)
+}
+
+pub async fn find(client: &Client, name: &str) -> Result<View, Error> {
+    let missing =
+        || Error::new(ErrorKind::Missing, format!("there is no view {name} that you can read")).hint(LIST);
+    definitions(client).await?.into_iter().find(|view| view.name == name).ok_or_else(missing)
+}
+
+pub async fn status(client: &Client, view: &View) -> Result<ViewStatus, Error> {
+    view.status(client).await.map_err(|error| failure(format!("cannot read the view {}", view.name), error))
+}
+
+/// Creates a view under the empty prefix `target`. Its rows are built in the background.
+pub async fn create(
+    client: &Client,
+    name: &str,
+    query: &ViewQuery,
+    target: &str,
+) -> Result<Outcome<(View, ViewStatus)>, Error> {
+    let (client, warnings) = client.collecting_warnings();
+    let created = View::create(&client, name, query, target).await;
+    let view = created.map_err(|error| failure(format!("cannot create the view {name}"), error))?;
+    let status = view.status(&client).await.map_err(|error| {
+        let error = match error {
+            QueryError::Cluster(error) => after_change(error).into(),
+            other => other,
+        };
+        failure(format!("the view {name} was created, but cannot be read"), error).hint(LIST)
+    })?;
+    Ok(Outcome::new(format!("building the view {name}"), (view, status)).warn(warnings.take()))
+}
+
+/// Deletes a view and its rows. If the caller stops waiting, the deletion continues.
+pub async fn remove(client: &Client, view: &View) -> Result<Outcome, Error> {
+    let (client, warnings) = client.collecting_warnings();
+    let View { name, target, .. } = view;
+    view.delete(&client)
+        .await
+        .map_err(|error| Error::cluster(format!("cannot drop the view {name}"), error))?;
+    let summary =
+        format!("dropped the view {name}, and deleted its rows under {}", escape::cell(target.as_bytes()));
+    Ok(Outcome::new(summary, ()).warn(warnings.take()))
+}
+
+/// Converts the error of an operation on a view.
+pub fn failure(what: String, error: QueryError) -> Error {
+    match error {
+        QueryError::Cluster(error) => Error::cluster(what, error),
+        other => Error::new(ErrorKind::Invalid, what).because(other),
+    }
+}
+
+async fn definitions(client: &Client) -> Result<Vec<View>, Error> {
+    View::list(client).await.map_err(|error| Error::cluster("cannot list the views", error))
+}

@@ -5,6 +5,7 @@
 mod support;
 
 mod access;
+mod admin_parity;
 mod available_writes;
 mod changes;
 mod classes;

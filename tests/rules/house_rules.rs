@@ -108,6 +108,22 @@ const RESTRICTED_CALLS: &[(&str, &[&str], &str)] = &[
     ("rand::random", &[], "use `net::rng::Rng`"),
 ];
 
+/// The callers of `src/admin`, which must not implement an admin operation themselves.
+const ADMIN_CALLERS: &[&str] = &["src/cmd/", "src/tui/", "src/gateway/operator/"];
+/// What builds or sends an admin request: the modules of the request bodies, and the functions of the client library.
+const ADMIN_REQUESTS: &[&str] = &[
+    "admin_request",
+    "access_request",
+    "outbox_request",
+    ".admin(",
+    ".change_class_and_wait(",
+    ".apply_schema_with(",
+    ".apply_schema_counted(",
+    ".drop_schema(",
+    ".migrate_with(",
+    "View::create",
+];
+
 /// Under this heading, module documentation lists invariants and their guards, one per list item:
 /// `- the invariant: guarded by `, followed by names in backticks. A name that follows `in ` refers to a
 /// function that asserts or returns an error. Any other name refers to a test.
@@ -194,6 +210,7 @@ fn check(files: &[(String, String)]) -> Vec<Violation> {
         violations.extend(check_length(source));
         violations.extend(check_names(source));
         violations.extend(check_restricted_calls(source));
+        violations.extend(check_admin_requests(source));
         violations.extend(check_leftovers(source));
         violations.extend(check_select(source));
         violations.extend(check_error_text(source));
@@ -286,6 +303,22 @@ fn check_error_text(source: &Source) -> Vec<Violation> {
     let message = "do not classify an error by its text: add a reason to `model::reason`, and match on that";
     let lines = source.lines().filter(|(_, code, test)| !test && reads_text(code));
     lines.map(|(line, ..)| source.violation(line, "error text", message)).collect()
+}
+
+fn check_admin_requests(source: &Source) -> Vec<Violation> {
+    let is_caller = ADMIN_CALLERS.iter().any(|folder| source.path.starts_with(folder));
+    let lines = source.lines().filter(|(_, _, test)| is_caller && !test);
+    let found = lines.filter_map(|(line, code, _)| {
+        let is_used =
+            |name: &&&str| if name.starts_with('.') { code.contains(**name) } else { has_path(code, name) };
+        let name = ADMIN_REQUESTS.iter().find(is_used)?;
+        Some(source.violation(
+            line,
+            "admin",
+            format!("`{name}` is not allowed here: call an operation of src/admin"),
+        ))
+    });
+    found.collect()
 }
 
 fn check_leftovers(source: &Source) -> Vec<Violation> {
@@ -855,6 +888,28 @@ fn classification_by_error_text_is_checked() {
         assert_eq!(broken("src/model/reason.rs", &code), [], "{line}");
     }
     assert_eq!(broken("src/node/store.rs", "fn f() { error.reason() == Some(Reason::ClassFull) }"), []);
+}
+
+#[test]
+fn admin_requests_are_checked() {
+    for line in [
+        "use nodenomad_net::wire::admin_request::Body;",
+        "use nodenomad_net::wire::{UserAdd, access_request};",
+        "fn f() { client.admin(body).await }",
+        "fn f() { call.client().drop_schema(name).await }",
+        "fn f() { views::View::create(client) }",
+    ] {
+        for path in ["src/cmd/node.rs", "src/tui/terminal.rs", "src/gateway/operator/nodes.rs"] {
+            assert_eq!(broken(path, line), [("admin", 2)], "{path}: {line}");
+        }
+        assert_eq!(broken("src/admin/nodes.rs", line), [], "{line}");
+    }
+    for line in [
+        "fn f() { nodenomad_admin::nodes::drain(client) }",
+        "fn f() { admin_requests.push(x) } // admin_request",
+    ] {
+        assert_eq!(broken("src/tui/terminal.rs", line), [], "{line}");
+    }
 }
 
 #[test]

@@ -106,6 +106,13 @@ def test_every_cluster_method(cluster: Cluster) -> None:
     wait_until("the split", lambda: service.call("Shards")["shards"][-1]["id"] == new_shard)
     assert service.call("Migrate", shard=new_shard, to="n2")["migration"]["target"] == "n2"
     wait_until("the migration", lambda: service.call("Shards", shard=new_shard)["shards"][0].get("leader") == "n2")
+    assert service.call("Label", node="n2", set=["rack=7"])["summary"] == "n2: rack=7"
+    assert service.call("Advise")["shards"] == []
+    assert service.call("Outbox")["deadLetters"] == []
+    assert service.call("Function", name="late", source="return late")["source"] == "return late"
+    missing = run(cluster, "nomad.v1.Cluster/Resolve", options=["-plaintext", "-d", '{"drop_letter": 1}'])
+    assert "NotFound" in missing.stderr, missing.stderr
+    service.uncalled.remove("Resolve")
     assert not service.uncalled
 
 

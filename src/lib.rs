@@ -103,10 +103,18 @@ pub mod net {
 
     /// Fault points, planted bugs and knobs for deterministic simulation. Only tests activate them.
     pub mod fault {
+        #[doc(hidden)]
+        pub use nodenomad_net::fault::{Armed, arm, disarm};
         #[doc(inline)]
-        pub use nodenomad_net::fault::*;
+        pub use nodenomad_net::fault::{Bug, ENABLED, Knob, Point, cached_if_planted, knob};
 
-        // Release 0.2.0 defined these functions as `const`, unless the feature `simulation` was enabled.
+        // As in release 0.2.0, these functions are `const` unless the feature `simulation` is enabled.
+        #[cfg(feature = "simulation")]
+        #[doc(hidden)]
+        pub use nodenomad_net::fault::first_told;
+        #[cfg(feature = "simulation")]
+        #[doc(inline)]
+        pub use nodenomad_net::fault::{fault, planted};
 
         /// Returns `false`. Only a simulation fires fault points.
         #[cfg(not(feature = "simulation"))]

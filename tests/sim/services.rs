@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use nodenomad_client::Client;
 use nodenomad_net::trailer::WorkerState;
 use nodenomad_services::Services;
 use nodenomad_simulation::World;
@@ -46,8 +47,7 @@ pub async fn run(world: Rc<World>, spec: RunSpec) -> RunStats {
     let repository = backups::repository(&world).await;
     let opened = repository.clone();
     world.services.replace(Services::all(Arc::new(move |_| std::future::ready(Ok(opened.clone())).boxed())));
-    let run = &Run::new(&world, world.start_cluster_split_at(spec.nodes, split_keys(&world)).await);
-    world.configure(&run.client, "undo_window_ms", "1s").await;
+    let run = &Run::new(&world, start_cluster(&world, spec.nodes).await);
     people::prepare(run).await;
     classes::prepare(run).await;
     outbox::prepare(run).await;
@@ -101,11 +101,20 @@ pub async fn run(world: Rc<World>, spec: RunSpec) -> RunStats {
     }
 }
 
-/// The people span two shards. The cache needs its own shards, and has two in half of the runs.
-fn split_keys(world: &World) -> Vec<Vec<u8>> {
-    let keys: &[&str] =
+async fn start_cluster(world: &World, nodes: usize) -> Client {
+    // The people span two shards. The cache needs its own shards, and has two in half of the runs.
+    let split_at: &[&str] =
         if world.rng.between(0, 2) == 0 { &["c/", "c0", "p5"] } else { &["c/", "c/5", "c0", "p5"] };
-    keys.iter().map(|key| key.as_bytes().to_vec()).collect()
+    world.bootstrap_split_at(split_at.iter().map(|key| key.as_bytes().to_vec()).collect()).await;
+    // Before the other nodes join, because the migrations to them would otherwise stay reversible for a minute.
+    world.configure(&world.client("first").await, "undo_window_ms", "1s").await;
+    let token = world.token().await;
+    for _ in 1..nodes {
+        world.join(&token).await;
+    }
+    let client = world.client("operator").await;
+    world.wait_until_replicated(&client).await;
+    client
 }
 
 async fn check_workers(run: &Run) {

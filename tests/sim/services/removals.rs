@@ -26,6 +26,8 @@ const GRAPH: &str = "g/";
 const STABLE: [&str; 2] = ["first", "last"];
 /// How often the worker checks for interrupted deletions.
 const WORKER_INTERVAL: Duration = Duration::from_secs(30);
+/// The worker takes over a deletion that has not advanced between two checks, and a new leader starts counting again.
+const SKIPPED_INTERVALS_MAX: usize = 5;
 
 fn batch() -> Vec<Bytes> {
     (0..BATCH_ITEMS).map(|number| format!("{number:ITEM_BYTES$}").into()).collect()
@@ -125,9 +127,13 @@ pub async fn delete_vertices(run: &Run, deletions: &Deletions) {
 }
 
 pub async fn check_vertices(run: &Run, Deletions { graph, begun, .. }: &Deletions) {
-    // The worker takes over a deletion that has not advanced between two of its checks.
-    run.skip(WORKER_INTERVAL).await;
-    run.skip(WORKER_INTERVAL).await;
+    for _ in 0..SKIPPED_INTERVALS_MAX {
+        if graph.snapshot().await.is_ok_and(|snapshot| snapshot.pending_deletions().is_empty()) {
+            break;
+        }
+        run.skip(WORKER_INTERVAL).await;
+        sleep(Duration::from_secs(1)).await;
+    }
     let finished = async || {
         let snapshot = graph.snapshot().await?;
         let report = snapshot.check().await?;

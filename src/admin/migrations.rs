@@ -1,6 +1,6 @@
 //! Starts, lists and controls migrations. The cluster executes them, whether or not a caller waits.
 
-use nodenomad_client::Client;
+use nodenomad_client::{self as client, Client};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 use nodenomad_model::state::MigrationState;
 use nodenomad_net::wire::admin_request::Body;
@@ -92,8 +92,12 @@ pub async fn start(client: &Client, one: Move, keep_p99_us: u64) -> Result<Outco
     let Move { shard, to, .. } = one;
     let request =
         Request::new(Body::MigrationBegin(one.to_wire(keep_p99_us)?), format!("cannot move {shard} to {to}"));
-    let request = request.hint(format!("nomad shard show {shard}; nomad node ls; {LIST}"));
-    let (reply, outcome) = request.list("nomad shard ls; nomad node ls").send(client).await?;
+    let request = request.hint(format!("nomad shard show {shard}; nomad node ls"));
+    let sent = request.list("nomad shard ls; nomad node ls").send(client).await;
+    let (reply, outcome) = sent.map_err(|error| match error.cluster_error() {
+        Some(client::Error::Unknown(_) | client::Error::Conflict(_)) => error.hint(LIST),
+        _ => error,
+    })?;
     let view = MigrationView::new(&only(reply.migrations, "migration", LIST)?);
     Ok(outcome.with(
         format!("{} is moving {shard} from {} to {to}", MigrationId(view.id), NodeId(view.source)),

@@ -11,7 +11,7 @@ use nodenomad::net::wire::{AcceptRequest, AvailableWrite, outbox_request};
 use nodenomad_api::proto;
 use serde_json::Value;
 
-use crate::operator::{items, send, wait_until_idle};
+use crate::operator::{items, send, settled_cluster, wait_until_idle};
 use crate::support::process::commands::succeeds;
 use crate::support::{Cluster, Http, eventually};
 
@@ -78,7 +78,7 @@ $ user add ann --role shop
 
 $ role rm shop
 > DELETE /roles/shop
-= 2 409
+= 4 409
 
 $ user revoke ann shop
 > POST /users/ann/roles {"revoke":["shop"]}
@@ -210,6 +210,7 @@ $ class set x/ persistent ttl=1h
 $ class set x/ persistent ttl=1h max=1MiB evict=lru --dry-run
 > PUT /classes?prefix=x/&dry_run=true {"class":"persistent","options":{"ttl":"1h","max":"1MiB","evict":"lru"}}
 = 0 200
+! evict=lru deletes the keys that were written longest ago
 ! x/ has keys, and the oldest are deleted
 ? classes not max=1MiB
 
@@ -260,6 +261,7 @@ $ migrate cancel {migration}
 = 0 202
 ! copied so far are discarded
 ? migrations/{migration} "state":"rolled_back"
+? shards/s1 not "node":"n2"
 ? meta?prefix=_/jobs/ "records":[]
 
 $ migrate --shard s1 --to n2 --detach
@@ -284,6 +286,7 @@ $ migrate undo {migration}
 > POST /migrations/{migration}/undo
 = 0 202
 ? migrations/{migration} "state":"undone"
+? shards/s1 not "node":"n2"
 ? meta?prefix=_/jobs/ "records":[]
 
 $ config set undo_window_ms 300ms
@@ -300,6 +303,10 @@ $ migrate apply - --detach < {previous}
 = 0 202
 ? plans/{plan} "state":"done"
 ? meta?prefix=_/jobs/ "records":[]
+
+$ migrate apply - < {"made_for":"x","changes":[{"shard":1,"source":null,"target":2}]}
+> POST /plans/apply {"made_for":"x","changes":[{"shard":"s1","source":null,"target":"n2"}]}
+= 2 409
 
 $ migrate stop {plan}
 > POST /plans/{plan}/stop
@@ -470,6 +477,26 @@ const UNCONFIRMED: &str = "is not confirmed by";
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_has_the_same_result_and_warnings() {
     assert_eq!(run_steps(Interface::CommandLine).await, run_steps(Interface::Rest).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_interfaces_name_a_node_that_has_not_confirmed_a_change() {
+    let (mut cluster, http) = settled_cluster(3).await;
+    cluster.nodes[2].kill();
+    wait_for(&http, r#"nodes/n3 "state":"silent""#).await;
+    wait_for(&http, r#"cluster "leaderless":0"#).await;
+    for (command, request) in [
+        ("role add shop read", "DELETE /roles/shop"),
+        ("config set split_bytes 1GiB", "DELETE /config/split_bytes"),
+        ("class set x/ persistent ttl=1h", "DELETE /classes?prefix=x/"),
+        (r#"schema apply - < {"title":"person","x-prefix":"x/"}"#, "DELETE /schemas/person"),
+        ("view create total --into y/ SELECT~count(*)~FROM~'x/'", "DELETE /views/total"),
+    ] {
+        let (_, output, warnings) = run_command(&cluster, command);
+        let is_named = matches!(&warnings[..], [only] if only.contains(UNCONFIRMED) && only.contains("n3"));
+        assert!(is_named, "{command}: {output} {warnings:?}");
+        assert_eq!(run_request(&http, request).await.2, warnings, "{request}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -350,7 +350,7 @@ async fn rolling_upgrade(release: u32) {
     assert!(output.status.success() && !output.stdout.is_empty());
 }
 
-/// Restarts a node with `old`, which must name the version that it lacks and exit, and then with this program.
+/// Restarts a node with `old`, which must refuse the newer files, and then with this program.
 fn assert_rollback_is_refused(node: &mut Node, old: &Path) {
     assert_eq!(node.terminate(), Some(0));
     node.program = Some(old.to_owned());
@@ -358,7 +358,7 @@ fn assert_rollback_is_refused(node: &mut Node, old: &Path) {
     assert!(node.wait_for_exit().is_some_and(|code| code != 0), "{}", node.log());
     drop(output);
     let log = node.log().split_off(log_bytes);
-    assert!(log.contains(&format!("version {}", SUPPORTED.highest)), "{log}");
+    assert!(log.contains("cannot start the node") && log.contains("a newer"), "{log}");
     node.program = None;
     node.restart();
 }

@@ -3,7 +3,7 @@
 use nodenomad_api::proto;
 use serde_json::{Value, json};
 
-use crate::support::process::commands::{fails, succeeds};
+use crate::support::process::commands::{fails, run, succeeds};
 use crate::support::{Cluster, Http};
 
 const PERSON: &str = r#"{
@@ -50,7 +50,7 @@ async fn a_schema_applies_to_every_protocol_and_user() {
         proto::PutRequest { key: "/p/3".into(), value: r#"{"age": "old"}"#.into(), ..Default::default() };
     let refused = http.call::<proto::PutResponse>("Kv/Put", &put).await.unwrap_err().expect(3, "invalid");
     assert_eq!([refused.reason, refused.schema, refused.field], ["schema_violation", "person", "age"]);
-    let refused = serde_json::from_str(&fails(&cluster, "kv put /p/3 text -o json", 2).err).unwrap();
+    let refused = serde_json::from_str(&run(&cluster, "kv put /p/3 text -o json").err).unwrap();
     assert_eq!(reason(&refused), json!(["schema_violation", "person", null]));
     assert!(fails(&cluster, "kv put /p/3 text", 2).err.contains("is not valid JSON"));
 

@@ -141,11 +141,23 @@ fn a_flush_does_not_remove_the_pages_of_a_move_in_progress() {
         for command in ["COPY a z DB 1", "DEL a", "SELECT 1"] {
             execute(mover, command).await;
         }
+        // Otherwise the flush could be delayed until after the move, and would then rightly delete the list.
+        let is_clean = || async { generations(&client).await.iter().all(|(owner, _)| owner == "z") };
+        world.until("the pages of the deleted list are removed", Duration::from_secs(60), is_clean).await;
+        sleep(Duration::from_secs(5)).await;
+        let flushed = OnceCell::new();
         let flush = async {
             wait_for_staged_pages(&client).await;
-            execute(flusher, "FLUSHDB").await
+            let reply = execute(flusher, "FLUSHDB").await;
+            flushed.set(()).unwrap();
+            reply
         };
-        let replies = tokio::join!(biased; execute(mover, "MOVE z 0"), flush);
+        let moving = async {
+            let reply = execute(mover, "MOVE z 0").await;
+            assert!(flushed.get().is_some(), "the flush must end during the move");
+            reply
+        };
+        let replies = tokio::join!(biased; moving, flush);
         assert_eq!(replies, (RespReply::Integer(1), RespReply::Status("OK".into())));
         assert_items(flusher, "z", ITEMS).await;
     });

@@ -1,5 +1,7 @@
 //! Changes the data classes of key prefixes, and finds candidates for the cold tier.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use serde::Serialize;
@@ -19,6 +21,9 @@ use nodenomad_view::plan::PlanView;
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
 use super::request::{Request, require_version};
+
+/// How long a change waits to learn whether its range has keys. After that, it assumes that there are some.
+const KEY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A change of a prefix's class that is valid by itself. The cluster checks whether it can satisfy the class.
 pub struct Change {
@@ -101,9 +106,10 @@ pub async fn change(
         None => classes.remove(&request.prefix),
     }
     let effective = ClassView::new(classes.find(&range.start).map(|owner| &**owner));
-    // The user may not be allowed to read the range.
+    // The user may not be allowed to read the range, and its shard may have no quorum.
+    let reader = client.with_timeout(KEY_PROBE_TIMEOUT);
     let query = RangeQuery { limit: Some(1), ..RangeQuery::new(range.clone()) };
-    let has_keys = !matches!(client.keys(query).try_next().await, Ok(None));
+    let has_keys = !matches!(reader.keys(query).try_next().await, Ok(None));
 
     let reply = client.change_class_and_wait(ClassChange { discard, dry_run, ..request.clone() }).await;
     let reply = reply.map_err(|error| {

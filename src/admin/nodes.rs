@@ -72,7 +72,8 @@ pub async fn remove(client: &Client, node: NodeId, options: Options) -> Result<O
         )
         .hint(format!("nomad node drain {node} --wait; nomad status"))
     };
-    // The warnings describe the cluster before the change, and a refusal does not have to wait for them.
+    // The warnings describe the cluster before the change, and a refusal does not have to wait for them. The dry
+    // run also refreshes the client's list of members.
     removal(true).send(client).await?;
     let mut warnings = Vec::from_iter(lost_redundancy(client, node).await);
     if let Ok(writes @ 1..) = undelivered_writes(client, node).await {
@@ -112,7 +113,7 @@ pub async fn label(
     let Options { force, dry_run } = options;
     let body = Body::NodeLabel(NodeLabel { node: node.0, set, remove, force, dry_run });
     let sent =
-        Request::new(body, format!("cannot change the labels of {node}")).hint(LIST).send(client).await;
+        Request::new(body, format!("cannot change the labels of {node}")).list(LIST).send(client).await;
     let (reply, outcome) =
         sent.map_err(|error| match error.cluster_error().and_then(client::Error::reason) {
             Some(Reason::LabelNeeded) => error.hint("label another node first, or rerun with --force"),

@@ -259,6 +259,8 @@ pub async fn set_function(
 
 /// The lanes of all nodes that respond, with a warning for each other node. Fails if none responds.
 async fn lanes(client: &Client) -> Result<Outcome<Listing>, Error> {
+    // A gateway's cached map may lack a new member. If the refresh fails, the known members are asked.
+    let _ = client.refresh().await;
     let nodes: Vec<_> = client.map().members().map(|(node, _)| node).collect();
     let requests: Vec<_> = nodes.iter().map(|node| client.outbox(Some(*node), Body::Lanes(true))).collect();
     let replies = join_all(requests).await;

@@ -67,7 +67,7 @@ pub async fn revoke(client: &Client, id: &str) -> Result<Outcome, Error> {
         .send(client)
         .await;
     if sent.as_ref().is_err_and(Error::is_not_found)
-        && list_for_users(client).await.is_ok_and(|all| all.iter().any(|token| token.id == id))
+        && list_for_users(client).await?.iter().any(|token| token.id == id)
     {
         let body = access_request::Body::CredentialRevoke(CredentialRevoke {
             whose: Some(Whose::Id(id.to_owned())),

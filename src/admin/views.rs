@@ -40,11 +40,11 @@ pub async fn create(
     let created = View::create(&client, name, query, target).await;
     let view = created.map_err(|error| failure(format!("cannot create the view {name}"), error))?;
     let status = view.status(&client).await.map_err(|error| {
-        let error = match error {
-            QueryError::Cluster(error) => after_change(error).into(),
-            other => other,
-        };
-        failure(format!("the view {name} was created, but cannot be read"), error).hint(LIST)
+        let what = format!("the view {name} was created, but cannot be read");
+        match error {
+            QueryError::Cluster(error) => failure(what, after_change(error).into()).hint(LIST),
+            other => Error::new(ErrorKind::Unknown, what).because(other).hint(LIST),
+        }
     })?;
     Ok(Outcome::new(format!("building the view {name}"), (view, status)).warn(warnings.take()))
 }

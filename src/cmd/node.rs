@@ -14,6 +14,7 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use crate::output::{format, log, table};
 use nodenomad_admin::nodes::{self, Options};
+use nodenomad_admin::plans;
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_view::cluster::{Cluster, NodeView};
@@ -131,7 +132,14 @@ async fn show(ui: &Ui, client: &Client, id: NodeId) -> CommandResult {
 
 async fn drain(ui: &Ui, client: &Client, node: NodeId, options: Options, wait: bool) -> CommandResult {
     if options.dry_run {
-        plan::show(&ui.warned(nodes::drain(client, node, options).await?), ui)?;
+        let checked = nodes::drain(client, node, options).await;
+        // The plan helps to understand a refusal, and needs only the `monitor` permission.
+        if checked.is_err()
+            && let Ok(plan) = plans::compute(client, plans::Event::Drain(node)).await
+        {
+            plan::show(&ui.warned(plan), ui)?;
+        }
+        plan::show(&ui.warned(checked?), ui)?;
         return Ok(Exit::Done);
     }
     let mut seen = Vec::new();

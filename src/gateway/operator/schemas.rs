@@ -316,8 +316,8 @@ async fn post_migrate(
         if body.dry_run {
             let preview =
                 PreviewView::from(&client.preview_migration_with(&plan, &migration, &options).await?);
-            let is_new = client.migration_position(&plan.next, &migration).await?.is_none();
-            let others = schemas::unfinished(client, &plan).await?.filter(|_| is_new);
+            let is_new = client.migration_position(&plan.next, &migration).await.is_ok_and(|it| it.is_none());
+            let others = schemas::unfinished(client, &plan).await.ok().flatten().filter(|_| is_new);
             let result = RowMigrationResult { changed: preview.changed, preview: Some(json!(preview)) };
             return Ok(Warned(Vec::from_iter(others), Json(result)));
         }

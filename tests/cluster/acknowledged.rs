@@ -165,7 +165,7 @@ fn an_unreachable_member_is_named_and_then_not_waited_for() {
         client.newest_map().await.unwrap();
         world.machine(LAGGING).crash();
         let took_ms = set(&client.with_timeout(Duration::from_millis(500)), 6).await;
-        assert!((400..500).contains(&took_ms), "a short deadline ends the wait: {took_ms} ms");
+        assert!((300..400).contains(&took_ms), "the wait leaves time for the response: {took_ms} ms");
         let took_ms = set(&client, 7).await;
         assert!((2000..2200).contains(&took_ms), "{took_ms} ms");
 

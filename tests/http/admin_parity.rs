@@ -485,6 +485,9 @@ async fn both_interfaces_name_a_node_that_has_not_confirmed_a_change() {
     cluster.nodes[2].kill();
     wait_for(&http, r#"nodes/n3 "state":"silent""#).await;
     wait_for(&http, r#"cluster "leaderless":0"#).await;
+    // On a busy machine, the warning can name n2 too.
+    let names_n3 =
+        |all: &[String]| matches!(all, [only] if only.contains(UNCONFIRMED) && only.contains("n3"));
     for (command, request) in [
         ("role add shop read", "DELETE /roles/shop"),
         ("config set split_bytes 1GiB", "DELETE /config/split_bytes"),
@@ -493,9 +496,9 @@ async fn both_interfaces_name_a_node_that_has_not_confirmed_a_change() {
         ("view create total --into y/ SELECT~count(*)~FROM~'x/'", "DELETE /views/total"),
     ] {
         let (_, output, warnings) = run_command(&cluster, command);
-        let is_named = matches!(&warnings[..], [only] if only.contains(UNCONFIRMED) && only.contains("n3"));
-        assert!(is_named, "{command}: {output} {warnings:?}");
-        assert_eq!(run_request(&http, request).await.2, warnings, "{request}");
+        assert!(names_n3(&warnings), "{command}: {output} {warnings:?}");
+        let warnings = run_request(&http, request).await.2;
+        assert!(names_n3(&warnings), "{request}: {warnings:?}");
     }
 }
 

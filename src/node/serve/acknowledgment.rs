@@ -33,8 +33,6 @@ use super::NodeRequestHandler;
 
 /// How long the meta leader waits for the members to confirm a change.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The wait ends this long before the request's deadline, at which the outcome would be reported as unknown.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(10);
 /// Delay before a member is asked again after a failed call.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -56,7 +54,9 @@ impl NodeRequestHandler {
     /// Waits until all members obey the metadata that this node has applied. Returns a warning if some have not
     /// confirmed that.
     pub(super) async fn await_members(&self, deadline: Instant) -> Option<String> {
-        let until = (Instant::now() + CONFIRMATION_TIMEOUT).min(deadline - DEADLINE_MARGIN);
+        // The last quarter of the time is for the response. If it came late, the outcome would be unknown to the client.
+        let now = Instant::now();
+        let until = now + CONFIRMATION_TIMEOUT.min(deadline.saturating_duration_since(now) * 3 / 4);
         // The change itself may have raised the cluster version.
         let _ = timeout_at(until, self.controller.sync_view()).await;
         let cluster = self.view.current();

@@ -53,6 +53,11 @@ pub trait Worker: Send + Sync + 'static {
     /// The tasks that should exist. Called after every change of the metadata.
     fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<Self::State>>;
 
+    /// Whether there should be tasks even if [`Worker::tasks`] has failed to list any. The runner then asks again.
+    fn expects_tasks(&self, _cluster: &ClusterMetadata) -> bool {
+        false
+    }
+
     /// Returns when there is work for a step. A task that has to wait here is idle, and has no failure to report.
     fn ready(&self, _state: &mut Self::State) -> impl Future<Output = ()> + Send {
         async {}
@@ -148,8 +153,9 @@ impl<W: Worker> Runner<W> {
         loop {
             let cluster = metadata.borrow_and_update().clone();
             let tasks = self.worker.tasks(&cluster);
-            drop(cluster);
             let follows_leadership = tasks.iter().any(|task| task.scope != Scope::EveryNode);
+            let needs_timer = follows_leadership || self.worker.expects_tasks(&cluster);
+            drop(cluster);
             let here = tasks.into_iter().filter(|task| self.is_in_scope(task.scope));
             let wanted: BTreeMap<TaskId, W::State> =
                 here.map(|task| ((W::NAME, task.subject, task.version), task.state)).collect();
@@ -165,7 +171,7 @@ impl<W: Worker> Runner<W> {
                 biased;
                 Some(id) = futures.next() => drop(running.remove(&id)),
                 changed = metadata.changed() => if changed.is_err() { return },
-                () = sleep(LEADERSHIP_INTERVAL), if follows_leadership => {}
+                () = sleep(LEADERSHIP_INTERVAL), if needs_timer => {}
             }
         }
     }

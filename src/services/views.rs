@@ -34,8 +34,12 @@ impl Worker for Views {
     const LAG_MAX: Duration = Duration::from_secs(60);
     type State = ViewTask;
 
+    fn expects_tasks(&self, cluster: &ClusterMetadata) -> bool {
+        cluster.fences.guards().any(|guard| guard.owner() == Owner::View)
+    }
+
     fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<ViewTask>> {
-        if !cluster.fences.guards().any(|guard| guard.owner() == Owner::View) {
+        if !self.expects_tasks(cluster) {
             return Vec::new();
         }
         let views = self.0.node.requests.controller.views();
@@ -75,6 +79,11 @@ impl Worker for Views {
             }
             Err(error @ QueryError::Cluster(Error::TooOld(_))) => {
                 (task.must_build, task.too_old) = (true, task.too_old.saturating_add(1));
+                Err(query_failed(error))
+            }
+            // The next build reads at a new timestamp. Keeping the hold would stop garbage collection during an outage.
+            Err(error) if task.must_build => {
+                task.hold = None;
                 Err(query_failed(error))
             }
             result => result.map_err(query_failed),

@@ -179,8 +179,8 @@ impl Client {
             sleep(POLL_INTERVAL).await;
         }
         let map = self.newest_map().await.map_err(unknown)?;
-        // From that version on, the meta leader has already waited for the members.
-        if map.cluster_version < ACKNOWLEDGED_CHANGES_SINCE.0 {
+        // From that version on, the meta leader has waited until the members have the class, but not its new shards.
+        if map.cluster_version < ACKNOWLEDGED_CHANGES_SINCE.0 || map.version > version {
             let version = version.max(map.version);
             join_all(map.members().map(|(node, _)| self.wait_for_node(node, version))).await;
         }

@@ -21,7 +21,7 @@
 //! | `skip` | Do not run it. A comment in the plan says why. |
 //! | `background TEXT` | Leave it running, and wait until it prints this text. |
 //! | `repeat` | Repeat it until the expectations hold. Exit codes 3 and 5 always cause a retry. |
-//! | `exits CODE` | Expect this code instead of 0. |
+//! | `exits CODE...` | Expect one of these codes instead of 0. |
 //! | `prints LINE` | Expect exactly these lines on standard output. |
 //! | `mentions TEXT` | Expect this text in the output. |
 //! | `shows FILE` | Expect every line of a block in the output, apart from timestamps and IDs. |
@@ -190,7 +190,8 @@ impl Session<'_> {
 
     /// Returns the first expectation that does not hold.
     fn problem(&self, execution: &Execution, entry: &Entry) -> Option<String> {
-        if execution.code != entry.all("exits").next().map_or(0, |code| code.parse().unwrap()) {
+        let codes = entry.all("exits").next().unwrap_or("0");
+        if !codes.split(' ').any(|code| code.parse() == Ok(execution.code)) {
             return Some(format!("exited with {}", execution.code));
         }
         let printed: Vec<&str> = entry.all("prints").collect();

@@ -255,7 +255,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Isolate, FaultKind::Split, FaultKind::Slow],
         points: &[(Point::EarlyFlush, 500), (Point::EarlyForget, 500)],
         bounds_ms: (15_000, 6_000),
-        quick_seed: 36,
+        quick_seed: 1,
         scenario: None,
     },
     BugPlan {

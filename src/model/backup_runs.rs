@@ -1,6 +1,6 @@
 //! The list of running backups and restores, kept with leases: a run that stops reporting disappears.
 //!
-//! The list is only displayed. No backup or restore depends on it.
+//! No backup or restore depends on the list. The removal of deleted vertices waits while it has a restore.
 
 use super::wire::{BackupRun, BackupRunState, BackupRuns};
 

@@ -5,7 +5,7 @@ use super::*;
 use crate::support::commands::eventually;
 
 /// The number of requests of one kind that the first node has served.
-pub(super) fn requests(cluster: &Cluster, operation: &str) -> u64 {
+fn requests(cluster: &Cluster, operation: &str) -> u64 {
     cluster.nodes[0].metric(&format!("nodenomad_request_seconds_count{{operation=\"{operation}\"}}")) as u64
 }
 

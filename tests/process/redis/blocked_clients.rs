@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
-use super::batches::requests;
 use super::pushes::{restricted_user, two_gateways};
 use super::*;
 use crate::support::commands::eventually;
@@ -33,6 +32,7 @@ fn block_all(port: u16, commands: impl IntoIterator<Item = String>) -> Vec<RespC
 fn many_blocked_clients_share_a_commit_and_keep_their_order() {
     // More than fit in one round.
     const CLIENTS: usize = 140;
+    const COMMITS: &str = r#"nodenomad_request_seconds_count{operation="commit"}"#;
     let (cluster, port) = start_gateway("admin");
     let mut line = RespConnection::open(port);
     assert_eq!(line.ask("XGROUP CREATE stream group 0 MKSTREAM"), "+OK");
@@ -44,13 +44,13 @@ fn many_blocked_clients_share_a_commit_and_keep_their_order() {
     ] {
         let numbered = |text: &str, number: usize| text.replace('#', &number.to_string());
         let mut clients = block_all(port, (0..count).map(|n| numbered(commands[n % commands.len()], n)));
-        let commits = requests(&cluster, "commit");
+        let commits = cluster.nodes[0].current_metric(COMMITS);
         let pushes = Vec::from_iter((0..count - 1).map(|n| numbered(push, n)));
         line.pipeline(&format!("MULTI; {}; EXEC", pushes.join("; ")));
         for (number, client) in clients.iter_mut().enumerate() {
             if number == count - 1 {
-                let commits = requests(&cluster, "commit") - commits;
-                assert!(commits <= 6, "{commits} commits for {push}");
+                let commits = cluster.nodes[0].current_metric(COMMITS) - commits;
+                assert!((1.0..=6.0).contains(&commits), "{commits} commits for {push}");
                 wait_for_blocked(&mut line, 1);
                 line.ask(&numbered(push, number));
             }

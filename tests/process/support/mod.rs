@@ -239,7 +239,14 @@ impl Node {
         self.file()["node_id"].as_u64().unwrap()
     }
 
-    /// Returns the value of one series from the node's `/metrics`. The node must be running.
+    /// Like [`Node::metric`], for a value that includes all earlier events. Nothing reveals when the node's cached
+    /// response expires, so this function waits for its whole lifetime.
+    pub fn current_metric(&self, series: &str) -> f64 {
+        std::thread::sleep(Duration::from_secs(1));
+        self.metric(series)
+    }
+
+    /// Returns the value of one series from the node's `/metrics`, which can be a second old. The node must be running.
     pub fn metric(&self, series: &str) -> f64 {
         let mut node = TcpStream::connect(self.file()["http"].as_str().unwrap()).unwrap();
         node.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").unwrap();

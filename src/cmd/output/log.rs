@@ -30,6 +30,7 @@ const TARGETS: &[(&str, &str)] = &[
     ("node::store", "store"),
     ("node::wal", "wal"),
     ("outbox", "outbox"),
+    ("services", "services"),
     ("tui", "tui"),
 ];
 

@@ -486,6 +486,7 @@ async fn both_interfaces_name_a_node_that_has_not_confirmed_a_change() {
     wait_for(&http, r#"nodes/n3 "state":"silent""#).await;
     wait_for(&http, r#"cluster "leaderless":0"#).await;
     // On a busy machine, the warning can name n2 too.
+    let without_n2 = |all: Vec<String>| Vec::from_iter(all.iter().map(|it| it.replace("n2, ", "")));
     let names_n3 =
         |all: &[String]| matches!(all, [only] if only.contains(UNCONFIRMED) && only.contains("n3"));
     for (command, request) in [
@@ -497,8 +498,7 @@ async fn both_interfaces_name_a_node_that_has_not_confirmed_a_change() {
     ] {
         let (_, output, warnings) = run_command(&cluster, command);
         assert!(names_n3(&warnings), "{command}: {output} {warnings:?}");
-        let warnings = run_request(&http, request).await.2;
-        assert!(names_n3(&warnings), "{request}: {warnings:?}");
+        assert_eq!(without_n2(run_request(&http, request).await.2), without_n2(warnings), "{request}");
     }
 }
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
+def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
+    with socket.socket(type=kind) as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
 
@@ -43,6 +43,7 @@ class Cluster:
     pids: list[int]
     redis_ports: list[int]
     http_ports: list[int]
+    memory: str
 
     def command(self, *args: object) -> list[str]:
         return [self.nomad, "-q", "-c", str(self.folder / "0" / "admin.toml"), *map(str, args)]
@@ -74,25 +75,42 @@ class Cluster:
 
     def disk_bytes(self, part: str) -> float:
         """The average size of the folder `part` in the data directories."""
-        total = 0
-        for path in self.folder.glob(f"*/{part}/**/*"):
+        return sum(map(disk_bytes, self.folder.glob(f"*/{part}"))) / len(self.pids)
+
+    def start_node(self, stack: contextlib.ExitStack, *flags: str, listen_port: int = 0) -> None:
+        """Starts a node that lasts as long as `stack`. The first one creates the cluster, and the others join it."""
+        number, redis, http = len(self.pids), free_port(), free_port()
+        command = [self.nomad, "serve", "--data", str(self.folder / str(number)), "--no-context", *flags]
+        command += ["--listen", f"127.0.0.1:{listen_port}", "--memory", self.memory, "--http", f"127.0.0.1:{http}"]
+        command += ["--redis", f"127.0.0.1:{redis}", "--redis-user", "admin"]
+        if number == 0:
+            command += ["--bootstrap"]
+        else:
+            token = subprocess.check_output(self.command("token", "new", "-o", "raw"), text=True).strip()
+            command += ["--join", json.loads((self.folder / "0" / "node.json").read_text())["quic"], "--token", token]
+        self.pids.append(stack.enter_context(running(command, self.folder / f"{number}.log", "ready:")))
+        self.redis_ports.append(redis)
+        self.http_ports.append(http)
+
+
+def disk_bytes(folder: Path, suffix: str = "") -> int:
+    """The space that the files under `folder` with this suffix use. A file with several hard links counts once."""
+    blocks = {}
+    for parent, _, names in os.walk(folder):
+        for name in (name for name in names if name.endswith(suffix)):
             with contextlib.suppress(FileNotFoundError):
-                total += path.stat().st_blocks * 512
-        return total / len(self.pids)
+                status = os.stat(os.path.join(parent, name))
+                blocks[status.st_ino] = status.st_blocks
+    return sum(blocks.values()) * 512
 
 
 def start_cluster(stack: contextlib.ExitStack, nomad: str, nodes: int, *bootstrap: str, memory: str = "2GiB") -> Cluster:
     """Starts a cluster that lasts as long as `stack`. `bootstrap` has more flags for the first node."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    cluster = Cluster(nomad, folder, [], [free_port() for _ in range(nodes)], [free_port() for _ in range(nodes)])
-    join = ["--bootstrap", *bootstrap]
-    for number, (redis, http) in enumerate(zip(cluster.redis_ports, cluster.http_ports)):
-        command = [nomad, "serve", "--data", str(folder / str(number)), "--listen", "127.0.0.1:0", "--no-context"]
-        command += ["--memory", memory, "--http", f"127.0.0.1:{http}"]
-        command += ["--redis", f"127.0.0.1:{redis}", "--redis-user", "admin", *join]
-        cluster.pids.append(stack.enter_context(running(command, folder / f"{number}.log", "ready:")))
-        token = subprocess.check_output(cluster.command("token", "new", "-o", "raw"), text=True).strip()
-        join = ["--join", json.loads((folder / "0" / "node.json").read_text())["quic"], "--token", token]
+    cluster = Cluster(nomad, folder, [], [], [], memory)
+    cluster.start_node(stack, *bootstrap)
+    for _ in range(1, nodes):
+        cluster.start_node(stack)
     while not is_replicated(cluster):
         time.sleep(0.2)
     return cluster

@@ -1,0 +1,336 @@
+#!/usr/bin/env python3
+"""Measures sustained writes, migrations and splits with more data than the memtables hold, in alternating runs.
+
+    cargo build --release
+    benches/storage.py --nomad OLD --nomad target/release/nomad [--scale 0.1] [ROW ...]
+
+sustained   three nodes, five million keys, puts at a fixed rate for three minutes
+overwrite   one node with 1 GiB and six million keys, against Kvrocks: rate, bytes written and disk space
+migration   a verified migration of 500 MiB on loopback, against Valkey 9's CLUSTER MIGRATESLOTS
+link        a migration of 200 MiB over 200 Mbit/s with a round trip of 30 ms, without and with 0.1% loss
+split       a split of 500 MiB
+
+Each run starts new servers under TMPDIR, which must be on a real disk. `nomad bench --half-random` of one executable
+loads all servers. Needs Linux, and `kvrocks`, `valkey-server` and `valkey-cli` on the path; a missing peer is left out.
+"""
+
+import argparse
+import contextlib
+import functools
+import json
+import shutil
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from core import MIB, split_at
+from local_cluster import Cluster, disk_bytes, free_port, running, start_cluster
+from udp_relay import Link, relaying
+
+KEY_BYTES = len("bench/k000000000000")
+PUT_BYTES = 256
+# The value size in the shards that are migrated or split.
+SHARD_VALUE_BYTES = 1024
+SECONDS = 180
+# Kvrocks gets this many connections and pipelined commands, and a node gets as many concurrent puts.
+CONNECTIONS, PIPELINE = 8, 64
+LINKS = {"link": Link(200e6, 0.030, 0.0), "link with 0.1% loss": Link(200e6, 0.030, 0.001)}
+
+# The figures of one run, by name.
+Figures = dict[str, float]
+Run = Callable[[contextlib.ExitStack], Figures]
+
+
+@dataclass
+class Load:
+    """Generates the same load for every server."""
+
+    driver: str
+    scale: float
+
+    def scaled(self, number: int) -> int:
+        return max(1, round(number * self.scale))
+
+    def shard_keys(self, mib: int) -> int:
+        return self.scaled(mib * MIB // (KEY_BYTES + SHARD_VALUE_BYTES))
+
+    def command(self, server: Cluster | int, workload: str, keys: int, value_bytes: int, *flags: object) -> list[str]:
+        """The command for a cluster, or for the Redis server on a port, which gets only writes."""
+        if isinstance(server, Cluster):
+            command = [self.driver, *server.command("bench", workload)[1:]]
+        else:
+            command = [self.driver, "-q", "bench", "redis", "--at", f"127.0.0.1:{server}", "--reads", "0"]
+        sizes = ["--keys", str(keys), "--value-bytes", str(value_bytes)]
+        return [*command, *sizes, "--half-random", "--timeout", "2m", "-o", "json", *map(str, flags)]
+
+    def fill(self, server: Cluster | int, keys: int, value_bytes: int) -> None:
+        subprocess.run(self.command(server, "get", keys, value_bytes, "--load-only"), check=True)
+        # The nodes flush the loaded keys after half a minute without writes.
+        while isinstance(server, Cluster) and server.metric("nodenomad_memtable_bytes") > 64 * MIB:
+            time.sleep(1)
+
+    def puts(self, server: Cluster | int, keys: int, *flags: object) -> list[str]:
+        return self.command(server, "put", keys, PUT_BYTES, "--warm-up", 0, "--seconds", SECONDS * self.scale, *flags)
+
+
+def start_fixed(stack: contextlib.ExitStack, nomad: str, nodes: int, *bootstrap: str, memory: str = "2GiB") -> Cluster:
+    """Starts a cluster that neither splits nor moves its shards by itself."""
+    cluster = start_cluster(stack, nomad, nodes, *bootstrap, memory=memory)
+    for setting in ["split_bytes", "split_per_s", "rebalance"]:
+        cluster.run("config", "set", setting, 0)
+    return cluster
+
+
+def short_rate(load: Load, nomad: str) -> float:
+    """The puts per second that three nodes reach for seconds on few keys."""
+    with contextlib.ExitStack() as stack:
+        cluster, keys = start_fixed(stack, nomad, 3), load.scaled(100_000)
+        load.fill(cluster, keys, PUT_BYTES)
+        flags = ["--clients", 256, "--warm-up", 0, "--seconds", max(0.5, min(1, load.scale) * 4)]
+        command = load.command(cluster, "put", keys, PUT_BYTES, *flags)
+        return statistics.median(float(json.loads(subprocess.check_output(command))["ops_per_s"]) for _ in range(3))
+
+
+def sustained(load: Load, rate: float, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    keys = load.scaled(5_000_000)
+    # A lower memory limit would reduce the memtable budget below its default.
+    cluster = start_fixed(stack, nomad, 3, *split_at(3, keys), memory="8GiB")
+    load.fill(cluster, keys, PUT_BYTES)
+    result = json.loads(subprocess.check_output(load.puts(cluster, keys, "--clients", 256, "--rate", rate)))
+    return {
+        "puts/s": result["ops_per_s"],
+        "share of the offered rate": result["ops_per_s"] / rate,
+        "p50, ms": result["latency_us"]["p50"] / 1000,
+        "p99, ms": result["latency_us"]["p99"] / 1000,
+        "failed puts": result["errors"] + result["unknown"],
+    }
+
+
+def written_bytes(pid: int) -> int:
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(counters["write_bytes"])
+
+
+def measure_overwrites(command: list[str], pid: int, keys: int, files: Callable[[], int], folder: Path) -> Figures:
+    """Runs the load `command`. `files` returns the size of the data files, and `folder` also contains the log."""
+    before, live = written_bytes(pid), keys * (KEY_BYTES + PUT_BYTES)
+    peak_files, peak_total = 0, 0
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as puts:
+        while puts.poll() is None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                puts.wait(1)
+            peak_files, peak_total = max(peak_files, files()), max(peak_total, disk_bytes(folder))
+        output = puts.communicate()[0]
+    if puts.returncode != 0:
+        raise subprocess.CalledProcessError(puts.returncode, command)
+    result = json.loads(output)
+    return {
+        "puts/s": result["ops_per_s"],
+        "bytes written per put": (written_bytes(pid) - before) / result["ops"],
+        "peak of data files / live data": peak_files / live,
+        "the same with the log": peak_total / live,
+        "failed puts": result["errors"] + result["unknown"],
+    }
+
+
+def overwrite(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    keys = load.scaled(6_000_000)
+    cluster = start_fixed(stack, nomad, 1, *split_at(3, keys), memory="1GiB")
+    load.fill(cluster, keys, PUT_BYTES)
+    command, folder = load.puts(cluster, keys, "--clients", CONNECTIONS * PIPELINE), cluster.folder / "0"
+    return measure_overwrites(command, cluster.pids[0], keys, lambda: disk_bytes(folder / "replicas"), folder)
+
+
+def overwrite_kvrocks(load: Load, stack: contextlib.ExitStack) -> Figures:
+    keys, port = load.scaled(6_000_000), free_port()
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    server = ["kvrocks", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--log-dir", "stdout"]
+    server += ["--rocksdb.compression", "lz4", "--rocksdb.write_options.sync", "no"]
+    pid = stack.enter_context(running(server, folder / "log", "Ready to accept"))
+    load.fill(port, keys, PUT_BYTES)
+    command = load.puts(port, keys, "--clients", CONNECTIONS, "--pipeline", PIPELINE)
+    return measure_overwrites(command, pid, keys, lambda: disk_bytes(folder / "db", ".sst"), folder)
+
+
+def timed_migration(cluster: Cluster, keys: int) -> Figures:
+    """Moves a replica to the newest node, and measures the time until the cutover."""
+    command = cluster.command("migrate", "--shard", 1, "--to", len(cluster.pids), "-o", "jsonl")
+    started, reached = time.monotonic(), dict[str, float]()
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as migration:
+        for line in migration.stdout or []:
+            reached.setdefault(json.loads(line)["stage"], time.monotonic() - started)
+    if migration.returncode != 0:
+        raise subprocess.CalledProcessError(migration.returncode, command)
+    # The command can wait for latency figures after the cutover, so its own duration would be too long.
+    return {**copy_rate(keys, reached["cleanup"]), "seconds of verification": reached["update"] - reached["verify"]}
+
+
+def copy_rate(keys: int, seconds: float) -> Figures:
+    return {"live MiB/s": keys * (KEY_BYTES + SHARD_VALUE_BYTES) / MIB / seconds, "seconds": seconds}
+
+
+def start_with_shard(load: Load, nomad: str, keys: int, stack: contextlib.ExitStack) -> Cluster:
+    cluster = start_fixed(stack, nomad, 3)
+    load.fill(cluster, keys, SHARD_VALUE_BYTES)
+    return cluster
+
+
+def migration(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    keys = load.shard_keys(500)
+    cluster = start_with_shard(load, nomad, keys, stack)
+    cluster.start_node(stack)
+    return timed_migration(cluster, keys)
+
+
+def migration_valkey(load: Load, stack: contextlib.ExitStack) -> Figures:
+    def call(port: int, *args: object) -> Any:
+        return json.loads(subprocess.check_output(["valkey-cli", "-e", "--json", "-p", str(port), *map(str, args)]))
+
+    def wait_until(is_done: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + 600
+        while not is_done():
+            if time.monotonic() > deadline:
+                sys.exit("Valkey did not form its cluster or finish its migration")
+            time.sleep(0.05)
+
+    def start() -> tuple[int, int]:
+        folder, port, bus = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port(), free_port()
+        server = ["valkey-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--save", ""]
+        server += ["--cluster-enabled", "yes", "--cluster-port", str(bus), "--cluster-allow-replica-migration", "no"]
+        server += ["--appendonly", "yes", "--appendfsync", "everysec"]
+        stack.enter_context(running(server, folder / "log", "Ready to accept"))
+        return port, bus
+
+    def info(port: int, *args: str) -> str:
+        return subprocess.check_output(["valkey-cli", "-p", str(port), *args], text=True)
+
+    (source, _), (target, bus), keys = start(), start(), load.shard_keys(500)
+    call(source, "CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+    call(source, "CLUSTER", "MEET", "127.0.0.1", target, bus)
+    wait_until(lambda: all("cluster_state:ok" in info(port, "CLUSTER", "INFO") for port in [source, target]))
+    load.fill(source, keys, SHARD_VALUE_BYTES)
+    wait_until(lambda: "aof_rewrite_in_progress:0" in info(source, "INFO", "persistence"))
+    target_id, started = call(target, "CLUSTER", "MYID"), time.monotonic()
+    call(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", 0, 16383, "NODE", target_id)
+    wait_until(lambda: call(source, "CLUSTER", "GETSLOTMIGRATIONS")[0]["state"] in ["success", "failed"])
+    seconds = time.monotonic() - started
+    if call(target, "DBSIZE") < keys:
+        sys.exit(f"Valkey's migration failed: {call(source, 'CLUSTER', 'GETSLOTMIGRATIONS')}")
+    return copy_rate(keys, seconds)
+
+
+def migration_over(link: Link, load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    keys, port = load.shard_keys(200), free_port(socket.SOCK_DGRAM)
+    cluster = start_with_shard(load, nomad, keys, stack)
+    # The other nodes connect to the address that the target advertises, so the copy passes through the relay.
+    relay = stack.enter_context(relaying(port, link))
+    cluster.start_node(stack, "--advertise", f"127.0.0.1:{relay.port}", listen_port=port)
+    before = relay.inbound.delivered_bytes
+    figures = timed_migration(cluster, keys)
+    sent = relay.inbound.delivered_bytes - before
+    if sent < keys * SHARD_VALUE_BYTES / 4:
+        sys.exit(f"only {sent} bytes passed through the relay, so the copy has bypassed it")
+    busy_seconds = sent * 8 / link.bits_per_s
+    return {
+        "share of the link": busy_seconds / figures["seconds"],
+        "the same without verification": busy_seconds / (figures["seconds"] - figures["seconds of verification"]),
+        "MiB on the link": sent / MIB,
+        **figures,
+    }
+
+
+def split(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    keys = load.shard_keys(500)
+    cluster = start_with_shard(load, nomad, keys, stack)
+    started = time.monotonic()
+    cluster.run("shard", "split", 1)
+    seconds = time.monotonic() - started
+    cluster.run("kv", "put", f"bench/k{keys:012}", "value")
+    return {"seconds": seconds, "seconds until the new shard has committed a put": time.monotonic() - started}
+
+
+def compare(title: str, runs: dict[str, Run], rounds: int) -> None:
+    """Alternates between the runs, and prints a table of medians and ranges. Ratios refer to the first column."""
+    results: dict[str, list[Figures]] = {name: [] for name in runs}
+    for number in range(rounds):
+        for name, run in runs.items():
+            with contextlib.ExitStack() as stack:
+                results[name].append(run(stack))
+            rounded = {figure: round(value, 2) for figure, value in results[name][-1].items()}
+            print(f"{title}, round {number + 1}, {name}: {rounded}", file=sys.stderr, flush=True)
+    print(f"\n| {title} | {' | '.join(runs)} |\n|{'---|' * (len(runs) + 1)}")
+    for figure in dict.fromkeys(figure for column in results.values() for figure in column[0]):
+        columns = [[figures[figure] for figures in column if figure in figures] for column in results.values()]
+        cells = [format_cell(values, columns[0] if number else []) for number, values in enumerate(columns)]
+        print(f"| {figure} | {' | '.join(cells)} |", flush=True)
+
+
+def format_cell(values: list[float], baseline: list[float]) -> str:
+    if not values:
+        return ""
+    median = statistics.median(values)
+    digits = 0 if median >= 100 else 2
+    text = f"{median:,.{digits}f}"
+    if len(values) > 1:
+        text += f" ({min(values):,.{digits}f} to {max(values):,.{digits}f})"
+    if baseline and statistics.median(baseline) > 0:
+        text += f", ratio {median / statistics.median(baseline):.2f}"
+    return text
+
+
+def find_driver(executables: list[str]) -> str:
+    for nomad in reversed(executables):
+        if "--half-random" in subprocess.check_output([nomad, "bench", "--help"], text=True):
+            return nomad
+    sys.exit("no executable offers `nomad bench --half-random`; name a current build with --driver")
+
+
+def main() -> None:
+    names = ["sustained", "overwrite", "migration", "link", "split"]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--nomad", action="append", required=True, help="an executable to measure; can be repeated")
+    parser.add_argument("--driver", help="the executable that generates the load [default: the last one that can]")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--scale", type=float, default=1.0, help="a factor for all data sizes and durations")
+    parser.add_argument("--rate", type=float, help="puts/s in `sustained` [default: half the first executable's peak]")
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(names))
+    options = parser.parse_args()
+    if unknown := set(options.rows) - {*names}:
+        parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
+    if options.rounds < 1 or options.scale < 0.001:
+        parser.error("--rounds must be at least 1, and --scale at least 0.001")
+    load = Load(find_driver([options.driver] if options.driver else options.nomad), options.scale)
+
+    def builds(run: Callable[..., Figures], *args: object) -> dict[str, Run]:
+        return {nomad: functools.partial(run, *args, nomad) for nomad in options.nomad}
+
+    def peer(name: str, program: str, run: Callable[[Load, contextlib.ExitStack], Figures]) -> dict[str, Run]:
+        if shutil.which(program):
+            return {name: functools.partial(run, load)}
+        print(f"skipped: {program} is not on the path", file=sys.stderr)
+        return {}
+
+    rows = options.rows or names
+    if "sustained" in rows:
+        rate = options.rate or round(short_rate(load, options.nomad[0]) / 2)
+        compare(f"sustained, {rate:,.0f} puts/s offered", builds(sustained, load, rate), options.rounds)
+    if "overwrite" in rows:
+        compare("overwrite", peer("Kvrocks", "kvrocks", overwrite_kvrocks) | builds(overwrite, load), options.rounds)
+    if "migration" in rows:
+        compare("migration", peer("Valkey", "valkey-server", migration_valkey) | builds(migration, load), options.rounds)
+    if "link" in rows:
+        for title, link in LINKS.items():
+            compare(title, builds(migration_over, link, load), options.rounds)
+    if "split" in rows:
+        compare("split", builds(split, load), options.rounds)
+
+
+if __name__ == "__main__":
+    main()

@@ -148,13 +148,14 @@ impl Peers {
 
     /// Adds a fallback address for a member, in case it is not reachable at its newest address.
     pub fn add_address(&self, node: NodeId, address: Address) {
-        self.change(|known| {
-            let known = known.entry(node).or_default();
-            if !known.contains(&address) {
-                known.truncate(ADDRESSES_MAX - 1);
-                known.push(address);
-            }
-        });
+        // The newest address stays the same, so no connection needs checking. Every change of the shard map calls this
+        // once per member.
+        let mut state = self.0.state.lock();
+        let known = state.addresses.entry(node).or_default();
+        if !known.contains(&address) {
+            known.truncate(ADDRESSES_MAX - 1);
+            known.push(address);
+        }
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<NodeId, Vec<Address>>)) {

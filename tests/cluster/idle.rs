@@ -7,9 +7,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nodenomad_client::Client;
+use futures_util::future::join_all;
+use nodenomad_client::local_node::CallerWriteId;
+use nodenomad_client::{Cas, Client, Expected};
+use nodenomad_model::dedup::CLIENTS_MAX;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Identity;
 use nodenomad_net::wire::{NodeHeartbeat, QuiesceRequest};
 use nodenomad_node::replica::Replica;
 use tokio::time::{Instant, sleep};
@@ -502,6 +507,53 @@ fn transactions_read_at_the_present_after_an_idle_period() {
             KEYS.iter().for_each(|key| txn.put(key.as_bytes(), "v").unwrap());
             txn.commit().await.unwrap();
         }
+    });
+}
+
+/// Such a transaction takes no snapshot, so its client knows only the timestamp of the last write before the period.
+#[test]
+fn a_transaction_without_reads_can_be_the_first_request_after_an_idle_period() {
+    for_seeds("a_transaction_without_reads_can_be_the_first_request", [1], |world| async move {
+        let old_client = world.start_cluster(4).await;
+        sleep(STARTUP).await;
+        for (value, keys, is_new) in [("1", &KEYS[..1], false), ("2", &KEYS, false), ("3", &KEYS, true)] {
+            stay_idle(&world, DAY).await;
+            let client = if is_new { world.client("new").await } else { old_client.clone() };
+            let txn = client.begin();
+            keys.iter().for_each(|key| txn.put(key.as_bytes(), value).unwrap());
+            txn.commit().await.unwrap();
+            assert_eq!(client.get(b"a").await.unwrap().unwrap().value, value);
+        }
+        stay_idle(&world, DAY).await;
+        let without_replica = (0..4).find(|n| world.replica(*n, USER_SHARDS[0]).is_none()).unwrap();
+        let gateways = RedisGateways::new(&world);
+        let mut connection = gateways.connect(without_replica).await.unwrap();
+        assert_eq!(redis(&mut connection, "MSET a 4 z 4").await, RespReply::Status("OK".to_owned()));
+        assert_eq!(old_client.get(b"z").await.unwrap().unwrap().value, "4");
+    });
+}
+
+/// Failed conditions evict clients from the deduplication table, but do not advance the newest write's timestamp.
+#[test]
+fn a_new_client_can_write_after_many_clients_failed_their_conditions() {
+    for_seeds("a_new_client_can_write_after_many_clients_failed", [1], |world| async move {
+        let client = world.start_single_node().await;
+        sleep(STARTUP).await;
+        client.put(b"lock", "held").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let contenders: Vec<u64> = (1..=CLIENTS_MAX as u64 + 64).collect();
+        for chunk in contenders.chunks(64) {
+            let first_seen = Timestamp::from_ms(world.now_ms()).0;
+            let attempts = chunk.iter().map(|&id| {
+                let identity = Identity { client: id, sequence: 1, first_seen, lowest_awaited: 1 };
+                let contender = client.with_write_id(CallerWriteId { identity, in_doubt: false });
+                async move { contender.cas(b"lock", Expected::Absent, "mine").await }
+            });
+            for outcome in join_all(attempts).await {
+                assert!(matches!(outcome.unwrap(), Cas::Failed { .. }));
+            }
+        }
+        world.client("new").await.put(b"lock", "free").await.unwrap();
     });
 }
 

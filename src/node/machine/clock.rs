@@ -108,7 +108,7 @@ impl Clock {
         state.hlc.advance(stamp);
     }
 
-    /// Advances the clock past the timestamp of an entry that this node has applied.
+    /// Advances the clock past the timestamp of an entry that this node has applied, or of a shard leader's snapshot.
     pub fn applied(&self, stamp: Timestamp) {
         self.applied.fetch_max(stamp.0, Ordering::Relaxed);
         self.observe_write(stamp);

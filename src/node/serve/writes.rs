@@ -97,10 +97,15 @@ impl NodeRequestHandler {
             }
             outcome => outcome,
         };
-        if let Ok(Outcome { kind: Some(outcome::Kind::Refused(refused)), .. }) = &outcome
-            && refused.reason() == Refusal::Fenced
-        {
-            return Err(failure(FailureCode::FailureBusy, OUTDATED_RULES));
+        if let Ok(Outcome { kind: Some(outcome::Kind::Refused(refused)), .. }) = &outcome {
+            if refused.reason() == Refusal::Fenced {
+                return Err(failure(FailureCode::FailureBusy, OUTDATED_RULES));
+            }
+            if refused.reason() == Refusal::Forgotten
+                && let Some(range) = replica.store.state(|state| state.range.clone())
+            {
+                Box::pin(self.transactions.refresh_reply_timestamp(&range.start)).await;
+            }
         }
         if outcome.is_ok() && fault(Point::LostAnswer) {
             return Err(failure(FailureCode::FailureUnknown, "the response was lost"));

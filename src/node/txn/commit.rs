@@ -112,6 +112,9 @@ impl TxnCoordinator {
         stages::update(|timeline| *timeline = continued);
         if let Ok(outcome) = &mut result {
             hide_index_entries(outcome, operations, &first_key);
+            if refusal(outcome) == Some(Refusal::Forgotten) {
+                Box::pin(self.refresh_reply_timestamp(&first_key)).await;
+            }
         }
         result
     }

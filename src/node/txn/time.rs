@@ -134,6 +134,17 @@ impl TxnCoordinator {
         times.into_iter().try_fold(Timestamp::ZERO, |highest, time| Some(highest.max(time?)))
     }
 
+    /// Makes this node's replies carry a current timestamp, after the shard that holds `key` refused a write as too
+    /// old. A client dates its writes with the newest timestamp that it was sent. Only applied writes advance that
+    /// timestamp, so without this step the next attempt would be refused too.
+    pub async fn refresh_reply_timestamp(&self, key: &Key) {
+        if let Some(now) = self.fresh_timestamp(&[KeyRange::of(key)]).await
+            && self.deps.clock.merge(now).is_ok()
+        {
+            self.deps.clock.applied(now);
+        }
+    }
+
     /// Asks the leaders of a range for read timestamps, one after another, following the current shard
     /// boundaries. Returns the highest.
     async fn timestamp_from_leaders(&self, range: KeyRange, deadline: Instant) -> Option<Timestamp> {

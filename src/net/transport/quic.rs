@@ -21,6 +21,7 @@
 //! renew certificates or retry.
 
 mod socket;
+mod congestion;
 mod endpoint;
 mod tls;
 mod limiter;

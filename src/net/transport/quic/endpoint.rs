@@ -22,6 +22,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::congestion::LongLinkConfig;
 use super::socket::CountingSocket;
 use super::{BindError, Class, HANDSHAKES_MAX, IDLE_TIMEOUT_MS, KEEP_ALIVE_MS, TransportCounts};
 
@@ -31,7 +32,7 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// several round trips, each of which is slow on a busy machine. (Next to four busy loops, the slowest first
 /// puts took 23 to 66 ms; with a window of 1 MiB, 19 to 47 ms.) This size fits into the kernel's default
 /// socket buffer.
-const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
+pub(super) const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
 const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// The bytes that are buffered for each handshake until it is accepted, and for all handshakes together.
 const INCOMING_BUFFER_BYTES: u64 = 16 * 1024;
@@ -137,14 +138,14 @@ fn socket(address: SocketAddr) -> std::io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-fn transport(windows: &Windows, uni_streams: u32) -> TransportConfig {
+pub(super) fn transport(windows: &Windows, uni_streams: u32) -> TransportConfig {
     let idle_ms =
         VarInt::from_u64(IDLE_TIMEOUT_MS).expect("the idle timeout fits into a QUIC variable-length integer");
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_BYTES);
     let mut config = TransportConfig::default();
     config
-        .congestion_controller_factory(Arc::new(congestion))
+        .congestion_controller_factory(Arc::new(LongLinkConfig(Arc::new(congestion))))
         .keep_alive_interval(Some(Duration::from_millis(KEEP_ALIVE_MS)))
         .max_idle_timeout(Some(IdleTimeout::from(idle_ms)))
         .stream_receive_window(STREAM_WINDOW_BYTES.into())

@@ -5,6 +5,7 @@ use super::location::LocationError;
 use super::manifest::{BackupPart, ManifestError};
 use nodenomad_client as client;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::error_chain;
 
 /// The file that marks a backup location.
 pub const HEAD_FILE: &str = "nomad-backup.json";
@@ -100,8 +101,7 @@ impl BackupError {
     /// The error and its causes in one line, truncated to fit into the cluster metadata.
     pub fn reason(&self) -> String {
         const MAX_BYTES: usize = 600;
-        let causes = std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source());
-        let mut text = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+        let mut text = error_chain::one_line(self);
         text.truncate(text.floor_char_boundary(MAX_BYTES));
         text
     }

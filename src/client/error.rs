@@ -15,6 +15,7 @@ use nodenomad_model::key::KeyError;
 use nodenomad_model::reason::recognize;
 use nodenomad_model::txn::TransactionName;
 use nodenomad_model::wire::Refusal;
+use nodenomad_net::error_chain;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::transport::{Address, ConnectError};
 use nodenomad_net::wire::FailureCode;
@@ -296,8 +297,7 @@ pub fn without_outcome(message: &str) -> String {
 /// Describes the error of one step and its causes in one line, without the claim that nothing was changed.
 #[doc(hidden)]
 pub fn describe_step(error: &(dyn std::error::Error + 'static)) -> String {
-    let chain = std::iter::successors(Some(error), |&error| error.source());
-    without_outcome(&chain.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+    without_outcome(&error_chain::one_line(error))
 }
 
 fn describe_failure(node: NodeId, code: FailureCode, message: &str) -> String {

@@ -86,6 +86,7 @@
 
 pub mod rng;
 pub mod backoff;
+pub mod error_chain;
 pub mod io_digest;
 pub mod fault;
 pub mod exec;

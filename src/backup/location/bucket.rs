@@ -19,8 +19,9 @@ use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
 
 use self::credentials::{Credentials, Environment};
 use self::http::{HttpTransport, RequestError};
-use super::error::{BackendError, FailureReason, causes};
+use super::error::{BackendError, FailureReason};
 use super::{FileInfo, is_valid_name, push_file};
+use nodenomad_net::error_chain::causes;
 
 pub mod credentials;
 mod http;

@@ -7,6 +7,7 @@ use std::error::Error;
 use std::io;
 
 use super::FILE_MAX_BYTES;
+use nodenomad_net::error_chain::causes;
 use nodenomad_node::disk::is_out_of_space;
 
 /// Why a file could not be read, written, listed or removed.
@@ -84,13 +85,6 @@ impl From<io::Error> for BackendError {
             _ => BackendError::Unreachable(reason),
         }
     }
-}
-
-/// Iterates over an error and its chain of sources.
-pub(super) fn causes<'a>(
-    error: &'a (dyn Error + 'static),
-) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |error| (*error).source())
 }
 
 impl LocationError {

@@ -46,6 +46,7 @@ use nodenomad_model::token::{self, Accepted};
 use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, LABELS_SINCE, VersionRange};
 use nodenomad_model::wire::{LabelsRecord, NodeRecord, TokenRecord};
 use nodenomad_net::backoff::Backoff;
+use nodenomad_net::error_chain;
 use nodenomad_net::identity::request_key_hash;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
@@ -373,7 +374,7 @@ async fn send_join_request(
     address: &Address,
     request: &JoinRequest,
 ) -> Result<JoinReply, AttemptError> {
-    let failed = |error: &dyn std::error::Error| AttemptError::Failed(error_chain(error));
+    let failed = |error: &dyn std::error::Error| AttemptError::Failed(error_chain::one_line(error));
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, async {
         let connection =
             transport.connect(address, Class::Join, None).await.map_err(|error| match error {
@@ -389,15 +390,4 @@ async fn send_join_request(
     let timed_out =
         |_| AttemptError::Failed(format!("{address} did not respond within {RESPONSE_TIMEOUT:?}"));
     response.await.map_err(timed_out)?
-}
-
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        source = error.source();
-    }
-    text
 }

@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_net::error_chain;
 
 use super::raft::group::WakeSignal;
 use super::raft::heartbeat::HeartbeatInterval;
@@ -259,7 +260,7 @@ impl Shards {
                 if is_sole_voter(&*self.parts.disk, shard, id).map_err(WalError::from)? {
                     return Err(ReplicaError::SoleVoterDamaged { shard, replica: id, source: error.into() });
                 }
-                self.record_damage(shard, id, &error_chain(&error)).map_err(WalError::from)?;
+                self.record_damage(shard, id, &error_chain::one_line(&error)).map_err(WalError::from)?;
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -396,15 +397,4 @@ impl Shards {
     pub fn all(&self) -> Arc<Vec<Arc<Replica>>> {
         self.open.read().all.clone()
     }
-}
-
-/// Formats an error and its causes on one line.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text += &format!(": {error}");
-        source = error.source();
-    }
-    text
 }

@@ -20,7 +20,8 @@ use object_store::client::{
 use tokio::time::Instant;
 
 use crate::location::FILE_MAX_BYTES;
-use crate::location::error::{FailureReason, causes};
+use crate::location::error::FailureReason;
+use nodenomad_net::error_chain::causes;
 
 /// The minimum upload rate in bytes per second. A slower upload times out.
 const RATE_MIN_BYTES: usize = 256 << 10;

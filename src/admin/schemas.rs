@@ -5,7 +5,7 @@ use nodenomad_client::schema::{
     AppliedSchema, ApplyOptions, MigrateOptions, Migration, SchemaError, SchemaPlan, StoredSchema,
 };
 use nodenomad_client::{Client, Effects};
-use nodenomad_view::humanize::count;
+use nodenomad_view::humanize::counted;
 
 use super::outcome::Outcome;
 
@@ -70,7 +70,7 @@ pub async fn migrate(
     let (client, warnings) = client.collecting_warnings();
     let changed = client.migrate_with(plan, migration, options, effects).await?;
     let record = &plan.next.record;
-    let rows = format!("{} row{}", count(changed), if changed == 1 { "" } else { "s" });
+    let rows = counted(changed, "row", "rows");
     let summary = format!("changed {rows}; the schema {} is at version {}", record.name, record.version);
     Ok(Outcome::new(summary, changed).warn(warnings.take()))
 }

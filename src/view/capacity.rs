@@ -70,12 +70,8 @@ pub fn forecasts(model: &ViewModel, trends: &Trends) -> Vec<HealthMessage> {
             Resource::Disk => format!("the data below {DISK_TARGET_PERCENT}% of the available disk space"),
             Resource::Processors => format!("processor use below {CPU_TARGET_PERCENT}%"),
         };
-        HealthMessage {
-            state: Severity::Busy,
-            text: format!("add {count} node{} to keep {goal}", if count == 1 { "" } else { "s" }),
-            hint: "nomad token new".to_owned(),
-            topic: Topic::NodeCount,
-        }
+        let text = format!("add {} to keep {goal}", humanize::counted(count, "node", "nodes"));
+        HealthMessage::new(Topic::NodeCount, Severity::Busy, text, "nomad token new")
     });
     first_full_disk(&usage).into_iter().chain(to_add).collect()
 }
@@ -113,12 +109,7 @@ fn first_full_disk(usage: &[(NodeId, NodeUsage)]) -> Option<HealthMessage> {
         humanize::short_duration(growth.observed_ms),
     );
     let state = if left_ms < URGENT_MS { Severity::Warning } else { Severity::Busy };
-    Some(HealthMessage {
-        state,
-        text,
-        hint: format!("nomad why node {node}"),
-        topic: Topic::DiskGrowth(node),
-    })
+    Some(HealthMessage::new(Topic::DiskGrowth(node), state, text, format!("nomad why node {node}")))
 }
 
 /// Names the hot shards and their hot keys. A node returns only the keys that the connection's user is allowed to
@@ -159,12 +150,9 @@ fn hot_shard(shard: ShardId, per_s: u64, total: u64, keys: &[(Key, u32)]) -> Hea
         names => format!("; hot keys: {}", names.join(", ")),
     };
     let (rate, percent) = (humanize::count(per_s), per_s * 100 / total);
-    HealthMessage {
-        state: Severity::Busy,
-        text: format!("{shard} is hot: {rate} operations per second, {percent}% of the cluster's load{keys}"),
-        hint: format!("nomad why shard {shard}"),
-        topic: Topic::HotShard(shard),
-    }
+    let text =
+        format!("{shard} is hot: {rate} operations per second, {percent}% of the cluster's load{keys}");
+    HealthMessage::new(Topic::HotShard(shard), Severity::Busy, text, format!("nomad why shard {shard}"))
 }
 
 #[cfg(test)]

@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 
 use nodenomad_model::class::{Class, Classes, Evict, PrefixClass, Writes};
@@ -14,6 +12,7 @@ use nodenomad_net::wire::{MapReply, NodeStatus};
 
 use super::escape;
 use super::humanize::{short_count, size};
+use super::message::{HealthMessage, Topic};
 use super::severity::Severity;
 
 /// A prefix that refuses writes when it is full triggers a warning at this share of its limit, in percent.
@@ -66,10 +65,10 @@ impl ClassView {
     pub fn new(owner: Option<&PrefixClass>) -> ClassView {
         let definition = owner.map_or(Class::PERSISTENT, |owner| owner.class.clone());
         let prefix = owner.map(|owner| &owner.prefix[..]);
-        let text = prefix.and_then(|prefix| std::str::from_utf8(prefix).ok());
+        let (text, prefix_b64) = prefix.map(escape::text_or_b64).unwrap_or_default();
         ClassView {
-            prefix: text.map(str::to_owned),
-            prefix_b64: prefix.filter(|_| text.is_none()).map(|prefix| BASE64_STANDARD.encode(prefix)),
+            prefix: text,
+            prefix_b64,
             class: definition.preset.name(),
             options: definition.options().collect(),
             usage: None,
@@ -171,25 +170,29 @@ fn shard_sizes(nodes: &[&NodeStatus]) -> BTreeMap<u64, (u64, u64)> {
     sizes
 }
 
-/// A severity, a message and a hint for each class that needs attention, and a note on the first few others. Each
-/// comes with the label of its prefix. Classes that accept writes without a quorum are always noted.
-pub(crate) fn health_messages(classes: &[ClassView]) -> Vec<(String, Severity, String, &'static str)> {
+/// A message for each class that needs attention, and a note on the first few others. Classes that accept writes without
+/// a quorum are always noted.
+pub(crate) fn health_messages(classes: &[ClassView]) -> Vec<HealthMessage> {
+    let note =
+        |label: &str, text| HealthMessage::new(Topic::Class(label.to_owned()), Severity::Good, text, "");
     let (mut messages, mut others) = (Vec::new(), 0);
     for class in classes {
-        let label = class.label.clone();
+        let label = &class.label;
         if let Some((severity, text)) = class.problem() {
-            messages.push((label, severity, text, "delete keys, or raise `max` with nomad class set"));
+            let hint = "delete keys, or raise `max` with nomad class set";
+            messages.push(HealthMessage::new(Topic::Class(label.clone()), severity, text, hint));
         } else if class.definition.writes == Writes::Available {
-            let text = format!("{label} accepts writes without a quorum, and commits them later");
-            messages.push((label, Severity::Good, text, ""));
+            messages.push(note(
+                label,
+                format!("{label} accepts writes without a quorum, and commits them later"),
+            ));
         } else {
             others += 1;
-            messages.extend((others <= NOTES_MAX).then(|| (label, Severity::Good, class.summary(), "")));
+            messages.extend((others <= NOTES_MAX).then(|| note(label, class.summary())));
         }
     }
     if others > NOTES_MAX {
-        let text = format!("{} more classes: nomad class ls", others - NOTES_MAX);
-        messages.push((String::new(), Severity::Good, text, ""));
+        messages.push(note("", format!("{} more classes: nomad class ls", others - NOTES_MAX)));
     }
     messages
 }
@@ -231,7 +234,7 @@ mod tests {
 
     #[test]
     fn only_a_prefix_that_refuses_writes_is_a_problem_when_it_fills() {
-        let severity = |options: &[&str], bytes| health_messages(&view(options, bytes))[0].1;
+        let severity = |options: &[&str], bytes| health_messages(&view(options, bytes))[0].state;
         assert_eq!(severity(&["max=1MiB"], 400_000), Severity::Good);
         assert_eq!(severity(&["max=1MiB"], 500_000), Severity::Warning);
         assert_eq!(severity(&["max=1MiB"], 600_000), Severity::Bad);

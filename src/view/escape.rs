@@ -114,7 +114,7 @@ impl<T: fmt::Display> Serialize for AsText<T> {
 }
 
 /// Text if the bytes are UTF-8, else base64.
-fn text_or_b64(bytes: &[u8]) -> (Option<String>, Option<String>) {
+pub fn text_or_b64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(BASE64_STANDARD.encode(bytes))),

@@ -50,6 +50,11 @@ pub fn count(number: u64) -> String {
     text
 }
 
+/// Formats a number with a noun: `1 row`, `2,000 rows`.
+pub fn counted(number: u64, one: &str, many: &str) -> String {
+    format!("{} {}", count(number), if number == 1 { one } else { many })
+}
+
 /// A number in four characters: `987`, `9.8k`, `12k`, `1.2M`.
 pub fn short_count(number: u64) -> String {
     short(number, 1000.0, ["", "k", "M", "G", "T", "P", "E"])

@@ -16,6 +16,7 @@ pub mod humanize;
 pub mod batch;
 pub mod watch;
 pub mod severity;
+mod message;
 pub mod classes;
 pub mod workers;
 pub mod cluster;

@@ -21,6 +21,8 @@ use super::migration::MigrationView;
 use super::severity::Severity;
 use super::workers;
 
+pub use super::message::{HealthMessage, Topic};
+
 /// Disk usage that triggers a warning, in percent.
 const DISK_FULL_PERCENT: u64 = 85;
 /// Clock offset that triggers a warning, in milliseconds. It is half of the offset that other nodes reject.
@@ -54,44 +56,6 @@ pub struct ViewModel {
     pub plans: Vec<PlanRecord>,
     /// The replication factor of user shards.
     pub replicas: u64,
-}
-
-/// A message about the cluster's health.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HealthMessage {
-    pub state: Severity,
-    pub text: String,
-    /// A suggested command, or empty if there is none.
-    pub hint: String,
-    pub topic: Topic,
-}
-
-/// What a health message is about. It stays the same while the figures in the text change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Topic {
-    /// The count of healthy shards.
-    Summary,
-    Down(NodeId),
-    Disk(NodeId),
-    Clock(NodeId),
-    Certificate(NodeId),
-    RoundTrip(NodeId),
-    Drain(NodeId),
-    Outbox(NodeId),
-    /// The shards whose [`ShardRow::status`] is this text.
-    Shards(String),
-    Backups,
-    /// The data class of this prefix, formatted for display.
-    Class(String),
-    /// The shards that depend on the region with this name.
-    Region(String),
-    /// The disk that fills first.
-    DiskGrowth(NodeId),
-    /// The number of nodes to add.
-    NodeCount,
-    HotShard(ShardId),
-    /// A background task, by its kind and its subject or node.
-    Worker(String, String),
 }
 
 #[derive(Clone, Debug)]
@@ -153,22 +117,10 @@ impl ViewModel {
         let nodes = nodes(response, node_views, &shards);
         let mut messages = cluster_messages(&health, &nodes, &shards);
         messages.extend(single_points_of_failure(&health.regions, response.replicas).map(region_message));
-        let of_backups =
-            response.backups.iter().flat_map(|known| backups::health_messages(known, response.now_ms));
-        messages.extend(of_backups.map(|(state, text, hint)| HealthMessage {
-            state,
-            text,
-            hint: hint.to_owned(),
-            topic: Topic::Backups,
-        }));
-        messages.extend(classes::health_messages(&health.classes).into_iter().map(
-            |(prefix, state, text, hint)| HealthMessage {
-                state,
-                text,
-                hint: hint.to_owned(),
-                topic: Topic::Class(prefix),
-            },
-        ));
+        messages.extend(
+            response.backups.iter().flat_map(|known| backups::health_messages(known, response.now_ms)),
+        );
+        messages.extend(classes::health_messages(&health.classes));
         messages.sort_by_key(|message| std::cmp::Reverse(message.state));
         ViewModel {
             now_ms: response.now_ms,
@@ -194,12 +146,7 @@ impl ViewModel {
             } else {
                 worker.subject.clone()
             };
-            Some(HealthMessage {
-                state: Severity::Warning,
-                text,
-                hint,
-                topic: Topic::Worker(worker.kind.clone(), which),
-            })
+            Some(HealthMessage::new(Topic::Worker(worker.kind.clone(), which), Severity::Warning, text, hint))
         }));
         self.messages.sort_by_key(|message| std::cmp::Reverse(message.state));
         self

@@ -1,7 +1,5 @@
 //! `/v1/ring` and `/v1/meta`: the placement ring and the raw cluster metadata.
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
@@ -125,10 +123,6 @@ pub async fn get_records(
 fn record(row: &Row) -> MetadataRecord {
     let name = metadata::name(row);
     let record = metadata::decode_record(&name, &row.value);
-    let (value, value_b64) = match std::str::from_utf8(&row.value) {
-        _ if record.is_some() => (None, None),
-        Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => (None, Some(BASE64_STANDARD.encode(&row.value))),
-    };
+    let (value, value_b64) = if record.is_some() { (None, None) } else { escape::text_or_b64(&row.value) };
     MetadataRecord { key: escape::cell(&name), record, value, value_b64, ts: Ts(row.stamp) }
 }

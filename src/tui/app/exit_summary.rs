@@ -13,10 +13,6 @@ impl App {
         let Some(model) = &self.live else { return String::new() };
         let (health, busiest) = (&model.health, self.history.peak);
         let ended = model.migrations.iter().filter(|migration| migration.is_settled()).count();
-        let plural = |count: usize, migration: &str, many: &str| match count {
-            1 => format!("1 {migration}"),
-            count => format!("{} {many}", humanize::count(count as u64)),
-        };
         let first = model.messages.first().map_or(String::new(), |remark| remark.text.clone());
         format!(
             "{} for {}: {} of {} nodes up; {first}\npeak load: {} reads and {} writes per second\n{}, {} in \
@@ -27,8 +23,8 @@ impl App {
             health.nodes,
             humanize::count(busiest.reads),
             humanize::count(busiest.writes),
-            plural(self.history.leader_changes(), "leader change", "leader changes"),
-            plural(ended, "migration ended", "migrations ended"),
+            humanize::counted(self.history.leader_changes() as u64, "leader change", "leader changes"),
+            humanize::counted(ended as u64, "migration ended", "migrations ended"),
         )
     }
 }

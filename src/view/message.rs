@@ -1,0 +1,49 @@
+//! Health messages: what `top`, `doctor` and the health report say about the cluster.
+
+use nodenomad_model::id::{NodeId, ShardId};
+
+use super::severity::Severity;
+
+/// A message about the cluster's health.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthMessage {
+    pub state: Severity,
+    pub text: String,
+    /// A suggested command, or empty if there is none.
+    pub hint: String,
+    pub topic: Topic,
+}
+
+/// What a health message is about. It stays the same while the figures in the text change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Topic {
+    /// The count of healthy shards.
+    Summary,
+    Down(NodeId),
+    Disk(NodeId),
+    Clock(NodeId),
+    Certificate(NodeId),
+    RoundTrip(NodeId),
+    Drain(NodeId),
+    Outbox(NodeId),
+    /// The shards whose status is this text.
+    Shards(String),
+    Backups,
+    /// The data class of this prefix, formatted for display.
+    Class(String),
+    /// The shards that depend on the region with this name.
+    Region(String),
+    /// The disk that fills first.
+    DiskGrowth(NodeId),
+    /// The number of nodes to add.
+    NodeCount,
+    HotShard(ShardId),
+    /// A background task, by its kind and its subject or node.
+    Worker(String, String),
+}
+
+impl HealthMessage {
+    pub(crate) fn new(topic: Topic, state: Severity, text: String, hint: impl Into<String>) -> HealthMessage {
+        HealthMessage { state, text, hint: hint.into(), topic }
+    }
+}

@@ -11,15 +11,14 @@
 //! touched. The restore does not hold history, so it fails if the old snapshot expires before it finishes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{BoxStream, Peekable, StreamExt};
-use futures_util::{TryStreamExt, stream};
+use futures_util::TryStreamExt;
 use tokio::time::{sleep, timeout};
 
 use super::collections::{CollectionCopy, CollectionHead, has_same_content, pages};
+use super::cursor::RowCursor;
 use super::resume::same_expiry;
 use super::size_limit::{LimitedClass, counted_bytes, limited_classes};
 use nodenomad_client::{Client, Draft, Effects, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
@@ -75,9 +74,6 @@ pub struct ChangedKey {
     /// The key did not exist at the target time.
     pub is_removed: bool,
 }
-
-/// The rows of a snapshot.
-type RowStream = Peekable<BoxStream<'static, Result<StoredRow, Error>>>;
 
 /// A key's rows at the target time and in the current snapshot.
 struct RowPair {
@@ -227,10 +223,7 @@ impl HistoryRestore {
 
 /// Compares two snapshots from the start of `range`, until a batch is full.
 async fn diff_batch(then: &Snapshot, now: &Snapshot, range: &KeyRange) -> Result<DiffBatch, Error> {
-    let rows = |snapshot: &Snapshot| {
-        let pages = snapshot.stored(range.clone(), Timestamp::ZERO);
-        pages.map_ok(|rows| stream::iter(rows.into_iter().map(Ok))).try_flatten().boxed().peekable()
-    };
+    let rows = |snapshot: &Snapshot| RowCursor::new(snapshot.stored(range.clone(), Timestamp::ZERO));
     let (mut before, mut after) = (rows(then), rows(now));
     let mut batch = DiffBatch::default();
     while let Some(RowPair { key, then, now: found }) = next_pair(&mut before, &mut after).await? {
@@ -288,22 +281,11 @@ fn is_same_row(one: &Option<StoredRow>, other: &Option<StoredRow>) -> bool {
 }
 
 /// Returns the next key that exists in either snapshot, with its rows.
-async fn next_pair(then: &mut RowStream, now: &mut RowStream) -> Result<Option<RowPair>, Error> {
-    let (mut then, mut now) = (Pin::new(then), Pin::new(now));
-    let key_of = |row: Option<&Result<StoredRow, Error>>| match row {
-        Some(Ok(row)) => Ok(Some(row.key.clone())),
-        Some(Err(error)) => Err(error.clone()),
-        None => Ok(None),
-    };
-    let first = key_of(then.as_mut().peek().await)?;
-    let second = key_of(now.as_mut().peek().await)?;
-    let key = match (&first, &second) {
-        (None, None) => return Ok(None),
-        (Some(one), Some(other)) => one.min(other).clone(),
-        (one, other) => one.as_ref().or(other.as_ref()).cloned().expect("one of the streams has a row"),
-    };
-    let then = if first.as_ref() == Some(&key) { then.try_next().await? } else { None };
-    let now = if second.as_ref() == Some(&key) { now.try_next().await? } else { None };
+async fn next_pair(then: &mut RowCursor, now: &mut RowCursor) -> Result<Option<RowPair>, Error> {
+    let next_rows = [then.peek().await?, now.peek().await?];
+    let Some(key) = next_rows.into_iter().flatten().map(|row| row.key.clone()).min() else { return Ok(None) };
+    let then = then.next_if(|row| row.key == key).await?;
+    let now = now.next_if(|row| row.key == key).await?;
     Ok(Some(RowPair { key, then, now }))
 }
 

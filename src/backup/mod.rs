@@ -35,6 +35,7 @@ pub mod error;
 pub mod head;
 pub mod repository;
 pub mod rows;
+mod cursor;
 pub mod plan;
 pub mod check;
 pub mod history_hold;

@@ -23,6 +23,7 @@ use super::chunk::ChunkWriter;
 use super::classes::StoredClasses;
 use super::error::BackupError;
 use super::functions::StoredFunctions;
+use super::log::write::to_stored_row;
 use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, user_key_bounds};
 use super::repository::{BackupState, Repository};
 use nodenomad_client::StoredRow;
@@ -97,8 +98,7 @@ impl RecoveryPlan {
                 }
             }
         }
-        let schemas = surviving_schemas(&all);
-        let classes = surviving_classes(&all);
+        let (schemas, classes) = surviving_metadata(&all);
         let mut survivors = most_up_to_date(all);
         let mut ranges = assign_ranges(&survivors);
         for recovered in ranges.iter_mut().filter(|recovered| recovered.source.is_none()) {
@@ -225,17 +225,8 @@ impl RecoveryPlan {
         let mut all: BTreeMap<Key, Option<Version>> =
             rows.into_iter().map(|(key, version)| (key, Some(version))).collect();
         all.extend(unapplied.map(|(key, version)| (key.clone(), version.clone())));
-        let live = all.into_iter().filter_map(|(key, version)| {
-            let Version { stamp, expires_at, value, kind } = version?;
-            Some(StoredRow {
-                key,
-                value: Some(value?),
-                stamp,
-                expires_at_ms: expires_at.map(Timestamp::ms),
-                kind,
-            })
-        });
-        live.collect()
+        let rows = all.into_iter().filter_map(|(key, version)| Some(to_stored_row((key, version?))));
+        rows.filter(|row| row.value.is_some()).collect()
     }
 }
 
@@ -243,13 +234,17 @@ fn unreadable(source: &RecoverySource, error: &StoreError) -> BackupError {
     BackupError::NotFound(format!("{} on {} cannot be read: {error}", source.shard, source.node))
 }
 
-/// The texts of the schemas in the newest surviving metadata. Records that cannot be read are left out.
-fn surviving_schemas(all: &[SalvagedReplica]) -> Vec<String> {
-    let (mut schemas, mut remaining) = (Schemas::default(), KeyRange::system());
+/// The texts of the schemas, and the classes, in the newest surviving metadata. The keys matter more, so records that
+/// cannot be read are left out.
+fn surviving_metadata(all: &[SalvagedReplica]) -> (Vec<String>, StoredClasses) {
+    let mut schemas = Schemas::default();
+    let mut map = ShardMap::default();
+    let mut remaining = KeyRange::system();
     let replicas = all.iter().filter(|survivor| survivor.shard == ShardId::META);
     let newest = replicas.max_by_key(|survivor| (survivor.last.term, survivor.last.index));
     while let Some(Ok(page)) = newest.map(|meta| meta.rows(&remaining)) {
         for (key, version) in &page.rows {
+            _ = map.set(key, version.value.as_deref(), version.stamp);
             if let Some(SystemKey::Schema(name)) = SystemKey::parse(key) {
                 _ = schemas.set(&name, version.value.as_deref());
             }
@@ -257,7 +252,8 @@ fn surviving_schemas(all: &[SalvagedReplica]) -> Vec<String> {
         let Some(next) = page.next else { break };
         remaining.start = next;
     }
-    schemas.iter().filter(|stored| !stored.record.dropped).map(|stored| stored.record.text.clone()).collect()
+    let live = schemas.iter().filter(|stored| !stored.record.dropped);
+    (live.map(|stored| stored.record.text.clone()).collect(), StoredClasses(map.classes().clone()))
 }
 
 /// For each shard, the IDs of its surviving replicas and the replica with the most up-to-date log.
@@ -275,21 +271,6 @@ fn most_up_to_date(all: Vec<SalvagedReplica>) -> Vec<(ReplicaSet, SalvagedReplic
         }
     }
     best.into_values().collect()
-}
-
-/// The classes in the newest surviving metadata. The keys matter more, so records that cannot be read are left out.
-fn surviving_classes(all: &[SalvagedReplica]) -> StoredClasses {
-    let (mut map, mut remaining) = (ShardMap::default(), KeyRange::system());
-    let replicas = all.iter().filter(|survivor| survivor.shard == ShardId::META);
-    let newest = replicas.max_by_key(|survivor| (survivor.last.term, survivor.last.index));
-    while let Some(Ok(page)) = newest.map(|meta| meta.rows(&remaining)) {
-        for (key, version) in &page.rows {
-            _ = map.set(key, version.value.as_deref(), version.stamp);
-        }
-        let Some(next) = page.next else { break };
-        remaining.start = next;
-    }
-    StoredClasses(map.classes().clone())
 }
 
 fn covers(survivor: &SalvagedReplica, range: &KeyRange) -> bool {

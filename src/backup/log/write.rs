@@ -341,6 +341,6 @@ impl OpenSegment<'_> {
     }
 }
 
-fn to_stored_row((key, Version { stamp, expires_at, value, kind }): (Key, Version)) -> StoredRow {
+pub(crate) fn to_stored_row((key, Version { stamp, expires_at, value, kind }): (Key, Version)) -> StoredRow {
     StoredRow { key, value, stamp, expires_at_ms: expires_at.map(Timestamp::ms), kind }
 }

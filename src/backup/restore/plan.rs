@@ -3,12 +3,8 @@
 //! The backup is read in advance only for the key ranges whose class has a size limit, is in memory, or has available
 //! writes.
 
-use std::collections::VecDeque;
-
-use futures_util::stream::{BoxStream, Fuse};
-use futures_util::{StreamExt, TryStreamExt};
-
 use super::{KeyMapping, RestoreJob, class_change};
+use crate::cursor::RowCursor;
 use crate::error::BackupError;
 use crate::functions::StoredFunctions;
 use crate::log::overlay::{LogOverlay, MergedRows};
@@ -50,8 +46,7 @@ struct SpanRows<'r> {
 
 /// The rows of the cluster that a merge join has not passed yet.
 struct ExistingRows {
-    pages: Fuse<BoxStream<'static, Result<Vec<StoredRow>, Error>>>,
-    page: VecDeque<StoredRow>,
+    rows: RowCursor,
     /// The backup's latest key, which replaces the cluster's row and the pages that follow it.
     replaced: Option<Key>,
 }
@@ -154,8 +149,8 @@ impl RestoreJob {
         limited: &mut LimitedClass,
     ) -> Result<(), BackupError> {
         let now = self.client.fresh_snapshot_of(std::slice::from_ref(span)).await?;
-        let pages = now.stored(span.clone(), Timestamp::ZERO);
-        let mut existing = ExistingRows { pages: pages.fuse(), page: VecDeque::new(), replaced: None };
+        let mut existing =
+            ExistingRows { rows: RowCursor::new(now.stored(span.clone(), Timestamp::ZERO)), replaced: None };
         while let Some(found) = rows.next().await? {
             for row in found {
                 if row.kind == RowKind::Page {
@@ -228,23 +223,18 @@ impl ExistingRows {
     /// Counts the rows before `end`, or all remaining rows.
     async fn count_before(&mut self, end: Option<&Key>, limited: &mut LimitedClass) -> Result<(), Error> {
         loop {
-            while let Some(row) = self.page.pop_front_if(|row| end.is_none_or(|end| row.key < *end)) {
-                let owner = row.key.owner_of_page().filter(|_| row.kind == RowKind::Page);
-                let key = owner.as_ref().map_or(&row.key, |(owner, _)| owner);
-                limited.bytes_before += counted_bytes(&row);
-                if self.replaced.as_ref() != Some(key) {
-                    limited.bytes_after += counted_bytes(&row);
-                }
-            }
-            if !self.page.is_empty() {
-                return Ok(());
-            }
-            match self.pages.try_next().await {
-                Ok(Some(page)) => self.page = page.into(),
+            let row = match self.rows.next_if(|row| end.is_none_or(|end| row.key < *end)).await {
+                Ok(Some(row)) => row,
                 // A user who may only write can still restore, and a long read of the backup can outlast the snapshot.
                 // The backup's own rows must fit in any case.
                 Ok(None) | Err(Error::Forbidden(_) | Error::TooOld(_)) => return Ok(()),
                 Err(error) => return Err(error),
+            };
+            let owner = row.key.owner_of_page().filter(|_| row.kind == RowKind::Page);
+            let key = owner.as_ref().map_or(&row.key, |(owner, _)| owner);
+            limited.bytes_before += counted_bytes(&row);
+            if self.replaced.as_ref() != Some(key) {
+                limited.bytes_after += counted_bytes(&row);
             }
         }
     }

@@ -12,7 +12,7 @@
 //! | time and node identity despite faulty machines | [`cluster_time`], [`incarnation`] |
 //! | cluster metadata | [`system`] and [`meta_key`] define its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
 //! | options of key prefixes | [`class`]; [`tier`] is a shard's storage tier |
-//! | target placement of replicas | [`ring`] and [`assign`]; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
+//! | target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
 //! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
 //! | crash-safe execution of those decisions | [`job`] |
@@ -70,6 +70,7 @@ pub mod backup_runs;
 pub mod setting_history;
 pub mod ring;
 pub mod assign;
+pub mod voters;
 pub mod placement;
 pub mod leadership;
 pub mod workload;

@@ -40,6 +40,7 @@ use tokio::time::{Instant, sleep, timeout};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::{META_VOTERS_MAX, Policy};
+use nodenomad_model::voters;
 
 use super::meta::view::{ClusterMetadata, ClusterView};
 use super::readiness::Hold;
@@ -120,13 +121,7 @@ pub(crate) fn wanted_voters(cluster: &ClusterMetadata, shard: &Shard, members: u
         ShardId::META => META_VOTERS_MAX,
         _ => Policy::of_shard(&cluster.map, shard).replicas(&cluster.settings),
     };
-    target_voters(replicas, members, shard.voters().count())
-}
-
-/// The largest odd number of voters that fits. A shard with two voters has lost its third.
-fn target_voters(replicas: usize, members: usize, voters: usize) -> usize {
-    let possible = replicas.min(if voters == 2 { members.max(3) } else { members });
-    possible.saturating_sub(1) | 1
+    voters::target(replicas, members, shard.voters().count())
 }
 
 fn shards_with_vote(map: &ShardMap, own: NodeId) -> Vec<ShardId> {
@@ -212,19 +207,5 @@ fn describe(mut shards: impl ExactSizeIterator<Item = ShardId>) -> String {
         (Some(ShardId::META), 0) => "the meta shard".to_owned(),
         (Some(first), 0) => format!("shard {first}"),
         (Some(first), others) => format!("shard {first} and {others} more"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::target_voters;
-
-    #[test]
-    fn target_is_the_largest_odd_number_of_voters_that_fits() {
-        for (replicas, members, voters, target) in
-            [(3, 1, 1, 1), (3, 2, 1, 1), (3, 2, 2, 3), (3, 9, 1, 3), (5, 4, 3, 3), (5, 5, 3, 5), (1, 3, 1, 1)]
-        {
-            assert_eq!(target_voters(replicas, members, voters), target, "{replicas}, {members}, {voters}");
-        }
     }
 }

@@ -12,7 +12,9 @@ use serde::Serialize;
 use nodenomad_model::key::Key;
 use nodenomad_model::locality::Locality;
 use nodenomad_model::map::NodeState;
+use nodenomad_model::placement::META_VOTERS_MAX;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
+use nodenomad_model::voters;
 use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
 use nodenomad_net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
 
@@ -23,8 +25,6 @@ use regions::{RegionView, regions};
 
 /// A node that has not reported for longer than this is shown as silent.
 pub const SILENT_AFTER_MS: u64 = 3_000;
-/// Maximum number of voters of the meta shard.
-const META_VOTERS_MAX: u64 = 5;
 
 /// One shard, as `shard ls` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -434,13 +434,9 @@ impl ShardView {
 
     /// The target number of voters in a cluster with `members` nodes and the replication factor `replicas`.
     pub fn target_voters(&self, replicas: u64, members: u64) -> u64 {
-        let wanted = if self.id == 0 { META_VOTERS_MAX } else { self.copies.unwrap_or(replicas) };
-        match self.replicas.iter().filter(|replica| replica.role == "voter").count() {
-            // The shard has lost its third voter and cannot survive another failure, however few members
-            // there are.
-            2 => target_voters(wanted, members.max(3)),
-            _ => target_voters(wanted, members),
-        }
+        let wanted = if self.id == 0 { META_VOTERS_MAX } else { self.copies.unwrap_or(replicas) as usize };
+        let current = self.replicas.iter().filter(|replica| replica.role == "voter").count();
+        voters::target(wanted, members as usize, current) as u64
     }
 
     /// The first key, formatted for display.
@@ -452,12 +448,6 @@ impl ShardView {
     pub fn display_end(&self) -> String {
         display_bound(self.end.as_deref(), self.end_b64.as_deref())
     }
-}
-
-/// The target number of voters for a Raft group among `members` nodes, rounded down to an odd number.
-fn target_voters(wanted: u64, members: u64) -> u64 {
-    let most = wanted.min(members);
-    if most.is_multiple_of(2) { most.saturating_sub(1) } else { most }
 }
 
 fn display_bound(text: Option<&str>, b64: Option<&str>) -> String {
@@ -483,13 +473,7 @@ fn bound(internal: &[u8]) -> Option<(Option<String>, Option<String>)> {
         start if start == Key::FIRST.as_bytes() => nodenomad_model::key::SYSTEM_PREFIX,
         end => &end[1..],
     };
-    Some(match std::str::from_utf8(name) {
-        Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => {
-            use base64::Engine as _;
-            (None, Some(base64::prelude::BASE64_STANDARD.encode(name)))
-        }
-    })
+    Some(escape::text_or_b64(name))
 }
 
 #[cfg(test)]

@@ -96,7 +96,6 @@ fn leader_with_the_higher_term_wins() {
 
 #[test]
 fn single_node_cluster_is_not_under_replicated() {
-    assert_eq!([0, 1, 2, 3, 4, 5, 6].map(|members| target_voters(5, members)), [0, 1, 1, 3, 3, 5, 5]);
     let (mut map, mut status) = cluster();
     map.nodes.truncate(1);
     map.shards = vec![record(0, &[0], &[0x10], &[1]), record(1, &[0x10], b"", &[1])];

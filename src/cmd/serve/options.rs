@@ -49,7 +49,8 @@ pub const ZONE_MAX_BYTES: usize = locality::NAME_MAX_BYTES;
 ///
 /// When the node is ready, it writes DIR/node.json and prints one line. On SIGTERM it transfers leadership,
 /// drains requests and exits with code 0. A second signal stops it immediately.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args, Deserialize)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 #[command(next_help_heading = "Node options")]
 pub struct Serve {
     /// Data directory of the node
@@ -86,8 +87,8 @@ pub struct Serve {
     /// With --peers: found a cluster even after the deadline in the secret file. With --bootstrap: proceed even if
     /// one of your contexts uses this address for another cluster
     #[arg(long)]
+    #[serde(skip)]
     pub new_cluster: bool,
-
     /// Join a cluster through these nodes; requires --token unless this node is already a member
     #[arg(
         long,
@@ -163,7 +164,13 @@ pub struct Serve {
     pub wal_dir: Option<PathBuf>,
 
     #[command(flatten)]
+    #[serde(skip)]
     pub keys: UnlockKeyArgs,
+    // The options of `keys` as a file sets them. Serde cannot both flatten a struct and reject unknown keys.
+    #[arg(skip)]
+    pub encryption_key_file: Option<PathBuf>,
+    #[arg(skip)]
+    pub encryption_key_command: Option<String>,
 
     /// Memory limit of the node, such as 2GiB [default: the container's limit, or the machine's memory]
     #[arg(long, value_name = "SIZE", env = "NODENOMAD_MEMORY", hide_env_values = true)]
@@ -216,6 +223,7 @@ pub struct Serve {
 
     /// TOML file with values for these options
     #[arg(long, value_name = "FILE", env = "NODENOMAD_CONFIG", hide_env_values = true)]
+    #[serde(skip)]
     pub config: Option<PathBuf>,
 
     /// Log format [default: human]
@@ -225,44 +233,6 @@ pub struct Serve {
     /// Log level: error, warn, info, debug or trace [default: info]
     #[arg(long, value_name = "LEVEL", env = "NODENOMAD_LOG_LEVEL", hide_env_values = true)]
     pub log_level: Option<String>,
-}
-
-/// The same options as read from a configuration file.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
-struct SettingsFile {
-    data: Option<PathBuf>,
-    peers: Vec<String>,
-    secret_file: Option<PathBuf>,
-    single_node: bool,
-    cluster: Option<String>,
-    bootstrap: bool,
-    join: Vec<String>,
-    token: Option<String>,
-    listen: Option<SocketAddr>,
-    http: Option<SocketAddr>,
-    http_user: Option<String>,
-    http_host: Vec<String>,
-    http_proxy: Vec<IpAddr>,
-    advertise: Option<String>,
-    redis: Option<SocketAddr>,
-    redis_user: Option<String>,
-    tls_cert: Option<PathBuf>,
-    tls_key: Option<PathBuf>,
-    wal_dir: Option<PathBuf>,
-    encryption_key_file: Option<PathBuf>,
-    encryption_key_command: Option<String>,
-    memory: Option<String>,
-    region: Option<String>,
-    zone: Option<String>,
-    weight: Option<u32>,
-    label: Vec<String>,
-    split_at: Vec<String>,
-    insecure: bool,
-    shutdown_delay: Option<String>,
-    no_context: bool,
-    log_format: Option<LogFormat>,
-    log_level: Option<String>,
 }
 
 /// How a node starts if its data directory does not belong to a cluster yet.
@@ -314,7 +284,7 @@ pub struct ServeConfig {
 impl Serve {
     /// Reads the configuration file, if any, and merges all sources.
     pub fn resolve(self) -> Result<ServeConfig, Failure> {
-        let mut file = SettingsFile::default();
+        let mut file = Serve::default();
         if let Some(path) = &self.config {
             file = settings_file::read(path, &setting_names())?;
             let folder = path.parent().unwrap_or(Path::new(""));
@@ -334,7 +304,7 @@ impl Serve {
     }
 
     /// Merges these options with a file and the defaults, in that order of precedence.
-    fn merge_with(self, file: SettingsFile) -> Result<ServeConfig, Failure> {
+    fn merge_with(self, file: Serve) -> Result<ServeConfig, Failure> {
         // Templates often set a variable to the empty string instead of omitting it.
         let peers: Vec<String> = self.peers.into_iter().filter(|name| !name.is_empty()).collect();
         let cluster = self.cluster.or(file.cluster).filter(|id| !id.is_empty());

@@ -23,7 +23,7 @@ use nodenomad_net::trailer::{RequestTrailer, WorkerStatus, WorkersRequest, reque
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
-    ConfigSet, DigestReply, DigestRequest, FailureCode, HistoryReply, HistoryRequest, MapRequest,
+    ConfigSet, DigestReply, DigestRequest, FailureCode, HistoryReply, HistoryRequest, MapReply, MapRequest,
     MonitorReply, MonitorRequest, RequestOrigin, SchemaRequest, StatusReply, StatusRequest, ViewRequest,
     access_request, admin_request, history_request, reply, request, schema_request, view_request,
 };
@@ -49,26 +49,16 @@ impl Client {
 
     /// Fetches the current shard map from the meta leader. The map is at least as new as this call.
     pub async fn newest_map(&self) -> Result<Arc<ClusterMap>, Error> {
-        let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
-        match self.call_meta_leader(RetryKind::Read, request).await? {
-            (node, reply::Body::Map(map)) => {
-                self.0.install_map(node, map).map_err(Error::Unreachable)?;
-                Ok(self.map())
-            }
-            (node, _) => Err(kv::unexpected_response(node)),
-        }
+        let (node, map) = self.map_of_meta_leader().await?;
+        self.0.install_map(node, map).map_err(Error::Unreachable)?;
+        Ok(self.map())
     }
 
     /// The current cluster version. Needs no permission. Returns `None` if the leader of the meta shard runs a
     /// release before 0.3.0, which does not report it; the version is then 1 or 2.
     pub async fn cluster_version(&self) -> Result<Option<ClusterVersion>, Error> {
-        let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
-        match self.call_meta_leader(RetryKind::Read, request).await? {
-            (_, reply::Body::Map(map)) => {
-                Ok((map.cluster_version > 0).then_some(ClusterVersion(map.cluster_version)))
-            }
-            (node, _) => Err(kv::unexpected_response(node)),
-        }
+        let (_, map) = self.map_of_meta_leader().await?;
+        Ok((map.cluster_version > 0).then_some(ClusterVersion(map.cluster_version)))
     }
 
     /// Returns all members and their addresses, ordered by node ID.
@@ -256,39 +246,36 @@ impl Client {
         }
         let on_behalf_of = self.0.on_behalf_of().map(Box::new);
         let request = request::Body::Admin(AdminRequest { body: Some(body), on_behalf_of });
-        match self.call_meta_leader(nature, request).await? {
-            (_, reply::Body::Admin(response)) => {
+        let ShardResponse { node, body, .. } = self.0.call_meta_leader(nature, request).await?;
+        match body {
+            reply::Body::Admin(response) => {
                 if let Some(warnings) = self.0.warnings.as_ref().filter(|_| nature != RetryKind::Read) {
                     warnings.extend(&response.sentences);
                 }
                 Ok(response)
             }
-            (node, _) if nature == RetryKind::Read => Err(kv::unexpected_response(node)),
-            (node, _) => Err(Error::Unknown(kv::unexpected_response(node).cause().clone())),
+            _ if nature == RetryKind::Read => Err(kv::unexpected_response(node)),
+            _ => Err(Error::Unknown(kv::unexpected_response(node).cause().clone())),
         }
     }
 
     /// A leader of an earlier release would ignore the condition and change the setting.
     async fn check_conditional_settings(&self) -> Result<(), Error> {
-        let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
-        match self.call_meta_leader(RetryKind::Read, request).await? {
-            (_, reply::Body::Map(map)) if map.cluster_version >= OPERATION_HISTORY_SINCE.0 => Ok(()),
-            (node, reply::Body::Map(_)) => Err(Error::Invalid(Cause::Failure {
-                node,
-                code: FailureCode::FailureNotYet,
-                message: "a conditional change of a setting needs cluster version 3".to_owned(),
-            })),
-            (node, _) => Err(kv::unexpected_response(node)),
+        let (node, map) = self.map_of_meta_leader().await?;
+        if map.cluster_version >= OPERATION_HISTORY_SINCE.0 {
+            return Ok(());
         }
+        let message = "a conditional change of a setting needs cluster version 3".to_owned();
+        Err(Error::Invalid(Cause::Failure { node, code: FailureCode::FailureNotYet, message }))
     }
 
-    async fn call_meta_leader(
-        &self,
-        nature: RetryKind,
-        request: request::Body,
-    ) -> Result<(NodeId, reply::Body), Error> {
-        let response = self.0.call_meta_leader(nature, request).await?;
-        Ok((response.node, response.body))
+    async fn map_of_meta_leader(&self) -> Result<(NodeId, MapReply), Error> {
+        let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
+        let response = self.0.call_meta_leader(RetryKind::Read, request).await?;
+        match response.body {
+            reply::Body::Map(map) => Ok((response.node, map)),
+            _ => Err(kv::unexpected_response(response.node)),
+        }
     }
 }
 

@@ -38,6 +38,7 @@ use entries::Entries;
 use nodenomad_model::feed::ChangeSet;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::backoff::Backoff;
 
 /// The staleness bound of [`Client::cached`].
 pub const CACHE_STALENESS_DEFAULT: Duration = Duration::from_secs(1);
@@ -212,10 +213,10 @@ impl Shared {
             };
             tracing::debug!(?error, "emptying a client cache, because its feed cannot continue");
             self.state.lock().reset();
-            let mut delay = RETRY_DELAY;
+            let mut backoff =
+                Backoff::from_ms(RETRY_DELAY.as_millis() as u64, IDLE_AFTER.as_millis() as u64 / 4);
             watch = loop {
-                sleep(delay).await;
-                delay = (2 * delay).min(IDLE_AFTER / 4);
+                sleep(backoff.delay()).await;
                 let began = Instant::now();
                 if let Ok(watch) = self.client.watch(self.range.clone(), None).await {
                     let mut state = self.state.lock();

@@ -5,9 +5,12 @@
 //! ([`sim`]) that loses unsynced data on a power cut. [`encrypted`] adds encryption to any of them.
 //!
 //! Durability assumptions: a write is durable once `sync_data` has returned without error. A directory change
-//! (creation, rename, removal) is durable once `sync_dir` on that directory has returned without error. After
+//! (creation, link, rename, removal) is durable once `sync_dir` on that directory has returned without error. After
 //! a power cut, unsynced data may be complete, partial or missing. After a failed sync the contents of the
 //! disk are unknown, so callers stop instead of retrying.
+//!
+//! A file can have several names: after [`Disk::link`], and after a power cut during a rename. To start a file
+//! afresh, remove its name instead of truncating it.
 //!
 //! ## Invariants and what guards each
 //!
@@ -17,12 +20,19 @@
 //!   `real::tests::directory_is_locked_and_paths_cannot_escape`.
 //! - An open file stays readable after it is removed: guarded by
 //!   `removal::tests::open_file_stays_readable_after_removal`.
+//! - Creating a link or a new file never replaces a name, and removing or replacing one name leaves the others
+//!   intact: guarded by the assertions in `conformance::check_links` and in `conformance::check_creation`.
+//! - After a power cut, a link to a synced file is complete or missing, even if it had to be copied: guarded by
+//!   `sim::tests::link_is_complete_or_missing_after_a_power_cut`.
 
+pub mod fault;
 mod removal;
+mod link;
 pub mod real;
 pub mod overlay;
 pub mod sim;
 pub mod encrypted;
+pub mod conformance;
 
 use std::io;
 use std::ops::Range;
@@ -75,6 +85,9 @@ pub trait Disk: Send + Sync + 'static {
     /// exist.
     fn open(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>>;
 
+    /// Creates an empty file and opens it. Fails with `AlreadyExists` if the name is taken.
+    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
+
     /// Creates a directory and its parents. Succeeds if the directory already exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
@@ -95,7 +108,14 @@ pub trait Disk: Send + Sync + 'static {
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
 
     /// Makes an independent copy of a file's current contents, replacing `to`. The copy is not synced.
+    /// Other names of the replaced file keep their contents.
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
+
+    /// Gives a file the additional name `to` (a hard link). Fails with `AlreadyExists` if that name is taken.
+    ///
+    /// Sync the file first, and do not change it afterwards: where the file system has no links, `to` is a
+    /// copy. A crash can then leave a temporary file next to `to`, whose name ends in `.copy`.
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Makes the directory entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
@@ -127,6 +147,13 @@ pub trait DiskFile: Send + Sync + 'static {
 
     /// Fills `buffer` starting at `offset`. Fails with `UnexpectedEof` if the file is too short.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
+
+    /// Like [`DiskFile::read_at`], but fails with `WouldBlock` instead of waiting for the device. The contents
+    /// of `buffer` are then unspecified. Repeat the read with `read_at` on a thread that may block, because a
+    /// disk that cannot tell what is cached refuses every attempt.
+    fn try_read_at(&self, _offset: u64, _buffer: &mut [u8]) -> io::Result<()> {
+        Err(io::ErrorKind::WouldBlock.into())
+    }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 

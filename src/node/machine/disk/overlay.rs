@@ -47,6 +47,10 @@ impl Disk for OverlayDisk {
         Ok(Arc::new(OverlayFile { file, changes }))
     }
 
+    fn create_new(&self, _path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Err(read_only_error())
+    }
+
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         if self.exists(path)? { Ok(()) } else { Err(read_only_error()) }
     }
@@ -81,6 +85,10 @@ impl Disk for OverlayDisk {
     }
 
     fn copy(&self, _from: &Path, _to: &Path) -> io::Result<()> {
+        Err(read_only_error())
+    }
+
+    fn link(&self, _from: &Path, _to: &Path) -> io::Result<()> {
         Err(read_only_error())
     }
 
@@ -170,6 +178,7 @@ impl DiskFile for OverlayFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::conformance;
 
     #[test]
     fn writes_are_readable_and_leave_the_real_file_unchanged() {
@@ -191,5 +200,10 @@ mod tests {
         assert!(file.read_at(8990, &mut [0; 11]).is_err());
         assert_eq!(std::fs::read(dir.path().join("a")).unwrap(), [7; 10_000]);
         assert!(disk.rename(Path::new("a"), Path::new("b")).is_err());
+        conformance::check_reads(&*file, &bytes).unwrap();
+        assert!(
+            disk.link(Path::new("a"), Path::new("b")).is_err() && disk.create_new(Path::new("b")).is_err()
+        );
+        assert_eq!(disk.list(Path::new("")).unwrap(), ["a"]);
     }
 }

@@ -8,8 +8,11 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+use rustix::io::Errno;
+
 use super::removal::{self, BackgroundRemover};
-use super::{Disk, DiskFile, EntryMetadata};
+use super::{Disk, DiskFile, EntryMetadata, link};
 
 const LOCK: &str = "LOCK";
 
@@ -20,6 +23,8 @@ pub struct RealDisk {
     /// shared.
     lock: Option<File>,
     removal: BackgroundRemover,
+    /// Held while a copy is made instead of a link.
+    link_copy: Mutex<()>,
 }
 
 impl RealDisk {
@@ -30,7 +35,7 @@ impl RealDisk {
         let mut options = private_options();
         let lock = options.create(true).truncate(false).write(true).open(root.join(LOCK))?;
         match lock.try_lock() {
-            Ok(()) => Ok(RealDisk { root, lock: Some(lock), removal: BackgroundRemover::start() }),
+            Ok(()) => Ok(RealDisk { lock: Some(lock), ..RealDisk::shared(root) }),
             Err(TryLockError::WouldBlock) => {
                 let text = "the directory is in use by another process";
                 Err(io::Error::new(io::ErrorKind::ResourceBusy, text))
@@ -42,7 +47,7 @@ impl RealDisk {
     /// Opens a directory that other processes may read and write concurrently. The directory is created by
     /// the first call to `create_dir`. Files without write permission can still be read.
     pub fn shared(root: PathBuf) -> RealDisk {
-        RealDisk { root, lock: None, removal: BackgroundRemover::start() }
+        RealDisk { root, lock: None, removal: BackgroundRemover::start(), link_copy: Mutex::new(()) }
     }
 
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
@@ -75,6 +80,10 @@ impl Disk for RealDisk {
             file => file?,
         };
         Ok(Arc::new(RealFile(file)))
+    }
+
+    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(RealFile::create_new(&self.resolve(path)?)?))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -111,7 +120,10 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        std::fs::rename(self.resolve(from)?, self.resolve(to)?)
+        let (from, to) = (self.resolve(from)?, self.resolve(to)?);
+        std::fs::rename(&from, &to)?;
+        // POSIX keeps both names in this case.
+        if are_links_to_one_file(&from, &to) { std::fs::remove_file(from) } else { Ok(()) }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -135,7 +147,11 @@ impl Disk for RealDisk {
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
         let from = RealFile(File::open(self.resolve(from)?)?);
-        let to = RealFile(private_options().create(true).truncate(true).write(true).open(self.resolve(to)?)?);
+        // Truncating the target would also destroy the contents under its other names.
+        if self.exists(to)? {
+            self.remove(to)?;
+        }
+        let to = RealFile::create_new(&self.resolve(to)?)?;
         if try_reflink(&from.0, &to.0) {
             return Ok(());
         }
@@ -153,6 +169,13 @@ impl Disk for RealDisk {
             done = end;
         }
         Ok(())
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        match std::fs::hard_link(self.resolve(from)?, self.resolve(to)?) {
+            Err(error) if is_link_unsupported(&error) => self.link_by_copy(from, to),
+            linked => linked,
+        }
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -173,6 +196,11 @@ impl Disk for RealDisk {
 }
 
 impl RealDisk {
+    fn link_by_copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let _copying = self.link_copy.lock();
+        link::by_copy(self, from, to, |copy| rename_to_new(&self.resolve(copy)?, &self.resolve(to)?))
+    }
+
     /// Frees the blocks of unlinked files. The files are already removed, so nothing here can make the
     /// removal fail.
     fn free_blocks(&self, files: impl IntoIterator<Item = File>) {
@@ -197,6 +225,35 @@ pub(super) fn entry_metadata(path: &Path) -> io::Result<EntryMetadata> {
         }
         _ => EntryMetadata::Other,
     })
+}
+
+fn are_links_to_one_file(one: &Path, other: &Path) -> bool {
+    let linked_file = |path: &Path| {
+        let metadata = path.symlink_metadata().ok()?;
+        (metadata.is_file() && metadata.nlink() > 1).then(|| (metadata.dev(), metadata.ino()))
+    };
+    one != other && linked_file(one).is_some_and(|file| linked_file(other) == Some(file))
+}
+
+/// Whether a link failed because the file system has no links (Linux reports `EPERM`), the names are on
+/// different file systems, or the file has too many names.
+fn is_link_unsupported(error: &io::Error) -> bool {
+    let reasons = [Errno::PERM, Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS, Errno::XDEV, Errno::MLINK];
+    Errno::from_io_error(error).is_some_and(|errno| reasons.contains(&errno))
+}
+
+/// Renames a file, or fails with `AlreadyExists` if `to` exists.
+fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
+    #[cfg(any(target_os = "linux", target_os = "macos"))]
+    {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+            Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {}
+            renamed => return Ok(renamed?),
+        }
+    }
+    // This file system has no atomic way, so a file that is created between the two calls is replaced.
+    if to.try_exists()? { Err(io::ErrorKind::AlreadyExists.into()) } else { std::fs::rename(from, to) }
 }
 
 fn is_write_denied(error: &io::Error) -> bool {
@@ -254,6 +311,12 @@ const COPY_CHUNK_BYTES: usize = 1 << 20;
 
 struct RealFile(File);
 
+impl RealFile {
+    fn create_new(path: &Path) -> io::Result<RealFile> {
+        private_options().read(true).write(true).create_new(true).open(path).map(RealFile)
+    }
+}
+
 impl DiskFile for RealFile {
     fn len(&self) -> io::Result<u64> {
         self.0.metadata().map(|metadata| metadata.len())
@@ -267,6 +330,22 @@ impl DiskFile for RealFile {
         self.0.read_exact_at(buffer, offset)
     }
 
+    #[cfg(target_os = "linux")]
+    fn try_read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        use rustix::io::{ReadWriteFlags, preadv2};
+        // The kernel takes the largest offset to mean the descriptor's position.
+        if offset == u64::MAX {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let len = buffer.len();
+        match preadv2(&self.0, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
+            Ok(read) if read == len => Ok(()),
+            // A short read can mean the end of the file or of its cached part, and an error can mean that the
+            // kernel or the file system lacks the flag. The blocking read tells these apart from real errors.
+            _ => Err(io::ErrorKind::WouldBlock.into()),
+        }
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.0.write_all_at(bytes, offset)
     }
@@ -278,7 +357,6 @@ impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
     fn reserve(&self, len: u64) -> io::Result<bool> {
         use rustix::fs::{FallocateFlags, fallocate};
-        use rustix::io::Errno;
         match fallocate(&self.0, FallocateFlags::empty(), 0, len) {
             Ok(()) => Ok(true),
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
@@ -308,6 +386,38 @@ impl DiskFile for RealFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::conformance;
+
+    #[test]
+    fn real_disk_conforms() {
+        let dir = tempfile::tempdir().unwrap();
+        conformance::check(&RealDisk::open(dir.path().to_owned()).unwrap(), Path::new("")).unwrap();
+    }
+
+    #[test]
+    fn link_shares_the_file_and_its_substitute_replaces_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path().to_owned()).unwrap();
+        let [original, link, copy] = ["original", "link", "copy"].map(|name| dir.path().join(name));
+        std::fs::write(&original, "data").unwrap();
+        disk.link(Path::new("original"), Path::new("link")).unwrap();
+        disk.link_by_copy(Path::new("original"), Path::new("copy")).unwrap();
+        assert!(are_links_to_one_file(&original, &link) && !are_links_to_one_file(&original, &copy));
+        assert_eq!(std::fs::read(&copy).unwrap(), b"data");
+        assert_eq!(rename_to_new(&copy, &link).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(disk.list(Path::new("")).unwrap(), [LOCK, "copy", "link", "original"]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn nonblocking_read_succeeds_if_the_kernel_supports_it() {
+        use rustix::io::{ReadWriteFlags, preadv2};
+        let (file, data) = (RealFile(tempfile::tempfile().unwrap()), [7; 2000]);
+        file.write_at(0, &data).unwrap();
+        let probe = preadv2(&file.0, &mut [io::IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
+        assert_eq!(conformance::check_reads(&file, &data).unwrap() > 0, probe.is_ok());
+        assert!(file.try_read_at(u64::MAX, &mut [0]).is_err());
+    }
 
     #[test]
     fn directory_is_locked_and_paths_cannot_escape() {
@@ -349,7 +459,8 @@ mod tests {
         let disk = RealDisk::open(dir.path().to_owned()).unwrap();
         disk.open(Path::new("a"), true).unwrap().write_at(0, b"x").unwrap();
         disk.copy(Path::new("a"), Path::new("b")).unwrap();
-        for name in ["a", "b", LOCK] {
+        disk.create_new(Path::new("c")).unwrap();
+        for name in ["a", "b", "c", LOCK] {
             let mode = std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{name}");
         }

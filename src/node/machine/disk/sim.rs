@@ -6,6 +6,9 @@
 //! generator decides. From then on every operation through an old handle fails, so the destructors of the
 //! crashed node cannot clean up.
 //!
+//! Hard links share their file's contents, durability and space. Each name becomes durable with the sync of
+//! its own directory.
+//!
 //! Modification times are the Unix epoch until the disk is given a clock.
 //!
 //! Not simulated: latency (the thread abstraction simulates it), and a disk that falsely reports a successful
@@ -18,13 +21,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{Disk, DiskFile, EntryMetadata};
+use super::{Disk, DiskFile, EntryMetadata, link};
 use crate::wall_clock::WallClock;
-use content::SparseContent;
+use file::{FileState, SimFile};
 use nodenomad_net::io_digest::IoDigest;
 use nodenomad_net::rng::Rng;
 
 mod content;
+mod file;
 
 /// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
@@ -44,6 +48,7 @@ pub struct SimDisk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskOp {
     Read,
+    /// A write to a file, a link, or an exclusive creation.
     Write,
     /// A sync of a file or of a directory.
     Sync,
@@ -61,30 +66,6 @@ pub enum PowerLoss {
     Torn,
     /// Everything is kept except one sector of each file's last write, often in the middle.
     MissingSector,
-}
-
-/// What happens to one unsynced write on a power cut.
-#[derive(Clone, Copy)]
-enum WriteOutcome {
-    Lost,
-    /// Its first sectors are kept.
-    Truncated,
-    /// Some of its sectors are kept.
-    SomeSectorsLost,
-    /// All of its sectors are kept but one.
-    OneSectorLost,
-    Kept,
-}
-
-impl WriteOutcome {
-    fn random(rng: &Rng) -> WriteOutcome {
-        match rng.between(0, 3) {
-            0 => WriteOutcome::Lost,
-            1 if rng.between(0, 2) == 0 => WriteOutcome::SomeSectorsLost,
-            1 => WriteOutcome::Truncated,
-            _ => WriteOutcome::Kept,
-        }
-    }
 }
 
 #[derive(Default)]
@@ -108,21 +89,9 @@ struct State {
     /// Whether the first operation that fails must be a sync.
     stops_at_sync: bool,
     wall: Option<Arc<dyn WallClock>>,
-}
-
-#[derive(Default)]
-struct FileState {
-    cached: SparseContent,
-    durable: SparseContent,
-    pending: Vec<Pending>,
-    modified_at_ms: u64,
-    /// Number of open handles, including stale ones.
-    handles: usize,
-}
-
-enum Pending {
-    Write { offset: u64, bytes: Vec<u8> },
-    SetLen(u64),
+    /// Decides which nonblocking reads miss the cache. Without it, none does.
+    misses: Option<Rng>,
+    lacks_links: bool,
 }
 
 impl SimDisk {
@@ -219,6 +188,16 @@ impl SimDisk {
         self.state.lock().wall = Some(wall);
     }
 
+    /// Makes a random quarter of the nonblocking reads fail with `WouldBlock`. Only those reads use `rng`.
+    pub fn report_misses(&self, rng: Rng) {
+        self.state.lock().misses = Some(rng);
+    }
+
+    /// Simulates a file system without hard links, on which [`Disk::link`] copies.
+    pub fn disable_links(&self) {
+        self.state.lock().lacks_links = true;
+    }
+
     /// Makes the next `count` operations of this kind fail with `EIO`.
     pub fn fail(&self, op: DiskOp, count: u32) {
         self.state.lock().failing.insert(op, count);
@@ -253,6 +232,11 @@ impl SimDisk {
         }
     }
 
+    fn open_file(&self, state: &mut State, id: u64) -> Arc<dyn DiskFile> {
+        state.files.get_mut(&id).expect("every directory entry refers to a file").handles += 1;
+        Arc::new(SimFile { disk: self.clone(), id })
+    }
+
     fn lock_if_current(&self) -> io::Result<parking_lot::MutexGuard<'_, State>> {
         let state = self.state.lock();
         match state.incarnation == self.incarnation {
@@ -273,7 +257,28 @@ impl State {
         self.wall.as_ref().map_or(0, |wall| wall.now_ms())
     }
 
-    /// A file stops using space once its removal is durable.
+    fn create(&mut self, path: &Path) -> u64 {
+        let id = self.next_file;
+        self.next_file += 1;
+        self.files.insert(id, FileState::empty(self.now_ms()));
+        self.names.insert(path.to_owned(), id);
+        id
+    }
+
+    fn check_name_is_free(&self, path: &Path) -> io::Result<()> {
+        match self.names.contains_key(path) || self.dirs.contains(path) {
+            true => Err(io::ErrorKind::AlreadyExists.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether the file at `path` has another name, now or after a power cut.
+    fn has_other_name(&self, path: &Path) -> bool {
+        let mut entries = self.names.iter().chain(&self.durable_names);
+        self.names.get(path).is_some_and(|id| entries.any(|(name, other)| other == id && name != path))
+    }
+
+    /// A file counts once, and stops using space when the removal of its last name is durable.
     fn used_bytes(&self) -> u64 {
         let named: BTreeSet<u64> = self.names.values().chain(self.durable_names.values()).copied().collect();
         named.iter().filter_map(|id| self.files.get(id)).map(|file| file.cached.len).sum()
@@ -335,66 +340,23 @@ impl State {
     }
 }
 
-impl FileState {
-    /// Creates a file whose contents are durable.
-    fn from_durable(content: SparseContent) -> FileState {
-        FileState { cached: content.clone(), durable: content, ..FileState::default() }
-    }
-
-    fn lose_unsynced_writes(&mut self, loss: PowerLoss, rng: &Rng) {
-        let pending = std::mem::take(&mut self.pending);
-        let last = pending.iter().rposition(|one| matches!(one, Pending::Write { .. }));
-        for (n, pending) in pending.into_iter().enumerate() {
-            let outcome = match loss {
-                PowerLoss::Random => WriteOutcome::random(rng),
-                PowerLoss::All => WriteOutcome::Lost,
-                PowerLoss::Torn if Some(n) == last => WriteOutcome::Truncated,
-                PowerLoss::MissingSector if Some(n) == last => WriteOutcome::OneSectorLost,
-                PowerLoss::Torn | PowerLoss::MissingSector => WriteOutcome::Kept,
-            };
-            match (pending, outcome) {
-                (_, WriteOutcome::Lost) => {}
-                (Pending::SetLen(len), _) => self.durable.set_len(len),
-                (Pending::Write { offset, bytes }, WriteOutcome::SomeSectorsLost) => {
-                    for (n, sector) in bytes.chunks(SECTOR).enumerate().filter(|_| rng.between(0, 4) > 0) {
-                        self.durable.write(offset + (n * SECTOR) as u64, sector);
-                    }
-                }
-                (Pending::Write { offset, bytes }, WriteOutcome::OneSectorLost) => {
-                    let lost_sector = rng.between(0, bytes.len().div_ceil(SECTOR) as u64) as usize;
-                    for (n, sector) in bytes.chunks(SECTOR).enumerate().filter(|(n, _)| *n != lost_sector) {
-                        self.durable.write(offset + (n * SECTOR) as u64, sector);
-                    }
-                }
-                (Pending::Write { offset, bytes }, WriteOutcome::Truncated) => {
-                    let sectors = bytes.len().div_ceil(SECTOR) as u64;
-                    let kept = (rng.between(0, sectors + 1) as usize * SECTOR).min(bytes.len());
-                    self.durable.write(offset, &bytes[..kept]);
-                }
-                (Pending::Write { offset, bytes }, WriteOutcome::Kept) => self.durable.write(offset, &bytes),
-            }
-        }
-        self.cached = self.durable.clone();
-    }
-}
-
 impl Disk for SimDisk {
     fn open(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.lock_if_current()?;
         let id = match state.names.get(path) {
             Some(id) => *id,
-            None if create => {
-                let id = state.next_file;
-                state.next_file += 1;
-                let modified_at_ms = state.now_ms();
-                state.files.insert(id, FileState { modified_at_ms, ..FileState::default() });
-                state.names.insert(path.to_owned(), id);
-                id
-            }
+            None if create => state.create(path),
             None => return Err(io::ErrorKind::NotFound.into()),
         };
-        state.files.get_mut(&id).expect("every directory entry refers to a file").handles += 1;
-        Ok(Arc::new(SimFile { disk: self.clone(), id }))
+        Ok(self.open_file(&mut state, id))
+    }
+
+    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        let mut state = self.lock_if_current()?;
+        state.check_name_is_free(path)?;
+        state.check_fault(DiskOp::Write)?;
+        let id = state.create(path);
+        Ok(self.open_file(&mut state, id))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -460,9 +422,28 @@ impl Disk for SimDisk {
         let source = self.open(from, false)?;
         let mut bytes = vec![0; source.len()? as usize];
         source.read_at(0, &mut bytes)?;
+        if self.lock_if_current()?.has_other_name(to) {
+            self.remove(to)?;
+        }
         let target = self.open(to, true)?;
         target.set_len(0)?;
         target.write_at(0, &bytes)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut state = self.lock_if_current()?;
+        if state.lacks_links {
+            drop(state);
+            return link::by_copy(self, from, to, |copy| {
+                self.lock_if_current()?.check_name_is_free(to)?;
+                self.rename(copy, to)
+            });
+        }
+        let id = *state.names.get(from).ok_or(io::ErrorKind::NotFound)?;
+        state.check_name_is_free(to)?;
+        state.check_fault(DiskOp::Write)?;
+        state.names.insert(to.to_owned(), id);
+        Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -490,100 +471,6 @@ impl Disk for SimDisk {
 
     fn size_bytes(&self) -> io::Result<u64> {
         Ok(self.lock_if_current()?.capacity_bytes.unwrap_or(1 << 40))
-    }
-}
-
-struct SimFile {
-    disk: SimDisk,
-    id: u64,
-}
-
-impl SimFile {
-    /// Records an attempted operation. The outer error means that the handle is stale; the inner error is an
-    /// injected failure.
-    fn attempt(&self, op: DiskOp, offset: u64, bytes: &[u8]) -> io::Result<io::Result<()>> {
-        let mut state = self.disk.lock_if_current()?;
-        state.digest.record(&[self.id, op as u64, offset], bytes);
-        let now_ms = state.now_ms();
-        if let Some(file) = state.files.get_mut(&self.id).filter(|_| op == DiskOp::Write) {
-            file.modified_at_ms = now_ms;
-        }
-        Ok(state.check_fault(op))
-    }
-
-    fn with<R>(&self, work: impl FnOnce(&mut FileState) -> io::Result<R>) -> io::Result<R> {
-        let mut state = self.disk.lock_if_current()?;
-        work(state.files.get_mut(&self.id).ok_or(io::ErrorKind::NotFound)?)
-    }
-}
-
-impl Drop for SimFile {
-    fn drop(&mut self) {
-        let mut state = self.disk.state.lock();
-        if let Some(file) = state.files.get_mut(&self.id) {
-            file.handles -= 1;
-            state.drop_unlinked();
-        }
-    }
-}
-
-impl DiskFile for SimFile {
-    fn len(&self) -> io::Result<u64> {
-        self.with(|file| Ok(file.cached.len))
-    }
-
-    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.disk.lock_if_current()?.check_fault(DiskOp::Read)?;
-        self.with(|file| file.cached.read(offset, buffer))
-    }
-
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let result = self.attempt(DiskOp::Write, offset, bytes)?;
-        if let Err(error) = result {
-            // A failed write may have been partly applied.
-            let half = &bytes[..bytes.len() / 2];
-            self.with(|file| {
-                file.cached.write(offset, half);
-                file.pending.push(Pending::Write { offset, bytes: half.to_vec() });
-                Ok(())
-            })?;
-            return Err(error);
-        }
-        let grows = (offset + bytes.len() as u64).saturating_sub(self.len()?);
-        self.disk.lock_if_current()?.check_space(grows)?;
-        self.with(|file| {
-            file.cached.write(offset, bytes);
-            file.pending.push(Pending::Write { offset, bytes: bytes.to_vec() });
-            Ok(())
-        })
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        let grows = len.saturating_sub(self.len()?);
-        self.disk.lock_if_current()?.check_space(grows)?;
-        self.with(|file| {
-            file.cached.set_len(len);
-            file.pending.push(Pending::SetLen(len));
-            Ok(())
-        })
-    }
-
-    /// On the simulated disk, setting the length also allocates the space.
-    fn reserve(&self, len: u64) -> io::Result<bool> {
-        self.set_len(len).map(|()| true)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.attempt(DiskOp::Sync, 0, &[])??;
-        self.with(|file| {
-            for pending in std::mem::take(&mut file.pending) {
-                match pending {
-                    Pending::Write { offset, bytes } => file.durable.write(offset, &bytes),
-                    Pending::SetLen(len) => file.durable.set_len(len),
-                }
-            }
-            Ok(())
-        })
     }
 }
 

@@ -44,6 +44,10 @@ impl Disk for RoutedDisk {
         self.route(path).open(path, create)
     }
 
+    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.route(path).create_new(path)
+    }
+
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         self.route(path).create_dir(path)
     }
@@ -80,6 +84,10 @@ impl Disk for RoutedDisk {
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.route_both(from, to)?.copy(from, to)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.route_both(from, to)?.link(from, to)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -1,6 +1,7 @@
 //! Tests of keys and log directories on simulated disks.
 
 use super::*;
+use crate::disk::conformance;
 use crate::disk::sim::SimDisk;
 use crate::member::{Bootstrap, read_file, write_file};
 use nodenomad_model::id::{NodeId, ReplicaId};
@@ -61,6 +62,20 @@ fn refusal(data: &SimDisk, log: Option<&SimDisk>, keys: &[WrappingKey]) -> Stora
     let error = open(data, log, keys).err().expect("the directory is refused");
     assert!(state() == before, "{error}: something was written");
     error
+}
+
+#[test]
+fn routed_disk_conforms() {
+    let disk = open(&SimDisk::new(), Some(&SimDisk::new()), &[key(1)]).unwrap().disk;
+    for root in ["replicas", "wal"] {
+        conformance::check(&*disk, Path::new(root)).unwrap();
+    }
+    // The first name is on another disk, and the second would be read without decryption.
+    disk.create_new(Path::new("replicas/file")).unwrap();
+    for to in ["wal/file", "node.json"] {
+        let refused = disk.link(Path::new("replicas/file"), Path::new(to)).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::CrossesDevices);
+    }
 }
 
 #[test]

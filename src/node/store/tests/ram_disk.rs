@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use nodenomad_machine::disk::{Disk, DiskFile, EntryMetadata};
+use nodenomad_machine::disk::{Disk, DiskFile, EntryMetadata, conformance};
 use nodenomad_net::rng::Rng;
 
 const SECTOR_BYTES: usize = 512;
@@ -76,10 +76,13 @@ impl RamDisk {
         let rng = Rng::from_seed(seed);
         let names = self.names.lock();
         let surviving = if rng.between(0, 2) == 0 { &names.now } else { &names.synced };
+        // The names of one file keep sharing it.
+        let mut files = BTreeMap::new();
         let file = |(path, content): (&PathBuf, &Arc<Mutex<Content>>)| {
             let image = content.lock().after_power_loss(&rng);
-            let content = Content { now: image.clone(), synced: image, pending: Vec::new() };
-            (path.clone(), Arc::new(Mutex::new(content)))
+            let after = Content { now: image.clone(), synced: image, pending: Vec::new() };
+            let shared = files.entry(Arc::as_ptr(content)).or_insert_with(|| Arc::new(Mutex::new(after)));
+            (path.clone(), shared.clone())
         };
         let now: BTreeMap<_, _> = surviving.iter().map(file).collect();
         let names = Names { synced: now.clone(), now };
@@ -89,6 +92,16 @@ impl RamDisk {
     /// Changes bits of the byte at `offset`.
     pub fn flip(&self, path: impl AsRef<Path>, offset: u64) {
         self.content(path.as_ref()).unwrap().lock().now[offset as usize] ^= 0x55;
+    }
+
+    fn add_name(&self, path: &Path, content: Arc<Mutex<Content>>) -> io::Result<()> {
+        let mut names = self.names.lock();
+        if names.now.contains_key(path) {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        count_operation(&self.operations_left)?;
+        names.now.insert(path.to_owned(), content);
+        Ok(())
     }
 
     fn content(&self, path: &Path) -> io::Result<Arc<Mutex<Content>>> {
@@ -150,6 +163,11 @@ impl Disk for RamDisk {
         Ok(Arc::new(RamFile { content, operations_left: self.operations_left.clone() }))
     }
 
+    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.add_name(path, Arc::default())?;
+        self.open(path, false)
+    }
+
     fn create_dir(&self, _path: &Path) -> io::Result<()> {
         Ok(())
     }
@@ -207,6 +225,10 @@ impl Disk for RamDisk {
         Ok(())
     }
 
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.add_name(to, self.content(from)?)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         count_operation(&self.operations_left)?;
         let mut names = self.names.lock();
@@ -239,6 +261,10 @@ impl DiskFile for RamFile {
         Ok(())
     }
 
+    fn try_read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read_at(offset, buffer)
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         count_operation(&self.operations_left)?;
         self.content.lock().change(Change::Write(offset as usize, bytes.to_vec()));
@@ -259,4 +285,9 @@ impl DiskFile for RamFile {
         }
         Ok(())
     }
+}
+
+#[test]
+fn ram_disk_conforms() {
+    conformance::check(&RamDisk::default(), Path::new("")).unwrap();
 }

@@ -41,6 +41,12 @@ fn whole_sectors(bytes: &Range<u64>) -> Range<u64> {
     bytes.start - bytes.start % SECTOR..bytes.end.next_multiple_of(SECTOR)
 }
 
+#[derive(Clone, Copy)]
+enum ReadMode {
+    Blocking,
+    Nonblocking,
+}
+
 pub struct EncryptedFile {
     stored: Arc<dyn DiskFile>,
     disk: Arc<DiskState>,
@@ -90,22 +96,61 @@ impl EncryptedFile {
         {
             return Ok((state, content_len(stored_len)));
         }
-        let DiskState { keyring, secrets, headers, changes, .. } = &*self.disk;
-        let state = changes.count(|| {
+        let DiskState { keyring, secrets, headers, rotation, .. } = &*self.disk;
+        // A rotation that starts now waits for this header, which may get the old node key.
+        let _operation = rotation.start_operation();
+        let state = {
             let _headers = headers.lock();
             self.load_locked()?;
             let known = self.state.get().map(|state| state.key.clone());
             let key = known.unwrap_or_else(|| Zeroizing::new(secrets.generate()));
             header::write(&*self.stored, &Header::new(&key, &keyring.current(), secrets))?;
-            io::Result::Ok(self.state.get_or_init(|| self.disk.file_state(key)))
-        })?;
+            self.state.get_or_init(|| self.disk.file_state(key))
+        };
         self.stored.sync_data()?;
         Ok((state, content_len(stored_len)))
     }
 
+    fn read(&self, offset: u64, buffer: &mut [u8], mode: ReadMode) -> io::Result<()> {
+        if buffer.is_empty() {
+            return Ok(());
+        }
+        let range = offset..offset.saturating_add(buffer.len() as u64);
+        if range.end > self.len()? {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let state = match mode {
+            // Without its key, the file is as unreadable as a bad sector, which callers treat as damage.
+            ReadMode::Blocking => self.load()?.ok_or_else(|| io::Error::from_raw_os_error(libc::EIO))?,
+            ReadMode::Nonblocking => &**self.state.get().ok_or(io::ErrorKind::WouldBlock)?,
+        };
+        if is_aligned(&range) {
+            return self.read_sectors(state, offset, buffer, mode);
+        }
+        let sectors = whole_sectors(&range);
+        let mut whole = vec![0; (sectors.end - sectors.start) as usize];
+        let _partial = match mode {
+            ReadMode::Blocking => state.partial.read(),
+            // A writer holds this lock while it waits for the device.
+            ReadMode::Nonblocking => state.partial.try_read().ok_or(io::ErrorKind::WouldBlock)?,
+        };
+        self.read_sectors(state, sectors.start, &mut whole, mode)?;
+        buffer.copy_from_slice(&whole[(offset - sectors.start) as usize..][..buffer.len()]);
+        Ok(())
+    }
+
     /// Reads and decrypts whole sectors. A stored sector of zeros is a hole, and stays zeros.
-    fn read_sectors(&self, state: &FileState, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.stored.read_at(HEADER_BYTES + offset, buffer)?;
+    fn read_sectors(
+        &self,
+        state: &FileState,
+        offset: u64,
+        buffer: &mut [u8],
+        mode: ReadMode,
+    ) -> io::Result<()> {
+        match mode {
+            ReadMode::Blocking => self.stored.read_at(HEADER_BYTES + offset, buffer)?,
+            ReadMode::Nonblocking => self.stored.try_read_at(HEADER_BYTES + offset, buffer)?,
+        }
         let sectors = buffer.as_chunks_mut::<SECTOR_BYTES>().0;
         let mut number = offset / SECTOR;
         for run in sectors.split_mut(|sector| *sector == [0; SECTOR_BYTES]) {
@@ -119,7 +164,7 @@ impl EncryptedFile {
     fn read_sector(&self, state: &FileState, offset: u64, len: u64) -> io::Result<[u8; SECTOR_BYTES]> {
         let mut sector = [0; SECTOR_BYTES];
         if offset < len {
-            self.read_sectors(state, offset, &mut sector)?;
+            self.read_sectors(state, offset, &mut sector, ReadMode::Blocking)?;
             sector[(len - offset).min(SECTOR) as usize..].fill(0);
         }
         Ok(sector)
@@ -173,24 +218,11 @@ impl DiskFile for EncryptedFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        if buffer.is_empty() {
-            return Ok(());
-        }
-        let range = offset..offset.saturating_add(buffer.len() as u64);
-        if range.end > self.len()? {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        // Without its key, the file is as unreadable as a bad sector, which callers treat as damage.
-        let state = self.load()?.ok_or_else(|| io::Error::from_raw_os_error(libc::EIO))?;
-        if is_aligned(&range) {
-            return self.read_sectors(state, offset, buffer);
-        }
-        let sectors = whole_sectors(&range);
-        let mut whole = vec![0; (sectors.end - sectors.start) as usize];
-        let _partial = state.partial.read();
-        self.read_sectors(state, sectors.start, &mut whole)?;
-        buffer.copy_from_slice(&whole[(offset - sectors.start) as usize..][..buffer.len()]);
-        Ok(())
+        self.read(offset, buffer, ReadMode::Blocking)
+    }
+
+    fn try_read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read(offset, buffer, ReadMode::Nonblocking)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -6,8 +6,8 @@
 //! The checksums of the layers above are inside the encryption, and still detect corruption. File names,
 //! lengths and holes are not hidden.
 //!
-//! Each file has a random key in its header, wrapped by a node key, so a renamed or copied file needs no
-//! bookkeeping. A copy keeps the key of its source.
+//! Each file has a random key in its header, wrapped by a node key, so a linked, renamed or copied file
+//! needs no bookkeeping, except during a rotation. A copy keeps the key of its source.
 //!
 //! ## Invariants and what guards each
 //!
@@ -22,7 +22,8 @@
 //! - A read error or a missing node key never causes a header to be replaced: guarded by
 //!   `tests::only_a_corrupt_header_counts_as_damage`.
 //! - After a rotation, no file needs an older node key: guarded by
-//!   `tests::rewrapping_reaches_files_that_are_being_renamed`.
+//!   `rewrap::tests::rotation_reaches_every_new_name`, `rewrap::tests::planted_bugs_lose_files`.
+//! - A rotation finishes under any load: guarded by `rewrap::tests::rotation_finishes_while_a_thread_moves_files`.
 //!
 //! Relies on 512-byte sectors being written atomically, as the log does. If a power cut undoes a truncation,
 //! the 1 KiB after the truncation point may be lost nevertheless.
@@ -30,6 +31,7 @@
 mod xts;
 mod keys;
 mod header;
+mod rotation;
 mod shared;
 mod file;
 mod rewrap;
@@ -44,6 +46,7 @@ use super::{Disk, DiskFile, EntryMetadata};
 use file::{EncryptedFile, content_len};
 pub use keys::{KeyId, Keyring, WrappingKey};
 pub(crate) use rewrap::LOST_AND_FOUND;
+use rewrap::Rewrapper;
 use shared::DiskState;
 
 /// A disk whose files are all encrypted. All access to those files must go through one such value.
@@ -58,15 +61,23 @@ impl EncryptedDisk {
     }
 
     /// Durably wraps the key of every file with the current node key. After it has succeeded, the older node
-    /// keys can be deleted. The keyring must not change during the call.
+    /// keys can be deleted. Calls must not overlap, and the keyring must not change during one.
     pub fn rewrap_all(&self) -> io::Result<()> {
-        rewrap::rewrap_all(&*self.stored, &self.state)
+        self.rewrapper().rewrap_all()
+    }
+
+    fn rewrapper(&self) -> Rewrapper<'_> {
+        Rewrapper { stored: &*self.stored, state: &self.state }
     }
 }
 
 impl Disk for EncryptedDisk {
     fn open(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(EncryptedFile::open(self.stored.open(path, create)?, self.state.clone())?))
+    }
+
+    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(EncryptedFile::open(self.stored.create_new(path)?, self.state.clone())?))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -91,7 +102,7 @@ impl Disk for EncryptedDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.state.changes.count(|| self.stored.rename(from, to))
+        self.rewrapper().track(from, to, || self.stored.rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -103,13 +114,17 @@ impl Disk for EncryptedDisk {
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.state.changes.count(|| {
+        self.rewrapper().track(from, to, || {
             // Overwriting the target in place would change the key under its open handles.
             if self.stored.exists(to)? {
                 self.stored.remove(to)?;
             }
             self.stored.copy(from, to)
         })
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.rewrapper().track(from, to, || self.stored.link(from, to))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -1,7 +1,6 @@
 //! The state that the files of one encrypted disk share.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
@@ -10,12 +9,13 @@ use nodenomad_net::identity::Secrets;
 
 use super::header::FileKey;
 use super::keys::Keyring;
+use super::rotation::Rotation;
 use super::xts::Xts;
 
 /// Identifies a file and its copies, whatever their names are.
-pub type FileId = [u8; 32];
+type FileId = [u8; 32];
 
-pub fn file_id(key: &FileKey) -> FileId {
+fn file_id(key: &FileKey) -> FileId {
     blake3::derive_key("NodeNomad encryption at rest: file ID", &key[..])
 }
 
@@ -24,7 +24,9 @@ pub struct DiskState {
     pub secrets: Secrets,
     /// Held while a header is read or written, but never during a sync.
     pub headers: Mutex<()>,
-    pub changes: ChangeCounter,
+    /// Held while a file is rewrapped, so that only one copy of its header is unsynced at a time.
+    pub rewrapping: Mutex<()>,
+    pub rotation: Rotation,
     open_files: Mutex<BTreeMap<FileId, Weak<FileState>>>,
 }
 
@@ -38,8 +40,9 @@ pub struct FileState {
 
 impl DiskState {
     pub fn new(keyring: Arc<Keyring>, secrets: Secrets) -> DiskState {
-        let (headers, changes, open_files) = Default::default();
-        DiskState { keyring, secrets, headers, changes, open_files }
+        let (headers, rewrapping, open_files) = Default::default();
+        let rotation = Rotation::new(keyring.current().id());
+        DiskState { keyring, secrets, headers, rewrapping, rotation, open_files }
     }
 
     /// Returns the state of the file that has this key.
@@ -52,29 +55,5 @@ impl DiskState {
         let state = Arc::new(FileState { cipher: Xts::new(&key), key, partial: RwLock::new(()) });
         open_files.insert(id, Arc::downgrade(&state));
         state
-    }
-}
-
-/// Counts the operations that can hide a header from a scan of the directories: renames, copies and header
-/// creations. As with a seqlock, a scan never blocks them, and is repeated if it overlapped one.
-#[derive(Default)]
-pub struct ChangeCounter {
-    started: AtomicU64,
-    finished: AtomicU64,
-}
-
-impl ChangeCounter {
-    pub fn count<R>(&self, change: impl FnOnce() -> R) -> R {
-        self.started.fetch_add(1, Ordering::SeqCst);
-        let result = change();
-        self.finished.fetch_add(1, Ordering::SeqCst);
-        result
-    }
-
-    /// Runs `scan`, and also returns whether no change overlapped it.
-    pub fn observe<R>(&self, scan: impl FnOnce() -> R) -> (R, bool) {
-        let finished = self.finished.load(Ordering::SeqCst);
-        let result = scan();
-        (result, self.started.load(Ordering::SeqCst) == finished)
     }
 }

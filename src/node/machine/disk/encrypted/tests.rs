@@ -1,14 +1,13 @@
 //! Tests of the encrypted disk against plain byte vectors, with power cuts, threads and damage.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use super::header::COPIES;
 use super::*;
+use crate::disk::conformance;
 use crate::disk::real::RealDisk;
 use crate::disk::sim::{DiskOp, SimDisk};
 use nodenomad_net::rng::Rng;
 
-fn node_key(seed: u64) -> WrappingKey {
+pub(super) fn node_key(seed: u64) -> WrappingKey {
     WrappingKey::generate(&Secrets::Simulated(Rng::from_seed(seed)))
 }
 
@@ -17,7 +16,7 @@ fn encrypted(sim: &SimDisk, rng: &Rng) -> EncryptedDisk {
     EncryptedDisk::new(Arc::new(sim.clone()), keyring, Secrets::Simulated(rng.fork()))
 }
 
-fn contents(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
+pub(super) fn contents(disk: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
     let file = disk.open(Path::new(name), false)?;
     let mut bytes = vec![0xAA; file.len()? as usize];
     file.read_at(0, &mut bytes).map(|()| bytes)
@@ -190,36 +189,27 @@ fn only_a_corrupt_header_counts_as_damage() {
 }
 
 #[test]
-fn rewrapping_reaches_files_that_are_being_renamed() {
-    let (sim, keyring) = (SimDisk::new(), Arc::new(Keyring::new(vec![node_key(0)])));
-    let disk = EncryptedDisk::new(Arc::new(sim), keyring.clone(), Secrets::System);
-    for name in ["a/moving", "m/1", "m/2", "m/3"] {
-        disk.open(Path::new(name), true).unwrap().write_at(0, b"data").unwrap();
-    }
-    let mut completed = 0;
-    for round in 1..=60 {
-        keyring.replace([vec![node_key(round)], keyring.all()].concat());
-        let (is_renaming, is_done) = (AtomicBool::new(false), AtomicBool::new(false));
-        std::thread::scope(|threads| {
-            threads.spawn(|| {
-                for _ in (0..20 * round).take_while(|_| !is_done.load(Ordering::Relaxed)) {
-                    disk.rename(Path::new("a/moving"), Path::new("z/moving")).unwrap();
-                    is_renaming.store(true, Ordering::Relaxed);
-                    disk.rename(Path::new("z/moving"), Path::new("a/moving")).unwrap();
-                }
-            });
-            while !is_renaming.load(Ordering::Relaxed) {
-                std::thread::yield_now();
-            }
-            if disk.rewrap_all().is_ok() {
-                keyring.replace(vec![node_key(round)]);
-                completed += 1;
-            }
-            is_done.store(true, Ordering::Relaxed);
-        });
-        assert_eq!(contents(&disk, "a/moving").unwrap(), b"data", "round {round}");
-    }
-    assert!(completed > 0);
+fn encrypted_disk_conforms() {
+    let (rng, sim) = (Rng::from_seed(1), SimDisk::new());
+    sim.report_misses(rng.fork());
+    conformance::check(&encrypted(&sim, &rng), Path::new("links")).unwrap();
+    sim.disable_links();
+    conformance::check(&encrypted(&sim, &rng), Path::new("copies")).unwrap();
+}
+
+#[test]
+fn nonblocking_read_needs_the_key_and_the_cached_sectors() {
+    let (rng, sim, data) = (Rng::from_seed(1), SimDisk::new(), [7; 2000]);
+    let disk = encrypted(&sim, &rng);
+    let file = disk.create_new(Path::new("a")).unwrap();
+    disk.open(Path::new("a"), false).unwrap().write_at(0, &data).unwrap();
+    let attempt = file.try_read_at(0, &mut [0]).unwrap_err();
+    assert_eq!(attempt.kind(), io::ErrorKind::WouldBlock, "this handle has not read the header yet");
+    file.read_at(0, &mut [0]).unwrap();
+    let hits = || (0..20).map(|_| conformance::check_reads(&*file, &data).unwrap()).sum::<usize>();
+    assert_eq!(hits(), 100);
+    sim.report_misses(rng.fork());
+    assert!((50..95).contains(&hits()));
 }
 
 #[test]

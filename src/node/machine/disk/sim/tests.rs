@@ -1,4 +1,5 @@
 use super::*;
+use crate::disk::conformance;
 
 fn read(disk: &SimDisk, path: &str) -> Option<Vec<u8>> {
     let file = disk.open(Path::new(path), false).ok()?;
@@ -160,4 +161,108 @@ fn unlinked_file_without_handles_is_dropped() {
     disk.remove_dir(Path::new("d")).unwrap();
     disk.sync_dir(Path::new("")).unwrap();
     assert_eq!(count(), 0);
+}
+
+/// Returns a disk that durably holds `data` as `parent/run`.
+fn disk_with_file(data: &[u8]) -> SimDisk {
+    let disk = SimDisk::new();
+    let file = disk.create_new(Path::new("parent/run")).unwrap();
+    file.write_at(0, data).unwrap();
+    file.sync_data().unwrap();
+    disk.sync_dir(Path::new("parent")).unwrap();
+    disk
+}
+
+fn link_into_child(disk: &SimDisk) -> io::Result<()> {
+    disk.link(Path::new("parent/run"), Path::new("child/run"))
+}
+
+#[test]
+fn simulated_disk_conforms() {
+    let disk = SimDisk::new();
+    conformance::check(&disk, Path::new("links")).unwrap();
+    disk.disable_links();
+    disk.report_misses(Rng::from_seed(1));
+    conformance::check(&disk, Path::new("copies")).unwrap();
+}
+
+#[test]
+fn nonblocking_reads_miss_only_on_request() {
+    let disk = disk_with_file(&[7; 2000]);
+    let file = disk.open(Path::new("parent/run"), false).unwrap();
+    let hits = || (0..20).map(|_| conformance::check_reads(&*file, &[7; 2000]).unwrap()).sum::<usize>();
+    assert_eq!(hits(), 100);
+    disk.report_misses(Rng::from_seed(1));
+    assert!((50..95).contains(&hits()));
+}
+
+#[test]
+fn links_share_contents_and_space() {
+    let disk = disk_with_file(b"data");
+    disk.leave_free(0);
+    link_into_child(&disk).unwrap();
+    disk.sync_dir(Path::new("child")).unwrap();
+    assert_eq!(disk.used_bytes(), 4);
+    for disk in [disk.deep_copy(), disk.durable_copy(Path::new("")), disk.power_cut(&Rng::from_seed(1))] {
+        disk.flip_bit(Path::new("parent/run"), 0, 5);
+        assert_eq!(read(&disk, "child/run").unwrap(), b"Data");
+        for (dir, used_bytes) in [("parent", 4), ("child", 0)] {
+            disk.remove(&Path::new(dir).join("run")).unwrap();
+            disk.sync_dir(Path::new(dir)).unwrap();
+            assert_eq!(disk.used_bytes(), used_bytes);
+        }
+        assert!(disk.state.lock().files.is_empty());
+    }
+}
+
+#[test]
+fn each_name_is_durable_with_its_own_directory() {
+    for (synced, survivors) in [("", [true, false]), ("parent", [false, false]), ("child", [true, true])] {
+        let disk = disk_with_file(b"data");
+        link_into_child(&disk).unwrap();
+        disk.remove(Path::new("parent/run")).unwrap();
+        disk.create_dir(Path::new("parent")).unwrap();
+        disk.sync_dir(Path::new(synced)).unwrap();
+        let after = disk.power_cut_with(PowerLoss::All, &Rng::from_seed(1));
+        let expected = survivors.map(|survives| survives.then(|| b"data".to_vec()));
+        assert_eq!([read(&after, "parent/run"), read(&after, "child/run")], expected, "{synced}");
+    }
+}
+
+#[test]
+fn link_is_complete_or_missing_after_a_power_cut() {
+    let data = [7; 4 * SECTOR];
+    let mut outcomes = BTreeSet::new();
+    for (steps, seed) in (0..4).flat_map(|steps| (0..32).map(move |seed| (steps, seed))) {
+        let (disk, is_copy) = (disk_with_file(&data), seed % 2 == 0);
+        if is_copy {
+            disk.disable_links();
+        }
+        disk.stop_after(steps);
+        let is_durable = link_into_child(&disk).and_then(|()| disk.sync_dir(Path::new("child"))).is_ok();
+        let after = disk.power_cut(&Rng::from_seed(seed));
+        let exists = read(&after, "child/run").is_some();
+        assert!(exists || !is_durable, "step {steps}, seed {seed}");
+        if !exists {
+            link_into_child(&after).unwrap();
+        }
+        for name in ["parent/run", "child/run"] {
+            assert_eq!(read(&after, name).unwrap(), data, "step {steps}, seed {seed}");
+        }
+        outcomes.insert((is_copy, exists));
+    }
+    assert_eq!(outcomes.len(), 4);
+}
+
+#[test]
+fn failed_link_or_creation_leaves_no_name() {
+    let disk = disk_with_file(b"data");
+    disk.fail(DiskOp::Write, 2);
+    assert!(link_into_child(&disk).is_err() && disk.create_new(Path::new("child/new")).is_err());
+    disk.disable_links();
+    disk.fail(DiskOp::Sync, 1);
+    assert_eq!(link_into_child(&disk).unwrap_err().raw_os_error(), Some(EIO));
+    disk.leave_free(3);
+    assert_eq!(link_into_child(&disk).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert!(disk.list(Path::new("child")).unwrap().is_empty());
 }

@@ -196,6 +196,10 @@ pub fn read_file(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
 /// Writes a small file atomically and durably.
 pub fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp_path = path.with_extension("new");
+    // After a power cut during the rename, this can be a second name of the file that is in use.
+    if disk.exists(&temp_path)? {
+        disk.remove(&temp_path)?;
+    }
     let file = disk.open(&temp_path, true)?;
     file.set_len(0)?;
     file.write_at(0, bytes)?;
@@ -216,6 +220,16 @@ mod tests {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
         write_file(&*disk, Path::new(FILE), br#"{"form": 3, "cluster": {"id": "c"}}"#).unwrap();
         assert!(is_newer_format(&Member::load(&disk).unwrap_err()));
+    }
+
+    #[test]
+    fn failed_write_keeps_a_file_that_also_has_the_temporary_name() {
+        let (disk, path) = (SimDisk::new(), Path::new(FILE));
+        write_file(&disk, path, b"old").unwrap();
+        disk.link(path, &path.with_extension("new")).unwrap();
+        disk.stop_after(0);
+        assert!(write_file(&disk, path, b"new").is_err());
+        assert_eq!(read_file(&disk, path).unwrap().unwrap(), b"old");
     }
 
     #[test]

@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
 
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
@@ -19,11 +18,13 @@ use nodenomad_net::identity::{Authority, CertificateLifetimes, Trust};
 use super::metadata::{MetaError, MetadataStore};
 use super::view::ClusterMetadata;
 
+/// Identifies the record in errors.
+const NAME: &str = "the certificate authority";
+
 /// Returns the CA's record and its timestamp for a compare-and-set, or `None` if the cluster is insecure and
 /// has no CA.
 pub fn record(records: &MetadataStore) -> Result<Option<(AuthorityRecord, Timestamp)>, MetaError> {
-    let Some((stored, seen)) = records.read(&SystemKey::SealedCa)? else { return Ok(None) };
-    Ok(Some((AuthorityRecord::decode(stored).map_err(|_| damaged())?, seen)))
+    records.record(&SystemKey::SealedCa, NAME)
 }
 
 /// Returns the CA that signs the certificates of clients and of joining nodes.
@@ -48,7 +49,8 @@ pub fn member_ca_parts(record: &AuthorityRecord) -> (&Bytes, &Bytes) {
 
 /// Builds a CA from its certificate and private key.
 pub fn signer(ca_der: &[u8], key_der: &[u8], cluster: &ClusterMetadata) -> Result<Authority, MetaError> {
-    let authority = Authority::from_parts(ca_der, key_der).map_err(|_| damaged())?;
+    let authority =
+        Authority::from_parts(ca_der, key_der).map_err(|_| MetaError::Damaged(NAME.to_owned()))?;
     Ok(authority.with_lifetimes(lifetimes(cluster)))
 }
 
@@ -86,8 +88,4 @@ pub fn lifetimes(cluster: &ClusterMetadata) -> CertificateLifetimes {
             client: ms(settings.client_certificate_ms),
         },
     }
-}
-
-fn damaged() -> MetaError {
-    MetaError::Damaged("the certificate authority".to_owned())
 }

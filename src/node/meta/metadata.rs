@@ -1,6 +1,7 @@
 //! Reads the cluster metadata and changes it with compare-and-set on the meta shard. Only the meta leader can
 //! commit changes.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -144,11 +145,46 @@ impl MetadataStore {
         Ok(version.and_then(|version| Some((version.value?, version.stamp))))
     }
 
+    /// Reads only the timestamp of a record.
+    pub fn stamp(&self, key: &impl MetadataKey) -> Result<Option<Timestamp>, MetaError> {
+        Ok(self.read(key)?.map(|(_, stamp)| stamp))
+    }
+
+    /// Returns the timestamp of a record if it still equals `known`, which was taken from a view that may be stale.
+    pub fn stamp_if_equal(
+        &self,
+        key: &SystemKey,
+        known: &impl Message,
+    ) -> Result<Option<Timestamp>, MetaError> {
+        Ok(self.read(key)?.filter(|(stored, _)| *stored == known.encode_to_vec()).map(|(_, stamp)| stamp))
+    }
+
+    /// Reads and decodes a record. `name` identifies the record in [`MetaError::Damaged`].
+    pub fn record<R: Message + Default>(
+        &self,
+        key: &SystemKey,
+        name: impl Display,
+    ) -> Result<Option<(R, Timestamp)>, MetaError> {
+        let Some((stored, stamp)) = self.read(key)? else { return Ok(None) };
+        let record = R::decode(stored).map_err(|_| MetaError::Damaged(name.to_string()))?;
+        Ok(Some((record, stamp)))
+    }
+
+    pub fn node(&self, node: NodeId) -> Result<Option<(NodeRecord, Timestamp)>, MetaError> {
+        self.record(&SystemKey::Node(node), node)
+    }
+
+    pub fn shard(&self, shard: ShardId) -> Result<Option<(ShardRecord, Timestamp)>, MetaError> {
+        self.record(&SystemKey::Shard(shard), shard)
+    }
+
+    pub fn job(&self, shard: ShardId) -> Result<Option<(JobRecord, Timestamp)>, MetaError> {
+        self.record(&SystemKey::Job(shard), shard)
+    }
+
     /// Returns the state of cluster formation and its timestamp, if the cluster has a shared secret.
     pub fn formation(&self) -> Result<Option<(FormationRecord, Timestamp)>, MetaError> {
-        let Some((stored, stamp)) = self.read(&SystemKey::Formation)? else { return Ok(None) };
-        let damaged = |_| MetaError::Damaged("the state of cluster formation".to_owned());
-        Ok(Some((FormationRecord::decode(stored).map_err(damaged)?, stamp)))
+        self.record(&SystemKey::Formation, "the state of cluster formation")
     }
 
     /// Returns the state of the write fence, and its timestamp for a compare-and-set.
@@ -170,10 +206,8 @@ impl MetadataStore {
         job: &JobRecord,
     ) -> Result<MetadataBatch, MetaError> {
         let shard = ShardId(job.shard);
-        let known = map.shard(shard).map(|shard| ShardRecord::from(shard).encode_to_vec());
-        let stored =
-            self.read(&SystemKey::Shard(shard))?.filter(|(stored, _)| known.as_deref() == Some(stored));
-        let (_, stamp) = stored.ok_or(MetaError::Conflict)?;
+        let known = ShardRecord::from(map.shard(shard).ok_or(MetaError::Conflict)?);
+        let stamp = self.stamp_if_equal(&SystemKey::Shard(shard), &known)?.ok_or(MetaError::Conflict)?;
         let change = change.check(&SystemKey::Shard(shard), Some(stamp));
         Ok(change.put(&SystemKey::Job(shard), job.encode_to_vec(), None))
     }
@@ -235,8 +269,7 @@ impl MetadataStore {
         bounds: Option<&KeyRange>,
     ) -> Result<Option<MetadataBatch>, MetaError> {
         let name = SystemKey::Shard(shard);
-        let Some((stored, stamp)) = self.read(&name)? else { return Ok(None) };
-        let record = ShardRecord::decode(stored).map_err(|_| MetaError::Damaged(shard.to_string()))?;
+        let Some((record, stamp)) = self.shard(shard)? else { return Ok(None) };
         let repaired = shard_record::map_repair(&record, membership, epoch, bounds);
         let Some(repaired) = repaired else { return Ok(None) };
         let mut change = MetadataBatch::default().put(&name, repaired.encode_to_vec(), Some(stamp));
@@ -263,9 +296,36 @@ impl MetadataStore {
 
     /// Replaces a job's record, on the condition that its timestamp is still `expected`.
     pub async fn rewrite_job(&self, job: &JobRecord, expected: Timestamp) -> Result<(), MetaError> {
-        let name = SystemKey::Job(ShardId(job.shard));
-        self.commit(MetadataBatch::default().put(&name, job.encode_to_vec(), Some(expected))).await?;
-        Ok(())
+        self.write(&SystemKey::Job(ShardId(job.shard)), job, Some(expected)).await
+    }
+
+    /// Commits one record, on the condition of [`MetadataBatch::put`].
+    pub async fn write(
+        &self,
+        key: &SystemKey,
+        record: &impl Message,
+        expected: Option<Timestamp>,
+    ) -> Result<(), MetaError> {
+        self.commit(MetadataBatch::default().put(key, record.encode_to_vec(), expected)).await.map(drop)
+    }
+
+    /// Deletes one record. Returns whether it existed.
+    pub async fn remove(&self, key: &SystemKey) -> Result<bool, MetaError> {
+        let Some(stamp) = self.stamp(key)? else { return Ok(false) };
+        self.commit(MetadataBatch::default().delete(key, stamp)).await?;
+        Ok(true)
+    }
+
+    /// Extends `change` so that it deletes a record, if the record exists.
+    pub fn delete_if_present(
+        &self,
+        change: MetadataBatch,
+        key: &impl MetadataKey,
+    ) -> Result<MetadataBatch, MetaError> {
+        Ok(match self.stamp(key)? {
+            Some(stamp) => change.delete(key, stamp),
+            None => change,
+        })
     }
 
     /// Commits a batch atomically.
@@ -284,11 +344,8 @@ impl MetadataStore {
 impl MetadataStore {
     /// Returns the cluster version, and its timestamp for a compare-and-set.
     pub fn version(&self) -> Result<(VersionRecord, Option<Timestamp>), MetaError> {
-        let Some((stored, stamp)) = self.read(&SystemKey::ClusterVersion)? else {
-            return Ok((VersionRecord::default(), None));
-        };
-        let damaged = |_| MetaError::Damaged("the cluster's version".to_owned());
-        Ok((VersionRecord::decode(stored).map_err(damaged)?, Some(stamp)))
+        let (record, stamp) = self.record(&SystemKey::ClusterVersion, "the cluster's version")?.unzip();
+        Ok((record.unwrap_or_default(), stamp))
     }
 
     pub(super) async fn set_version(
@@ -296,9 +353,7 @@ impl MetadataStore {
         record: &VersionRecord,
         expected: Option<Timestamp>,
     ) -> Result<(), MetaError> {
-        let change =
-            MetadataBatch::default().put(&SystemKey::ClusterVersion, record.encode_to_vec(), expected);
-        self.commit(change).await.map(drop)
+        self.write(&SystemKey::ClusterVersion, record, expected).await
     }
 
     /// Extends `change`, which records that a node supports these versions, so that it also rewrites the

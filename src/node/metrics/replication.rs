@@ -6,7 +6,6 @@ use super::metric::MetricKind::Gauge;
 use super::metric::{Metric, Scrape, unlabeled};
 use crate::catch_up::wanted_voters;
 use crate::meta::reports::SILENT_AFTER;
-use nodenomad_model::id::ShardId;
 use nodenomad_model::map::{Replica, Shard};
 
 pub(super) const METRICS: &[Metric] = &[unlabeled(
@@ -19,10 +18,7 @@ pub(super) const METRICS: &[Metric] = &[unlabeled(
 
 /// Counts like `nomad status`, from the nodes' status reports.
 fn under_replicated(scrape: &Scrape<'_>) -> usize {
-    let leadership = scrape.shards.get(ShardId::META).map(|meta| meta.group.leadership());
-    let Some(term) = leadership.filter(|leadership| leadership.here).map(|leadership| leadership.term) else {
-        return 0;
-    };
+    let Some(term) = scrape.requests.metadata.leader_term() else { return 0 };
     let (cluster, reports) = (scrape.view.current(), &scrape.requests.reports);
     let silence = reports.silence(term, cluster.map.members().map(|node| node.id));
     let statuses = reports.last(term);

@@ -18,7 +18,7 @@ use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ACCESS_SINCE, RATE_LIMITS_SINCE, USER_INCARNATIONS_SINCE};
+use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, RATE_LIMITS_SINCE, USER_INCARNATIONS_SINCE};
 use nodenomad_model::wire::{AccessRecord, UserRecord};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
@@ -48,7 +48,7 @@ impl AccessEdit<'_> {
     /// Sets a record, whatever its current value is.
     pub fn put(mut self, key: &SystemKey, record: &impl Message) -> Result<Self, MetaError> {
         let value = record.encode_to_vec();
-        let read_at = self.controller.metadata.read(key)?.map(|(_, read_at)| read_at);
+        let read_at = self.controller.metadata.stamp(key)?;
         self.apply(key, Some(&value))?;
         self.change = self.change.put(key, value, read_at);
         Ok(self)
@@ -56,7 +56,7 @@ impl AccessEdit<'_> {
 
     /// Deletes a record if it exists.
     pub fn delete(mut self, key: &SystemKey) -> Result<Self, MetaError> {
-        if let Some((_, read_at)) = self.controller.metadata.read(key)? {
+        if let Some(read_at) = self.controller.metadata.stamp(key)? {
             self.apply(key, None)?;
             self.change = self.change.delete(key, read_at);
         }
@@ -117,16 +117,10 @@ impl Controller {
 
     /// Starts an edit based on the current metadata.
     pub(super) fn edit(&self) -> Result<AccessEdit<'_>, AdminError> {
-        let version = self.view.current().map.cluster_version();
-        if version < ACCESS_SINCE {
-            return Err(AdminError::Invalid(format!(
-                "users require cluster version {ACCESS_SINCE}, but the cluster is at version {version}; run \
-                 nomad upgrade to see how to raise it"
-            )));
-        }
+        self.require_version("users", ACCESS_SINCE)?;
         // Read the record before the view, so that the directory is at least as new as the timestamp that the
         // change is conditional on.
-        let read_at = self.metadata.read(&SystemKey::Access)?.map(|(_, read_at)| read_at);
+        let read_at = self.metadata.stamp(&SystemKey::Access)?;
         let cluster = self.view.current();
         if read_at.is_some_and(|read_at| read_at > cluster.map.version()) {
             return Err(MetaError::Conflict.into());
@@ -140,6 +134,17 @@ impl Controller {
             map: cluster.map.clone(),
             read_at,
         })
+    }
+
+    fn require_version(&self, features: &str, since: ClusterVersion) -> Result<(), AdminError> {
+        let version = self.view.current().map.cluster_version();
+        if version >= since {
+            return Ok(());
+        }
+        Err(AdminError::Invalid(format!(
+            "{features} require cluster version {since}, but the cluster is at version {version}; run nomad \
+             upgrade to see how to raise it"
+        )))
     }
 
     fn access_list(&self) -> AccessReply {
@@ -248,9 +253,7 @@ impl Controller {
             edit = edit.delete(&SystemKey::Credential(id))?;
         }
         let incarnation = MetaKey::UserIncarnation(name.to_owned());
-        if let Some((_, read_at)) = self.metadata.read(&incarnation)? {
-            edit.change = edit.change.delete(&incarnation, read_at);
-        }
+        edit.change = self.metadata.delete_if_present(edit.change, &incarnation)?;
         edit.commit_revocation().await?;
         Ok(AccessReply::default())
     }
@@ -268,12 +271,8 @@ impl Controller {
         let role = put.role.clone().unwrap_or_default();
         check_role(&role)?;
         let edit = self.edit()?;
-        let version = self.view.current().map.cluster_version();
-        if role.requests_per_s > 0 && version < RATE_LIMITS_SINCE {
-            return Err(AdminError::Invalid(format!(
-                "rate limits require cluster version {RATE_LIMITS_SINCE}, but the cluster is at version \
-                 {version}; run nomad upgrade to see how to raise it"
-            )));
+        if role.requests_per_s > 0 {
+            self.require_version("rate limits", RATE_LIMITS_SINCE)?;
         }
         let is_new = edit.before.roles().all(|known| known.name != role.name);
         if !is_new && !put.replace {

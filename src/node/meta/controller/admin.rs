@@ -19,7 +19,7 @@ use nodenomad_net::wire::{self, AdminReply, AdminRequest, admin_request::Body};
 use super::Controller;
 
 /// Maximum number of attempts for a metadata change that conflicts with concurrent changes.
-pub(super) const ATTEMPTS_MAX: usize = 16;
+const ATTEMPTS_MAX: usize = 16;
 /// How long to wait for the view to catch up with the stored metadata. That normally takes milliseconds.
 const VIEW_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of rows in one listing of system keys.
@@ -83,14 +83,12 @@ impl Controller {
             (_, Peer::Client(name)) => name,
             (_, Peer::Node(_) | Peer::Stranger) => "",
         };
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            self.sync_view().await?;
+        let is_member = request.on_behalf_of.is_none() && matches!(caller.peer, Peer::Node(_));
+        let body = &body;
+        self.retry_conflicts(|| async move {
             // Earlier releases drop unknown fields, and would then find a job's record changed forever.
             let user = if self.keeps_history() { user } else { "" };
-            let is_member = request.on_behalf_of.is_none() && matches!(caller.peer, Peer::Node(_));
-            let response = match &body {
+            match body {
                 Body::TokenNew(new) => self.token_new(new).await,
                 Body::TokenRevoke(revoke) => self.token_revoke(&revoke.id).await,
                 Body::SecretRotate(rotate) => self.secret_rotate(&rotate.public_key).await,
@@ -125,12 +123,24 @@ impl Controller {
                 Body::ScriptFlush(_) => self.script_flush().await,
                 Body::Backup(request_body) => self.backups(request_body, user).await,
                 Body::Access(request_body) => Box::pin(self.access(request_body, caller)).await,
-            };
-            match response {
-                Err(AdminError::Meta(MetaError::Conflict)) if attempts < ATTEMPTS_MAX => {}
-                response => return response,
+            }
+        })
+        .await
+    }
+
+    /// Runs `attempt` on a current view, and again while it loses a compare-and-set, at most [`ATTEMPTS_MAX`] times.
+    pub(super) async fn retry_conflicts<T, F: Future<Output = Result<T, AdminError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, AdminError> {
+        for _ in 0..ATTEMPTS_MAX {
+            self.sync_view().await?;
+            match attempt().await {
+                Err(AdminError::Meta(MetaError::Conflict)) => {}
+                result => return result,
             }
         }
+        Err(MetaError::Conflict.into())
     }
 
     /// Waits until the view has caught up with the stored metadata, so that no request is refused because of

@@ -145,7 +145,7 @@ impl Controller {
         let Some(runs) = runs.unwrap_or_default().with_report(run, self.clock.peek().ms()) else {
             return Ok(());
         };
-        self.commit_backup_change(MetadataBatch::default().put(&key, runs.encode_to_vec(), read_at)).await
+        Ok(self.metadata.write(&key, &runs, read_at).await?)
     }
 
     /// Reads a backup record and its timestamp.
@@ -177,7 +177,8 @@ impl Controller {
         let read_at = held.as_ref().map(|(_, stamp)| *stamp);
         if hold.for_ms == 0 {
             let Some(read_at) = read_at else { return Ok(()) };
-            return self.commit_backup_change(change.delete(&key, read_at)).await;
+            self.metadata.commit(change.delete(&key, read_at)).await?;
+            return Ok(());
         }
         if others >= HOLDS_MAX {
             return Err(AdminError::Busy(format!("the limit of {HOLDS_MAX} history holds has been reached")));
@@ -186,14 +187,15 @@ impl Controller {
         let unexpired = held.filter(|(record, _)| record.until_ms > now_ms);
         let since = unexpired.map_or(Timestamp::from_ms(now_ms).0, |(record, _)| record.since);
         let record = HoldRecord { since, until_ms: now_ms + hold.for_ms.min(HOLD_MAX_MS) };
-        self.commit_backup_change(change.put(&key, record.encode_to_vec(), read_at)).await
+        self.metadata.commit(change.put(&key, record.encode_to_vec(), read_at)).await?;
+        Ok(())
     }
 
     async fn backup_done(&self, done: &BackupDone) -> Result<(), AdminError> {
         check_text_lengths([&done.place, &done.id, &done.failed])?;
         let key = SystemKey::LastBackup;
-        let read_at = self.metadata.read(&key)?.map(|(_, stamp)| stamp);
-        self.commit_backup_change(MetadataBatch::default().put(&key, done.encode_to_vec(), read_at)).await
+        let read_at = self.metadata.stamp(&key)?;
+        Ok(self.metadata.write(&key, done, read_at).await?)
     }
 
     async fn record_restore(&self, keys: &Span) -> Result<(), AdminError> {
@@ -204,35 +206,30 @@ impl Controller {
         let key = SystemKey::LastRestore;
         let (earlier, read_at) = self.backup_record::<RestoreRecord>(&key)?;
         let record = earlier.unwrap_or_default().extended(&keys, self.clock.now().ms());
-        self.commit_backup_change(MetadataBatch::default().put(&key, record.encode_to_vec(), read_at)).await
+        Ok(self.metadata.write(&key, &record, read_at).await?)
     }
 
     async fn backup_schedule(&self, schedule: &BackupSchedule) -> Result<(), AdminError> {
         check_text_lengths([&schedule.place, &schedule.keep])?;
         let key = SystemKey::BackupSchedule;
-        let read_at = self.metadata.read(&key)?.map(|(_, stamp)| stamp);
-        let change = match (schedule.place.is_empty(), read_at) {
-            (true, None) => return Ok(()),
-            (true, Some(read_at)) => MetadataBatch::default().delete(&key, read_at),
-            (false, _) if !(INTERVAL_MIN_MS..=INTERVAL_MAX_MS).contains(&schedule.every_ms) => {
-                return Err(AdminError::Invalid(
-                    "the backup interval must be between one minute and one year".to_owned(),
-                ));
-            }
-            (false, read_at) => {
-                self.state.location_probes.check(&schedule.place).await?;
-                MetadataBatch::default().put(&key, schedule.encode_to_vec(), read_at)
-            }
-        };
-        self.commit_backup_change(change).await
+        if schedule.place.is_empty() {
+            return Ok(self.metadata.remove(&key).await.map(drop)?);
+        }
+        if !(INTERVAL_MIN_MS..=INTERVAL_MAX_MS).contains(&schedule.every_ms) {
+            return Err(AdminError::Invalid(
+                "the backup interval must be between one minute and one year".to_owned(),
+            ));
+        }
+        let read_at = self.metadata.stamp(&key)?;
+        self.state.location_probes.check(&schedule.place).await?;
+        Ok(self.metadata.write(&key, schedule, read_at).await?)
     }
 
     async fn backup_log(&self, request: &BackupLog) -> Result<(), AdminError> {
         check_text_lengths([&request.place])?;
         let key = SystemKey::BackupLog;
         if request.place.is_empty() {
-            let Some((_, read_at)) = self.metadata.read(&key)? else { return Ok(()) };
-            return self.commit_backup_change(MetadataBatch::default().delete(&key, read_at)).await;
+            return Ok(self.metadata.remove(&key).await.map(drop)?);
         }
         if !(LOG_KEEP_MIN_MS..=LOG_KEEP_MAX_MS).contains(&request.keep_ms) {
             return Err(AdminError::Invalid(
@@ -246,7 +243,7 @@ impl Controller {
             BackupLog { place: request.place.clone(), upto: self.clock.now().0, ..BackupLog::default() };
         let log = before.filter(|before| before.place == request.place).unwrap_or(new);
         let log = BackupLog { keep_ms: request.keep_ms, ..log };
-        self.commit_backup_change(MetadataBatch::default().put(&key, log.encode_to_vec(), read_at)).await
+        Ok(self.metadata.write(&key, &log, read_at).await?)
     }
 
     async fn backup_logged(&self, report: &BackupLog) -> Result<(), AdminError> {
@@ -261,12 +258,7 @@ impl Controller {
             log.since = if report.since == 0 { log.since } else { report.since };
         }
         log.failed.clone_from(&report.failed);
-        self.commit_backup_change(MetadataBatch::default().put(&key, log.encode_to_vec(), read_at)).await
-    }
-
-    async fn commit_backup_change(&self, change: MetadataBatch) -> Result<(), AdminError> {
-        self.metadata.commit(change).await?;
-        Ok(())
+        Ok(self.metadata.write(&key, &log, read_at).await?)
     }
 }
 

@@ -105,8 +105,7 @@ impl Controller {
 
     /// Returns the write that commits a change, on the condition that no class has changed since it was validated.
     fn class_batch(&self, change: &ProposedChange<'_>) -> Result<MetadataBatch, AdminError> {
-        let stamp_of = |key: &SystemKey| Ok::<_, MetaError>(self.metadata.read(key)?.map(|(_, stamp)| stamp));
-        let version = stamp_of(&SystemKey::ClassesVersion)?;
+        let version = self.metadata.stamp(&SystemKey::ClassesVersion)?;
         if version.unwrap_or_default() != change.cluster.map.classes().version() {
             return Err(MetaError::Conflict.into());
         }
@@ -119,7 +118,7 @@ impl Controller {
         }
         let batch = batch.check_once(&SystemKey::Fence, fence_stamp);
         let key = SystemKey::Class(change.prefix.clone());
-        Ok(match (change.after.get(change.prefix), stamp_of(&key)?) {
+        Ok(match (change.after.get(change.prefix), self.metadata.stamp(&key)?) {
             (Some(class), stamp) => batch.put(&key, class.to_record().encode_to_vec(), stamp),
             (None, stamp) => batch.delete(&key, stamp.ok_or(MetaError::Conflict)?),
         })

@@ -51,9 +51,7 @@ impl Controller {
         existing_user(&edit.before, &request.user)?;
         let key_hash = request_key_hash(&request.csr_der)?;
         if edit.before.owner_of_key(&key_hash).is_some() {
-            return Err(AdminError::Conflict(
-                "this key is already registered; generate a new key".to_owned(),
-            ));
+            return Err(key_in_use());
         }
         let now_ms = self.clock.wall_ms();
         let expires_at_ms = if request.ttl_ms == 0 { 0 } else { now_ms + request.ttl_ms };
@@ -239,12 +237,12 @@ impl Controller {
             if !is_member || access.owner_of_key(&key_hash).is_some() {
                 continue;
             }
-            let seen = self.metadata.read(&SystemKey::Access)?;
-            if seen.as_ref().is_some_and(|(_, seen)| *seen > round.cluster.map.version()) {
+            let seen = self.metadata.stamp(&SystemKey::Access)?;
+            if seen.is_some_and(|seen| seen > round.cluster.map.version()) {
                 return Err(MetaError::Conflict);
             }
             let record = key_record(CredentialOwner::Node(node), &key_hash, self.clock.wall_ms(), 0);
-            let change = MetadataBatch::default().check(&SystemKey::Access, seen.map(|(_, seen)| seen)).put(
+            let change = MetadataBatch::default().check(&SystemKey::Access, seen).put(
                 &SystemKey::Credential(record.id.clone()),
                 record.encode_to_vec(),
                 None,
@@ -257,11 +255,7 @@ impl Controller {
     /// Returns the cluster's certificate authority. Every member has its private key.
     pub fn authority(&self) -> Result<Authority, AdminError> {
         let found = authority::load(&self.metadata, &self.view.current())?;
-        found.ok_or_else(|| {
-            AdminError::Invalid(
-                "this cluster runs with --insecure and has no certificate authority".to_owned(),
-            )
-        })
+        found.ok_or_else(no_authority)
     }
 }
 
@@ -275,6 +269,14 @@ pub(super) fn with_derived(access: &Directory, ids: Vec<String>) -> BTreeSet<Str
     let derived = access.credentials().filter(|known| ids.contains(&known.obtained_by));
     let derived: Vec<String> = derived.map(|known| known.id.clone()).collect();
     ids.into_iter().chain(derived).collect()
+}
+
+pub(super) fn key_in_use() -> AdminError {
+    AdminError::Conflict("this key is already registered; generate a new key".to_owned())
+}
+
+pub(super) fn no_authority() -> AdminError {
+    AdminError::Invalid("this cluster runs with --insecure and has no certificate authority".to_owned())
 }
 
 impl From<IdentityError> for AdminError {

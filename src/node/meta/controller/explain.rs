@@ -3,8 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use prost::Message;
-
 use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::leaders;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
@@ -79,10 +77,9 @@ impl Controller {
 
     /// Explains the outcome of a migration that is no longer running.
     fn explain_ended(&self, id: MigrationId) -> Result<Vec<String>, AdminError> {
-        let stored = self.metadata.read(&SystemKey::Migration(id))?;
+        let stored = self.metadata.record::<MigrationRecord>(&SystemKey::Migration(id), id)?;
         let not_found = || AdminError::NotFound(format!("migration {id} does not exist"));
-        let (value, _) = stored.ok_or_else(not_found)?;
-        let record = MigrationRecord::decode(value).map_err(|_| MetaError::Damaged(id.to_string()))?;
+        let (record, _) = stored.ok_or_else(not_found)?;
         let status = ended_status(&record);
         let state = status.condition();
         let MigrationStatus { shard, source_node, target_node, reason, .. } = status;

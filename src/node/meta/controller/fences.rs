@@ -1,8 +1,6 @@
 //! Changes the write fence together with a record that affects which writes are valid. [`nodenomad_model::fence`]
 //! describes the protocol.
 
-use std::time::Duration;
-
 use crate::meta::metadata::MetadataBatch;
 use nodenomad_model::fence::{FenceError, Fences};
 use nodenomad_model::system::SystemKey;
@@ -11,9 +9,6 @@ use nodenomad_model::wire::Owner;
 
 use super::Controller;
 use super::admin::AdminError;
-
-/// How long a request waits for a change to come into force. The change continues afterwards.
-const IN_FORCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Controller {
     /// Extends `change` so that it also changes the rules of `prefix`, and guards the prefix for `owner`. `None` removes
@@ -42,16 +37,5 @@ impl Controller {
             _ => AdminError::Invalid(error.to_string()),
         })?;
         Ok((change.put(&SystemKey::Fence, next.encode(), stamp), next.number()))
-    }
-
-    /// Waits briefly until all committed changes of `prefix` are in force. Returns false if one is still pending, for
-    /// example because a shard has no leader.
-    pub async fn wait_until_in_force(&self, prefix: &[u8]) -> bool {
-        let mut views = self.view.watch();
-        let in_force = async {
-            self.sync_view().await.is_ok()
-                && views.wait_for(|cluster| cluster.fences.is_in_force(prefix)).await.is_ok()
-        };
-        tokio::time::timeout(IN_FORCE_TIMEOUT, in_force).await.unwrap_or(false)
     }
 }

@@ -1,9 +1,7 @@
 //! Opens a new cluster, removes members that have been replaced, and rotates the shared secret. The rules are in
 //! [`nodenomad_model::formation`].
 
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::metadata::MetaError;
 use nodenomad_model::formation::lifecycle::{self, Step};
 use nodenomad_model::formation::secret;
 use nodenomad_model::id::NodeId;
@@ -47,9 +45,7 @@ impl Controller {
                 format!("{old} is not replaced, because it is alive or its replacement was removed")
             }
         };
-        let change =
-            MetadataBatch::default().put(&SystemKey::Formation, record.encode_to_vec(), Some(read_at));
-        self.metadata.commit(change).await?;
+        self.metadata.write(&SystemKey::Formation, &record, Some(read_at)).await?;
         tracing::info!("{event}");
         Ok(true)
     }
@@ -76,8 +72,7 @@ impl Controller {
             record.unwrap_or_else(|| FormationRecord { open: true, ..FormationRecord::default() });
         secret::rotate(&mut record, public_key, self.clock.wall_ms())
             .map_err(|error| AdminError::Invalid(error.to_string()))?;
-        let change = MetadataBatch::default().put(&SystemKey::Formation, record.encode_to_vec(), read_at);
-        self.metadata.commit(change).await?;
+        self.metadata.write(&SystemKey::Formation, &record, read_at).await?;
         tracing::info!("registered a shared secret");
         Ok(AdminReply::default())
     }

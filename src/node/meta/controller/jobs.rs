@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use prost::Message;
-
 use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::LeaderReport;
 use nodenomad_model::id::{NodeId, ShardId};
@@ -46,10 +44,9 @@ impl Controller {
         leader: Option<NodeId>,
     ) -> Result<bool, MetaError> {
         let shard = ShardId(job.shard);
-        let Some((stored, stamp)) = self.metadata.read(&SystemKey::Job(shard))? else { return Ok(false) };
-        if stored != job.encode_to_vec() {
+        let Some(stamp) = self.metadata.stamp_if_equal(&SystemKey::Job(shard), job)? else {
             return Ok(false);
-        }
+        };
         if let Some(split) = &job.split {
             return Box::pin(self.drive_split(round, (job, split), stamp, leader)).await.map(|()| false);
         }

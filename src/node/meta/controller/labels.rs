@@ -4,7 +4,7 @@
 
 use prost::Message;
 
-use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::metadata::MetaError;
 use nodenomad_model::forecast::with_labels;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::label;
@@ -78,7 +78,7 @@ impl Controller {
         if stored.as_deref() != map.labels_record(node).map(Message::encode_to_vec).as_deref() {
             return Err(MetaError::Conflict);
         }
-        self.metadata.commit(MetadataBatch::default().put(&key, record.encode_to_vec(), stamp)).await?;
+        self.metadata.write(&key, record, stamp).await?;
         tracing::info!(%node, labels = record.labels.join(" "), "changed the labels of a node");
         Ok(())
     }

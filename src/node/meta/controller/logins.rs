@@ -24,8 +24,8 @@ use nodenomad_net::wire::{AccessReply, AccessRescue, PasswordSet, Secret, UserTo
 
 use super::Controller;
 use super::access::{AccessEdit, existing_user};
-use super::admin::{ATTEMPTS_MAX, AdminCaller, AdminError};
-use super::credentials::with_derived;
+use super::admin::{AdminCaller, AdminError};
+use super::credentials::{key_in_use, with_derived};
 
 /// Maximum lifetime of a user token, in milliseconds: ten years.
 pub const USER_TOKEN_MAX_MS: u64 = 3652 * 24 * 3600 * 1000;
@@ -85,14 +85,7 @@ impl Controller {
         verified: &CredentialRecord,
         caller_key: Option<[u8; 32]>,
     ) -> Result<AccessReply, AdminError> {
-        for _ in 0..ATTEMPTS_MAX {
-            self.sync_view().await?;
-            match self.try_password_change(request, verified, caller_key).await {
-                Err(AdminError::Meta(MetaError::Conflict)) => {}
-                response => return response,
-            }
-        }
-        Err(MetaError::Conflict.into())
+        self.retry_conflicts(|| self.try_password_change(request, verified, caller_key)).await
     }
 
     async fn try_password_change(
@@ -149,14 +142,12 @@ impl Controller {
         credential: &CredentialRecord,
         csr_der: &[u8],
     ) -> Result<LoginCertificates, AdminError> {
-        for _ in 0..ATTEMPTS_MAX {
-            self.sync_view().await?;
-            match self.try_log_in(credential, csr_der).await {
-                Err(AdminError::Meta(MetaError::Conflict)) => {}
-                response => return response,
+        match self.retry_conflicts(|| self.try_log_in(credential, csr_der)).await {
+            Err(AdminError::Meta(MetaError::Conflict)) => {
+                Err(AdminError::Busy("too many concurrent logins".to_owned()))
             }
+            result => result,
         }
-        Err(AdminError::Busy("too many concurrent logins".to_owned()))
     }
 
     async fn try_log_in(
@@ -178,11 +169,7 @@ impl Controller {
             Some(known) if known.obtained_by == credential.id && known.hash == record.hash => {
                 record = known.clone()
             }
-            Some(_) => {
-                return Err(AdminError::Conflict(
-                    "this key is already registered; generate a new key".to_owned(),
-                ));
-            }
+            Some(_) => return Err(key_in_use()),
             None => {
                 let mut edit = self.with_credential(edit, &record)?;
                 for id in excess_certificates(&edit.after, &credential.id) {
@@ -214,9 +201,7 @@ impl Controller {
             .owner_of_key(&key_hash)
             .is_some_and(|owner| owner != CredentialOwner::User(RESCUE_USER))
         {
-            return Err(AdminError::Conflict(
-                "this key is already registered; generate a new key".to_owned(),
-            ));
+            return Err(key_in_use());
         }
         let known = edit.before.user(RESCUE_USER).map(|user| user.record.clone());
         let mut user = known.unwrap_or(UserRecord { name: RESCUE_USER.to_owned(), ..first_user(now_ms) });

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::LeaderReport;
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::job::shard_record::map_repair;
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::key::KeyRange;
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::wire::{Membership, NodeRecord, ShardRecord};
+use nodenomad_model::txn::range_of;
+use nodenomad_model::wire::{Membership, ShardRecord, Span};
 use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 
 use super::Controller;
@@ -33,15 +32,11 @@ impl Controller {
             if node.quic == status.quic && node.http == *http && node.zone == *zone {
                 continue;
             }
-            let name = SystemKey::Node(node.id);
-            let Some((stored, stamp)) = self.metadata.read(&name)? else { continue };
-            let mut record =
-                NodeRecord::decode(stored).map_err(|_| MetaError::Damaged(node.id.to_string()))?;
+            let Some((mut record, stamp)) = self.metadata.node(node.id)? else { continue };
             record.quic = status.quic.clone();
             record.http = http.clone();
             record.zone = zone.clone();
-            let change = MetadataBatch::default().put(&name, record.encode_to_vec(), Some(stamp));
-            self.metadata.commit(change).await?;
+            self.metadata.write(&SystemKey::Node(node.id), &record, Some(stamp)).await?;
         }
         Ok(())
     }
@@ -76,7 +71,6 @@ impl Controller {
 
 /// Returns the membership and bounds that a shard's leader reports.
 fn reported(status: &ReplicaStatus) -> Option<(&Membership, KeyRange)> {
-    let end = Some(&status.end).filter(|end| !end.is_empty()).cloned().map(Key::from_internal);
-    let start = Key::from_internal(status.start.clone()).ok()?;
-    Some((status.membership.as_ref()?, KeyRange::new(start, end.transpose().ok()?)))
+    let bounds = range_of(Span { start: status.start.clone(), end: status.end.clone() }).ok()?;
+    Some((status.membership.as_ref()?, bounds))
 }

@@ -16,9 +16,7 @@ use nodenomad_model::job::shard_record;
 use nodenomad_model::job::verify::DigestReport;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{
-    Direction, JobPhase, JobRecord, Membership, Migration, ReplicaRecord, ShardRecord, VoterSet,
-};
+use nodenomad_model::wire::{Direction, JobPhase, JobRecord, Membership, Migration, ReplicaRecord, VoterSet};
 use nodenomad_net::wire::{NodeStatus, PlacementReply, ReplicaStatus, Throttle, placement_step};
 
 use super::{Controller, ControllerRound};
@@ -57,9 +55,10 @@ impl Controller {
         }
         let mut result = self.run_membership_step(round, job, stamp, leader).await?;
         for _ in 1..UNDO_STEPS_MAX {
-            let stored = self.metadata.read(&SystemKey::Job(shard))?;
-            let (Some(_), Some((stored, stamp))) = (result.leader, stored) else { break };
-            let job = JobRecord::decode(stored).map_err(|_| MetaError::Damaged(shard.to_string()))?;
+            if result.leader.is_none() {
+                break;
+            }
+            let Some((job, stamp)) = self.metadata.job(shard)? else { break };
             if job.migration.as_ref().is_none_or(|migration| migration.direction() != Direction::Undo) {
                 break;
             }
@@ -157,8 +156,7 @@ impl Controller {
     ) -> Result<(), MetaError> {
         let shard = ShardId(job.shard);
         let shard_key = SystemKey::Shard(shard);
-        let Some((stored, shard_stamp)) = self.metadata.read(&shard_key)? else { return Ok(()) };
-        let record = ShardRecord::decode(stored).map_err(|_| MetaError::Damaged(shard.to_string()))?;
+        let Some((record, shard_stamp)) = self.metadata.shard(shard)? else { return Ok(()) };
         let finished = shard_record::finished(&record, replicas, epoch);
         retired.extend(shard_record::dropped(&record, &finished));
         retired.sort();

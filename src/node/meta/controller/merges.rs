@@ -92,15 +92,7 @@ impl Controller {
         }
         let status_of = async |shard: ShardId| {
             let leader = self.leader_of(&cluster.map, shard).await?;
-            let request = PlacementStep { shard: shard.0, ..PlacementStep::default() };
-            let status = match leader {
-                Some(leader) => self
-                    .placement_client
-                    .send_to_leader(leader, request)
-                    .await
-                    .filter(|reply| reply.failure.is_none()),
-                None => None,
-            };
+            let status = self.placement_client.step(shard, leader, None).await;
             status.ok_or_else(|| AdminError::Busy(format!("shard {shard} currently has no leader")))
         };
         let (left_side, right_side) = (status_of(left).await?, status_of(right).await?);
@@ -173,8 +165,9 @@ impl Controller {
         let mut same = None;
         for _ in 0..STEPS_MAX {
             let deadline = self.freeze_deadline(&job, &merge);
-            let send =
-                |shard, leader, step| with_deadline(deadline, self.send_merge_step(shard, leader, step));
+            let send = |shard, leader, step| {
+                with_deadline(deadline, self.placement_client.step(shard, leader, step))
+            };
             let (left_side, right_side) = match job.phase() {
                 // Unfreeze the right shard first, so that it accepts writes again however long the left shard
                 // takes to respond.
@@ -253,21 +246,8 @@ impl Controller {
 
     /// Returns true if `shard` still has its job for this merge.
     fn has_merge_job(&self, merge: &MergeJob, shard: u64) -> Result<bool, MetaError> {
-        let Some((stored, _)) = self.metadata.read(&SystemKey::Job(ShardId(shard)))? else {
-            return Ok(false);
-        };
-        let job = JobRecord::decode(stored).map_err(|_| MetaError::Damaged(ShardId(shard).to_string()))?;
+        let Some((job, _)) = self.metadata.job(ShardId(shard))? else { return Ok(false) };
         Ok(job.merge.is_some_and(|part| part.attempt == merge.attempt))
-    }
-
-    async fn send_merge_step(
-        &self,
-        shard: ShardId,
-        leader: Option<NodeId>,
-        step: Option<WireStep>,
-    ) -> Option<PlacementReply> {
-        let request = PlacementStep { shard: shard.0, step, ..PlacementStep::default() };
-        self.placement_client.send_to_leader(leader?, request).await.filter(|reply| reply.failure.is_none())
     }
 
     /// Asks every replica of the left shard to clean up data outside its bounds, and returns the replicas
@@ -311,12 +291,14 @@ impl Controller {
         };
         // Both digests must use the same watermark, so that versions that one shard has garbage-collected are
         // ignored on the other.
-        let right_side = self.send_merge_step(ShardId(merge.right), leaders.1, compare(0)).await?;
+        let right_side = self.placement_client.step(ShardId(merge.right), leaders.1, compare(0)).await?;
         let left_side = self
-            .send_merge_step(ShardId(merge.left), leaders.0, compare(right_side.digest_watermark))
+            .placement_client
+            .step(ShardId(merge.left), leaders.0, compare(right_side.digest_watermark))
             .await?;
         let right_side = self
-            .send_merge_step(ShardId(merge.right), leaders.1, compare(left_side.digest_watermark))
+            .placement_client
+            .step(ShardId(merge.right), leaders.1, compare(left_side.digest_watermark))
             .await?;
         let has_digests = !left_side.rows_digest.is_empty() && !right_side.rows_digest.is_empty();
         let same_watermark = left_side.digest_watermark == right_side.digest_watermark;
@@ -355,8 +337,7 @@ impl Controller {
         };
         let mut change = MetadataBatch::default();
         for shard in [left, right] {
-            let Some((stored, stamp)) = self.metadata.read(&SystemKey::Job(shard))? else { return Ok(None) };
-            let stored = JobRecord::decode(stored).map_err(|_| MetaError::Damaged(shard.to_string()))?;
+            let Some((stored, stamp)) = self.metadata.job(shard)? else { return Ok(None) };
             // Another writer changed the job first.
             if (stored.phase, &stored.merge) != (job.phase, &job.merge) {
                 return Err(MetaError::Conflict);
@@ -372,17 +353,8 @@ impl Controller {
     /// Replaces the two shard records with the merged record, retires the right shard's replicas and deletes
     /// both jobs, all in one write.
     async fn record_merged(&self, (left, right): (ShardId, ShardId), epoch: u64) -> Result<(), MetaError> {
-        let read = |shard: ShardId| -> Result<_, MetaError> {
-            let Some((stored, stamp)) = self.metadata.read(&SystemKey::Shard(shard))? else {
-                return Ok(None);
-            };
-            let record = ShardRecord::decode(stored).map_err(|_| MetaError::Damaged(shard.to_string()))?;
-            Ok(Some((record, stamp)))
-        };
-        let (Some((left_side, left_stamp)), Some((right_side, right_stamp))) = (read(left)?, read(right)?)
-        else {
-            return Ok(());
-        };
+        let Some((left_side, left_stamp)) = self.metadata.shard(left)? else { return Ok(()) };
+        let Some((right_side, right_stamp)) = self.metadata.shard(right)? else { return Ok(()) };
         let replicas: Vec<ReplicaId> = right_side.replicas.iter().map(|of| ReplicaId(of.replica)).collect();
         let merged = merge::merged(&left_side, &right_side, epoch);
         let change = MetadataBatch::default()
@@ -402,7 +374,7 @@ impl Controller {
     ) -> Result<Option<MetadataBatch>, MetaError> {
         for shard in shards {
             let key = SystemKey::Job(*shard);
-            let Some((_, stamp)) = self.metadata.read(&key)? else { return Ok(None) };
+            let Some(stamp) = self.metadata.stamp(&key)? else { return Ok(None) };
             change = change.delete(&key, stamp);
         }
         Ok(Some(change))

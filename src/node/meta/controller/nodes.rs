@@ -3,13 +3,9 @@
 //! Each request is one compare-and-set on the node's record, and replica placement then follows that record.
 //! This module moves no data.
 
-use prost::Message;
-
-use crate::meta::metadata::{MetaError, MetadataBatch};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::membership::{self, MembershipAction, MembershipRefusal};
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::wire::{self, AdminReply, NodeRequestKind};
 
 use super::Controller;
@@ -33,10 +29,7 @@ impl Controller {
                 ));
             }
         };
-        let name = SystemKey::Node(node);
-        let found = self.metadata.read(&name)?;
-        let (stored, read_at) = found.ok_or_else(|| AdminError::from(MembershipRefusal::NoNode(node)))?;
-        let mut record = NodeRecord::decode(stored).map_err(|_| MetaError::Damaged(node.to_string()))?;
+        let (mut record, read_at) = self.metadata.node(node)?.ok_or(MembershipRefusal::NoNode(node))?;
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let state =
             membership::next_state(&cluster.map, &cluster.settings, &liveness, node, order, request.force)?;
@@ -46,8 +39,7 @@ impl Controller {
         if record.state != state.name() && !request.dry_run {
             record.state = state.name().to_owned();
             record.last_action = self.attribution(user);
-            let change = MetadataBatch::default().put(&name, record.encode_to_vec(), Some(read_at));
-            self.metadata.commit(change).await?;
+            self.metadata.write(&SystemKey::Node(node), &record, Some(read_at)).await?;
             tracing::info!(%node, ?order, "changed the state of a node");
         }
         Ok(AdminReply::default())

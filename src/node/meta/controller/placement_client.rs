@@ -15,6 +15,7 @@ use nodenomad_model::map::Shard;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::transport::Class;
+use nodenomad_net::wire::placement_step::Step;
 use nodenomad_net::wire::{PlacementReply, PlacementStep};
 
 /// Timeout of one step. The next round checks whether a step that timed out took effect.
@@ -39,6 +40,18 @@ impl PlacementClient {
             self.call(leader, &step).await
         });
         response.await.ok()?
+    }
+
+    /// Like [`PlacementClient::send_to_leader`], but returns only a successful reply. Without a step, it requests the
+    /// shard's status.
+    pub async fn step(
+        &self,
+        shard: ShardId,
+        leader: Option<NodeId>,
+        step: Option<Step>,
+    ) -> Option<PlacementReply> {
+        let request = PlacementStep { shard: shard.0, step, ..PlacementStep::default() };
+        self.send_to_leader(leader?, request).await.filter(|reply| reply.failure.is_none())
     }
 
     /// Sends a step to the replica on `node`, whether or not it is the leader. `own` is the ID of this node.
@@ -67,12 +80,10 @@ impl PlacementClient {
     /// Asks a shard's voters which node leads it now. The status reports are slightly stale: right after a
     /// leadership transfer, no node has reported being the leader yet.
     pub async fn find_leader(&self, shard: &Shard) -> Option<NodeId> {
-        let status_request = PlacementStep { shard: shard.id.0, ..PlacementStep::default() };
         let mut responses: FuturesUnordered<_> =
-            shard.voters().map(|voter| self.send_to_leader(voter.node, status_request.clone())).collect();
+            shard.voters().map(|voter| self.step(shard.id, Some(voter.node), None)).collect();
         while let Some(response) = responses.next().await {
-            let leading = response.filter(|reply| reply.failure.is_none());
-            if let Some(leader) = leading.and_then(|reply| shard.replica(ReplicaId(reply.leader))) {
+            if let Some(leader) = response.and_then(|reply| shard.replica(ReplicaId(reply.leader))) {
                 return Some(leader.node);
             }
         }

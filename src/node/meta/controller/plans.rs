@@ -48,10 +48,7 @@ impl Controller {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let Some(active) = plan::active(&cluster.map) else { return Ok(()) };
         let name = SystemKey::Plan(PlanId(active.id));
-        let (stored, stamp) = self.metadata.read(&name)?.ok_or(MetaError::Conflict)?;
-        if stored != active.encode_to_vec() {
-            return Err(MetaError::Conflict.into());
-        }
+        let stamp = self.metadata.stamp_if_equal(&name, active)?.ok_or(MetaError::Conflict)?;
         if let PlanStep::Rewrite(record) = self.next_step(active, &cluster.map, &cluster.settings, &liveness)
             && record.ended_at_ms != 0
         {
@@ -71,14 +68,11 @@ impl Controller {
     /// Stops a plan from starting any more migrations.
     pub(super) async fn plan_stop(&self, id: PlanId) -> Result<AdminReply, AdminError> {
         let name = SystemKey::Plan(id);
-        let (stored, read_at) =
-            self.metadata.read(&name)?.ok_or_else(|| AdminError::from(PlanRefusal::NoPlan(id)))?;
-        let plan = PlanRecord::decode(stored).map_err(|_| MetaError::Damaged(id.to_string()))?;
+        let (plan, read_at) =
+            self.metadata.record::<PlanRecord>(&name, id)?.ok_or(PlanRefusal::NoPlan(id))?;
         let stopped = if plan.ended_at_ms == 0 { plan::stopped(&plan) } else { plan.clone() };
         if stopped != plan {
-            self.metadata
-                .commit(MetadataBatch::default().put(&name, stopped.encode_to_vec(), Some(read_at)))
-                .await?;
+            self.metadata.write(&name, &stopped, Some(read_at)).await?;
             tracing::info!(plan = %id, "stopped a plan");
         }
         Ok(AdminReply { plans: vec![stopped], ..AdminReply::default() })
@@ -89,10 +83,9 @@ impl Controller {
         let (map, settings) = (&round.cluster.map, &round.cluster.settings);
         let Some(active) = plan::active(map) else { return Ok(false) };
         let name = SystemKey::Plan(PlanId(active.id));
-        let Some((stored, stamp)) = self.metadata.read(&name)? else { return Ok(true) };
-        if stored != active.encode_to_vec() {
+        let Some(stamp) = self.metadata.stamp_if_equal(&name, active)? else {
             return Ok(true); // the plan changed after this view was taken; the next round sees the change
-        }
+        };
         let (change, record) = match self.next_step(active, map, settings, round.liveness) {
             PlanStep::Wait(None) => return Ok(true),
             PlanStep::Wait(Some(because)) => {
@@ -101,11 +94,10 @@ impl Controller {
             }
             PlanStep::Close(job) => {
                 let shard = ShardId(job.shard);
-                let Some((stored, stamp)) = self.metadata.read(&SystemKey::Job(shard))? else {
-                    return Ok(true);
-                };
                 // An admin request may have changed the job since the view was taken.
-                if map.job(shard).is_some_and(|active| active.encode_to_vec() == stored) {
+                if let Some(known) = map.job(shard)
+                    && let Some(stamp) = self.metadata.stamp_if_equal(&SystemKey::Job(shard), known)?
+                {
                     self.metadata.rewrite_job(&job, stamp).await?;
                 }
                 return Ok(true);

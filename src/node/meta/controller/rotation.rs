@@ -19,10 +19,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message;
 
 use crate::meta::authority;
-use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::metadata::MetaError;
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::system::SystemKey;
@@ -34,6 +33,7 @@ use nodenomad_net::identity::{Authority, IdentityError, Validity, fingerprint};
 use nodenomad_net::wire::{AccessReply, AuthorityRequestKind, AuthorityState, NodeStatus};
 
 use super::admin::AdminError;
+use super::credentials::no_authority;
 use super::{Controller, ControllerRound};
 
 /// Maximum number of cross-certificates kept. A client that was offline for more rotations needs a new
@@ -74,12 +74,7 @@ impl Controller {
         &self,
         action: AuthorityRequestKind,
     ) -> Result<AccessReply, AdminError> {
-        let none = || {
-            AdminError::Invalid(
-                "this cluster runs with --insecure and has no certificate authority".to_owned(),
-            )
-        };
-        let (record, read_at) = authority::record(&self.metadata)?.ok_or_else(none)?;
+        let (record, read_at) = authority::record(&self.metadata)?.ok_or_else(no_authority)?;
         let cluster = self.view.current();
         let record = match (action, RotationStage::from_record(&record)) {
             (AuthorityRequestKind::AuthorityGateway, _) => {
@@ -181,9 +176,7 @@ impl Controller {
         record: AuthorityRecord,
         read_at: Timestamp,
     ) -> Result<AuthorityRecord, MetaError> {
-        let change =
-            MetadataBatch::default().put(&SystemKey::SealedCa, record.encode_to_vec(), Some(read_at));
-        self.metadata.commit(change).await?;
+        self.metadata.write(&SystemKey::SealedCa, &record, Some(read_at)).await?;
         tracing::info!(
             stage = RotationStage::from_record(&record).name(),
             "the certificate authority is being replaced"

@@ -104,7 +104,7 @@ impl Controller {
                 None,
             );
             if let Some(oldest) = earlier_versions(record).next().filter(|_| version >= VERSIONS_KEPT) {
-                batch = self.delete_if_present(batch, &oldest)?;
+                batch = self.metadata.delete_if_present(batch, &oldest)?;
             }
         }
         let had_guard = previous.as_ref().is_some_and(|previous| previous.owner().is_some());
@@ -137,14 +137,12 @@ impl Controller {
         if record.dropped && record.garbage.is_empty() {
             let batch = MetadataBatch::default().delete(&key, stamp);
             let batch = earlier_versions(&record)
-                .try_fold(batch, |batch, key| self.delete_if_present(batch, &key))?;
+                .try_fold(batch, |batch, key| self.metadata.delete_if_present(batch, &key))?;
             self.metadata.commit(batch).await?;
             return Ok(None);
         }
         if record != stored.record {
-            self.metadata
-                .commit(MetadataBatch::default().put(&key, record.encode_to_vec(), Some(stamp)))
-                .await?;
+            self.metadata.write(&key, &record, Some(stamp)).await?;
         }
         Ok(Some(record))
     }
@@ -180,18 +178,7 @@ impl Controller {
     }
 
     fn read_schema(&self, key: &SystemKey) -> Result<Option<(SchemaRecord, Timestamp)>, MetaError> {
-        let Some((stored, stamp)) = self.metadata.read(key)? else { return Ok(None) };
-        Ok(Some((
-            SchemaRecord::decode(stored).map_err(|_| MetaError::Damaged("a schema".to_owned()))?,
-            stamp,
-        )))
-    }
-
-    fn delete_if_present(&self, batch: MetadataBatch, key: &SystemKey) -> Result<MetadataBatch, MetaError> {
-        Ok(match self.metadata.read(key)? {
-            Some((_, stamp)) => batch.delete(key, stamp),
-            None => batch,
-        })
+        self.metadata.record(key, "a schema")
     }
 }
 

@@ -32,7 +32,7 @@ impl Controller {
             return Err(AdminError::Invalid(message));
         }
         let name = SystemKey::Script(script_digest(text));
-        let written_at = self.metadata.read(&name)?.map(|(_, stamp)| stamp);
+        let written_at = self.metadata.stamp(&name)?;
         let now_ms = self.clock.wall_ms();
         if written_at.is_some_and(|written_at| written_at.ms() + RENEWED_AFTER_MS > now_ms) {
             return Ok(AdminReply::default());

@@ -18,7 +18,7 @@ use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
-use nodenomad_model::wire::{JobPhase, JobRecord, LogId, Membership, ShardRecord, Split, SplitJob};
+use nodenomad_model::wire::{JobPhase, JobRecord, LogId, Membership, Split, SplitJob};
 use nodenomad_net::wire::{
     self, AdminReply, NodeStatus, PlacementReply, PlacementStep, ReplicaStatus, SplitReply,
     placement_step::Step as WireStep,
@@ -127,8 +127,7 @@ impl Controller {
     /// Fails with `Busy` if the shard has a job. If that job is a migration that is complete except for its
     /// undo window, also closes the window.
     pub(super) async fn ensure_no_job(&self, shard: ShardId) -> Result<(), AdminError> {
-        let Some((stored, stamp)) = self.metadata.read(&SystemKey::Job(shard))? else { return Ok(()) };
-        let job = JobRecord::decode(stored).map_err(|_| MetaError::Damaged(shard.to_string()))?;
+        let Some((job, stamp)) = self.metadata.job(shard)? else { return Ok(()) };
         if job.migration.is_some() {
             self.close_undo_window(&job, stamp).await?;
         }
@@ -143,14 +142,13 @@ impl Controller {
         shard: ShardId,
         position: &SplitPosition,
     ) -> Option<PlacementReply> {
-        let leader = self.leader_of(map, shard).await.ok()??;
+        let leader = self.leader_of(map, shard).await.ok()?;
         let step = match position {
             SplitPosition::At(_) => None,
             SplitPosition::SizeMidpoint => Some(WireStep::Middle(true)),
             SplitPosition::LoadMidpoint => Some(WireStep::BusyMiddle(true)),
         };
-        let request = PlacementStep { shard: shard.0, step, ..PlacementStep::default() };
-        self.placement_client.send_to_leader(leader, request).await.filter(|reply| reply.failure.is_none())
+        self.placement_client.step(shard, leader, step).await
     }
 
     async fn record_split(
@@ -301,11 +299,7 @@ impl Controller {
         let job_key = SystemKey::Job(shard);
         match step {
             Step::Record { epoch } => {
-                let Some((stored, read_at)) = self.metadata.read(&SystemKey::Shard(shard))? else {
-                    return Ok(());
-                };
-                let parent =
-                    ShardRecord::decode(stored).map_err(|_| MetaError::Damaged(shard.to_string()))?;
+                let Some((parent, read_at)) = self.metadata.shard(shard)? else { return Ok(()) };
                 let (lower, upper) = split::halves(&parent, split, epoch);
                 let finalizing = JobRecord { phase: JobPhase::JobRemove.into(), ..job.clone() };
                 let change = MetadataBatch::default()
@@ -346,8 +340,7 @@ impl Controller {
                 continue;
             }
             let step = Some(WireStep::Settle(child.id.0));
-            let request = PlacementStep { shard: shard.0, step, ..PlacementStep::default() };
-            let _ = self.placement_client.send_to_leader(report.leader, request).await;
+            let _ = self.placement_client.step(shard, Some(report.leader), step).await;
         }
         Ok(())
     }

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::meta::authority;
-use crate::meta::metadata::MetadataBatch;
 use nodenomad_model::system::{Listing, SystemKey, is_name};
 use nodenomad_model::token::{USES_MAX, redact};
 use nodenomad_model::wire::TokenRecord;
@@ -45,22 +44,14 @@ impl Controller {
             created_at_ms: now_ms,
             nodes: Vec::new(),
         };
-        let change =
-            MetadataBatch::default().put(&SystemKey::Token(token.id.clone()), record.encode_to_vec(), None);
-        self.metadata.commit(change).await?;
+        self.metadata.write(&SystemKey::Token(token.id.clone()), &record, None).await?;
         Ok(AdminReply { token: token.to_string(), tokens: vec![redact(&record)], ..AdminReply::default() })
     }
 
     pub(super) async fn token_revoke(&self, id: &str) -> Result<AdminReply, AdminError> {
-        if !is_name(id) {
+        if !is_name(id) || !self.metadata.remove(&SystemKey::Token(id.to_owned())).await? {
             return Err(AdminError::NotFound(format!("token {id} does not exist")));
         }
-        let name = SystemKey::Token(id.to_owned());
-        let (_, read_at) = self
-            .metadata
-            .read(&name)?
-            .ok_or_else(|| AdminError::NotFound(format!("token {id} does not exist")))?;
-        self.metadata.commit(MetadataBatch::default().delete(&name, read_at)).await?;
         Ok(AdminReply::default())
     }
 

@@ -74,11 +74,9 @@ async fn record_supported_versions(
     if round.cluster.map.node(node).is_none_or(|known| known.versions == reported) {
         return Ok(());
     }
-    let name = SystemKey::Node(node);
-    let Some((stored, stamp)) = metadata.read(&name)? else { return Ok(()) };
-    let record = NodeRecord::decode(stored).map_err(|_| MetaError::Damaged(node.to_string()))?;
+    let Some((record, stamp)) = metadata.node(node)? else { return Ok(()) };
     let record = NodeRecord { versions: reported.to_wire(), ..record };
-    let change = MetadataBatch::default().put(&name, record.encode_to_vec(), Some(stamp));
+    let change = MetadataBatch::default().put(&SystemKey::Node(node), record.encode_to_vec(), Some(stamp));
     match metadata.with_supported(change, reported)? {
         Ok(change) => metadata.commit(change).await.map(drop),
         Err(version) => {

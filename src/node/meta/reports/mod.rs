@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
@@ -141,6 +141,16 @@ impl NodeReports {
         self.own.sources.node
     }
 
+    /// Locks the reports of `term`. The reports of any other term are discarded first.
+    fn received_in(&self, term: u64) -> MutexGuard<'_, ReceivedReports> {
+        let mut received = self.received.lock();
+        if received.term != term {
+            *received =
+                ReceivedReports { term, started_at: Some(Instant::now()), ..ReceivedReports::default() };
+        }
+        received
+    }
+
     /// Subscribes to the ID of the replica that should replace this node's lost replica of the meta shard.
     pub fn watch_meta_replacement(&self) -> watch::Receiver<Option<ReplicaId>> {
         self.own.meta_replacement.subscribe()
@@ -258,9 +268,8 @@ impl NodeReports {
         status.latency_counts.truncate(BUCKETS_MAX);
         status.write_latency_counts.truncate(BUCKETS_MAX);
         status.replicas.iter_mut().for_each(|replica| replica.latency_counts.truncate(BUCKETS_MAX));
-        let mut received = self.received.lock();
+        let mut received = self.received_in(term);
         let received = &mut *received;
-        received.reset_if_new_term(term);
         let node = NodeId(status.node);
         if received.nodes.len() < NODES_MAX || received.nodes.contains_key(&node) {
             // Measure the interval with the sender's own clock, because reports can be delayed in transit.
@@ -287,23 +296,18 @@ impl NodeReports {
 
     /// Calls `read` with the request rates and latencies reported in `term`.
     pub fn traffic<T>(&self, term: u64, read: impl FnOnce(&TrafficStats) -> T) -> T {
-        let mut received = self.received.lock();
-        received.reset_if_new_term(term);
-        read(&received.traffic)
+        read(&self.received_in(term).traffic)
     }
 
     /// Calls `read` with the recent activity reported in `term`.
     pub fn history<T>(&self, term: u64, read: impl FnOnce(&ActivityHistory) -> T) -> T {
-        let mut received = self.received.lock();
-        received.reset_if_new_term(term);
-        read(&received.history)
+        read(&self.received_in(term).history)
     }
 
     /// Returns how long each of `nodes` has been silent in `term`: since its last report or, if it has not
     /// reported, since its silence was first queried.
     pub fn silence(&self, term: u64, nodes: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, Duration> {
-        let mut received = self.received.lock();
-        received.reset_if_new_term(term);
+        let mut received = self.received_in(term);
         let received = &mut *received;
         nodes
             .map(|node| {
@@ -319,7 +323,7 @@ impl NodeReports {
     /// Waits until each of `nodes` has reported in `term`, or has had enough time to do so. A new leader has
     /// no reports yet, and must not show every node as silent for that reason.
     pub async fn wait_for_reports(&self, term: u64, nodes: &[NodeId]) {
-        self.received.lock().reset_if_new_term(term);
+        drop(self.received_in(term));
         loop {
             let mut report_arrived = pin!(self.report_arrived.notified());
             report_arrived.as_mut().enable();
@@ -384,18 +388,13 @@ impl NodeReports {
 
     /// Returns the latest report of each node in `term`, including this node.
     pub fn last(&self, term: u64) -> Vec<Arc<NodeStatus>> {
-        let mut received = self.received.lock();
-        received.reset_if_new_term(term);
-        received.nodes.values().map(|(_, status)| status.clone()).collect()
+        self.received_in(term).nodes.values().map(|(_, status)| status.clone()).collect()
     }
 
     /// Like [`Self::last`], with the age of each report filled in.
     pub fn all(&self, term: u64) -> Vec<NodeStatus> {
-        let received: Vec<(Instant, Arc<NodeStatus>)> = {
-            let mut received = self.received.lock();
-            received.reset_if_new_term(term);
-            received.nodes.values().cloned().collect()
-        };
+        let received: Vec<(Instant, Arc<NodeStatus>)> =
+            self.received_in(term).nodes.values().cloned().collect();
         received
             .into_iter()
             .map(|(at, status)| {
@@ -502,14 +501,6 @@ fn is_unfit(status: &NodeStatus) -> bool {
     status.condition() == NodeCondition::Leaving
         || !disk_space::has_spare_space(status.free_bytes, status.reserve_bytes)
         || status.stamps_ahead_ms > AHEAD_MAX_MS
-}
-
-impl ReceivedReports {
-    fn reset_if_new_term(&mut self, term: u64) {
-        if self.term != term {
-            *self = ReceivedReports { term, started_at: Some(Instant::now()), ..ReceivedReports::default() };
-        }
-    }
 }
 
 #[cfg(test)]

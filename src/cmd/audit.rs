@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, OrFail};
+use crate::output::failure::{CommandResult, Failure};
 use nodenomad_node::audit::READ_LINES_MAX;
 use nodenomad_tui::escape;
 use nodenomad_view::audit::{self, MergedLog};
@@ -36,12 +36,9 @@ impl Audit {
         let MergedLog { lines, missing, .. } = audit::fetch(&client, self.lines).await;
         let mut first_failure = None;
         for (node, error) in missing {
-            if let Err(failure) =
-                Err::<(), _>(error).or_fail(|| format!("cannot read the audit log of {node}"))
-            {
-                ui.warn(&format!("{}: {}", failure.error, failure.because.join(": ")));
-                first_failure.get_or_insert(failure);
-            }
+            let failure = Failure::from_client(format!("cannot read the audit log of {node}"), &error);
+            ui.warn(&failure.one_line());
+            first_failure.get_or_insert(failure);
         }
         if let Some(failure) = first_failure.filter(|_| lines.is_empty()) {
             return Err(failure);

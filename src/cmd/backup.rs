@@ -140,7 +140,6 @@ fn parse_prefix(name: &[u8]) -> Result<KeyPrefix, Failure> {
 
 impl Backup {
     pub async fn run(self, global: &Global) -> CommandResult {
-        crate::output::log::start_for_command(&global.ui(), global.verbose)?;
         match self {
             Backup::Now { opening, prefix, naming, full, limit, plain } => {
                 let prefix = prefix.filter(|prefix| !prefix.is_empty());

@@ -286,11 +286,7 @@ impl Connected {
                 columns.iter().zip(row).map(|(name, cell)| json_field(name, cell)).collect()
             };
             let objects: Vec<serde_json::Map<_, _>> = rows.iter().map(object).collect();
-            self.ui.show(
-                &self.output(found, serde_json::json!({ name: objects })),
-                String::new,
-                String::new,
-            )?;
+            self.ui.show_json(&self.output(found, serde_json::json!({ name: objects })))?;
             return Ok(Exit::Done);
         }
         let (is_raw, mut out) = (self.ui.format() == Some(Format::Raw), self.ui.out());

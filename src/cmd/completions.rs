@@ -7,6 +7,7 @@ use clap_complete::env::Shells;
 use etcetera::BaseStrategy;
 
 use crate::cluster::global::Global;
+use crate::input::path_arg::base_dirs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 
@@ -76,11 +77,7 @@ impl Completions {
 
 /// Returns the path from which a shell loads the user's own completion script.
 fn install_path(shell: Shell) -> Result<PathBuf, Failure> {
-    let base_dirs = etcetera::base_strategy::Xdg::new().map_err(|error| {
-        Failure::usage("cannot find your home directory")
-            .caused_by(&error)
-            .hint("set HOME and rerun the command")
-    })?;
+    let base_dirs = base_dirs()?;
     match shell {
         Shell::Bash => Ok(base_dirs.data_dir().join("bash-completion/completions/nomad")),
         Shell::Fish => Ok(base_dirs.config_dir().join("fish/completions/nomad.fish")),

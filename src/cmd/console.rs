@@ -20,13 +20,13 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tokio::process::Command;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::global::Global;
 use crate::cluster::{gateways, session};
 use crate::input::path_arg::path_parser;
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::log;
 use crate::output::ui::Ui;
 use admission::Admission;
@@ -61,13 +61,10 @@ struct ConsoleView {
 impl Console {
     pub async fn run(self, global: &Global) -> CommandResult {
         log::start_for_command(&global.ui(), global.verbose)?;
-        let what = || "cannot install signal handlers".to_owned();
-        let mut interrupt = signal(SignalKind::interrupt()).or_fail(what)?;
-        let mut terminate = signal(SignalKind::terminate()).or_fail(what)?;
+        let mut signals = Signals::stop()?;
         tokio::select! {
             biased;
-            _ = interrupt.recv() => Ok(Exit::Done),
-            _ = terminate.recv() => Ok(Exit::Done),
+            _ = signals.next() => Ok(Exit::Done),
             failed = Box::pin(self.serve(global)) => failed,
         }
     }

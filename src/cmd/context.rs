@@ -146,7 +146,7 @@ fn views(contexts: &Contexts, ui: &crate::output::ui::Ui) -> Result<Vec<ContextV
                 endpoints: context.endpoints,
                 insecure: context.insecure,
             }),
-            Err(failure) => ui.warn(&format!("{}: {}", failure.error, failure.because.join(": "))),
+            Err(failure) => ui.warn(&failure.one_line()),
         }
     }
     if views.is_empty() {

@@ -156,14 +156,11 @@ impl Debug {
 }
 
 async fn inspect(dir: &Path, access: &OfflineArgs, needs_log: bool) -> Result<Inspection, Failure> {
-    let failed = || Failure::usage(format!("{} is not a node's data directory", dir.display()));
     if !dir.join("member.json").exists() {
-        return Err(failed()
-            .because("it has no member.json")
-            .hint("pass the directory that was given to nomad serve --data"));
+        return Err(data_dir::not_a_node(dir).because("it has no member.json"));
     }
     let disk = data_dir::open(dir, &access.keys.read().await?, needs_log.then_some(&access.wal_dirs[..]))?;
-    Inspection::open(disk).map_err(|error| failed().caused_by(&error))
+    Inspection::open(disk).map_err(|error| data_dir::not_a_node(dir).caused_by(&error))
 }
 
 fn wal(inspection: &Inspection, dir: &Path) -> Result<WalReport, Failure> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde::Serialize;
 
+use crate::cluster::data_dir;
 use crate::cluster::global::Global;
 use crate::input::path_arg::path_parser;
 use crate::input::unlock_keys::{KeySource, UnlockKeyArgs, key_file_problem};
@@ -162,8 +163,7 @@ fn status(data: &Path) -> Result<StatusView, Failure> {
         None if data.join(member::FILE).exists() => {
             Ok(StatusView { encrypted: false, unlock_key: None, node_keys: Vec::new() })
         }
-        None => Err(Failure::usage(format!("{} is not a node's data directory", data.display()))
-            .hint("pass the directory that was given to nomad serve --data")),
+        None => Err(data_dir::not_a_node(data)),
     }
 }
 
@@ -223,7 +223,7 @@ pub async fn serve_rotations(
         }
         let result = match source.read().await {
             Ok(mut given) => rotate(&keys, given.swap_remove(0)).await,
-            Err(failure) => Err(format!("{}: {}", failure.error, failure.because.join(": "))),
+            Err(failure) => Err(failure.one_line()),
         };
         log_result(&result);
         let respond = move || {

@@ -15,20 +15,18 @@
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
-use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::select_all;
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::cluster::global::{Global, is_path};
-use crate::cluster::local_node::{child_pid, die_with_parent};
+use crate::cluster::local_node::{child_pid, die_with_parent, exit_like};
 use crate::cluster::session;
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
@@ -130,8 +128,9 @@ impl Lock {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         log::start_for_command(&ui, global.verbose)?;
-        let what = || "cannot install signal handlers".to_owned();
-        let mut signals = Signals::listen().or_fail(what)?;
+        // These signals would end this process, and with it the renewal of the lock.
+        let mut signals =
+            Signals::stop()?.and(&[Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::ALARM])?;
         if self.name.is_empty() {
             return Err(Failure::usage("the name of the lock is empty").hint("nomad lock NAME -- COMMAND"));
         }
@@ -142,10 +141,12 @@ impl Lock {
             held = self.acquire(&ui, global, key) => held?,
         };
         // Intercept SIGTSTP only now, because it is safe to suspend this process while it waits for the lock.
-        let ended = match signals.add(Signal::TSTP).or_fail(what).and_then(|()| self.start(global, &held)) {
-            Ok(running) => held.supervise(running, &mut signals).await,
-            Err(failure) => Err(failure),
+        let ended = async {
+            let mut signals = signals.and(&[Signal::TSTP])?;
+            let running = self.start(global, &held)?;
+            held.supervise(running, &mut signals).await
         };
+        let ended = ended.await;
         let released = held.release().await;
         match ended? {
             CommandOutcome::LockLost(failure) => Err(failure),
@@ -154,8 +155,7 @@ impl Lock {
                     let left = humantime::format_duration(self.ttl);
                     ui.warn(&format!("cannot release the lock, which will expire within {left}: {error}"));
                 }
-                // Pass on the command's exit code unchanged, even if it has another meaning in `Exit`.
-                std::process::exit(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
+                exit_like(status)
             }
         }
     }
@@ -351,32 +351,6 @@ async fn try_acquire(
         (false, Some(BranchResult::Found(other))) => AcquireResult::Refused(other),
         (false, _) => AcquireResult::Refused(None),
     })
-}
-
-/// Signals that would end or suspend this process, and with it the renewal of the lock.
-struct Signals(Vec<(Signal, unix::Signal)>);
-
-impl Signals {
-    fn listen() -> std::io::Result<Signals> {
-        let mut signals = Signals(Vec::new());
-        for signal in
-            [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::ALARM]
-        {
-            signals.add(signal)?;
-        }
-        Ok(signals)
-    }
-
-    fn add(&mut self, signal: Signal) -> std::io::Result<()> {
-        self.0.push((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
-        Ok(())
-    }
-
-    /// Waits for the next signal.
-    async fn next(&mut self) -> Signal {
-        let (_, index, _) = select_all(self.0.iter_mut().map(|(_, signal)| Box::pin(signal.recv()))).await;
-        self.0[index].0
-    }
 }
 
 impl RunningCommand {

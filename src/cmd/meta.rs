@@ -40,29 +40,22 @@ struct RecordView {
     /// The decoded record, if its type is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     record: Option<Value>,
-    #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    other: Option<RawValue>,
+    /// The raw value of a record of unknown type. One that is not text is in `value_b64` instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_b64: Option<String>,
     ts: Timestamp,
     ts_text: AsText<Timestamp>,
     #[serde(skip)]
     bytes: Vec<u8>,
 }
 
-/// The raw value of a record of unknown type.
-#[derive(Serialize)]
-#[serde(rename_all = "snake_case")]
-enum RawValue {
-    Value(String),
-    ValueB64(String),
-}
-
 impl Meta {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let (name, exact) = match &self {
-            Meta::Ls { prefix } => (prefix.as_bytes(), false),
-            Meta::Get { key } => (key.as_bytes(), true),
-        };
+        let (Meta::Ls { prefix: name } | Meta::Get { key: name }) = &self;
+        let name = name.as_bytes();
         if !name.starts_with(SYSTEM_PREFIX) {
             return Err(Failure::usage(format!("{} is not a system key", escape::short(name, 60)))
                 .because("cluster metadata keys start with `_/`")
@@ -74,7 +67,7 @@ impl Meta {
             Meta::Ls { .. } => ui.list(&records, &["KEY", "RECORD"], row, |record| record.key.clone())?,
             Meta::Get { key } => {
                 records.retain(|record| record.key == key);
-                let Some(found) = records.first().filter(|_| exact) else {
+                let Some(found) = records.first() else {
                     ui.note(&format!("{} is absent", escape::short(key.as_bytes(), 60)));
                     return Ok(Exit::No);
                 };
@@ -98,16 +91,10 @@ pub async fn rows(client: &Client, prefix: &[u8]) -> Result<Vec<Row>, Failure> {
 fn record(row: Row) -> RecordView {
     let name = name(&row);
     let known = decode_record(&name, &row.value);
-    let other = known.is_none().then(|| match std::str::from_utf8(&row.value) {
-        Ok(text) => RawValue::Value(text.to_owned()),
-        Err(_) => {
-            use base64::Engine as _;
-            RawValue::ValueB64(base64::prelude::BASE64_STANDARD.encode(&row.value))
-        }
-    });
+    let (value, value_b64) = if known.is_some() { (None, None) } else { escape::text_or_b64(&row.value) };
     let key = escape::cell(&name);
     let ts = Timestamp(row.stamp);
-    RecordView { key, record: known, other, ts, ts_text: AsText(ts), bytes: row.value.to_vec() }
+    RecordView { key, record: known, value, value_b64, ts, ts_text: AsText(ts), bytes: row.value.to_vec() }
 }
 
 fn row(record: &RecordView) -> Vec<String> {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::read_args::ReadArgs;
+use crate::input::source;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
@@ -20,6 +20,7 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_model::reason::Reason;
 use nodenomad_query::TEXT_MAX_BYTES;
 use nodenomad_sql::{self as sql, Budget, Parameters, QueryError, QueryOptions, QueryStats, Rows, Value};
+use nodenomad_view::humanize::counted;
 
 /// Query JSON values with a subset of SQL
 ///
@@ -68,7 +69,7 @@ pub struct Query {
 impl Query {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let text = if self.text == "-" { read_stdin().await? } else { self.text };
+        let text = if self.text == "-" { read_stdin()? } else { self.text };
         let query = parse(&text, &self.parameters.into_iter().collect())?;
         let query = if self.explain { query.explained() } else { query };
         let client = session::connect(global).await?;
@@ -94,11 +95,11 @@ pub(crate) fn parse_parameter(argument: &str) -> Result<(String, Value), String>
     Ok((name.trim_start_matches('$').to_owned(), value))
 }
 
-async fn read_stdin() -> Result<String, Failure> {
-    let mut text = String::new();
+fn read_stdin() -> Result<String, Failure> {
     // One more byte than the limit makes the parser report the limit.
-    let read = tokio::io::stdin().take(TEXT_MAX_BYTES as u64 + 1).read_to_string(&mut text).await;
-    read.map(|_| text).or_fail(|| "cannot read the query from stdin".to_owned())
+    let read = source::read("-".as_ref(), TEXT_MAX_BYTES as u64 + 1);
+    read.and_then(|bytes| std::io::read_to_string(&bytes[..]))
+        .or_fail(|| "cannot read the query from stdin".to_owned())
 }
 
 pub(crate) fn parse(text: &str, parameters: &Parameters) -> Result<sql::Query, Failure> {
@@ -136,23 +137,14 @@ pub(crate) async fn execute(
     Ok(Exit::Done)
 }
 
-/// Clears the bar however the query ends, also if the shell drops it after ctrl-C.
-struct ClearOnDrop(Option<Progress>);
-
-impl Drop for ClearOnDrop {
-    fn drop(&mut self) {
-        self.0.take().map(Progress::finish);
-    }
-}
-
 async fn print_rows(ui: &Ui, rows: &mut Rows, printer: &mut ResultPrinter) -> Result<(), Failure> {
-    let mut progress = ClearOnDrop(Some(Progress::start(ui, "reading", Unit::Keys, None)));
+    let mut progress = Some(Progress::start(ui, "reading", Unit::Keys, None));
     while let Some(batch) = rows.next_batch().await.map_err(failure)? {
         // The bar and the rows would overwrite each other.
         if !batch.is_empty() && ui.stdout_is_terminal() {
-            progress = ClearOnDrop(None);
+            progress = None;
         }
-        if let Some(progress) = &mut progress.0 {
+        if let Some(progress) = &mut progress {
             progress.set_position(rows.stats().read_rows);
         }
         printer.rows(batch)?;
@@ -161,15 +153,15 @@ async fn print_rows(ui: &Ui, rows: &mut Rows, printer: &mut ResultPrinter) -> Re
 }
 
 fn summary(stats: &QueryStats, elapsed: Duration) -> String {
-    let counted = |n, noun| format!("{} {noun}{}", format::count(n), if n == 1 { "" } else { "s" });
-    let (rows, read, shards) =
-        (counted(stats.rows, "row"), format::count(stats.read_rows), counted(stats.shards, "shard"));
+    let (rows, read, shards) = (
+        counted(stats.rows, "row", "rows"),
+        format::count(stats.read_rows),
+        counted(stats.shards, "shard", "shards"),
+    );
     let at = stats.at.map_or("no snapshot".to_owned(), |at| format!("as of {}", format::datetime(at.ms())));
     let not_json = match stats.not_json {
         0 => String::new(),
-        values => {
-            format!("\n{} not JSON", counted(values, "value") + if values == 1 { " was" } else { " were" })
-        }
+        values => format!("\n{} not JSON", counted(values, "value was", "values were")),
     };
     format!("{rows}; {read} read in {shards}, {:.2} s, {at}{not_json}", elapsed.as_secs_f64())
 }
@@ -179,8 +171,7 @@ pub(crate) fn failure(error: QueryError) -> Failure {
     const ARITHMETIC_HINT: &str = "exclude such rows with WHERE, or compute with CAST(x AS REAL)";
     let hint = match &error {
         QueryError::Cluster(error) => {
-            let failure =
-                Err::<(), _>(error.clone()).or_fail(|| WHAT.to_owned()).expect_err("it is an error");
+            let failure = Failure::from_client(WHAT, error);
             return match error.reason() {
                 Some(Reason::QueryOverflow) => failure.hint(ARITHMETIC_HINT),
                 _ => failure,

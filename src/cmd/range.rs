@@ -91,9 +91,7 @@ pub(crate) struct RowPrinter {
 
 impl RowPrinter {
     pub(crate) fn new(ui: &Ui) -> RowPrinter {
-        let flush_each = ui.stdout_is_terminal();
-        let default = if flush_each { Format::Table } else { Format::Jsonl };
-        RowPrinter { out: ui.out(), format: ui.format().unwrap_or(default), flush_each, rows: 0 }
+        RowPrinter { out: ui.out(), format: ui.stream_format(), flush_each: ui.stdout_is_terminal(), rows: 0 }
     }
 
     pub(crate) fn row(&mut self, row: &Row) -> Result<(), Failure> {

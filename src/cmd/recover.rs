@@ -13,8 +13,8 @@ use crate::cluster::global::Global;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
+use crate::output::format;
 use crate::output::progress::{Progress, Unit};
-use crate::output::{format, log};
 use nodenomad_backup::recovery::{RecoveredRange, RecoveryPlan};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::now_ms;
@@ -75,7 +75,6 @@ struct RangeView {
 
 impl Recover {
     pub async fn run(self, global: &Global) -> CommandResult {
-        log::start_for_command(&global.ui(), global.verbose)?;
         match self {
             Recover::Plan(survivors) => {
                 let remains = survivors.read(global).await?;
@@ -92,19 +91,12 @@ impl Recover {
 
 impl SurvivorDirs {
     async fn read(&self, global: &Global) -> Result<RecoveryPlan, Failure> {
-        let unusable = |dir: &Path, error: Option<SalvageError>| {
-            if let Some(error @ SalvageError::NodeRunning) = &error {
-                return Failure::usage(format!("cannot read {} now", dir.display())).caused_by(error).hint(
-                    "stop all surviving nodes first; or run nomad status to check that the quorum is \
-                         really lost",
-                );
-            }
-            let failure = Failure::usage(format!("{} is not a node's data directory", dir.display()))
-                .hint("pass the directory that was given to nomad serve --data");
+        let unusable = |dir: &Path, error: SalvageError| {
             match error {
-                Some(error) => failure.caused_by(&error),
-                None => failure.because("it has no member.json"),
-            }
+SalvageError::NodeRunning => Failure::usage(format!("cannot read {} now", dir.display())).caused_by(&error).hint(
+"stop all surviving nodes first; or run nomad status to check that the quorum is really lost"),
+_ => data_dir::not_a_node(dir).caused_by(&error),
+}
         };
         let (keys, mut nodes) = (self.access.keys.read().await?, Vec::new());
         for dir in &self.dirs {
@@ -116,8 +108,8 @@ impl SurvivorDirs {
                     dir.display()
                 ));
             }
-            let node = OfflineNode::open(dir, disk).map_err(|error| unusable(dir, Some(error)))?;
-            nodes.push(node.ok_or_else(|| unusable(dir, None))?);
+            let node = OfflineNode::open(dir, disk).map_err(|error| unusable(dir, error))?;
+            nodes.push(node.ok_or_else(|| data_dir::not_a_node(dir).because("it has no member.json"))?);
             crate::outbox::offline::warn_if_pending(&global.ui(), dir, &keys);
         }
         let is_other_cluster = |other: &&OfflineNode| other.member.cluster_id != nodes[0].member.cluster_id;

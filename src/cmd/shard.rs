@@ -7,7 +7,8 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
-use crate::cluster::session;
+use crate::cluster::poll;
+use crate::cluster::session::{self, shards};
 use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
@@ -17,17 +18,15 @@ use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::system::SystemKey;
 use nodenomad_net::wire::Row as MetaRow;
-use nodenomad_view::cluster::{Cluster, ReplicaView, ShardView};
+use nodenomad_view::cluster::{ReplicaView, ShardView};
 use nodenomad_view::metadata;
 
-mod missing;
+mod waiting;
 mod merge;
 mod split;
 
 /// How often a waiting command polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// After this long, a waiting command suggests `nomad why`.
-const SLOW_NOTICE_AFTER: Duration = Duration::from_secs(15);
 /// How long to wait for `shard ls` to show a new leader. Nodes report their leaderships once per second.
 const LEADER_VISIBLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -106,12 +105,6 @@ impl Shard {
     }
 }
 
-/// Fetches the current views of all shards.
-async fn shards(client: &Client) -> Result<Vec<ShardView>, Failure> {
-    let (status, map) = (session::status(client).await?, session::map(client).await?);
-    Ok(Cluster::new(&map, &status).shards())
-}
-
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
     let header = [">ID", "START", "END", ">EPOCH", "LEADER", "REPLICAS", ">~KEYS", ">~SIZE"];
     ui.list(&shards(client).await?, &header, row, |shard| shard.id.to_string())?;
@@ -138,24 +131,16 @@ async fn job(client: &Client, shard: ShardId) -> Result<Option<MetaRow>, Failure
 async fn lead(ui: &Ui, client: &Client, shard: ShardId, to: NodeId) -> CommandResult {
     let outcome = nodenomad_admin::shards::lead(client, shard, to).await?;
     let reply = &outcome.result;
-    // Wait so that the next `shard ls` shows the new leader. The transfer has succeeded even if this times
+    // Wait so that the next `shard ls` shows the new leader. The transfer has succeeded even if this fails or times
     // out.
-    let _ = tokio::time::timeout(LEADER_VISIBLE_TIMEOUT, wait_until_listed(client, shard, to)).await;
+    let is_listed = |known: &ShardView| known.id == shard.0 && known.leader == Some(to.0);
+    let ended =
+        || async { shards(client).await.ok().is_none_or(|all| all.iter().any(is_listed)).then_some(()) };
+    poll::until(LEADER_VISIBLE_TIMEOUT, POLL_INTERVAL, ended).await;
     let view =
         LeadView { shard: shard.0, before: reply.before, leader: to.0, write_pause_us: reply.write_pause_us };
     ui.summarize(&outcome, &view, to.to_string())?;
     Ok(Exit::Done)
-}
-
-/// Waits until `shard ls` would show `leader` as the shard's leader.
-async fn wait_until_listed(client: &Client, shard: ShardId, leader: NodeId) {
-    let is_listed = async || -> Result<bool, Failure> {
-        let shards = shards(client).await?;
-        Ok(shards.iter().any(|known| known.id == shard.0 && known.leader == Some(leader.0)))
-    };
-    while is_listed().await.is_ok_and(|is_listed| !is_listed) {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 fn row(shard: &ShardView) -> Vec<String> {

@@ -13,11 +13,11 @@ use std::io::IsTerminal;
 
 use futures_util::FutureExt;
 use tokio::io::BufReader;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::lines::Lines;
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
@@ -101,8 +101,7 @@ impl Shell {
 
 impl ShellSession {
     async fn run_interactive(mut self) -> CommandResult {
-        let mut interrupt =
-            signal(SignalKind::interrupt()).or_fail(|| "cannot install the signal handler".to_owned())?;
+        let mut interrupt = Signals::interrupt()?;
         let mut reader = LineReader::start(self.client.clone(), self.ui.is_colored());
         self.ui.note("type help to list the commands");
         loop {
@@ -114,10 +113,10 @@ impl ShellSession {
             };
             let ui = self.ui.clone();
             // Discard any ctrl-C that was pressed while no command was running.
-            while interrupt.recv().now_or_never().is_some() {}
+            while interrupt.next().now_or_never().is_some() {}
             let done = tokio::select! {
                 biased;
-                _ = interrupt.recv() => Err(Failure::new(Exit::Interrupted, "interrupted")),
+                _ = interrupt.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
                 done = self.handle_line(line.as_bytes()) => done,
             };
             match done {

@@ -18,15 +18,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcetera::BaseStrategy;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::context_file::{Context, Contexts};
 use crate::cluster::global::Global;
 use crate::cluster::local_node::LocalNode;
 use crate::cluster::node_file::NodeFile;
-use crate::cluster::session;
+use crate::cluster::{poll, session};
 use crate::input::keypress::KeypressReader;
-use crate::input::path_arg::path_parser;
+use crate::input::path_arg::{base_dirs, path_parser};
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
@@ -108,9 +108,7 @@ impl Up {
         let dir = self.dir.map_or_else(default_dir, Ok)?;
         private_file::make_folder(&dir).or_fail(|| format!("cannot use {}", dir.display()))?;
         let dir = dir.canonicalize().or_fail(|| format!("cannot use {}", dir.display()))?;
-        let what = || "cannot install signal handlers".to_owned();
-        let mut interrupt = signal(SignalKind::interrupt()).or_fail(what)?;
-        let mut terminate = signal(SignalKind::terminate()).or_fail(what)?;
+        let mut signals = Signals::stop()?;
         let mut nodes: Vec<LocalNode> =
             (1..=node_count(&dir, self.nodes.unwrap_or(3))).map(|n| new_node(&dir, n)).collect();
         if !self.split_at.is_empty() && nodes.iter().any(LocalNode::has_started_before) {
@@ -120,8 +118,7 @@ impl Up {
         }
         let ended = tokio::select! {
             biased;
-            _ = interrupt.recv() => Ok(Exit::Done),
-            _ = terminate.recv() => Ok(Exit::Done),
+            _ = signals.next() => Ok(Exit::Done),
             failed = supervise(&ui, &dir, &mut nodes, &self.split_at, self.no_context) => failed,
         };
         if nodes.iter().any(LocalNode::is_running) {
@@ -129,8 +126,7 @@ impl Up {
         }
         tokio::select! {
             biased;
-            _ = interrupt.recv() => return Ok(Exit::Interrupted),
-            _ = terminate.recv() => return Ok(Exit::Interrupted),
+            _ = signals.next() => return Ok(Exit::Interrupted),
             _ = futures_util::future::join_all(nodes.iter_mut().map(LocalNode::stop)) => {}
         }
         ended
@@ -249,13 +245,10 @@ async fn start(
 
 /// Waits until the shards have their voters. Until then, the first node alone acknowledges writes.
 async fn wait_until_replicated(ui: &Ui, client: &Client, nodes: usize) {
-    let replicated = async {
-        while !status::health(client).await.is_ok_and(|health| health.healthy && health.nodes >= nodes as u64)
-        {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    let replicated = || async {
+        status::health(client).await.ok().filter(|health| health.healthy && health.nodes >= nodes as u64)
     };
-    if tokio::time::timeout(REPLICATION_TIMEOUT, replicated).await.is_err() {
+    if poll::until(REPLICATION_TIMEOUT, POLL_INTERVAL, replicated).await.is_none() {
         ui.warn("the cluster is not fully replicated yet; `nomad status` shows what is missing");
     }
 }
@@ -306,7 +299,7 @@ enum ContextSelector {
 fn save_context(ui: &Ui, context: Context) -> ContextSelector {
     let saved = Contexts::for_current_user().and_then(|contexts| add(&contexts, context));
     saved.unwrap_or_else(|failure| {
-        ui.warn(&format!("{}: {}", failure.error, failure.because.join(": ")));
+        ui.warn(&failure.one_line());
         ContextSelector::ByFile
     })
 }
@@ -360,9 +353,7 @@ fn admin_file(first: &LocalNode) -> PathBuf {
 }
 
 fn default_dir() -> Result<PathBuf, Failure> {
-    let base_dirs = etcetera::base_strategy::Xdg::new().map_err(|error| {
-        Failure::usage("cannot find your home directory").caused_by(&error).hint("nomad up --dir DIR")
-    })?;
+    let base_dirs = base_dirs().map_err(|failure| failure.hint("nomad up --dir DIR"))?;
     Ok(base_dirs.data_dir().join("nodenomad").join("up"))
 }
 

@@ -14,6 +14,7 @@ use nodenomad_admin::views::{self, failure};
 use nodenomad_client::Client;
 use nodenomad_sql::views::{View as Definition, ViewQuery, ViewStatus};
 use nodenomad_view::escape;
+use nodenomad_view::humanize::counted;
 
 /// Manage materialized views (query results that stay current)
 #[derive(Debug, clap::Subcommand)]
@@ -93,7 +94,7 @@ async fn create(ui: &Ui, client: &Client, name: &str, query: &ViewQuery, target:
     if let Some(error) = status.error {
         return Err(stopped(name, error));
     }
-    let text = format!("the view {name} has {} under {}", rows(status.rows), cell(target));
+    let text = format!("the view {name} has {} under {}", counted(status.rows, "row", "rows"), cell(target));
     ui.show(&listed((view, status)), || text, || name.to_owned()).map(|()| Exit::Done)
 }
 
@@ -132,7 +133,11 @@ async fn show(ui: &Ui, client: &Client, name: &str) -> CommandResult {
         (None, Some(at)) => {
             if printer.is_table() {
                 let query = escape::value(view.query.as_bytes());
-                ui.note(&format!("{}, as of {}, of:\n{query}", rows(status.rows), format::datetime(at.ms())));
+                ui.note(&format!(
+                    "{}, as of {}, of:\n{query}",
+                    counted(status.rows, "row", "rows"),
+                    format::datetime(at.ms())
+                ));
             }
             Ok(Exit::Done)
         }
@@ -155,10 +160,6 @@ fn stopped(name: &str, error: String) -> Failure {
     Failure::new(Exit::No, format!("the view {name} has stopped"))
         .because(error)
         .hint(format!("correct the data, and the view resumes within a minute; or nomad view drop {name}"))
-}
-
-fn rows(count: u64) -> String {
-    format!("{} row{}", format::count(count), if count == 1 { "" } else { "s" })
 }
 
 fn cell(text: &str) -> String {

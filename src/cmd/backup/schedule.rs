@@ -11,7 +11,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
 use crate::output::format;
 use nodenomad_admin::backups;
-use nodenomad_backup::retention::RetentionRule;
 use nodenomad_model::wire::BackupSchedule;
 use nodenomad_net::wire::BackupReply;
 
@@ -50,10 +49,7 @@ pub struct Schedule {
 }
 
 fn parse_rule(text: &str) -> Result<String, String> {
-    match RetentionRule::parse(text) {
-        Some(_) => Ok(text.to_owned()),
-        None => Err("expected a rule such as 24h,7d,4w,12m; each unit is optional".to_owned()),
-    }
+    super::parse_rule(text).map(|_| text.to_owned())
 }
 
 /// The schedule and the last backup, as the command prints them.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy;
 
+use crate::input::path_arg::base_dirs;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::private_file;
@@ -68,12 +69,7 @@ pub struct Contexts {
 impl Contexts {
     /// Opens the current user's context directory.
     pub fn for_current_user() -> Result<Contexts, Failure> {
-        let base_dirs = etcetera::base_strategy::Xdg::new().map_err(|error| {
-            Failure::usage("cannot find your home directory")
-                .caused_by(&error)
-                .hint("set HOME and rerun the command")
-        })?;
-        Ok(Contexts::in_folder(base_dirs.config_dir().join("nodenomad").join("contexts")))
+        Ok(Contexts::in_folder(base_dirs()?.config_dir().join("nodenomad").join("contexts")))
     }
 
     /// Opens the contexts in `folder`.

@@ -32,6 +32,12 @@ pub fn open(
         .map_err(|error| refusal(format!("cannot read the node in {}", dir.display()), &error))
 }
 
+/// The failure for a directory that holds no node.
+pub fn not_a_node(dir: &Path) -> Failure {
+    Failure::usage(format!("{} is not a node's data directory", dir.display()))
+        .hint("pass the directory that was given to nomad serve --data")
+}
+
 /// Adds the cause, the exit code and a hint to `what`.
 pub fn refusal(what: String, error: &StorageError) -> Failure {
     let (exit, hint) = match error {

@@ -8,6 +8,7 @@
 //! kernel sends the parent-death signal when the *thread* that spawned the child exits. Does not restart a
 //! child that has died.
 
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -151,12 +152,8 @@ impl LocalNode {
 
     /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(&mut self) {
-        let Some(mut child) = self.child.take() else { return };
-        if let Some(pid) = child_pid(&child) {
-            let _ = kill_process(pid, Signal::TERM);
-        }
-        if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
-            let _ = child.kill().await;
+        if let Some(mut child) = self.child.take() {
+            terminate(&mut child, STOP_TIMEOUT).await;
         }
     }
 
@@ -213,6 +210,21 @@ fn tail(log: &Path) -> Vec<String> {
 /// Returns the child's PID, or `None` once the child has been reaped and the PID may have been reused.
 pub fn child_pid(child: &Child) -> Option<Pid> {
     Pid::from_raw(i32::try_from(child.id()?).ok()?)
+}
+
+/// Sends SIGTERM to a child that is still running, and kills it if it has not exited after `timeout`.
+pub async fn terminate(child: &mut Child, timeout: Duration) {
+    if let Some(pid) = child_pid(child) {
+        let _ = kill_process(pid, Signal::TERM);
+    }
+    if tokio::time::timeout(timeout, child.wait()).await.is_err() {
+        let _ = child.kill().await;
+    }
+}
+
+/// Ends this process with a child's exit code, even if that code has another meaning in [`Exit`].
+pub fn exit_like(status: ExitStatus) -> ! {
+    std::process::exit(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
 }
 
 /// Makes the kernel kill the child when this process dies for any reason.

@@ -7,4 +7,5 @@ pub mod global;
 pub mod session;
 pub mod gateways;
 pub mod probe;
+pub mod poll;
 pub mod local_node;

@@ -21,6 +21,7 @@ use nodenomad_net::identity::Identity;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::BindError;
 use nodenomad_net::wire::{MapReply, StatusReply};
+use nodenomad_view::cluster::{Cluster, ShardView};
 
 /// The client library enforces the timeout itself. This margin is a fallback for cases in which it does not.
 const GRACE: Duration = Duration::from_millis(250);
@@ -97,6 +98,12 @@ pub fn members(client: &Client) -> Vec<String> {
 /// Fetches the status of all nodes.
 pub async fn status(client: &Client) -> Result<StatusReply, Failure> {
     client.status().await.or_fail(|| "cannot get the status of the nodes".to_owned())
+}
+
+/// Fetches the current views of all shards.
+pub async fn shards(client: &Client) -> Result<Vec<ShardView>, Failure> {
+    let (status, map) = (status(client).await?, map(client).await?);
+    Ok(Cluster::new(&map, &status).shards())
 }
 
 /// Returns the members' addresses, ordered by node ID.

@@ -89,7 +89,7 @@ impl Slow {
             return Err(failures.swap_remove(0));
         }
         for failure in failures {
-            ui.warn(&format!("{}: {}", failure.error, failure.because.join(": ")));
+            ui.warn(&failure.one_line());
         }
         records.sort_by_key(|(_, record)| record.received_us);
         let older = records.len().saturating_sub(self.lines as usize);

@@ -7,16 +7,16 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use crate::cluster::context_file::Context;
 use crate::cluster::local_node::LocalNode;
-use crate::cluster::session;
+use crate::cluster::{poll, session};
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use nodenomad_admin::{config, tokens};
 use nodenomad_client::Client;
-use nodenomad_view::cluster::{Cluster, ShardView};
+use nodenomad_view::cluster::ShardView;
+
+pub use crate::cluster::session::shards;
 
 /// The initial number of nodes, which is also the number of replicas of each shard.
 pub const NODES: u64 = 3;
@@ -92,23 +92,16 @@ impl DemoCluster {
 
     /// Waits until every shard has a leader and a healthy voter on each node. Returns the shards.
     pub async fn wait_until_replicated(&self, client: &Client) -> Result<Vec<ShardView>, Failure> {
-        let deadline = Instant::now() + REPLICATION_TIMEOUT;
-        loop {
-            // Some requests fail right after a restart, so retry until the deadline.
-            if let Ok(shards) = shards(client).await {
-                let is_healthy =
-                    |shard: &ShardView| shard.leader.is_some() && shard.healthy_voters() == NODES;
-                if !shards.is_empty() && shards.iter().all(is_healthy) {
-                    return Ok(shards);
-                }
-            }
-            if Instant::now() >= deadline {
-                return Err(Failure::new(Exit::Unreachable, "the shards were not replicated to all nodes")
-                    .because(format!("not every shard had a leader and {NODES} replicas in time"))
-                    .hint("run the demo again when the machine is less busy"));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let is_healthy = |shard: &ShardView| shard.leader.is_some() && shard.healthy_voters() == NODES;
+        // Some requests fail right after a restart, so a failure does not end the wait.
+        let replicated = || async {
+            shards(client).await.ok().filter(|all| !all.is_empty() && all.iter().all(is_healthy))
+        };
+        poll::until(REPLICATION_TIMEOUT, POLL_INTERVAL, replicated).await.ok_or_else(|| {
+            Failure::new(Exit::Unreachable, "the shards were not replicated to all nodes")
+                .because(format!("not every shard had a leader and {NODES} replicas in time"))
+                .hint("run the demo again when the machine is less busy")
+        })
     }
 
     /// Connects a new, independent client.
@@ -156,12 +149,6 @@ pub async fn set_config(client: &Client, name: &str, value: &str) -> Result<(), 
 /// Creates a join token for `uses` nodes.
 async fn create_token(client: &Client, uses: u32) -> Result<String, Failure> {
     Ok(tokens::for_nodes(client, TOKEN_TTL_MS, uses).await?.result.token)
-}
-
-/// Returns the current state of all shards.
-pub async fn shards(client: &Client) -> Result<Vec<ShardView>, Failure> {
-    let (status, map) = (session::status(client).await?, session::map(client).await?);
-    Ok(Cluster::new(&map, &status).shards())
 }
 
 impl Drop for TempDir {

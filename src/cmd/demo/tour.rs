@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use crate::cluster::global::Global;
@@ -19,8 +18,9 @@ use crate::demo::rebalance::{self, JoinResult};
 use crate::demo::rollback;
 use crate::demo::verify::verify;
 use crate::demo::writers::Writers;
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use crate::output::{format, program_name};
 use nodenomad_client::Client;
@@ -51,15 +51,12 @@ struct Tour<'a> {
 impl Demo {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let what = || "cannot install the signal handlers".to_owned();
-        let mut interrupt = signal(SignalKind::interrupt()).or_fail(what)?;
-        let mut terminate = signal(SignalKind::terminate()).or_fail(what)?;
+        let mut signals = Signals::stop()?;
         let mut cluster = DemoCluster::new()?;
         let mut tour = Tour { ui: &ui, done: Vec::new() };
         let outcome = tokio::select! {
             biased;
-            _ = interrupt.recv() => None,
-            _ = terminate.recv() => None,
+            _ = signals.next() => None,
             outcome = tour.run(&mut cluster) => Some(outcome),
         };
         cluster.kill_all().await;

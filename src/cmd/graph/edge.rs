@@ -7,7 +7,6 @@ use serde_json::{Value as Json, json};
 use super::arguments::{GraphArg, SnapshotArgs, parse_property};
 use super::failures::OrGraphFail;
 use super::printing::{describe, pattern};
-use super::vertex::show_if_json;
 use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
@@ -87,7 +86,7 @@ impl EdgeCommand {
                 if parallel && !ui.is_json() {
                     ui.after_write().line(&edge.id.rank.to_string())?;
                 }
-                show_if_json(&ui, &edge)?;
+                ui.after_write().show_json(&edge)?;
             }
             EdgeCommand::Get { edge, snapshot } => {
                 let id = edge.id();
@@ -109,7 +108,7 @@ impl EdgeCommand {
                 {
                     return Err(missing(&id));
                 }
-                show_if_json(&ui, &json!({ "deleted": true }))?;
+                ui.after_write().show_json(&json!({ "deleted": true }))?;
             }
         }
         Ok(Exit::Done)

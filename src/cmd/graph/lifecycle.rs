@@ -8,7 +8,7 @@ use serde_json::json;
 use super::arguments::{GraphArg, SnapshotArgs};
 use super::failures::OrGraphFail;
 use super::printing::with_progress;
-use super::vertex::{finish_deletion, show_if_json};
+use super::vertex::finish_deletion;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
@@ -88,8 +88,7 @@ impl Create {
         let report = check(&ui, &graph, false).await.map_err(Failure::after_changes)?;
         let content = if report.vertices > 0 { format!(" with {}", counts(&report)) } else { String::new() };
         ui.note(&format!("created the graph {}{content}", cell(graph.prefix())));
-        show_if_json(
-            &ui,
+        ui.after_write().show_json(
             &json!({ "prefix": graph.prefix(), "vertices": report.vertices, "edges": report.edges }),
         )?;
         verdict(&report)
@@ -131,7 +130,7 @@ impl DropGraph {
             _ => failure,
         })?;
         ui.note(&format!("dropped the graph {}", cell(prefix)));
-        show_if_json(&ui, &json!({ "dropped": true })).map(|()| Exit::Done)
+        ui.after_write().show_json(&json!({ "dropped": true })).map(|()| Exit::Done)
     }
 }
 

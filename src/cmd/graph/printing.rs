@@ -59,7 +59,7 @@ impl Listing {
             return Ok(());
         }
         if self.ui.stdout_is_terminal() {
-            self.clear_progress();
+            self.progress = None;
         }
         self.rows += rows.len() as u64;
         self.printer().rows(rows)
@@ -67,7 +67,7 @@ impl Listing {
 
     /// Ends the output. With `-o json`, the document says whether the result is complete.
     pub fn end(mut self, outcome: Result<(), Failure>) -> Result<(), Failure> {
-        self.clear_progress();
+        self.progress = None;
         if outcome.is_ok() || self.rows > 0 {
             let summary = [("at", json!(self.at.to_string())), ("complete", json!(outcome.is_ok()))];
             self.printer().end(&summary)?;
@@ -81,16 +81,6 @@ impl Listing {
     fn printer(&mut self) -> &mut ResultPrinter {
         self.printer.get_or_insert_with(|| ResultPrinter::new(&self.ui, &self.columns))
     }
-
-    fn clear_progress(&mut self) {
-        self.progress.take().map(Progress::finish);
-    }
-}
-
-impl Drop for Listing {
-    fn drop(&mut self) {
-        self.clear_progress();
-    }
 }
 
 /// Waits for a read that prints nothing, with a progress line.
@@ -100,7 +90,7 @@ pub async fn with_progress<T>(ui: &Ui, snapshot: &GraphSnapshot, read: impl Futu
 
 /// Whether results are printed as a table.
 pub fn is_for_people(ui: &Ui) -> bool {
-    ui.format().map_or(ui.stdout_is_terminal(), |format| format == Format::Table)
+    ui.stream_format() == Format::Table
 }
 
 pub fn to_value<T: Serialize>(item: &T) -> Value {

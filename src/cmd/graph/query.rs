@@ -1,7 +1,5 @@
 //! `nomad graph query`: runs a query in the Cypher subset.
 
-use std::io::Read;
-
 use serde_json::{Value as Json, json};
 
 use super::arguments::{BudgetArgs, parse_property};
@@ -10,10 +8,11 @@ use super::failures::{OrGraphFail, parse_failure};
 use super::printing::{Listing, is_for_people, pattern, to_value};
 use super::walk::{announce_scan, refuse_json_drawing};
 use crate::cluster::global::Global;
+use crate::input::source;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::format;
 use crate::output::ui::{Ui, json};
-use crate::output::{format, stdio};
 use nodenomad_graph::Properties;
 use nodenomad_graph::cypher::{Query, StepReport, Value};
 use nodenomad_model::text;
@@ -100,11 +99,9 @@ impl CypherQuery {
 }
 
 fn read_stdin() -> Result<String, Failure> {
-    let mut bytes = Vec::new();
     // This is more than the parser accepts in any encoding, so the parser reports the limit.
-    let read =
-        stdio::interruptible(|| std::io::stdin().take(8 * TEXT_MAX_BYTES as u64).read_to_end(&mut bytes));
-    read.or_fail(|| "cannot read the query from stdin".to_owned())?;
+    let read = source::read("-".as_ref(), 8 * TEXT_MAX_BYTES as u64);
+    let bytes = read.or_fail(|| "cannot read the query from stdin".to_owned())?;
     text::to_string(&bytes).map_err(|error| Failure::usage("the query is not text").caused_by(&error))
 }
 

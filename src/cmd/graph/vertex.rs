@@ -82,7 +82,7 @@ impl VertexCommand {
                 let implied =
                     id.split_once('/').map(|(label, _)| label.to_owned()).filter(|label| !label.is_empty());
                 content.label = content.label.or(implied);
-                show_if_json(&ui, &content.write(global, id).await?)?;
+                ui.after_write().show_json(&content.write(global, id).await?)?;
             }
             VertexCommand::Add { near, content } => {
                 let prefix =
@@ -97,7 +97,7 @@ impl VertexCommand {
             VertexCommand::Set { id, properties, graph } => {
                 let updated =
                     graph.open(global).await?.update_vertex(&id, &properties.into_iter().collect()).await;
-                show_if_json(&ui, &updated.or_graph_fail("cannot update the vertex")?)?;
+                ui.after_write().show_json(&updated.or_graph_fail("cannot update the vertex")?)?;
             }
             VertexCommand::Get { id, snapshot } => {
                 let found =
@@ -117,7 +117,7 @@ impl VertexCommand {
                     Deletion::Done => {}
                     Deletion::Pending => finish_deletion(&ui, &graph, &id).await?,
                 }
-                show_if_json(&ui, &json!({ "deleted": true }))?;
+                ui.after_write().show_json(&json!({ "deleted": true }))?;
             }
         }
         Ok(Exit::Done)
@@ -130,11 +130,6 @@ impl Content {
         self.graph.open(global).await?.put_vertex(&vertex).await.or_graph_fail("cannot write the vertex")?;
         Ok(vertex)
     }
-}
-
-/// Prints the result of a write for programs. People get no output.
-pub fn show_if_json(ui: &Ui, result: &impl serde::Serialize) -> Result<(), Failure> {
-    if ui.is_json() { ui.after_write().show(result, String::new, String::new) } else { Ok(()) }
 }
 
 pub async fn finish_deletion(ui: &Ui, graph: &Graph, id: &str) -> Result<(), Failure> {

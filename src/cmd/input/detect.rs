@@ -62,8 +62,7 @@ pub async fn detect<F: Formats>(
         && let Some(line) = lines.next().await?
     {
         let number = lines.number();
-        let at_line =
-            |failure: Failure| Failure { error: format!("line {number}: {}", failure.error), ..failure };
+        let at_line = |failure: Failure| failure.at(format!("line {number}"));
         // Excel reads and writes this line.
         if line.len() == 5 && line[..4].eq_ignore_ascii_case(b"sep=") {
             delimiter.get_or_insert(line[4]);

@@ -1,10 +1,11 @@
-//! User input: shared command-line arguments, input files, secrets and key presses.
+//! User input: shared command-line arguments, input files, secrets, key presses and signals.
 
 pub mod path_arg;
 pub mod time_arg;
 pub mod key_args;
 pub mod read_args;
 pub mod watch_args;
+pub mod source;
 pub mod lines;
 pub mod json_values;
 pub mod cells;
@@ -15,3 +16,4 @@ pub mod secret_file;
 pub mod secret_input;
 pub mod unlock_keys;
 pub mod keypress;
+pub mod signals;

@@ -6,6 +6,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use etcetera::base_strategy::Xdg;
+
+use crate::output::failure::Failure;
 
 /// A clap parser for a path argument, with tilde expansion.
 pub fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
@@ -15,6 +18,15 @@ pub fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
 /// Expands a leading `~` to the home directory, unless the literal path exists.
 pub fn expand_tilde(path: &Path) -> PathBuf {
     expand_with_home(path, etcetera::home_dir().ok())
+}
+
+/// Returns the user's XDG base directories.
+pub fn base_dirs() -> Result<Xdg, Failure> {
+    Xdg::new().map_err(|error| {
+        Failure::usage("cannot find your home directory")
+            .caused_by(&error)
+            .hint("set HOME and rerun the command")
+    })
 }
 
 fn expand_with_home(path: &Path, home: Option<PathBuf>) -> PathBuf {

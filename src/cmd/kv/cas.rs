@@ -70,11 +70,8 @@ impl Cas {
         let name = JsonKey::new(&key);
         match result.or_fail(|| format!("cannot write {}", escape::short(&key, 60)))? {
             client::Cas::Done { stamp } => {
-                if ui.is_json() {
-                    let (ts, ts_text) = (Some(stamp), Some(AsText(stamp)));
-                    let result = CasOutput { key: name, done: true, ts, ts_text, found: None };
-                    ui.after_write().show(&result, String::new, String::new)?;
-                }
+                let (ts, ts_text) = (Some(stamp), Some(AsText(stamp)));
+                ui.after_write().show_json(&CasOutput { key: name, done: true, ts, ts_text, found: None })?;
                 Ok(Exit::Done)
             }
             client::Cas::Failed { found } => {
@@ -84,11 +81,9 @@ impl Cas {
                 let found =
                     found.map(|found| JsonRow::new(&key, &found.value, found.stamp, found.expires_at_ms));
                 match ui.is_json() {
-                    true => ui.show(
-                        &CasOutput { key: name, done: false, ts: None, ts_text: None, found },
-                        String::new,
-                        String::new,
-                    )?,
+                    true => {
+                        ui.show_json(&CasOutput { key: name, done: false, ts: None, ts_text: None, found })?
+                    }
                     false => ui.note(&format!("{} was not written: {current}", escape::short(&key, 60))),
                 }
                 Ok(Exit::No)

@@ -47,13 +47,8 @@ impl Del {
         }
         let existed =
             client.delete(&key).await.or_fail(|| format!("cannot delete {}", escape::short(&key, 60)))?;
-        if ui.is_json() {
-            ui.after_write().show(
-                &DelOutput { key: JsonKey::new(&key), existed },
-                String::new,
-                String::new,
-            )?;
-        } else if !existed {
+        ui.after_write().show_json(&DelOutput { key: JsonKey::new(&key), existed })?;
+        if !existed && !ui.is_json() {
             ui.note(&format!("{} was already absent", escape::short(&key, 60)));
         }
         Ok(Exit::Done)

@@ -89,7 +89,7 @@ async fn get_local(ui: &Ui, client: &nodenomad_client::Client, key: &[u8]) -> Co
         None => return report_absent(ui, key),
         Some(found) if ui.is_json() => {
             let row = JsonRow::new(key, &found.value, found.stamp, found.expires_at_ms);
-            ui.show(&LocalRow { row, pending_writes: read.pending }, String::new, String::new)?;
+            ui.show_json(&LocalRow { row, pending_writes: read.pending })?;
         }
         Some(found) => show(ui, key, &found, false, read.seen)?,
     }
@@ -120,7 +120,7 @@ fn show_with_class(
     match ui.format() {
         Some(Format::Json | Format::Jsonl) => {
             let row = JsonRow::new(key, &found.value, found.stamp, found.expires_at_ms).with_class(class);
-            ui.show(&row, String::new, String::new)
+            ui.show_json(&row)
         }
         Some(Format::Raw) => ui.bytes(&found.value),
         Some(Format::Table) | None if meta => {

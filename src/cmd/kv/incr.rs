@@ -10,6 +10,7 @@ use crate::input::key_args::KeyArgs;
 use crate::kv::write_state::{ResultKind, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, OrFail};
+use crate::output::ui::Ui;
 use nodenomad_tui::escape::{self, AsText, JsonKey};
 
 /// Increment a counter and print its new value
@@ -49,9 +50,17 @@ impl Incr {
         }
         let result = client.incr(&key, self.by).await;
         let number = result.or_fail(|| format!("cannot increment {}", escape::short(&key, 60)))?;
-        let text = || number.to_string();
-        let result = IncrOutput { key: JsonKey::new(&key), number, number_text: AsText(number) };
-        ui.after_write().show(&result, text, text)?;
-        Ok(Exit::Done)
+        show(&ui, &key, number)
     }
+}
+
+/// Prints a counter's new value.
+pub(crate) fn show(ui: &Ui, key: &[u8], number: i64) -> CommandResult {
+    let text = || number.to_string();
+    ui.after_write().show(
+        &IncrOutput { key: JsonKey::new(key), number, number_text: AsText(number) },
+        text,
+        text,
+    )?;
+    Ok(Exit::Done)
 }

@@ -79,13 +79,7 @@ impl Put {
         let Cas::Done { stamp: ts } = written else {
             unreachable!("an unconditional put cannot fail a condition")
         };
-        if ui.is_json() {
-            ui.after_write().show(
-                &PutOutput { key: JsonKey::new(&key), ts, ts_text: AsText(ts) },
-                String::new,
-                String::new,
-            )?;
-        }
+        ui.after_write().show_json(&PutOutput { key: JsonKey::new(&key), ts, ts_text: AsText(ts) })?;
         Ok(Exit::Done)
     }
 }

@@ -15,7 +15,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
 use crate::output::{format, stdio};
-use nodenomad_client::{Change, ChangeKind, ChangeSet, Error};
+use nodenomad_client::{Change, ChangeKind, ChangeSet};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::transport::quic::now_ms;
@@ -116,11 +116,7 @@ impl Watch {
                         ui.warn(&format!("the watch was interrupted; retrying: {}", error.cause()));
                     }
                 }
-                Err(error) => {
-                    return Err(with_history_hint(
-                        Err::<(), Error>(error).or_fail(what).expect_err("the result is an error"),
-                    ));
-                }
+                Err(error) => return Err(with_history_hint(Failure::from_client(what(), &error))),
             }
         }
         Ok(Exit::Done)
@@ -175,8 +171,7 @@ enum JsonPayload {
 
 impl Printer {
     fn new(ui: &Ui) -> Printer {
-        let default = if ui.stdout_is_terminal() { Format::Table } else { Format::Jsonl };
-        Printer { out: ui.out(), format: ui.format().unwrap_or(default) }
+        Printer { out: ui.out(), format: ui.stream_format() }
     }
 
     fn print_changes(&mut self, set: &ChangeSet) -> Result<(), Failure> {

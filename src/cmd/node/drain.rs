@@ -5,12 +5,11 @@
 
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
-
 use crate::cluster::session;
+use crate::input::signals::Signals;
 use crate::migrate::{MigrationBars, MigrationView};
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use nodenomad_admin::{migrations, nodes};
 use nodenomad_client::Client;
@@ -25,15 +24,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Shows progress until the node holds no user shard and its outbox is empty. Fails with [`Exit::No`] if the drain
 /// is canceled in the meantime.
 pub async fn watch(ui: &Ui, client: &Client, node: NodeId) -> CommandResult {
-    let mut interrupt =
-        signal(SignalKind::interrupt()).or_fail(|| "cannot install signal handlers".to_owned())?;
+    let mut interrupt = Signals::interrupt()?;
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let initial = user_replica_count(&session::map(client).await.map_err(Failure::after_changes)?, node);
     let (mut progress, mut waits_for_outbox) = (DrainProgress::start(ui, initial), false);
     loop {
         tokio::select! {
             biased;
-            _ = interrupt.recv() => {
+            _ = interrupt.next() => {
                 progress.clear();
                 ui.warn(&format!("{node} is still draining; to follow it: nomad node drain {node} --wait; to cancel it: \
                      nomad node undrain {node}"));

@@ -6,6 +6,7 @@ use crate::output::{format, table};
 use nodenomad_admin::outbox::{self, LaneView, LetterView, Listing, WriteView};
 use nodenomad_client::Client;
 use nodenomad_view::escape;
+use nodenomad_view::humanize::counted;
 
 /// The width of a write's arguments in a table.
 const ARGUMENT_COLUMNS: usize = 40;
@@ -18,7 +19,7 @@ pub fn write_text(write: Option<&WriteView>) -> String {
 }
 
 pub fn letters(count: usize) -> String {
-    format!("{} dead letter{}", format::count(count as u64), if count == 1 { "" } else { "s" })
+    counted(count as u64, "dead letter", "dead letters")
 }
 
 pub async fn show(ui: &Ui, client: &Client, from: u64, limit: usize) -> Result<(), Failure> {

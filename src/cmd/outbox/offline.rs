@@ -29,9 +29,7 @@ fn read(dir: &Path, keys: &[WrappingKey]) -> Result<Vec<(LaneName, Option<LaneOp
     let disk = data_dir::open(dir, keys, None)?;
     let unreadable = |error| Failure::from_io(format!("cannot read the outbox in {}", dir.display()), &error);
     if Member::load(&disk).map_err(unreadable)?.is_none() {
-        return Err(Failure::usage(format!("{} is not a node's data directory", dir.display()))
-            .because("it has no member.json")
-            .hint("pass the directory that was given to nomad serve --data"));
+        return Err(data_dir::not_a_node(dir).because("it has no member.json"));
     }
     lane_file::export(&*disk).map_err(unreadable)
 }
@@ -63,6 +61,6 @@ pub fn warn_if_pending(ui: &Ui, dir: &Path, keys: &[WrappingKey]) {
             count = format::count(count as u64),
             dir = dir.display(),
         )),
-        Err(failure) => ui.warn(&format!("{}: {}", failure.error, failure.because.join(": "))),
+        Err(failure) => ui.warn(&failure.one_line()),
     }
 }

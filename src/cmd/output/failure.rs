@@ -60,6 +60,17 @@ impl Failure {
         }
     }
 
+    /// Creates a failure for an error of the client library, with that error's exit code.
+    pub fn from_client(what: impl Into<String>, error: &client::Error) -> Failure {
+        let failure = Failure::new(Exit::from_code(i64::from(error.exit_code())), what);
+        let failure = match error {
+            // Skip the outer error, which would wrongly call the request invalid.
+            client::Error::Invalid(cause) if cause.is_older_release() => failure.caused_by(cause),
+            _ => failure.caused_by(error),
+        };
+        hint_for(error).into_iter().fold(failure, Failure::hint)
+    }
+
     /// The reader of stdout closed the pipe. The command ends successfully and prints no error.
     pub fn broken_pipe() -> Failure {
         Failure::new(Exit::Done, String::new())
@@ -109,6 +120,16 @@ impl Failure {
         self
     }
 
+    /// Prefixes the error with its position in the input, such as `line 3`.
+    pub fn at(self, position: impl std::fmt::Display) -> Failure {
+        Failure { error: format!("{position}: {}", self.error), ..self }
+    }
+
+    /// Formats the error and its causes in one line, for a warning.
+    pub fn one_line(&self) -> String {
+        format!("{}: {}", self.error, self.because.join(": "))
+    }
+
     /// Whether the failure has no message to print.
     pub fn is_silent(&self) -> bool {
         self.error.is_empty()
@@ -137,20 +158,7 @@ pub trait OrFail<T> {
 
 impl<T> OrFail<T> for Result<T, client::Error> {
     fn or_fail(self, what: impl FnOnce() -> String) -> Result<T, Failure> {
-        self.map_err(|error| {
-            let exit = Exit::from_code(i64::from(error.exit_code()));
-            let failure = match &error {
-                // Skip the outer error, which would wrongly call the request invalid.
-                client::Error::Invalid(cause) if cause.is_older_release() => {
-                    Failure::new(exit, what()).caused_by(cause)
-                }
-                _ => Failure::new(exit, what()).caused_by(&error),
-            };
-            match hint_for(&error) {
-                Some(hint) => failure.hint(hint),
-                None => failure,
-            }
-        })
+        self.map_err(|error| Failure::from_client(what(), &error))
     }
 }
 

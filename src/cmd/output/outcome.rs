@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::output::exit::Exit;
-use crate::output::failure::{Failure, OrFail};
+use crate::output::failure::Failure;
 use crate::output::ui::Ui;
 use nodenomad_admin::{Error, ErrorKind, Outcome};
 use nodenomad_view::escape;
@@ -40,9 +40,7 @@ impl Ui {
 impl From<Error> for Failure {
     fn from(Error { kind, what, because, hint }: Error) -> Failure {
         let failure = match kind {
-            ErrorKind::Cluster { error, .. } => {
-                Err::<(), _>(*error).or_fail(|| what).expect_err("it is an error")
-            }
+            ErrorKind::Cluster { error, .. } => Failure::from_client(what, &error),
             ErrorKind::Missing | ErrorKind::Refused => Failure::new(Exit::No, what),
             ErrorKind::Invalid | ErrorKind::ClusterVersion => Failure::usage(what),
             ErrorKind::NotReady | ErrorKind::Taken => Failure::new(Exit::Conflict, what),

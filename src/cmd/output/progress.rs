@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::output::format;
@@ -34,7 +34,7 @@ impl Unit {
     }
 }
 
-/// The progress of one operation.
+/// The progress of one operation. Dropping it clears the bar.
 pub struct Progress {
     ui: Ui,
     label: String,
@@ -89,9 +89,6 @@ impl Progress {
 
     /// Clears the bar and returns the elapsed time. The caller prints the result.
     pub fn finish(self) -> Duration {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
         self.started.elapsed()
     }
 
@@ -108,6 +105,7 @@ impl Progress {
         let target = ProgressDrawTarget::stderr_with_hz(REDRAWS_HZ);
         let label = if self.total.is_some() { LabelPosition::Beside } else { LabelPosition::Alone };
         let bar = ProgressBar::with_draw_target(self.total, target).with_style(style(label));
+        let bar = bar.with_finish(ProgressFinish::AndClear);
         bar.with_prefix(self.label.clone()).with_position(self.done).with_elapsed(self.started.elapsed())
     }
 }

@@ -30,11 +30,9 @@ pub struct ResultPrinter {
 
 impl ResultPrinter {
     pub fn new(ui: &Ui, columns: &[String]) -> ResultPrinter {
-        let format =
-            ui.format().unwrap_or(if ui.stdout_is_terminal() { Format::Table } else { Format::Jsonl });
         ResultPrinter {
             out: ui.out(),
-            format,
+            format: ui.stream_format(),
             columns: columns.to_vec(),
             rows: 0,
             held: Vec::new(),

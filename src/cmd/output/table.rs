@@ -11,16 +11,7 @@ const COLUMNS_DEFAULT: u16 = 80;
 /// Renders rows under a header. `columns` is the terminal's width, or `None` on a pipe. A header that starts
 /// with `>` marks a right-aligned, numeric column.
 pub fn render(columns: Option<u16>, header: &[&str], rows: Vec<Vec<String>>) -> String {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    match columns {
-        Some(columns) => {
-            table.set_content_arrangement(ContentArrangement::Dynamic).set_width(columns);
-        }
-        None => {
-            table.set_content_arrangement(ContentArrangement::Disabled);
-        }
-    }
+    let mut table = borderless(columns);
     table.set_header(header.iter().map(|name| name.trim_start_matches('>')));
     for row in rows {
         assert_eq!(row.len(), header.len(), "a row has a cell for each column");
@@ -37,25 +28,32 @@ pub fn render(columns: Option<u16>, header: &[&str], rows: Vec<Vec<String>>) -> 
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
-    let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned()).collect();
-    lines.join("\n") + "\n"
+    text(&table)
 }
 
 /// Renders each part on its own line, with word wrapping at the terminal's width.
 pub fn paragraphs(columns: Option<u16>, parts: &[String]) -> String {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    let arrangement = match columns {
-        Some(_) => ContentArrangement::Dynamic,
-        None => ContentArrangement::Disabled,
-    };
-    table.set_content_arrangement(arrangement).set_width(columns.unwrap_or(COLUMNS_DEFAULT));
+    let mut table = borderless(columns);
     for part in parts {
         table.add_row([part]);
     }
     if let Some(column) = table.column_mut(0) {
         column.set_padding((0, 0));
     }
+    text(&table)
+}
+
+/// Creates a table that wraps its cells only if the width is known.
+fn borderless(columns: Option<u16>) -> Table {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING);
+    if let Some(columns) = columns {
+        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(columns);
+    }
+    table
+}
+
+fn text(table: &Table) -> String {
     let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned()).collect();
     lines.join("\n") + "\n"
 }

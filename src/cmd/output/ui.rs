@@ -101,6 +101,11 @@ impl Ui {
         self.format
     }
 
+    /// The format for rows that are printed as they arrive. The default is a table on a terminal, and otherwise JSON lines.
+    pub fn stream_format(&self) -> Format {
+        self.format.unwrap_or(if self.stdout_terminal { Format::Table } else { Format::Jsonl })
+    }
+
     /// Whether the format is `json` or `jsonl`.
     pub fn is_json(&self) -> bool {
         matches!(self.format, Some(Format::Json | Format::Jsonl))
@@ -162,6 +167,11 @@ impl Ui {
             Some(Format::Raw) => self.line(&raw()),
             Some(Format::Table) | None => self.line(&table()),
         }
+    }
+
+    /// Prints one result if JSON is requested, and otherwise nothing.
+    pub fn show_json(&self, value: &impl Serialize) -> Result<(), Failure> {
+        if self.is_json() { self.line(&json(value, self.format == Some(Format::Json))) } else { Ok(()) }
     }
 
     /// Prints a list: as JSON if requested, otherwise as a table or as one line from `raw` per item.

@@ -1,31 +1,27 @@
 //! Reads schema files, and reports the progress and the errors of schema commands.
 
-use std::io::{self, Read};
 use std::path::Path;
 
 use parking_lot::Mutex;
 
+use crate::input::source;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::progress::{Progress, Unit};
-use crate::output::stdio;
 use crate::output::ui::Ui;
 use nodenomad_client::schema::{DefinitionError, Phase, Schema, SchemaError, TEXT_MAX_BYTES};
-use nodenomad_view::humanize::count;
+
+pub use nodenomad_view::humanize::counted;
 
 /// A larger file cannot be a schema, even in UTF-16 with CRLF line endings.
 const FILE_MAX_BYTES: u64 = 8 * TEXT_MAX_BYTES as u64;
 
 /// Reads and validates a schema file. `-` is standard input.
 pub fn read_schema(path: &Path) -> Result<String, Failure> {
-    let (mut bytes, is_stdin) = (Vec::new(), path == Path::new("-"));
-    let name = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
-    let read = match is_stdin {
-        true => stdio::interruptible(|| io::stdin().lock().take(FILE_MAX_BYTES).read_to_end(&mut bytes)),
-        false => std::fs::File::open(path).and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes)),
-    };
+    let name = if source::is_stdin(path) { "standard input".to_owned() } else { path.display().to_string() };
+    let bytes = source::read(path, FILE_MAX_BYTES).or_fail(|| format!("cannot read {name}"))?;
     let what = format!("{name} is not a valid schema");
-    if read.or_fail(|| format!("cannot read {name}"))? as u64 == FILE_MAX_BYTES {
+    if bytes.len() as u64 == FILE_MAX_BYTES {
         return Err(Failure::usage(what).because(format!("a schema has at most {TEXT_MAX_BYTES} bytes")));
     }
     let parse = |text: String| Schema::parse(&text).map(|_| text);
@@ -37,8 +33,7 @@ pub fn failure(what: &str, error: SchemaError) -> Failure {
     let failed = |exit| Failure::new(exit, what).because(error.to_string());
     match &error {
         SchemaError::Request(error) => {
-            let failure = OrFail::or_fail(Err::<(), _>(error.clone()), || what.to_owned())
-                .expect_err("the result is an error");
+            let failure = Failure::from_client(what, error);
             match error.partial() {
                 Some(_) => failure
                     .hint("remove the cause, then run the same command again, which continues the work"),
@@ -73,11 +68,6 @@ pub fn failure(what: &str, error: SchemaError) -> Failure {
     }
 }
 
-/// Formats a number with a noun.
-pub fn counted(number: u64, one: &str, many: &str) -> String {
-    format!("{} {}", count(number), if number == 1 { one } else { many })
-}
-
 /// Shows a progress bar for each step of a command.
 pub struct Steps {
     ui: Ui,
@@ -106,9 +96,7 @@ impl Steps {
     pub fn report(&self, phase: Phase, rows: u64) {
         *self.has_changed.lock() |= phase != Phase::Checking;
         let mut current = self.current.lock();
-        if let Some((_, previous)) = current.take_if(|(shown, _)| *shown != phase) {
-            previous.finish();
-        }
+        current.take_if(|(shown, _)| *shown != phase);
         let label = match phase {
             Phase::Fencing => "waiting for shards",
             Phase::Checking => "checking",
@@ -130,9 +118,8 @@ impl Steps {
 
 impl Drop for Steps {
     fn drop(&mut self) {
-        if let Some((_, progress)) = self.current.get_mut().take() {
-            progress.finish();
-        }
+        // The bar must be gone before the note appears.
+        *self.current.get_mut() = None;
         if self.is_resumable && *self.has_changed.get_mut() {
             self.ui.note("interrupted; run the same command again to continue");
         }

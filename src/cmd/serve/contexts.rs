@@ -30,7 +30,7 @@ pub fn add_to_user_contexts(ui: &Ui, ready: &ReadyInfo) -> Option<PathBuf> {
     let admin = admin_context(ready)?;
     let saved = Contexts::for_current_user().and_then(|contexts| add(ui, &contexts, admin));
     // The node keeps running even if the user's home directory is not writable.
-    saved.map_err(|failure| ui.warn(&format!("{}: {}", failure.error, failure.because.join(": ")))).ok()
+    saved.map_err(|failure| ui.warn(&failure.one_line())).ok()
 }
 
 fn add(ui: &Ui, contexts: &Contexts, admin: Context) -> Result<PathBuf, Failure> {

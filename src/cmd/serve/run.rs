@@ -10,13 +10,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
-
 use crate::cluster::context_file::{Context, Contexts};
 use crate::cluster::data_dir;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::encryption::{serve_rotations, watch_key_file};
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::log;
@@ -69,14 +68,14 @@ impl Serve {
         }
         check_directory(&config)?;
         let certificate = operator_certificate(&config)?;
-        let mut signals = Signals::listen()?;
+        let mut signals = Signals::stop()?;
         let readiness = Readiness::default();
         let starting = readiness.hold(STARTING);
         let notifier = Notifier::from_environment(&readiness);
         let (server, host) = tokio::select! {
             biased;
             // Nothing depends on a node that is not ready yet, so it can exit without a clean shutdown.
-            () = signals.next() => return Ok(Exit::Done),
+            _ = signals.next() => return Ok(Exit::Done),
             started = start(&config, certificate, readiness.clone()) => started?,
         };
         let redis = start_redis_gateway(&config, &server, &host).await?;
@@ -88,7 +87,7 @@ impl Serve {
         let _stopping = readiness.hold("the node is stopping");
         tokio::select! {
             biased;
-            () = signals.next() => {
+            _ = signals.next() => {
                 tracing::warn!("received a second signal; stopping immediately");
                 Ok(Exit::Interrupted)
             }
@@ -218,7 +217,7 @@ async fn serve_until_signal(
     loop {
         tokio::select! {
             biased;
-            () = signals.next() => {
+            _ = signals.next() => {
                 tracing::info!("received a stop signal");
                 return Ok(());
             }
@@ -454,29 +453,6 @@ fn has_io_cause(error: &StartError, predicate: fn(&io::Error) -> bool) -> bool {
     let chain = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let mut causes = chain.filter_map(|error| error.downcast_ref::<io::Error>());
     causes.any(predicate)
-}
-
-/// SIGINT and SIGTERM.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    fn listen() -> Result<Signals, Failure> {
-        let what = || "cannot install signal handlers".to_owned();
-        let interrupt = signal(SignalKind::interrupt()).or_fail(what)?;
-        Ok(Signals { interrupt, terminate: signal(SignalKind::terminate()).or_fail(what)? })
-    }
-
-    /// Waits for either signal.
-    async fn next(&mut self) {
-        tokio::select! {
-            biased;
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
-    }
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::JobRecord;
 
-use super::missing::MissingReplicas;
-use super::{POLL_INTERVAL, SLOW_NOTICE_AFTER, job};
+use super::job;
+use super::waiting::Waiting;
 
 /// The result of a merge.
 #[derive(Serialize)]
@@ -29,8 +29,8 @@ struct MergeView {
 pub async fn merge(ui: &Ui, client: &Client, shard: ShardId) -> CommandResult {
     let begin = Instant::now();
     let absorbed = ui.warned(nodenomad_admin::shards::merge(client, shard).await?);
-    let (mut has_noted, mut because) = (false, String::new());
-    let mut missing = MissingReplicas::new(&[shard, absorbed]);
+    let mut because = String::new();
+    let mut waiting = Waiting::new("merge", &[shard, absorbed], begin);
     loop {
         let running_job = job(client, shard).await?.and_then(|row| JobRecord::decode(row.value).ok());
         let merge = running_job.and_then(|job| job.merge).filter(|merge| merge.right == absorbed.0);
@@ -48,15 +48,7 @@ pub async fn merge(ui: &Ui, client: &Client, shard: ShardId) -> CommandResult {
                 .hint(format!("nomad why shard {shard}; then retry: nomad shard merge {shard}")));
         }
         because = merge.map(|merge| merge.because).filter(|why| !why.is_empty()).unwrap_or(because);
-        missing.warn(ui, client).await;
-        if !has_noted && begin.elapsed() > SLOW_NOTICE_AFTER {
-            has_noted = true;
-            ui.note(&format!(
-                "still waiting; nomad why shard {shard} shows the reason. Ctrl-C stops waiting, and the \
-                 merge continues"
-            ));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        waiting.pause(ui, client).await;
     }
     let took_ms = begin.elapsed().as_millis() as u64;
     let view = MergeView { shard: shard.0, gone: absorbed.0, took_ms };

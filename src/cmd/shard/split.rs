@@ -16,8 +16,8 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_view::escape;
 
-use super::missing::MissingReplicas;
-use super::{POLL_INTERVAL, SLOW_NOTICE_AFTER, job};
+use super::job;
+use super::waiting::Waiting;
 
 /// The result of a split.
 #[derive(Serialize)]
@@ -57,8 +57,7 @@ async fn wait_for_split(
     (shard, child): (ShardId, ShardId),
     at: &[u8],
 ) -> Result<(), Failure> {
-    let begin = Instant::now();
-    let (mut has_noted, mut missing) = (false, MissingReplicas::new(&[shard]));
+    let mut waiting = Waiting::new("split", &[shard], Instant::now());
     let first_key = Key::from_name(at).ok();
     loop {
         let map = session::map(client).await.map_err(Failure::after_changes)?;
@@ -75,14 +74,6 @@ async fn wait_for_split(
                     .hint(format!("nomad shard split {shard}")));
             }
         }
-        missing.warn(ui, client).await;
-        if !has_noted && begin.elapsed() > SLOW_NOTICE_AFTER {
-            has_noted = true;
-            ui.note(&format!(
-                "still waiting; nomad why shard {shard} shows the reason. Ctrl-C stops waiting, and the \
-                 split continues"
-            ));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        waiting.pause(ui, client).await;
     }
 }

@@ -65,11 +65,12 @@ pub struct Begin {
     snapshot: SnapshotOptions,
 }
 
+/// A transaction with its snapshot or commit timestamp, as JSON.
 #[derive(Serialize)]
-struct BeginOutput {
-    transaction: String,
-    ts: Timestamp,
-    ts_text: AsText<Timestamp>,
+pub(super) struct TxnOutput {
+    pub transaction: String,
+    pub ts: Timestamp,
+    pub ts_text: AsText<Timestamp>,
 }
 
 impl Begin {
@@ -86,7 +87,7 @@ impl Begin {
         let stored = StoredTxn::open(cluster_id, self.snapshot.is_read_only(), &Draft::at(ts));
         let transaction = TxnStore::for_user()?.begin(&stored)?;
         let name = || transaction.clone();
-        global.ui().show(&BeginOutput { transaction: name(), ts, ts_text: AsText(ts) }, name, name)?;
+        global.ui().show(&TxnOutput { transaction: name(), ts, ts_text: AsText(ts) }, name, name)?;
         Ok(Exit::Done)
     }
 }

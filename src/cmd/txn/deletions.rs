@@ -13,6 +13,7 @@ use crate::output::format;
 use crate::txn::steps::{StepOutcome, StepResult};
 use nodenomad_client::{Client, Draft};
 use nodenomad_model::time::Timestamp;
+use nodenomad_view::humanize::counted;
 
 const CONCURRENT_READS: usize = 64;
 /// The maximum time by which counting may delay the report of a commit.
@@ -65,7 +66,6 @@ impl Deletions {
 /// Formats the count as a suffix for the line that reports a commit.
 pub fn summary(count: Option<DeletionCount>) -> String {
     count.map_or_else(String::new, |DeletionCount { deleted, requested }| {
-        let keys = if requested == 1 { "key" } else { "keys" };
-        format!("; deleted {} of {} {keys}", format::count(deleted), format::count(requested))
+        format!("; deleted {} of {}", format::count(deleted), counted(requested, "key", "keys"))
     })
 }

@@ -1,13 +1,11 @@
 //! `nomad txn commit` and `nomad txn rollback`: end a transaction that spans several commands.
 
-use serde::Serialize;
-
 use crate::cluster::global::{Global, TIMEOUT_DEFAULT};
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
-use crate::txn::begin::TxnArg;
+use crate::txn::begin::{TxnArg, TxnOutput};
 use crate::txn::state::{LockedTxn, RESTART_HINT, TxnStage, TxnStore};
 use crate::txn::steps::{CommitFailure, commit_failure};
 use nodenomad_client::{Client, FinalizedTxn};
@@ -35,13 +33,6 @@ pub struct Rollback {
     which: TxnArg,
 }
 
-#[derive(Serialize)]
-struct CommitOutput {
-    transaction: String,
-    ts: Timestamp,
-    ts_text: AsText<Timestamp>,
-}
-
 impl Commit {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
@@ -55,10 +46,7 @@ impl Commit {
             },
         };
         match ui.is_json() {
-            true => {
-                let committed = CommitOutput { transaction, ts, ts_text: AsText(ts) };
-                ui.after_write().show(&committed, String::new, String::new)?;
-            }
+            true => ui.after_write().show_json(&TxnOutput { transaction, ts, ts_text: AsText(ts) })?,
             false => ui.note(&format!("committed at {}", format::datetime(ts.ms()))),
         }
         Ok(Exit::Done)

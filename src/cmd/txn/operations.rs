@@ -7,12 +7,10 @@
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
-use serde::Serialize;
-
 use crate::cluster::global::{Global, TIMEOUT_DEFAULT};
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
-use crate::kv::{get, put};
+use crate::kv::{get, incr, put};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
@@ -20,7 +18,7 @@ use crate::range::RowPrinter;
 use crate::txn::begin::TxnArg;
 use crate::txn::state::{RESTART_HINT, TxnStage, TxnStore};
 use nodenomad_client::{self as client, RangeQuery, Txn};
-use nodenomad_tui::escape::{self, AsText, JsonKey};
+use nodenomad_tui::escape::{self, JsonKey};
 
 /// Read a key within a transaction
 ///
@@ -120,14 +118,6 @@ pub struct Range {
     naming: KeyArgs,
 }
 
-#[derive(Serialize)]
-struct IncrOutput {
-    #[serde(flatten)]
-    key: JsonKey,
-    number: i64,
-    number_text: AsText<i64>,
-}
-
 impl Get {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (ui, key) = (global.ui(), self.naming.key(&self.key)?);
@@ -175,12 +165,10 @@ impl Incr {
             let what = format!("cannot increment {}", escape::short(&key, 60));
             let add = async |txn: &Txn| txn.incr(&key, self.by).await;
             let number = in_transaction(global, &self.which, Intent::Writes(&self.key), &what, add).await?;
-            Ok(IncrOutput { key: JsonKey::new(&key), number, number_text: AsText(number) })
+            Ok((key, number))
         };
-        let output = record_failure(global, &self.which, &self.key, write.await).await?;
-        let text = || output.number.to_string();
-        global.ui().after_write().show(&output, text, text)?;
-        Ok(Exit::Done)
+        let (key, number) = record_failure(global, &self.which, &self.key, write.await).await?;
+        incr::show(&global.ui(), &key, number)
     }
 }
 
@@ -199,10 +187,7 @@ impl Range {
 
 /// Finishes a buffered write. With JSON output, prints its key.
 fn finish_write(global: &Global, key: &[u8]) -> CommandResult {
-    let ui = global.ui();
-    if ui.is_json() {
-        ui.show(&JsonKey::new(key), String::new, String::new)?;
-    }
+    global.ui().show_json(&JsonKey::new(key))?;
     Ok(Exit::Done)
 }
 
@@ -252,10 +237,12 @@ async fn in_transaction<T>(
     locked.stored.check_cluster(&client)?;
     let txn = client.resume(draft);
     let done = operation(&txn).await.map_err(|error| {
-        let is_too_old = matches!(error, client::Error::TooOld(_));
-        let failure = Err::<(), _>(error).or_fail(|| what.to_owned()).expect_err("the result is an error");
-        // The transaction must be restarted, which is what exit code 5 means.
-        if is_too_old { Failure { exit: Exit::Conflict, ..failure }.hint(RESTART_HINT) } else { failure }
+        let failure = Failure::from_client(what, &error);
+        match error {
+            // The transaction must be restarted, which is what exit code 5 means.
+            client::Error::TooOld(_) => Failure { exit: Exit::Conflict, ..failure }.hint(RESTART_HINT),
+            _ => failure,
+        }
     })?;
     let draft = txn.draft().or_fail(|| what.to_owned())?;
     if let Intent::Writes(key) = intent {

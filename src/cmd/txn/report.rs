@@ -72,7 +72,7 @@ pub async fn show(ui: &Ui, client: &Client, result: &ScriptResult) -> Result<(),
             deleted,
             results,
         };
-        return ui.show(&report, String::new, String::new);
+        return ui.show_json(&report);
     }
     show_results(ui, &result.results)?;
     if !result.read_only {

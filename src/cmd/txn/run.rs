@@ -1,13 +1,11 @@
 //! `nomad txn run`: executes a script as one transaction.
 
-use std::io::Read;
 use std::path::PathBuf;
-
-use tokio::io::AsyncReadExt;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::path_arg::path_parser;
+use crate::input::source;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::txn::begin::SnapshotOptions;
@@ -63,7 +61,8 @@ impl Run {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         let what = || format!("cannot read {}", self.file.display());
-        let saved = self.text().await.or_fail(what)?;
+        // Read one byte more than the limit, so that the parser reports a script that is too long.
+        let saved = source::read(&self.file, SCRIPT_MAX_BYTES as u64 + 1).or_fail(what)?;
         // Decoding could shrink a truncated UTF-16 script below the limit.
         let text =
             if saved.len() > SCRIPT_MAX_BYTES { Ok(saved.as_slice().into()) } else { text::decode(&saved) };
@@ -82,17 +81,5 @@ impl Run {
         };
         report::show(&ui, &client, &result).await?;
         Ok(if result.condition_failed() { Exit::No } else { Exit::Done })
-    }
-
-    async fn text(&self) -> std::io::Result<Vec<u8>> {
-        // Read one byte more than the limit, so that the parser reports a script that is too long.
-        const READ_LIMIT: u64 = SCRIPT_MAX_BYTES as u64 + 1;
-        let mut text = Vec::new();
-        match self.file.as_os_str() == "-" {
-            // Read asynchronously, so that ctrl-C works while the user is typing.
-            true => AsyncReadExt::take(tokio::io::stdin(), READ_LIMIT).read_to_end(&mut text).await?,
-            false => Read::take(std::fs::File::open(&self.file)?, READ_LIMIT).read_to_end(&mut text)?,
-        };
-        Ok(text)
     }
 }

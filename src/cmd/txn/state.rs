@@ -25,6 +25,8 @@ use base64::prelude::BASE64_STANDARD;
 use etcetera::BaseStrategy;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::poll;
+use crate::input::path_arg::base_dirs;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
@@ -169,15 +171,12 @@ impl TxnStore {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             lock => lock.or_fail(what)?,
         };
-        let waited = tokio::time::timeout(timeout, async {
-            while lock.try_lock().is_err() {
-                tokio::time::sleep(LOCK_POLL_INTERVAL).await;
-            }
-        });
-        waited.await.map_err(|_| {
-            Failure::new(Exit::Unreachable, format!("another command is still using {name}"))
-                .hint("retry after that command has finished")
-        })?;
+        poll::until(timeout, LOCK_POLL_INTERVAL, || async { lock.try_lock().ok() }).await.ok_or_else(
+            || {
+                Failure::new(Exit::Unreachable, format!("another command is still using {name}"))
+                    .hint("retry after that command has finished")
+            },
+        )?;
         match private_file::read_up_to(&folder.join(FILE), FILE_MAX_BYTES) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             text => {
@@ -313,11 +312,7 @@ impl LockedTxn {
 
 /// Returns the XDG state directory, for data that is kept between runs of this program.
 pub fn state_folder() -> Result<PathBuf, Failure> {
-    let dirs = etcetera::base_strategy::Xdg::new().map_err(|error| {
-        Failure::usage("cannot find your home directory")
-            .caused_by(&error)
-            .hint("set the HOME environment variable")
-    })?;
+    let dirs = base_dirs()?;
     Ok(dirs.state_dir().unwrap_or_else(|| dirs.data_dir()).join("nodenomad"))
 }
 

@@ -128,7 +128,7 @@ fn with_excerpt(source: Source, position: SourcePosition, failure: Failure) -> F
     let arrow = " ".repeat("because: ".len() + at - from) + "^";
     let mut because = vec![format!("{shown}\n{arrow}")];
     because.extend(failure.because);
-    Failure { error: format!("{position}: {}", failure.error), because, ..failure }
+    Failure { because, ..failure }.at(position)
 }
 
 /// Executes a script as its own transaction, and retries it on conflicts.
@@ -196,19 +196,14 @@ pub async fn commit(ui: &Ui, txn: &Txn) -> Result<Timestamp, Failure> {
 
 /// Converts the error of a commit that failed or has an unknown outcome.
 pub fn commit_failure(error: client::Error) -> Failure {
-    let name = match &error {
-        client::Error::Unknown(Cause::Undecided { name, .. }) => Some(name.to_string()),
-        _ => None,
-    };
-    let failed = Err::<(), _>(error).or_fail(|| match name {
-        Some(_) => "the transaction may or may not have been committed".to_owned(),
-        None => "the transaction was not committed".to_owned(),
-    });
-    let failure = failed.expect_err("the result is an error");
-    match (name, failure.exit) {
-        (Some(name), _) => failure.hint(format!("nomad txn show {name}")),
+    if let client::Error::Unknown(Cause::Undecided { name, .. }) = &error {
+        let failure = Failure::from_client("the transaction may or may not have been committed", &error);
+        return failure.hint(format!("nomad txn show {name}"));
+    }
+    let failure = Failure::from_client("the transaction was not committed", &error);
+    match failure.exit {
         // The snapshot has been garbage-collected. Nothing changed, and a retry may succeed.
-        (None, Exit::No) => {
+        Exit::No => {
             Failure { exit: Exit::Conflict, ..failure }.hint("retry the transaction, and finish it sooner")
         }
         _ => failure,
@@ -231,8 +226,7 @@ struct Interpreter {
 impl Interpreter {
     async fn execute(&mut self, txn: &Txn, steps: &[Step]) -> Result<(), Failure> {
         for Step { place: position, act } in steps {
-            let outcome =
-                execute_command(txn, act).await.map_err(|failure| at_position(*position, failure))?;
+            let outcome = execute_command(txn, act).await.map_err(|failure| failure.at(position))?;
             self.bytes += match &outcome {
                 StepOutcome::Get { found: Some(found), .. } => found.value.len(),
                 StepOutcome::Range { rows } => rows.iter().map(|row| row.key.len() + row.value.len()).sum(),
@@ -242,10 +236,7 @@ impl Interpreter {
                 let limit = format::size(RESULTS_MAX_BYTES as u64);
                 let too_large = Failure::usage("the script's results are too large")
                     .because(format!("the limit is {limit}"));
-                return Err(at_position(
-                    *position,
-                    too_large.hint("nomad range START END, which streams the rows"),
-                ));
+                return Err(too_large.hint("nomad range START END, which streams the rows").at(position));
             }
             let held = matches!(outcome, StepOutcome::Condition { held: true, .. });
             self.results.push(StepResult { position: *position, outcome });
@@ -255,10 +246,6 @@ impl Interpreter {
         }
         Ok(())
     }
-}
-
-fn at_position(position: SourcePosition, failure: Failure) -> Failure {
-    Failure { error: format!("{position}: {}", failure.error), ..failure }
 }
 
 /// Executes one command. For an `if`, only evaluates the condition.

@@ -5,23 +5,22 @@
 //! process dies, or when the command ends. Its data has no value then, so the nodes are killed, not drained.
 
 use std::ffi::OsString;
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
-use rustix::process::{Pid, getppid, kill_process};
+use rustix::process::{Pid, Signal, getppid};
 use serde::Serialize;
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::janitor::DisposableDir;
 use super::{admin_file, new_node, start};
 use crate::cluster::context_file::{Context, write_with_sdk_fields};
-use crate::cluster::local_node::{LocalNode, child_pid, die_with_parent};
+use crate::cluster::local_node::{LocalNode, die_with_parent, exit_like, terminate};
 use crate::cluster::session;
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{ColorChoice, Ui};
@@ -47,7 +46,7 @@ struct Addresses {
 
 /// The events that end the cluster from outside.
 struct StopEvents {
-    signals: [Signal; 3],
+    signals: Signals,
     parent: Option<Pid>,
 }
 
@@ -61,16 +60,14 @@ pub async fn run(ui: &Ui, count: u64, split_at: &[String], command: &[OsString])
         () = stop.next() => Ok(None),
         status = serve(ui, dir.path(), &mut nodes, split_at, command, &mut child) => status.map(Some),
     };
+    // The command ends first, while it can still reach the cluster.
     if let Some(child) = &mut child {
-        terminate(child).await;
+        terminate(child, COMMAND_STOP_TIMEOUT).await;
     }
     join_all(nodes.iter_mut().map(LocalNode::kill)).await;
     dir.remove().await?;
     match ended? {
-        // Pass on the command's exit code unchanged, even if it has another meaning in `Exit`.
-        Some(status) => {
-            std::process::exit(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
-        }
+        Some(status) => exit_like(status),
         None if command.is_empty() => Ok(Exit::Done),
         None => Ok(Exit::Interrupted),
     }
@@ -153,16 +150,6 @@ async fn last_exit(ui: &Ui, nodes: &mut [LocalNode]) -> Failure {
     }
 }
 
-/// Ends the command if it is still running, while it can still reach the cluster.
-async fn terminate(child: &mut Child) {
-    if let Some(pid) = child_pid(child) {
-        let _ = kill_process(pid, rustix::process::Signal::TERM);
-    }
-    if timeout(COMMAND_STOP_TIMEOUT, child.wait()).await.is_err() {
-        let _ = child.kill().await;
-    }
-}
-
 impl Addresses {
     fn variables(&self) -> [(&'static str, &str); 3] {
         [
@@ -175,13 +162,7 @@ impl Addresses {
 
 impl StopEvents {
     fn listen() -> Result<StopEvents, Failure> {
-        let listen = |kind| signal(kind).or_fail(|| "cannot install signal handlers".to_owned());
-        let signals = [
-            listen(SignalKind::interrupt())?,
-            listen(SignalKind::terminate())?,
-            listen(SignalKind::hangup())?,
-        ];
-        Ok(StopEvents { signals, parent: getppid() })
+        Ok(StopEvents { signals: Signals::stop()?.and(&[Signal::HUP])?, parent: getppid() })
     }
 
     async fn next(&mut self) {
@@ -193,7 +174,7 @@ impl StopEvents {
         };
         tokio::select! {
             biased;
-            _ = select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))) => {}
+            _ = self.signals.next() => {}
             () = orphaned => {}
         }
     }

@@ -7,7 +7,6 @@ use tokio::io::AsyncBufRead;
 
 use super::record;
 use super::table::{Layout, Table, has_required_columns};
-use super::writer::at_position;
 use crate::input::cells::{Cell, Dialect};
 use crate::input::detect::{self, Format, Formats, begins_json};
 use crate::input::json_values::{JsonValues, ValuePosition};
@@ -90,7 +89,7 @@ impl<R: AsyncBufRead + Unpin> Input<R> {
             Input::Table(table) => Ok(table.next(warn).await?.map(|change| (change, table.position()))),
             Input::Json(values) => {
                 while let Some(value) = values.next().await? {
-                    match record::parse(&value).map_err(|failure| at_position(values.position(), failure))? {
+                    match record::parse(&value).map_err(|failure| failure.at(values.position()))? {
                         Some(change) => return Ok(Some((change, values.position()))),
                         None => values.reuse_number(),
                     }

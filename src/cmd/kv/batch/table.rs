@@ -6,7 +6,6 @@
 use tokio::io::AsyncBufRead;
 
 use super::record;
-use super::writer::at_position;
 use crate::input::cells::{Cell, Dialect};
 use crate::input::json_values::ValuePosition;
 use crate::input::lines::{Lines, SAVE_AS_UTF8};
@@ -59,9 +58,7 @@ impl<R: AsyncBufRead + Unpin> Table<R> {
 
     /// Returns the change in the next data row, or `None` at the end.
     pub async fn next(&mut self, warn: &dyn Fn(&str)) -> Result<Option<Change>, Failure> {
-        let invalid = |line: u64, cause: &str| {
-            at_position(ValuePosition { line, ..ValuePosition::default() }, record::invalid(cause, ROW_HINT))
-        };
+        let invalid = |line: u64, cause: &str| record::invalid(cause, ROW_HINT).at(format!("line {line}"));
         while let Some(cells) = self.rows.next(invalid).await? {
             self.position = ValuePosition { line: self.rows.line(), on_line: 1, ..self.position };
             if cells.iter().all(Cell::is_blank) || self.is_decoration(&cells) {
@@ -78,7 +75,7 @@ impl<R: AsyncBufRead + Unpin> Table<R> {
                     self.position
                 ));
             }
-            let change = self.layout.change(cells).map_err(|failure| at_position(self.position, failure))?;
+            let change = self.layout.change(cells).map_err(|failure| failure.at(self.position))?;
             self.position.number += 1;
             return Ok(Some(change));
         }

@@ -152,15 +152,12 @@ impl<W: Fn(Vec<Change>) -> BoxFuture<'static, Result<GroupResult, Failure>>> Bat
                 let done = group.positions.iter().enumerate().filter(|(at, _)| !rejected.contains(at));
                 done.for_each(|(_, position)| self.lines.add(*position, *position));
                 for (at, failure) in written.rejected {
-                    self.fail(group.positions[at], at_position(group.positions[at], failure));
+                    self.fail(group.positions[at], failure.at(group.positions[at]));
                 }
             }
             Err(failure) => {
                 self.in_doubt |= !failure.exit.guarantees_no_change();
-                self.fail(
-                    first,
-                    Failure { error: format!("{}: {}", format_range(first, last), failure.error), ..failure },
-                );
+                self.fail(first, failure.at(format_range(first, last)));
             }
         }
     }
@@ -196,11 +193,6 @@ impl<W: Fn(Vec<Change>) -> BoxFuture<'static, Result<GroupResult, Failure>>> Bat
         };
         Err(failure.after_changes().because(known).hint(hint))
     }
-}
-
-/// Prefixes a failure's message with its position in the input.
-pub fn at_position(position: ValuePosition, failure: Failure) -> Failure {
-    Failure { error: format!("{position}: {}", failure.error), ..failure }
 }
 
 impl BatchTotals {

@@ -27,8 +27,7 @@ impl NodeRequestHandler {
         if !is_routed || map_version == 0 || map_version >= self.view.classes().version().0 {
             return Ok(());
         }
-        let redirect = failure(FailureCode::FailureWrongShard, "a data class has changed");
-        Err(Failure { map_version: self.map_version(), ..redirect })
+        Err(self.wrong_shard("a data class has changed"))
     }
 
     /// Fills in the default TTLs of operations that are about to be proposed, and refuses them if they exceed a size limit.

@@ -28,7 +28,7 @@ use nodenomad_replication::stages::{self, Timeline};
 use super::NodeRequestHandler;
 use super::admission::caller_of;
 use super::diagnostics::Summary;
-use super::failures::{HandlerResult, failure, not_leader};
+use super::failures::{HandlerResult, failure, invalid, not_leader};
 use super::range_move_wait::is_redirect;
 
 /// Upper bound on a request's timeout, whatever the client specifies.
@@ -65,14 +65,14 @@ impl NodeRequestHandler {
         };
         let Ok((request, context)) = decode() else {
             self.counts.undecodable.inc();
-            return self.reply(Err(failure(FailureCode::FailureInvalid, "the request cannot be decoded")));
+            return self.reply(Err(invalid("the request cannot be decoded")));
         };
         let (id, caller) = (request.id, from.peer());
         let span = tracing::debug_span!("request", id = format_args!("{id:016x}"), from = %caller);
         let timeout = Duration::from_millis(u64::from(request.timeout_ms)).min(TIMEOUT_MAX);
         let Some(body) = request.body else {
             self.counts.undecodable.inc();
-            return self.reply(Err(failure(FailureCode::FailureInvalid, UNKNOWN_REQUEST)));
+            return self.reply(Err(invalid(UNKNOWN_REQUEST)));
         };
         if let Err(refusal) = self.authorize_client(from, id, &body) {
             return self.reply(Err(refusal));
@@ -232,10 +232,9 @@ impl NodeRequestHandler {
     }
 
     pub(super) fn shard(&self, shard: u64) -> Result<Arc<Replica>, Failure> {
-        self.shards.get(ShardId(shard)).ok_or_else(|| Failure {
-            map_version: self.map_version(),
-            ..failure(FailureCode::FailureWrongShard, format!("shard s{shard} has no replica on this node"))
-        })
+        self.shards
+            .get(ShardId(shard))
+            .ok_or_else(|| self.wrong_shard(format!("shard s{shard} has no replica on this node")))
     }
 
     async fn map(&self, req: wire::MapRequest) -> HandlerResult {

@@ -10,6 +10,7 @@ use crate::txn::CommitError;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::reason;
 use nodenomad_model::time::ClockTooFarAhead;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::wire::{Failure, FailureCode, reply};
 
 use super::NodeRequestHandler;
@@ -27,6 +28,10 @@ pub(super) fn failure(code: FailureCode, message: impl ToString) -> Failure {
 
 pub(super) fn invalid(error: impl ToString) -> Failure {
     failure(FailureCode::FailureInvalid, error)
+}
+
+pub(super) fn forbidden(message: impl ToString) -> Failure {
+    failure(FailureCode::FailureForbidden, message)
 }
 
 pub(super) fn value_too_large(bytes: usize, limit: u64) -> Failure {
@@ -58,11 +63,27 @@ pub(super) fn clock_ahead_code(ahead: ClockTooFarAhead) -> FailureCode {
 }
 
 impl NodeRequestHandler {
+    /// Tells the client to retry with a shard map that is at least as new as this node's.
+    pub(super) fn wrong_shard(&self, message: impl ToString) -> Failure {
+        Failure { map_version: self.map_version(), ..failure(FailureCode::FailureWrongShard, message) }
+    }
+
+    /// Refuses `features`, a plural noun, until the cluster has reached the version `since`.
+    pub(super) fn require_version(&self, features: &str, since: ClusterVersion) -> Result<(), Failure> {
+        let version = self.shards.versions().cluster();
+        if version >= since {
+            return Ok(());
+        }
+        let message =
+            format!("{features} require cluster version {since}, but the cluster is at version {version}");
+        Err(failure(FailureCode::FailureNotYet, message))
+    }
+
     pub(super) fn admin_failure(&self, error: AdminError) -> Failure {
         match error {
-            AdminError::Invalid(message) => failure(FailureCode::FailureInvalid, message),
+            AdminError::Invalid(message) => invalid(message),
             AdminError::NotFound(message) => failure(FailureCode::FailureNotFound, message),
-            AdminError::Forbidden(message) => failure(FailureCode::FailureForbidden, message),
+            AdminError::Forbidden(message) => forbidden(message),
             AdminError::Conflict(message) => failure(FailureCode::FailureConflict, message),
             AdminError::NotYet(_) => failure(FailureCode::FailureNotYet, error),
             AdminError::Busy(_) | AdminError::SplitPointPending(_) => {
@@ -78,9 +99,7 @@ impl NodeRequestHandler {
 
     pub(super) fn read_failure(&self, error: ReadError) -> Failure {
         match error {
-            ReadError::WrongShard => {
-                Failure { map_version: self.map_version(), ..failure(FailureCode::FailureWrongShard, error) }
-            }
+            ReadError::WrongShard => self.wrong_shard(error),
             ReadError::TooOld { .. } => failure(FailureCode::FailureTooOld, error),
             ReadError::Busy | ReadError::NoLeader | ReadError::Locked(_) => {
                 failure(FailureCode::FailureBusy, error)

@@ -14,11 +14,11 @@ use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::Span;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{
-    self, ChangesReply, ChangesRequest, Failure, FailureCode, VersionsReply, VersionsRequest, reply,
+    self, ChangesReply, ChangesRequest, Failure, VersionsReply, VersionsRequest, reply,
 };
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, failure, invalid};
+use super::failures::{HandlerResult, forbidden, invalid};
 
 /// Maximum number of pending watch requests per node.
 pub const WATCHERS_MAX: usize = 8 * 1024;
@@ -69,7 +69,7 @@ impl NodeRequestHandler {
 fn user_range(start: bytes::Bytes, end: bytes::Bytes) -> Result<KeyRange, Failure> {
     let range = range_of(Span { start, end }).map_err(invalid)?.without_hidden();
     if range.start.is_system() || range.is_empty() {
-        return Err(failure(FailureCode::FailureForbidden, "system keys cannot be watched"));
+        return Err(forbidden("system keys cannot be watched"));
     }
     Ok(range)
 }

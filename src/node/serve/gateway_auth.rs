@@ -17,12 +17,12 @@ use nodenomad_model::key::Key;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_net::wire::{
-    AdminRequest, Failure, FailureCode, GatewayCall, OnBehalfOf, access_request, admin_request, request,
+    AdminRequest, Failure, GatewayCall, OnBehalfOf, access_request, admin_request, request,
 };
 
 use super::NodeRequestHandler;
 use super::auditing::describe_change;
-use super::failures::failure;
+use super::failures::forbidden;
 use super::permissions::{
     PermissionCheck, RequiredPermission, is_permitted, password_change, required_permissions,
 };
@@ -168,16 +168,13 @@ impl NodeRequestHandler {
                 || purpose == ReadPurpose::ForUpdate && permission.as_write().is_some_and(is_enough)
             {
                 true => Ok(()),
-                false => Err(failure(
-                    FailureCode::FailureForbidden,
-                    permission.denial_message(name.unwrap_or("nobody")),
-                )),
+                false => Err(forbidden(permission.denial_message(name.unwrap_or("nobody")))),
             }
         };
         let checked = match self.has_valid_credential(caller, access) {
             true if self.is_own_password_change(name, body) => Ok(()),
             true => gateway_permissions(body, &mut check),
-            false => Err(failure(FailureCode::FailureForbidden, "the connection has no valid credential")),
+            false => Err(forbidden("the connection has no valid credential")),
         };
         match (&checked, body) {
             (Err(refusal), _) => self.audit_denied(&caller.audit_actor(), None, body, refusal),
@@ -237,7 +234,7 @@ pub(super) fn gateway_permissions(
         request::Body::Admin(AdminRequest { body: Some(Body::Access(admin)), .. })
             if matches!(admin.body, Some(access_request::Body::Rescue(_))) =>
         {
-            Err(failure(FailureCode::FailureForbidden, "a rescue needs the key of a node"))
+            Err(forbidden("a rescue needs the key of a node"))
         }
         _ => required_permissions(body, check),
     }

@@ -20,7 +20,7 @@ use nodenomad_net::wire::{
 };
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, failure};
+use super::failures::{HandlerResult, failure, forbidden};
 
 impl NodeRequestHandler {
     /// Sets a user's password after verifying the current one. The caller audits the request.
@@ -38,7 +38,7 @@ impl NodeRequestHandler {
             AuthError::Busy => failure(FailureCode::FailureBusy, error),
             AuthError::Invalid => {
                 self.counts.forbidden.inc();
-                failure(FailureCode::FailureForbidden, "the current password is wrong, or none is set")
+                forbidden("the current password is wrong, or none is set")
             }
         })?;
         let changed = self.controller.password_change(set, &verified, from.key_hash()).await;

@@ -169,11 +169,7 @@ impl NodeRequestHandler {
             Err(error @ ReadError::Confirm(_)) => Err(self.read_failure(error)),
             _ if replica.store.state(|state| state.tier.is_disk()) => Ok(()),
             // The key may also belong to another shard.
-            _ => {
-                let changing =
-                    failure(FailureCode::FailureWrongShard, "the shard is changing its storage tier");
-                Err(Failure { map_version: self.map_version(), ..changing })
-            }
+            _ => Err(self.wrong_shard("the shard is changing its storage tier")),
         }
     }
 

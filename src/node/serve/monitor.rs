@@ -19,7 +19,7 @@ use nodenomad_net::wire::{
 };
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, failure};
+use super::failures::{HandlerResult, failure, invalid};
 
 impl NodeRequestHandler {
     pub(super) async fn monitor(&self, request: &MonitorRequest) -> HandlerResult {
@@ -71,7 +71,7 @@ impl NodeRequestHandler {
         }
         let history = self.history.read(request, self.clock.peek().ms()).await;
         history.map(reply::Body::History).map_err(|error| match error {
-            HistoryError::Query(_) | HistoryError::Empty => failure(FailureCode::FailureInvalid, error),
+            HistoryError::Query(_) | HistoryError::Empty => invalid(error),
             HistoryError::Disk(_) => failure(FailureCode::FailureInternal, error),
         })
     }

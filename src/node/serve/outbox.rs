@@ -12,7 +12,7 @@ use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{ClassChange, Failure, FailureCode, OutboxRequest, reply};
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, failure, invalid};
+use super::failures::{HandlerResult, failure, forbidden, invalid};
 use super::permissions::{RequiredPermission, is_permitted};
 
 impl NodeRequestHandler {
@@ -33,7 +33,7 @@ impl NodeRequestHandler {
             }
             (_, Some(_)) => {
                 let message = "only a member can make a request on behalf of a user";
-                return Err(failure(FailureCode::FailureForbidden, message));
+                return Err(forbidden(message));
             }
             (Peer::Client(name), None) => (Some(name.clone()), AuditCaller::from_connection(from)),
             (_, None) => (None, AuditCaller::from_connection(from)),

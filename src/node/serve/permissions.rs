@@ -29,7 +29,7 @@ use nodenomad_net::wire::{
 use nodenomad_schema::index;
 
 use super::NodeRequestHandler;
-use super::failures::failure;
+use super::failures::{failure, forbidden, invalid};
 use super::function_rows::is_function_row;
 
 /// A permission that a request requires. Keys are in their stored form.
@@ -59,26 +59,20 @@ impl NodeRequestHandler {
         if !matches!(caller, Peer::Node(_))
             && matches!(body, request::Body::Admin(AdminRequest { on_behalf_of: Some(_), .. }))
         {
-            return Err(failure(
-                FailureCode::FailureForbidden,
-                "only a member can make a request on behalf of a user",
-            ));
+            return Err(forbidden("only a member can make a request on behalf of a user"));
         }
         if !matches!(caller, Peer::Node(_))
             && matches!(claimed_owner(body), Some(Owner::Outbox | Owner::View))
         {
-            return Err(failure(
-                FailureCode::FailureForbidden,
-                "only a member can write for an outbox or a view",
-            ));
+            return Err(forbidden("only a member can write for an outbox or a view"));
         }
         match caller {
             Peer::Node(_) if self.has_left(caller) => {
-                Err(failure(FailureCode::FailureForbidden, format!("{caller} was removed from the cluster")))
+                Err(forbidden(format!("{caller} was removed from the cluster")))
             }
             Peer::Node(_) => Ok(()),
             Peer::Stranger => required_permissions(body, &mut |permission| match permission.is_hidden() {
-                true => Err(failure(FailureCode::FailureForbidden, permission.denial_message("nobody"))),
+                true => Err(forbidden(permission.denial_message("nobody"))),
                 false => Ok(()),
             }),
             Peer::Client(name) => self.check_user_request(name, body),
@@ -96,7 +90,7 @@ impl NodeRequestHandler {
         let access = &self.view.current().access;
         required_permissions(body, &mut |permission| match is_permitted(access, Some(name), permission) {
             true => Ok(()),
-            false => Err(failure(FailureCode::FailureForbidden, permission.denial_message(name))),
+            false => Err(forbidden(permission.denial_message(name))),
         })
     }
 
@@ -449,7 +443,7 @@ fn view_permissions(req: &ViewRequest, check: &mut PermissionCheck<'_>) -> Resul
         Ok(range) if !range.start.is_system() => {
             check(RequiredPermission::Range(verb, range.start.as_bytes(), &range.end_to_wire()))
         }
-        _ => Err(failure(FailureCode::FailureInvalid, "a view needs prefixes of user keys")),
+        _ => Err(invalid("a view needs prefixes of user keys")),
     };
     match &req.body {
         Some(view_request::Body::Create(view)) => {

@@ -11,12 +11,14 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::range_of;
+use nodenomad_model::wire::Span;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
-use nodenomad_net::wire::{self, Failure, FailureCode, reply};
+use nodenomad_net::wire::{self, Failure, reply};
 use nodenomad_schema::index::described_rows;
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, failure, invalid};
+use super::failures::{HandlerResult, forbidden, invalid};
 
 /// Maximum number of rows in one page.
 pub const PAGE_MAX_ROWS: usize = 4096;
@@ -95,9 +97,7 @@ impl NodeRequestHandler {
         self.check_hidden_keyspace_exists(&key)?;
         let key = Key::from_internal(key).map_err(invalid)?;
         match is_secret(&key) {
-            true => {
-                Err(failure(FailureCode::FailureForbidden, "this system key is secret and cannot be read"))
-            }
+            true => Err(forbidden("this system key is secret and cannot be read")),
             false => Ok(key),
         }
     }
@@ -128,7 +128,7 @@ impl NodeRequestHandler {
         match found {
             Some(Version { kind: RowKind::Collection, .. }) if !collections => {
                 let message = "the key holds a Redis collection; read it with a Redis client";
-                Err(failure(FailureCode::FailureInvalid, message))
+                Err(invalid(message))
             }
             Some(Version { kind: RowKind::Page, .. }) if !collections => Ok(None),
             found => Ok(found.map(|version| row(&key, version))),
@@ -137,9 +137,7 @@ impl NodeRequestHandler {
 
     pub(super) async fn range(&self, req: wire::Range) -> HandlerResult {
         let which = req.which();
-        let start = Key::from_internal(req.start).map_err(invalid)?;
-        let end = Some(req.end).filter(|end| !end.is_empty()).map(Key::from_internal);
-        let range = KeyRange::new(start, end.transpose().map_err(invalid)?);
+        let range = range_of(Span { start: req.start, end: req.end }).map_err(invalid)?;
         let is_index = range
             .end
             .as_ref()
@@ -212,7 +210,7 @@ impl NodeRequestHandler {
         let key = |bytes| Key::from_internal(bytes).map_err(invalid);
         let range = KeyRange::new(key(req.start)?, Some(key(req.end)?)).without_hidden();
         if range.start.is_system() || range.start.is_hidden() {
-            return Err(failure(FailureCode::FailureForbidden, "cluster metadata has no checksums"));
+            return Err(forbidden("cluster metadata has no checksums"));
         }
         let (replica, at) = (self.shard(req.shard)?, Timestamp(req.at));
         let request = ReadRequest { at: Some(at), ..read_request(None) };

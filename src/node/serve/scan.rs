@@ -29,11 +29,11 @@ use nodenomad_model::reason;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::wire::{self, Consistency, Failure, FailureCode, reply};
+use nodenomad_net::wire::{self, Consistency, Failure, reply};
 use nodenomad_query::{EvalError, PageBuilder, Program};
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, failure, invalid};
+use super::failures::{HandlerResult, forbidden, invalid};
 use super::reads::{PAGE_MAX_BYTES, read_request};
 
 /// Maximum number of ranges in one request.
@@ -171,7 +171,7 @@ impl PendingRange {
         let key = |bytes| Key::from_internal(bytes).map_err(invalid);
         let keys = KeyRange::new(key(range.start)?, Some(key(range.end)?)).without_hidden();
         if keys.start.database().is_none() {
-            return Err(failure(FailureCode::FailureForbidden, "cluster metadata cannot be queried"));
+            return Err(forbidden("cluster metadata cannot be queried"));
         }
         if keys.is_empty() {
             return Err(invalid("a range of a scan must end after its start"));

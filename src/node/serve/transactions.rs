@@ -26,7 +26,9 @@ use nodenomad_net::wire::{
 };
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, clock_ahead_code, commit_failure, failure, invalid, value_too_large};
+use super::failures::{
+    HandlerResult, clock_ahead_code, commit_failure, failure, forbidden, invalid, value_too_large,
+};
 
 /// How long a write waits for one transaction to release its locks.
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,12 +53,9 @@ impl NodeRequestHandler {
     pub(super) async fn commit(&self, mut request: CommitRequest) -> HandlerResult {
         self.check_version()?;
         let txn = request.transaction.as_mut();
-        let txn =
-            txn.ok_or_else(|| failure(FailureCode::FailureInvalid, "the commit request has no transaction"))?;
+        let txn = txn.ok_or_else(|| invalid("the commit request has no transaction"))?;
         let identity = request.identity.as_ref();
-        let identity = identity.ok_or_else(|| {
-            failure(FailureCode::FailureInvalid, "the commit request has no client identity")
-        })?;
+        let identity = identity.ok_or_else(|| invalid("the commit request has no client identity"))?;
         let seen = Timestamp(identity.first_seen.max(txn.snapshot));
         self.clock.merge(seen).map_err(|ahead| failure(clock_ahead_code(ahead), ahead))?;
         self.check_transaction(txn)?;
@@ -94,15 +93,7 @@ impl NodeRequestHandler {
 
     /// Checks that the cluster version supports transactions and the features that were introduced with them.
     pub(super) fn check_version(&self) -> Result<(), Failure> {
-        let version = self.shards.versions().cluster();
-        if version >= TRANSACTIONS_SINCE {
-            return Ok(());
-        }
-        let message = format!(
-            "transactions require cluster version {TRANSACTIONS_SINCE}, but the cluster is at version \
-                 {version}"
-        );
-        Err(failure(FailureCode::FailureNotYet, message))
+        self.require_version("transactions", TRANSACTIONS_SINCE)
     }
 
     fn check_transaction(&self, txn: &Transaction) -> Result<(), Failure> {
@@ -124,10 +115,7 @@ impl NodeRequestHandler {
         }
         let is_check = |operation: &Operation| matches!(operation.change, Some(operation::Change::Check(_)));
         if !txn.conditions.iter().all(is_check) {
-            return Err(failure(
-                FailureCode::FailureInvalid,
-                "a condition of a transaction must not change a key",
-            ));
+            return Err(invalid("a condition of a transaction must not change a key"));
         }
         let limit = self.view.current().settings.value_max_bytes;
         for operation in lists.into_iter().flatten() {
@@ -148,12 +136,11 @@ impl NodeRequestHandler {
                     range_of(span.clone()).map_err(invalid)?;
                     check_user_key(&span.start)?;
                     if Key::is_hidden_bytes(&span.start) {
-                        return Err(failure(FailureCode::FailureForbidden, "hidden keys cannot be scanned"));
+                        return Err(forbidden("hidden keys cannot be scanned"));
                     }
                 }
                 None => {
-                    return Err(failure(
-                        FailureCode::FailureInvalid,
+                    return Err(invalid(
                         "a read dependency of the transaction has neither a key nor a range",
                     ));
                 }
@@ -218,10 +205,7 @@ fn exclude_hidden_keys_from_ranges(txn: &mut Transaction) {
 fn check_user_key(key: &bytes::Bytes) -> Result<(), Failure> {
     let key = Key::from_internal(key.clone()).map_err(invalid)?;
     match key.is_system() {
-        true => Err(failure(
-            FailureCode::FailureForbidden,
-            "keys that start with `_/` are reserved for the cluster",
-        )),
+        true => Err(forbidden("keys that start with `_/` are reserved for the cluster")),
         false => Ok(()),
     }
 }

@@ -21,7 +21,7 @@ use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, commit_failure, failure, invalid, value_too_large};
+use super::failures::{HandlerResult, commit_failure, failure, forbidden, invalid, value_too_large};
 
 /// Maximum encoded size of one write, including its keys, in bytes. A write must fit in a log record and in
 /// the frames that carry it to the other replicas.
@@ -31,9 +31,7 @@ const SETTING_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl NodeRequestHandler {
     pub(super) async fn write(&self, request: wire::WriteRequest) -> HandlerResult {
-        let mut write = request
-            .write
-            .ok_or_else(|| failure(FailureCode::FailureInvalid, "the write request contains no write"))?;
+        let mut write = request.write.ok_or_else(|| invalid("the write request contains no write"))?;
         if planted(Bug::RetryAppliedTwice) {
             write.identity = None;
         }
@@ -42,7 +40,7 @@ impl NodeRequestHandler {
         let bytes = write.encoded_len();
         if bytes > WRITE_MAX_BYTES {
             let message = format!("the write has {bytes} bytes; at most {WRITE_MAX_BYTES} are allowed");
-            return Err(failure(FailureCode::FailureInvalid, message));
+            return Err(invalid(message));
         }
         let limit = self.value_limit(&write).await;
         for operation in &write.operations {
@@ -50,7 +48,7 @@ impl NodeRequestHandler {
             let Some(operation::Change::Put(put)) = &operation.change else { continue };
             if put.kind != RowKind::Value.number() {
                 let message = "a collection can only be written in a transaction";
-                return Err(failure(FailureCode::FailureInvalid, message));
+                return Err(invalid(message));
             }
             if put.value.len() as u64 > limit {
                 return Err(value_too_large(put.value.len(), limit));
@@ -163,15 +161,10 @@ impl NodeRequestHandler {
         let (first, default_keyspace) = (key.first(), default_keyspace.as_bytes().first());
         if first < default_keyspace {
             let message = "keys that start with `_/` are reserved for the cluster";
-            return Err(failure(FailureCode::FailureForbidden, message));
+            return Err(forbidden(message));
         }
-        let version = self.shards.versions().cluster();
-        if first > default_keyspace && version < DATABASES_SINCE {
-            let message = format!(
-                "additional databases require cluster version {DATABASES_SINCE}, but the cluster is at \
-                 version {version}"
-            );
-            return Err(failure(FailureCode::FailureNotYet, message));
+        if first > default_keyspace {
+            self.require_version("additional databases", DATABASES_SINCE)?;
         }
         Ok(())
     }
@@ -181,15 +174,7 @@ impl NodeRequestHandler {
         if !Key::is_hidden_bytes(key) {
             return Ok(());
         }
-        let version = self.shards.versions().cluster();
-        if version >= HIDDEN_KEYSPACE_SINCE {
-            return Ok(());
-        }
-        let message = format!(
-            "idempotency keys require cluster version {HIDDEN_KEYSPACE_SINCE}, but the cluster is at version \
-             {version}"
-        );
-        Err(failure(FailureCode::FailureNotYet, message))
+        self.require_version("idempotency keys", HIDDEN_KEYSPACE_SINCE)
     }
 
     /// Returns the maximum value size. If the write exceeds it, waits briefly, because the client may have

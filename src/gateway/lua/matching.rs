@@ -9,6 +9,7 @@ use std::ptr;
 use mlua::ffi::{self, lua_State, lua_upvalueindex};
 
 use super::natives::call_upvalue;
+use super::strings::resume_offset;
 
 /// The stack of `gsub`: its first three arguments, the table of result pieces, and the values of the current match.
 const TEXT: c_int = 1;
@@ -58,11 +59,6 @@ unsafe fn match_at(state: *mut lua_State, index: c_int) -> Option<(usize, usize)
             (ffi::lua_tointeger(state, index) as usize, ffi::lua_tointeger(state, index + 1) as usize)
         })
     }
-}
-
-/// The search continues one byte after an empty match.
-fn resume_offset(start: usize, end: usize) -> usize {
-    end.max(start + 1)
 }
 
 /// `string.gsub`. Upvalues: `next_match`, `replace` and `table.concat`.

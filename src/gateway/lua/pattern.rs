@@ -4,6 +4,8 @@
 //! A match stops soon after the script's time limit. Repetitions and captures nest at most [`DEPTH_MAX`]
 //! deep.
 
+use std::ops::RangeInclusive;
+
 use super::value::{LibraryError, Value};
 
 /// Maximum number of captures in one pattern.
@@ -46,8 +48,18 @@ impl<'a> Matcher<'a> {
         Matcher { source, pattern, captures: Vec::new(), depth: 0, steps: STEPS_PER_CHECK, should_stop }
     }
 
+    /// Finds the first match that begins at one of these offsets, and returns its start and end.
+    pub fn search(&mut self, starts: RangeInclusive<usize>) -> Result<Option<(usize, usize)>, LibraryError> {
+        for start in starts {
+            if let Some(end) = self.match_at(start)? {
+                return Ok(Some((start, end)));
+            }
+        }
+        Ok(None)
+    }
+
     /// Tries to match at `start`, and returns the end of the match.
-    pub fn match_at(&mut self, start: usize) -> Result<Option<usize>, LibraryError> {
+    fn match_at(&mut self, start: usize) -> Result<Option<usize>, LibraryError> {
         (self.captures, self.depth) = (Vec::new(), 0);
         self.match_rest(start, 0)
     }
@@ -328,13 +340,7 @@ mod tests {
     use super::*;
 
     fn found(source: &str, pattern: &str) -> Result<Option<(usize, usize)>, LibraryError> {
-        let mut matcher = Matcher::new(source.as_bytes(), pattern.as_bytes(), &|| false);
-        for start in 0..=source.len() {
-            if let Some(end) = matcher.match_at(start)? {
-                return Ok(Some((start, end)));
-            }
-        }
-        Ok(None)
+        Matcher::new(source.as_bytes(), pattern.as_bytes(), &|| false).search(0..=source.len())
     }
 
     #[test]

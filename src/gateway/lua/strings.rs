@@ -53,19 +53,16 @@ fn first_match(
     let mut matcher = Matcher::new(&text, pattern, should_stop);
     let first = start(arguments, text.len())?;
     let last = if is_anchored { first } else { text.len() };
-    for start in first..=last {
-        let Some(end) = matcher.match_at(start)? else { continue };
-        let mut values = Vec::new();
-        if with_position {
-            values.extend([(start + 1) as f64, end as f64].map(Value::Number));
-        }
-        if !with_position || matcher.has_captures() {
-            values.extend(matcher.captured(start, end)?);
-        }
-        charge(&values, budget)?;
-        return Ok(values);
+    let Some((start, end)) = matcher.search(first..=last)? else { return Ok(vec![Value::Nil]) };
+    let mut values = Vec::new();
+    if with_position {
+        values.extend([(start + 1) as f64, end as f64].map(Value::Number));
     }
-    Ok(vec![Value::Nil])
+    if !with_position || matcher.has_captures() {
+        values.extend(matcher.captured(start, end)?);
+    }
+    charge(&values, budget)?;
+    Ok(values)
 }
 
 /// Converts the `start` argument to a zero-based offset. A negative argument counts from the end.
@@ -83,26 +80,9 @@ fn charge(values: &[Value], budget: &mut MemoryBudget) -> Result<(), LibraryErro
     values.iter().try_for_each(|value| budget.charge(value.memory_bytes()))
 }
 
-/// Iterates over the matches as `gsub` does, and calls `each` with the matcher and the match's start and end.
-fn each_match(
-    matcher: &mut Matcher<'_>,
-    length: usize,
-    max_count: usize,
-    mut each: impl FnMut(&Matcher<'_>, usize, usize) -> Result<(), LibraryError>,
-) -> Result<usize, LibraryError> {
-    let (mut at, mut count) = (0, 0);
-    while count < max_count && at <= length {
-        match matcher.match_at(at)? {
-            Some(end) => {
-                count += 1;
-                each(matcher, at, end)?;
-                // After an empty match, continue one byte further.
-                at = if end > at { end } else { at + 1 };
-            }
-            None => at += 1,
-        }
-    }
-    Ok(count)
+/// Where the search continues after a match. That is one byte after an empty match.
+pub fn resume_offset(start: usize, end: usize) -> usize {
+    end.max(start + 1)
 }
 
 /// `next_match(text, pattern, offset, has_anchor)`: one step of `string.gmatch`, or of a `gsub` that calls the script.
@@ -122,20 +102,12 @@ pub fn next_match(
     let (is_anchored, pattern) = if arguments.is_true(4) { anchor(&pattern) } else { (false, &pattern[..]) };
     let mut matcher = Matcher::new(&text, pattern, should_stop);
     let first = usize::try_from(arguments.integer(3)?).unwrap_or(0);
-    for start in first..=if is_anchored { 0 } else { text.len() } {
-        let Some(end) = matcher.match_at(start)? else { continue };
-        let mut values = vec![Value::Number(start as f64), Value::Number(end as f64)];
-        values.extend(matcher.captured(start, end)?);
-        charge(&values, budget)?;
-        return Ok(values);
-    }
-    Ok(Vec::new())
-}
-
-/// The maximum number of matches to replace.
-fn replacement_limit(arguments: Arguments<'_>, number: usize, length: usize) -> Result<usize, LibraryError> {
-    let wanted = arguments.integer_or(number, length as i64 + 1)?;
-    Ok(usize::try_from(wanted).unwrap_or(0))
+    let last = if is_anchored { 0 } else { text.len() };
+    let Some((start, end)) = matcher.search(first..=last)? else { return Ok(Vec::new()) };
+    let mut values = vec![Value::Number(start as f64), Value::Number(end as f64)];
+    values.extend(matcher.captured(start, end)?);
+    charge(&values, budget)?;
+    Ok(values)
 }
 
 /// `string.gsub(text, pattern, replacement, n)` with a string as the replacement.
@@ -148,14 +120,20 @@ pub fn replace(
     let (is_anchored, pattern) = anchor(&pattern);
     let mut matcher = Matcher::new(&text, pattern, should_stop);
     let (mut replaced, mut copied) = (Vec::new(), 0);
-    let max_count = replacement_limit(arguments, 4, text.len())?;
-    let length = if is_anchored { 0 } else { text.len() };
-    let count = each_match(&mut matcher, length, max_count, |matcher, start, end| {
+    let max_count = arguments.integer_or(4, text.len() as i64 + 1)?;
+    let last = if is_anchored { 0 } else { text.len() };
+    let mut first = 0;
+    let mut count = 0;
+    while count < max_count
+        && let Some((start, end)) = matcher.search(first..=last)?
+    {
         budget.charge(start - copied + with.len())?;
         replaced.extend_from_slice(&text[copied..start]);
         copied = end;
-        expand_replacement(&with, matcher, (start, end), &mut replaced, budget)
-    })?;
+        expand_replacement(&with, &matcher, (start, end), &mut replaced, budget)?;
+        first = resume_offset(start, end);
+        count += 1;
+    }
     budget.charge(text.len() - copied)?;
     replaced.extend_from_slice(&text[copied..]);
     Ok(vec![Value::Text(Bytes::from(replaced)), Value::Number(count as f64)])

@@ -190,10 +190,7 @@ impl Graph {
             {
                 return self.write_edge(&txn, &definition, &edge, None).await;
             }
-            Ok(layout
-                .edge_keys(&edge, &definition.options)?
-                .into_iter()
-                .try_for_each(|key| txn.remove(key))?)
+            self.remove_edge(&txn, &definition, &edge)
         })
         .await
     }

@@ -155,10 +155,7 @@ impl Graph {
         for row in rows {
             txn.remove(key_of(&row.key))?;
             if let Some(Element::Edge(edge)) = self.layout().decode(&row.key, &row.value, None) {
-                self.layout()
-                    .edge_keys(&edge, &definition.options)?
-                    .into_iter()
-                    .try_for_each(|key| txn.remove(key))?;
+                self.remove_edge(txn, definition, &edge)?;
             }
             edges += u64::from(
                 matches!(self.layout().parse(&row.key), Some(RowKey::Edge(key)) if !key.list.is_ordered()),

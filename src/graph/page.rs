@@ -10,7 +10,7 @@ use futures_util::TryStreamExt;
 use crate::element::{Direction, Edge, Vertex, validate_id, validate_name};
 use crate::error::GraphError;
 use crate::filter::Filter;
-use crate::layout::{List, RowKey, decode_edge, decode_vertex, key_of};
+use crate::layout::{List, RowKey, decode_edge, key_of};
 use crate::snapshot::{GraphSnapshot, document_of};
 use crate::vertices::Method;
 use nodenomad_client::ScanRange;
@@ -63,14 +63,8 @@ impl GraphSnapshot {
         // This keeps nearly all edges on the shard.
         terms.insert(0, Expr::binary(BinaryOp::EndsWith, Expr::Key, Expr::literal("\0\u{1}")));
         let listing = Listing { ranges, filter: Expr::all(terms), reverse: false };
-        self.page(listing, after, limit, Vertex::bytes, |mut row| {
-            let value = document_of(&mut row);
-            let Some(RowKey::Vertex(id)) = self.layout().parse(&row.key) else { return Ok(None) };
-            let vertex = decode_vertex(id, value);
-            let vertex = vertex.ok_or_else(|| GraphError::damaged(&row.key))?;
-            Ok(residual.as_ref().map_or(Ok(true), |filter| filter.accepts(&vertex))?.then_some(vertex))
-        })
-        .await
+        self.page(listing, after, limit, Vertex::bytes, |row| self.scanned_vertex(row, residual.as_ref()))
+            .await
     }
 
     /// Returns up to `limit` edges of a vertex in one direction, of one type or of all types. They are ordered by type,

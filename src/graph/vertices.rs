@@ -221,17 +221,23 @@ impl GraphSnapshot {
         filter: Option<Filter>,
         meter: &mut Meter,
     ) -> Result<BTreeMap<String, Vertex>, GraphError> {
-        let mut cursor = VertexCursor {
+        let cursor = VertexCursor {
             batch: BATCH_MAX,
             ..self.vertex_cursor(Lookup { method: Method::Ids(ids), filter }, true)
         };
-        let (mut vertices, mut bytes) = (BTreeMap::new(), 0);
-        while let Some(page) = cursor.next(meter).await? {
-            bytes += page.iter().map(Vertex::bytes).sum::<usize>();
-            meter.check_memory(bytes)?;
-            vertices.extend(page.into_iter().map(|vertex| (vertex.id.clone(), vertex)));
-        }
-        Ok(vertices)
+        Ok(cursor.all(meter).await?.into_iter().map(|vertex| (vertex.id.clone(), vertex)).collect())
+    }
+
+    /// Decodes a row of a scan, unless it is not a vertex or does not pass the part of the filter that the shards left.
+    pub(crate) fn scanned_vertex(
+        &self,
+        mut row: ScannedRow,
+        residual: Option<&Filter>,
+    ) -> Result<Option<Vertex>, GraphError> {
+        let value = document_of(&mut row);
+        let Some(RowKey::Vertex(id)) = self.layout().parse(&row.key) else { return Ok(None) };
+        let vertex = decode_vertex(id, value).ok_or_else(|| GraphError::damaged(&row.key))?;
+        Ok(residual.map_or(Ok(true), |filter| filter.accepts(&vertex))?.then_some(vertex))
     }
 }
 
@@ -263,15 +269,22 @@ impl VertexCursor {
             }
         }
         let mut vertices = Vec::new();
-        for mut row in self.rows.drain(..self.rows.len().min(PAGE_VERTICES)) {
-            let value = document_of(&mut row);
-            let Some(RowKey::Vertex(id)) = self.snapshot.layout().parse(&row.key) else { continue };
-            let vertex = decode_vertex(id, value).ok_or_else(|| GraphError::damaged(&row.key))?;
-            if self.residual.as_ref().map_or(Ok(true), |filter| filter.accepts(&vertex))? {
-                vertices.push(vertex);
-            }
+        for row in self.rows.drain(..self.rows.len().min(PAGE_VERTICES)) {
+            vertices.extend(self.snapshot.scanned_vertex(row, self.residual.as_ref())?);
         }
         Ok(Some(vertices))
+    }
+
+    /// Returns all remaining vertices, which count against the memory budget.
+    async fn all(mut self, meter: &mut Meter) -> Result<Vec<Vertex>, GraphError> {
+        let mut all = Vec::new();
+        let mut bytes = 0;
+        while let Some(page) = self.next(meter).await? {
+            bytes += page.iter().map(Vertex::bytes).sum::<usize>();
+            meter.check_memory(bytes)?;
+            all.extend(page);
+        }
+        Ok(all)
     }
 }
 
@@ -288,12 +301,6 @@ impl Vertices {
 
     /// Returns all remaining vertices, which count against the memory budget.
     pub async fn all(mut self) -> Result<Vec<Vertex>, GraphError> {
-        let (mut all, mut bytes) = (Vec::new(), 0);
-        while let Some(page) = self.next_page().await? {
-            bytes += page.iter().map(Vertex::bytes).sum::<usize>();
-            self.meter.check_memory(bytes)?;
-            all.extend(page);
-        }
-        Ok(all)
+        self.cursor.all(&mut self.meter).await
     }
 }

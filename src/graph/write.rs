@@ -217,6 +217,12 @@ impl Graph {
         Ok(())
     }
 
+    /// Adds the removal of all rows of an edge to a transaction.
+    pub(crate) fn remove_edge(&self, txn: &Txn, definition: &Definition, edge: &Edge) -> Outcome {
+        let keys = self.layout().edge_keys(edge, &definition.options)?;
+        Ok(keys.into_iter().try_for_each(|key| txn.remove(key))?)
+    }
+
     async fn check_ends(&self, txn: &Txn, definition: &Definition, edges: &[&Edge]) -> Outcome {
         let ids: BTreeSet<String> =
             edges.iter().flat_map(|edge| [edge.id.from.clone(), edge.id.to.clone()]).collect();
@@ -244,10 +250,7 @@ impl Graph {
         for (key, found) in txn.get_many(&keys).await? {
             let Some(found) = found else { continue };
             let edge = self.layout().edge_in(&key, &found.value)?;
-            self.layout()
-                .edge_keys(&edge, &definition.options)?
-                .into_iter()
-                .try_for_each(|key| txn.remove(key))?;
+            self.remove_edge(txn, definition, &edge)?;
             removed += 1;
         }
         Ok(removed)

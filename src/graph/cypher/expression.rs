@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::evaluate::Scope;
-use super::syntax::{Aggregate, Binary, Expr, FUNCTIONS, Fold, Function, Hop, Probe, Statement, Unary};
+use super::syntax::{Aggregate, Binary, Expr, FUNCTIONS, Function, Hop, Probe, Statement, Unary};
 use super::value::Value;
 use crate::element::{Direction, validate_name};
 use nodenomad_query as shared;
@@ -221,17 +221,9 @@ impl Resolver {
     }
 
     fn aggregate(&mut self, parsed: shared::Aggregate) -> Result<Expr, String> {
-        let fold = match parsed.kind {
-            AggregateKind::Count => Fold::Count,
-            AggregateKind::Sum => Fold::Sum,
-            AggregateKind::Avg => Fold::Avg,
-            AggregateKind::Min => Fold::Min,
-            AggregateKind::Max => Fold::Max,
-            AggregateKind::Collect => Fold::Collect,
-        };
         let argument = match parsed.argument.map(|of| self.lower(of)).transpose()? {
             // A variable is never null, so counting it needs no slot.
-            Some(Expr::Slot(_)) if fold == Fold::Count && !parsed.distinct => None,
+            Some(Expr::Slot(_)) if parsed.kind == AggregateKind::Count && !parsed.distinct => None,
             argument => argument,
         };
         let argument = argument.unwrap_or(Expr::Literal(Value::Bool(true)));
@@ -241,7 +233,7 @@ impl Resolver {
         if argument.any(&|part| matches!(part, Expr::Column(_))) {
             return Err("an aggregate of a returned column is not supported".to_owned());
         }
-        let aggregate = Aggregate { fold, distinct: parsed.distinct, argument };
+        let aggregate = Aggregate { kind: parsed.kind, distinct: parsed.distinct, argument };
         let all = &mut self.statement.aggregates;
         let known =
             all.iter().position(|known| *known == aggregate && known.argument.is_same(&aggregate.argument));

@@ -7,12 +7,13 @@
 //! their weights are added. Counting paths therefore multiplies degrees instead of enumerating the paths.
 
 use super::pushdown;
-use super::syntax::{Binary, Expr, Fold, Function, Hop, Statement, edge_slot, vertex_slot};
+use super::syntax::{Binary, Expr, Function, Hop, Statement, edge_slot, vertex_slot};
 use crate::edges::EdgeSelection;
 use crate::element::Direction;
 use crate::filter::Filter;
 use crate::snapshot::GraphSnapshot;
 use crate::vertices::Lookup;
+use nodenomad_query::AggregateKind;
 
 /// How a step finds its vertices.
 pub(super) enum Access {
@@ -189,7 +190,7 @@ fn follow(
     leg.needs_properties = is_used || needs_path;
     let ignores_repeats = match &statement.aggregates[..] {
         [] => statement.distinct,
-        all => all.iter().all(|of| of.distinct || matches!(of.fold, Fold::Min | Fold::Max)),
+        all => all.iter().all(|of| of.distinct || matches!(of.kind, AggregateKind::Min | AggregateKind::Max)),
     };
     let is_search = matches!(hop.length, Some((0 | 1, _)))
         && ignores_repeats

@@ -7,11 +7,12 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::evaluate::{Scope, finite, overflow, wrong_type};
-use super::syntax::{Aggregate, Fold, Statement};
+use super::syntax::{Aggregate, Statement};
 use super::value::Value;
 use crate::budget::Meter;
 use crate::element::OVERHEAD_BYTES;
 use crate::error::GraphError;
+use nodenomad_query::AggregateKind;
 
 pub(super) type Row = Vec<Value>;
 
@@ -59,22 +60,26 @@ impl Accumulator {
         }
         let (weight, mut bytes) = if of.distinct { (1, value.bytes()) } else { (weight, 0) };
         self.count = self.count.checked_add_unsigned(weight).ok_or_else(overflow)?;
-        match (of.fold, value) {
-            (Fold::Count, _) => {}
+        match (of.kind, value) {
+            (AggregateKind::Count, _) => {}
             // The count fits in 63 bits, so the sum fits in 127.
-            (Fold::Sum | Fold::Avg, Value::Integer(n)) => self.integers += i128::from(n) * i128::from(weight),
-            (Fold::Sum | Fold::Avg, Value::Float(n)) => *self.floats.get_or_insert(0.0) += n * weight as f64,
-            (Fold::Sum | Fold::Avg, other) => {
+            (AggregateKind::Sum | AggregateKind::Avg, Value::Integer(n)) => {
+                self.integers += i128::from(n) * i128::from(weight)
+            }
+            (AggregateKind::Sum | AggregateKind::Avg, Value::Float(n)) => {
+                *self.floats.get_or_insert(0.0) += n * weight as f64
+            }
+            (AggregateKind::Sum | AggregateKind::Avg, other) => {
                 return Err(wrong_type("a sum or an average", "numbers", &other));
             }
-            (Fold::Min | Fold::Max, value) => {
-                let wanted = if of.fold == Fold::Min { Ordering::Less } else { Ordering::Greater };
+            (AggregateKind::Min | AggregateKind::Max, value) => {
+                let wanted = if of.kind == AggregateKind::Min { Ordering::Less } else { Ordering::Greater };
                 if self.values.first().is_none_or(|best| value.cmp(best) == wanted) {
                     bytes += value.bytes().saturating_sub(self.values.first().map_or(0, Value::bytes));
                     self.values = vec![value];
                 }
             }
-            (Fold::Collect, value) => {
+            (AggregateKind::Collect, value) => {
                 bytes = bytes.saturating_add(value.bytes().saturating_mul(weight as usize));
                 meter.check_memory(bytes)?;
                 self.values.extend(std::iter::repeat_n(value, weight as usize));
@@ -83,16 +88,16 @@ impl Accumulator {
         Ok(bytes)
     }
 
-    fn finish(mut self, fold: Fold) -> Result<Value, GraphError> {
+    fn finish(mut self, kind: AggregateKind) -> Result<Value, GraphError> {
         let total = self.integers as f64 + self.floats.unwrap_or(0.0);
-        match fold {
-            Fold::Count => Ok(Value::Integer(self.count)),
-            Fold::Sum if self.floats.is_some() => finite(total),
-            Fold::Sum => i64::try_from(self.integers).map(Value::Integer).map_err(|_| overflow()),
-            Fold::Avg if self.count == 0 => Ok(Value::Null),
-            Fold::Avg => finite(total / self.count as f64),
-            Fold::Min | Fold::Max => Ok(self.values.pop().unwrap_or_default()),
-            Fold::Collect => Ok(Value::List(self.values.into())),
+        match kind {
+            AggregateKind::Count => Ok(Value::Integer(self.count)),
+            AggregateKind::Sum if self.floats.is_some() => finite(total),
+            AggregateKind::Sum => i64::try_from(self.integers).map(Value::Integer).map_err(|_| overflow()),
+            AggregateKind::Avg if self.count == 0 => Ok(Value::Null),
+            AggregateKind::Avg => finite(total / self.count as f64),
+            AggregateKind::Min | AggregateKind::Max => Ok(self.values.pop().unwrap_or_default()),
+            AggregateKind::Collect => Ok(Value::List(self.values.into())),
         }
     }
 }
@@ -152,7 +157,7 @@ impl<'s> Projection<'s> {
         let statement = self.statement;
         for (key, group) in std::mem::take(&mut self.groups) {
             let folded =
-                group.into_iter().zip(&statement.aggregates).map(|(state, of)| state.finish(of.fold));
+                group.into_iter().zip(&statement.aggregates).map(|(state, of)| state.finish(of.kind));
             let aggregates = folded.collect::<Result<Row, _>>()?;
             let scope = Scope { slots: &[], aggregates: &aggregates, columns: &key };
             let mut computed = 0;

@@ -5,6 +5,7 @@
 
 use super::value::Value;
 use crate::element::Direction;
+use nodenomad_query::AggregateKind;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Expr {
@@ -71,19 +72,9 @@ pub(super) enum Function {
     Type,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fold {
-    Count,
-    Sum,
-    Avg,
-    Min,
-    Max,
-    Collect,
-}
-
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Aggregate {
-    pub fold: Fold,
+    pub kind: AggregateKind,
     pub distinct: bool,
     /// `count(*)` counts a constant.
     pub argument: Expr,

@@ -246,17 +246,9 @@ impl Host {
         self.client().await;
     }
 
-    /// Completes a TLS handshake. Also returns the caller, if the client presented a certificate.
+    /// Completes a TLS handshake, which negotiates one of `protocols` if there are any. Also returns the caller, if the
+    /// client presented a certificate.
     pub async fn accept_tls(
-        &self,
-        stream: TcpStream,
-        from: SocketAddr,
-    ) -> Result<(TlsStream<TcpStream>, Option<Caller>), TlsRefusal> {
-        self.accept_tls_with_alpn(stream, from, &[]).await
-    }
-
-    /// Like [`Host::accept_tls`], and negotiates one of these application protocols.
-    pub async fn accept_tls_with_alpn(
         &self,
         stream: TcpStream,
         from: SocketAddr,

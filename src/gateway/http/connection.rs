@@ -93,15 +93,14 @@ async fn negotiate(gateway: &Gateway, stream: TcpStream) -> Option<(Box<dyn Stre
     if !is_tls {
         return Some((Box::new(stream), Peer { transport, certificate: None }, start == *HTTP2_PREFACE));
     }
-    let (stream, certificate) =
-        match gateway.host.accept_tls_with_alpn(stream, transport.remote, PROTOCOLS).await {
-            Ok((stream, caller)) => (stream, caller.map(Ok)),
-            Err(TlsRefusal::Certificate(stream, reason)) => (*stream, Some(Err(reason))),
-            Err(TlsRefusal::Handshake(error)) => {
-                tracing::debug!(%error, from = %transport.remote, "TLS handshake failed");
-                return None;
-            }
-        };
+    let (stream, certificate) = match gateway.host.accept_tls(stream, transport.remote, PROTOCOLS).await {
+        Ok((stream, caller)) => (stream, caller.map(Ok)),
+        Err(TlsRefusal::Certificate(stream, reason)) => (*stream, Some(Err(reason))),
+        Err(TlsRefusal::Handshake(error)) => {
+            tracing::debug!(%error, from = %transport.remote, "TLS handshake failed");
+            return None;
+        }
+    };
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(PROTOCOLS[0]);
     Some((Box::new(stream), Peer { transport, certificate }, is_http2))
 }

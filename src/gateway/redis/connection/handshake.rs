@@ -47,7 +47,7 @@ pub async fn accept(gateway: &RedisGateway, stream: TcpStream) -> Result<(Transp
     };
     let (stream, certified) = match (read, first[0]) {
         (0, _) => return Err(HandshakeError::NoData),
-        (_, FIRST_BYTE) => match gateway.host.accept_tls(stream, from).await {
+        (_, FIRST_BYTE) => match gateway.host.accept_tls(stream, from, &[]).await {
             Ok((stream, certified)) => (Transport::Buffered(Box::new(stream)), certified),
             Err(TlsRefusal::Handshake(error)) => return Err(error.into()),
             Err(TlsRefusal::Certificate(stream, why)) => {

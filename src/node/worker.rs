@@ -5,13 +5,14 @@
 //! steps with backoff, publishes each task's state ([`crate::worker_states`]), and ends with the node.
 //!
 //! Two nodes can briefly both act as leader, so steps must tolerate a second instance of their task. The runner has a
-//! timer only while some task depends on leadership.
+//! timer only while some task depends on leadership, or while the tasks cannot be listed.
 //!
 //! ## Invariants and what guards each
 //!
 //! - A leader's task moves with the leadership: guarded by `cluster::workers::tasks_follow_the_meta_leader`.
 //! - A failure is retried with backoff, and is reported until a step succeeds: guarded by
-//!   `cluster::workers::a_failing_task_backs_off_and_reports_its_error`.
+//!   `cluster::workers::a_failing_task_backs_off_and_reports_its_error`,
+//!   `cluster::workers::a_failed_listing_is_reported_and_repeated`.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -24,17 +25,17 @@ use tokio::time::{Instant, sleep};
 
 use crate::meta::view::ClusterMetadata;
 use crate::running::NodeHandle;
-use crate::worker_states::{TaskFailure, TaskId, TaskState};
+use crate::worker_states::{TaskId, WorkerStates};
 use nodenomad_model::id::ShardId;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
 
-/// How often the runner checks leadership.
-const LEADERSHIP_INTERVAL: Duration = Duration::from_millis(500);
+pub use crate::worker_states::WorkerError;
+
+/// How often the runner checks leadership, and repeats a failed listing of tasks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a stopped task checks whether the cause has been removed.
 const STOPPED_DELAY: Duration = Duration::from_secs(30);
-/// This many failures in a row are logged as a warning. Single failures are normal during elections.
-const FAILURES_BEFORE_WARNING: u64 = 10;
 
 /// One kind of background work.
 pub trait Worker: Send + Sync + 'static {
@@ -50,13 +51,9 @@ pub trait Worker: Send + Sync + 'static {
     /// What a task keeps between its steps.
     type State: Send;
 
-    /// The tasks that should exist. Called after every change of the metadata.
-    fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<Self::State>>;
-
-    /// Whether there should be tasks even if [`Worker::tasks`] has failed to list any. The runner then asks again.
-    fn expects_tasks(&self, _cluster: &ClusterMetadata) -> bool {
-        false
-    }
+    /// The tasks that should exist. Called after every change of the metadata, and again after an error. No task runs
+    /// while it fails.
+    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<Self::State>>, WorkerError>;
 
     /// Returns when there is work for a step. A task that has to wait here is idle, and has no failure to report.
     fn ready(&self, _state: &mut Self::State) -> impl Future<Output = ()> + Send {
@@ -114,24 +111,6 @@ impl Step {
     }
 }
 
-/// Why a step failed.
-#[derive(Clone, Debug)]
-pub struct WorkerError {
-    /// Users with only the `monitor` permission see this text, so it must not contain keys or values.
-    pub summary: String,
-    /// The details, for the node's log.
-    pub cause: String,
-    /// Retries cannot help until a user changes the data or a definition.
-    pub is_stopped: bool,
-}
-
-impl WorkerError {
-    /// A failure that a retry may resolve.
-    pub fn new(summary: impl Into<String>, cause: impl ToString) -> WorkerError {
-        WorkerError { summary: summary.into(), cause: cause.to_string(), is_stopped: false }
-    }
-}
-
 /// Runs a worker until the node stops. `rng` provides the jitter of retries.
 pub fn start<W: Worker>(node: &NodeHandle, worker: W, rng: &Rng) {
     let runner = Runner { node: node.clone(), worker, rng: rng.clone() };
@@ -150,11 +129,20 @@ impl<W: Worker> Runner<W> {
         // Dropping a sender ends its task. The entry stays until then, so that no task runs twice.
         let mut running = BTreeMap::<TaskId, Option<oneshot::Sender<()>>>::new();
         let mut futures = FuturesUnordered::new();
+        let listing: TaskId = (W::NAME, String::new(), u64::MAX);
         loop {
             let cluster = metadata.borrow_and_update().clone();
-            let tasks = self.worker.tasks(&cluster);
-            let follows_leadership = tasks.iter().any(|task| task.scope != Scope::EveryNode);
-            let needs_timer = follows_leadership || self.worker.expects_tasks(&cluster);
+            let (tasks, has_failed) = match self.worker.tasks(&cluster) {
+                Ok(tasks) => {
+                    self.states().remove(&listing);
+                    (tasks, false)
+                }
+                Err(error) => {
+                    self.states().record_failure(&listing, error);
+                    (Vec::new(), true)
+                }
+            };
+            let needs_timer = has_failed || tasks.iter().any(|task| task.scope != Scope::EveryNode);
             drop(cluster);
             let here = tasks.into_iter().filter(|task| self.is_in_scope(task.scope));
             let wanted: BTreeMap<TaskId, W::State> =
@@ -171,7 +159,7 @@ impl<W: Worker> Runner<W> {
                 biased;
                 Some(id) = futures.next() => drop(running.remove(&id)),
                 changed = metadata.changed() => if changed.is_err() { return },
-                () = sleep(LEADERSHIP_INTERVAL), if needs_timer => {}
+                () = sleep(CHECK_INTERVAL), if needs_timer => {}
             }
         }
     }
@@ -182,12 +170,8 @@ impl<W: Worker> Runner<W> {
     }
 
     async fn run_task(&self, id: TaskId, mut state: W::State, mut ended: oneshot::Receiver<()>) -> TaskId {
-        let states = &self.node.requests.counts.workers.0;
-        let advanced = (Instant::now(), Duration::ZERO);
-        let first = TaskState { is_idle: false, advanced, lag_max: W::LAG_MAX, failure: None };
-        states.lock().insert(id.clone(), first);
+        self.states().update(&id, |task| task.lag_max = W::LAG_MAX);
         let mut backoff = W::RETRY;
-        let mut failures = 0;
         let mut pause = Duration::ZERO;
         loop {
             tokio::select! {
@@ -202,39 +186,19 @@ impl<W: Worker> Runner<W> {
             };
             match result {
                 Ok(step) => {
-                    (backoff, failures, pause) = (W::RETRY, 0, step.pause);
-                    self.update(&id, |task| {
-                        (task.is_idle, task.advanced, task.failure) = (true, (Instant::now(), step.lag), None)
+                    (backoff, pause) = (W::RETRY, step.pause);
+                    self.states().update(&id, |task| {
+                        (task.is_idle, task.advanced) = (true, (Instant::now(), step.lag));
+                        (task.failure, task.failures) = (None, 0);
                     });
                 }
-                Err(WorkerError { summary, cause, is_stopped }) => {
-                    failures += 1;
-                    if failures == FAILURES_BEFORE_WARNING {
-                        tracing::warn!(
-                            worker = W::NAME,
-                            subject = id.1,
-                            summary,
-                            cause,
-                            "a task keeps failing"
-                        );
-                    } else {
-                        tracing::debug!(
-                            worker = W::NAME,
-                            subject = id.1,
-                            summary,
-                            cause,
-                            "a step has failed"
-                        );
-                    }
-                    pause = if is_stopped { STOPPED_DELAY } else { backoff.half_jitter(&self.rng) };
-                    self.update(&id, |task| {
-                        let since = task.failure.as_ref().map_or_else(Instant::now, |failure| failure.since);
-                        task.failure = Some(TaskFailure { since, is_stopped, summary });
-                    });
+                Err(error) => {
+                    pause = if error.is_stopped { STOPPED_DELAY } else { backoff.half_jitter(&self.rng) };
+                    self.states().record_failure(&id, error);
                 }
             }
         }
-        states.lock().remove(&id);
+        self.states().remove(&id);
         self.worker.end(state);
         id
     }
@@ -248,15 +212,13 @@ impl<W: Worker> Runner<W> {
         }
         let mut ready = pin!(self.worker.ready(state));
         if ready.as_mut().now_or_never().is_none() {
-            self.update(id, |task| (task.is_idle, task.failure) = (true, None));
+            self.states().update(id, |task| (task.is_idle, task.failure) = (true, None));
             ready.await;
         }
-        self.update(id, |task| task.is_idle = false);
+        self.states().update(id, |task| task.is_idle = false);
     }
 
-    fn update(&self, id: &TaskId, change: impl FnOnce(&mut TaskState)) {
-        if let Some(task) = self.node.requests.counts.workers.0.lock().get_mut(id) {
-            change(task);
-        }
+    fn states(&self) -> &WorkerStates {
+        &self.node.requests.counts.workers
     }
 }

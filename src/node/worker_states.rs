@@ -1,4 +1,7 @@
-//! The states of a node's background tasks, which [`crate::worker`] writes, and status reports and metrics read.
+//! The states of a node's background tasks, which status reports and metrics read.
+//!
+//! [`crate::worker`] writes the states of its tasks. Work that does not follow from the cluster metadata, such as the
+//! delivery of the outbox, has its own loop, and is listed only while it fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,12 +11,15 @@ use tokio::time::Instant;
 
 use nodenomad_net::trailer::{WorkerState, WorkerStatus};
 
+/// This many failures in a row are logged as a warning. Single failures are normal during elections.
+const FAILURES_BEFORE_WARNING: u64 = 10;
+
 /// The worker's name, and the task's subject and version.
-pub(crate) type TaskId = (&'static str, String, u64);
+pub type TaskId = (&'static str, String, u64);
 
 /// The tasks that run on one node.
 #[derive(Debug, Default)]
-pub struct WorkerStates(pub(crate) Mutex<BTreeMap<TaskId, TaskState>>);
+pub struct WorkerStates(Mutex<BTreeMap<TaskId, TaskState>>);
 
 #[derive(Debug)]
 pub(crate) struct TaskState {
@@ -22,17 +28,63 @@ pub(crate) struct TaskState {
     pub advanced: (Instant, Duration),
     pub lag_max: Duration,
     pub failure: Option<TaskFailure>,
+    /// The number of failures since the last successful step.
+    pub failures: u64,
 }
 
 /// An uninterrupted series of failed steps.
 #[derive(Debug)]
 pub(crate) struct TaskFailure {
-    pub since: Instant,
-    pub is_stopped: bool,
+    since: Instant,
+    is_stopped: bool,
+    summary: String,
+}
+
+/// Why a step failed.
+#[derive(Clone, Debug)]
+pub struct WorkerError {
+    /// Users with only the `monitor` permission see this text, so it must not contain keys or values.
     pub summary: String,
+    /// The details, for the node's log.
+    pub cause: String,
+    /// Retries cannot help until a user changes the data or a definition.
+    pub is_stopped: bool,
+}
+
+impl WorkerError {
+    /// A failure that a retry may resolve.
+    pub fn new(summary: impl Into<String>, cause: impl ToString) -> WorkerError {
+        WorkerError { summary: summary.into(), cause: cause.to_string(), is_stopped: false }
+    }
 }
 
 impl WorkerStates {
+    /// Logs a failure, and reports it until the task succeeds or is removed.
+    pub fn record_failure(&self, id: &TaskId, WorkerError { summary, cause, is_stopped }: WorkerError) {
+        let failures = self.update(id, |task| {
+            let since = task.failure.as_ref().map_or_else(Instant::now, |failure| failure.since);
+            task.failure = Some(TaskFailure { since, is_stopped, summary: summary.clone() });
+            task.failures += 1;
+            task.failures
+        });
+        if failures == FAILURES_BEFORE_WARNING {
+            tracing::warn!(worker = id.0, subject = id.1, summary, cause, "a task keeps failing");
+        } else {
+            tracing::debug!(worker = id.0, subject = id.1, summary, cause, "a step has failed");
+        }
+    }
+
+    pub fn remove(&self, id: &TaskId) {
+        self.0.lock().remove(id);
+    }
+
+    /// Changes the state of a task, which is added if it is new.
+    pub(crate) fn update<T>(&self, id: &TaskId, change: impl FnOnce(&mut TaskState) -> T) -> T {
+        let advanced = (Instant::now(), Duration::ZERO);
+        let new = TaskState { is_idle: false, advanced, lag_max: Duration::MAX, failure: None, failures: 0 };
+        change(self.0.lock().entry(id.clone()).or_insert(new))
+    }
+
     /// The state of every task, worst first. The field `node` is not set.
     pub fn statuses(&self) -> Vec<WorkerStatus> {
         let mut all: Vec<_> = self.0.lock().iter().map(|(id, task)| task.status(id)).collect();

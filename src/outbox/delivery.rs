@@ -23,6 +23,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::HORIZON_MS;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::wire::{DeadLetterReason, LaneLength};
+use nodenomad_node::worker::WorkerError;
 
 /// Maximum number of operations in one transaction, and their approximate size.
 const BATCH_OPERATIONS: usize = 256;
@@ -73,8 +74,11 @@ impl Outbox {
         let is_own = lane.name.node == self.id();
         let (mut attempt, mut delivers, mut is_ordered) =
             (Attempt::default(), is_own, lane.header.after.is_empty());
+        let workers = &self.node.requests.counts.workers;
+        let task = ("outbox lane", format!("{}{}", lane.name, if is_own { "" } else { "/copy" }), 0);
         loop {
             if lane.is_empty() {
+                workers.remove(&task);
                 let may_grow = !is_own || lane.state.lock().is_open;
                 delivers = is_own;
                 if may_grow && timeout(IDLE_TIME, lane.wake.notified()).await.is_ok() {
@@ -97,13 +101,14 @@ impl Outbox {
             let step = self.deliver(&lane, known, &attempt, &mut is_ordered).await;
             delivers =
                 is_own || matches!(step, Ok(Step::Delivered) | Err(Error::Conflict(_) | Error::Invalid(_)));
-            let problem = match step {
+            let failure = match step {
                 Ok(Step::Delivered | Step::Overtaken) => {
+                    workers.remove(&task);
                     attempt = Attempt::default();
                     continue;
                 }
                 Ok(Step::Repeat) => continue,
-                Ok(Step::Blocked(problem)) => problem,
+                Ok(Step::Blocked(problem)) => WorkerError::new(&problem, &problem),
                 Err(Error::Conflict(_)) => {
                     attempt.conflicts += 1;
                     if attempt.conflicts > CONFLICTS_BEFORE_HALVING {
@@ -120,11 +125,11 @@ impl Outbox {
                 }
                 Err(error) => {
                     attempt.rejected = None;
-                    error.cause().to_string()
+                    WorkerError::new("cannot commit its writes", error.cause())
                 }
             };
-            tracing::debug!(lane = %lane.name, problem, "cannot deliver a lane");
-            lane.state.lock().problem = problem;
+            lane.state.lock().problem.clone_from(&failure.cause);
+            workers.record_failure(&task, failure);
             if is_own {
                 // A second node may have become reachable since the operations were accepted.
                 self.copy(&lane, lane.length(), RETRY_DELAY).await;

@@ -12,6 +12,7 @@ use crate::state::Outbox;
 use crate::{keys, lane_file};
 use nodenomad_client::Error;
 use nodenomad_model::row::RowKind;
+use nodenomad_node::worker::WorkerError;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of progress rows that one transaction deletes.
@@ -19,12 +20,15 @@ const ROWS_MAX: usize = 1000;
 
 impl Outbox {
     pub async fn raise_floors(&self) {
+        let workers = &self.node.requests.counts.workers;
+        let task = ("outbox cleanup", String::new(), 0);
         loop {
             self.finished.notified().await;
             while let Err(error) = self.raise_floor().await {
-                tracing::debug!(%error, "cannot raise the floor of the outbox");
+                workers.record_failure(&task, WorkerError::new("cannot raise the floor", error.cause()));
                 sleep(RETRY_DELAY).await;
             }
+            workers.remove(&task);
         }
     }
 

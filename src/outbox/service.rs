@@ -42,8 +42,8 @@ impl Worker for Recovery {
     const RETRY: Backoff = Backoff::from_ms(10_000, 10_000);
     type State = ();
 
-    fn tasks(&self, _: &ClusterMetadata) -> Vec<Task<()>> {
-        vec![Task::on_every_node(())]
+    fn tasks(&self, _: &ClusterMetadata) -> Result<Vec<Task<()>>, WorkerError> {
+        Ok(vec![Task::on_every_node(())])
     }
 
     async fn step(&self, _: &mut ()) -> Result<Step, WorkerError> {

@@ -60,8 +60,8 @@ impl Worker for Schedule {
     const IS_CANCELLABLE: bool = false;
     type State = ();
 
-    fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<()>> {
-        cluster.backups.schedule.iter().map(|_| Task::on_meta_leader("", 0, ())).collect()
+    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<()>>, WorkerError> {
+        Ok(cluster.backups.schedule.iter().map(|_| Task::on_meta_leader("", 0, ())).collect())
     }
 
     async fn ready(&self, _: &mut ()) {
@@ -102,12 +102,12 @@ impl Worker for Log {
     const RETRY: Backoff = Backoff::from_ms(1000, 1000);
     type State = LogTask;
 
-    fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<LogTask>> {
+    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<LogTask>>, WorkerError> {
         let task = |log: &BackupLog| {
             let state = LogTask { location: log.place.clone(), keep_ms: log.keep_ms, writer: None };
             Task::on_meta_leader(&log.place, log.keep_ms, state)
         };
-        cluster.backups.log.iter().map(task).collect()
+        Ok(cluster.backups.log.iter().map(task).collect())
     }
 
     async fn step(&self, task: &mut LogTask) -> Result<Step, WorkerError> {

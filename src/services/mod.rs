@@ -6,7 +6,7 @@
 //! | module | tasks | where they run |
 //! |---|---|---|
 //! | `views` | one per materialized view | the meta leader |
-//! | `schemas` | one per unfinished schema change, which it only reports | the meta leader |
+//! | `schemas` | one per schema, which only reports an unfinished change or migration | the meta leader |
 //! | `vertex_removal` | one per graph | the meta leader |
 //! | `backups` | the schedule, the log, and checks of new locations | the meta leader |
 //! | `page_gc` | removal of the pages of deleted collections | every node |
@@ -67,6 +67,7 @@ pub fn start(node: NodeHandle, services: Services, rng: Rng) {
     }
     if services.schemas {
         worker::start(&node, schemas::SchemaChanges, &rng);
+        worker::start(&node, schemas::Migrations(context.clone()), &rng);
     }
     if services.graphs {
         worker::start(&node, vertex_removal::VertexRemoval(context.clone()), &rng);

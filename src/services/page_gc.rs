@@ -31,8 +31,8 @@ impl Worker for DeletedPages {
     const NAME: &'static str = "page removal";
     type State = Option<(DeadGeneration, Timestamp)>;
 
-    fn tasks(&self, _: &ClusterMetadata) -> Vec<Task<Self::State>> {
-        vec![Task::on_every_node(None)]
+    fn tasks(&self, _: &ClusterMetadata) -> Result<Vec<Task<Self::State>>, WorkerError> {
+        Ok(vec![Task::on_every_node(None)])
     }
 
     async fn ready(&self, next: &mut Self::State) {
@@ -65,8 +65,8 @@ impl Worker for PageScan {
     /// The term and epoch in which each shard was found to have no pages.
     type State = BTreeMap<ShardId, (u64, u64)>;
 
-    fn tasks(&self, _: &ClusterMetadata) -> Vec<Task<Self::State>> {
-        vec![Task::on_every_node(BTreeMap::new())]
+    fn tasks(&self, _: &ClusterMetadata) -> Result<Vec<Task<Self::State>>, WorkerError> {
+        Ok(vec![Task::on_every_node(BTreeMap::new())])
     }
 
     async fn ready(&self, _: &mut Self::State) {

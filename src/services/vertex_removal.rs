@@ -35,14 +35,14 @@ impl Worker for VertexRemoval {
     const NAME: &'static str = "vertex removal";
     type State = GraphTask;
 
-    fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<GraphTask>> {
+    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<GraphTask>>, WorkerError> {
         let graphs = cluster.schemas.iter().filter(|it| it.schema.graph().is_some() && !it.record.dropped);
         let tasks = graphs.map(|graph| {
             let prefix = String::from_utf8_lossy(&graph.record.prefix).into_owned();
             let state = GraphTask { prefix, ..GraphTask::default() };
             Task::on_meta_leader(&graph.record.name, graph.record.since, state)
         });
-        tasks.collect()
+        Ok(tasks.collect())
     }
 
     async fn step(&self, task: &mut GraphTask) -> Result<Step, WorkerError> {

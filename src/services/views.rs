@@ -34,23 +34,19 @@ impl Worker for Views {
     const LAG_MAX: Duration = Duration::from_secs(60);
     type State = ViewTask;
 
-    fn expects_tasks(&self, cluster: &ClusterMetadata) -> bool {
-        cluster.fences.guards().any(|guard| guard.owner() == Owner::View)
-    }
-
-    fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<ViewTask>> {
-        if !self.expects_tasks(cluster) {
-            return Vec::new();
+    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<ViewTask>>, WorkerError> {
+        if !cluster.fences.guards().any(|guard| guard.owner() == Owner::View) {
+            return Ok(Vec::new());
         }
         let views = self.0.node.requests.controller.views();
         let views =
-            views.inspect_err(|error| tracing::warn!(%error, "cannot read the definitions of the views"));
+            views.map_err(|error| WorkerError::new("cannot read the definitions of the views", error))?;
         // The fence number changes when the view is dropped.
         let task = |view: ViewRecord| {
             let state = ViewTask { view: view.clone(), must_build: false, too_old: 0, hold: None };
             Task::on_meta_leader(&view.name, view.since, state)
         };
-        views.unwrap_or_default().into_iter().map(task).collect()
+        Ok(views.into_iter().map(task).collect())
     }
 
     async fn ready(&self, task: &mut ViewTask) {

@@ -65,7 +65,10 @@ impl WorkerView {
         };
         let hint = match self.kind.as_str() {
             "view" => "nomad view ls".to_owned(),
-            "schema" => "nomad schema ls; if the command was interrupted, repeat it".to_owned(),
+            "outbox lane" => "nomad outbox ls".to_owned(),
+            "schema" | "schema migration" => {
+                "nomad schema ls; if the command was interrupted, repeat it".to_owned()
+            }
             _ => format!("nomad why node {node}"),
         };
         Some((if self.error.is_empty() { text } else { format!("{text}: {}", self.error) }, hint))

@@ -1,13 +1,16 @@
 //! The runner of background work, and the states that its workers report.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Client;
+use nodenomad_client::schema::{Migration, Phase};
 use nodenomad_graph::{DELETION_ROWS, Deletion, Edge, Graph, GraphOptions, Vertex};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
@@ -43,8 +46,8 @@ impl Worker for Recorder {
     const RETRY: Backoff = Backoff::from_ms(1000, 4000);
     type State = ();
 
-    fn tasks(&self, _: &ClusterMetadata) -> Vec<Task<()>> {
-        vec![Task { scope: self.scope, ..Task::on_every_node(()) }]
+    fn tasks(&self, _: &ClusterMetadata) -> Result<Vec<Task<()>>, WorkerError> {
+        Ok(vec![Task { scope: self.scope, ..Task::on_every_node(()) }])
     }
 
     async fn step(&self, _: &mut ()) -> Result<Step, WorkerError> {
@@ -258,5 +261,93 @@ fn an_interrupted_vertex_removal_is_finished() {
         let snapshot = graph.snapshot().await.unwrap();
         assert_eq!(snapshot.check().await.unwrap().examples, [""; 0]);
         assert_eq!(snapshot.edge(&edges[DELETION_ROWS].id).await.unwrap(), None);
+    });
+}
+
+/// A worker with more tasks than a report holds, the last of which fails. It lists them once the flag is set.
+struct Crowd(Arc<AtomicBool>);
+
+const CROWD: usize = 1100;
+
+impl Worker for Crowd {
+    const NAME: &'static str = "crowd";
+    type State = usize;
+
+    fn tasks(&self, _: &ClusterMetadata) -> Result<Vec<Task<usize>>, WorkerError> {
+        if !self.0.load(Ordering::Relaxed) {
+            return Err(WorkerError::new("no list", "a secret"));
+        }
+        Ok((1..=CROWD).map(|n| Task { subject: format!("{n:04}"), ..Task::on_every_node(n) }).collect())
+    }
+
+    async fn step(&self, n: &mut usize) -> Result<Step, WorkerError> {
+        if *n == CROWD { Err(WorkerError::new("it fails", "")) } else { Ok(Step::pause(Duration::MAX)) }
+    }
+}
+
+fn start_crowd(world: &World, n: usize, is_listed: bool) -> Arc<AtomicBool> {
+    let (machine, rng) = (world.machine(n), world.rng.fork());
+    let (address, flag) = (machine.address.clone(), Arc::new(AtomicBool::new(is_listed)));
+    let crowd = Crowd(flag.clone());
+    machine.spawn(|node| async move { worker::start(&node.handle(address), crowd, &rng) });
+    flag
+}
+
+#[test]
+fn a_failed_listing_is_reported_and_repeated() {
+    for_seeds("a_failed_listing_is_reported_and_repeated", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let is_listed = start_crowd(&world, 0, false);
+        sleep(Duration::from_secs(10)).await;
+        let listing = wait_for_state(&world, &client, "crowd", WorkerRetrying).await;
+        assert!(listing.detail == "no list" && listing.for_ms > 9000, "{listing:?}");
+
+        // The metadata does not change.
+        is_listed.store(true, Ordering::Relaxed);
+        sleep(Duration::from_secs(1)).await;
+        let statuses = world.machine(0).node().requests.counts.workers.statuses();
+        assert_eq!(statuses.iter().filter(|task| task.kind == "crowd").count(), CROWD);
+    });
+}
+
+#[test]
+fn a_report_is_bounded_and_keeps_the_failing_tasks() {
+    for_seeds("a_report_is_bounded_and_keeps_the_failing_tasks", [1], |world| async move {
+        let client = world.start_cluster(2).await;
+        let follower = 1 - world.wait_for_leader(ShardId::META).await;
+        start_crowd(&world, follower, true);
+        let failing = wait_for_state(&world, &client, "crowd", WorkerRetrying).await;
+        let node = world.machine(follower).id().0;
+        assert_eq!((failing.node, failing.subject), (node, CROWD.to_string()));
+        let (_, all) = client.status_with_workers().await.unwrap();
+        assert_eq!(all.iter().filter(|task| task.node == node).count(), 1024);
+    });
+}
+
+#[test]
+fn an_interrupted_migration_is_reported() {
+    for_seeds("an_interrupted_migration_is_reported", [1], |world| async move {
+        enable_services(&world);
+        let client = world.start_single_node().await;
+        let text = r#"{"title": "p", "x-prefix": "p/", "properties": {"n": {"type": "integer"}}}"#;
+        client.apply_schema(text).await.unwrap();
+        client.put(b"p/1", r#"{"n": 1}"#).await.unwrap();
+        let plan = client.plan_schema(text).await.unwrap();
+        let migration = Migration::default().set("n = n + 1").unwrap();
+        let page_done = Notify::new();
+        let progress = |phase, _| {
+            if phase == Phase::Migrating {
+                page_done.notify_one();
+            }
+        };
+        tokio::select! {
+            biased;
+            () = page_done.notified() => {}
+            ended = client.migrate(&plan, &migration, &progress) => panic!("{ended:?}"),
+        }
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(wait_for_state(&world, &client, "schema migration", WorkerStopped).await.subject, "p");
+        assert_eq!(client.migrate(&plan, &migration, &|_, _| {}).await.unwrap(), 1);
+        wait_for_state(&world, &client, "schema migration", WorkerState::WorkerIdle).await;
     });
 }

@@ -37,8 +37,8 @@ impl Worker for Renewal {
     const RETRY: Backoff = RETRY;
     type State = ();
 
-    fn tasks(&self, _: &ClusterMetadata) -> Vec<Task<()>> {
-        vec![Task::on_every_node(())]
+    fn tasks(&self, _: &ClusterMetadata) -> Result<Vec<Task<()>>, WorkerError> {
+        Ok(vec![Task::on_every_node(())])
     }
 
     async fn ready(&self, _: &mut ()) {

@@ -86,7 +86,7 @@ impl Worker for SizeLimits {
     const RETRY: Backoff = RETRY;
     type State = ShardTask;
 
-    fn tasks(&self, cluster: &ClusterMetadata) -> Vec<Task<ShardTask>> {
+    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<ShardTask>>, WorkerError> {
         self.0.activity().retain_classes(&cluster.map);
         let limited = cluster.map.classes().iter().filter(|owner| owner.class.disk_limit().is_some());
         let shards = limited.flat_map(|owner| cluster.map.shards_in(&owner.range));
@@ -94,7 +94,7 @@ impl Worker for SizeLimits {
             let state = ShardTask { shard, last: None, is_needed: false };
             Task { scope: Scope::Leader(shard), subject: shard.to_string(), version: 0, state }
         };
-        shards.map(|shard| task(shard.id)).collect()
+        Ok(shards.map(|shard| task(shard.id)).collect())
     }
 
     async fn step(&self, task: &mut ShardTask) -> Result<Step, WorkerError> {

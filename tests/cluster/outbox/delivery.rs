@@ -252,11 +252,19 @@ fn corrupt_operations_are_reported() {
         sleep(20 * SECOND).await;
         expect((cluster.status(0).pending, cluster.status(0).lost), (2, 1))?;
         cluster.holds("a/list", "before").await?;
+        let failing = || {
+            let tasks = cluster.world.machine(0).node().requests.counts.workers.statuses();
+            Vec::from_iter(
+                tasks.into_iter().filter(|task| task.kind == "outbox lane").map(|task| task.detail),
+            )
+        };
+        expect(failing(), vec!["the next write is corrupt on this node's disk".to_owned()])?;
 
         let lane = cluster.request(0, Body::Lanes(true)).await.unwrap().lanes[0].lane.unwrap();
         assert_eq!(cluster.request(0, Body::Skip(lane)).await.unwrap().number, 1);
         cluster.heal().await?;
         cluster.holds("a/list", "before after").await?;
+        expect(failing(), Vec::new())?;
         cluster.has_letters(&[DeadLetterReason::DeadLost]).await
     });
 }

@@ -1,6 +1,7 @@
-//! Warnings about background work in `status`, `doctor` and REST.
+//! Warnings about background work in `status`, `doctor`, REST and gRPC.
 
 use nodenomad::net::wire::{SchemaApply, SchemaRequest, admin_request, schema_request};
+use nodenomad_api::proto;
 use serde_json::json;
 
 use crate::operator::{cli, items};
@@ -34,6 +35,9 @@ async fn a_stopped_view_and_an_unfinished_schema_are_warnings() {
             json!([true, "total", "stopped"])
         );
     }
+    let status: proto::StatusResponse = http.call("Cluster/Status", &proto::StatusRequest {}).await.unwrap();
+    let view = status.workers.iter().find(|task| task.kind == "view").unwrap();
+    assert_eq!((view.subject(), &*view.state), ("total", "stopped"));
     for output in [succeeds(&cluster, "status"), run(&cluster, "doctor")] {
         for warning in ["view total has stopped", "the last change of schema p has not finished"] {
             assert!(output.text().contains(warning), "{output:?}");

@@ -10,7 +10,7 @@ use nodenomad_api::proto;
 use super::action::Action;
 use super::classes::{IdleShard, IdleShards};
 use super::config::Setting;
-use super::health::{ClusterHealth, Load};
+use super::health::{ClusterHealth, Load, WorkerTask};
 use super::migration_status::Migration;
 use super::monitor::{MonitorEvent, ShardSummary, Update};
 use super::nodes::Node;
@@ -82,8 +82,9 @@ values! {
 messages! {
     ClusterHealth => StatusResponse {
         cluster_id, now_ms, reported_by, quorum, healthy, severity, nodes, nodes_up, shards, leaderless,
-        under_replicated, replicas, bytes, keys, problems, notes, load
+        under_replicated, replicas, bytes, keys, problems, notes, load, workers
     }
+    WorkerTask => WorkerTask { node, kind, subject, state, error, for_ms }
     HealthProblem => HealthProblem { id, severity, text, since_ms, forecast, command, nodes, shards }
     Load => Load { reads_per_s, writes_per_s, read_p50_us, read_p99_us, write_p50_us, write_p99_us }
     ShardSummary => ShardSummary {

@@ -24,7 +24,7 @@
 //! | `schema` | pure rules of schemas: parsing, validation, evolution and index entries |
 //! | `client` | the client library: routing, retries, reads, writes and transactions |
 //! | `graph` | property graphs, traversals and the Cypher subset, on top of `client` |
-//! | `node` | the server; `machine`, `wal`, `store`, `memory_table` and `replication` inside it are crates of their own |
+//! | `node` | the server; `machine`, `wal`, `runs`, `store`, `memory_table` and `replication` inside it are crates of their own |
 //! | `sql` | the SQL subset: parser, planner and executor, and materialized views |
 //! | `view` | view models and their wording, for the command line, the monitor and the HTTP gateway |
 //! | `admin` | each administrative operation, for the command line, the monitor, REST and gRPC |

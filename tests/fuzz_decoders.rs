@@ -8,6 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use data_encoding::HEXLOWER;
 use nodenomad::cmd::decoders::{DECODERS, Decoder};
 use nodenomad::net::rng::Rng;
+use nodenomad_runs::fuzzing as runs;
 
 /// Number of random inputs per decoder.
 const RANDOM: u64 = 600;
@@ -18,6 +19,8 @@ const MUTATED: u64 = 600;
 const BASE_ALLOWANCE_BYTES: usize = 4 << 20;
 /// Memory allowed per input byte. It is high because messages contain many small fields.
 const ALLOWANCE_PER_INPUT_BYTE: usize = 256;
+/// Not in `DECODERS`, because the executable does not depend on this crate.
+const RUN_FILE: Decoder = Decoder { name: "run_file", run: runs::run, samples: runs::samples };
 
 thread_local! {
     static ALLOCATED: Cell<usize> = const { Cell::new(0) };
@@ -124,7 +127,7 @@ fn fuzz(decoder: &Decoder, seed: u64) {
 
 #[test]
 fn no_decoder_panics_hangs_or_allocates_for_a_declared_length() {
-    for (seed, decoder) in DECODERS.iter().enumerate() {
+    for (seed, decoder) in DECODERS.iter().chain([&RUN_FILE]).enumerate() {
         fuzz(decoder, seed as u64);
     }
 }
@@ -148,7 +151,7 @@ fn the_fuzzer_has_a_target_for_each_decoder() {
     let targets: Vec<&str> = manifest.lines().filter_map(|line| line.strip_prefix("name = ")).collect();
     let expected: Vec<String> = ["nodenomad-fuzz"]
         .into_iter()
-        .chain(DECODERS.iter().map(|decoder| decoder.name))
+        .chain(DECODERS.iter().chain([&RUN_FILE]).map(|decoder| decoder.name))
         .map(|name| format!("\"{name}\""))
         .collect();
     assert_eq!(targets, expected);

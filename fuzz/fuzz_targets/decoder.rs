@@ -1,4 +1,4 @@
-//! The source of all fuzz targets. Each target runs the decoder that has the target's name.
+//! The source of the fuzz targets in `DECODERS`. Each target runs the decoder that has the target's name.
 
 #![no_main]
 

@@ -50,6 +50,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("node", &["node"]),
     ("machine", &["node", "machine"]),
     ("wal", &["node", "wal"]),
+    ("runs", &["node", "runs"]),
     ("store", &["node", "store"]),
     ("memory_table", &["node", "memory_table"]),
     ("replication", &["node", "replication"]),

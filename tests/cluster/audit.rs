@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use nodenomad_model::access::Verb;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::key::KeyRange;
 use serde_json::Value;
 
+use crate::query::restricted_client;
 use nodenomad_simulation::{World, for_seeds};
 
 /// Returns the audit log entries of machine `n`.
@@ -39,5 +42,23 @@ fn receiving_node_logs_the_request_durably() {
         let joined = joined.iter().filter(|line| line["what"].as_str().unwrap().starts_with("join as n"));
         assert_eq!(joined.count(), 2, "the other two nodes joined");
         assert_eq!(world.machine(0).id(), NodeId(1));
+    });
+}
+
+#[test]
+fn a_refused_plan_is_logged() {
+    for_seeds("a_refused_plan_is_logged", [1], |world| async move {
+        world.start_single_node().await;
+        let ann = restricted_client(&world, "ann", &[("read", "k/"), ("access", "")]).await;
+        let range = KeyRange::with_prefix(b"k/").unwrap();
+        assert!(ann.require_permissions(&[Verb::Read, Verb::Write], &range).await.is_err());
+        let denials = || async {
+            let lines = ann.audit(world.machine(0).id(), 100).await.unwrap();
+            let entries = lines.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
+            Vec::from_iter(entries.filter(|entry| entry["result"] == "forbidden"))
+        };
+        world.until("it is logged", Duration::from_secs(5), || async { !denials().await.is_empty() }).await;
+        let [entry] = &denials().await[..] else { panic!("only one permission is missing") };
+        assert_eq!([&entry["who"], &entry["what"]], ["client ann", "check for the permission write"]);
     });
 }

@@ -36,20 +36,19 @@ impl NodeRequestHandler {
         deadline: Instant,
         mut req: AdminRequest,
     ) -> HandlerResult {
-        // A gateway's caller who asks about their own permissions is not the peer of this connection.
-        if let (Some(caller), Some(admin_request::Body::Access(access))) = (&req.on_behalf_of, &mut req.body)
+        let caller =
+            req.on_behalf_of.as_deref().map_or_else(|| AuditCaller::from_connection(from), AuditCaller::from);
+        let mut own_permission = None;
+        if let Some(admin_request::Body::Access(access)) = &mut req.body
             && let Some(access_request::Body::Why(why)) = &mut access.body
             && why.user.is_empty()
         {
-            why.user.clone_from(&caller.user);
+            // A gateway's caller who asks about their own permissions is not the peer of this connection.
+            why.user = req.on_behalf_of.as_ref().map(|caller| caller.user.clone()).unwrap_or_default();
+            own_permission = Some(why.verb.clone());
         }
-        let audit_entry = describe_change(&req).map(|description| {
-            let caller = req
-                .on_behalf_of
-                .as_deref()
-                .map_or_else(|| AuditCaller::from_connection(from), AuditCaller::from);
-            self.audit.begin_request(caller, description, id)
-        });
+        let audit_entry = describe_change(&req)
+            .map(|description| self.audit.begin_request(caller.clone(), description, id));
         let needs_confirmation = audit_entry.is_some() && req.body.as_ref().is_some_and(concerns_all_members);
         let mut result = match password_change(&req) {
             Some((set, current)) => self.change_password(from, set, current).await,
@@ -65,6 +64,18 @@ impl NodeRequestHandler {
                 drop(audit_entry)
             }
             (Some(audit_entry), Err(failure)) => audit_entry.finish(&refused(failure)),
+        }
+        // A bulk operation checks its permissions first. If one is missing, it sends no request that could be denied.
+        if let (Some(verb), Ok(reply::Body::Admin(reply))) = (own_permission, &result)
+            && reply.access.as_ref().is_some_and(|access| !access.allowed)
+        {
+            let denied = AuditOutcome::Refused(code_name(FailureCode::FailureForbidden));
+            self.audit.record_limited(
+                &caller,
+                &format!("check for the permission {verb}"),
+                &denied,
+                Some(id),
+            );
         }
         if needs_confirmation && let Ok(reply::Body::Admin(reply)) = &mut result {
             reply.sentences.extend(self.await_members(deadline).await);

@@ -4,6 +4,7 @@ use crate::budget::OverBudget;
 use nodenomad_client::Error;
 use nodenomad_client::error::describe_step;
 use nodenomad_client::schema::SchemaError;
+use nodenomad_model::reason::{Reason, recognize, violated_rule};
 use nodenomad_query::SyntaxError;
 
 /// Why a graph operation failed. Nothing was changed, unless the error is [`GraphError::Partial`] or the client's
@@ -53,6 +54,16 @@ pub enum GraphError {
 }
 
 impl GraphError {
+    /// What caused the error, if it is one of the cases that programs may need to tell apart. See [`Error::reason`].
+    pub fn reason(&self) -> Option<Reason> {
+        match self {
+            GraphError::Client(error) | GraphError::Schema(SchemaError::Request(error)) => error.reason(),
+            GraphError::Invalid(message) if violated_rule(message).is_some() => recognize(message),
+            GraphError::Partial(error) => error.reason(),
+            _ => None,
+        }
+    }
+
     pub(crate) fn damaged(key: &[u8]) -> GraphError {
         GraphError::Damaged(key.escape_ascii().to_string())
     }

@@ -7,6 +7,7 @@
 //! The clones of a handle share their concurrent requests for a timestamp, for the header and for the schema.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use futures_util::{FutureExt, TryStreamExt};
@@ -20,6 +21,7 @@ use crate::rounds::{Rounds, SharedFuture};
 use nodenomad_client::schema::{ApplyOptions, GraphSchema, SchemaError, Shape, StoredSchema};
 use nodenomad_client::{BatchOperation, Client, Effects, Error, RangeQuery, Snapshot, Txn};
 use nodenomad_model::access::Verb;
+use nodenomad_model::reason::violation_in;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
 use nodenomad_query::Value;
@@ -353,17 +355,19 @@ impl Definition {
         shape: Option<&Shape>,
         properties: &Properties,
     ) -> Result<(), GraphError> {
+        let refusal = |rule: &dyn Display| self.violation(kind, name, rule);
         let Some(shape) = shape else {
-            let refusal =
-                || GraphError::Invalid(format!("the graph's schema does not list the {kind} `{name}`"));
-            return if self.rules().open { Ok(()) } else { Err(refusal()) };
+            let unlisted = || refusal(&format!("the schema does not list this {kind}"));
+            return if self.rules().open { Ok(()) } else { Err(unlisted()) };
         };
         let present = properties.iter().filter(|(_, value)| !value.is_null());
         let value =
             Value::Object(present.map(|(name, value)| (name.clone(), Json::clone(value).into())).collect());
-        shape
-            .validate(&value)
-            .map_err(|violation| GraphError::Invalid(format!("the {kind} `{name}`: {violation}")))
+        shape.validate(&value).map_err(|violation| refusal(&violation))
+    }
+
+    fn violation(&self, kind: &str, name: &str, rule: &dyn Display) -> GraphError {
+        GraphError::Invalid(violation_in(&self.schema.record.name, &format!("{kind} `{name}`"), rule))
     }
 
     /// Whether the schema names the label of an end of this edge type.
@@ -378,10 +382,8 @@ impl Definition {
         let Some(declared) = self.rules().edges.get(&edge.edge_type) else { return Ok(()) };
         for (id, label, required) in [(&edge.from, from, &declared.from), (&edge.to, to, &declared.to)] {
             if let Some(required) = required.as_deref().filter(|required| label != Some(*required)) {
-                let edge_type = &edge.edge_type;
-                return Err(GraphError::Invalid(format!(
-                    "a `{edge_type}` edge needs the label `{required}` on {id}"
-                )));
+                let rule = format!("the edge needs the label `{required}` on {id}");
+                return Err(self.violation("edge type", &edge.edge_type, &rule));
             }
         }
         Ok(())

@@ -210,7 +210,12 @@ pub fn violation(schema: &str, key: &[u8], field: &str, problem: &str) -> String
     let subject =
         if field.is_empty() { "the value".to_owned() } else { format!("the field `{}`", escape(field)) };
     let key = escape(&key.escape_ascii().to_string());
-    format!("{VIOLATION}{subject} {problem} (key {key}, schema {schema})")
+    violation_in(schema, &format!("key {key}"), &format!("{subject} {problem}"))
+}
+
+/// Like [`violation`], for a `rule` that is already described, in a `place` such as the label of a vertex.
+pub fn violation_in(schema: &str, place: &str, rule: &dyn Display) -> String {
+    format!("{VIOLATION}{rule} ({place}, schema {schema})")
 }
 
 /// If `message` is a [`violation`], returns its description of the rule.

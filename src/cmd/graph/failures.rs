@@ -56,7 +56,12 @@ fn failure(what: &str, error: GraphError) -> Failure {
             (Exit::Usage, format!("name the edge types, use fewer hops or a limit, or raise {option}"))
         }
         GraphError::Damaged(_) => (Exit::Damaged, "nomad graph check".to_owned()),
-        _ => return Failure::usage(what).caused_by(&error),
+        _ => {
+            return Failure {
+                reason: error.reason().map(Box::new),
+                ..Failure::usage(what).caused_by(&error)
+            };
+        }
     };
     Failure::new(exit, what).caused_by(&error).hint(hint)
 }

@@ -2,7 +2,7 @@
 
 use futures_util::TryStreamExt;
 use nodenomad_client::schema::SchemaError;
-use nodenomad_client::{Client, Error, RangeQuery};
+use nodenomad_client::{Client, Error, RangeQuery, Reason};
 use nodenomad_graph::cypher::Query;
 use nodenomad_graph::{Edge, Filter, Graph, GraphError, GraphOptions, Properties, Vertex};
 use nodenomad_model::key::KeyRange;
@@ -141,9 +141,15 @@ fn a_schema_constrains_a_graph_and_its_indexes_find_vertices() {
         graph.put_vertex(&Vertex::new("oslo").labeled("city")).await.unwrap();
         graph.put_vertex(&person(7).with("age", 49)).await.unwrap();
         graph.put_edge(&Edge::new("p7", "lives_in", "oslo")).await.unwrap();
-        assert!(graph.put_vertex(&person(1).with("age", "old")).await.is_err());
+        let violation = |field: Option<&str>| {
+            Some(Reason::SchemaViolation { schema: "g".to_owned(), field: field.map(str::to_owned) })
+        };
+        let refused = graph.put_vertex(&person(1).with("age", "old")).await.unwrap_err();
+        assert_eq!(refused.reason(), violation(Some("age")));
         for invalid in [Edge::new("oslo", "lives_in", "p7"), Edge::new("p7", "knows", "p8")] {
-            assert!(matches!(graph.put_edge(&invalid).await, Err(GraphError::Invalid(_))), "{invalid:?}");
+            let refused = graph.put_edge(&invalid).await.unwrap_err();
+            assert!(matches!(refused, GraphError::Invalid(_)), "{invalid:?}");
+            assert_eq!(refused.reason(), violation(None));
         }
         let _ = graph.delete_vertex("p49").await.unwrap();
 

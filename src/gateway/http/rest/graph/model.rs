@@ -111,11 +111,7 @@ pub fn problem(what: &str, error: GraphError) -> Problem {
                 .with("line", error.line)
                 .with("column", error.column);
         }
-        GraphError::Partial(_) => {
-            return Problem::new(Code::UnknownOutcome, what)
-                .because(error)
-                .hint("repeat the request, which is idempotent");
-        }
+        GraphError::Partial(_) => (Code::UnknownOutcome, "repeat the request, which is idempotent"),
         GraphError::NoGraph(_) => (Code::NotFound, "create the graph with PUT /v1/graph"),
         GraphError::NoVertex(_) => (Code::NotFound, "create the vertex with PUT /v1/graph/vertex"),
         GraphError::BeingDeleted { .. } => {
@@ -124,7 +120,7 @@ pub fn problem(what: &str, error: GraphError) -> Problem {
         GraphError::OverBudget(_) => (Code::TooLarge, "name the edge types, use fewer hops, or add a limit"),
         GraphError::Damaged(_) => (Code::Internal, "nomad graph check"),
         GraphError::Schema(_) => (Code::Refused, "nomad schema ls"),
-        _ => return Problem::invalid(what).because(error),
+        _ => return Problem::invalid(what).with_reason(error.reason()).because(error),
     };
-    Problem::new(code, what).because(error).hint(hint)
+    Problem::new(code, what).with_reason(error.reason()).because(error).hint(hint)
 }

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::request::{AuthState, ProtocolError, RequestParser};
+use super::request::{AuthState, ProtocolError, RequestParser, encode_command};
 
 /// The commands before the first error, and that error.
 type Parsed = (Vec<Vec<Bytes>>, Option<ProtocolError>);
@@ -45,9 +45,7 @@ fn parse(input: &[u8], packet_bytes: usize, sender: AuthState) -> Parsed {
 }
 
 fn encode(command: &[Bytes]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", command.len()).into_bytes();
-    for arg in command {
-        out.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
-    }
+    let mut out = Vec::new();
+    encode_command(&mut out, command);
     out
 }

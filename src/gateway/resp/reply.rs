@@ -85,6 +85,16 @@ impl Reply {
         Reply::Bulk(Bytes::from(text.into()))
     }
 
+    /// An array of bulk strings.
+    pub fn bulks(strings: impl IntoIterator<Item = Bytes>) -> Reply {
+        Reply::Array(strings.into_iter().map(Reply::Bulk).collect())
+    }
+
+    /// A map whose keys are fixed names.
+    pub fn fields(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+        Reply::Map(fields.into_iter().map(|(name, value)| (Reply::bulk(name), value)).collect())
+    }
+
     /// The integer 1 for true, and 0 for false.
     pub fn flag(is_true: bool) -> Reply {
         Reply::Integer(is_true.into())

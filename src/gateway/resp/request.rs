@@ -191,6 +191,16 @@ impl RequestParser {
     }
 }
 
+/// Appends an encoded command to `out`.
+pub fn encode_command(out: &mut Vec<u8>, args: &[Bytes]) {
+    out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
+    for arg in args {
+        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+        out.extend_from_slice(arg);
+        out.extend_from_slice(b"\r\n");
+    }
+}
+
 /// The offsets at which the first line's text ends and the next line begins.
 #[derive(Clone, Copy)]
 struct LineEnd {

@@ -1,12 +1,13 @@
-//! Parsers for arguments that several collection commands share: counts, indexes and options.
+//! Parsers for arguments that several commands share: counts, indexes, timeouts and options.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use crate::collections::view::CommandError;
-use crate::error_replies::{NOT_AN_INTEGER, SYNTAX};
-use crate::number::{format_double, parse_integer};
+use crate::command_table::Command;
+use crate::error_replies::{INVALID_CURSOR, NEGATIVE_TIMEOUT, NOT_A_FLOAT, NOT_AN_INTEGER, SYNTAX};
+use crate::number::{format_double, parse_integer, parse_score};
 use crate::reply::Reply;
 use nodenomad_model::glob;
 
@@ -15,17 +16,35 @@ pub const SAMPLE_MAX: u64 = 1 << 20;
 /// The maximum total size of a random sample.
 pub const SAMPLE_MAX_BYTES: usize = 64 << 20;
 const DEFAULT_COUNT: u64 = 10;
+/// An error repeats this many bytes of an argument.
+const ECHOED_ARG_BYTES: usize = 128;
 
 pub fn syntax_error() -> CommandError {
     CommandError::reject(SYNTAX)
 }
 
-pub fn wrong_arity(command: &str) -> CommandError {
-    CommandError::reject(format!("ERR wrong number of arguments for '{command}' command"))
+/// The part of an argument that an error repeats.
+pub fn echoed(arg: &Bytes) -> &[u8] {
+    &arg[..arg.len().min(ECHOED_ARG_BYTES)]
+}
+
+pub fn unknown_subcommand(command: &str, subcommand: &Bytes) -> CommandError {
+    Reply::unknown_subcommand(command, echoed(subcommand)).into()
 }
 
 pub fn integer_arg(arg: &Bytes) -> Result<i64, CommandError> {
     parse_integer(arg).ok_or_else(|| CommandError::reject(NOT_AN_INTEGER))
+}
+
+pub fn float_arg(arg: &[u8]) -> Result<f64, CommandError> {
+    parse_score(arg).ok_or_else(|| CommandError::reject(NOT_A_FLOAT))
+}
+
+/// Parses the timeout of a `BLOCK` option, of `WAIT` or of `WAITAOF`.
+pub fn timeout_ms(arg: &[u8]) -> Result<u64, Reply> {
+    let ms =
+        parse_integer(arg).ok_or_else(|| Reply::error("ERR timeout is not an integer or out of range"))?;
+    u64::try_from(ms).map_err(|_| Reply::error(NEGATIVE_TIMEOUT))
 }
 
 /// Parses an integer of at least `min`. Any other input is rejected with the error `message`.
@@ -69,6 +88,12 @@ pub fn counted_keys(args: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), CommandError
     let count = integer_at_least(1, &args[0], "ERR numkeys should be greater than 0")?;
     let count = usize::try_from(count).ok().filter(|count| *count < args.len());
     Ok(args[1..].split_at(count.ok_or_else(syntax_error)?))
+}
+
+/// The keys that a call of a script or function declares. They follow the script and their count.
+pub fn script_keys(args: &[Bytes]) -> Vec<&Bytes> {
+    let count = args.get(2).and_then(|count| usize::try_from(parse_integer(count)?).ok());
+    args.iter().skip(3).take(count.unwrap_or(0)).collect()
 }
 
 /// Parses the `[COUNT count]` option of the commands that pop from the first non-empty key.
@@ -134,31 +159,36 @@ pub fn check_sample_bytes<'b>(elements: impl IntoIterator<Item = &'b Bytes>) -> 
     Ok(())
 }
 
-/// Parses the cursor of `HSCAN`, `SSCAN` or `ZSCAN`.
-pub fn parse_cursor(arg: &Bytes) -> Result<u64, CommandError> {
+/// Parses the cursor of `SCAN`, `HSCAN`, `SSCAN` or `ZSCAN`.
+pub fn parse_cursor(arg: &Bytes) -> Result<u64, Reply> {
     let text = std::str::from_utf8(arg).ok().and_then(|text| text.parse().ok());
-    text.ok_or_else(|| CommandError::reject("ERR invalid cursor"))
+    text.ok_or_else(|| Reply::error(INVALID_CURSOR))
 }
 
-/// The `MATCH` and `COUNT` options of a collection scan.
+/// The options that follow the cursor of a scan.
+#[derive(Default)]
 pub struct ScanOptions {
-    pattern: Option<Bytes>,
+    pub pattern: Option<Bytes>,
     pub count: u64,
+    /// For `SCAN`: return only keys of this type, named as `TYPE` names it.
+    pub kind: Option<Bytes>,
 }
 
 impl ScanOptions {
-    pub fn parse(args: &[Bytes]) -> Result<ScanOptions, CommandError> {
-        let mut options = ScanOptions { pattern: None, count: DEFAULT_COUNT };
+    pub fn parse(command: Command, args: &[Bytes]) -> Result<ScanOptions, Reply> {
+        let mut options = ScanOptions { count: DEFAULT_COUNT, ..ScanOptions::default() };
         for option in args.chunks(2) {
             match option {
                 [name, pattern] if is_keyword(name, "MATCH") => options.pattern = Some(pattern.clone()),
-                [name, count] if is_keyword(name, "COUNT") => {
-                    options.count = u64::try_from(integer_arg(count)?)
-                        .ok()
-                        .filter(|count| *count > 0)
-                        .ok_or_else(syntax_error)?;
+                [name, count] if is_keyword(name, "COUNT") => match parse_integer(count) {
+                    Some(count @ 1..) => options.count = count as u64,
+                    Some(_) => return Err(Reply::error(SYNTAX)),
+                    None => return Err(Reply::error(NOT_AN_INTEGER)),
+                },
+                [name, kind] if command == Command::Scan && is_keyword(name, "TYPE") => {
+                    options.kind = Some(kind.clone())
                 }
-                _ => return Err(syntax_error()),
+                _ => return Err(Reply::error(SYNTAX)),
             }
         }
         Ok(options)
@@ -169,9 +199,21 @@ impl ScanOptions {
         let is_match =
             |name: &Bytes| self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, name));
         let matching = found.filter(|(name, _)| is_match(name));
-        let parts = matching.flat_map(|(name, value)| [Some(name), value]).flatten().map(Reply::Bulk);
-        Reply::Array(vec![Reply::bulk(next.to_string()), Reply::Array(parts.collect())])
+        let parts = matching.flat_map(|(name, value)| [Some(name), value]).flatten();
+        Reply::Array(vec![Reply::bulk(next.to_string()), Reply::bulks(parts)])
     }
+}
+
+/// The reply to a scan of a key that does not exist. Redis does not validate the options then.
+pub fn empty_scan() -> Reply {
+    Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())])
+}
+
+/// Whether a `ZADD` has the option `INCR`. The options end at the first score.
+pub fn is_zadd_increment(args: &[Bytes]) -> bool {
+    let is_option =
+        |arg: &&Bytes| ["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|option| is_keyword(arg, option));
+    args.iter().skip(2).take_while(is_option).any(|option| is_keyword(option, "INCR"))
 }
 
 /// Formats a score as a string, which is how `ZSCAN` returns it in both RESP2 and RESP3.

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use crate::collections::arguments::{
-    Sample, ScanOptions, check_sample_bytes, integer_arg, parse_cursor, wrong_arity,
+    Sample, ScanOptions, check_sample_bytes, empty_scan, integer_arg, parse_cursor,
 };
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
-use crate::error_replies::OVERFLOW;
+use crate::error_replies::{NOT_A_FLOAT, OVERFLOW, wrong_arity};
 use crate::number::{add_decimals, parse_integer};
 use crate::reply::Reply;
 use nodenomad_model::collection::Collection;
@@ -33,15 +33,14 @@ pub fn run(
         _ => {}
     }
     let mut hash: Hash = keys.open(key)?;
-    let bulks = |all: Vec<Bytes>| Reply::Array(all.into_iter().map(Reply::Bulk).collect());
     Ok(match command {
         Hget => Reply::bulk_or_nil(hash.get(rest)?.remove(0)),
         Hmget => Reply::Array(hash.get(rest)?.into_iter().map(Reply::bulk_or_nil).collect()),
         Hexists => Reply::flag(hash.contains(&rest[0])?),
         Hlen => Reply::Integer(hash.len() as i64),
         Hstrlen => Reply::Integer(hash.value_bytes(&rest[0])?.unwrap_or(0) as i64),
-        Hkeys => bulks(hash.names()?),
-        Hvals => bulks(hash.all()?.into_iter().map(|(_, value)| value).collect()),
+        Hkeys => Reply::bulks(hash.names()?),
+        Hvals => Reply::bulks(hash.all()?.into_iter().map(|(_, value)| value)),
         Hgetall => Reply::Map(pairs(hash.all()?)),
         _ => {
             // The only remaining command is `HSETNX`.
@@ -67,7 +66,7 @@ fn set(
 ) -> Result<Reply, CommandError> {
     let is_hmset = command == Command::Hmset;
     if !pairs.len().is_multiple_of(2) {
-        return Err(wrong_arity(if is_hmset { "hmset" } else { "hset" }));
+        return Err(wrong_arity(if is_hmset { "hmset" } else { "hset" }).into());
     }
     let mut hash: Hash = keys.open(key)?;
     let fields: Vec<Bytes> = pairs.iter().step_by(2).cloned().collect();
@@ -115,8 +114,11 @@ fn increment_float(
 ) -> Result<Reply, CommandError> {
     if add_decimals(by, b"0").is_none() {
         let is_infinite = by.to_ascii_lowercase().windows(3).any(|part| part == b"inf");
-        let message = if is_infinite { "value is NaN or Infinity" } else { "value is not a valid float" };
-        return Err(CommandError::reject(format!("ERR {message}")));
+        return Err(CommandError::reject(if is_infinite {
+            "ERR value is NaN or Infinity"
+        } else {
+            NOT_A_FLOAT
+        }));
     }
     let mut hash: Hash = keys.open(key)?;
     let old = hash.get(std::slice::from_ref(field))?.remove(0);
@@ -131,9 +133,9 @@ fn scan(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, Co
     let from = parse_cursor(&args[0])?;
     let mut hash: Hash = keys.open(key)?;
     if hash.is_empty() {
-        return Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())]));
+        return Ok(empty_scan());
     }
-    let options = ScanOptions::parse(&args[1..])?;
+    let options = ScanOptions::parse(Command::Hscan, &args[1..])?;
     let (next, found) = hash.scan(from, options.count)?;
     Ok(options.reply(next, found.into_iter().map(|(field, value)| (field, Some(value)))))
 }
@@ -158,6 +160,6 @@ fn random_fields(
     check_sample_bytes(entries.iter().flat_map(|(field, value)| [field, value]))?;
     Ok(match with_values {
         true => Reply::Pairs(pairs(entries)),
-        false => Reply::Array(entries.into_iter().map(|(field, _)| Reply::Bulk(field)).collect()),
+        false => Reply::bulks(entries.into_iter().map(|(field, _)| field)),
     })
 }

@@ -4,11 +4,12 @@ use bytes::Bytes;
 
 use crate::collections::arguments::{
     count_option, counted_keys, index_range, integer_arg, integer_at_least, is_keyword, pop_count,
-    signed_count, syntax_error, wrong_arity,
+    signed_count, syntax_error,
 };
 use crate::collections::range_removal::{DeferredRemoval, ItemSearch, Removal, remove_items, trim_list};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
+use crate::error_replies::{NO_SUCH_KEY, wrong_arity};
 use crate::reply::Reply;
 use nodenomad_model::collection::list::List;
 use nodenomad_model::collection::{Collection, End};
@@ -29,8 +30,9 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
             let (names, rest) = counted_keys(&args[1..])?;
             let (end, options) = rest.split_first().ok_or_else(syntax_error)?;
             let popped = pop_first(names, parse_end(end)?, count_option(options)?, keys)?;
-            Ok(popped
-                .map_or(Reply::NilArray, |(name, items)| Reply::Array(vec![Reply::Bulk(name), bulks(items)])))
+            Ok(popped.map_or(Reply::NilArray, |(name, items)| {
+                Reply::Array(vec![Reply::Bulk(name), Reply::bulks(items)])
+            }))
         }
         Lmove => Ok(Reply::bulk_or_nil(move_one(
             (key, parse_end(&rest[1])?),
@@ -47,7 +49,7 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
             let (first, last) = (integer_arg(&rest[0])?, integer_arg(&rest[1])?);
             let mut list: List = keys.open(key)?;
             let range = index_range(first, last, list.len());
-            Ok(bulks(list.range(range)?))
+            Ok(Reply::bulks(list.range(range)?))
         }
         Lindex => {
             let mut list: List = keys.open(key)?;
@@ -61,10 +63,6 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
         // The only remaining command is `LLEN`.
         _ => Ok(Reply::Integer(keys.open::<List>(key)?.len() as i64)),
     }
-}
-
-fn bulks(items: Vec<Bytes>) -> Reply {
-    Reply::Array(items.into_iter().map(Reply::Bulk).collect())
 }
 
 fn parse_end(arg: &Bytes) -> Result<End, CommandError> {
@@ -111,21 +109,20 @@ fn pop(
     let count = match args {
         [] => None,
         [count] => Some(pop_count(count)?),
-        _ => return Err(wrong_arity(name)),
+        _ => return Err(wrong_arity(name).into()),
     };
     let exists = !keys.open::<List>(key)?.is_empty();
     let popped = pop_first(std::slice::from_ref(key), end, count.unwrap_or(1), keys)?;
     let items = popped.map(|(_, items)| items);
     Ok(match (count, exists) {
         (None, _) => Reply::bulk_or_nil(items.and_then(|mut items| items.pop())),
-        (Some(_), true) => bulks(items.unwrap_or_default()),
+        (Some(_), true) => Reply::bulks(items.unwrap_or_default()),
         (Some(_), false) => Reply::NilArray,
     })
 }
 
-/// Pops up to `count` items from the first non-empty list. `BLPOP` and its relatives retry this until there
-/// is one.
-pub fn pop_first(
+/// Pops up to `count` items from the first non-empty list.
+fn pop_first(
     names: &[Bytes],
     end: End,
     count: u64,
@@ -145,9 +142,8 @@ pub fn pop_first(
     Ok(None)
 }
 
-/// Moves an item from an end of one list to an end of another list, or of the same list. `BLMOVE` retries
-/// this until there is an item.
-pub fn move_one(
+/// Moves an item from an end of one list to an end of another list, or of the same list.
+fn move_one(
     from: (&Bytes, End),
     to: (&Bytes, End),
     keys: &mut WriteBuffer,
@@ -189,7 +185,7 @@ fn insert(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, 
 fn set(key: &Bytes, at: &Bytes, item: &Bytes, keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
     let mut list: List = keys.open(key)?;
     if list.is_empty() {
-        return Err(CommandError::reject("ERR no such key"));
+        return Err(CommandError::reject(NO_SUCH_KEY));
     }
     let at = resolve_index(integer_arg(at)?, list.len())
         .ok_or_else(|| CommandError::reject("ERR index out of range"))?;

@@ -20,7 +20,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use crate::collections::view::{AttemptError, CommandError, KeyView, WriteBuffer, attempt};
+use crate::collections::view::{AttemptError, KeyView, attempt};
 use crate::command_table::{ALL, Command, CommandEntry, CommandIndex, KeyAccess, NONE, ONE, TWO, entry};
 use crate::reply::Reply;
 use Command::*;
@@ -176,27 +176,17 @@ pub fn run(
 ) -> Result<Reply, AttemptError> {
     attempt(view, |buffer| {
         buffer.prefetch(keys(entry, args))?;
-        execute(entry, args, buffer, context)
+        let mut rng = Rng::new(context.seed);
+        // The first letter of a command's name identifies the collection type.
+        match entry.name.as_bytes()[0] {
+            b'h' => hashes::run(entry.command, args, buffer, &mut rng),
+            b'o' => object_encoding::run(args, buffer),
+            b's' => sets::run(entry.command, args, buffer, &mut rng),
+            b'x' => streams::run(entry, args, buffer, context.now_ms),
+            b'z' => sorted_sets::run(entry.command, args, buffer, &mut rng),
+            _ => lists::run(entry.command, args, buffer),
+        }
     })
-}
-
-/// Like [`run`], but on a write buffer that may already hold writes.
-pub fn execute(
-    entry: &CommandEntry,
-    args: &[Bytes],
-    keys: &mut WriteBuffer,
-    context: CommandContext,
-) -> Result<Reply, CommandError> {
-    let (command, mut rng) = (entry.command, Rng::new(context.seed));
-    // The first letter of a command's name identifies the collection type.
-    match entry.name.as_bytes()[0] {
-        b'h' => hashes::run(command, args, keys, &mut rng),
-        b'o' => object_encoding::run(args, keys),
-        b's' => sets::run(command, args, keys, &mut rng),
-        b'x' => streams::run(entry, args, keys, context.now_ms),
-        b'z' => sorted_sets::run(command, args, keys, &mut rng),
-        _ => lists::run(command, args, keys),
-    }
 }
 
 #[cfg(test)]
@@ -206,7 +196,7 @@ mod tests {
     use super::*;
     use crate::collections::arguments::{SAMPLE_MAX, SAMPLE_MAX_BYTES};
     use crate::collections::streams::groups::DELIVERED_MAX;
-    use crate::collections::view::{KeyRow, KeyWrite, MemoryView};
+    use crate::collections::view::{CommandError, KeyRow, KeyWrite, MemoryView, WriteBuffer};
     use nodenomad_model::collection::stream::{Id, Stream};
     use nodenomad_model::collection::{Changes, Collection, Sizes};
 

@@ -5,8 +5,9 @@
 
 use bytes::Bytes;
 
-use crate::collections::arguments::{is_keyword, wrong_arity};
+use crate::collections::arguments::{is_keyword, unknown_subcommand};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
+use crate::error_replies::wrong_arity;
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_model::collection::Kind;
@@ -31,10 +32,9 @@ const ITEM_OVERHEAD_BYTES: u64 = 2;
 /// `OBJECT ENCODING key`
 pub fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
     if !is_keyword(&args[1], "ENCODING") {
-        let subcommand = String::from_utf8_lossy(&args[1][..args[1].len().min(128)]);
-        return Err(CommandError::reject(format!("ERR unknown subcommand '{subcommand}'. Try OBJECT HELP.")));
+        return Err(unknown_subcommand("OBJECT", &args[1]));
     }
-    let [_, _, key] = args else { return Err(wrong_arity("object|encoding")) };
+    let [_, _, key] = args else { return Err(wrong_arity("object|encoding").into()) };
     let name = match keys.row(key)?.map(|row| row.content) {
         None => return Ok(Reply::Nil),
         Some(KeyContent::String(value)) => match value.len() {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::collections::arguments::{
-    Sample, ScanOptions, check_sample_bytes, integer_at_least, is_keyword, parse_cursor, pop_count,
-    syntax_error,
+    Sample, ScanOptions, check_sample_bytes, empty_scan, integer_at_least, is_keyword, parse_cursor,
+    pop_count, syntax_error,
 };
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::command_table::Command;
@@ -153,16 +153,16 @@ fn random_members(
         Some(Sample::WithReplacement(count)) => set.sample(count, rng)?,
     };
     check_sample_bytes(chosen.iter().map(|(member, _)| member))?;
-    Ok(Reply::Array(chosen.into_iter().map(|(member, _)| Reply::Bulk(member)).collect()))
+    Ok(Reply::bulks(chosen.into_iter().map(|(member, _)| member)))
 }
 
 fn scan(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
     let from = parse_cursor(&args[0])?;
     let mut set: dict::Set = keys.open(key)?;
     if set.is_empty() {
-        return Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())]));
+        return Ok(empty_scan());
     }
-    let options = ScanOptions::parse(&args[1..])?;
+    let options = ScanOptions::parse(Command::Sscan, &args[1..])?;
     let (next, found) = set.scan(from, options.count)?;
     Ok(options.reply(next, found.into_iter().map(|(member, _)| (member, None))))
 }

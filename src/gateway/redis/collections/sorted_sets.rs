@@ -6,12 +6,12 @@ pub mod combine;
 use bytes::Bytes;
 
 use crate::collections::arguments::{
-    Sample, ScanOptions, check_sample_bytes, count_option, counted_keys, is_keyword, parse_cursor, pop_count,
-    score_text, syntax_error, wrong_arity,
+    Sample, ScanOptions, check_sample_bytes, count_option, counted_keys, empty_scan, float_arg, is_keyword,
+    parse_cursor, pop_count, score_text, syntax_error,
 };
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
-use crate::number::parse_score;
+use crate::error_replies::wrong_arity;
 use crate::reply::Reply;
 use nodenomad_model::collection::rng::Rng;
 use nodenomad_model::collection::sorted_set::SortedSet;
@@ -31,7 +31,7 @@ pub fn run(
     match command {
         Zadd => return add(key, rest, keys),
         Zincrby => {
-            let by = score_arg(&rest[0])?;
+            let by = float_arg(&rest[0])?;
             return Ok(increment(key, &rest[1], by, AddConditions::default(), keys)?
                 .map_or(Reply::Nil, Reply::Double));
         }
@@ -64,10 +64,6 @@ pub fn run(
     })
 }
 
-fn score_arg(arg: &Bytes) -> Result<f64, CommandError> {
-    parse_score(arg).ok_or_else(|| CommandError::reject("ERR value is not a valid float"))
-}
-
 /// Builds a reply of members, with or without their scores.
 fn members_reply(members: Vec<(Bytes, f64)>, with_scores: bool) -> Reply {
     match with_scores {
@@ -76,7 +72,7 @@ fn members_reply(members: Vec<(Bytes, f64)>, with_scores: bool) -> Reply {
                 members.into_iter().map(|(member, score)| (Reply::Bulk(member), Reply::Double(score)));
             Reply::Pairs(pairs.collect())
         }
-        false => Reply::Array(members.into_iter().map(|(member, _)| Reply::Bulk(member)).collect()),
+        false => Reply::bulks(members.into_iter().map(|(member, _)| member)),
     }
 }
 
@@ -130,7 +126,7 @@ fn add(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, Com
     if increments && pairs.len() > 2 {
         return Err(CommandError::reject("ERR INCR option supports a single increment-element pair"));
     }
-    let pairs = pairs.chunks(2).map(|pair| Ok((pair[1].clone(), Some(score_arg(&pair[0])?))));
+    let pairs = pairs.chunks(2).map(|pair| Ok((pair[1].clone(), Some(float_arg(&pair[0])?))));
     let pairs = pairs.collect::<Result<Vec<_>, CommandError>>()?;
     if let ([(member, Some(by))], true) = (&pairs[..], increments) {
         return Ok(increment(key, member, *by, conditions, keys)?.map_or(Reply::Nil, Reply::Double));
@@ -231,11 +227,10 @@ fn pop_from_several(args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, Com
 }
 
 /// A key, and members with their scores.
-pub type Popped = (Bytes, Vec<(Bytes, f64)>);
+type Popped = (Bytes, Vec<(Bytes, f64)>);
 
-/// Pops up to `count` members from the first non-empty set. `BZPOPMIN` and its relatives retry this until
-/// there is one.
-pub fn pop_first(
+/// Pops up to `count` members from the first non-empty set.
+fn pop_first(
     names: &[Bytes],
     end: End,
     count: u64,
@@ -285,9 +280,9 @@ fn scan(key: &Bytes, args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, Comman
     let from = parse_cursor(&args[0])?;
     let mut set: SortedSet = keys.open(key)?;
     if set.is_empty() {
-        return Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())]));
+        return Ok(empty_scan());
     }
-    let options = ScanOptions::parse(&args[1..])?;
+    let options = ScanOptions::parse(Command::Zscan, &args[1..])?;
     let (next, found) = set.scan(from, options.count)?;
     Ok(options.reply(next, found.into_iter().map(|(member, score)| (member, Some(score_text(score))))))
 }
@@ -299,7 +294,7 @@ fn rank(command: Command, key: &Bytes, args: &[Bytes], keys: &WriteBuffer) -> Re
         [_] => false,
         [_, option] if is_keyword(option, "WITHSCORE") => true,
         [_, _] => return Err(syntax_error()),
-        _ => return Err(wrong_arity(if is_reverse { "zrevrank" } else { "zrank" })),
+        _ => return Err(wrong_arity(if is_reverse { "zrevrank" } else { "zrank" }).into()),
     };
     let mut set: SortedSet = keys.open(key)?;
     let Some(score) = set.score(&args[0])? else {

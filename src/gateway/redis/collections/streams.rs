@@ -10,22 +10,20 @@ mod info;
 
 use bytes::Bytes;
 
-use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, wrong_arity};
+use crate::collections::arguments::{echoed, integer_arg, is_keyword, syntax_error};
 use crate::collections::range_removal::{DeferredRemoval, Removal};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry};
+use crate::error_replies::{NO_SUCH_KEY, wrong_arity};
 use crate::reply::Reply;
 use nodenomad_model::collection::Collection;
 use nodenomad_model::collection::stream::{Id, Stream};
 use trim::TrimOptions;
 
 const INVALID_ID: &str = "ERR Invalid stream ID specified as stream command argument";
-const NO_SUCH_KEY: &str = "ERR no such key";
 const EXHAUSTED: &str = "ERR The stream has exhausted the last possible ID, unable to add more items";
 /// The number of entries in a radix tree node of Redis. Clients can observe it through approximate trimming.
 const NODE_ENTRIES: u64 = 100;
-/// The error for an unknown subcommand repeats this many bytes of it.
-const ECHOED_ARG_BYTES: usize = 128;
 
 /// Executes a stream command. `now_ms` is used to generate IDs and to measure idle times.
 pub fn run(
@@ -89,14 +87,6 @@ fn parse_id(arg: &[u8], sequence: u64) -> Result<Id, CommandError> {
     ms.zip(sequence).map(|(ms, sequence)| Id { ms, sequence }).ok_or_else(|| CommandError::reject(INVALID_ID))
 }
 
-fn echoed(arg: &Bytes) -> &[u8] {
-    &arg[..arg.len().min(ECHOED_ARG_BYTES)]
-}
-
-fn unknown_subcommand(command: &str, subcommand: &Bytes) -> CommandError {
-    CommandError::Rejected(Reply::unknown_subcommand(command, echoed(subcommand)))
-}
-
 fn subcommand_syntax_error(command: &str, subcommand: &Bytes) -> CommandError {
     let subcommand = String::from_utf8_lossy(echoed(subcommand));
     CommandError::reject(format!(
@@ -109,14 +99,13 @@ fn id_reply(id: Id) -> Reply {
 }
 
 fn entry_reply((id, fields): (Id, Vec<Bytes>)) -> Reply {
-    let fields = fields.into_iter().map(Reply::Bulk).collect();
-    Reply::Array(vec![id_reply(id), Reply::Array(fields)])
+    Reply::Array(vec![id_reply(id), Reply::bulks(fields)])
 }
 
 /// `XADD key [NOMKSTREAM] [MAXLEN|MINID ...] *|id field value ...`
 fn add(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Result<Reply, CommandError> {
     let (options, args) = TrimOptions::parse(args)?;
-    let Some((arg, fields)) = args.split_first() else { return Err(wrong_arity("xadd")) };
+    let Some((arg, fields)) = args.split_first() else { return Err(wrong_arity("xadd").into()) };
     // The client gives the whole ID, only its time (`ms-*`), or nothing (`*`).
     let (requested, is_generated) = match arg.strip_suffix(b"-*") {
         _ if arg == "*" => (None, true),
@@ -125,7 +114,7 @@ fn add(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Resu
     };
     let (creates_stream, trim) = (options.creates_stream, options.trim()?);
     if fields.is_empty() || !fields.len().is_multiple_of(2) {
-        return Err(wrong_arity("xadd"));
+        return Err(wrong_arity("xadd").into());
     }
     if requested == Some(Id::default()) && !is_generated {
         return Err(CommandError::reject("ERR The ID specified in XADD must be greater than 0-0"));

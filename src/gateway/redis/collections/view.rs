@@ -11,10 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::collections::range_removal::{DeferredRemoval, IMMEDIATE_MAX};
+use crate::error_replies::WRONG_TYPE;
 use crate::reply::Reply;
 use nodenomad_model::collection::{self, Changes, Collection, Kind, PageNumber, Pages, Sizes};
-
-pub use crate::error_replies::WRONG_TYPE;
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,6 +115,12 @@ pub fn collect_all<T, E: Into<CommandError>>(
     if is_missing { Err(CommandError::Missing) } else { Ok(all) }
 }
 
+impl From<Reply> for CommandError {
+    fn from(error_reply: Reply) -> CommandError {
+        CommandError::Rejected(error_reply)
+    }
+}
+
 impl From<collection::CollectionError> for CommandError {
     fn from(stop: collection::CollectionError) -> CommandError {
         match stop {
@@ -171,6 +176,15 @@ impl WriteBuffer<'_> {
     pub fn prefetch<'k>(&self, keys: impl IntoIterator<Item = &'k Bytes>) -> Result<(), CommandError> {
         let unread = keys.into_iter().filter(|key| self.row(key).is_err()).count();
         if unread == 0 { Ok(()) } else { Err(CommandError::Missing) }
+    }
+
+    /// The string at a key, or `None` if the key is absent. A collection is rejected.
+    pub fn string(&self, key: &Bytes) -> Result<Option<Bytes>, CommandError> {
+        match self.row(key)?.map(|row| row.content) {
+            None => Ok(None),
+            Some(KeyContent::String(value)) => Ok(Some(value)),
+            Some(KeyContent::Collection { .. }) => Err(CommandError::reject(WRONG_TYPE)),
+        }
     }
 
     /// Opens the collection at a key, or an empty one if the key is absent.

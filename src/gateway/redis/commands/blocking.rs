@@ -8,41 +8,30 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::collections;
-use crate::collections::arguments::is_keyword;
+use crate::collections::arguments::{is_keyword, timeout_ms};
 use crate::collections::streams::read_group::{self, GroupQuery};
-use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
+use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions, NONE, TWO, entry};
 use crate::commands::keyspace::Keyspace;
-use crate::number::parse_integer;
+use crate::error_replies::NEGATIVE_TIMEOUT;
 use crate::reply::Reply;
 use Command::*;
 use nodenomad_client::Error;
 use nodenomad_model::collection::Kind;
-
-const fn entry(name: &'static str, command: Command, arity: i32, keys: KeyPositions) -> CommandEntry {
-    CommandEntry { name, command, arity, keys, access: KeyAccess::ReadWrite }
-}
 
 /// Every argument except the last is a key.
 const ALL_BUT_LAST: KeyPositions = KeyPositions(1, -2, 1);
 
 /// The blocking commands, sorted by name. `XREAD` and `XREADGROUP` are in the table of collection commands.
 pub const TABLE: &[CommandEntry] = &[
-    entry("blmove", Blmove, 6, KeyPositions(1, 2, 1)),
-    entry("blmpop", Blmpop, -5, KeyPositions(0, 0, 0)),
-    entry("blpop", Blpop, -3, ALL_BUT_LAST),
-    entry("brpop", Brpop, -3, ALL_BUT_LAST),
-    entry("brpoplpush", Brpoplpush, 4, KeyPositions(1, 2, 1)),
-    entry("bzmpop", Bzmpop, -5, KeyPositions(0, 0, 0)),
-    entry("bzpopmax", Bzpopmax, -3, ALL_BUT_LAST),
-    entry("bzpopmin", Bzpopmin, -3, ALL_BUT_LAST),
+    entry("blmove", Blmove, 6, TWO, KeyAccess::ReadWrite),
+    entry("blmpop", Blmpop, -5, NONE, KeyAccess::ReadWrite),
+    entry("blpop", Blpop, -3, ALL_BUT_LAST, KeyAccess::ReadWrite),
+    entry("brpop", Brpop, -3, ALL_BUT_LAST, KeyAccess::ReadWrite),
+    entry("brpoplpush", Brpoplpush, 4, TWO, KeyAccess::ReadWrite),
+    entry("bzmpop", Bzmpop, -5, NONE, KeyAccess::ReadWrite),
+    entry("bzpopmax", Bzpopmax, -3, ALL_BUT_LAST, KeyAccess::ReadWrite),
+    entry("bzpopmin", Bzpopmin, -3, ALL_BUT_LAST, KeyAccess::ReadWrite),
 ];
-
-/// How long a blocking command waits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BlockTimeout {
-    Never,
-    After(Duration),
-}
 
 /// A parsed blocking command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +40,8 @@ pub struct BlockingCommand {
     pub args: Vec<Bytes>,
     /// The keys to wait on.
     pub keys: Vec<Bytes>,
-    pub timeout: BlockTimeout,
+    /// `None` waits indefinitely.
+    pub timeout: Option<Duration>,
     /// The consumer group of an `XREADGROUP`.
     pub group: Option<Bytes>,
     shape: ReplyShape,
@@ -68,6 +58,10 @@ enum ReplyShape {
 }
 
 impl BlockingCommand {
+    fn new(args: Vec<Bytes>, keys: Vec<Bytes>, timeout: Option<Duration>) -> BlockingCommand {
+        BlockingCommand { args, keys, timeout, group: None, shape: ReplyShape::Unchanged }
+    }
+
     /// Parses a blocking command. Returns `None` if the command does not block.
     pub fn parse(entry: &CommandEntry, args: &[Bytes]) -> Option<Result<BlockingCommand, Reply>> {
         let (last, rest) = args.split_last()?;
@@ -176,13 +170,7 @@ fn translate_pop(
 ) -> Result<BlockingCommand, Reply> {
     let head = [Bytes::from_static(name.as_bytes()), Bytes::from(keys.len().to_string())];
     let args = head.into_iter().chain(keys.iter().cloned()).chain([Bytes::from_static(side.as_bytes())]);
-    Ok(BlockingCommand {
-        args: args.collect(),
-        keys: keys.to_vec(),
-        timeout: parse_timeout(time)?,
-        group: None,
-        shape,
-    })
+    Ok(BlockingCommand { shape, ..BlockingCommand::new(args.collect(), keys.to_vec(), parse_timeout(time)?) })
 }
 
 fn translate(
@@ -192,56 +180,42 @@ fn translate(
     keys: Vec<Bytes>,
 ) -> Result<BlockingCommand, Reply> {
     let args = [Bytes::from_static(name.as_bytes())].into_iter().chain(rest.iter().cloned()).collect();
-    Ok(BlockingCommand {
-        args,
-        keys,
-        timeout: parse_timeout(time)?,
-        group: None,
-        shape: ReplyShape::Unchanged,
-    })
+    Ok(BlockingCommand::new(args, keys, parse_timeout(time)?))
 }
 
 /// Translates `XREAD` by removing its `BLOCK` option. Returns `None` if it has no such option.
 fn translate_xread(entry: &CommandEntry, args: &[Bytes]) -> Option<Result<BlockingCommand, Reply>> {
     let streams = args.iter().position(|arg| is_keyword(arg, "STREAMS"))?;
     let at = args[..streams].iter().position(|arg| is_keyword(arg, "BLOCK"))?;
-    let time = args.get(at + 1)?;
-    let timeout = match parse_integer(time) {
-        None => return Some(Err(Reply::error("ERR timeout is not an integer or out of range"))),
-        Some(..0) => return Some(Err(Reply::error("ERR timeout is negative"))),
-        Some(ms) => timeout_from_ms(ms as u64),
-    };
+    let timeout = timeout_ms(args.get(at + 1)?).map(timeout_from_ms);
     let args = [&[Bytes::from_static(b"xread")], &args[1..at], &args[at + 2..]].concat();
     let keys = cloned_keys(entry, &args);
-    Some(Ok(BlockingCommand { args, keys, timeout, group: None, shape: ReplyShape::Unchanged }))
+    Some(timeout.map(|timeout| BlockingCommand::new(args, keys, timeout)))
 }
 
 /// Returns `None` if the command has no `BLOCK` option, or has invalid options and fails at once. The arguments stay
 /// as they are, because the collection command ignores `BLOCK`.
 fn translate_xreadgroup(args: &[Bytes]) -> Option<BlockingCommand> {
     let GroupQuery { group, keys, block_ms, .. } = GroupQuery::parse(args).ok()?;
-    let (timeout, group) = (timeout_from_ms(block_ms?), Some(group.clone()));
+    let timeout = timeout_from_ms(block_ms?);
     Some(BlockingCommand {
-        args: args.to_vec(),
-        keys: keys.to_vec(),
-        timeout,
-        group,
-        shape: ReplyShape::Unchanged,
+        group: Some(group.clone()),
+        ..BlockingCommand::new(args.to_vec(), keys.to_vec(), timeout)
     })
 }
 
-fn timeout_from_ms(ms: u64) -> BlockTimeout {
-    if ms == 0 { BlockTimeout::Never } else { BlockTimeout::After(Duration::from_millis(ms)) }
+fn timeout_from_ms(ms: u64) -> Option<Duration> {
+    (ms != 0).then(|| Duration::from_millis(ms))
 }
 
-fn parse_timeout(seconds: &Bytes) -> Result<BlockTimeout, Reply> {
+fn parse_timeout(seconds: &Bytes) -> Result<Option<Duration>, Reply> {
     let invalid = || Reply::error("ERR timeout is not a float or out of range");
     let seconds: f64 =
         std::str::from_utf8(seconds).ok().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
     match seconds {
-        0.0 => Ok(BlockTimeout::Never),
-        ..0.0 => Err(Reply::error("ERR timeout is negative")),
-        _ => Duration::try_from_secs_f64(seconds).map(BlockTimeout::After).map_err(|_| invalid()),
+        0.0 => Ok(None),
+        ..0.0 => Err(Reply::error(NEGATIVE_TIMEOUT)),
+        _ => Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| invalid()),
     }
 }
 
@@ -274,7 +248,7 @@ mod tests {
                 (expected.into(), keys.into()),
                 "{line}"
             );
-            let timeout = ms.map_or(BlockTimeout::Never, |ms| BlockTimeout::After(Duration::from_millis(ms)));
+            let timeout = ms.map(Duration::from_millis);
             assert_eq!(blocking.timeout, timeout, "{line}");
         }
         assert_eq!(blocking("xread STREAMS a 0"), None);

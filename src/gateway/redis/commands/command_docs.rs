@@ -9,11 +9,10 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 
 use crate::collections;
-use crate::collections::arguments::is_keyword;
+use crate::collections::arguments::{is_keyword, script_keys};
 use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
 use crate::commands::catalog::{all, find};
 use crate::commands::syntax::{Argument, parse};
-use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_gateway::CommandKind;
 
@@ -118,17 +117,12 @@ fn get_keys(args: &[Bytes]) -> Reply {
         return Reply::error("ERR Invalid number of arguments specified for command");
     }
     let keys = match entry.kind() {
-        // The keys follow the script and the key count.
-        CommandKind::Script => {
-            let count = parse_integer(&args[2]).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
-            args.iter().skip(3).take(count).collect()
-        }
+        CommandKind::Script => script_keys(args),
         _ => collections::keys(entry, args),
     };
-    let keys: Vec<Reply> = keys.into_iter().cloned().map(Reply::Bulk).collect();
     match keys.is_empty() && entry.kind() != CommandKind::Script {
         true => Reply::error("ERR The command has no key arguments"),
-        false => Reply::Array(keys),
+        false => Reply::bulks(keys.into_iter().cloned()),
     }
 }
 
@@ -187,23 +181,21 @@ fn docs_entry(entry: &CommandEntry) -> Option<(Reply, Reply)> {
     let found = DOCS.iter().find(|manual| manual.name == entry.name)?;
     let mut fields = found.fields();
     let subcommand_docs: Vec<_> = subcommands(entry.name)
-        .map(|part| (Reply::bulk(part.name.replace(' ', "|")), Reply::Map(part.fields())))
+        .map(|part| (Reply::bulk(part.name.replace(' ', "|")), Reply::fields(part.fields())))
         .collect();
     if !subcommand_docs.is_empty() {
-        fields.push((Reply::bulk("subcommands"), Reply::Map(subcommand_docs)));
+        fields.push(("subcommands", Reply::Map(subcommand_docs)));
     }
-    Some((Reply::bulk(entry.name), Reply::Map(fields)))
+    Some((Reply::bulk(entry.name), Reply::fields(fields)))
 }
 
 impl CommandDoc {
-    fn fields(&self) -> Vec<(Reply, Reply)> {
-        let text = |name: &str, value: &str| (Reply::bulk(name), Reply::bulk(value));
-        let arguments = self.arguments.iter().map(Argument::to_reply).collect();
+    fn fields(&self) -> Vec<(&'static str, Reply)> {
         vec![
-            text("summary", self.summary),
-            text("since", self.since),
-            text("group", self.group),
-            (Reply::bulk("arguments"), Reply::Array(arguments)),
+            ("summary", Reply::bulk(self.summary)),
+            ("since", Reply::bulk(self.since)),
+            ("group", Reply::bulk(self.group)),
+            ("arguments", Reply::Array(self.arguments.iter().map(Argument::to_reply).collect())),
         ]
     }
 }

@@ -6,15 +6,13 @@ use bytes::Bytes;
 
 use crate::command_table::Command;
 use crate::commands::keyspace::{Keyspace, StoredValue};
-use crate::commands::permissions::storage_key;
-use crate::commands::strings::{NOT_AN_INTEGER, invalid_time};
+use crate::commands::permissions::{RESERVED_KEY, storage_key};
+use crate::commands::strings::invalid_time;
 use crate::commands::unnamed_keys::Destination;
+use crate::error_replies::{NO_SUCH_KEY, NOT_AN_INTEGER};
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_client::Error;
-
-const NO_SUCH_KEY: &str = "ERR no such key";
-const RESERVED_KEY: &str = "ERR keys that start with `_/` are reserved in database 0";
 
 /// Executes a generic key command. Returns `None` for any other command.
 pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Result<Option<Reply>, Error> {

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 
 use crate::collections;
-use crate::collections::arguments::is_keyword;
+use crate::collections::arguments::{is_keyword, is_zadd_increment};
 use crate::collections::store_option;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::unnamed_keys;
@@ -16,6 +16,8 @@ use crate::reply::Reply;
 use nodenomad_gateway::{Caller, ReadPurpose, RequiredPermission};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Database, Key};
+
+pub const RESERVED_KEY: &str = "ERR keys that start with `_/` are reserved in database 0";
 
 /// The stored key of a name. `None` if the name is empty or too long, or is reserved for the cluster metadata.
 pub fn storage_key(database: Database, name: &[u8]) -> Option<Key> {
@@ -60,7 +62,7 @@ pub fn rejection(caller: &Caller, database: Database, entry: &CommandEntry, args
     let mut names = collections::keys(entry, args).into_iter();
     Some(match names.find(|name| !accepts_any_name(entry) && storage_key(database, name).is_none()) {
         Some(name) => Reply::error(match database.key(name) {
-            Ok(_) => "ERR keys that start with `_/` are reserved in database 0".to_owned(),
+            Ok(_) => RESERVED_KEY.to_owned(),
             Err(error) => format!("ERR {error}"),
         }),
         None => deny(caller, entry.name),
@@ -92,13 +94,7 @@ fn accepts_any_name(entry: &CommandEntry) -> bool {
 fn returns_data(entry: &CommandEntry, args: &[Bytes]) -> bool {
     match entry.command {
         Command::Set => args[3..].iter().any(|option| is_keyword(option, "GET")),
-        // The options end at the first score.
-        Command::Zadd => args[2..]
-            .iter()
-            .take_while(|arg| {
-                ["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|option| is_keyword(arg, option))
-            })
-            .any(|option| is_keyword(option, "INCR")),
+        Command::Zadd => is_zadd_increment(args),
         _ => matches!(entry.access, KeyAccess::Read | KeyAccess::ReadWrite),
     }
 }

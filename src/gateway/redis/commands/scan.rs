@@ -8,10 +8,11 @@ use futures_util::future::ready;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
+use crate::collections::arguments::{ScanOptions, parse_cursor};
+use crate::command_table::Command;
 use crate::commands::{key_count, random_key};
+use crate::error_replies::INVALID_CURSOR;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
-use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_client::{Client, Error, ListedKey, RangeQuery};
 use nodenomad_gateway::memory::Reservation;
@@ -25,42 +26,29 @@ pub use crate::commands::cursors::{CURSORS_MAX, CURSORS_MAX_BYTES, Cursors};
 
 /// The maximum number of keys that one `SCAN` call examines.
 pub const COUNT_MAX: u64 = 10_000;
-const DEFAULT_COUNT: u64 = 10;
-pub const INVALID_CURSOR: &str = "ERR invalid cursor";
 
 /// The arguments of `SCAN`.
 pub struct ScanArgs {
     cursor: u64,
-    pattern: Option<Bytes>,
-    pub count: u64,
-    /// Return only keys of this type, named as `TYPE` names it.
-    kind: Option<Bytes>,
+    options: ScanOptions,
 }
 
 impl ScanArgs {
     pub fn parse(args: &[Bytes]) -> Result<ScanArgs, Reply> {
-        let cursor = std::str::from_utf8(&args[0]).ok().and_then(|text| text.parse().ok());
-        let cursor = cursor.ok_or_else(|| Reply::error(INVALID_CURSOR))?;
-        let mut scan = ScanArgs { cursor, pattern: None, count: DEFAULT_COUNT, kind: None };
-        for option in args[1..].chunks(2) {
-            let [name, value] = option else { return Err(Reply::error(SYNTAX)) };
-            match name.to_ascii_uppercase().as_slice() {
-                b"MATCH" => scan.pattern = Some(value.clone()),
-                b"COUNT" => {
-                    let count = parse_integer(value).ok_or_else(|| Reply::error(NOT_AN_INTEGER))?;
-                    let count = u64::try_from(count).ok().filter(|count| *count > 0);
-                    scan.count = count.ok_or_else(|| Reply::error(SYNTAX))?.min(COUNT_MAX);
-                }
-                b"TYPE" => scan.kind = Some(value.clone()),
-                _ => return Err(Reply::error(SYNTAX)),
-            }
-        }
-        Ok(scan)
+        Ok(ScanArgs {
+            cursor: parse_cursor(&args[0])?,
+            options: ScanOptions::parse(Command::Scan, &args[1..])?,
+        })
+    }
+
+    /// The number of keys to examine.
+    pub fn count(&self) -> u64 {
+        self.options.count.min(COUNT_MAX)
     }
 
     /// The range of keys that can match the pattern.
     pub fn range(&self, database: Database) -> KeyRange {
-        glob::range(database, self.pattern.as_deref().unwrap_or(b"*"))
+        glob::range(database, self.options.pattern.as_deref().unwrap_or(b"*"))
     }
 
     pub async fn run(
@@ -71,9 +59,9 @@ impl ScanArgs {
         memory: &Reservation,
     ) -> Result<Reply, Error> {
         let Some(range) = self.remaining(range, cursors) else { return Ok(Reply::error(INVALID_CURSOR)) };
-        let query = RangeQuery { limit: Some(self.count), ..RangeQuery::new(range.clone()) };
+        let query = RangeQuery { limit: Some(self.count()), ..RangeQuery::new(range.clone()) };
         let listed = collect(client.keys(query), memory).await?;
-        let last = listed.last().filter(|_| listed.len() as u64 == self.count);
+        let last = listed.last().filter(|_| listed.len() as u64 == self.count());
         let next = last.map(|last| range.start.sibling(&last.key).successor());
         Ok(self.reply(listed, next, cursors))
     }
@@ -90,15 +78,14 @@ impl ScanArgs {
     /// The reply for one page of keys. `next` is where the scan continues.
     pub fn reply(&self, listed: Vec<ListedKey>, next: Option<Key>, cursors: &Cursors) -> Reply {
         let cursor = next.map_or(0, |next| cursors.insert(next));
-        let found = listed.into_iter().filter(|item| self.matches(item)).map(|item| Reply::Bulk(item.key));
-        Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(found.collect())])
+        let found = listed.into_iter().filter(|item| self.has_wanted_type(item));
+        self.options.reply(cursor, found.map(|item| (item.key, None)))
     }
 
-    fn matches(&self, listed: &ListedKey) -> bool {
+    fn has_wanted_type(&self, listed: &ListedKey) -> bool {
         let kind =
             listed.collection.map_or("string", |first| Kind::from_head(&[first]).map_or("", Kind::name));
-        self.kind.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(kind.as_bytes()))
-            && self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, &listed.key))
+        self.options.kind.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(kind.as_bytes()))
     }
 }
 
@@ -125,9 +112,7 @@ pub async fn keys(
 ) -> Result<Reply, Error> {
     let matching =
         client.keys(RangeQuery::new(range)).try_filter(|item| ready(glob::matches(pattern, &item.key)));
-    Ok(Reply::Array(
-        collect(matching.boxed(), memory).await?.into_iter().map(|item| Reply::Bulk(item.key)).collect(),
-    ))
+    Ok(Reply::bulks(collect(matching.boxed(), memory).await?.into_iter().map(|item| item.key)))
 }
 
 /// `DBSIZE`: the number of keys in a range.

@@ -7,6 +7,7 @@ use crate::command_table::Command;
 use crate::commands::keyspace::Keyspace;
 use crate::commands::random_key;
 use crate::commands::scan::{self, ScanArgs};
+use crate::error_replies::INVALID_CURSOR;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::reply::Reply;
 use nodenomad_client::{Cause, Error, ListedKey};
@@ -37,9 +38,9 @@ pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Resul
                 Err(error_reply) => return Ok(Some(error_reply)),
             };
             let Some(range) = scan.remaining(scan.range(keys.database()), &cursors) else {
-                return Ok(Some(Reply::error(scan::INVALID_CURSOR)));
+                return Ok(Some(Reply::error(INVALID_CURSOR)));
             };
-            let (listed, rest) = keys.list(range, scan.count).await?;
+            let (listed, rest) = keys.list(range, scan.count()).await?;
             scan.reply(listed, rest.map(|rest| rest.start), &cursors)
         }
         Command::Randomkey => {

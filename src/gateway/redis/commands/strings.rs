@@ -2,15 +2,15 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::collections::view::WRONG_TYPE;
 use crate::command_table::Command;
 use crate::commands::keyspace::{Keyspace, StoredValue};
+use crate::error_replies::{
+    NOT_A_FLOAT, NOT_AN_INTEGER, OVERFLOW, SYNTAX, TOO_LONG, WRONG_TYPE, wrong_arity,
+};
 use crate::number::{add_decimals, parse_integer, parse_score};
 use crate::reply::Reply;
 use nodenomad_client::Error;
 use nodenomad_model::key::VALUE_MAX_BYTES;
-
-pub use crate::error_replies::{NOT_AN_INTEGER, OVERFLOW, SYNTAX, TOO_LONG};
 
 /// When a key expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,7 +189,7 @@ pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Resul
                 None if parse_score(old).is_some() && parse_score(&args[2]).is_some_and(f64::is_infinite) => {
                     Reply::error("ERR increment would produce NaN or Infinity")
                 }
-                None => Reply::error("ERR value is not a valid float"),
+                None => Reply::error(NOT_A_FLOAT),
             }
         }
         _ => return Ok(None),
@@ -273,7 +273,7 @@ async fn getex(keys: &mut Keyspace, key: &Bytes, args: &[Bytes]) -> Result<Reply
 async fn set_many(command: Command, keys: &mut Keyspace, pairs: &[Bytes]) -> Result<Reply, Error> {
     let name = if command == Command::Mset { "mset" } else { "msetnx" };
     if !pairs.len().is_multiple_of(2) {
-        return Ok(Reply::error(format!("ERR wrong number of arguments for '{name}' command")));
+        return Ok(wrong_arity(name));
     }
     if command == Command::Msetnx {
         let names: Vec<Bytes> = pairs.iter().step_by(2).cloned().collect();

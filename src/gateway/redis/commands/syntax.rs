@@ -155,7 +155,6 @@ impl Argument {
 
     /// The argument's description in `COMMAND DOCS`.
     pub fn to_reply(&self) -> Reply {
-        let text = |name: &str, value: &str| (Reply::bulk(name), Reply::bulk(value));
         let (name, kind) = match &self.kind {
             ArgumentKind::Value(name @ ("key" | "newkey" | "source" | "destination")) => (*name, "key"),
             ArgumentKind::Value("pattern") => ("pattern", "pattern"),
@@ -165,19 +164,19 @@ impl Argument {
             ArgumentKind::OneOf(_) => ("choice", "oneof"),
             ArgumentKind::Block(_) => ("block", "block"),
         };
-        let mut fields = vec![text("name", name), text("type", kind)];
-        fields.extend(self.token.map(|token| text("token", token)));
+        let mut fields = vec![("name", Reply::bulk(name)), ("type", Reply::bulk(kind))];
+        fields.extend(self.token.map(|token| ("token", Reply::bulk(token))));
         let flags = [(self.is_optional, "optional"), (self.is_multiple, "multiple")];
         let flags: Vec<Reply> =
             flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| Reply::Status(flag)).collect();
         if !flags.is_empty() {
-            fields.push((Reply::bulk("flags"), Reply::Array(flags)));
+            fields.push(("flags", Reply::Array(flags)));
         }
         if let ArgumentKind::OneOf(all) | ArgumentKind::Block(all) = &self.kind {
             let all = all.iter().map(Argument::to_reply).collect();
-            fields.push((Reply::bulk("arguments"), Reply::Array(all)));
+            fields.push(("arguments", Reply::Array(all)));
         }
-        Reply::Map(fields)
+        Reply::fields(fields)
     }
 }
 

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use crate::commands::strings::SYNTAX;
 use crate::connection::session::{NO_AUTH, Session};
+use crate::error_replies::SYNTAX;
 use crate::reply::{Protocol, Reply};
 use nodenomad_gateway::{AuthError, PresentedSecret};
 use nodenomad_net::identity::user_token::UserToken;

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::cluster_errors::to_error_reply;
 use crate::collections::arguments::is_keyword;
 use crate::command_table::{Command, CommandEntry};
-use crate::commands::blocking::{BlockTimeout, BlockingCommand};
+use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::connection::session::Session;
 use crate::reply::Reply;
@@ -53,10 +53,7 @@ impl Session {
         args: Vec<Bytes>,
         blocking: &BlockingCommand,
     ) -> Result<Reply, Error> {
-        let deadline = match blocking.timeout {
-            BlockTimeout::Never => None,
-            BlockTimeout::After(limit) => Instant::now().checked_add(limit),
-        };
+        let deadline = blocking.timeout.and_then(|limit| Instant::now().checked_add(limit));
         let args = if entry.command == Command::Xread { self.resolve_last_ids(args).await? } else { args };
         // Common case: data is available and no other client is waiting for it. A reader in a group always
         // tries once, which creates its consumer, returns its pending entries, or finds that there is no group.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::commands::command_docs::help;
-use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
 use crate::connection::connections::{Connection, ConnectionState};
 use crate::connection::session::{ReplyMode, Session};
 use crate::connection::subcommands::wrong_subcommand;
 use crate::connection::unblock::UnblockReason;
+use crate::error_replies::{NOT_AN_INTEGER, SYNTAX};
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
 use nodenomad_gateway::RequiredPermission;

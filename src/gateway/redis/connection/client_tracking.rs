@@ -10,15 +10,16 @@ use bytes::Bytes;
 
 use crate::cluster_errors::to_error_reply;
 use crate::collections;
-use crate::collections::arguments::is_keyword;
+use crate::collections::arguments::{is_keyword, script_keys};
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::catalog::find;
 use crate::commands::permissions::storage_key;
-use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX, SetCondition, SetOptions};
+use crate::commands::strings::{SetCondition, SetOptions};
 use crate::connection::connections::{Redirect, TrackingOptions};
 use crate::connection::mailbox::Mail;
 use crate::connection::session::{Session, Tracking};
 use crate::connection::tracking_table::PREFIXES_MAX;
+use crate::error_replies::{NOT_AN_INTEGER, SYNTAX};
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_gateway::CommandKind;
@@ -151,10 +152,10 @@ impl Session {
             }
         };
         let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| Reply::bulk(name));
-        Reply::Map(vec![
-            (Reply::bulk("flags"), Reply::Set(flags.collect())),
-            (Reply::bulk("redirect"), Reply::Integer(self.connection.state().redirect_id())),
-            (Reply::bulk("prefixes"), Reply::Array(prefixes)),
+        Reply::fields([
+            ("flags", Reply::Set(flags.collect())),
+            ("redirect", Reply::Integer(self.connection.state().redirect_id())),
+            ("prefixes", Reply::Array(prefixes)),
         ])
     }
 
@@ -185,10 +186,7 @@ impl Session {
         };
         let read: Vec<&Bytes> = match (entry.access, entry.kind()) {
             (KeyAccess::Read, _) if entry.command != Command::Watch => collections::keys(entry, args),
-            (_, CommandKind::Script) => {
-                let count = args.get(2).and_then(|count| usize::try_from(parse_integer(count)?).ok());
-                args.iter().skip(3).take(count.unwrap_or(0)).collect()
-            }
+            (_, CommandKind::Script) => script_keys(args),
             (KeyAccess::Write | KeyAccess::ReadWrite, _) if options.skips_own_writes => {
                 // `EXEC` can skip its commands without an error, so they are not announced.
                 for (name, value) in stored_strings(entry, args).into_iter().filter(|_| self.queue.is_none())

@@ -125,11 +125,8 @@ impl CommandStats {
             let (_, calls) =
                 *histogram.last().filter(|_| wanted.is_empty() || wanted.iter().any(is_named))?;
             let buckets = histogram.into_iter().map(|(bound, count)| (integer(bound), integer(count)));
-            let fields = vec![
-                (Reply::bulk("calls"), integer(calls)),
-                (Reply::bulk("histogram_usec"), Reply::Map(buckets.collect())),
-            ];
-            Some((Reply::bulk(name), Reply::Map(fields)))
+            let fields = [("calls", integer(calls)), ("histogram_usec", Reply::Map(buckets.collect()))];
+            Some((Reply::bulk(name), Reply::fields(fields)))
         }))
     }
 

@@ -195,9 +195,7 @@ impl Session {
                     (name, _) => name.is_none().then_some(channel),
                 };
                 let found = caller.subscribers(&[], Some(kind.node_name(&pattern))).await;
-                found.map(|found| {
-                    Reply::Array(found.channels.into_iter().filter_map(listed).map(Reply::Bulk).collect())
-                })
+                found.map(|found| Reply::bulks(found.channels.into_iter().filter_map(listed)))
             }
             (b"numsub" | b"shardnumsub", names) => {
                 let channels: Vec<Bytes> = names.iter().map(|name| kind.node_name(name)).collect();

@@ -5,11 +5,12 @@
 
 use bytes::Bytes;
 
+use crate::collections::arguments::timeout_ms;
 use crate::command_table::Command;
 use crate::commands::command_docs;
-use crate::commands::strings::NOT_AN_INTEGER;
 use crate::connection::info::REDIS_VERSION;
 use crate::connection::session::Session;
+use crate::error_replies::{NOT_AN_INTEGER, wrong_arity};
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
 
@@ -20,7 +21,7 @@ impl Session {
     pub(crate) async fn server_command(&mut self, command: Command, args: &[Bytes]) -> Option<Reply> {
         use Command::*;
         Some(match command {
-            Ping if args.len() > 2 => Reply::error("ERR wrong number of arguments for 'ping' command"),
+            Ping if args.len() > 2 => wrong_arity("ping"),
             Ping if self.is_subscribed() && self.protocol == Protocol::Resp2 => {
                 let arg = args.get(1).cloned().unwrap_or_default();
                 Reply::Array(vec![Reply::bulk("pong"), Reply::Bulk(arg)])
@@ -64,33 +65,23 @@ impl Session {
             if parse_integer(wanted).is_none_or(|wanted| wanted < 0) {
                 return Err(Reply::error("ERR value is out of range, must be positive"));
             }
-            return check_timeout(timeout).map(|()| Reply::Array(vec![Reply::Integer(1), replicas]));
+            return timeout_ms(timeout).map(|_| Reply::Array(vec![Reply::Integer(1), replicas]));
         }
         integer(&args[0])?;
-        check_timeout(&args[1]).map(|()| replicas)
+        timeout_ms(&args[1]).map(|_| replicas)
     }
 
     /// The reply to `HELLO` after the protocol version has been negotiated.
     pub(crate) fn hello_reply(&self) -> Reply {
         let protocol = if self.protocol == Protocol::Resp3 { 3 } else { 2 };
-        let text = |name: &str, value: &str| (Reply::bulk(name), Reply::bulk(value));
-        Reply::Map(vec![
-            text("server", "redis"),
-            text("version", REDIS_VERSION),
-            (Reply::bulk("proto"), Reply::Integer(protocol)),
-            (Reply::bulk("id"), Reply::Integer(self.connection.id as i64)),
-            text("mode", "standalone"),
-            text("role", "master"),
-            (Reply::bulk("modules"), Reply::Array(Vec::new())),
+        Reply::fields([
+            ("server", Reply::bulk("redis")),
+            ("version", Reply::bulk(REDIS_VERSION)),
+            ("proto", Reply::Integer(protocol)),
+            ("id", Reply::Integer(self.connection.id as i64)),
+            ("mode", Reply::bulk("standalone")),
+            ("role", Reply::bulk("master")),
+            ("modules", Reply::Array(Vec::new())),
         ])
-    }
-}
-
-/// Validates the timeout of `WAIT` or `WAITAOF`.
-fn check_timeout(arg: &[u8]) -> Result<(), Reply> {
-    match parse_integer(arg) {
-        Some(0..) => Ok(()),
-        Some(_) => Err(Reply::error("ERR timeout is negative")),
-        None => Err(Reply::error("ERR timeout is not an integer or out of range")),
     }
 }

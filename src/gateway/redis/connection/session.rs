@@ -13,20 +13,20 @@ use tokio::time::Instant;
 
 use crate::RedisGateway;
 use crate::cluster_errors::to_error_reply;
-use crate::collections::arguments::is_flush_mode;
+use crate::collections::arguments::{echoed, is_flush_mode};
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::command_docs::full_name;
 use crate::commands::route::{Route, route};
 use crate::commands::scan::ScanArgs;
-use crate::commands::strings::{NOT_AN_INTEGER, SYNTAX};
 use crate::commands::{fast_path, flush, permissions, scan};
 use crate::connection::connections::{Connection, ConnectionState, TrackingOptions};
 use crate::connection::event_subscribers::EventSubscription;
 use crate::connection::monitors::Monitor;
 use crate::connection::slow_log;
 use crate::connection::tracking_table::Tracker;
+use crate::error_replies::{NOT_AN_INTEGER, SYNTAX, wrong_arity};
 use crate::notifications::journal::Journal;
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
@@ -42,7 +42,6 @@ use nodenomad_model::time::Timestamp;
 
 /// The number of arguments that the error for an unknown command repeats.
 const ECHOED_ARGS: usize = 8;
-const ECHOED_ARG_BYTES: usize = 128;
 
 pub(crate) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
@@ -310,8 +309,7 @@ impl Session {
     pub(crate) fn validate(&self, args: &[Bytes]) -> Result<&'static CommandEntry, Reply> {
         let entry = find(&args[0]).ok_or_else(|| unknown_command(args))?;
         if !entry.accepts_arity(args.len()) {
-            let text = format!("ERR wrong number of arguments for '{}' command", entry.name);
-            return Err(Reply::error(text));
+            return Err(wrong_arity(entry.name));
         }
         let needs_no_auth =
             matches!(entry.command, Command::Auth | Command::Hello | Command::Quit | Command::Reset);
@@ -489,8 +487,7 @@ impl Session {
 }
 
 fn unknown_command(args: &[Bytes]) -> Reply {
-    let truncated =
-        |arg: &Bytes| String::from_utf8_lossy(&arg[..arg.len().min(ECHOED_ARG_BYTES)]).into_owned();
+    let truncated = |arg: &Bytes| String::from_utf8_lossy(echoed(arg)).into_owned();
     let rest: String =
         args[1..].iter().take(ECHOED_ARGS).map(|arg| format!("'{}' ", truncated(arg))).collect();
     Reply::error(format!("ERR unknown command '{}', with args beginning with: {rest}", truncated(&args[0])))

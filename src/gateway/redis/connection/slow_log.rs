@@ -69,7 +69,7 @@ impl SlowLog {
                 Reply::Integer(*id),
                 Reply::Integer((command.at_ms / 1000) as i64),
                 Reply::Integer(command.took.as_micros() as i64),
-                Reply::Array(command.args.iter().cloned().map(Reply::Bulk).collect()),
+                Reply::bulks(command.args.iter().cloned()),
                 Reply::bulk(command.from.to_string()),
                 Reply::Bulk(command.client_name.clone()),
             ])

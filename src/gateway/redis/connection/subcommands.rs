@@ -3,12 +3,13 @@
 use bytes::Bytes;
 
 use crate::collections::arguments::is_keyword;
+use crate::error_replies::wrong_arity;
 use crate::reply::Reply;
 
 /// The error for a subcommand that is unknown, or is among `known` and has the wrong number of arguments.
 pub fn wrong_subcommand(command: &str, known: &[&str], subcommand: &Bytes) -> Reply {
     match known.iter().find(|name| is_keyword(subcommand, name)) {
-        Some(name) => Reply::error(format!("ERR wrong number of arguments for '{command}|{name}' command")),
+        Some(name) => wrong_arity(&format!("{command}|{name}")),
         None => Reply::unknown_subcommand(&command.to_uppercase(), subcommand),
     }
 }

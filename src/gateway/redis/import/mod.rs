@@ -75,22 +75,6 @@ fn key_of(args: &Args) -> &Bytes {
     &args[if args[0] == "xgroup" { 2 } else { 1 }]
 }
 
-fn texts(value: RespValue) -> Result<Args, RespClientError> {
-    let RespValue::Array(all) = value else { return Err(RespClientError::InvalidReply) };
-    let text =
-        |value| if let RespValue::Text(text) = value { Ok(text) } else { Err(RespClientError::InvalidReply) };
-    all.into_iter().map(text).collect()
-}
-
-/// Parses a cursor with its page, or a stream ID with its fields.
-fn text_and_list(value: RespValue) -> Result<(Bytes, Args), RespClientError> {
-    let RespValue::Array(both) = value else { return Err(RespClientError::InvalidReply) };
-    let Ok([RespValue::Text(text), list]) = <[RespValue; 2]>::try_from(both) else {
-        return Err(RespClientError::InvalidReply);
-    };
-    Ok((text, texts(list)?))
-}
-
 impl Step {
     fn first_for_type(kind: &[u8]) -> Option<Step> {
         let scan = |read, add| Some(Step::Scan { read, add, cursor: "0".into() });
@@ -190,7 +174,7 @@ impl Importer {
                 first.inspect(|_| self.enqueue(command("del", key, [])))
             }
             (Step::Scan { read, add, .. }, page) => {
-                let (cursor, mut entries) = text_and_list(page)?;
+                let (cursor, mut entries) = page.into_text_and_list()?;
                 if add == "zadd" {
                     entries.chunks_mut(2).for_each(<[Bytes]>::reverse); // `ZADD` takes the score first
                 }
@@ -198,7 +182,7 @@ impl Importer {
                 Some(if cursor == "0" { Step::TimeToLive } else { Step::Scan { read, add, cursor } })
             }
             (Step::List { from }, page) => {
-                let items = texts(page)?;
+                let items = page.into_texts()?;
                 let next = if items.len() < PAGE_SIZE {
                     Step::TimeToLive
                 } else {
@@ -238,7 +222,7 @@ impl Importer {
     ) -> Result<Step, RespClientError> {
         let is_last = entries.len() < PAGE_SIZE;
         for entry in entries {
-            let (id, fields) = text_and_list(entry)?;
+            let (id, fields) = entry.into_text_and_list()?;
             self.enqueue(command("xadd", key, [id.clone()].into_iter().chain(fields)));
             after = Some(id);
         }

@@ -16,6 +16,8 @@ use tokio_rustls::TlsConnector;
 
 use nodenomad_model::key::VALUE_MAX_BYTES;
 
+pub use crate::request::encode_command;
+
 /// The `COUNT` of each `SCAN`.
 const SCAN_COUNT: &str = "500";
 /// The timeout for connecting, and for each read of a reply.
@@ -77,6 +79,25 @@ pub enum RemoteValue {
     Missing,
 }
 
+impl RespValue {
+    pub(super) fn into_texts(self) -> Result<Vec<Bytes>, RespClientError> {
+        let RespValue::Array(all) = self else { return Err(RespClientError::InvalidReply) };
+        let text = |value| {
+            if let RespValue::Text(text) = value { Ok(text) } else { Err(RespClientError::InvalidReply) }
+        };
+        all.into_iter().map(text).collect()
+    }
+
+    /// Parses a cursor with its page, or a stream ID with its fields.
+    pub(super) fn into_text_and_list(self) -> Result<(Bytes, Vec<Bytes>), RespClientError> {
+        let RespValue::Array(both) = self else { return Err(RespClientError::InvalidReply) };
+        let Ok([RespValue::Text(text), list]) = <[RespValue; 2]>::try_from(both) else {
+            return Err(RespClientError::InvalidReply);
+        };
+        Ok((text, list.into_texts()?))
+    }
+}
+
 impl RespClient {
     /// Connects to `HOST:PORT`, using TLS if `tls` is given.
     pub async fn connect(
@@ -114,16 +135,7 @@ impl RespClient {
 
     /// Returns the next cursor and a page of keys. Cursor `0` starts a scan and also marks its end.
     pub async fn scan(&mut self, cursor: Bytes) -> Result<(Bytes, Vec<Bytes>), RespClientError> {
-        let reply = self.request(&["SCAN".into(), cursor, "COUNT".into(), SCAN_COUNT.into()]).await?;
-        let RespValue::Array(parts) = reply else { return Err(RespClientError::InvalidReply) };
-        let [RespValue::Text(next), RespValue::Array(keys)] = &parts[..] else {
-            return Err(RespClientError::InvalidReply);
-        };
-        let key = |key: &RespValue| match key {
-            RespValue::Text(key) => Ok(key.clone()),
-            _ => Err(RespClientError::InvalidReply),
-        };
-        Ok((next.clone(), keys.iter().map(key).collect::<Result<_, _>>()?))
+        self.request(&["SCAN".into(), cursor, "COUNT".into(), SCAN_COUNT.into()]).await?.into_text_and_list()
     }
 
     /// Reads the content of each key, in order.
@@ -183,16 +195,6 @@ impl RespClient {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
             }
         }
-    }
-}
-
-/// Appends an encoded command to `out`.
-pub fn encode_command(out: &mut Vec<u8>, args: &[Bytes]) {
-    out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
-    for arg in args {
-        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
-        out.extend_from_slice(arg);
-        out.extend_from_slice(b"\r\n");
     }
 }
 

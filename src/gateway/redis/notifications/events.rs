@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::flags::EventFlags;
-use crate::collections::arguments::is_keyword;
+use crate::collections::arguments::{is_keyword, is_zadd_increment};
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_model::key::Database;
@@ -137,8 +137,6 @@ fn update_event(command: &[u8], args: &[Bytes]) -> Option<EventType> {
             .find(|arg| parse_integer(arg).is_none())
             .is_some_and(|arg| is_keyword(arg, end))
     };
-    let is_increment =
-        || args.iter().skip(2).take_while(|arg| is_zadd_option(arg)).any(|arg| is_keyword(arg, "INCR"));
     Some(match command {
         b"append" => (STRING, "append"),
         b"setrange" => (STRING, "setrange"),
@@ -162,7 +160,7 @@ fn update_event(command: &[u8], args: &[Bytes]) -> Option<EventType> {
         b"sadd" => (SET, "sadd"),
         b"spop" => (SET, "spop"),
         b"srem" => (SET, "srem"),
-        b"zadd" if is_increment() => (SORTED_SET, "zincr"),
+        b"zadd" if is_zadd_increment(args) => (SORTED_SET, "zincr"),
         b"zadd" | b"geoadd" => (SORTED_SET, "zadd"),
         b"zincrby" => (SORTED_SET, "zincr"),
         b"zmpop" | b"bzmpop" if pops_from("MIN") => (SORTED_SET, "zpopmin"),
@@ -186,10 +184,6 @@ fn update_event(command: &[u8], args: &[Bytes]) -> Option<EventType> {
         },
         _ => return None,
     })
-}
-
-fn is_zadd_option(arg: &Bytes) -> bool {
-    ["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|option| is_keyword(arg, option))
 }
 
 struct Emitter<'a> {

@@ -21,7 +21,7 @@ use crate::command_table::Command;
 use crate::commands::command_docs::help;
 use crate::commands::keyspace::Keyspace;
 use crate::commands::permissions::deny;
-use crate::commands::strings::NOT_AN_INTEGER;
+use crate::error_replies::NOT_AN_INTEGER;
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_client::{Cause, Error};

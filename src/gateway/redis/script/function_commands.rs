@@ -13,6 +13,7 @@ use super::functions::Library;
 use super::libraries::{FunctionError, Libraries, LibraryCache, LoadedLibrary, check_limits};
 use crate::collections::arguments::{is_flush_mode, is_keyword};
 use crate::commands::command_docs::help;
+use crate::error_replies::wrong_arity;
 use crate::reply::Reply;
 use nodenomad_gateway::Caller;
 use nodenomad_model::access::Verb;
@@ -71,9 +72,9 @@ impl FunctionCommand<'_> {
                 "ERR unknown subcommand or wrong number of arguments for '{}'. Try FUNCTION HELP.",
                 args[1].escape_ascii()
             )),
-            (b"load" | b"delete" | b"restore" | b"dump" | b"stats" | b"kill" | b"help", _) => Reply::error(
-                format!("ERR wrong number of arguments for 'function|{}' command", name.escape_ascii()),
-            ),
+            (b"load" | b"delete" | b"restore" | b"dump" | b"stats" | b"kill" | b"help", _) => {
+                wrong_arity(&format!("function|{}", name.escape_ascii()))
+            }
             _ => Reply::unknown_subcommand("FUNCTION", &args[1]),
         }))
     }
@@ -208,18 +209,18 @@ impl Report {
                 Reply::Array(libraries.all().filter(is_listed).map(|one| describe(one, *with_code)).collect())
             }
             Report::Stats(running) => {
-                let counts = map([
+                let counts = Reply::fields([
                     ("libraries_count", Reply::Integer(libraries.all().len() as i64)),
                     ("functions_count", Reply::Integer(libraries.function_count() as i64)),
                 ]);
                 let running = running.as_ref().map_or(Reply::Nil, |running| {
-                    map([
+                    Reply::fields([
                         ("name", Reply::Bulk(running.name.clone())),
-                        ("command", Reply::Array(running.command.iter().cloned().map(Reply::Bulk).collect())),
+                        ("command", Reply::bulks(running.command.iter().cloned())),
                         ("duration_ms", Reply::Integer(running.started_at.elapsed().as_millis() as i64)),
                     ])
                 });
-                map([("running_script", running), ("engines", map([("LUA", counts)]))])
+                Reply::fields([("running_script", running), ("engines", Reply::fields([("LUA", counts)]))])
             }
             Report::Dump => {
                 Reply::Bulk(function_dump::encode(libraries.all().map(|one| one.library.code.text())))
@@ -230,7 +231,7 @@ impl Report {
 
 fn describe(LoadedLibrary { library, functions }: &LoadedLibrary, with_code: bool) -> Reply {
     let functions = functions.iter().map(|function| &function.declaration).map(|declaration| {
-        map([
+        Reply::fields([
             ("name", Reply::bulk(&declaration.name)),
             ("description", Reply::bulk_or_nil(declaration.description.clone())),
             ("flags", Reply::Set(declaration.flag_names().map(Reply::Status).collect())),
@@ -241,11 +242,9 @@ fn describe(LoadedLibrary { library, functions }: &LoadedLibrary, with_code: boo
         ("engine", Reply::bulk("LUA")),
         ("functions", Reply::Array(functions.collect())),
     ];
-    map(fields
-        .into_iter()
-        .chain(with_code.then(|| ("library_code", Reply::Bulk(library.code.text().clone())))))
-}
-
-fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
-    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::bulk(name), value)).collect())
+    Reply::fields(
+        fields
+            .into_iter()
+            .chain(with_code.then(|| ("library_code", Reply::Bulk(library.code.text().clone())))),
+    )
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{bitmaps, string_value};
+use super::bitmaps;
 use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
@@ -132,7 +132,7 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
     if written_end.is_some() && command == Command::BitfieldRo {
         return Err(CommandError::reject("ERR BITFIELD_RO only supports the GET subcommand"));
     }
-    let old = string_value::read(&args[1], keys)?.unwrap_or_default();
+    let old = keys.string(&args[1])?.unwrap_or_default();
     let Some(written_end) = written_end else {
         return Ok(Reply::Array(
             operations.iter().map(|(field, _)| Reply::Integer(field.read(&old))).collect(),
@@ -142,7 +142,7 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
     let mut new = bitmaps::padded(&old, written_end)?;
     let replies = operations.iter().map(|(field, action)| field.apply(*action, &mut new)).collect();
     if new != old {
-        string_value::update(&args[1], new, keys)?;
+        keys.update_string(&args[1], new.into())?;
     }
     Ok(Reply::Array(replies))
 }

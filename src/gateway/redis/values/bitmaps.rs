@@ -6,7 +6,6 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::budget::Budget;
-use super::string_value;
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error};
 use crate::collections::view::{CommandError, KeyContent, KeyRow, WriteBuffer};
 use crate::number::parse_integer;
@@ -50,7 +49,7 @@ pub fn set_bit(bitmap: &mut [u8], offset: u64, is_set: bool) {
 /// `GETBIT key offset`
 pub fn get(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
     let offset = parse_offset(&args[2], 1)?;
-    Ok(Reply::flag(bit(&string_value::read(&args[1], keys)?.unwrap_or_default(), offset)))
+    Ok(Reply::flag(bit(&keys.string(&args[1])?.unwrap_or_default(), offset)))
 }
 
 /// `SETBIT key offset 0|1`
@@ -61,12 +60,12 @@ pub fn set(args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError
         b"1" => true,
         _ => return Err(CommandError::reject("ERR bit is not an integer or out of range")),
     };
-    let old = string_value::read(&args[1], keys)?.unwrap_or_default();
+    let old = keys.string(&args[1])?.unwrap_or_default();
     let was_set = bit(&old, offset);
     if was_set != is_set || offset / 8 >= old.len() as u64 {
         let mut new = padded(&old, offset + 1)?;
         set_bit(&mut new, offset, is_set);
-        string_value::update(&args[1], new, keys)?;
+        keys.update_string(&args[1], new.into())?;
     }
     Ok(Reply::flag(was_set))
 }
@@ -99,7 +98,7 @@ fn split_at_bytes(bits: &Range<u64>) -> (Range<u64>, Range<usize>, Range<u64>) {
 
 /// `BITCOUNT key [start end [BYTE|BIT]]`
 pub fn count(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
-    let Some(bitmap) = string_value::read(&args[1], keys)? else { return Ok(Reply::Integer(0)) };
+    let Some(bitmap) = keys.string(&args[1])? else { return Ok(Reply::Integer(0)) };
     let bits = match &args[2..] {
         [] => bit_range(&bitmap, 0, -1, 8),
         [first, last] | [first, last, _] => match (integer_arg(first)?, integer_arg(last)?) {
@@ -120,7 +119,7 @@ pub fn position(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandErro
         number @ (0 | 1) => number == 1,
         _ => return Err(CommandError::reject("ERR The bit argument must be 1 or 0.")),
     };
-    let Some(bitmap) = string_value::read(&args[1], keys)? else {
+    let Some(bitmap) = keys.string(&args[1])? else {
         return Ok(Reply::Integer(if wanted { -1 } else { 0 }));
     };
     if args.len() > 6 {
@@ -151,7 +150,7 @@ pub fn combine(args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandE
     }
     let (mut sources, mut budget) = (Vec::with_capacity(names.len()), Budget::default());
     for name in names {
-        let source = string_value::read(name, keys)?.unwrap_or_default();
+        let source = keys.string(name)?.unwrap_or_default();
         budget.charge(source.len())?;
         sources.push(source);
     }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{bitmaps, string_value};
+use super::bitmaps;
 use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::reply::Reply;
@@ -15,7 +15,7 @@ pub const CELLS_MAX: u64 = 1 << 26;
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`
 pub(super) fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
-    let read = |key| match string_value::read(key, keys) {
+    let read = |key| match keys.string(key) {
         Err(CommandError::Rejected(_)) => {
             Err(CommandError::reject("ERR The specified keys must contain string values"))
         }
@@ -59,10 +59,7 @@ pub(super) fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandEr
         let length = with_lengths.then_some(Reply::Integer(run.len() as i64));
         Reply::Array([range(run[0].0), range(run[0].1)].into_iter().chain(length).collect())
     });
-    Ok(Reply::Map(vec![
-        (Reply::bulk("matches"), Reply::Array(matches.collect())),
-        (Reply::bulk("len"), length),
-    ]))
+    Ok(Reply::fields([("matches", Reply::Array(matches.collect())), ("len", length)]))
 }
 
 /// The positions of the subsequence's bytes in both strings, from the last to the first.

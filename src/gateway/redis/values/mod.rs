@@ -5,7 +5,6 @@
 //! need rows that are not in memory.
 
 pub mod budget;
-mod string_value;
 mod bitmaps;
 mod bitfield;
 mod hyperloglog;

@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 
-use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, wrong_arity};
+use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, unknown_subcommand};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
+use crate::error_replies::wrong_arity;
 use crate::reply::Reply;
 use nodenomad_model::collection::dict::{Hash, Set};
 use nodenomad_model::collection::list::List;
@@ -20,12 +21,9 @@ const ELEMENT_OVERHEAD_BYTES: usize = 8;
 /// `MEMORY USAGE key [SAMPLES count]`. A count of 0 examines all elements.
 pub fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
     if !is_keyword(&args[1], "USAGE") {
-        return Err(CommandError::Rejected(Reply::unknown_subcommand(
-            "MEMORY",
-            &args[1][..args[1].len().min(128)],
-        )));
+        return Err(unknown_subcommand("MEMORY", &args[1]));
     }
-    let [_, _, key, options @ ..] = args else { return Err(wrong_arity("memory|usage")) };
+    let [_, _, key, options @ ..] = args else { return Err(wrong_arity("memory|usage").into()) };
     let mut samples = DEFAULT_SAMPLES;
     for option in options.chunks(2) {
         samples = match option {

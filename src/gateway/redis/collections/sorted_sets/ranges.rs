@@ -201,11 +201,7 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
 }
 
 /// Replaces the key's value, of any type, with these members. The reply is their number.
-pub(super) fn store(
-    key: &Bytes,
-    members: Vec<(Bytes, f64)>,
-    keys: &mut WriteBuffer,
-) -> Result<Reply, CommandError> {
+pub fn store(key: &Bytes, members: Vec<(Bytes, f64)>, keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
     let mut set = keys.create::<SortedSet>()?;
     for (member, score) in &members {
         set.put(member, *score)?;

@@ -11,7 +11,7 @@ use super::pending::idle_ms;
 use super::{entry_reply, id_reply, parse_bound, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
+use crate::command_table::{Command, CommandEntry, KeyAccess, ONE, entry};
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
@@ -20,13 +20,7 @@ use nodenomad_model::collection::{Changes, Collection};
 
 /// The command with which an import recreates pending entries: `key group (id consumer idle deliveries)...`.
 /// Unlike `XCLAIM FORCE`, it also recreates those whose entry was deleted. Clients cannot send it.
-pub const RESTORE: CommandEntry = CommandEntry {
-    name: "xclaim|restore",
-    command: Command::Xclaim,
-    arity: -3,
-    keys: KeyPositions(1, 1, 1),
-    access: KeyAccess::Write,
-};
+pub const RESTORE: CommandEntry = entry("xclaim|restore", Command::Xclaim, -3, ONE, KeyAccess::Write);
 
 /// `XAUTOCLAIM` claims this many entries by default, and (below) examines this many times its count.
 const DEFAULT_COUNT: u64 = 100;

@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 
-use super::{parse_id, subcommand_syntax_error, unknown_subcommand};
-use crate::collections::arguments::{integer_arg, is_keyword, wrong_arity};
+use super::{parse_id, subcommand_syntax_error};
+use crate::collections::arguments::{integer_arg, is_keyword, unknown_subcommand};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry};
+use crate::error_replies::wrong_arity;
 use crate::reply::Reply;
 use nodenomad_model::collection::Collection;
 use nodenomad_model::collection::consumer_groups::{Consumer, Group};
@@ -180,7 +181,7 @@ pub(super) fn run(args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Result
         ("createconsumer", 4) => CreateConsumer,
         ("delconsumer", 4) => DeleteConsumer,
         ("create" | "setid" | "destroy" | "createconsumer" | "delconsumer" | "help", _) => {
-            return Err(wrong_arity(&format!("xgroup|{lowercase}")));
+            return Err(wrong_arity(&format!("xgroup|{lowercase}")).into());
         }
         _ => return Err(unknown_subcommand("XGROUP", &args[0])),
     };

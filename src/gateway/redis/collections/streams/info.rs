@@ -3,9 +3,10 @@
 use bytes::Bytes;
 
 use super::groups::{StreamCounters, require_group};
-use super::{NO_SUCH_KEY, NODE_ENTRIES, entry_reply, id_reply, subcommand_syntax_error, unknown_subcommand};
-use crate::collections::arguments::{integer_arg, is_keyword, wrong_arity};
+use super::{NODE_ENTRIES, entry_reply, id_reply, subcommand_syntax_error};
+use crate::collections::arguments::{integer_arg, is_keyword, unknown_subcommand};
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
+use crate::error_replies::{NO_SUCH_KEY, wrong_arity};
 use crate::reply::Reply;
 use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
 use nodenomad_model::collection::stream::{Id, Stream};
@@ -19,7 +20,9 @@ pub(super) fn run(args: &[Bytes], keys: &WriteBuffer, now_ms: u64) -> Result<Rep
     let name = String::from_utf8_lossy(&args[0]).to_ascii_lowercase();
     match (name.as_str(), args.len()) {
         ("stream", 2..) | ("groups", 2) | ("consumers", 3) => {}
-        ("stream" | "groups" | "consumers" | "help", _) => return Err(wrong_arity(&format!("xinfo|{name}"))),
+        ("stream" | "groups" | "consumers" | "help", _) => {
+            return Err(wrong_arity(&format!("xinfo|{name}")).into());
+        }
         _ => return Err(unknown_subcommand("XINFO", &args[0])),
     }
     let (key, options) = (&args[1], &args[2..]);
@@ -39,10 +42,6 @@ pub(super) fn run(args: &[Bytes], keys: &WriteBuffer, now_ms: u64) -> Result<Rep
         }
         _ => Err(subcommand_syntax_error("XINFO", &args[0])),
     }
-}
-
-fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
-    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::bulk(name), value)).collect())
 }
 
 fn number(number: u64) -> Reply {
@@ -74,14 +73,14 @@ fn groups_info(stream: &mut Stream) -> Result<Reply, CommandError> {
             ("consumers", number(stream.consumer_count(group)?)),
             ("pending", number(stream.pending_count(group, None)?)),
         ];
-        Ok(map(counts.into_iter().chain(position(group, &counters))))
+        Ok(Reply::fields(counts.into_iter().chain(position(group, &counters))))
     })
 }
 
 fn consumers_info(stream: &mut Stream, group: &Group, now_ms: u64) -> Result<Reply, CommandError> {
     let since = |ms: u64| number(now_ms.saturating_sub(ms));
     describe_each(&stream.consumers(group)?, |consumer| {
-        Ok(map([
+        Ok(Reply::fields([
             ("name", Reply::Bulk(consumer.name().clone())),
             ("pending", number(stream.pending_count(group, Some(consumer.number()))?)),
             ("idle", since(consumer.seen_ms)),
@@ -120,7 +119,7 @@ fn stream_info(stream: &mut Stream, shown: Option<u64>) -> Result<Reply, Command
             }
         }
     }
-    Ok(map(fields))
+    Ok(Reply::fields(fields))
 }
 
 fn pending_reply(entry: &PendingEntry, owner: Option<Bytes>) -> Reply {
@@ -145,7 +144,7 @@ fn full_group(
         ),
     ];
     let name = ("name", Reply::Bulk(group.name().clone()));
-    Ok(map([name].into_iter().chain(position(group, counters)).chain(lists)))
+    Ok(Reply::fields([name].into_iter().chain(position(group, counters)).chain(lists)))
 }
 
 fn full_consumer(
@@ -155,7 +154,7 @@ fn full_consumer(
     shown: u64,
 ) -> Result<Reply, CommandError> {
     let pending = stream.pending_range(group, Some(consumer.number()), Id::default()..=Id::MAX, shown)?;
-    Ok(map([
+    Ok(Reply::fields([
         ("name", Reply::Bulk(consumer.name().clone())),
         ("seen-time", number(consumer.seen_ms)),
         ("active-time", consumer.active_ms.map_or(Reply::Integer(-1), number)),

@@ -7,11 +7,10 @@
 use bytes::Bytes;
 
 use super::groups::{Attempt, DELIVERED_MAX, StreamCounters, open_group};
-use super::read::parse_block_ms;
 use super::{entry_reply, id_reply, parse_id};
-use crate::collections::arguments::{integer_arg, is_keyword, syntax_error};
+use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, timeout_ms};
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
-use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
+use crate::command_table::{Command, CommandEntry, KeyAccess, NONE, entry};
 use crate::reply::Reply;
 use nodenomad_model::collection::Collection;
 use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
@@ -19,13 +18,8 @@ use nodenomad_model::collection::stream::{Id, Stream};
 
 /// The `XREADGROUP` that a blocked client repeats. It writes only if it delivers entries, because every write
 /// wakes the blocked clients again.
-pub const RETRY: CommandEntry = CommandEntry {
-    name: "xreadgroup|retry",
-    command: Command::Xreadgroup,
-    arity: -7,
-    keys: KeyPositions(0, 0, 0),
-    access: KeyAccess::ReadWrite,
-};
+pub const RETRY: CommandEntry =
+    entry("xreadgroup|retry", Command::Xreadgroup, -7, NONE, KeyAccess::ReadWrite);
 
 const ERROR_CONTEXT: &str = " in XREADGROUP with GROUP option";
 
@@ -100,7 +94,7 @@ impl<'a> GroupQuery<'a> {
                     rest
                 }
                 [name, value, rest @ ..] if is_keyword(name, "BLOCK") => {
-                    block_ms = Some(parse_block_ms(value)?);
+                    block_ms = Some(timeout_ms(value)?);
                     rest
                 }
                 [name, rest @ ..] if is_keyword(name, "NOACK") => {

@@ -5,12 +5,12 @@ use bytes::Bytes;
 
 use super::grid::{LATITUDE_MAX, LONGITUDE_MAX, Position};
 use super::shape::Shape;
-use crate::collections::arguments::{integer_arg, syntax_error};
+use crate::collections::arguments::{float_arg, integer_arg, syntax_error};
+use crate::collections::sorted_sets::ranges;
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::command_table::Command;
 use crate::number::parse_score;
 use crate::reply::Reply;
-use nodenomad_model::collection::Collection;
 use nodenomad_model::collection::sorted_set::SortedSet;
 
 /// With `ANY`, the number of members that are read first. Each further read is twice as large.
@@ -38,9 +38,7 @@ struct Found {
 }
 
 pub fn parse_position(longitude: &[u8], latitude: &[u8]) -> Result<Position, CommandError> {
-    let parse =
-        |text| parse_score(text).ok_or_else(|| CommandError::reject("ERR value is not a valid float"));
-    let (longitude, latitude) = (parse(longitude)?, parse(latitude)?);
+    let (longitude, latitude) = (float_arg(longitude)?, float_arg(latitude)?);
     if longitude.abs() > LONGITUDE_MAX || latitude.abs() > LATITUDE_MAX {
         return Err(CommandError::reject(format!(
             "ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"
@@ -235,13 +233,10 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
     let Some(destination) = options.destination else {
         return Ok(Reply::Array(found.into_iter().map(|found| options.reply(found)).collect()));
     };
-    let mut stored = keys.create::<SortedSet>()?;
-    for Found { member, score, meters } in &found {
-        stored
-            .put(member, if options.stores_distance { meters / options.meters_per_unit } else { *score })?;
-    }
-    keys.replace(destination, stored.finish()?);
-    Ok(Reply::Integer(found.len() as i64))
+    let scored = |Found { member, score, meters }| {
+        (member, if options.stores_distance { meters / options.meters_per_unit } else { score })
+    };
+    ranges::store(destination, found.into_iter().map(scored).collect(), keys)
 }
 
 impl Options<'_> {

@@ -11,14 +11,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::string_value;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::reply::Reply;
 use sketch::Sketch;
 
 /// `PFADD key [element ...]`
 pub fn add(args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
-    let stored = string_value::read(&args[1], keys)?;
+    let stored = keys.string(&args[1])?;
     let mut sketch = stored.as_deref().map_or(Ok(Sketch::default()), Sketch::decode)?;
     let mut is_changed = stored.is_none();
     for element in &args[2..] {
@@ -26,7 +25,7 @@ pub fn add(args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError
         is_changed |= sketch.raise(index, rank);
     }
     if is_changed {
-        string_value::update(&args[1], sketch.encode(), keys)?;
+        keys.update_string(&args[1], sketch.encode().into())?;
     }
     Ok(Reply::flag(is_changed))
 }
@@ -40,14 +39,14 @@ pub fn count(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> 
 /// `PFMERGE destination [key ...]`. The destination is one of the sources.
 pub fn merge(args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, CommandError> {
     let union = union(&args[1..], keys)?;
-    string_value::update(&args[1], union.encode(), keys)?;
+    keys.update_string(&args[1], union.encode().into())?;
     Ok(Reply::OK)
 }
 
 fn union(names: &[Bytes], keys: &WriteBuffer) -> Result<Sketch, CommandError> {
     let (mut union, mut seen) = (Sketch::default(), BTreeSet::new());
     for name in names.iter().filter(|name| seen.insert(*name)) {
-        if let Some(stored) = string_value::read(name, keys)? {
+        if let Some(stored) = keys.string(name)? {
             union.merge(&Sketch::decode(&stored)?);
         }
     }

@@ -129,6 +129,25 @@ fn batches_are_read_in_every_saved_form() {
 }
 
 #[test]
+fn a_file_is_checked_before_its_first_write() {
+    let c = &Cluster::single();
+    // More records than one group or batch has.
+    let rows = String::from_iter((0..20_000).map(|n| format!("/t/{n},1\n")));
+    let keys = file(c, "keys", format!("key,value\n{rows}/t/b,1,50\n").as_bytes());
+    assert!(fails(c, &format!("kv batch {keys}"), 2).err.starts_with("error: line 20002: "));
+    assert_eq!(take_rows(c), "");
+
+    succeeds(c, "graph create -g /g/");
+    let edges = file(c, "edges", br#"{"from":"a","type":"t","to":"b"}"#);
+    let vertices = file(c, "vertices", b"id\na\nb\n");
+    let invalid = file(c, "invalid", b"{}\n");
+    fails(c, &format!("graph import -g /g/ {vertices} {invalid}"), 2);
+    assert_eq!(succeeds(c, "graph check -g /g/ -o json").json()["vertices"], 0);
+    let imported = succeeds(c, &format!("graph import -g /g/ {edges} {vertices} -o json")).json();
+    assert_eq!([&imported["vertices"], &imported["edges"]], [2, 1]);
+}
+
+#[test]
 fn a_batch_replays_a_watch() {
     let c = &Cluster::single();
     let from = succeeds(c, "kv put /t/a old -o json").json()["ts"].clone();

@@ -1,8 +1,8 @@
 //! `nomad graph import`: writes the vertices and edges of files.
 //!
-//! The first pass over the files validates every record and writes the vertices, and the second writes the edges. The
-//! order of records and files therefore does not matter. A pipe can be read only once, so there a vertex must precede
-//! its edges. One batch is written while the next one is parsed.
+//! The first pass over the files validates every record, the second writes the vertices, and the third the edges. The
+//! order of records and files therefore does not matter. A pipe can be read only once, so it is validated as it is
+//! written, and a vertex must precede its edges. One batch is written while the next one is parsed.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use serde::Serialize;
-use tokio::io::{AsyncBufRead, BufReader};
+use tokio::io::AsyncBufRead;
 
 use super::arguments::GraphArg;
 use super::failures::OrGraphFail;
 use super::files::reader::Reader;
 use crate::cluster::global::Global;
 use crate::input::path_arg::path_parser;
-use crate::kv::batch::{PlainFile, file_size};
+use crate::kv::batch::{file_size, is_stdin, open};
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
@@ -87,12 +87,19 @@ struct Batch {
     lines: Vec<u64>,
 }
 
-/// Which records of a file a pass writes.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// Which records of a file a pass writes. The passes run in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Pass {
+    Check,
     Vertices,
-    Edges,
     Both,
+    Edges,
+}
+
+impl Pass {
+    fn is_first(self) -> bool {
+        matches!(self, Pass::Check | Pass::Both)
+    }
 }
 
 struct Importer<'i> {
@@ -109,7 +116,9 @@ struct Source<'s> {
     name: String,
     pass: Pass,
     reader: Reader<Box<dyn AsyncBufRead + Unpin>>,
-    has_edges: bool,
+    /// The passes that the records so far need.
+    needs: BTreeSet<Pass>,
+    progress: Progress,
     expired: u64,
     warn: &'s dyn Fn(&str),
 }
@@ -148,18 +157,6 @@ impl Import {
     }
 }
 
-fn is_stdin(path: &Path) -> bool {
-    path.as_os_str() == "-"
-}
-
-fn open(path: &Path) -> Result<Box<dyn AsyncBufRead + Unpin>, Failure> {
-    if is_stdin(path) {
-        return Ok(Box::new(BufReader::new(tokio::io::stdin())));
-    }
-    let file = std::fs::File::open(path).or_fail(|| format!("cannot read {}", path.display()))?;
-    Ok(Box::new(BufReader::with_capacity(1 << 16, PlainFile(file))))
-}
-
 fn at_line(name: &str, line: u64, failure: Failure) -> Failure {
     Failure { error: format!("{name}, line {line}: {}", failure.error), ..failure }
 }
@@ -171,50 +168,60 @@ impl Importer<'_> {
             .files
             .iter()
             .partition(|path| !is_stdin(path) && (file_size(path).is_some() || !path.exists()));
-        // A misspelled name should stop the import before it writes.
-        files.iter().try_for_each(|path| open(path).map(drop))?;
-        let mut with_edges = Vec::new();
+        let mut passes: Vec<_> = pipes.into_iter().map(|path| (Pass::Both, path)).collect();
         for path in files {
-            if self.import(path, Pass::Vertices, summary).await? {
-                with_edges.push(path);
-            }
+            passes
+                .extend(self.import(path, Pass::Check, summary).await?.into_iter().map(|pass| (pass, path)));
         }
-        for path in pipes {
-            self.import(path, Pass::Both, summary).await?;
-        }
-        for path in with_edges {
-            self.import(path, Pass::Edges, summary).await?;
+        passes.sort_by_key(|(pass, _)| *pass);
+        for (pass, path) in passes {
+            self.import(path, pass, summary).await?;
         }
         Ok(())
     }
 
-    /// Makes one pass over a file. Returns whether the file has edges.
-    async fn import(&self, path: &Path, pass: Pass, summary: &mut Summary) -> Result<bool, Failure> {
+    /// Makes one pass over a file. [`Pass::Check`] returns the passes that write the file.
+    async fn import(
+        &self,
+        path: &Path,
+        pass: Pass,
+        summary: &mut Summary,
+    ) -> Result<BTreeSet<Pass>, Failure> {
         let name = if is_stdin(path) { "stdin".to_owned() } else { path.display().to_string() };
         let warn = |text: &str| {
-            if pass != Pass::Edges {
+            if pass.is_first() {
                 self.ui.warn(&format!("{name}: {text}"));
             }
         };
         let in_file = |failure: Failure| Failure { error: format!("{name}: {}", failure.error), ..failure };
         let reader = Reader::open(open(path)?, &warn).await.map_err(in_file)?;
-        let mut source =
-            Source { name: name.clone(), pass, reader, has_edges: false, expired: 0, warn: &warn };
-        let label = if pass == Pass::Edges { "writing edges" } else { "importing" };
-        let mut progress = Progress::start(&self.ui, label, Unit::Bytes, file_size(path));
+        let label = match pass {
+            Pass::Check => "checking",
+            Pass::Vertices | Pass::Both => "importing",
+            Pass::Edges => "writing edges",
+        };
+        let progress = Progress::start(&self.ui, label, Unit::Bytes, file_size(path));
+        let mut source = Source {
+            name: name.clone(),
+            pass,
+            reader,
+            needs: BTreeSet::new(),
+            progress,
+            expired: 0,
+            warn: &warn,
+        };
         let mut batch = self.read(&mut source).await;
         let outcome = loop {
             match batch {
                 Ok(current) if current.vertices.len() + current.edges.len() > 0 => {
-                    progress.set_position(source.reader.bytes());
                     let (written, next) =
                         join(self.write(&name, &current, summary), self.read(&mut source)).await;
                     batch = written.and(next);
                 }
-                last => break last.map(|_| source.has_edges),
+                last => break last.map(|_| source.needs),
             }
         };
-        progress.finish();
+        source.progress.finish();
         summary.expired += source.expired;
         outcome
     }
@@ -229,12 +236,16 @@ impl Importer<'_> {
                 .map_err(|failure| at_line(&source.name, source.reader.line(), failure))?;
             match element {
                 None => break,
-                Some(Element::Vertex(vertex)) if source.pass != Pass::Edges => {
+                Some(Element::Vertex(_)) if matches!(source.pass, Pass::Check | Pass::Edges) => {
+                    source.needs.insert(Pass::Vertices);
+                }
+                Some(Element::Edge(_)) if matches!(source.pass, Pass::Check | Pass::Vertices) => {
+                    source.needs.insert(Pass::Edges);
+                }
+                Some(Element::Vertex(vertex)) => {
                     bytes += vertex.bytes();
                     batch.vertices.push(vertex);
                 }
-                Some(Element::Vertex(_)) => {}
-                Some(Element::Edge(_)) if source.pass == Pass::Vertices => source.has_edges = true,
                 Some(Element::Edge(edge)) if edge.expires_at_ms.is_some_and(|ms| ms <= self.now_ms) => {
                     source.expired += 1
                 }
@@ -246,6 +257,7 @@ impl Importer<'_> {
             }
             records += 1;
             if records % RECORDS_PER_TURN == 0 {
+                source.progress.set_position(source.reader.bytes());
                 tokio::task::yield_now().await;
             }
         }
@@ -264,7 +276,7 @@ impl Importer<'_> {
             // Many exports repeat the ID as a property.
             properties.remove("id");
         }
-        if source.pass != Pass::Edges {
+        if source.pass.is_first() {
             self.graph
                 .validate(&element)
                 .or_graph_fail("invalid record")

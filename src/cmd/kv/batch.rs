@@ -11,7 +11,8 @@ mod record;
 mod table;
 mod input;
 
-use std::path::PathBuf;
+use std::io::Seek;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -21,6 +22,7 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use tokio::io::{AsyncBufRead, AsyncRead, BufReader, ReadBuf};
 use tokio::sync::OnceCell;
+use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
 use crate::cluster::global::Global;
@@ -61,8 +63,9 @@ const LINGER: Duration = Duration::from_secs(1);
 /// bytes that are not text. The format, delimiter and encoding are detected.
 ///
 /// Changes to the same key are applied in input order. The batch is not a
-/// transaction. If a line fails, the error names it and lists the lines that were
-/// written. If any were written, the exit code is 6.
+/// transaction. A file is parsed completely before the first write; stdin is not.
+/// If a line fails, the error names it and lists the lines that were written. If
+/// any were written, the exit code is 6.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Batch {
@@ -86,16 +89,25 @@ impl Batch {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         let client = session::connect(global).await?;
-        let shown = self.file.display();
-        let (source, total): (Box<dyn AsyncBufRead + Unpin>, _) = match self.file.as_os_str() == "-" {
-            true => (Box::new(BufReader::new(tokio::io::stdin())), file_size("/dev/stdin".as_ref())),
-            false => {
-                let file = std::fs::File::open(&self.file).or_fail(|| format!("cannot read {shown}"))?;
-                (Box::new(BufReader::with_capacity(READ_BYTES, PlainFile(file))), file_size(&self.file))
+        let total = file_size(if is_stdin(&self.file) { "/dev/stdin".as_ref() } else { &self.file });
+        let is_checked = total.is_some() && !is_stdin(&self.file);
+        if is_checked {
+            let warn = |text: &str| ui.warn(text);
+            let mut input = Input::open(open(&self.file)?, &self.table, &warn).await?;
+            let mut progress = Progress::start(&ui, "checking", Unit::Bytes, total);
+            while input.next(&warn).await?.is_some() {
+                progress.set_position(input.bytes());
+                // Reading a file never yields, so Ctrl-C would have to wait for its end.
+                consume_budget().await;
+            }
+            progress.finish();
+        }
+        let warn = |text: &str| {
+            if !is_checked {
+                ui.warn(text);
             }
         };
-        let warn = |text: &str| ui.warn(text);
-        let mut input = Input::open(source, &self.table, &warn).await?;
+        let mut input = Input::open(open(&self.file)?, &self.table, &warn).await?;
         let mut progress = Progress::start(&ui, "writing", Unit::Bytes, total);
         let time = Arc::new(ClusterTime::default());
         let mut writer = BatchWriter::new(|changes| write(client.clone(), time.clone(), changes));
@@ -223,14 +235,29 @@ impl ClusterTime {
     }
 }
 
+pub(crate) fn is_stdin(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+/// Opens an input for one pass.
+pub(crate) fn open(path: &Path) -> Result<Box<dyn AsyncBufRead + Unpin>, Failure> {
+    if is_stdin(path) {
+        return Ok(Box::new(BufReader::new(tokio::io::stdin())));
+    }
+    let mut file = std::fs::File::open(path).or_fail(|| format!("cannot read {}", path.display()))?;
+    // On macOS, `/dev/stdin` keeps the position of the previous pass. A pipe cannot seek, and has only one pass.
+    _ = file.rewind();
+    Ok(Box::new(BufReader::with_capacity(READ_BYTES, PlainFile(file))))
+}
+
 /// Returns the size of the input, if it is a regular file.
-pub(crate) fn file_size(path: &std::path::Path) -> Option<u64> {
+pub(crate) fn file_size(path: &Path) -> Option<u64> {
     std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len())
 }
 
 /// A regular file as an async source. Reads are synchronous, because that is faster than handing them to
 /// another thread.
-pub(crate) struct PlainFile(pub std::fs::File);
+struct PlainFile(std::fs::File);
 
 impl AsyncRead for PlainFile {
     fn poll_read(

@@ -33,11 +33,13 @@ async fn shared_and_skipped_requests_change_no_result() {
 async fn concurrent_snapshots_share_their_requests() {
     let cluster = Cluster::single();
     let graph = create(&cluster.client().await).await;
-    let requests = || cluster.nodes[0].metric(r#"nodenomad_request_seconds_count{operation="fresh"}"#);
+    let requests =
+        || cluster.nodes[0].current_metric(r#"nodenomad_request_seconds_count{operation="fresh"}"#);
     graph.snapshot().await.unwrap();
     let before = requests();
     try_join_all((0..30).map(|_| graph.snapshot())).await.unwrap();
-    assert!(requests() - before < 10.0, "{} requests", requests() - before);
+    let sent = requests() - before;
+    assert!((1.0..10.0).contains(&sent), "{sent} requests");
 }
 
 #[tokio::test]

@@ -2,16 +2,25 @@
 
 use super::pushes::{restricted_user, two_gateways};
 use super::*;
+use crate::support::Node;
 use crate::support::commands::eventually;
+use nodenomad::model::id::NodeId;
 
-/// The number of requests of one kind that the first node has served.
-fn requests(cluster: &Cluster, operation: &str) -> u64 {
-    cluster.nodes[0].metric(&format!("nodenomad_request_seconds_count{{operation=\"{operation}\"}}")) as u64
+/// Returns a function that counts the reads of rows on all nodes. It uses their status, because metrics are cached.
+fn read_counter(cluster: &Cluster) -> impl Fn() -> u64 {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(cluster.client());
+    move || {
+        let reads = |node: &Node| {
+            let status = runtime.block_on(client.node_status(NodeId(node.id()))).unwrap().nodes.remove(0);
+            status.latency_counts.iter().sum::<u64>() - status.write_latency_counts.iter().sum::<u64>()
+        };
+        cluster.nodes.iter().map(reads).sum()
+    }
 }
 
-/// Repeats a command until several in a row have needed neither a timestamp nor a read.
-fn speculate(cluster: &Cluster, line: &mut RespConnection, command: &str) {
-    let reads = || requests(cluster, "fresh") + requests(cluster, "get");
+/// Repeats a command until several in a row have needed no read.
+fn speculate(reads: &impl Fn() -> u64, line: &mut RespConnection, command: &str) {
     eventually(|| {
         let before = reads();
         (0..4).for_each(|_| assert!(!line.request(command).starts_with('-')));
@@ -22,6 +31,7 @@ fn speculate(cluster: &Cluster, line: &mut RespConnection, command: &str) {
 #[test]
 fn a_batch_that_starts_from_the_previous_commit_is_linearizable() {
     let (cluster, port) = start_gateway("admin");
+    let reads = read_counter(&cluster);
     let [mut line, mut other] = [port; 2].map(RespConnection::open);
     let add = "EVAL return(redis.call('incr',KEYS[1])) 1 a";
     // `SET` and `DEL` bypass the queue, so its rows become stale.
@@ -32,11 +42,13 @@ fn a_batch_that_starts_from_the_previous_commit_is_linearizable() {
         (add, "SET a 7", "EVAL return(redis.call('get',KEYS[1])) 1 a", "7"),
         (add, "DEL a", "LPOP a", "nil"),
     ] {
-        speculate(&cluster, &mut line, command);
+        speculate(&reads, &mut line, command);
         other.request(change);
+        let before = reads();
         assert_eq!(line.ask(next), reply, "{next} after {change}");
+        assert!(reads() > before, "{next} reads the row again");
     }
-    speculate(&cluster, &mut line, add);
+    speculate(&reads, &mut line, add);
     line.request("WATCH a");
     assert_eq!(line.pipeline("MULTI; APPEND a 0; EXEC")[2].chars().next(), Some(':'));
     line.request("WATCH a");
@@ -47,6 +59,7 @@ fn a_batch_that_starts_from_the_previous_commit_is_linearizable() {
 #[test]
 fn a_batch_that_starts_from_the_previous_commit_uses_the_current_time() {
     let (cluster, port) = start_gateway("admin");
+    let reads = read_counter(&cluster);
     let mut line = RespConnection::open(port);
     let now_ms = |line: &mut RespConnection| {
         let time = Vec::from_iter(line.ask("TIME").split(' ').map(|part| part.parse::<u64>().unwrap()));
@@ -58,7 +71,7 @@ fn a_batch_that_starts_from_the_previous_commit_uses_the_current_time() {
         // The cluster's time is not exactly that of the machine.
         until - 20
     };
-    speculate(&cluster, &mut line, "RPUSH a x");
+    speculate(&reads, &mut line, "RPUSH a x");
     let before = idle(&mut line, 100);
     assert!(line.ask("XADD b * f v").split('-').next().unwrap().parse::<u64>().unwrap() >= before);
     let before = idle(&mut line, 100);
@@ -71,7 +84,7 @@ fn a_batch_that_starts_from_the_previous_commit_uses_the_current_time() {
     idle(&mut line, 200);
     assert_eq!(line.pipeline("RPUSH a y; TTL a"), [":1", ":-1"]);
     // A listed key expires after the previous commit.
-    speculate(&cluster, &mut line, "RPUSH c x");
+    speculate(&reads, &mut line, "RPUSH c x");
     assert_eq!(line.ask("SET d 1 PX 300"), "+OK");
     let length: u64 = line.ask("RPUSH c x")[1..].parse().unwrap();
     eventually(|| line.ask("GET d") == "nil");
@@ -87,23 +100,17 @@ fn a_batch_reads_the_pages_of_its_commands_together() {
     let value = "v".repeat(100);
     let fields: String = (0..FIELDS).map(|field| format!(" {field} {value}")).collect();
     assert_eq!(other.ask(&format!("HSET hash{fields}")), format!(":{FIELDS}"));
-    let all_reads = || -> f64 {
-        cluster
-            .nodes
-            .iter()
-            .map(|node| node.metric("nodenomad_request_seconds_count{operation=\"get\"}"))
-            .sum()
-    };
+    let reads = read_counter(&cluster);
     let mut round = 0;
     eventually(|| {
         // A write through another node makes the cached pages useless.
         round += 1;
         assert_eq!(other.ask("HINCRBY hash rounds 1"), format!(":{round}"));
-        let before = all_reads();
+        let before = reads();
         let commands =
             Vec::from_iter((0..BATCH).map(|n| format!("HSET hash {} {round}", n * FIELDS / BATCH)));
         assert_eq!(line.pipeline(&commands.join("; ")), [":0"; BATCH]);
-        all_reads() - before <= 10.0
+        (1..=10).contains(&(reads() - before))
     });
     let expected = [round.to_string(), value, format!(":{}", FIELDS + 1)];
     assert_eq!(other.pipeline("HGET hash 100; HGET hash 101; HLEN hash"), expected);

@@ -186,8 +186,10 @@ impl Restore {
                 0,
             ),
             false => {
-                let (restored, duration_ms) =
-                    self.write_keys(global, repository, &point, mapping.clone()).await?;
+                let (client, warnings) = connect_for_restore(global).await?.collecting_warnings();
+                let written = self.write_keys(global, client, repository, &point, mapping.clone()).await;
+                warnings.take().iter().for_each(|warning| global.ui().warn(warning));
+                let (restored, duration_ms) = written?;
                 ((restored, None), duration_ms)
             }
         };
@@ -235,11 +237,11 @@ impl Restore {
     async fn write_keys(
         &self,
         global: &Global,
+        client: Client,
         repository: Repository,
         point: &RestorePoint,
         mapping: KeyMapping,
     ) -> Result<(RestoreProgress, u64), Failure> {
-        let client = connect_for_restore(global).await?;
         // Expiry is decided by the cluster's clock, so fetch a current timestamp.
         let seen = client.fresh_snapshot().await;
         OrFail::or_fail(seen, || "cannot read the cluster's time".to_owned())?;

@@ -19,6 +19,7 @@ use nodenomad_net::wire::{
     UserGrant, UserRemove, access_request, reply, request, schema_request,
 };
 use nodenomad_node::meta::metadata::MetadataBatch;
+use nodenomad_simulation::log_capture::LogCapture;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use nodenomad_simulation::wire_client::{WireClient, is_applied, put};
 use nodenomad_simulation::{World, for_seeds, run};
@@ -164,7 +165,9 @@ fn an_unreachable_member_is_named_and_then_not_waited_for() {
         };
         client.newest_map().await.unwrap();
         world.machine(LAGGING).crash();
+        let logged = LogCapture::start("warn,openraft=error");
         let took_ms = set(&client.with_timeout(Duration::from_millis(500)), 6).await;
+        assert_eq!(logged.count("is not confirmed by every node"), 1, "{}", logged.text());
         assert!((300..400).contains(&took_ms), "the wait leaves time for the response: {took_ms} ms");
         let took_ms = set(&client, 7).await;
         assert!((2000..2200).contains(&took_ms), "{took_ms} ms");

@@ -115,10 +115,17 @@ async fn every_protocol_names_a_node_that_has_not_confirmed_a_change() {
     let rest =
         http.put("/v1/config/undo_window_ms").json(serde_json::json!({"value": "6m"})).await.expect(200);
     assert_eq!(rest.header("nomad-warning"), warning);
+    let graph = http.put("/v1/graph?graph=/g/").json(serde_json::json!({})).await.expect(200);
+    assert_eq!(graph.header("nomad-warning"), warning);
     for command in
         ["config set undo_window_ms 7m", "user add ann --role reader", "class set /c/ persistent ttl=1h"]
     {
         let output = succeeds(&cluster, command);
         assert!(output.err.contains(warning), "{command}: {output:?}");
     }
+    let backups = cluster.dir().join("backups").display().to_string();
+    succeeds(&cluster, "kv put /c/1 a");
+    succeeds(&cluster, &format!("backup now {backups}"));
+    let restored = succeeds(&cluster, &format!("restore {backups} --prefix /c/ --as /d/"));
+    assert!(restored.err.contains(warning), "the restore sets a class: {restored:?}");
 }

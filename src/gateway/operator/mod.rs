@@ -65,6 +65,7 @@ use utoipa_axum::routes;
 use nodenomad_api::{Call, Code, Problem};
 use state::OperatorState;
 
+pub use admin::Warned;
 pub use cursor::VERSIONS_MAX;
 pub use monitor::{ENDED_MIGRATIONS_MAX, RECENT_MS};
 pub use schemas::SCHEMA_JOBS_MAX;

@@ -79,10 +79,12 @@ impl NodeRequestHandler {
         let asked: Vec<_> = asked.collect();
         let unconfirmed: Vec<_> = join_all(asked).await.iter().flatten().map(NodeId::to_string).collect();
         (!unconfirmed.is_empty()).then(|| {
+            let nodes = unconfirmed.join(", ");
+            // Not every client can show the warning: the Redis protocol has no place for it.
+            tracing::warn!(nodes, "an admin change is stored, but is not confirmed by every node");
             format!(
-                "the change is stored, but is not confirmed by {}; a node follows the previous rules until it \
-                 receives the change",
-                unconfirmed.join(", ")
+                "the change is stored, but is not confirmed by {nodes}; a node follows the previous rules until \
+                 it receives the change"
             )
         })
     }

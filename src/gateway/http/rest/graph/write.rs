@@ -18,6 +18,7 @@ use nodenomad_graph::{
     Deletion, Edge, Element, Graph, GraphOptions, Properties, RecordDefaults, Vertex, parse_json,
 };
 use nodenomad_model::text;
+use nodenomad_operator::Warned;
 
 /// Parsed JSON can be this many times larger than its text.
 const JSON_EXPANSION: usize = 32;
@@ -98,14 +99,15 @@ pub async fn create(
     Query(name): Query<GraphName>,
     headers: HeaderMap,
     Json(settings): Json<GraphSettings>,
-) -> Result<Json<GraphSettings>, Problem> {
+) -> Result<Warned<Json<GraphSettings>>, Problem> {
     refuse_write_headers(&headers)?;
     let options = GraphOptions { order: settings.order.clone() };
-    if !Graph::open(call.client(), &name.graph).await.is_ok_and(|graph| graph.options() == options) {
-        let created = Graph::create(call.client(), &name.graph, &options).await;
+    let (client, warnings) = call.client().collecting_warnings();
+    if !Graph::open(&client, &name.graph).await.is_ok_and(|graph| graph.options() == options) {
+        let created = Graph::create(&client, &name.graph, &options).await;
         created.map_err(|error| problem("cannot create the graph", error))?;
     }
-    Ok(Json(settings))
+    Ok(Warned(warnings.take(), Json(settings)))
 }
 
 /// Write a vertex

@@ -363,7 +363,11 @@ impl Definition {
         let present = properties.iter().filter(|(_, value)| !value.is_null());
         let value =
             Value::Object(present.map(|(name, value)| (name.clone(), Json::clone(value).into())).collect());
-        shape.validate(&value).map_err(|violation| refusal(&violation))
+        shape.validate(&value).map_err(|mut violation| {
+            // Backticks delimit the field in the message, from which the reason is parsed.
+            violation.path = violation.path.replace('`', "\\x60");
+            refusal(&violation)
+        })
     }
 
     fn violation(&self, kind: &str, name: &str, rule: &dyn Display) -> GraphError {

@@ -17,6 +17,7 @@ use nodenomad_model::key::KeyError;
 use nodenomad_model::reason::{self, Reason};
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::wire::FailureCode;
+use nodenomad_sql::SyntaxError;
 
 /// The maximum number of causes in an error.
 const CAUSES_MAX: usize = 4;
@@ -199,6 +200,12 @@ impl Problem {
     /// A malformed request.
     pub fn invalid(error: impl Into<String>) -> Problem {
         Problem::new(Code::Invalid, error)
+    }
+
+    /// A malformed query or condition, with the position of the mistake. `hint` applies unless the parser has one.
+    pub fn syntax(what: &str, error: &SyntaxError, hint: &str) -> Problem {
+        let problem = Problem::invalid(what).because(error).hint(error.hint.as_deref().unwrap_or(hint));
+        problem.with("line", error.line).with("column", error.column)
     }
 
     /// Appends a cause.

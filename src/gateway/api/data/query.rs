@@ -37,11 +37,7 @@ impl QueryRun {
         max_rows_read: Option<u64>,
     ) -> Result<QueryRun, Problem> {
         let query = Query::parse(text, &parameters).map_err(|error| {
-            Problem::invalid("invalid query")
-                .because(&error)
-                .hint(error.hint.as_deref().unwrap_or("compare the query with the SQL subset in the manual"))
-                .with("line", error.line)
-                .with("column", error.column)
+            Problem::syntax("invalid query", &error, "compare the query with the SQL subset in the manual")
         })?;
         drop(parameters);
         let base_bytes = PAGES_BYTES + STATEMENT_COPIES * query.memory_bytes();

@@ -104,12 +104,7 @@ pub fn problem(what: &str, error: GraphError) -> Problem {
         GraphError::Client(error) => return Problem::from_error(what, &error),
         GraphError::Schema(SchemaError::Request(error)) => return Problem::from_error(what, &error),
         GraphError::Syntax(error) => {
-            let hint = error.hint.as_deref().unwrap_or("compare the text with the manual's page on graphs");
-            return Problem::invalid(what)
-                .because(&error)
-                .hint(hint)
-                .with("line", error.line)
-                .with("column", error.column);
+            return Problem::syntax(what, &error, "compare the text with the manual's page on graphs");
         }
         GraphError::Partial(_) => (Code::UnknownOutcome, "repeat the request, which is idempotent"),
         GraphError::NoGraph(_) => (Code::NotFound, "create the graph with PUT /v1/graph"),

@@ -13,7 +13,8 @@ use super::model::{EdgeName, GraphEdge, GraphName, GraphVertex, VertexName, open
 use super::write::properties;
 use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
 use nodenomad_graph::{
-    Budget, Direction, EdgeSelection, Filter, GraphError, GraphSnapshot, Limit, OverBudget, cypher,
+    Budget, Direction, EdgeSelection, Filter, GraphError, GraphSnapshot, Limit, OverBudget, Properties,
+    cypher,
 };
 use nodenomad_model::time::Timestamp;
 
@@ -114,11 +115,11 @@ pub struct GraphPath {
 
 #[derive(Serialize, ToSchema)]
 pub struct CypherResult {
-    columns: Vec<String>,
+    pub columns: Vec<String>,
     /// Each row is an array with one value per column.
     #[schema(value_type = Vec<Vec<Value>>)]
-    rows: Vec<Vec<cypher::Value>>,
-    at: Ts,
+    pub rows: Vec<Vec<cypher::Value>>,
+    pub at: Ts,
 }
 
 fn filter(text: Option<&str>) -> Result<Option<Filter>, Problem> {
@@ -152,7 +153,7 @@ where
 }
 
 /// Like [`read`], with another budget of edges.
-pub async fn read_edges<T, F>(
+async fn read_edges<T, F>(
     call: &Call,
     prefix: &str,
     at: Option<Ts>,
@@ -279,10 +280,23 @@ pub async fn query(
     Query(name): Query<GraphName>,
     Json(request): Json<CypherRequest>,
 ) -> Result<Json<CypherResult>, Problem> {
-    let parameters = properties(&call, request.parameters).await?;
-    let query = &cypher::Query::parse(&request.query, &parameters)
-        .map_err(|error| problem("invalid query", error))?;
+    let parameters = properties(&call, request.parameters.as_deref().map(RawValue::get)).await?;
+    run_cypher(&call, &name.graph, &request.query, &parameters, request.at, Budget::default().edges)
+        .await
+        .map(Json)
+}
+
+/// Parses and runs a query that reads at most `edges` edges.
+pub async fn run_cypher(
+    call: &Call,
+    prefix: &str,
+    text: &str,
+    parameters: &Properties,
+    at: Option<Ts>,
+    edges: u64,
+) -> Result<CypherResult, Problem> {
+    let query = &cypher::Query::parse(text, parameters).map_err(|error| problem("invalid query", error))?;
     let (rows, at) =
-        read(&call, &name.graph, request.at, |snapshot| async move { snapshot.query(query).await }).await?;
-    Ok(Json(CypherResult { columns: query.columns().into_iter().map(String::from).collect(), rows, at }))
+        read_edges(call, prefix, at, edges, |snapshot| async move { snapshot.query(query).await }).await?;
+    Ok(CypherResult { columns: query.columns().into_iter().map(String::from).collect(), rows, at })
 }

@@ -1,22 +1,22 @@
 //! The graph methods of the gRPC service, which share their limits and errors with the REST endpoints.
 
-use std::time::Duration;
+use std::num::NonZeroU64;
 
 use futures_util::{StreamExt, stream};
 
-use super::model::{open, problem};
-use super::read::read_edges;
-use super::write::{parse_properties, remove_vertex};
+use super::read::{CypherResult, run_cypher};
+use super::write::{GraphDeletion, properties, remove_edge, remove_vertex, store_edge, store_vertex};
 use nodenomad_api::grpc::Messages;
 use nodenomad_api::proto::{self, graph_write_request::Change};
 use nodenomad_api::{Call, Problem, Ts};
-use nodenomad_graph::{Budget, Edge, EdgeId, Properties, Vertex, cypher};
+use nodenomad_graph::{Budget, Edge, EdgeId, Vertex};
 
 /// A response ends with the row that reaches this size.
 const MESSAGE_BYTES: usize = 256 << 10;
 
-async fn properties(call: &Call, json: &str) -> Result<Properties, Problem> {
-    if json.is_empty() { Ok(Properties::new()) } else { parse_properties(call, json).await }
+/// Protobuf cannot tell an empty string from an absent one.
+fn present(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
 }
 
 fn edge_id(id: proto::GraphEdgeId) -> EdgeId {
@@ -28,16 +28,12 @@ pub async fn query_graph(
     call: Call,
     request: proto::QueryRequest,
 ) -> Result<Messages<proto::QueryResponse>, Problem> {
-    let parameters = properties(&call, &request.parameters_json).await?;
-    let query = &cypher::Query::parse(&request.query, &parameters)
-        .map_err(|error| problem("invalid query", error))?;
+    let parameters = properties(&call, present(&request.parameters_json)).await?;
     let at = (request.at != 0).then_some(Ts(request.at));
     let edges = if request.max_rows_read == 0 { Budget::default().edges } else { request.max_rows_read };
-    let (rows, at) =
-        read_edges(&call, &request.graph, at, edges, |snapshot| async move { snapshot.query(query).await })
-            .await?;
+    let CypherResult { columns, rows, at } =
+        run_cypher(&call, &request.graph, &request.query, &parameters, at, edges).await?;
     let empty = proto::QueryResponse { at: at.0, ..Default::default() };
-    let columns: Vec<String> = query.columns().into_iter().map(String::from).collect();
     let (mut message, mut bytes) = (proto::QueryResponse { columns, ..empty.clone() }, 0);
     let mut messages: Vec<Result<proto::QueryResponse, Problem>> = Vec::new();
     for row in rows {
@@ -58,33 +54,22 @@ pub async fn write_graph(
     call: Call,
     request: proto::GraphWriteRequest,
 ) -> Result<proto::GraphWriteResponse, Problem> {
-    let mut response = proto::GraphWriteResponse::default();
-    match request.change.ok_or_else(|| Problem::invalid("the request has no change"))? {
-        Change::PutVertex(vertex) => {
-            let properties = properties(&call, &vertex.properties_json).await?;
-            let label = Some(vertex.label).filter(|label| !label.is_empty());
-            let vertex = Vertex { id: vertex.id, label, properties };
-            let written = open(&call, &request.graph).await?.put_vertex(&vertex).await;
-            written.map_err(|error| problem("cannot write the vertex", error))?;
-        }
-        Change::PutEdge(proto::GraphEdge { id, properties_json, ttl_ms }) => {
-            let properties = properties(&call, &properties_json).await?;
-            let edge = Edge { id: edge_id(id.unwrap_or_default()), properties, expires_at_ms: None };
-            let graph = open(&call, &request.graph).await?;
-            let written = match ttl_ms {
-                0 => graph.put_edge(&edge).await,
-                _ => graph.put_edge_for(&edge, Duration::from_millis(ttl_ms)).await,
-            };
-            written.map_err(|error| problem("cannot write the edge", error))?;
-        }
-        Change::DeleteVertex(id) => {
-            let deletion = remove_vertex(&call, &request.graph, &id).await?;
-            (response.deleted, response.pending) = (deletion.deleted, deletion.pending);
-        }
-        Change::DeleteEdge(id) => {
-            let deleted = open(&call, &request.graph).await?.delete_edge(&edge_id(id)).await;
-            response.deleted = deleted.map_err(|error| problem("cannot delete the edge", error))?;
-        }
-    }
-    Ok(response)
+    let GraphDeletion { deleted, pending } =
+        match request.change.ok_or_else(|| Problem::invalid("the request has no change"))? {
+            Change::PutVertex(vertex) => {
+                let properties = properties(&call, present(&vertex.properties_json)).await?;
+                let label = Some(vertex.label).filter(|label| !label.is_empty());
+                store_vertex(&call, &request.graph, &Vertex { id: vertex.id, label, properties }).await?;
+                GraphDeletion::default()
+            }
+            Change::PutEdge(proto::GraphEdge { id, properties_json, ttl_ms }) => {
+                let properties = properties(&call, present(&properties_json)).await?;
+                let edge = Edge { id: edge_id(id.unwrap_or_default()), properties, expires_at_ms: None };
+                store_edge(&call, &request.graph, &edge, NonZeroU64::new(ttl_ms)).await?;
+                GraphDeletion::default()
+            }
+            Change::DeleteVertex(id) => remove_vertex(&call, &request.graph, &id).await?,
+            Change::DeleteEdge(id) => remove_edge(&call, &request.graph, &edge_id(id)).await?,
+        };
+    Ok(proto::GraphWriteResponse { deleted, pending })
 }

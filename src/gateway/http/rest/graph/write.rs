@@ -15,7 +15,7 @@ use crate::rest::headers::IDEMPOTENCY_KEY;
 use nodenomad_api::extract::{BODY_DEFAULT_MAX_BYTES, read_body};
 use nodenomad_api::{Call, Json, Problem, Query};
 use nodenomad_graph::{
-    Deletion, Edge, Element, Graph, GraphOptions, Properties, RecordDefaults, Vertex, parse_json,
+    Deletion, Edge, EdgeId, Element, Graph, GraphOptions, Properties, RecordDefaults, Vertex, parse_json,
 };
 use nodenomad_model::text;
 use nodenomad_operator::Warned;
@@ -49,7 +49,7 @@ pub struct EdgeContent {
     ttl_ms: Option<NonZeroU64>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Default, Serialize, ToSchema)]
 pub struct GraphDeletion {
     /// Whether the vertex or edge existed.
     pub deleted: bool,
@@ -73,12 +73,8 @@ fn refuse_write_headers(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-pub async fn properties(call: &Call, text: Option<Box<RawValue>>) -> Result<Properties, Problem> {
+pub async fn properties(call: &Call, text: Option<&str>) -> Result<Properties, Problem> {
     let Some(text) = text else { return Ok(Properties::new()) };
-    parse_properties(call, text.get()).await
-}
-
-pub async fn parse_properties(call: &Call, text: &str) -> Result<Properties, Problem> {
     call.reserve(JSON_EXPANSION * text.len()).await?;
     match parse_json(text.as_bytes()) {
         Some(serde_json::Value::Object(properties)) => Ok(properties),
@@ -125,13 +121,15 @@ pub async fn put_vertex(
     Json(content): Json<VertexContent>,
 ) -> Result<Json<GraphVertex>, Problem> {
     refuse_write_headers(&headers)?;
-    let vertex = Vertex {
-        id: name.id,
-        label: content.label,
-        properties: properties(&call, content.properties).await?,
-    };
-    let written = open(&call, &name.graph).await?.put_vertex(&vertex).await;
-    written.map(|()| Json(vertex.into())).map_err(|error| problem("cannot write the vertex", error))
+    let properties = properties(&call, content.properties.as_deref().map(RawValue::get)).await?;
+    let vertex = Vertex { id: name.id, label: content.label, properties };
+    store_vertex(&call, &name.graph, &vertex).await?;
+    Ok(Json(vertex.into()))
+}
+
+pub async fn store_vertex(call: &Call, prefix: &str, vertex: &Vertex) -> Result<(), Problem> {
+    let written = open(call, prefix).await?.put_vertex(vertex).await;
+    written.map_err(|error| problem("cannot write the vertex", error))
 }
 
 /// Delete a vertex
@@ -184,15 +182,24 @@ pub async fn put_edge(
     Json(content): Json<EdgeContent>,
 ) -> Result<Json<GraphWrites>, Problem> {
     refuse_write_headers(&headers)?;
-    let edge =
-        Edge { id: name.id(), properties: properties(&call, content.properties).await?, expires_at_ms: None };
-    let graph = open(&call, &name.graph).await?;
-    let written = match content.ttl_ms {
-        Some(ttl_ms) => graph.put_edge_for(&edge, Duration::from_millis(ttl_ms.get())).await,
-        None => graph.put_edge(&edge).await,
-    };
-    written.map_err(|error| problem("cannot write the edge", error))?;
+    let properties = properties(&call, content.properties.as_deref().map(RawValue::get)).await?;
+    let edge = Edge { id: name.id(), properties, expires_at_ms: None };
+    store_edge(&call, &name.graph, &edge, content.ttl_ms).await?;
     Ok(Json(GraphWrites { vertices: 0, edges: 1 }))
+}
+
+pub async fn store_edge(
+    call: &Call,
+    prefix: &str,
+    edge: &Edge,
+    ttl_ms: Option<NonZeroU64>,
+) -> Result<(), Problem> {
+    let graph = open(call, prefix).await?;
+    let written = match ttl_ms {
+        Some(ttl_ms) => graph.put_edge_for(edge, Duration::from_millis(ttl_ms.get())).await,
+        None => graph.put_edge(edge).await,
+    };
+    written.map_err(|error| problem("cannot write the edge", error))
 }
 
 /// Delete an edge
@@ -207,9 +214,13 @@ pub async fn delete_edge(
     headers: HeaderMap,
 ) -> Result<Json<GraphDeletion>, Problem> {
     refuse_write_headers(&headers)?;
-    let deleted = open(&call, &name.graph).await?.delete_edge(&name.id()).await;
+    remove_edge(&call, &name.graph, &name.id()).await.map(Json)
+}
+
+pub async fn remove_edge(call: &Call, prefix: &str, id: &EdgeId) -> Result<GraphDeletion, Problem> {
+    let deleted = open(call, prefix).await?.delete_edge(id).await;
     let deleted = deleted.map_err(|error| problem("cannot delete the edge", error))?;
-    Ok(Json(GraphDeletion { deleted, pending: false }))
+    Ok(GraphDeletion { deleted, pending: false })
 }
 
 /// Write many vertices and edges

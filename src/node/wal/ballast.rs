@@ -34,7 +34,7 @@ pub const PIECES: u64 = 2 * STARTS_WITHOUT_SPACE;
 /// Apart from the log, startup writes at most the size of a ballast file divided by this number.
 const STARTUP_FILES_DIVISOR: u64 = 4;
 
-const PREFIX: &str = "ballast-";
+pub const PREFIX: &str = "ballast-";
 /// Name of a ballast file that is still being written.
 const UNFINISHED: &str = "ballast-new";
 

@@ -24,6 +24,7 @@ use nodenomad_machine::disk::Disk;
 use nodenomad_model::version::{ClusterVersion, SUPPORTED};
 use nodenomad_net::fault::{Bug, planted};
 
+use super::ballast;
 use super::frame::{BatchGroups, BatchHeader, ParsedBatch, SECTOR, read_batch};
 use super::groups::WalIndex;
 use super::newest::{self, EndMarker};
@@ -123,6 +124,7 @@ pub fn recover(
     } else if last_number == 0 && !known.is_empty() {
         replay.mark_all_in_doubt(0, 0, "the log has no segments");
     }
+    remove_second_names(disk, dir, &mut files.spares)?;
     // The newest segment's directory entry may not be durable yet either.
     disk.sync_dir(dir)?;
     let (groups, damage) = replay.finish(known);
@@ -177,6 +179,19 @@ fn list_files(disk: &dyn Disk, dir: &Path, highest: ClusterVersion) -> Result<Lo
     }
     files.segments.sort_by_key(|(segment, _)| segment.header.number);
     Ok(files)
+}
+
+/// Removes the spares and ballast files that are also segments. Reusing one would overwrite that segment.
+fn remove_second_names(disk: &dyn Disk, dir: &Path, spares: &mut VecDeque<SpareFile>) -> io::Result<()> {
+    for name in disk.list(dir)? {
+        let path = dir.join(&name);
+        let is_reusable = name.starts_with(ballast::PREFIX) || spares.iter().any(|spare| spare.path == path);
+        if is_reusable && segment::is_second_name(disk, dir, &path)? {
+            disk.remove(&path)?;
+            spares.retain(|spare| spare.path != path);
+        }
+    }
+    Ok(())
 }
 
 /// Makes the last batch durable. The batch may exist only in the page cache, because the process may have

@@ -61,9 +61,7 @@ pub enum OpenedSegment {
 pub fn open(disk: &dyn Disk, dir: &Path, number: u64, highest: ClusterVersion) -> io::Result<OpenedSegment> {
     let file = disk.open(&path(dir, number), false)?;
     let bytes = file.len()?;
-    let mut head = vec![0; SECTOR.min(bytes) as usize];
-    read_or_zero_fill(&*file, 0, &mut head)?;
-    Ok(match SegmentHeader::decode(&head) {
+    Ok(match SegmentHeader::decode(&read_head(&*file)?) {
         Some(header) if header.version > highest => return Err(newer_format_error()),
         Some(header) if header.number == number => OpenedSegment::Segment(Segment { header, file, bytes }),
         Some(_) => OpenedSegment::Spare(SpareFile { path: path(dir, number), bytes }),
@@ -72,6 +70,20 @@ pub fn open(disk: &dyn Disk, dir: &Path, number: u64, highest: ClusterVersion) -
             OpenedSegment::CorruptHeader(Segment { header, file, bytes })
         }
     })
+}
+
+/// Whether `spare`, which is not the name of a valid segment, is a second name of one. A power cut during the
+/// rename in [`begin`] can keep both names.
+pub fn is_second_name(disk: &dyn Disk, dir: &Path, spare: &Path) -> io::Result<bool> {
+    let head = read_head(&*disk.open(spare, false)?)?;
+    let Some(header) = SegmentHeader::decode(&head) else { return Ok(false) };
+    let segment = path(dir, header.number);
+    Ok(disk.exists(&segment)? && read_head(&*disk.open(&segment, false)?)? == head)
+}
+
+fn read_head(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
+    let mut head = vec![0; SECTOR.min(file.len()?) as usize];
+    read_or_zero_fill(file, 0, &mut head).map(|()| head)
 }
 
 impl Segment {

@@ -155,6 +155,30 @@ pub(super) fn log_survives_a_power_cut_while_ballast_is_created_or_used() {
     }
 }
 
+/// A power cut during the rename that starts a segment can keep the file's old name too.
+#[test]
+fn second_name_of_a_segment_is_not_reused() {
+    let dir = Path::new("wal");
+    for old_name in [dir.join("ballast-5"), segment::path(dir, 0)] {
+        simulate(async move {
+            let disk = SimDisk::new();
+            let wal = open_with_pinned_segment(&disk).await;
+            fill_ballast(&wal);
+            drop(wal);
+            drop(open_large(&disk).unwrap());
+            disk.remove(&dir.join("ballast-5")).unwrap();
+            disk.link(&dir.join(names(&disk, "wal-").pop().unwrap()), &old_name).unwrap();
+            let highest = nodenomad_model::version::SUPPORTED.highest;
+            assert!(recover::recover(&disk, dir, &[], highest).unwrap().spares.is_empty());
+            assert!(!disk.exists(&old_name).unwrap());
+            assert_eq!(names(&disk, "ballast-").len(), 5, "the other ballast files are kept");
+            let wal = open_large(&disk).unwrap();
+            assert_eq!(wal.damage(), []);
+            assert_eq!(read_all(&wal.group(GroupId(1))).len(), 1);
+        });
+    }
+}
+
 /// With any amount of free space, entries are admitted until the headroom runs out, and votes still fit after
 /// that.
 #[test]

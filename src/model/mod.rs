@@ -13,7 +13,7 @@
 //! | cluster metadata | [`system`] and [`meta_key`] define its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
 //! | options of key prefixes | [`class`]; [`tier`] is a shard's storage tier |
 //! | target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
-//! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects |
+//! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
 //! | crash-safe execution of those decisions | [`job`] |
 //! | memory budgets of a node | [`memory`] |
@@ -22,6 +22,7 @@
 //! | records of past operation | [`load_history`], [`timeline`], [`setting_history`], [`backup_runs`] |
 //! | transaction scripts and name patterns | [`script`], [`glob`] |
 //! | encoding of text files | [`text`] |
+//! | numbers in messages | [`wording`] |
 //! | ordered change feeds | [`feed`] |
 //! | consistency checks of client histories | [`history`] |
 //!
@@ -36,6 +37,7 @@
 
 pub mod wire;
 pub mod reason;
+pub mod wording;
 pub mod id;
 pub mod incarnation;
 pub mod time;
@@ -80,6 +82,7 @@ pub mod membership;
 pub mod formation;
 pub mod forecast;
 pub mod job;
+pub mod migration_target;
 pub mod state;
 pub mod why;
 pub mod latency;

@@ -120,6 +120,10 @@ pub const ACKNOWLEDGED_CHANGES_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const USER_INCARNATIONS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the meta leader proposes the target of a migration.
+#[doc(hidden)]
+pub const PROPOSED_TARGETS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+pub use nodenomad_model::wording::{count, counted};
+
 /// Formats milliseconds since 1970 as an RFC 3339 time in UTC.
 pub fn datetime(ms: u64) -> String {
     // The formatter rejects times after the year 9999.
@@ -35,24 +37,6 @@ pub fn size(bytes: u64) -> String {
         unit += 1;
     }
     format!("{number:.1} {}", UNITS[unit])
-}
-
-/// Formats a number with thousands separators: `100,000`.
-pub fn count(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-/// Formats a number with a noun: `1 row`, `2,000 rows`.
-pub fn counted(number: u64, one: &str, many: &str) -> String {
-    format!("{} {}", count(number), if number == 1 { one } else { many })
 }
 
 /// A number in four characters: `987`, `9.8k`, `12k`, `1.2M`.

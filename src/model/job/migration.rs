@@ -514,20 +514,21 @@ fn fullest_first<'a>(
     liveness: &Liveness,
     replicas: impl Iterator<Item = &'a Replica>,
 ) -> Vec<NodeId> {
-    let bytes = |shard: &Shard| liveness.stored_bytes.get(&shard.id).copied().unwrap_or(0);
-    let held = |node: NodeId| -> u128 {
-        let hosted = map.shards().filter(|shard| shard.replica_on(node).is_some());
-        hosted.map(|shard| u128::from(bytes(shard)) + 1).sum() // Empty shards count too.
-    };
     let rank = |replica: &Replica| {
-        let node = map.node(replica.node);
-        let weight = node.map_or(1, |node| u128::from(node.weight.max(1)));
-        let stays = node.is_some_and(|node| node.state == NodeState::Member);
-        (stays, Reverse(held(replica.node) * u128::from(WEIGHT_MAX) / weight), replica.node)
+        let stays = map.node(replica.node).is_some_and(|node| node.state == NodeState::Member);
+        (stays, Reverse(fullness(map, liveness, replica.node)), replica.node)
     };
     let mut nodes: Vec<_> = replicas.map(rank).collect();
     nodes.sort();
     nodes.into_iter().map(|(.., node)| node).collect()
+}
+
+/// Returns the bytes that a node holds, relative to its weight.
+pub(crate) fn fullness(map: &ShardMap, liveness: &Liveness, node: NodeId) -> u128 {
+    let bytes = |shard: &Shard| liveness.stored_bytes.get(&shard.id).copied().unwrap_or(0);
+    let hosted = map.shards().filter(|shard| shard.replica_on(node).is_some());
+    let held: u128 = hosted.map(|shard| u128::from(bytes(shard)) + 1).sum(); // Empty shards count too.
+    held * u128::from(WEIGHT_MAX) / map.node(node).map_or(1, |node| u128::from(node.weight.max(1)))
 }
 
 /// Returns the replica to move.

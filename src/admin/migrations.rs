@@ -3,14 +3,16 @@
 use nodenomad_client::{self as client, Client};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 use nodenomad_model::state::MigrationState;
+use nodenomad_model::version::PROPOSED_TARGETS_SINCE;
 use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind};
+use nodenomad_net::wire::plan_get::What;
+use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, PlanGet};
 use nodenomad_view::humanize::{format_duration, size};
 use nodenomad_view::migration::MigrationView;
 
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
-use super::request::{Request, only};
+use super::request::{Request, only, require_version};
 
 /// The setting that limits the rate of migrations.
 pub const LIMIT_SETTING: &str = "migration_bytes_per_s";
@@ -38,18 +40,21 @@ pub enum Control {
 
 impl Move {
     pub(crate) fn to_wire(self, keep_p99_us: u64) -> Result<MigrationBegin, Error> {
-        // On the wire, 0 lets the cluster choose.
-        if self.from == Some(NodeId(0)) {
-            return Err(Error::missing("node n0".to_owned(), "nomad node ls"));
-        }
-        let from_node = self.from.map_or(0, |node| node.0);
         Ok(MigrationBegin {
             shard: self.shard.0,
-            from_node,
-            to_node: self.to.0,
+            from_node: node_to_wire(self.from)?,
+            to_node: node_to_wire(Some(self.to))?,
             force: self.force,
             keep_p99_us,
         })
+    }
+}
+
+/// On the wire, 0 lets the cluster choose.
+fn node_to_wire(node: Option<NodeId>) -> Result<u64, Error> {
+    match node {
+        Some(NodeId(0)) => Err(Error::missing("node n0".to_owned(), "nomad node ls")),
+        node => Ok(node.map_or(0, |node| node.0)),
     }
 }
 
@@ -85,6 +90,32 @@ pub async fn find(client: &Client, id: MigrationId) -> Result<MigrationView, Err
         Error::missing(format!("migration {id}"), LIST).because("finished migrations are kept for one day")
     };
     list(client).await?.into_iter().find(|view| view.id == id.0).ok_or_else(missing)
+}
+
+/// Adds the progress of the verify stage. It is left out if the nodes' reports cannot be read.
+pub async fn with_digests(client: &Client, view: MigrationView) -> MigrationView {
+    if !view.is_verifying() {
+        return view;
+    }
+    view.with_digests(&client.status().await.unwrap_or_default().nodes)
+}
+
+/// Proposes the node to which a replica of `shard` should move. The summary gives the reason.
+pub async fn propose_target(
+    client: &Client,
+    shard: ShardId,
+    from: Option<NodeId>,
+) -> Result<Outcome<NodeId>, Error> {
+    let what = format!("cannot find a node to move {shard} to");
+    let hint = format!("nomad shard show {shard}; nomad node ls; or name a node with --to");
+    let supported = require_version(client, PROPOSED_TARGETS_SINCE, &what, "proposed targets").await;
+    supported.map_err(|error| error.hint(hint.clone()))?;
+    let begin =
+        MigrationBegin { shard: shard.0, from_node: node_to_wire(from)?, ..MigrationBegin::default() };
+    let request = Request::new(Body::PlanGet(PlanGet { what: Some(What::Move(begin)) }), what);
+    let (reply, _) = request.hint(hint).list("nomad shard ls").send(client).await?;
+    let change = only(reply.plan.unwrap_or_default().changes, "target", "nomad node ls")?;
+    Ok(Outcome::new(reply.sentences.join(" "), NodeId(change.to_node)))
 }
 
 /// Starts a migration, which is throttled while p99 latency exceeds `keep_p99_us`. 0 uses the cluster's setting.

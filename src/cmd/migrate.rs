@@ -49,8 +49,8 @@ pub struct Migrate {
     #[arg(long, value_name = "SHARD", required = true)]
     shard: Option<ShardId>,
 
-    /// Target node, as shown by `node ls`
-    #[arg(long, value_name = "NODE", required = true)]
+    /// Target node, as shown by `node ls` [default: propose the emptiest node that can take the replica, and ask]
+    #[arg(long, value_name = "NODE")]
     to: Option<NodeId>,
 
     /// Node whose replica is moved [default: the fullest node that has a replica]
@@ -58,7 +58,7 @@ pub struct Migrate {
     from: Option<NodeId>,
 
     /// Migrate even if this needlessly puts two replicas in the same zone
-    #[arg(long)]
+    #[arg(long, requires = "to")]
     force: bool,
 
     /// Throttle the migration while p99 latency on its nodes exceeds this, such as 10ms [default: the setting
@@ -102,9 +102,9 @@ enum MigrateCommand {
         #[arg(long, group = "what")]
         rebalance: bool,
         /// Plan moving a replica of this shard
-        #[arg(long, value_name = "SHARD", group = "what", requires = "to")]
+        #[arg(long, value_name = "SHARD", group = "what")]
         shard: Option<ShardId>,
-        /// With --shard: the target node
+        /// With --shard: the target node [default: the emptiest node that can take the replica]
         #[arg(long, value_name = "NODE", requires = "shard")]
         to: Option<NodeId>,
         /// With --shard: the node whose replica is moved [default: the fullest node that has a replica]
@@ -169,10 +169,15 @@ impl Migrate {
                 watch.show(&ui, once).await
             }
             Some(MigrateCommand::Plan { drain, join, rebalance: _, shard, to, from }) => {
-                let event = match (drain, join, shard.zip(to)) {
+                let event = match (drain, join, shard) {
                     (Some(node), ..) => Event::Drain(node),
                     (_, Some(node), _) => Event::Join(node),
-                    (.., Some((shard, to))) => Event::Move(Move { shard, from, to, force: true }),
+                    (.., Some(shard)) => {
+                        // A proposed target needs no force, with which the plan could choose another source.
+                        let force = to.is_some();
+                        let to = target_or_proposal(&ui, &client, shard, from, to).await?;
+                        Event::Move(Move { shard, from, to, force })
+                    }
                     _ => Event::Rebalance,
                 };
                 plan::show(&ui.warned(plans::compute(&client, event).await?), &ui)?;
@@ -182,7 +187,7 @@ impl Migrate {
             Some(MigrateCommand::Plans) => apply::list(&ui, &client).await,
             Some(MigrateCommand::Stop { id }) => apply::stop(&ui, &client, id).await,
             Some(MigrateCommand::Show { id, watch: false }) => {
-                let view = migrations::find(&client, id).await?;
+                let view = migrations::with_digests(&client, migrations::find(&client, id).await?).await;
                 ui.show(&view, || view::page(&view), || view.state.to_string())?;
                 Ok(Exit::Done)
             }
@@ -223,9 +228,12 @@ impl Migrate {
     }
 
     async fn start(self, client: &Client, global: &Global) -> CommandResult {
-        let (shard, to) =
-            self.shard.zip(self.to).ok_or_else(|| Failure::usage("--shard and --to are required"))?;
+        let shard = self.shard.ok_or_else(|| Failure::usage("--shard is required"))?;
         let ui = global.ui();
+        let to = target_or_proposal(&ui, client, shard, self.from, self.to).await?;
+        if self.to.is_none() && !ui.confirm(&format!("Move {shard} to {to}?"))? {
+            return Ok(Exit::No);
+        }
         let one = Move { shard, from: self.from, to, force: self.force };
         let view = ui.warned(
             migrations::start(client, one, self.keep_p99.map_or(0, |keep| keep.as_micros() as u64)).await?,
@@ -248,4 +256,20 @@ impl Migrate {
         let until = if self.wait { watch::WatchUntil::Over } else { watch::WatchUntil::Served };
         watch::until_finished(&ui, client, view, until).await
     }
+}
+
+/// Returns `to`, or else the target that the cluster proposes, whose reason it prints.
+async fn target_or_proposal(
+    ui: &Ui,
+    client: &Client,
+    shard: ShardId,
+    from: Option<NodeId>,
+    to: Option<NodeId>,
+) -> Result<NodeId, Failure> {
+    if let Some(to) = to {
+        return Ok(to);
+    }
+    let proposal = migrations::propose_target(client, shard, from).await?;
+    ui.note(&format!("{} (use --to to choose)", proposal.summary));
+    Ok(proposal.result)
 }

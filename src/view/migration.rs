@@ -5,7 +5,8 @@ use serde::{Serialize, Serializer};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 use nodenomad_model::job::migration::Stage;
 use nodenomad_model::state::MigrationState;
-use nodenomad_net::wire::MigrationStatus;
+use nodenomad_model::wording::counted;
+use nodenomad_net::wire::{MigrationStatus, NodeStatus, ReplicaStatus};
 
 use super::humanize;
 
@@ -43,6 +44,9 @@ pub struct MigrationView {
     pub ended_at_ms: Option<u64>,
     /// How much longer the migration can be undone.
     pub undo_left_ms: u64,
+    /// In the verify stage: how many of how many replicas have computed their digests.
+    #[serde(skip)]
+    pub digests: Option<(u64, u64)>,
 }
 
 impl MigrationView {
@@ -61,7 +65,11 @@ impl MigrationView {
             target: status.target_node,
             stage,
             state,
-            bytes_done: status.bytes_done,
+            // After the transfer, the figures describe only how far the new replica trails the newest writes.
+            bytes_done: match stage {
+                Stage::Prepare | Stage::Transfer => status.bytes_done.min(status.bytes_total),
+                _ => status.bytes_total,
+            },
             bytes_total: status.bytes_total,
             bytes_per_s: status.bytes_per_s,
             seconds_left: some(status.left_ms).filter(|_| is_copying).map(|ms| ms.div_ceil(1000)),
@@ -74,17 +82,52 @@ impl MigrationView {
             started_at_ms: status.started_at_ms,
             ended_at_ms: some(status.ended_at_ms),
             undo_left_ms: status.undo_left_ms,
+            digests: None,
         }
     }
 
-    /// The progress as `(done, total)`, for a progress bar. It is empty before the transfer and full after
-    /// it.
+    /// Whether the replicas are comparing their digests.
+    pub fn is_verifying(&self) -> bool {
+        self.stage == Stage::Verify && !self.is_settled()
+    }
+
+    /// Adds the progress of the verify stage from the nodes' reports.
+    pub fn with_digests(self, nodes: &[NodeStatus]) -> MigrationView {
+        if !self.is_verifying() {
+            return self;
+        }
+        let replicas: Vec<(u64, &ReplicaStatus)> = nodes
+            .iter()
+            .filter_map(|node| Some((node.node, node.replicas.iter().find(|one| one.shard == self.shard)?)))
+            .collect();
+        // Replicas keep their digests from earlier verifications, in which the new replica took no part.
+        let asked = replicas.iter().find(|(node, _)| *node == self.target).map(|(_, one)| one.asked_index);
+        let ready =
+            replicas.iter().filter(|(_, one)| Some(one.asked_index) == asked && !one.digest.is_empty());
+        let digests = (!replicas.is_empty()).then_some((ready.count() as u64, replicas.len() as u64));
+        MigrationView { digests, ..self }
+    }
+
+    /// The progress of the current stage as `(done, total)`, for a progress bar.
     pub fn progress(&self) -> (u64, u64) {
         match self.stage {
             Stage::Prepare => (0, 1),
             Stage::Transfer => (self.bytes_done, self.bytes_total.max(1)),
-            _ => (1, 1),
+            Stage::Verify => self.digests.unwrap_or((1, 1)),
+            Stage::Update | Stage::Cleanup => (1, 1),
         }
+    }
+
+    /// Describes [`MigrationView::progress`]: the digests computed, or else the bytes copied.
+    pub fn progress_text(&self) -> String {
+        match self.digests {
+            Some((ready, all)) => format!("{ready} of {} computed", counted(all, "digest", "digests")),
+            None => self.copied(),
+        }
+    }
+
+    pub fn copied(&self) -> String {
+        format!("{} of {}", humanize::size(self.bytes_done), humanize::size(self.bytes_total))
     }
 
     /// Whether the shard has reached its final location, unless the migration is undone.
@@ -97,15 +140,14 @@ impl MigrationView {
         self.ended_at_ms.is_some()
     }
 
-    /// Describes the migration's effect on client latency. Returns `None` if there were too few requests to
-    /// measure it.
+    /// Describes the migration's effect on client latency, for the periods that had enough requests. Returns `None`
+    /// if those say nothing about the migration.
     pub fn latency_summary(&self) -> Option<String> {
-        let format_ms =
-            |us: Option<u64>| us.map_or("-".to_owned(), |us| format!("{:.1}ms", us as f64 / 1000.0));
-        self.p99_before_us.or(self.p99_during_us)?;
-        let [before, during, after] =
-            [self.p99_before_us, self.p99_during_us, self.p99_after_us].map(format_ms);
-        Some(format!("p99 {before} before, {during} during, {after} after"))
+        self.p99_during_us.or(self.p99_before_us.and(self.p99_after_us))?;
+        let periods =
+            [(self.p99_before_us, "before"), (self.p99_during_us, "during"), (self.p99_after_us, "after")];
+        let format = |(us, when): (Option<u64>, &str)| Some(format!("{:.1}ms {when}", us? as f64 / 1000.0));
+        Some(format!("p99 {}", periods.into_iter().filter_map(format).collect::<Vec<_>>().join(", ")))
     }
 
     /// Whether the latency after the migration is still being measured.
@@ -211,6 +253,43 @@ mod tests {
         assert_eq!(view("prepare", "running").progress(), (0, 1));
         assert_eq!(view("transfer", "running").progress(), (30 << 20, 120 << 20));
         assert_eq!(view("verify", "running").progress(), (1, 1));
+    }
+
+    #[test]
+    fn the_copy_is_complete_after_the_transfer() {
+        assert_eq!(view("transfer", "running").progress_text(), "30.0 MiB of 120.0 MiB");
+        assert_eq!(view("verify", "running").progress_text(), "120.0 MiB of 120.0 MiB");
+    }
+
+    #[test]
+    fn verification_counts_the_digests_for_its_own_entry() {
+        let nodes = |reports: [(u64, &'static str); 4]| {
+            let node = |(node, (asked_index, digest)): (u64, (u64, &'static str))| {
+                let replica =
+                    ReplicaStatus { shard: 3, asked_index, digest: digest.into(), ..Default::default() };
+                NodeStatus { node, replicas: vec![replica], ..NodeStatus::default() }
+            };
+            (1..).zip(reports).map(node).collect::<Vec<_>>()
+        };
+        let earlier = nodes([(5, "old"), (5, "old"), (5, "old"), (0, "")]);
+        assert_eq!(view("verify", "running").with_digests(&earlier).progress(), (0, 4));
+        let half = nodes([(9, "new"), (5, "old"), (9, ""), (9, "new")]);
+        let verifying = view("verify", "running").with_digests(&half);
+        assert_eq!(verifying.progress(), (2, 4));
+        assert_eq!(verifying.progress_text(), "2 of 4 digests computed");
+        assert_eq!(view("update", "running").with_digests(&half).digests, None);
+    }
+
+    #[test]
+    fn latency_is_compared_only_where_it_was_measured() {
+        let summary = |p99_before_us, p99_during_us, p99_after_us| {
+            MigrationView { p99_before_us, p99_during_us, p99_after_us, ..view("cleanup", "done") }
+                .latency_summary()
+        };
+        assert_eq!(summary(Some(6_400), None, None), None);
+        assert_eq!(summary(Some(6_400), Some(9_000), None).unwrap(), "p99 6.4ms before, 9.0ms during");
+        assert_eq!(summary(Some(6_400), None, Some(6_000)).unwrap(), "p99 6.4ms before, 6.0ms after");
+        assert_eq!(summary(None, Some(9_000), Some(6_000)).unwrap(), "p99 9.0ms during, 6.0ms after");
     }
 
     #[test]

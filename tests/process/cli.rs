@@ -57,7 +57,7 @@ kv put k v --ttl never
 range --limit few
 shard show seven
 shard split
-migrate --shard s1
+migrate --to n1
 migrate plan
 top
 bench nothing

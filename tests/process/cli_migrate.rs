@@ -36,6 +36,7 @@ async fn migration_commands_are_stable_for_scripts() {
     for n in 0..200 {
         client.put(format!("k{n:03}").as_bytes(), vec![b'v'; 1000]).await.unwrap();
     }
+    proposed_target(&cluster).await;
     migrations(&cluster).await;
     mistakes(&cluster).await;
     killed_while_watching(&cluster).await;
@@ -54,9 +55,22 @@ async fn migration_commands_are_stable_for_scripts() {
     cluster.wait_for_equal_digests(&client, Duration::from_secs(30)).await;
 }
 
+/// Without `--to`, the command proposes the one free node, and moves nothing unless it is confirmed.
+async fn proposed_target(c: &Cluster) {
+    let (shard, _, free) = pick_shard(c).await;
+    let unconfirmed = run(c, &format!("migrate --shard {shard}"));
+    let reason = format!("n{free} is the only node that can take a replica of s{shard}");
+    assert!(unconfirmed.code == 2 && unconfirmed.err.starts_with(&reason), "{unconfirmed:?}");
+    assert!(unconfirmed.err.contains("rerun with --yes"), "{unconfirmed:?}");
+    let plan = succeeds(c, &format!("migrate plan --shard {shard} -o json")).json();
+    assert_eq!(plan["changes"][0]["target"], free, "{plan}");
+    assert!(fails(c, "migrate --shard 999 --yes", 1).err.contains("shard s999 does not exist"));
+    assert!(fails(c, &format!("migrate plan --shard {shard} --to 0"), 1).err.contains("n0 does not exist"));
+}
+
 async fn migrations(c: &Cluster) {
     let (shard, holders, to) = pick_shard(c).await;
-    let command = format!("migrate --shard {shard} --from {} --to {to} --keep-p99 10ms -o jsonl", holders[0]);
+    let command = format!("migrate --shard {shard} --from {} --yes --keep-p99 10ms -o jsonl", holders[0]);
     let moved = succeeds(c, &command);
     let events = moved.lines();
     events.iter().for_each(|event| assert_has_fields(event, EVENT_FIELDS));

@@ -2,6 +2,8 @@
 
 use crate::output::{format, table};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::job::migration::Stage;
+use nodenomad_model::state::MigrationState;
 
 pub use nodenomad_view::migration::{MigrationView, stages};
 
@@ -10,7 +12,7 @@ pub const HEADER: [&str; 8] = ["ID", "SHARD", "FROM", "TO", "STAGE", "STATE", ">
 pub fn row(view: &MigrationView) -> Vec<String> {
     let done = match view.bytes_total {
         0 => "-".to_owned(),
-        total => format!("{}%", (view.bytes_done.min(total) as f64 * 100.0 / total as f64) as u64),
+        total => format!("{}%", (view.bytes_done as f64 * 100.0 / total as f64) as u64),
     };
     vec![
         MigrationId(view.id).to_string(),
@@ -36,7 +38,11 @@ pub fn page(view: &MigrationView) -> String {
             MigrationId(view.id)
         ),
     };
-    let copied = format!("{} of {}", format::size(view.bytes_done), format::size(view.bytes_total));
+    let rate = match (view.stage, view.state) {
+        (Stage::Transfer, MigrationState::Running) => format!("{}/s", format::size(view.bytes_per_s)),
+        _ => "-".to_owned(),
+    };
+    let verification = view.digests.map_or("-".to_owned(), |_| view.progress_text());
     table::pairs(&[
         ("migration", MigrationId(view.id).to_string()),
         ("shard", ShardId(view.shard).to_string()),
@@ -45,9 +51,10 @@ pub fn page(view: &MigrationView) -> String {
         ("stages", stages(view)),
         ("state", view.state.to_string()),
         ("reason", view.reason.clone().unwrap_or_else(|| "-".to_owned())),
-        ("copied", copied),
-        ("rate", format!("{}/s", format::size(view.bytes_per_s))),
+        ("copied", view.copied()),
+        ("rate", rate),
         ("time left", left),
+        ("verification", verification),
         ("longest write pause", pause),
         ("client impact", view.latency_summary().unwrap_or_else(|| "-".to_owned())),
         ("undo", undo),

@@ -113,6 +113,9 @@ async fn watch(
         }
         let found = migrations::find(client, id).await.map_err(Failure::from);
         view = found.map_err(|failure| failure.after_changes().hint(format!("nomad migrate show {id}")))?;
+        if reporter.bar.is_some() {
+            view = migrations::with_digests(client, view).await;
+        }
     }
 }
 
@@ -208,7 +211,7 @@ fn progress_text(view: &MigrationView) -> String {
         let left = view.seconds_left.map(Duration::from_secs);
         return progress::message(&done, Some(&total), &format::size(view.bytes_per_s), left);
     }
-    view.state.to_string()
+    view.digests.map_or_else(|| view.state.to_string(), |_| view.progress_text())
 }
 
 #[cfg(test)]

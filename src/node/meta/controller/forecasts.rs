@@ -6,10 +6,11 @@ use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::forecast::{self, PredictedChange, forecast};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::job::migration;
+use nodenomad_model::job::migration::{self, MoveRequest};
 use nodenomad_model::job::plan::placement_fingerprint;
 use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_model::membership::{self, MembershipAction, MembershipRefusal};
+use nodenomad_model::migration_target::{self, NoTarget};
 use nodenomad_model::placement::{Liveness, Problem, problems};
 use nodenomad_model::system::Counter;
 use nodenomad_net::wire::{AdminReply, NodeDiskSpace, Plan, PlanGet, PlannedChange, plan_get};
@@ -40,6 +41,9 @@ impl Controller {
                 changes
             }
             Some(plan_get::What::Rebalance(_)) => forecast::forecast_with_rebalance(map, settings, &liveness),
+            Some(plan_get::What::Move(ref begin)) if begin.to_node == 0 => {
+                return propose_target(&cluster, &liveness, move_request(begin));
+            }
             Some(plan_get::What::Move(ref begin)) if begin.shard == ShardId::META.0 => {
                 let message = "migrating the meta shard moves only a vote and copies no data, so there is nothing to \
                      plan; nomad migrate does it immediately";
@@ -54,6 +58,22 @@ impl Controller {
         changes.retain(|change| change.from.is_some() || change.to.is_some());
         Ok(AdminReply { plan: Some(to_wire_plan(&cluster, &liveness, &changes)), ..AdminReply::default() })
     }
+}
+
+/// Responds to a move without a target. The plan's one change names the proposed node, and a sentence gives the reason.
+fn propose_target(
+    cluster: &ClusterMetadata,
+    liveness: &Liveness,
+    MoveRequest { shard, from, .. }: MoveRequest,
+) -> Result<AdminReply, AdminError> {
+    let proposed = migration_target::propose(&cluster.map, &cluster.settings, liveness, shard, from);
+    let target = proposed.map_err(|none| match none {
+        NoTarget::Refused(refusal) => AdminError::from(refusal),
+        none => AdminError::Invalid(none.to_string()),
+    })?;
+    let change = PlannedChange { shard: shard.0, to_node: target.node.0, ..PlannedChange::default() };
+    let plan = Plan { changes: vec![change], ..Plan::default() };
+    Ok(AdminReply { plan: Some(plan), sentences: vec![target.reason(shard)], ..AdminReply::default() })
 }
 
 /// The predicted effects of a change of classes or labels.

@@ -103,7 +103,7 @@ pub const MIGRATIONS: &[Column] = &[
     Column::text("SHARD", 5, 2),
     Column::text("FROM→TO", 9, 1),
     Column::text("STAGE", 8, 4),
-    Column::text("COPIED", 18, 3).growing(),
+    Column::text("PROGRESS", 18, 3).growing(),
     Column::number("RATE", 6, 5),
     Column::number("LEFT", 4, 6),
     Column::text("STATE", 13, 0),

@@ -12,12 +12,13 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Clear, Paragraph, Widget};
 
 use super::app::{App, Freshness};
-use super::keys;
+use super::keys::{self, Binding, KeyAction};
 use super::tabs::{ClickableAreas, Screen};
 use super::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle, TerminalCapabilities};
 use super::view_model::ViewModel;
 use super::widgets::{LineWriter, pane};
 use super::{humanize, screen};
+use nodenomad_model::wording::counted;
 
 /// A terminal smaller than `COMPACT_MIN_SIZE` shows one word. One smaller than `FULL_MIN_SIZE` shows a few
 /// lines without tabs.
@@ -81,7 +82,7 @@ pub fn draw(app: &App, buffer: &mut Buffer) {
     }
     LineWriter::new(buffer, frame.bottom).line(bottom(app, area.width));
     if app.shows_help {
-        help(app, buffer, frame.body);
+        help(app, buffer, area);
     }
     if let Some(confirmation) = &app.confirmation {
         draw_confirmation(&confirmation.text, buffer, area);
@@ -119,8 +120,9 @@ fn header(app: &App, width: u16) -> Line<'static> {
     let mut left = format!("nomad top  {}", app.options.name);
     if let Some(model) = app.view_model() {
         let health = &model.health;
-        left += &format!("  {} of {} nodes up  {} shards", health.nodes_up, health.nodes, health.shards);
-        left += &format!("  {} replicas", model.replicas);
+        left += &format!("  {} of {} up", health.nodes_up, counted(health.nodes, "node", "nodes"));
+        left += &format!("  {}", counted(health.shards, "shard", "shards"));
+        left += &format!("  {}", counted(model.replicas, "replica", "replicas"));
     }
     let available = usize::from(width).saturating_sub(freshness.chars().count() + 1);
     let left: String = left.chars().take(available).collect();
@@ -190,11 +192,20 @@ fn waiting(app: &App, buffer: &mut Buffer, area: Rect) {
     }
 }
 
-/// Draws the help popup, which lists every key and its action.
+/// Draws the help popup, which lists every key and its action. If the terminal is too low, it omits the keys that do
+/// nothing on this screen, and then its own key and those that the tabs show.
 fn help(app: &App, buffer: &mut Buffer, area: Rect) {
-    let inside = popup(buffer, area, 74, keys::ALL.len() as u16 + 2, "Keys");
+    let mut bindings: Vec<&Binding> = keys::ALL.iter().collect();
+    let rows = usize::from(area.height).saturating_sub(2);
+    if bindings.len() > rows {
+        bindings.retain(|binding| binding.applies(app.screen, app.options.allows_changes));
+    }
+    if bindings.len() > rows {
+        bindings.retain(|binding| !matches!(binding.action, KeyAction::Show(_) | KeyAction::Help));
+    }
+    let inside = popup(buffer, area, 74, bindings.len() as u16 + 2, "Keys");
     let mut writer = LineWriter::new(buffer, inside);
-    for binding in keys::ALL {
+    for binding in bindings {
         let applies = binding.applies(app.screen, app.options.allows_changes);
         let style = if applies { Style::new() } else { MUTED };
         writer.line(Line::from(vec![

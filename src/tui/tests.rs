@@ -15,12 +15,13 @@ use tokio::time::Instant;
 
 use super::app::{App, Effect, Event, Options};
 use super::draw::{clickable_areas, draw, lines};
-use super::keys;
+use super::keys::{self, KeyAction};
 use super::tabs::Screen;
 use super::theme::TerminalCapabilities;
-use nodenomad_net::wire::{MapReply, MonitorReply};
+use nodenomad_net::wire::{MapReply, MonitorReply, ReplicaStatus};
 
 const SIZES: [(u16, u16); 6] = [(160, 50), (100, 30), (80, 24), (60, 15), (20, 3), (1, 1)];
+const STANDARD_SIZES: [(u16, u16); 2] = [(80, 24), (100, 30)];
 const EVERY: Duration = Duration::from_secs(1);
 
 fn app(allows_changes: bool) -> App {
@@ -119,6 +120,81 @@ async fn every_key_is_explained() {
     }
     press(&mut app, "j");
     assert!(!app.shows_help, "any key closes it");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_help_fits_into_a_standard_terminal() {
+    for (screen, size) in (1..=6).flat_map(|screen| STANDARD_SIZES.map(|size| (screen, size))) {
+        let mut app = populated_app(true);
+        press(&mut app, &format!("{screen}?"));
+        let help = frame(&app, size);
+        for binding in keys::ALL.iter().filter(|binding| binding.applies(app.screen, true)) {
+            let is_obvious = matches!(binding.action, KeyAction::Show(_) | KeyAction::Help);
+            assert!(is_obvious || help.contains(binding.description), "{}\n{help}", binding.description);
+        }
+    }
+}
+
+/// Returns a screen of this cluster in each of the standard sizes.
+fn standard_frames(cluster: (MapReply, MonitorReply), keys: &str) -> [String; 2] {
+    let mut app = app(false);
+    deliver(&mut app, cluster, Instant::now());
+    press(&mut app, keys);
+    STANDARD_SIZES.map(|size| frame(&app, size))
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_are_drawn_once_without_migrations() {
+    for frame in standard_frames(fixtures::healthy(4, 1), "4") {
+        assert_eq!(frame.matches("Events in the last").count(), 1, "{frame}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn list_and_details_show_the_progress_of_verification() {
+    let (map, mut response) = fixtures::busy();
+    // The migration moves s3 to n3.
+    response.migrations.retain(|migration| migration.id == 40);
+    response.migrations[0].stage = "verify".to_owned();
+    let computed =
+        ReplicaStatus { shard: 3, asked_index: 7, digest: vec![1; 32].into(), ..Default::default() };
+    response.nodes[2].replicas.push(computed);
+    for frame in standard_frames((map, response), "4") {
+        for text in [
+            "verify   ███░░░░░░░░░   1/4",
+            "░  1 of 4 digests computed",
+            "✓ prepare  ✓ transfer  ▶ verify  · update  · cleanup",
+            "try nomad migrate pause m40; nomad migrate cancel m40",
+        ] {
+            assert!(frame.contains(text), "{text}\n{frame}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paused_migration_suggests_resuming() {
+    for frame in standard_frames(fixtures::busy(), "4j") {
+        assert!(frame.contains("try nomad migrate resume m41; nomad migrate cancel m41"), "{frame}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_health_messages_are_wrapped() {
+    let (map, mut response) = fixtures::healthy(3, 4);
+    response.nodes[0].links[1].round_trip_us = 330_000;
+    for frame in standard_frames((map, response), "1") {
+        assert!(frame.contains("at most 400 ms") && frame.contains("all 5 shards are healthy"), "{frame}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_a_kind_is_singular() {
+    let screens = [(3, "1", "1 leader "), (3, "2", "Key space: 1 shard ─"), (1, "1", "1 of 1 node up")];
+    for (nodes, keys, text) in screens {
+        for frame in standard_frames(fixtures::healthy(nodes, 1), keys) {
+            assert!(frame.contains(text), "{text}\n{frame}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,16 +32,24 @@ impl<'a> LineWriter<'a> {
 
     /// Writes text with word wrapping. Continuation lines are indented by `indent`.
     pub fn text(&mut self, text: &str, indent: usize) {
-        let (width, mut line) = (usize::from(self.area.width), String::new());
+        for line in self.wrap(text, indent) {
+            self.line(line);
+        }
+    }
+
+    /// Returns the lines that [`LineWriter::text`] would write.
+    pub fn wrap(&self, text: &str, indent: usize) -> Vec<String> {
+        let (width, mut lines, mut line) = (usize::from(self.area.width), Vec::new(), String::new());
         for word in text.split(' ') {
             if !line.trim().is_empty() && line.chars().count() + 1 + word.chars().count() > width {
-                self.line(std::mem::replace(&mut line, " ".repeat(indent)));
+                lines.push(std::mem::replace(&mut line, " ".repeat(indent)));
             } else if !line.trim().is_empty() {
                 line.push(' ');
             }
             line.push_str(word);
         }
-        self.line(line);
+        lines.push(line);
+        lines
     }
 
     pub fn skip(&mut self) {

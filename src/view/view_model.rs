@@ -9,6 +9,7 @@ use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord};
+use nodenomad_model::wording::counted;
 use nodenomad_net::trailer::WorkerStatus;
 use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
 
@@ -111,7 +112,9 @@ impl ViewModel {
         let views = cluster.shards();
         let node_views = cluster.nodes_with(&views);
         let health = cluster.health_with(response.replicas, &views, &node_views);
-        let mut migrations: Vec<MigrationView> = response.migrations.iter().map(MigrationView::new).collect();
+        let migrations = response.migrations.iter().map(MigrationView::new);
+        let mut migrations: Vec<MigrationView> =
+            migrations.map(|one| one.with_digests(&response.nodes)).collect();
         migrations.sort_by_key(|one| (one.is_over(), std::cmp::Reverse(one.ended_at_ms), one.id));
         let shards = shards(map, response, views, &migrations, health.nodes);
         let nodes = nodes(response, node_views, &shards);
@@ -387,7 +390,7 @@ impl NodeRow {
                 left => add_message(
                     Topic::Drain(id),
                     Severity::Busy,
-                    format!("{id} is draining, {left} replicas left"),
+                    format!("{id} is draining, {} left", counted(left, "replica", "replicas")),
                     why,
                 ),
             }
@@ -411,10 +414,7 @@ fn region_message(region: &RegionView) -> HealthMessage {
     let (name, count) = (region.display_name(), region.dependent_shards);
     HealthMessage {
         state: Severity::Warning,
-        text: format!(
-            "{count} shard{} would stop if region {name} failed",
-            if count == 1 { "" } else { "s" }
-        ),
+        text: format!("{} would stop if region {name} failed", counted(count, "shard", "shards")),
         hint: "wait for rebalancing, or add a node to another region: nomad token new".to_owned(),
         topic: Topic::Region(region.name.clone()),
     }
@@ -425,7 +425,7 @@ fn cluster_messages(health: &Health, nodes: &[NodeRow], shards: &[ShardRow]) -> 
     let first = match (health.leaderless, health.under_replicated) {
         (0, 0) if health.shards == 1 => "the only shard is healthy".to_owned(),
         (0, 0) => format!("all {} shards are healthy", health.shards),
-        _ => format!("{led} of {} shards have a leader", health.shards),
+        _ => format!("{led} of {} a leader", counted(health.shards, "shard has", "shards have")),
     };
     let state = if health.leaderless > 0 { Severity::Bad } else { Severity::Good };
     let mut all = vec![HealthMessage { state, text: first, hint: String::new(), topic: Topic::Summary }];

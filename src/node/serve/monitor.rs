@@ -11,11 +11,12 @@ use bytes::Bytes;
 
 use crate::history::HistoryError;
 use nodenomad_model::capacity;
+use nodenomad_model::job::migration::Stage;
 use nodenomad_model::key::Key;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    BackupReply, FailureCode, Get, HistoryReply, HistoryRequest, HotKey, MonitorReply, MonitorRequest,
-    ReplicaStatus, history_request::Query, reply, request,
+    BackupReply, FailureCode, Get, HistoryReply, HistoryRequest, HotKey, MigrationStatus, MonitorReply,
+    MonitorRequest, ReplicaStatus, history_request::Query, reply, request,
 };
 
 use super::NodeRequestHandler;
@@ -30,7 +31,18 @@ impl NodeRequestHandler {
         let _ = Box::pin(self.controller.sync_view()).await;
         let (mut nodes, loads) =
             (self.reports.all(term), self.reports.traffic(term, |traffic| traffic.loads()));
-        nodes.iter_mut().flat_map(|node| &mut node.replicas).for_each(strip_details);
+        let to_failure = |error| self.admin_failure(error);
+        let migrations = self.controller.migration_list().map_err(to_failure)?.migrations;
+        let is_verifying =
+            |one: &&MigrationStatus| one.ended_at_ms == 0 && Stage::from_name(&one.stage) == Stage::Verify;
+        let verifying: Vec<u64> = migrations.iter().filter(is_verifying).map(|one| one.shard).collect();
+        for replica in nodes.iter_mut().flat_map(|node| &mut node.replicas) {
+            strip_details(replica);
+            // The digests show the progress of a verification.
+            if !verifying.contains(&replica.shard) {
+                replica.digest.clear();
+            }
+        }
         nodes.iter_mut().for_each(|node| node.latency_counts.clear());
         nodes.iter_mut().for_each(|node| node.write_latency_counts.clear());
         nodes.iter_mut().for_each(|node| node.region = None);
@@ -40,7 +52,6 @@ impl NodeRequestHandler {
         let (moments, events) = self.reports.history(term, |history| history.since(moment, event));
         let cluster = self.view.current();
         let is_known = request.map_version == cluster.map.version().0;
-        let to_failure = |error| self.admin_failure(error);
         Ok(reply::Body::Monitor(MonitorReply {
             node: self.reports.node().0,
             term,
@@ -50,7 +61,7 @@ impl NodeRequestHandler {
             nodes,
             node_loads: self.reports.history(term, |history| history.node_loads()),
             shard_loads: loads,
-            migrations: self.controller.migration_list().map_err(to_failure)?.migrations,
+            migrations,
             plans: self.controller.plan_list().map_err(to_failure)?.plans,
             moments,
             events,
@@ -89,8 +100,8 @@ impl NodeRequestHandler {
 
 /// Clears the fields that the shard map already has, and those that only replica placement needs.
 fn strip_details(replica: &mut ReplicaStatus) {
-    let ReplicaStatus { membership, start, end, digest, latency_counts, birth_replicas, .. } = replica;
+    let ReplicaStatus { membership, start, end, latency_counts, birth_replicas, .. } = replica;
     *membership = None;
-    [start, end, digest].into_iter().for_each(Bytes::clear);
+    [start, end].into_iter().for_each(Bytes::clear);
     [latency_counts, birth_replicas].into_iter().for_each(Vec::clear);
 }

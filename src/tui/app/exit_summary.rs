@@ -15,14 +15,14 @@ impl App {
         let ended = model.migrations.iter().filter(|migration| migration.is_settled()).count();
         let first = model.messages.first().map_or(String::new(), |remark| remark.text.clone());
         format!(
-            "{} for {}: {} of {} nodes up; {first}\npeak load: {} reads and {} writes per second\n{}, {} in \
+            "{} for {}: {} of {} up; {first}\npeak load: {} and {} per second\n{}, {} in \
              the last day; for text output: nomad top --once",
             self.options.name,
             humanize::format_duration(watched.as_secs() * 1000),
             health.nodes_up,
-            health.nodes,
-            humanize::count(busiest.reads),
-            humanize::count(busiest.writes),
+            humanize::counted(health.nodes, "node", "nodes"),
+            humanize::counted(busiest.reads, "read", "reads"),
+            humanize::counted(busiest.writes, "write", "writes"),
             humanize::counted(self.history.leader_changes() as u64, "leader change", "leader changes"),
             humanize::counted(ended as u64, "migration ended", "migrations ended"),
         )

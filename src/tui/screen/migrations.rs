@@ -14,12 +14,17 @@ use crate::migration::{MigrationView, stages};
 use crate::theme::{STRONG, Severity, SeverityStyle};
 use crate::view_model::ViewModel;
 use crate::widgets::{LineWriter, bar, pane};
+use nodenomad_admin::migrations::Control;
 use nodenomad_model::id::{MigrationId, PlanId, ShardId};
 use nodenomad_model::job::migration::Stage;
 use nodenomad_model::state::MigrationState;
+use nodenomad_model::wording::counted;
 
 /// Width of a progress bar when there is enough space, in cells.
 const BAR_CELLS: usize = 12;
+/// Minimum widths of the two panes below the list. The details need room for all stages, and for two commands.
+const DETAILS_WIDTH: u16 = 62;
+const EVENTS_WIDTH: u16 = 36;
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let (list, below) = split(app, area);
@@ -31,30 +36,33 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
         writer.line(muted("No migrations in the last day."));
         writer.line(Line::from(vec![
             muted("try "),
-            plain("nomad migrate --shard 1 --to NODE; nomad migrate plan --rebalance"),
+            plain("nomad migrate --shard 1; nomad migrate plan --rebalance"),
         ]));
     }
     if below.height == 0 {
         return;
     }
-    let [left, right] = match below.width {
-        0..90 => [below, Rect { width: 0, ..below }],
-        _ => Layout::horizontal([Constraint::Fill(1), Constraint::Fill(1)]).areas(below),
-    };
     match app.selected_migration() {
-        Some(migration) => details(migration, model, buffer, left),
-        None => charts::draw_events(app, model, buffer, left),
-    }
-    if right.width > 0 {
-        charts::draw_events(app, model, buffer, right);
+        None => charts::draw_events(app, model, buffer, below),
+        Some(migration) if below.width < DETAILS_WIDTH + EVENTS_WIDTH => {
+            details(migration, model, buffer, below)
+        }
+        Some(migration) => {
+            let width = DETAILS_WIDTH.max(below.width / 2);
+            let [left, right] =
+                Layout::horizontal([Constraint::Length(width), Constraint::Fill(1)]).areas(below);
+            details(migration, model, buffer, left);
+            charts::draw_events(app, model, buffer, right);
+        }
     }
 }
 
 fn row(migration: &MigrationView) -> Vec<Span<'static>> {
     let (done, total) = migration.progress();
-    let copied = match migration.bytes_total {
-        0 => "-".to_owned(),
-        bytes => format!("{} {:>5}", bar(done, total, BAR_CELLS), humanize::short_size(bytes)),
+    let progress = match (migration.digests, migration.bytes_total) {
+        (Some(_), _) => format!("{} {:>5}", bar(done, total, BAR_CELLS), format!("{done}/{total}")),
+        (None, 0) => "-".to_owned(),
+        (None, bytes) => format!("{} {:>5}", bar(done, total, BAR_CELLS), humanize::short_size(bytes)),
     };
     let is_copying = migration.state == MigrationState::Running && migration.stage == Stage::Transfer;
     vec![
@@ -66,7 +74,7 @@ fn row(migration: &MigrationView) -> Vec<Span<'static>> {
             nodenomad_model::id::NodeId(migration.target)
         )),
         plain(migration.stage.to_string()),
-        plain(copied),
+        plain(progress),
         plain(if is_copying {
             format!("{}/s", humanize::short_size(migration.bytes_per_s))
         } else {
@@ -93,8 +101,9 @@ fn details(migration: &MigrationView, model: &ViewModel, buffer: &mut Buffer, ar
     let id = MigrationId(migration.id);
     let inside = pane(buffer, area, &format!("{id}: {}", ShardId(migration.shard)));
     let mut writer = LineWriter::new(buffer, inside);
-    debug_assert_eq!(Stage::ALL.len(), 5);
-    writer.line(styled(stages(migration), STRONG));
+    for line in writer.wrap(&stages(migration), 0) {
+        writer.line(styled(line, STRONG));
+    }
     if migration.is_settled() {
         write_summary(migration, model, &mut writer);
     } else {
@@ -102,11 +111,7 @@ fn details(migration: &MigrationView, model: &ViewModel, buffer: &mut Buffer, ar
         let left = migration
             .seconds_left
             .map_or(String::new(), |seconds| format!("  {} left", humanize::format_duration(seconds * 1000)));
-        let rest = format!(
-            "  {} of {}{left}",
-            humanize::size(migration.bytes_done.min(migration.bytes_total)),
-            humanize::size(migration.bytes_total)
-        );
+        let rest = format!("  {}{left}", migration.progress_text());
         let width = usize::from(inside.width).saturating_sub(rest.chars().count());
         writer.line(Line::from(vec![styled(bar(done, total, width), Severity::Busy.style()), plain(rest)]));
         if let Some(reason) = &migration.reason {
@@ -115,18 +120,17 @@ fn details(migration: &MigrationView, model: &ViewModel, buffer: &mut Buffer, ar
         if let Some(latency) = migration.latency_summary() {
             writer.text(&format!("client latency: {latency}"), 2);
         }
-        writer.line(Line::from(vec![
-            muted("try "),
-            plain(format!("nomad migrate pause {id}; nomad migrate cancel {id}")),
-        ]));
+        let commands =
+            Control::allowed(migration).iter().map(|it| format!("nomad migrate {} {id}", it.name()));
+        writer.line(Line::from(vec![muted("try "), plain(commands.collect::<Vec<_>>().join("; "))]));
     }
     for plan in model.plans.iter().filter(|plan| plan.ended_at_ms == 0) {
         let (over, all) = (plan.moves.iter().filter(|migration| migration.over).count(), plan.moves.len());
-        let bar = bar(over as u64, all as u64, usize::from(inside.width).saturating_sub(26).min(40));
+        let bar = bar(over as u64, all as u64, usize::from(inside.width).saturating_sub(30).min(40));
         writer.line(Line::from(vec![
             styled(format!("{:<5}", PlanId(plan.id).to_string()), STRONG),
             styled(bar, Severity::Busy.style()),
-            plain(format!(" {over} of {all} migrations")),
+            plain(format!(" {over} of {}", counted(all, "migration", "migrations"))),
         ]));
     }
 }

@@ -4,7 +4,7 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::Line;
 
-use super::{charts, muted, plain, state, styled};
+use super::{charts, muted, plain, styled};
 use crate::app::App;
 use crate::history::CURRENT_WINDOW_MS;
 use crate::humanize;
@@ -16,6 +16,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::job::migration::Stage;
 use nodenomad_model::latency::FINE;
 use nodenomad_model::state::{MigrationState, NodeCondition};
+use nodenomad_model::wording::counted;
 
 /// Minimum size for the full layout.
 const WIDTH_FULL: u16 = 76;
@@ -73,14 +74,21 @@ fn health(_: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     health_messages(model, &mut writer, usize::from(inside.height));
 }
 
-fn health_messages(model: &ViewModel, writer: &mut LineWriter<'_>, lines: usize) {
-    let more = model.messages.len().saturating_sub(lines);
-    let shown = if more > 0 { lines.saturating_sub(1).max(1) } else { lines };
-    for message in model.messages.iter().take(shown) {
-        writer.line(state(message.state, &message.text));
-    }
-    if more > 0 && lines > 1 {
-        writer.line(muted(format!("  and {} more: nomad status", model.messages.len() - shown)));
+/// Writes as many whole messages as fit into `lines`, and counts the others. The first is shown in any case.
+fn health_messages(model: &ViewModel, writer: &mut LineWriter<'_>, mut lines: usize) {
+    for (at, message) in model.messages.iter().enumerate() {
+        let wrapped = writer.wrap(&format!("{} {}", message.state.symbol(), message.text), 2);
+        let remaining = model.messages.len() - at;
+        if at > 0 && wrapped.len() + usize::from(remaining > 1) > lines {
+            if lines > 0 {
+                writer.line(muted(format!("  and {remaining} more: nomad status")));
+            }
+            return;
+        }
+        for line in wrapped.into_iter().take(lines) {
+            writer.line(styled(line, message.state.style()));
+            lines -= 1;
+        }
     }
 }
 
@@ -211,6 +219,9 @@ fn node_line(node: &NodeRow) -> Line<'static> {
     };
     let condition =
         if node.view.state == NodeCondition::Up { String::new() } else { format!("  {}", node.view.state) };
+    // The spaces keep the columns aligned.
+    let replicas = counted(node.view.replicas, "replica ", "replicas");
+    let leaders = counted(node.view.leaders, "leader ", "leaders");
     Line::from(vec![
         styled(
             format!("{} {:<4}", node.state.symbol(), NodeId(node.view.id).to_string()),
@@ -218,6 +229,6 @@ fn node_line(node: &NodeRow) -> Line<'static> {
         ),
         muted("disk "),
         plain(disk),
-        plain(format!("  {:>3} replicas {:>3} leaders{condition}", node.view.replicas, node.view.leaders)),
+        plain(format!("  {replicas:>12} {leaders:>11}{condition}")),
     ])
 }

@@ -26,6 +26,7 @@ use crate::widgets::{LineWriter, pane, sparkline};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::ring::Ring;
 use nodenomad_model::state::NodeCondition;
+use nodenomad_model::wording::counted;
 
 /// Minimum size for drawing the ring.
 const RING_MIN_LINES: u16 = 16;
@@ -136,7 +137,8 @@ fn coordinates(position: u64, radius: f64) -> (f64, f64) {
 
 /// Draws the key space from left to right.
 fn strip(shards: &[&ShardRow], selected: Option<usize>, buffer: &mut Buffer, area: Rect) {
-    let inside = pane(buffer, area, &format!("Key space: {} shards in key order", shards.len()));
+    let title = format!("Key space: {}", counted(shards.len(), "shard", "shards in key order"));
+    let inside = pane(buffer, area, &title);
     let width = usize::from(inside.width).saturating_sub(6);
     let cells = (width / CELL).max(1);
     let first = first_visible_row(selected.unwrap_or(0), shards.len(), cells);

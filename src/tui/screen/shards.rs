@@ -15,6 +15,7 @@ use crate::view_model::{ShardRow, ViewModel};
 use crate::widgets::{LineWriter, pane};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::ReplicaState;
+use nodenomad_model::wording::counted;
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let (list, detail) = split(app, area);
@@ -67,8 +68,8 @@ fn details(shard: &ShardRow, model: &ViewModel, buffer: &mut Buffer, area: Rect)
         ms => humanize::short_duration(model.now_ms.saturating_sub(ms)),
     };
     let text = format!(
-        "{} keys, {}; epoch {}, term {term}, last log index {}; history retained for {retained}",
-        humanize::count(view.keys),
+        "{}, {}; epoch {}, term {term}, last log index {}; history retained for {retained}",
+        counted(view.keys, "key", "keys"),
         humanize::size(view.bytes),
         view.epoch,
         humanize::count(last),

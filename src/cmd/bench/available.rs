@@ -15,6 +15,7 @@ use crate::bench::keys::{KeyFamily, KeySpace};
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
 use nodenomad_client::{Client, Error, ErrorOutcome};
+use nodenomad_model::wording::counted;
 
 /// How long the check waits for the outboxes to deliver.
 const DELIVERY_WAIT: Duration = Duration::from_secs(60);
@@ -96,8 +97,8 @@ impl AvailableReport {
             (Some(wrong), _) => lines.push(format!("NOT exact: {wrong}")),
             (None, Some(exact @ 1..)) => {
                 lines.push(format!(
-                    "  {} counters contain each of these increments once",
-                    format::count(exact)
+                    "  {} each of these increments once",
+                    counted(exact, "counter contains", "counters contain")
                 ));
             }
             (None, _) => {}

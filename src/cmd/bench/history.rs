@@ -22,6 +22,7 @@ use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use nodenomad_model::history::{Action, CasOutcome, Operation, Verdict, check_linearizability};
+use nodenomad_model::wording::counted;
 
 /// Maximum number of recorded operations. Each takes about 80 bytes of memory.
 pub const RECORDED_OPS_MAX: u64 = 10_000_000;
@@ -140,12 +141,13 @@ impl CheckResult {
 
     /// Returns the summary lines for the report.
     pub fn summary_lines(&self) -> Vec<String> {
-        let [keys, operations, unknown, wrong, undecided] =
-            [self.keys, self.operations, self.unknown, self.wrong, self.undecided].map(format::count);
+        let [unknown, wrong, undecided] = [self.unknown, self.wrong, self.undecided].map(format::count);
+        let keys = counted(self.keys, "key", "keys");
+        let operations = counted(self.operations, "operation", "operations");
         let mut lines = vec![match (self.wrong, self.undecided) {
-            (0, 0) => format!("checked: {operations} operations on {keys} keys are linearizable"),
-            (0, _) => format!("NOT decided: {undecided} of {keys} keys have too many orderings to search"),
-            _ => format!("NOT linearizable: {wrong} of {keys} keys ({operations} operations)"),
+            (0, 0) => format!("checked: {operations} on {keys} are linearizable"),
+            (0, _) => format!("NOT decided: too many orderings to search for {undecided} of {keys}"),
+            _ => format!("NOT linearizable: {wrong} of {keys} ({operations})"),
         }];
         lines.extend(self.first_wrong.clone());
         if self.unknown > 0 {

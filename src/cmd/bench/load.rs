@@ -1,6 +1,6 @@
 //! Preloads the keys that a workload needs.
 //!
-//! A marker key records the number of loaded keys and their value size, so that the next run can skip
+//! A marker key records the number of loaded keys and their kind of values, so that the next run can skip
 //! loading. The marker is written only after all of those keys were acknowledged. Keys deleted since then are
 //! not detected.
 
@@ -14,6 +14,7 @@ use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use nodenomad_client::{BatchOperation, Client};
+use nodenomad_model::wording::counted;
 use nodenomad_tui::escape;
 
 /// The contents of the marker key: what was loaded.
@@ -21,9 +22,16 @@ use nodenomad_tui::escape;
 pub struct LoadMarker {
     pub keys: u64,
     pub value_bytes: usize,
+    #[serde(default)]
+    pub half_random: bool,
 }
 
 impl LoadMarker {
+    /// Returns true if the values of both markers have the same size and filler.
+    pub fn has_values_of(&self, other: &LoadMarker) -> bool {
+        (self.value_bytes, self.half_random) == (other.value_bytes, other.half_random)
+    }
+
     /// Reads the marker. Returns `None` if nothing was loaded.
     pub async fn read(client: &Client, keys: &KeySpace) -> Result<Option<LoadMarker>, Failure> {
         let what = || format!("cannot read the load marker under {}", escape::short(keys.prefix(), 60));
@@ -67,8 +75,8 @@ pub async fn load(
     let took = progress.finish();
     wanted.write(client, keys).await.map_err(Failure::after_changes)?;
     let rate = (wanted.keys as f64 / took.as_secs_f64().max(0.001)) as u64;
-    let (count, rate) = (format::count(wanted.keys), format::count(rate));
-    ui.note(&format!("loaded {count} keys of {} B at {rate} keys/s", wanted.value_bytes));
+    let (count, rate) = (counted(wanted.keys, "key", "keys"), format::count(rate));
+    ui.note(&format!("loaded {count} of {} B at {rate} keys/s", wanted.value_bytes));
     Ok(())
 }
 

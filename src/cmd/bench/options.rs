@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use crate::bench::graph::GraphBench;
 use crate::bench::ledger::KEYS_MAX;
+use crate::bench::load::LoadMarker;
 use crate::bench::report::BenchConfig;
-use crate::bench::value::{HEADER_BYTES, LOADER};
+use crate::bench::value::{HEADER_BYTES, LOADER, ValueGenerator};
 use crate::bench::workload::{OpKind, Workload};
 use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
 use crate::input::path_arg::path_parser;
@@ -15,6 +16,7 @@ use crate::input::read_args::ConsistencyLevel;
 use crate::output::failure::Failure;
 use nodenomad_client::IN_FLIGHT_MAX;
 use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_net::rng::Rng;
 
 /// Maximum number of clients: the number of concurrent writes that two connections support.
 const CLIENTS_MAX: u64 = 2 * IN_FLIGHT_MAX as u64;
@@ -70,6 +72,11 @@ pub struct Bench {
     #[arg(long, value_name = "BYTES", default_value_t = 256,
           value_parser = clap::value_parser!(u64).range(HEADER_BYTES as u64..=VALUE_MAX_BYTES as u64))]
     pub value_bytes: u64,
+
+    /// Fill half of each value with new random bytes, so that the data compresses to about half. By default,
+    /// values overlap each other and compress much better
+    #[arg(long)]
+    pub half_random: bool,
 
     /// Number of keys to choose from
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=BENCH_KEYS_MAX))]
@@ -244,6 +251,18 @@ impl Bench {
         self.verify || self.workload.has(OpKind::Cas) || self.workload.has(OpKind::Txn)
     }
 
+    pub(super) fn values(&self, rng: &Rng) -> ValueGenerator {
+        match self.half_random {
+            true => ValueGenerator::half_random(self.value_bytes as usize),
+            false => ValueGenerator::new(self.value_bytes as usize, rng),
+        }
+    }
+
+    /// Returns the marker for `keys` keys that have the values of this run.
+    pub(super) fn marker(&self, keys: u64) -> LoadMarker {
+        LoadMarker { keys, value_bytes: self.value_bytes as usize, half_random: self.half_random }
+    }
+
     /// Returns the configuration to show in the report.
     pub fn config(&self) -> BenchConfig {
         BenchConfig {
@@ -252,6 +271,7 @@ impl Bench {
             connections: self.connections,
             keys: self.keys,
             value_bytes: self.value_bytes as usize,
+            half_random: self.half_random,
             rate: self.rate,
             zipf: self.zipf,
         }
@@ -312,6 +332,13 @@ mod tests {
         ] {
             assert!(parsed(wrong).is_none(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn keys_with_other_values_are_loaded_again() {
+        let released: LoadMarker = serde_json::from_str(r#"{"keys":10,"value_bytes":256}"#).unwrap();
+        let is_reused = |line| released.has_values_of(&parsed(line).unwrap().marker(5));
+        assert_eq!(["get", "get --half-random", "get --value-bytes 64"].map(is_reused), [true, false, false]);
     }
 
     #[test]

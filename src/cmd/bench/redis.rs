@@ -34,6 +34,7 @@ use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use crate::private_file;
+use nodenomad_model::wording;
 use nodenomad_net::identity::pem;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::tls;
@@ -81,7 +82,7 @@ impl Bench {
     pub(super) async fn run_redis(self, ui: &Ui, global: &Global, interrupt: &mut Signal) -> CommandResult {
         let target = Arc::new(self.redis_target(global).await?);
         let (keys, rng) = (KeySpace::new(self.prefix.as_bytes())?, Rng::system());
-        let (run, values) = (rng.number() as u32, ValueGenerator::new(self.value_bytes as usize, &rng));
+        let (run, values) = (rng.number() as u32, self.values(&rng));
         let has_loaded = tokio::select! {
             biased;
             _ = interrupt.recv() => return Ok(Exit::Interrupted),
@@ -169,15 +170,14 @@ impl Bench {
         values: &ValueGenerator,
         run: u32,
     ) -> Result<bool, RespClientError> {
-        let wanted = LoadMarker { keys: self.keys, value_bytes: self.value_bytes as usize };
+        let wanted = self.marker(self.keys);
         let mut first = target.connect().await?;
         let found = first.request(&[Bytes::from_static(b"GET"), keys.marker_key()]).await?;
         let found: Option<LoadMarker> = match found {
             RespValue::Text(text) => serde_json::from_slice(&text).ok(),
             _ => None,
         };
-        let is_sufficient =
-            |found: &LoadMarker| found.value_bytes == wanted.value_bytes && found.keys >= wanted.keys;
+        let is_sufficient = |found: &LoadMarker| found.has_values_of(&wanted) && found.keys >= wanted.keys;
         if found.as_ref().is_some_and(is_sufficient) {
             return Ok(false);
         }
@@ -199,8 +199,8 @@ impl Bench {
         let text = serde_json::to_vec(&wanted).expect("a struct of integers always serializes");
         first.request(&[Bytes::from_static(b"SET"), keys.marker_key(), text.into()]).await?;
         let rate = (wanted.keys as f64 / took.as_secs_f64().max(0.001)) as u64;
-        let (count, rate) = (format::count(wanted.keys), format::count(rate));
-        ui.note(&format!("loaded {count} keys of {} B at {rate} keys/s", wanted.value_bytes));
+        let (count, rate) = (wording::counted(wanted.keys, "key", "keys"), format::count(rate));
+        ui.note(&format!("loaded {count} of {} B at {rate} keys/s", wanted.value_bytes));
         Ok(true)
     }
 }

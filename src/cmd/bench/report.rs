@@ -13,6 +13,7 @@ use crate::bench::tally::{OpStats, Tally};
 use crate::bench::verify::VerifyResult;
 use crate::bench::workload::{OpKind, Workload};
 use crate::output::{format, table};
+use nodenomad_model::wording::counted;
 
 /// Maximum number of bars in the histogram.
 const BARS_MAX: usize = 12;
@@ -30,6 +31,7 @@ pub struct BenchConfig {
     pub connections: u64,
     pub keys: u64,
     pub value_bytes: usize,
+    pub half_random: bool,
     /// The target rate in operations per second. Absent in a closed loop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate: Option<f64>,
@@ -156,18 +158,17 @@ impl BenchReport {
     }
 
     fn heading(&self) -> String {
-        let BenchConfig { workload, clients, connections, keys, value_bytes, rate, zipf } = self.setting;
-        let plural = |number: u64, what: &str| {
-            format!("{} {what}{}", format::count(number), if number == 1 { "" } else { "s" })
-        };
+        let BenchConfig { workload, clients, connections, keys, value_bytes, half_random, rate, zipf } =
+            self.setting;
+        let kind = if half_random { "half-random " } else { "" };
         let over = if connections > 1 { format!(" over {connections} connections") } else { String::new() };
         let pace = rate.map_or("closed loop".to_owned(), |rate| format!("target rate {rate}/s"));
         let chosen = zipf.map_or(String::new(), |theta| format!(", zipfian {theta}"));
         format!(
-            "{}: {}{over}, {pace}\n{}{chosen}, values of {value_bytes} B, {} s measured\n",
+            "{}: {}{over}, {pace}\n{}{chosen}, {kind}values of {value_bytes} B, {} s measured\n",
             workload.name(),
-            plural(clients, "client"),
-            plural(keys, "key"),
+            counted(clients, "client", "clients"),
+            counted(keys, "key", "keys"),
             self.seconds,
         )
     }
@@ -191,8 +192,8 @@ impl BenchReport {
             self.operations.get("cas").and_then(|cas| cas.condition_failed).filter(|n| *n > 0)
         {
             lines.push(format!(
-                "{} conditions did not hold (completed without a change)",
-                format::count(failed)
+                "{} did not hold (completed without a change)",
+                counted(failed, "condition", "conditions")
             ));
         }
         let tried = self.order.iter().filter_map(|name| self.operations[name].tried);
@@ -355,6 +356,7 @@ mod tests {
             connections: 1,
             keys: 100_000,
             value_bytes: 256,
+            half_random: false,
             rate: None,
             zipf: None,
         }

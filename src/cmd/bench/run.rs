@@ -33,10 +33,11 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::log;
 use crate::output::ui::Ui;
-use crate::output::{format, log};
 use nodenomad_client::{BatchOperation, Client, ReadOptions};
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_tui::escape;
@@ -117,7 +118,7 @@ impl Bench {
             clients.push(session::connect(global).await?);
         }
         let rng = Rng::system();
-        let (run, values) = (rng.number() as u32, ValueGenerator::new(self.value_bytes as usize, &rng));
+        let (run, values) = (rng.number() as u32, self.values(&rng));
         let (loaded, has_written) = match self.check {
             // Use fresh keys, so that their entire history is known.
             true => {
@@ -148,8 +149,8 @@ impl Bench {
                 "all accounts are in one shard; to use two: nomad shard split {shard} --at {prefix}k"
             );
         }
-        let plural = if shards == 1 { "" } else { "s" };
-        format!("{} keys under {prefix}, in {shards} shard{plural}", format::count(self.keys))
+        let keys = counted(self.keys, "key", "keys");
+        format!("{keys} under {prefix}, in {}", counted(shards, "shard", "shards"))
     }
 
     /// Loads the keys if the workload needs them and they are missing. Returns the number of loaded keys, and
@@ -162,9 +163,9 @@ impl Bench {
         values: &ValueGenerator,
         run: u32,
     ) -> Result<(u64, bool), Failure> {
-        let wanted = LoadMarker { keys: self.keys, value_bytes: self.value_bytes as usize };
+        let wanted = self.marker(self.keys);
         let found = LoadMarker::read(client, keys).await?;
-        let fits = |found: &LoadMarker| found.value_bytes == wanted.value_bytes;
+        let fits = |found: &LoadMarker| found.has_values_of(&wanted);
         if let Some(marker) = found.filter(|found| fits(found) && found.keys >= wanted.keys) {
             return Ok((marker.keys, false));
         }
@@ -173,7 +174,7 @@ impl Bench {
             return Ok((wanted.keys, true));
         }
         match found {
-            // This run writes values of a different size than the marker records.
+            // This run writes values of a different kind than the marker records.
             Some(marker) if !fits(&marker) && self.workload.has(OpKind::Put) => {
                 LoadMarker::delete(client, keys).await.map(|()| (0, true))
             }
@@ -221,7 +222,7 @@ impl Bench {
         report.cut_short = shared.pacer.stopped_early();
         report.not_begun = self.rate.map(|_| shared.pacer.not_started());
         let mut failed = None;
-        let marker = LoadMarker { keys: shared.inserts.existing(), value_bytes: self.value_bytes as usize };
+        let marker = self.marker(shared.inserts.existing());
         if self.workload.has(OpKind::Insert) && marker.keys > loaded {
             failed = marker.write(client, &shared.keys).await.err();
         }
@@ -334,8 +335,8 @@ pub(super) fn exit_status(
     let (errors, unknown) = (report.total.errors, report.total.unknown);
     if let Some(verified) = report.verified.as_ref().filter(|verified| verified.wrong > 0) {
         let what = format!(
-            "{} keys or responses do not match the acknowledged writes",
-            format::count(verified.wrong)
+            "{} not match the acknowledged writes",
+            counted(verified.wrong, "key or response does", "keys or responses do")
         );
         let failure = Failure::new(Exit::Damaged, what)
             .hint("nomad status; leave the cluster unchanged for investigation");
@@ -350,7 +351,7 @@ pub(super) fn exit_status(
             .hint("nomad status; leave the cluster unchanged for investigation"));
     }
     if let Some(checked) = report.checked.as_ref().filter(|checked| checked.wrong > 0) {
-        let what = format!("{} keys are not linearizable", format::count(checked.wrong));
+        let what = format!("{} not linearizable", counted(checked.wrong, "key is", "keys are"));
         let failure = Failure::new(Exit::Damaged, what).hint(format!(
             "nomad range --prefix {}; leave the cluster unchanged for investigation",
             escape::short(shared.keys.prefix(), 60)
@@ -358,7 +359,7 @@ pub(super) fn exit_status(
         return Err(failure.because(checked.first_wrong.clone().unwrap_or_default()));
     }
     if let Some(checked) = report.checked.as_ref().filter(|checked| checked.undecided > 0) {
-        let what = format!("{} keys could not be checked", format::count(checked.undecided));
+        let what = format!("{} could not be checked", counted(checked.undecided, "key", "keys"));
         return Err(Failure::new(Exit::No, what).hint("use a larger --keys or a smaller --seconds"));
     }
     if let Some(error) = tally.first_error() {
@@ -368,10 +369,8 @@ pub(super) fn exit_status(
             let failure = Failure { because: error.because.clone(), ..failure };
             return Err(if changed || unknown > 0 { failure.after_changes() } else { failure });
         }
-        let (errors, unknown) = (format::count(errors), format::count(unknown));
-        ui.warn(&format!(
-            "{errors} operations failed and {unknown} have an unknown outcome; for example: {first}"
-        ));
+        let (errors, unknown) = (counted(errors, "operation", "operations"), counted(unknown, "has", "have"));
+        ui.warn(&format!("{errors} failed and {unknown} an unknown outcome; for example: {first}"));
     }
     match report.cut_short {
         true if shared.is_full() => {

@@ -6,7 +6,7 @@
 //! | 4..8 | the run's random ID |
 //! | 8..10 | the writer |
 //! | 10..16 | the writer's sequence number |
-//! | 16.. | incompressible filler |
+//! | 16.. | filler; see `Filler` |
 //!
 //! The checksum detects a value that is truncated, corrupted or stored under the wrong key. It does not
 //! protect against deliberate tampering.
@@ -23,6 +23,8 @@ pub const LOADER: u16 = u16::MAX;
 const SEQUENCE_END: u64 = 1 << 48;
 /// Number of offsets at which a value's filler can start, so that neighboring values differ.
 const FILLER_STARTS: usize = 1 << 16;
+/// 2^64 divided by the golden ratio. Its multiples are spread evenly.
+const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// Identifies the write that produced a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +47,15 @@ pub enum InvalidValue {
 /// Generates values of a fixed size.
 pub struct ValueGenerator {
     bytes: usize,
-    filler: Vec<u8>,
+    filler: Filler,
+}
+
+/// What follows a value's header.
+enum Filler {
+    /// A slice of these random bytes. One value is incompressible, but many values compress well together.
+    Shared(Vec<u8>),
+    /// Random bytes that differ for each write and take half of the value, followed by zeros.
+    HalfRandom,
 }
 
 impl ValueGenerator {
@@ -53,7 +63,14 @@ impl ValueGenerator {
     pub fn new(bytes: usize, rng: &Rng) -> ValueGenerator {
         assert!(bytes >= HEADER_BYTES, "the value must be large enough for the header");
         let words = (bytes + FILLER_STARTS).div_ceil(8);
-        ValueGenerator { bytes, filler: (0..words).flat_map(|_| rng.number().to_le_bytes()).collect() }
+        let shared = (0..words).flat_map(|_| rng.number().to_le_bytes()).collect();
+        ValueGenerator { bytes, filler: Filler::Shared(shared) }
+    }
+
+    /// Like [`ValueGenerator::new`], for values that compress to about half, however many are stored together.
+    pub fn half_random(bytes: usize) -> ValueGenerator {
+        assert!(bytes >= HEADER_BYTES, "the value must be large enough for the header");
+        ValueGenerator { bytes, filler: Filler::HalfRandom }
     }
 
     pub fn generate(&self, key: u64, origin: WriteId) -> Bytes {
@@ -63,14 +80,38 @@ impl ValueGenerator {
         value.extend_from_slice(&origin.run.to_le_bytes());
         value.extend_from_slice(&origin.writer.to_le_bytes());
         value.extend_from_slice(&origin.sequence.to_le_bytes()[..6]);
-        // Fibonacci hashing of the key and sequence number; the high bits are well mixed. Any hash would do.
-        let hash = (key ^ origin.sequence.rotate_left(32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let start = (hash >> (64 - FILLER_STARTS.ilog2())) as usize;
-        value.extend_from_slice(&self.filler[start..start + self.bytes - HEADER_BYTES]);
+        match &self.filler {
+            Filler::Shared(shared) => {
+                // Fibonacci hashing of the key and sequence number; the high bits are well mixed. Any hash would do.
+                let hash = (key ^ origin.sequence.rotate_left(32)).wrapping_mul(GOLDEN);
+                let start = (hash >> (64 - FILLER_STARTS.ilog2())) as usize;
+                value.extend_from_slice(&shared[start..start + self.bytes - HEADER_BYTES]);
+            }
+            Filler::HalfRandom => {
+                value.resize(self.bytes, 0);
+                let random =
+                    value[HEADER_BYTES..][..(self.bytes / 2).min(self.bytes - HEADER_BYTES)].chunks_mut(8);
+                // The shared `Rng` would take a lock for each word.
+                let mut state =
+                    mix(u64::from(origin.run)) ^ (u64::from(origin.writer) << 48 | origin.sequence);
+                state = mix(mix(state) ^ key);
+                for word in random {
+                    state = state.wrapping_add(GOLDEN);
+                    word.copy_from_slice(&mix(state).to_le_bytes()[..word.len()]);
+                }
+            }
+        }
         let checksum = checksum(key, &value[4..]);
         value[..4].copy_from_slice(&checksum.to_le_bytes());
         value.into()
     }
+}
+
+/// The output function of the SplitMix64 generator: each input bit affects all output bits.
+fn mix(number: u64) -> u64 {
+    let number = (number ^ (number >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let number = (number ^ (number >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    number ^ (number >> 31)
 }
 
 /// Validates a value against its key and returns the write that produced it.
@@ -102,8 +143,27 @@ mod tests {
     #[test]
     fn value_identifies_its_write() {
         for bytes in [HEADER_BYTES, HEADER_BYTES + 1, 256, 100_000] {
-            let value = ValueGenerator::new(bytes, &Rng::from_seed(1)).generate(42, ORIGIN);
-            assert_eq!((value.len(), check(&value, 42)), (bytes, Ok(ORIGIN)));
+            for values in [ValueGenerator::new(bytes, &Rng::from_seed(1)), ValueGenerator::half_random(bytes)]
+            {
+                let value = values.generate(42, ORIGIN);
+                assert_eq!((value.len(), check(&value, 42)), (bytes, Ok(ORIGIN)));
+            }
+        }
+    }
+
+    #[test]
+    fn half_random_values_compress_to_half() {
+        let values = ValueGenerator::half_random(256);
+        let series: [fn(u64) -> (u64, WriteId); 4] = [
+            |n| (n, ORIGIN),
+            |n| (1, WriteId { sequence: n, ..ORIGIN }),
+            |n| (1, WriteId { writer: n as u16, ..ORIGIN }),
+            |n| (1, WriteId { run: n as u32, ..ORIGIN }),
+        ];
+        for write in series {
+            let all: Vec<u8> = (0..1000).map(write).flat_map(|(key, id)| values.generate(key, id)).collect();
+            let percent = lz4_flex::block::compress(&all).len() * 100 / all.len();
+            assert!((50..62).contains(&percent), "{percent}%");
         }
     }
 

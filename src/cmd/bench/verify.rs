@@ -22,6 +22,7 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use nodenomad_client::{Client, RangeQuery, Row};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wording::counted;
 
 /// The result of verification.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -53,23 +54,27 @@ enum KeyState {
 impl VerifyResult {
     /// Returns the summary lines for the report.
     pub fn summary_lines(&self) -> Vec<String> {
-        let (keys, writes) = (format::count(self.keys), format::count(self.acknowledged));
+        let (keys, writes) =
+            (counted(self.keys, "key", "keys"), counted(self.acknowledged, "write", "writes"));
         let mut lines = match self.wrong {
             0 => vec![
-                format!("verified: {keys} keys read back, no lost or unexpected writes"),
-                format!("  each written key holds its newest acknowledged write ({writes} writes)"),
+                format!("verified: {keys} read back, no lost or unexpected writes"),
+                format!("  each written key holds its newest acknowledged write ({writes})"),
             ],
             wrong => vec![
                 format!(
-                    "NOT verified: {keys} keys read back; incorrect keys or responses: {}",
+                    "NOT verified: {keys} read back; incorrect keys or responses: {}",
                     format::count(wrong)
                 ),
-                format!("  {writes} writes were acknowledged"),
+                format!("  acknowledged: {writes}"),
             ],
         };
         if self.unknown > 0 {
-            let (unknown, found) = (format::count(self.unknown), format::count(self.unknown_found));
-            lines.push(format!("  {unknown} writes had an unknown outcome; {found} keys hold one of them"));
+            let (unknown, found) = (
+                counted(self.unknown, "write", "writes"),
+                counted(self.unknown_found, "key holds", "keys hold"),
+            );
+            lines.push(format!("  {unknown} had an unknown outcome; {found} one of them"));
         }
         lines
     }

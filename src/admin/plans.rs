@@ -8,6 +8,7 @@ use serde::Deserialize;
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, PlanId};
 use nodenomad_model::wire::{PlanRecord, PlannedMove};
+use nodenomad_model::wording::counted;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{PlanApply, PlanGet, PlanList, PlanStop, plan_get::What};
 use nodenomad_view::migration::MigrationView;
@@ -97,7 +98,10 @@ pub async fn stop(client: &Client, id: PlanId) -> Result<Outcome<PlanProgress>, 
     let summary = match progress.state {
         "done" => format!("{id} has already finished"),
         _ => {
-            format!("{id} starts no more moves; {} are still running: nomad migrate ls", progress.in_progress)
+            format!(
+                "{id} starts no more moves; {} still running: nomad migrate ls",
+                counted(progress.in_progress, "is", "are")
+            )
         }
     };
     Ok(outcome.with(summary, progress))

@@ -8,6 +8,7 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
+use nodenomad_model::wording;
 use nodenomad_node::audit::READ_LINES_MAX;
 use nodenomad_tui::escape;
 use nodenomad_view::audit::{self, MergedLog};
@@ -56,7 +57,9 @@ fn row(line: &Value) -> Vec<String> {
         Value::Number(times) => format!("counted: {times}"),
         _ => field("result"),
     };
-    let lost = line["lost"].as_u64().map(|lost| format!(" ({lost} lines before this were lost)"));
+    let lost = line["lost"]
+        .as_u64()
+        .map(|lost| format!(" ({} lost before this)", wording::counted(lost, "line was", "lines were")));
     vec![
         field("time"),
         format!("n{}", line["node"]),

@@ -30,6 +30,7 @@ use nodenomad_backup::retention::{self, Retention, RetentionRule};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::backup_request::Body;
@@ -228,12 +229,8 @@ async fn create_backup(
     note_excluded(&ui, &manifest);
     let details = BackupDetails::new(&job.repository, &manifest);
     let summary = || {
-        let (keys, written) = (format::count(manifest.rows()), format::size(manifest.written_bytes));
-        format!(
-            "{}: {keys} rows, {written} written, in {}",
-            manifest.id,
-            format::format_duration(duration_ms)
-        )
+        let (keys, written) = (counted(manifest.rows(), "row", "rows"), format::size(manifest.written_bytes));
+        format!("{}: {keys}, {written} written, in {}", manifest.id, format::format_duration(duration_ms))
     };
     ui.after_write().show(&details, summary, || manifest.id.clone())?;
     Ok(Exit::Done)
@@ -326,8 +323,8 @@ async fn prune(global: &Global, opening: &LocationArgs, rule: RetentionRule, dry
     let page = || {
         let would = if dry_run { "would be " } else { "" };
         let PruneOutput { kept, forgotten, files_removed, bytes_removed, .. } = total;
-        let freed = format::size(bytes_removed);
-        format!("{kept} kept, {forgotten} {would}expired; {files_removed} files {would}removed, {freed}")
+        let (files, freed) = (counted(files_removed, "file", "files"), format::size(bytes_removed));
+        format!("{kept} kept, {forgotten} {would}expired; {files} {would}removed, {freed}")
     };
     ui.show(&total, page, || total.kept.to_string())?;
     Ok(Exit::Done)

@@ -17,6 +17,7 @@ use nodenomad_admin::nodes::{self, Options};
 use nodenomad_admin::plans;
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::wording::counted;
 use nodenomad_view::cluster::{Cluster, NodeView};
 
 /// List, label, drain and remove nodes
@@ -197,9 +198,10 @@ fn row(node: &NodeView, has_regions: bool) -> Vec<String> {
 
 fn page(node: &NodeView) -> String {
     let redis = node.redis.as_ref().map(|redis| {
-        let [connections, commands, errors] =
-            [redis.connections, redis.commands, redis.errors].map(format::count);
-        format!("{}, {connections} connections; {commands} commands, {errors} errors", redis.addr)
+        let connections = counted(redis.connections, "connection", "connections");
+        let (commands, errors) =
+            (counted(redis.commands, "command", "commands"), counted(redis.errors, "error", "errors"));
+        format!("{}, {connections}; {commands}, {errors}", redis.addr)
     });
     let mut rows =
         vec![("node", NodeId(node.id).to_string()), ("addr", node.addr.clone()), ("http", node.http.clone())];

@@ -16,6 +16,7 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use nodenomad_backup::recovery::{RecoveredRange, RecoveryPlan};
+use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_node::incarnation::is_log_outdated;
@@ -164,9 +165,9 @@ fn show(global: &Global, remains: &RecoveryPlan) -> Result<(), Failure> {
         ui.warn(&format!("{replica} of {shard} on {node} cannot be used: {error}"));
     }
     if !remains.undecided.is_empty() {
-        let count = format::count(remains.undecided.len() as u64);
+        let count = counted(remains.undecided.len(), "transaction was", "transactions were");
         ui.warn(&format!(
-            "{count} transactions were in progress, and no surviving replica knows their outcome; their \
+            "{count} in progress, and no surviving replica knows the outcome; those \
              writes are omitted"
         ));
     }
@@ -199,8 +200,8 @@ async fn apply(
     let record = written.or_backup_failure(|| format!("cannot write to {}", location_args.place))?;
     let shown = crate::backup::report::BackupDetails::new(&repository, &record);
     let page = || {
-        let rows = format::count(record.rows());
-        format!("{rows} rows saved; to load them into a new cluster: nomad restore {}", location_args.place)
+        let rows = counted(record.rows(), "row", "rows");
+        format!("{rows} saved; to load them into a new cluster: nomad restore {}", location_args.place)
     };
     ui.show(&shown, page, || record.id.clone())?;
     Ok(Exit::Done)

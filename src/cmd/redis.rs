@@ -15,6 +15,7 @@ use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use nodenomad_client::{BatchOperation, Batcher};
 use nodenomad_model::key::Database;
+use nodenomad_model::wording::counted;
 use nodenomad_net::rng::Rng;
 use nodenomad_redis::import::resp_client::{RemoteValue, RespClient, RespClientError, is_importable};
 use nodenomad_redis::import::{ImportError, Importer};
@@ -96,7 +97,10 @@ impl Redis {
                         .caused_by(&error)
                         .hint("retry while no client is writing that key"),
                 };
-                let written = format!("{} writes are known to have been applied", effects.committed());
+                let written = format!(
+                    "{} known to have been applied",
+                    counted(effects.committed(), "write is", "writes are")
+                );
                 return Err(if effects.is_empty() {
                     failure
                 } else {
@@ -116,8 +120,8 @@ impl Redis {
                 }
             };
             format!(
-                "imported {} keys in {}{left_out}",
-                format::count(keys),
+                "imported {} in {}{left_out}",
+                counted(keys, "key", "keys"),
                 format::format_duration(duration_ms)
             )
         };

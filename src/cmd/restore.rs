@@ -40,6 +40,7 @@ use nodenomad_backup::restore::{KeyMapping, RestoreJob, RestoreProgress};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::{Client, Snapshot};
 use nodenomad_model::reason::Reason;
+use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
@@ -442,25 +443,27 @@ fn max_restore_bytes(manifest: &Manifest, mapping: &KeyMapping) -> Result<u64, B
 impl RestoreReport {
     fn page(&self) -> String {
         let (keys, size, time) =
-            (format::count(self.keys), format::size(self.bytes), format::datetime(self.time_ms));
+            (counted(self.keys, "key", "keys"), format::size(self.bytes), format::datetime(self.time_ms));
         if self.dry_run {
             let existing = match self.existing {
                 None => String::new(),
                 Some(0) => "; none of them exists in the cluster".to_owned(),
                 Some(count) => format!("; --overwrite would replace {} of them", format::count(count)),
             };
-            return format!("would restore {keys} keys, {size}, as of {time}{existing}");
+            return format!("would restore {keys}, {size}, as of {time}{existing}");
         }
         let expired = match self.expired {
             0 => String::new(),
-            expired => format!("; skipped {} expired keys", format::count(expired)),
+            expired => format!("; skipped {}", counted(expired, "expired key", "expired keys")),
         };
         let unchanged = match self.unchanged {
             0 => String::new(),
-            unchanged => format!("; {} of them were already up to date", format::count(unchanged)),
+            unchanged => {
+                format!("; {} already up to date", counted(unchanged, "of them was", "of them were"))
+            }
         };
         format!(
-            "restored {keys} keys, {size}, as of {time}, in {}{unchanged}{expired}",
+            "restored {keys}, {size}, as of {time}, in {}{unchanged}{expired}",
             format::format_duration(self.duration_ms)
         )
     }

@@ -11,6 +11,7 @@ use crate::output::{format, table};
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wording::counted;
 use nodenomad_tui::humanize::short_duration;
 use nodenomad_tui::view::{Cluster, Health};
 use nodenomad_view::advice::advice;
@@ -88,7 +89,10 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
     for region in &health.regions {
         let (name, up, nodes, leaders) =
             (region.display_name(), region.nodes_up, region.nodes, region.leaders);
-        rows.push(("region", format!("{name}: {up} of {nodes} nodes up, leads {leaders} of the shards")));
+        rows.push((
+            "region",
+            format!("{name}: {up} of {} up, leads {leaders} of the shards", counted(nodes, "node", "nodes")),
+        ));
     }
     rows.extend(health.classes.iter().take(CLASSES_SHOWN_MAX).map(|class| ("class", class.summary())));
     if health.classes.len() > CLASSES_SHOWN_MAX {

@@ -14,6 +14,7 @@ use crate::output::failure::CommandResult;
 use crate::output::{format, table};
 use nodenomad_admin::tokens;
 use nodenomad_model::wire::TokenRecord;
+use nodenomad_model::wording::counted;
 
 /// Create, list and revoke join tokens for new nodes
 #[derive(Debug, Subcommand)]
@@ -71,7 +72,11 @@ impl Token {
                 let issued = ui.warned(tokens::for_nodes(&client, ttl_ms, uses).await?);
                 let new = NewToken { token: issued.token, ttl_ms, uses, join: issued.command };
                 let page = || {
-                    let validity = format!("{} use(s), within {}", uses, format::format_duration(ttl_ms));
+                    let validity = format!(
+                        "{}, within {}",
+                        counted(uses, "use", "uses"),
+                        format::format_duration(ttl_ms)
+                    );
                     table::pairs(&[
                         ("token", new.token.clone()),
                         ("valid for", validity),

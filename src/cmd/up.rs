@@ -34,6 +34,7 @@ use crate::output::{format, program_name};
 use crate::{private_file, status};
 use nodenomad_client::Client;
 use nodenomad_model::access::ADMIN;
+use nodenomad_model::wording::counted;
 
 /// The maximum number of nodes in a local cluster.
 pub const NODES_MAX: u64 = 9;
@@ -325,8 +326,8 @@ fn is_deleted(context: &Context) -> bool {
 
 fn print_next_steps(ui: &Ui, dir: &Path, files: &[NodeFile], command_prefix: &str, is_interactive: bool) {
     ui.note(&format!(
-        "\n{} nodes are running, with their data in {}.\nIn another terminal, try:\n",
-        files.len(),
+        "\n{} data in {}.\nIn another terminal, try:\n",
+        counted(files.len(), "node is running, with its", "nodes are running, with their"),
         dir.display()
     ));
     for example in ["top", "kv put hello world", "kv get hello", "shard ls"] {

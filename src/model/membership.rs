@@ -25,6 +25,7 @@ use super::config::Settings;
 use super::id::{NodeId, ShardId};
 use super::map::{NodeState, ShardMap};
 use super::placement::{Liveness, TARGET_SILENT_MAX_MS, first_worsened, problems};
+use crate::wording::counted;
 
 /// An administrator's request to change a node's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +51,7 @@ pub enum MembershipRefusal {
     #[error("{0} is the last member: its data would be lost")]
     Last(NodeId),
     /// Fewer nodes than the replication factor would remain. Forcing the request skips this check.
-    #[error("without {node}, only {left} nodes remain for the {replicas} replicas that each shard needs")]
+    #[error("without {node}, only {} for the {} that each shard needs", counted(*left, "node remains", "nodes remain"), counted(*replicas, "replica", "replicas"))]
     Fewer {
         /// The node that was to leave the cluster.
         node: NodeId,
@@ -69,7 +70,7 @@ pub enum MembershipRefusal {
     },
     /// The node still holds replicas. Forcing the request skips this check, and the replicas are then rebuilt
     /// from the other nodes.
-    #[error("{node} still holds {replicas} replicas of user shards")]
+    #[error("{node} still holds {}", counted(*replicas, "replica of a user shard", "replicas of user shards"))]
     Holds {
         /// The node that was to leave the cluster.
         node: NodeId,

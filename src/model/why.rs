@@ -21,6 +21,7 @@ use super::placement::{self, Liveness, Policy, TARGET_SILENT_MAX_MS, plan};
 use super::ring::Ring;
 use super::time::CLOCK_BOUND_MS;
 use super::wire::{Direction, JobPhase, JobRecord, MergeJob, Migration};
+use crate::wording::counted;
 
 /// Maximum number of migrations that are listed individually.
 const NAMED_MAX: usize = 8;
@@ -64,13 +65,13 @@ impl ClusterFacts<'_> {
     /// Explains the placement of a shard. Returns `None` if the shard does not exist.
     pub fn shard(&self, id: ShardId) -> Option<Vec<String>> {
         let shard = self.map.shard(id)?;
-        let (all, voters) = (shard.replicas.len(), shard.voters().count());
+        let (all, voters) = (counted(shard.replicas.len(), "replica", "replicas"), shard.voters().count());
         let mut sentences = vec![match self.leaders.get(&id) {
             Some(leader) => {
-                format!("{id} has {all} replicas ({voters} voting), and its leader is on {leader}.")
+                format!("{id} has {all} ({voters} voting), and its leader is on {leader}.")
             }
             None => format!(
-                "{id} has {all} replicas ({voters} voting) and no known leader: {}. See nomad shard show {id}.",
+                "{id} has {all} ({voters} voting) and no known leader: {}. See nomad shard show {id}.",
                 self.describe_missing_leader(shard)
             ),
         }];
@@ -203,9 +204,10 @@ impl ClusterFacts<'_> {
         let healthy = placement::healthy_replica_count(self.map, self.settings, self.liveness, shard);
         match shard.id != ShardId::META && healthy < wanted {
             true => format!(
-                "It should have {wanted} healthy replicas but has {healthy}. No replica is being added, \
+                "It should have {} but has {healthy}. No replica is being added, \
                  because no node is eligible, or the eligible nodes are busy or out of disk space. Check \
-                 them with nomad node ls, or add a node."
+                 them with nomad node ls, or add a node.",
+                counted(wanted, "healthy replica", "healthy replicas")
             ),
             false => "No change is needed.".to_owned(),
         }
@@ -320,7 +322,8 @@ impl ClusterFacts<'_> {
             sentences.push(format!("It has not responded for {} s.", silent_ms / 1000));
             if node.state == NodeState::Member && holds > 0 {
                 sentences.push(format!(
-                    "Its {holds} replicas are affected: {}.",
+                    "Its {} affected: {}.",
+                    counted(holds, "replica is", "replicas are"),
                     self.describe_silence(silent_ms)
                 ));
             }
@@ -333,7 +336,7 @@ impl ClusterFacts<'_> {
             sentences.push(self.describe_remaining_replicas(id, holds));
         }
         let leads = self.leaders.values().filter(|leader| **leader == id).count();
-        sentences.push(format!("It leads {leads} shards."));
+        sentences.push(format!("It leads {}.", counted(leads, "shard", "shards")));
         sentences.extend(self.describe_migrations(id));
         Some(sentences)
     }
@@ -341,8 +344,9 @@ impl ClusterFacts<'_> {
     /// Compares the number of replicas on a member with its share.
     fn describe_share(&self, id: NodeId, holds: usize) -> String {
         let balance = placement::balance(self.map, self.settings, self.liveness);
+        let held = counted(holds, "replica of a user shard", "replicas of user shards");
         let Some(share) = balance.share(id) else {
-            return format!("It holds {holds} replicas of user shards.");
+            return format!("It holds {held}.");
         };
         let even = match (holds as u64) < share.low || (holds as u64) > share.high {
             false => "it is balanced, so nothing needs to move",
@@ -352,7 +356,7 @@ impl ClusterFacts<'_> {
             true => "it is being rebalanced, provided that other nodes are healthy and not busy",
         };
         format!(
-            "It holds {holds} replicas of user shards; its share, by weight and zones, is {:.1} ({} to {}): {even}.",
+            "It holds {held}; its share, by weight and zones, is {:.1} ({} to {}): {even}.",
             share.exact, share.low, share.high
         )
     }
@@ -380,7 +384,9 @@ impl ClusterFacts<'_> {
             _ => "",
         };
         format!(
-            "It still holds {holds} replicas of user shards; {in_progress} of them are being moved.{waits}"
+            "It still holds {}; {} being moved.{waits}",
+            counted(holds, "replica of a user shard", "replicas of user shards"),
+            counted(in_progress, "of them is", "of them are")
         )
     }
 

@@ -7,6 +7,7 @@ use futures_util::stream::BoxStream;
 use nodenomad_client::{Client, Consistency, Error, ReadOptions, Scan, ScanPage, ScanRange};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wording::counted;
 use nodenomad_query::{Expr, Output, Value};
 
 use super::compile::{Order, Query};
@@ -135,10 +136,7 @@ impl Plan {
         let on_client = |step, detail| PlanStep { step, runs_on: "client", detail };
         let lookup = self.index.iter().map(|field| {
             let (field, keys) = (Expr::Field(field.clone()), query.ranges.len());
-            on_client(
-                "lookup",
-                format!("the index on {field}, which lists {keys} key{}", if keys == 1 { "" } else { "s" }),
-            )
+            on_client("lookup", format!("the index on {field}, which lists {}", counted(keys, "key", "keys")))
         });
         let mut steps: Vec<PlanStep> = lookup.chain([on_shards("scan", self.describe_scan())]).collect();
         steps.extend(query.program.filter.iter().map(|filter| on_shards("filter", filter.to_string())));
@@ -170,11 +168,13 @@ impl Plan {
         if let Order::Sorted(keys) = &query.order {
             let keys =
                 keys.iter().map(|(_, key, it)| format!("{key}{}", if it.descending { " DESC" } else { "" }));
-            let kept = query.rows_needed().map_or(String::new(), |rows| format!(", keeping {rows} rows"));
+            let kept = query
+                .rows_needed()
+                .map_or(String::new(), |rows| format!(", keeping {}", counted(rows, "row", "rows")));
             steps.push(on_client("sort", format!("{}{kept}", list(keys))));
         }
-        steps.extend((query.offset > 0).then(|| on_client("skip", format!("{} rows", query.offset))));
-        steps.extend(query.limit.map(|limit| on_client("limit", format!("{limit} rows"))));
+        steps.extend((query.offset > 0).then(|| on_client("skip", counted(query.offset, "row", "rows"))));
+        steps.extend(query.limit.map(|limit| on_client("limit", counted(limit, "row", "rows"))));
         steps
     }
 

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use nodenomad_model::class::{Class, Classes, Evict, PrefixClass, Writes};
 use nodenomad_model::map::Shard;
+use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{MapReply, NodeStatus};
 
 use super::escape;
@@ -192,7 +193,10 @@ pub(crate) fn health_messages(classes: &[ClassView]) -> Vec<HealthMessage> {
         }
     }
     if others > NOTES_MAX {
-        messages.push(note("", format!("{} more classes: nomad class ls", others - NOTES_MAX)));
+        messages.push(note(
+            "",
+            format!("{}: nomad class ls", counted(others - NOTES_MAX, "more class", "more classes")),
+        ));
     }
     messages
 }

@@ -17,6 +17,7 @@ use nodenomad_backup::error::{BackupError, Damage};
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::manifest::{BackupPart, Manifest};
 use nodenomad_backup::repository::Repository;
+use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 
 /// The maximum number of damaged files in a report.
@@ -219,7 +220,10 @@ impl CheckReport {
             .log_upto_ms
             .map_or(String::new(), |ms| format!("\nthe log reaches to {}", format::datetime(ms)));
         match self.ok {
-            true if *files_read > 0 => format!("{id}: intact; {files_read} parts were read{log}"),
+            true if *files_read > 0 => {
+                format!("{id}: intact; {} read{log}", counted(*files_read, "part was", "parts were"))
+            }
+            true if *files == 1 => format!("{id}: its only file exists{log}"),
             true => format!("{id}: all {files} files exist{log}"),
             false => {
                 let line = |wrong: &DamagedFile| {

@@ -10,6 +10,7 @@ use nodenomad_backup::prefix::KeyPrefix;
 use nodenomad_backup::repository::{BackupState, ManifestRef, Repository};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wording::counted;
 use nodenomad_tui::escape;
 
 /// One entry of `nomad backup ls`.
@@ -127,7 +128,7 @@ impl BackupDetails {
             ("cluster", self.line.cluster.clone()),
             ("rows", format::count(self.line.rows)),
             ("size", size(self.line.bytes)),
-            ("stored", format!("{} in {} files", size(self.stored_bytes), format::count(self.files as u64))),
+            ("stored", format!("{} in {}", size(self.stored_bytes), counted(self.files, "file", "files"))),
             ("written", size(self.line.written_bytes)),
             ("encrypted", if self.encrypted { "yes" } else { "no" }.to_owned()),
             ("duration", format::format_duration(self.duration_ms)),

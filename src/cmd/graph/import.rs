@@ -26,6 +26,7 @@ use crate::output::ui::Ui;
 use nodenomad_graph::{
     CHUNK_ELEMENTS, CHUNKS_IN_FLIGHT, Edge, Element, Graph, GraphError, RecordDefaults, Vertex,
 };
+use nodenomad_model::wording::counted;
 use nodenomad_net::rng::Rng;
 
 /// The maximum number of records in a batch, and their approximate memory.
@@ -133,8 +134,11 @@ impl Import {
         let (mut summary, began) = (Summary::default(), tokio::time::Instant::now());
         if let Err(failure) = importer.run(&mut summary).await {
             // The failed batch is not counted, although some of its transactions may have committed.
-            let written =
-                format!("at least {} vertices and {} edges were written", summary.vertices, summary.edges);
+            let written = format!(
+                "at least {} and {} were written",
+                counted(summary.vertices, "vertex", "vertices"),
+                counted(summary.edges, "edge", "edges")
+            );
             return Err(if summary.vertices + summary.edges > 0 {
                 failure.because(written).after_changes()
             } else {
@@ -142,16 +146,13 @@ impl Import {
             });
         }
         summary.duration_ms = began.elapsed().as_millis() as u64;
-        let [vertices, edges, expired] =
-            [summary.vertices, summary.edges, summary.expired].map(format::count);
-        let skipped =
-            if summary.expired > 0 { format!("; {expired} edges had expired") } else { String::new() };
+        let vertices = counted(summary.vertices, "vertex", "vertices");
+        let [edges, expired] = [summary.edges, summary.expired].map(|edges| counted(edges, "edge", "edges"));
+        let skipped = if summary.expired > 0 { format!("; {expired} had expired") } else { String::new() };
         let took = format::format_duration(summary.duration_ms);
         match importer.ui.is_json() {
             true => importer.ui.after_write().show(&summary, String::new, String::new)?,
-            false => importer
-                .ui
-                .note(&format!("imported {vertices} vertices and {edges} edges in {took}{skipped}")),
+            false => importer.ui.note(&format!("imported {vertices} and {edges} in {took}{skipped}")),
         }
         Ok(Exit::Done)
     }

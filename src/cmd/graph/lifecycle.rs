@@ -17,6 +17,7 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
 use nodenomad_graph::{CheckReport, Graph, GraphOptions, Stats};
+use nodenomad_model::wording::counted;
 use nodenomad_tui::escape;
 
 /// Create a graph
@@ -198,7 +199,11 @@ async fn check(ui: &Ui, graph: &Graph, repair: bool) -> Result<CheckReport, Fail
 }
 
 fn counts(report: &CheckReport) -> String {
-    format!("{} vertices and {} edges", format::count(report.vertices), format::count(report.edges))
+    format!(
+        "{} and {}",
+        counted(report.vertices, "vertex", "vertices"),
+        counted(report.edges, "edge", "edges")
+    )
 }
 
 fn verdict(report: &CheckReport) -> CommandResult {

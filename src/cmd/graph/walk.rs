@@ -11,6 +11,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use nodenomad_graph::{Filter, GraphSnapshot, Neighbor, Neighbors};
+use nodenomad_model::wording::counted;
 use nodenomad_query::Value;
 use nodenomad_tui::escape;
 
@@ -254,7 +255,7 @@ impl ShortestPath {
         let Some(path) = with_progress(&ui, &snapshot, search).await.or_graph_fail("cannot find a path")?
         else {
             return Err(Failure::new(Exit::No, format!("no path leads from {} to {}", self.from, self.to))
-                .because(format!("the search covered paths of up to {} edges", self.max))
+                .because(format!("the search covered paths of up to {}", counted(self.max, "edge", "edges")))
                 .hint("a higher --max, or --both to ignore the direction of edges"));
         };
         let lines = || {

@@ -34,6 +34,7 @@ use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use nodenomad_client::{BatchOperation, Cause, Client, Error};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wording::counted;
 use nodenomad_view::batch::change::Change;
 
 use input::{Input, TableOptions};
@@ -118,13 +119,18 @@ impl Batch {
         match ui.is_json() {
             true => ui.after_write().show(&summary, String::new, String::new)?,
             false => {
-                let (operations, took) =
-                    (format::count(total.operations), format::format_duration(duration_ms));
+                let (operations, took) = (
+                    counted(total.operations, "operation", "operations"),
+                    format::format_duration(duration_ms),
+                );
                 let skipped = match total.expired {
                     0 => String::new(),
-                    expired => format!("; {} rows had expired and were skipped", format::count(expired)),
+                    expired => format!(
+                        "; {} skipped",
+                        counted(expired, "row had expired and was", "rows had expired and were")
+                    ),
                 };
-                ui.note(&format!("{operations} operations in {took}{skipped}"));
+                ui.note(&format!("{operations} in {took}{skipped}"));
             }
         }
         Ok(Exit::Done)

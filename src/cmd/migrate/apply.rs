@@ -18,6 +18,7 @@ use nodenomad_client::Client;
 use nodenomad_model::id::PlanId;
 use nodenomad_model::job::plan::MOVES_MAX;
 use nodenomad_model::wire::PlanRecord;
+use nodenomad_model::wording::counted;
 use nodenomad_view::plan::{PlanProgress, unsettled};
 
 use super::bars::MigrationBars;
@@ -139,13 +140,17 @@ fn report_result(ui: &Ui, view: &PlanProgress) -> CommandResult {
     let id = PlanId(view.plan);
     if view.state == "stopped" {
         let because = view.reason.clone().unwrap_or_default();
-        let what = format!("{id} stopped after {} of {} moves", view.moved, view.moves);
+        let what = format!("{id} stopped after {} of {}", view.moved, counted(view.moves, "move", "moves"));
         return Err(Failure::new(Exit::No, what)
             .because(because)
             .hint("nomad migrate ls, then create a new plan"));
     }
     if ui.format() != Some(Format::Jsonl) {
-        ui.show(view, || format!("{id} is done: {} moves", view.moved), || view.state.to_owned())?;
+        ui.show(
+            view,
+            || format!("{id} is done: {}", counted(view.moved, "move", "moves")),
+            || view.state.to_owned(),
+        )?;
     }
     Ok(Exit::Done)
 }

@@ -16,6 +16,7 @@ use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::wire::NodeRecord;
+use nodenomad_model::wording::counted;
 use nodenomad_net::wire::MapReply;
 
 /// How often progress is polled.
@@ -96,7 +97,7 @@ impl DrainProgress {
         match &mut self.bars {
             Some(bars) => bars.draw(all - remaining, all, moving),
             None if remaining != self.last_reported => {
-                self.ui.note(&format!("{remaining} of {all} replicas remaining"))
+                self.ui.note(&format!("{remaining} of {} remaining", counted(all, "replica", "replicas")))
             }
             None => {}
         }

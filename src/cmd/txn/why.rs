@@ -7,9 +7,9 @@ use futures_util::future::join_all;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::failure::{Failure, OrFail};
-use crate::output::format;
 use crate::txn::state::{TxnStage, TxnStore};
 use nodenomad_client::{Client, Draft, TransactionName};
+use nodenomad_model::wording::counted;
 use nodenomad_tui::escape;
 
 /// Maximum number of keys in an open transaction's read set that are checked for changes.
@@ -40,10 +40,10 @@ async fn explain_from_cluster(client: &Client, name: &TransactionName) -> Result
 async fn explain_open(client: &Client, draft: &Draft) -> Result<Vec<String>, Failure> {
     let (reads, writes) = (draft.reads() as u64, draft.changes().count() as u64);
     let mut lines = vec![format!(
-        "The transaction is open. It has read {} keys and ranges, and has {} pending writes. It has no \
+        "The transaction is open. It has read {}, and has {}. It has no \
          state on the servers and blocks no other client.",
-        format::count(reads),
-        format::count(writes)
+        counted(reads, "key or range", "keys and ranges"),
+        counted(writes, "pending write", "pending writes")
     )];
     let Some(at) = draft.snapshot() else { return Ok(lines) };
     let snapshot = client.snapshot(at);

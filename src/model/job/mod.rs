@@ -31,6 +31,7 @@ pub mod split;
 pub mod merge;
 
 use super::id::{NodeId, ReplicaId};
+use crate::wording::counted;
 
 // Re-exported at the paths that programs written for version 1 use.
 #[doc(hidden)]
@@ -48,7 +49,7 @@ pub enum JobReason {
     #[error("a membership change is being committed")]
     Uncommitted,
     /// The replica is too many log entries behind the leader.
-    #[error("{replica} is catching up, {entries} entries behind")]
+    #[error("{replica} is catching up, {} behind", counted(*entries, "entry", "entries"))]
     CatchingUp {
         /// The replica that the job is waiting for.
         replica: ReplicaId,

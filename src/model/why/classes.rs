@@ -6,6 +6,7 @@ use crate::label;
 use crate::map::Shard;
 use crate::placement::{Policy, describe_prefix, eligible_nodes, problems};
 use crate::tiering::is_automatic;
+use crate::wording::counted;
 
 impl ClusterFacts<'_> {
     /// Returns the nodes among which a shard is placed, or `None` if neither a class nor a label restricts them.
@@ -27,8 +28,8 @@ impl ClusterFacts<'_> {
         };
         let nodes = if eligible.is_empty() { "no node".to_owned() } else { format_nodes(eligible) };
         let mut sentences = vec![format!(
-            "It follows {source}: {} replicas on {}. Eligible now: {nodes}.",
-            policy.replicas(self.settings),
+            "It follows {source}: {} on {}. Eligible now: {nodes}.",
+            counted(policy.replicas(self.settings), "replica", "replicas"),
             policy.describe_nodes()
         )];
         if is_automatic(self.map, shard) {
@@ -63,8 +64,9 @@ impl ClusterFacts<'_> {
             }),
             (classed > 0).then(|| {
                 format!(
-                    "It holds {classed} replicas for classes with placement options. They are balanced separately, \
-                     and are not counted below."
+                    "It holds {} for classes with placement options. Such replicas are balanced separately, \
+                     and are not counted below.",
+counted(classed, "replica", "replicas")
                 )
             }),
         ];

@@ -19,6 +19,7 @@ use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
 use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
 use nodenomad_model::text;
+use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -183,7 +184,11 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         let named = columns.iter().rposition(|column| *column != Column::Unnamed).map_or(0, |last| last + 1);
         // A lone cell is usually a note or a row with another delimiter, and must not become a vertex.
         if cells.iter().skip(named).any(|cell| !cell.is_blank()) || (cells.len() == 1 && named > 1) {
-            return Err(invalid(format!("the table has {named} columns, but the row has {}", cells.len())));
+            return Err(invalid(format!(
+                "the table has {}, but the row has {}",
+                counted(named, "column", "columns"),
+                cells.len()
+            )));
         }
         if let Some(caption) = totals_caption(cells) {
             return Err(Failure::usage("the row looks like a spreadsheet's totals")

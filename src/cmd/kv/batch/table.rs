@@ -12,6 +12,7 @@ use crate::input::lines::{Lines, SAVE_AS_UTF8};
 use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
 use nodenomad_model::text;
+use nodenomad_model::wording::counted;
 use nodenomad_view::batch::change::{Change, Field, InvalidRecord, Record};
 use nodenomad_view::escape;
 
@@ -109,8 +110,8 @@ impl Layout {
 
     fn record(&self, cells: Vec<Cell>) -> Result<Record, InvalidRecord> {
         if cells.iter().skip(self.columns.len()).any(|cell| !cell.is_blank()) {
-            let (cells, columns) = (cells.len(), self.columns.len());
-            return Err(format!("the row has {cells} cells, but the table has {columns} columns"));
+            let (cells, columns) = (cells.len(), counted(self.columns.len(), "column", "columns"));
+            return Err(format!("the row has {cells} cells, but the table has {columns}"));
         }
         let (mut record, mut has_empty_value) = (Record::default(), false);
         for (field, cell) in self.columns.iter().zip(cells) {

@@ -38,6 +38,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::Backoff;
+use crate::error_chain;
 use crate::exec::Exec;
 use crate::happy_eyeballs::first_of;
 use crate::rng::Rng;
@@ -257,9 +258,9 @@ impl Pool {
                 let backoff =
                     slot_state.backoff.get_or_insert(Backoff::from_ms(BACKOFF_MIN_MS, BACKOFF_MAX_MS));
                 let retry_at = Instant::now() + backoff.half_jitter(&self.rng);
-                slot_state.failed = Some(FailedAttempt { reason: describe(error), retry_at });
+                slot_state.failed = Some(FailedAttempt { reason: error_chain::one_line(error), retry_at });
                 let (node, class) = (slot.node, slot.class);
-                tracing::debug!(%node, ?class, address = %slot.address, error = describe(error), "cannot connect");
+                tracing::debug!(%node, ?class, address = %slot.address, error = error_chain::one_line(error), "cannot connect");
             }
         }
         if slot.retired.load(Ordering::Acquire) {
@@ -336,16 +337,4 @@ fn put_first(known: &mut Vec<Address>, latest: Address) {
     known.retain(|address| *address != latest);
     known.insert(0, latest);
     known.truncate(ADDRESSES_MAX);
-}
-
-/// Formats an error with its chain of causes.
-fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
 }

@@ -43,8 +43,9 @@ use super::row::Row;
 
 pub const FORMAT: u32 = 1;
 pub const FOOTER_BYTES: usize = 48;
-/// Bounds what a reader allocates for one block, whether stored or decompressed.
-pub const BLOCK_MAX_BYTES: usize = 2 * VALUE_MAX_BYTES;
+/// Bounds what a reader allocates for one block, whether stored or decompressed. It is part of the format.
+pub const BLOCK_MAX_BYTES: usize = 32 << 20;
+const _: () = assert!(BLOCK_MAX_BYTES >= 2 * VALUE_MAX_BYTES, "a block must hold the largest row");
 /// The codec and the checksum.
 pub const TRAILER_BYTES: usize = 5;
 

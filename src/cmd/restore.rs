@@ -24,9 +24,9 @@ use crate::config;
 use crate::input::key_args::KeyArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use crate::output::{format, log};
 use nodenomad_backup::check;
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::location::Location;
@@ -138,7 +138,6 @@ struct RestoreReport {
 
 impl Restore {
     pub async fn run(self, global: &Global) -> CommandResult {
-        log::start_for_command(&global.ui(), global.verbose)?;
         let ui = global.ui();
         let is_ambiguous = self.which.at.is_some_and(|at| at.warn_about_zone(&ui));
         if is_ambiguous && !self.dry_run && !ui.confirm_on_terminal("Restore to the UTC time?")? {

@@ -14,7 +14,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use rustls::ClientConfig;
-use tokio::signal::unix::Signal;
 
 use crate::bench::key_chooser::KeyChooser;
 use crate::bench::keys::{KeyFamily, KeySpace};
@@ -28,6 +27,7 @@ use crate::bench::worker::RunState;
 use crate::bench::workload::OpKind;
 use crate::cluster::global::Global;
 use crate::input::secret_input::SecretReader;
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
@@ -79,13 +79,13 @@ impl RedisTarget {
 }
 
 impl Bench {
-    pub(super) async fn run_redis(self, ui: &Ui, global: &Global, interrupt: &mut Signal) -> CommandResult {
+    pub(super) async fn run_redis(self, ui: &Ui, global: &Global, interrupt: &mut Signals) -> CommandResult {
         let target = Arc::new(self.redis_target(global).await?);
         let (keys, rng) = (KeySpace::new(self.prefix.as_bytes())?, Rng::system());
         let (run, values) = (rng.number() as u32, self.values(&rng));
         let has_loaded = tokio::select! {
             biased;
-            _ = interrupt.recv() => return Ok(Exit::Interrupted),
+            _ = interrupt.next() => return Ok(Exit::Interrupted),
             loaded = self.load_redis(ui, &target, &keys, &values, run) => {
                 loaded.map_err(|error| to_failure(&target, &error))?
             }
@@ -96,7 +96,7 @@ impl Bench {
         let opened = stream::iter(0..self.clients).map(|_| target.connect()).buffered(CONNECT_CONCURRENCY);
         let opened: Vec<RespClient> = tokio::select! {
             biased;
-            _ = interrupt.recv() => return Ok(Exit::Interrupted),
+            _ = interrupt.next() => return Ok(Exit::Interrupted),
             opened = opened.try_collect() => opened.map_err(|error| to_failure(&target, &error))?,
         };
         let shared = Arc::new(self.run_state(&keys, values, self.keys, run));

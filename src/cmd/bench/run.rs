@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::bench::available::AvailableWrites;
 use crate::bench::history::{CheckResult, History};
@@ -31,6 +30,7 @@ use crate::bench::workload::{OpKind, Workload};
 use crate::bench::zipfian::ExactZipfian;
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::log;
@@ -64,12 +64,11 @@ impl Bench {
         let ui = global.ui();
         log::start_for_command(&ui, global.verbose)?;
         self.validate()?;
-        let mut interrupt =
-            signal(SignalKind::interrupt()).or_fail(|| "cannot install the signal handler".to_owned())?;
+        let mut interrupt = Signals::interrupt()?;
         if let Some(Suite::Graph(graph)) = self.suite {
             return tokio::select! {
                 biased;
-                _ = interrupt.recv() => Ok(Exit::Interrupted),
+                _ = interrupt.next() => Ok(Exit::Interrupted),
                 result = Box::pin(graph.run(global)) => result,
             };
         }
@@ -78,7 +77,7 @@ impl Bench {
         }
         let setup = tokio::select! {
             biased;
-            _ = interrupt.recv() => return Ok(Exit::Interrupted),
+            _ = interrupt.next() => return Ok(Exit::Interrupted),
             setup = self.prepare(&ui, global) => setup?,
         };
         if self.load_only {
@@ -98,7 +97,7 @@ impl Bench {
         };
         let after = tokio::select! {
             biased;
-            _ = interrupt.recv() => return Ok(Exit::Interrupted),
+            _ = interrupt.next() => return Ok(Exit::Interrupted),
             after = self.finish(&ui, &client, &shared, loaded, &tally) => after,
         };
         let (report, failed) = after;
@@ -289,7 +288,7 @@ pub(super) async fn measure<W: Future<Output = Tally> + Send + 'static>(
     ui: &Ui,
     shared: &Arc<RunState>,
     clients: Vec<W>,
-    interrupt: &mut Signal,
+    interrupt: &mut Signals,
 ) -> Option<Tally> {
     let pacing = Arc::clone(shared);
     let pacer =
@@ -302,7 +301,7 @@ pub(super) async fn measure<W: Future<Output = Tally> + Send + 'static>(
     let tallies = loop {
         tokio::select! {
             biased;
-            _ = interrupt.recv() => {
+            _ = interrupt.next() => {
                 if std::mem::replace(&mut interrupted, true) {
                     line.finish();
                     return None;

@@ -1,7 +1,7 @@
 //! Converts the errors of the graph library into the failures of commands.
 
 use crate::output::exit::Exit;
-use crate::output::failure::{Failure, OrFail};
+use crate::output::failure::Failure;
 use crate::output::results::syntax_failure;
 use nodenomad_graph::{GraphError, Limit};
 use nodenomad_tui::escape;
@@ -28,9 +28,7 @@ pub fn parse_failure(what: &str, text: &str, error: GraphError) -> Failure {
 fn failure(what: &str, error: GraphError) -> Failure {
     let shown = |name: &str| escape::short(name.as_bytes(), 60);
     let (exit, hint) = match error {
-        GraphError::Client(error) => {
-            return Err::<(), _>(error).or_fail(|| what.to_owned()).expect_err("an error stays an error");
-        }
+        GraphError::Client(error) => return Failure::from_client(what, &error),
         GraphError::Schema(error) => return crate::schema::report::failure(what, error),
         GraphError::Partial(error) => {
             return failure(what, *error)

@@ -17,7 +17,7 @@ use super::failures::OrGraphFail;
 use super::files::reader::Reader;
 use crate::cluster::global::Global;
 use crate::input::path_arg::path_parser;
-use crate::kv::batch::{file_size, is_stdin, open};
+use crate::input::source::{file_size, is_stdin, open};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
@@ -151,7 +151,7 @@ impl Import {
         let skipped = if summary.expired > 0 { format!("; {expired} had expired") } else { String::new() };
         let took = format::format_duration(summary.duration_ms);
         match importer.ui.is_json() {
-            true => importer.ui.after_write().show(&summary, String::new, String::new)?,
+            true => importer.ui.after_write().show_json(&summary)?,
             false => importer.ui.note(&format!("imported {vertices} and {edges} in {took}{skipped}")),
         }
         Ok(Exit::Done)
@@ -159,7 +159,7 @@ impl Import {
 }
 
 fn at_line(name: &str, line: u64, failure: Failure) -> Failure {
-    Failure { error: format!("{name}, line {line}: {}", failure.error), ..failure }
+    failure.at(format!("{name}, line {line}"))
 }
 
 impl Importer<'_> {
@@ -194,8 +194,7 @@ impl Importer<'_> {
                 self.ui.warn(&format!("{name}: {text}"));
             }
         };
-        let in_file = |failure: Failure| Failure { error: format!("{name}: {}", failure.error), ..failure };
-        let reader = Reader::open(open(path)?, &warn).await.map_err(in_file)?;
+        let reader = Reader::open(open(path)?, &warn).await.map_err(|failure| failure.at(&name))?;
         let label = match pass {
             Pass::Check => "checking",
             Pass::Vertices | Pass::Both => "importing",

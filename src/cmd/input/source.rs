@@ -1,7 +1,7 @@
 //! Opens the input that a command names: a file, or stdin for `-`.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -27,12 +27,14 @@ pub fn read(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Opens the input as a stream.
+/// Opens the input as a stream, for one pass.
 pub fn open(path: &Path) -> Result<Box<dyn AsyncBufRead + Unpin>, Failure> {
     if is_stdin(path) {
         return Ok(Box::new(BufReader::new(tokio::io::stdin())));
     }
-    let file = File::open(path).or_fail(|| format!("cannot read {}", path.display()))?;
+    let mut file = File::open(path).or_fail(|| format!("cannot read {}", path.display()))?;
+    // On macOS, `/dev/stdin` keeps the position of the previous pass. A pipe cannot seek, and has only one pass.
+    _ = file.rewind();
     Ok(Box::new(BufReader::with_capacity(READ_BYTES, PlainFile(file))))
 }
 

@@ -11,16 +11,13 @@ mod record;
 mod table;
 mod input;
 
-use std::io::Seek;
-use std::path::{Path, PathBuf};
-use std::pin::Pin;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
-use tokio::io::{AsyncBufRead, AsyncRead, BufReader, ReadBuf};
+use tokio::io::AsyncBufRead;
 use tokio::sync::OnceCell;
 use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
@@ -28,6 +25,7 @@ use tokio::time::Instant;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::path_arg::path_parser;
+use crate::input::source::{file_size, is_stdin, open};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
@@ -41,8 +39,6 @@ use input::{Input, TableOptions};
 pub(crate) use record::parse;
 use writer::{BatchWriter, GroupResult};
 
-/// Size of the read buffer for files, in bytes.
-const READ_BYTES: usize = 64 * 1024;
 /// How long an incomplete group waits for more input before it is sent, as in `kv watch | kv batch`.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -117,7 +113,7 @@ impl Batch {
         let duration_ms = progress.finish().as_millis() as u64;
         let summary = Summary { operations: total.operations, expired: total.expired, duration_ms };
         match ui.is_json() {
-            true => ui.after_write().show(&summary, String::new, String::new)?,
+            true => ui.after_write().show_json(&summary)?,
             false => {
                 let (operations, took) = (
                     counted(total.operations, "operation", "operations"),
@@ -238,42 +234,6 @@ impl ClusterTime {
             async || Ok::<_, Failure>((Timestamp(session::status(client).await?.now).ms(), Instant::now()));
         let (then_ms, since) = self.0.get_or_try_init(fetch).await?;
         Ok(then_ms + since.elapsed().as_millis() as u64)
-    }
-}
-
-pub(crate) fn is_stdin(path: &Path) -> bool {
-    path.as_os_str() == "-"
-}
-
-/// Opens an input for one pass.
-pub(crate) fn open(path: &Path) -> Result<Box<dyn AsyncBufRead + Unpin>, Failure> {
-    if is_stdin(path) {
-        return Ok(Box::new(BufReader::new(tokio::io::stdin())));
-    }
-    let mut file = std::fs::File::open(path).or_fail(|| format!("cannot read {}", path.display()))?;
-    // On macOS, `/dev/stdin` keeps the position of the previous pass. A pipe cannot seek, and has only one pass.
-    _ = file.rewind();
-    Ok(Box::new(BufReader::with_capacity(READ_BYTES, PlainFile(file))))
-}
-
-/// Returns the size of the input, if it is a regular file.
-pub(crate) fn file_size(path: &Path) -> Option<u64> {
-    std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len())
-}
-
-/// A regular file as an async source. Reads are synchronous, because that is faster than handing them to
-/// another thread.
-struct PlainFile(std::fs::File);
-
-impl AsyncRead for PlainFile {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        let read = std::io::Read::read(&mut self.0, into.initialize_unfilled())?;
-        into.advance(read);
-        Poll::Ready(Ok(()))
     }
 }
 

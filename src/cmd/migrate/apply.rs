@@ -3,13 +3,12 @@
 //! Ctrl-C stops only the watching, and the command says so. The size of the input is limited. Input that is
 //! not in the format of `plan -o json` is rejected before the plan is submitted.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
-
 use crate::input::path_arg::path_parser;
+use crate::input::signals::Signals;
+use crate::input::source;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{self, Format, Ui};
@@ -69,13 +68,7 @@ pub async fn stop(ui: &Ui, client: &Client, id: PlanId) -> CommandResult {
 
 fn read(file: &Path) -> Result<SavedPlan, Failure> {
     let shown = || format!("cannot read the plan in {}", file.display());
-    let mut text = Vec::new();
-    let source: Box<dyn Read> = match file == Path::new("-") {
-        true => Box::new(std::io::stdin()),
-        false => Box::new(std::fs::File::open(file).or_fail(shown)?),
-    };
-    crate::output::stdio::interruptible(|| source.take(PLAN_MAX_BYTES + 1).read_to_end(&mut text))
-        .or_fail(shown)?;
+    let text = source::read(file, PLAN_MAX_BYTES + 1).or_fail(shown)?;
     if text.len() as u64 > PLAN_MAX_BYTES {
         return Err(
             Failure::usage(shown()).because(format!("the file is larger than {PLAN_MAX_BYTES} bytes"))
@@ -93,15 +86,14 @@ fn read(file: &Path) -> Result<SavedPlan, Failure> {
 
 /// Watches a plan until it has finished or stopped.
 async fn watch(ui: &Ui, client: &Client, id: PlanId) -> CommandResult {
-    let mut interrupt =
-        signal(SignalKind::interrupt()).or_fail(|| "cannot install the signal handler".to_owned())?;
+    let mut interrupt = Signals::interrupt()?;
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let mut bars = MigrationBars::start(ui);
     let mut last_reported = None;
     loop {
         tokio::select! {
             biased;
-            _ = interrupt.recv() => {
+            _ = interrupt.next() => {
                 bars.iter().for_each(MigrationBars::clear);
                 ui.warn(&format!("{id} is still running: nomad migrate plans, nomad migrate stop {id}"));
                 return Ok(Exit::Interrupted);

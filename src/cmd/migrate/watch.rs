@@ -7,11 +7,11 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
+use crate::input::signals::Signals;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{self, LabelPosition};
 use crate::output::ui::{self, Format, Ui};
@@ -83,8 +83,7 @@ async fn watch(
     until: WatchUntil,
 ) -> Result<Option<MigrationView>, Failure> {
     let id = MigrationId(initial.id);
-    let mut interrupt =
-        signal(SignalKind::interrupt()).or_fail(|| "cannot install the signal handler".to_owned())?;
+    let mut interrupt = Signals::interrupt()?;
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let mut reporter = ProgressReporter::start(ui);
     let mut view = initial;
@@ -104,7 +103,7 @@ async fn watch(
         }
         tokio::select! {
             biased;
-            _ = interrupt.recv() => {
+            _ = interrupt.next() => {
                 reporter.clear();
                 ui.warn(&format!("{id} is still running: nomad migrate show {id} --watch, nomad migrate cancel {id}"));
                 return Ok(None);

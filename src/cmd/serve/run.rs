@@ -27,6 +27,7 @@ use crate::serve::{backups, contexts, interfaces};
 use nodenomad_gateway::Host;
 use nodenomad_gateway::operator_certificate::OperatorCertificate;
 use nodenomad_model::locality::Locality;
+use nodenomad_net::error_chain;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::Address;
 use nodenomad_node::disk::encrypted::WrappingKey;
@@ -450,9 +451,7 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
 
 /// Whether any I/O error in the chain of causes matches `predicate`.
 fn has_io_cause(error: &StartError, predicate: fn(&io::Error) -> bool) -> bool {
-    let chain = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-    let mut causes = chain.filter_map(|error| error.downcast_ref::<io::Error>());
-    causes.any(predicate)
+    error_chain::causes(error).filter_map(|error| error.downcast_ref::<io::Error>()).any(predicate)
 }
 
 #[cfg(test)]

@@ -313,8 +313,8 @@ fn a_failed_listing_is_reported_and_repeated() {
 #[test]
 fn a_report_is_bounded_and_keeps_the_failing_tasks() {
     for_seeds("a_report_is_bounded_and_keeps_the_failing_tasks", [1], |world| async move {
-        let client = world.start_cluster(2).await;
-        let follower = 1 - world.wait_for_leader(ShardId::META).await;
+        let client = world.start_cluster(3).await;
+        let follower = (world.wait_for_leader(ShardId::META).await + 1) % 3;
         start_crowd(&world, follower, true);
         let failing = wait_for_state(&world, &client, "crowd", WorkerRetrying).await;
         let node = world.machine(follower).id().0;

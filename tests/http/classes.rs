@@ -56,7 +56,9 @@ async fn a_class_applies_to_every_protocol_and_appears_in_the_displays() {
     eventually("the prefix is reported as full", is_full).await;
     let refused = http.put("/v1/kv?key=/q/more").body("v").await.expect(507).json();
     assert!(refused.to_string().contains("the prefix `/q/` holds 70008 bytes"), "{refused}");
-    assert_eq!(http.get("/v1/classes").await.ok()["classes"][0]["usage"]["bytes"], 70_008);
+    // Until the leader reports its measurement, the usage is the store's estimate.
+    let is_measured = async || http.get("/v1/classes").await.ok()["classes"][0]["usage"]["bytes"] == 70_008;
+    eventually("the exact size is reported", is_measured).await;
     assert!(
         cluster
             .nomad_with(&["status"], b"")

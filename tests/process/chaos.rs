@@ -9,7 +9,6 @@ use std::process::{Child, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::support::commands::eventually;
 use crate::support::namespaces::Namespaces;
 use crate::support::{Cluster, LOAD_LOCK};
 
@@ -136,11 +135,6 @@ fn run_with_faults(mut cluster: Cluster, shards: usize, faults: &[Fault]) {
     let time = (FAULT_DURATION + Duration::from_secs(3)) * faults.len() as u32;
     let begin = Instant::now();
     let mut workers: Vec<_> = (0..shards).map(|shard| clients(&cluster, shard, shards, time)).collect();
-    // A client that is still connecting during a fault gives up, as it should.
-    eventually(|| {
-        let rows = cluster.nomad(&["range", "--prefix", "s", "-o", "jsonl"]);
-        (0..shards).all(|shard| rows.contains(&format!("\"{}", prefix(shard))))
-    });
     for fault in faults {
         inject(&mut cluster, *fault);
         let healed = Instant::now();

@@ -18,7 +18,7 @@ pub fn is_stdin(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// Reads at most `limit` bytes of the input. Ctrl-C ends the process meanwhile.
+/// Reads at most `limit` bytes of the input. Ctrl-C ends the process during the read.
 pub fn read(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let source: Box<dyn Read> =
         if is_stdin(path) { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };

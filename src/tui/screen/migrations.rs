@@ -22,7 +22,7 @@ use nodenomad_model::wording::counted;
 
 /// Width of a progress bar when there is enough space, in cells.
 const BAR_CELLS: usize = 12;
-/// Minimum widths of the two panes below the list. The details need room for all stages, and for two commands.
+/// Minimum widths of the two panes below the list. The details must fit all stages, and two commands.
 const DETAILS_WIDTH: u16 = 62;
 const EVENTS_WIDTH: u16 = 36;
 

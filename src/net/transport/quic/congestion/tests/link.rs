@@ -253,7 +253,7 @@ impl Network {
         (flow.is_sending, flow.sender.timer) = (true, Some(self.now));
     }
 
-    /// Advances the time, and returns what happened meanwhile.
+    /// Advances the time, and returns the events of that interval.
     pub fn run(&mut self, duration: Duration) -> Outcome {
         let (end, mut next_heartbeat) = (self.now + duration, self.now);
         let mut heartbeats = Vec::new();

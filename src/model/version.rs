@@ -124,6 +124,10 @@ pub const USER_INCARNATIONS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const PROPOSED_TARGETS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, replicas store their rows in sorted runs, and snapshots can consist of several files.
+#[doc(hidden)]
+pub const SORTED_RUNS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -196,6 +196,45 @@ listed! {
 }
 
 listed! {
+    /// More bugs that a simulation can plant. [`Bug`] is exhaustive and released, so it cannot get new variants.
+    #[non_exhaustive]
+    pub enum ExtraBug {
+        /// A manifest is committed before the directory entries of its runs are durable.
+        RunNamesNotSynced,
+        /// A run file is removed while a reader or a transfer still needs it.
+        PinnedRunRemoved,
+        /// A replica whose manifest is corrupt removes its run files as unlisted.
+        RunsOfCorruptManifestRemoved,
+        /// A compaction is committed although the bounds of an input have changed.
+        StaleCompaction,
+        /// A compaction collects garbage at the watermark in memory instead of the durable one.
+        UndurableWatermark,
+        /// A compaction drops tombstones although older runs remain below its output.
+        TombstoneDroppedEarly,
+        /// The bounds of a run follow those of its shard when the shard grows.
+        BoundsWiden,
+        /// A flush drops the rows of a pending split or merge.
+        PendingRowsDropped,
+        /// A received run file is not compared with its hash.
+        ReceivedRunNotVerified,
+        /// A run that is missing or corrupt is treated as empty.
+        DamagedRunIsEmpty,
+        /// A flush that runs out of disk space before its commit stops the store.
+        FullDiskStopsStore,
+        /// A key rotation does not rewrap a file that was linked or renamed during its scan.
+        LinkNotRewrapped,
+    }
+}
+
+impl ExtraBug {
+    /// Returns `true` if this bug is planted in this run.
+    #[inline(always)]
+    pub fn is_planted(self) -> bool {
+        ENABLED && armed::is_planted(self)
+    }
+}
+
+listed! {
     /// An internal bound that a simulation can shrink.
     #[non_exhaustive]
     pub enum Knob {
@@ -221,9 +260,9 @@ listed! {
         TrimRows,
         /// Store: frozen memtables.
         FrozenMemtables,
-        /// Store: rows that a split or merge copies at once.
+        /// Has no effect.
         CopyRows,
-        /// Store: bytes in one record of the rows that a split's child inherits.
+        /// Has no effect.
         InheritedBytes,
         /// Store: keys that one checksum request visits.
         ChecksumKeys,
@@ -337,7 +376,7 @@ mod armed {
     use std::cell::RefCell;
     use std::collections::BTreeMap;
 
-    use super::{Bug, ENABLED, Knob, Point};
+    use super::{Bug, ENABLED, ExtraBug, Knob, Point};
     use crate::rng::Rng;
 
     /// The upper bound, in thousandths, of the randomly chosen probability with which an enabled fault point
@@ -351,6 +390,7 @@ mod armed {
         probabilities: BTreeMap<Point, u64>,
         fired: BTreeMap<Point, u64>,
         bug: Option<Bug>,
+        extra_bug: Option<ExtraBug>,
         /// The shrunk bounds.
         knobs: BTreeMap<Knob, usize>,
         /// The first value that was passed to `cached_if_planted` for each key.
@@ -375,6 +415,7 @@ mod armed {
                 probabilities,
                 fired,
                 bug: None,
+                extra_bug: None,
                 knobs: BTreeMap::new(),
                 first_values: BTreeMap::new(),
             }
@@ -417,6 +458,12 @@ mod armed {
             self.bug = Some(bug);
             self
         }
+
+        /// Plants `bug`.
+        pub fn with_extra_bug(mut self, bug: ExtraBug) -> Armed {
+            self.extra_bug = Some(bug);
+            self
+        }
     }
 
     /// Enables fault injection on this thread.
@@ -449,6 +496,10 @@ mod armed {
 
     pub(super) fn planted(bug: Bug) -> bool {
         ARMED.with_borrow(|armed| armed.as_ref().is_some_and(|armed| armed.bug == Some(bug)))
+    }
+
+    pub(super) fn is_planted(bug: ExtraBug) -> bool {
+        ARMED.with_borrow(|armed| armed.as_ref().is_some_and(|armed| armed.extra_bug == Some(bug)))
     }
 
     pub(super) fn knob(knob: Knob) -> Option<usize> {

@@ -38,8 +38,8 @@ pub struct BoundedCursor {
 ///
 /// # Errors
 /// `Damaged`, `Io`, and in a nonblocking read `WouldBlock`.
-pub fn get(
-    stack: &[BoundedRun],
+pub fn get<'a>(
+    stack: impl IntoIterator<Item = &'a BoundedRun>,
     key: &Key,
     at: Timestamp,
     mode: ReadMode,

@@ -95,6 +95,12 @@ impl RunCache {
     }
 }
 
+impl std::fmt::Debug for RunCache {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("RunCache").field(&self.usage()).finish()
+    }
+}
+
 impl BlockCache {
     fn new(bytes: u64) -> BlockCache {
         let blocks = new_cache(SHARDS, bytes / TYPICAL_BLOCK_BYTES, bytes, BlockWeighter);

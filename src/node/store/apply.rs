@@ -61,8 +61,8 @@ struct WriteBuffer<'a> {
     shared: &'a Shared,
     written: Vec<(Key, Version)>,
     index: RefCell<NewestRowIndex>,
-    /// Versions whose timestamp is below that of their entry: (key, version timestamp, entry timestamp).
-    late: Vec<(Key, Timestamp, Timestamp)>,
+    /// Maps the position of a version in `written` to the timestamp of its entry, if that is above its own.
+    late: BTreeMap<usize, Timestamp>,
     holders: Vec<(Key, Option<LockHolder>)>,
     /// The shard's bounds changed, so the set of locked keys must be recomputed.
     has_new_bounds: bool,
@@ -201,7 +201,7 @@ impl WriteBuffer<'_> {
             shared,
             written: Vec::new(),
             index: RefCell::default(),
-            late: Vec::new(),
+            late: BTreeMap::new(),
             holders: Vec::new(),
             has_new_bounds: false,
         }
@@ -217,10 +217,10 @@ impl WriteBuffer<'_> {
             self.shared.has_locks.store(true, Ordering::Release);
         }
         let mut view = self.shared.view.write();
-        view.memory.active.register_late(self.late.drain(..));
         if self.shared.feed.is_active() {
             self.notify_listeners(&view, &applier.state);
         }
+        self.late.clear();
         self.notify_garbage_collector();
         self.count_written_bytes();
         view.memory.active.write(&mut self.written, applier.state.watermark);
@@ -292,9 +292,9 @@ impl WriteBuffer<'_> {
         }
         let Some(own) = &now.range else { return };
         // Rows ingested for a merge do not belong to this shard yet.
-        let written = self.written.iter().filter(|(key, _)| own.contains(key));
+        let written = self.written.iter().enumerate().filter(|(_, (key, _))| own.contains(key));
         feed.record(
-            written.map(|(key, version)| (view.memory.active.written_at(key, version.stamp), key, version)),
+            written.map(|(n, (key, version))| (*self.late.get(&n).unwrap_or(&version.stamp), key, version)),
         );
     }
 }
@@ -373,7 +373,7 @@ impl Rows for WriteBuffer<'_> {
             let later = |end: Timestamp| Timestamp::from_ms(end.ms() + at.ms() - version.stamp.ms());
             version.expires_at = version.expires_at.map(later);
         }
-        self.late.push((key.clone(), version.stamp, at));
+        self.late.insert(self.written.len(), at);
         self.write(key, version);
     }
 

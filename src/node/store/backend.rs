@@ -63,6 +63,11 @@ impl CorruptionFlag {
     pub fn set(&self) {
         self.0.store(true, Ordering::Release);
     }
+
+    /// The flag in the form that runs set.
+    pub fn shared(&self) -> Arc<AtomicBool> {
+        self.0.clone()
+    }
 }
 
 impl WriteFence {

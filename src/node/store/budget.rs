@@ -30,6 +30,8 @@ const FLUSH_THRESHOLD_PERCENT: u64 = 75;
 const FLOOR_PERCENT: u64 = 75;
 /// The maximum delay of a write, in microseconds, which is reached at the hard limit.
 const DELAY_MAX_US: u64 = 100_000;
+/// With this many runs in a stack, a replica applies no entries until a compaction finishes.
+const STACK_MAX_RUNS: u64 = 24;
 
 /// The memtable memory budget of a node. Shared by its stores, the flusher and write admission.
 #[derive(Debug)]
@@ -37,6 +39,7 @@ pub struct MemoryBudget {
     cap_bytes: u64,
     limit_bytes: AtomicU64,
     used_bytes: AtomicU64,
+    stack_depth: AtomicU64,
     changed: Notify,
 }
 
@@ -53,6 +56,7 @@ impl MemoryBudget {
             cap_bytes,
             limit_bytes: AtomicU64::new(cap_bytes),
             used_bytes: AtomicU64::new(0),
+            stack_depth: AtomicU64::new(0),
             changed: Notify::new(),
         })
     }
@@ -86,6 +90,19 @@ impl MemoryBudget {
     /// Returns true if usage exceeds the hard limit.
     pub fn is_full(&self) -> bool {
         self.used_bytes() > 2 * self.limit_bytes()
+    }
+
+    /// Returns true if a store whose deepest stack has `depth` runs must wait for a compaction.
+    pub fn is_stack_full(&self, depth: u64) -> bool {
+        depth >= STACK_MAX_RUNS && self.stack_depth.load(Ordering::Relaxed) > 0
+    }
+
+    /// Records the deepest stack of runs on this node that a compaction can shorten. Nothing waits for a compaction
+    /// while this is 0.
+    pub fn set_stack_depth(&self, depth: u64) {
+        if self.stack_depth.swap(depth, Ordering::Relaxed) > depth {
+            self.wake();
+        }
     }
 
     /// Returns true if adding `bytes` at once would not exceed the hard limit.

@@ -6,7 +6,6 @@
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use nodenomad_model::feed::{
     Change, ChangeKind, ChangePage, ChangePageBuilder, VersionPage, VersionPageBuilder, VersionQuery,
@@ -16,12 +15,13 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
 
-use super::engine::{EngineError, ReadSnapshot};
+use super::engine::EngineError;
 use super::error::StoreError;
 use super::feed::{ChangeCache, ChangeListener, FeedPosition, is_single_key};
 use super::handle::{ReadView, Store};
 use super::memtable::Memtable;
 use super::store_snapshot::{StoreSnapshot, has_expiries, has_newer};
+use super::writer::Snapshot;
 
 /// Maximum bytes of a page that is served from the change cache.
 const CACHED_PAGE_BYTES: usize = 1 << 20;
@@ -95,9 +95,8 @@ impl Store {
             VersionPageBuilder::new(query.clone(), knob(Knob::ChangePageBytes, SCANNED_PAGE_BYTES));
         let Some(file) = self.versions_in_memory(&query, &mut first)? else { return Ok(first.page()) };
         let page = self.shared.exec.blocking(move || {
-            first.walk(file.scan(&query.range, false)?)?;
-            for run in file.history(&query.range)? {
-                first.walk(run.map(|row| row.map(|(key, version, _)| (key, version))))?;
+            for rows in file.versions(&query.range, Some(query.after))? {
+                first.walk(rows.map(|row| row.map(|(key, version, _)| (key, version))))?;
             }
             Ok(first.page())
         });
@@ -109,7 +108,7 @@ impl Store {
         &self,
         VersionQuery { range, after, upto, .. }: &VersionQuery,
         first: &mut VersionPageBuilder,
-    ) -> Result<Option<Arc<dyn ReadSnapshot>>, StoreError> {
+    ) -> Result<Option<Snapshot>, StoreError> {
         let view = self.shared.view.read();
         let copy = |cache: &mut ChangeCache| {
             let requested =

@@ -1,117 +1,147 @@
-//! Compaction: a flush that writes a new file, in order to return the free space in the old one to the file system.
+//! Runs the compactions and the scrubbing of a store's sorted runs. The caller schedules them.
 //!
-//! The rows of the old file and of the frozen memtables are written in key order to a file with a temporary name
-//! ([`super::extract`]), without the versions below the watermark. That file is synced, and then renamed over the old
-//! one. It holds the same state as the old file would after an ordinary flush, so a crash at any point leaves the state
-//! before the flush or the state after it. Reads in progress finish on the old file.
-//!
-//! Until the rename, the old file is unchanged. If the disk fills up by then, the store remains usable.
+//! A compaction takes the writer lock only for its commit, so a flush never waits for a merge. A store has at most one
+//! compaction in progress.
 
 use std::sync::Arc;
 
-use nodenomad_model::retention::overflow_watermark;
-use nodenomad_model::time::Timestamp;
+use tokio::sync::OwnedMutexGuard;
 
-use super::compaction_policy::PendingRows;
-use super::engine::{Engine, EngineError, FrozenState, ReadSnapshot};
+use nodenomad_net::fault::ExtraBug;
+use nodenomad_runs::{RunError, RunStream};
+
+use super::database::catch_corruption;
+use super::engine::EngineError;
 use super::error::StoreError;
-use super::file::{ShardFile, UNFINISHED_SUFFIX};
-use super::handle::{FILE_NAME, Shared, Store};
-use super::writer::WriterState;
+use super::handle::{Shared, Store};
+use super::lsm::compaction::{Compacted, CompactionJob, DueCompaction};
+use super::lsm::snapshot::RunSnapshot;
+use super::writer::{Engine, Snapshot, WriterState};
 
-/// A file that a compaction has replaced. Its space is freed when it and its last snapshot are dropped.
-pub(super) struct ReplacedFile(Option<Box<dyn Engine>>);
+/// Bytes that a scrub reads at once.
+const SCRUB_READ_BYTES: usize = 1 << 20;
 
-impl Drop for ReplacedFile {
-    fn drop(&mut self) {
-        self.0.take().into_iter().for_each(Engine::retire);
-    }
+/// A run file whose hash was verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScrubbedRun {
+    pub number: u64,
+    pub bytes: u64,
 }
 
-/// A snapshot of the new file, and the old file.
-pub(super) type Compacted = (Arc<dyn ReadSnapshot>, ReplacedFile);
-
 impl Store {
-    /// Returns the estimated size of the compacted file, if the next flush should be a compaction.
-    pub async fn due_compaction_bytes(&self) -> Option<u64> {
-        if !self.is_file_complete() || self.is_splitting() {
-            return None;
-        }
-        if self.shared.usage.lock().allocated_bytes.is_none() {
-            // Without the lock, a concurrent flush could make the measurement outdated.
-            let writer = self.shared.writer.clone().try_lock_owned().ok()?;
-            let shared = self.shared.clone();
-            let measure = move || {
-                shared.usage.lock().allocated_bytes = shared.allocated_bytes().ok();
-                drop(writer);
-            };
-            self.shared.exec.blocking(measure).await;
-        }
-        let view = self.shared.view.read();
-        let own = view.state.range.as_ref().filter(|_| view.state.is_settled())?;
-        let (rows, bytes) = (view.memory.rows() as u64, view.memory.live().1);
-        let mut header = view.snapshot.header().clone();
-        header.has_foreign |= view.has_unflushed_bounds(own);
-        let pending = PendingRows { rows, bytes, watermark: view.state.watermark };
-        self.shared.usage.lock().due_compaction_bytes(&header, pending)
+    /// The most pressing compaction of this store's runs, or `None` if none is due or one is in progress. `is_idle`
+    /// says that the shard has not been written for a while.
+    pub fn due_compaction(&self, is_idle: bool) -> Option<DueCompaction> {
+        drop(self.shared.compacting.try_lock().ok()?);
+        let runs = self.own_runs()?;
+        let due = runs.manifest().partitions().iter().filter_map(|one| runs.rules().due(one, is_idle));
+        due.max_by_key(|due| (due.is_urgent, due.depth, due.garbage_bytes))
     }
 
-    /// The size of the history in the file that `watermark` makes obsolete, and the shard's watermark does not yet.
-    pub fn history_bytes_up_to(&self, watermark: Timestamp) -> u64 {
-        let view = self.shared.view.read();
-        let is_freed = |replaced_max: u64| (view.state.watermark.0 + 1..=watermark.0).contains(&replaced_max);
-        let runs = view.snapshot.header().runs.iter();
-        runs.filter(|run| is_freed(run.replaced_max)).map(|run| run.bytes).sum()
+    /// The compaction that frees the largest share of a partition, however small that is. It serves a full disk.
+    pub fn most_reclaiming_compaction(&self) -> Option<DueCompaction> {
+        let runs = self.own_runs()?;
+        let partitions = runs.manifest().partitions().iter();
+        let full = partitions.map(|one| runs.rules().of_top_runs(one, one.stack.len(), true));
+        full.filter(|due| due.garbage_bytes > 0).max_by_key(|due| due.garbage_bytes * 1000 / due.input_bytes)
     }
 
-    /// The watermark that keeps the history within its budget ([`overflow_watermark`]).
-    pub fn overflow_watermark(&self, now_ms: u64, live_bytes: u64) -> Timestamp {
-        let view = self.shared.view.read();
-        let header = view.snapshot.header();
-        let Some(stats) = header.tally.filter(|_| !header.runs.is_empty()) else { return Timestamp::ZERO };
-        // A row in memory that replaces a row in the file probably replaces one of the same size.
-        let unflushed_bytes = view.memory.live().1 * 1000u64.saturating_sub(stats.new_permille) / 1000;
-        let runs = header.runs.iter().rev().map(|run| (run.bytes, Timestamp(run.replaced_max)));
-        overflow_watermark(now_ms, live_bytes, unflushed_bytes, runs)
+    /// Merges the runs of `due` and commits the result. Returns the bytes written, or `None` if the inputs changed in
+    /// the meantime. Before each step, `is_pressing` decides between normal and low thread priority.
+    ///
+    /// # Errors
+    /// `Postponed` if resources run out, in which case nothing has changed. `Failed` if a write fails, in which case
+    /// the process must stop. Also `Damaged` and `Closed`.
+    pub async fn compact(
+        &self,
+        due: DueCompaction,
+        is_pressing: impl Fn() -> bool,
+    ) -> Result<Option<u64>, StoreError> {
+        let _only_one = self.shared.compacting.lock().await;
+        self.shared.check_usable()?;
+        if self.own_runs().is_none_or(|runs| due.position_in(runs.manifest()).is_none()) {
+            return Ok(None);
+        }
+        let merged = self.merge_runs(due, is_pressing).await;
+        let writer = self.shared.writer.clone().lock_owned().await;
+        let shared = self.shared.clone();
+        self.shared.exec.blocking(move || shared.commit_compaction(writer, merged)).await
+    }
+
+    /// Verifies the hash of the run file with the lowest number from `number` on, at a slow pace. Returns `None` if
+    /// there is no such file.
+    ///
+    /// # Errors
+    /// `Damaged`, which also marks the store as damaged. `Failed` if the file cannot be opened. Also `Closed`.
+    pub async fn scrub_run(&self, number: u64) -> Result<Option<ScrubbedRun>, StoreError> {
+        self.shared.check_usable()?;
+        let next = self.own_runs().and_then(|runs| {
+            runs.manifest().files().filter(|one| one.number >= number).min_by_key(|one| one.number).cloned()
+        });
+        let Some(run) = next else { return Ok(None) };
+        let exec = self.shared.exec;
+        let verify = move || {
+            let mut pacer = exec.duty_cycle();
+            let mut bytes = RunStream::new(run.file().clone());
+            while bytes.next_chunk(SCRUB_READ_BYTES)?.is_some() {
+                pacer.pause();
+            }
+            Ok(Some(ScrubbedRun { number: run.number, bytes: run.description().file_bytes }))
+        };
+        let verified: Result<_, EngineError> = exec.low_priority(verify).await;
+        self.shared.check_usable()?; // the files of a closed store may have been removed
+        verified.map_err(|error| self.shared.classify_error(error))
+    }
+
+    /// The durable runs, unless the store has a B-tree or still reads its parent's files.
+    pub(super) fn own_runs(&self) -> Option<RunSnapshot> {
+        self.is_file_complete().then(|| self.shared.view.read().snapshot.runs().cloned()).flatten()
+    }
+
+    async fn merge_runs(
+        &self,
+        mut due: DueCompaction,
+        is_pressing: impl Fn() -> bool,
+    ) -> Result<Compacted, StoreError> {
+        let Shared { exec, directory, .. } = &*self.shared;
+        let failed = |error: RunError| self.shared.write_error(error.into());
+        if ExtraBug::UndurableWatermark.is_planted() {
+            due.set_watermark(self.state(|state| state.watermark));
+        }
+        let directory = Arc::clone(directory);
+        let mut job = exec.blocking(move || CompactionJob::start(due, &directory)).await.map_err(failed)?;
+        loop {
+            self.shared.check_usable()?;
+            let step = move || job.step().map(|is_done| (job, is_done));
+            let stepped =
+                if is_pressing() { exec.blocking(step).await } else { exec.low_priority(step).await };
+            let (rest, is_done) = stepped.map_err(failed)?;
+            if is_done {
+                return exec.blocking(move || rest.finish()).await.map_err(failed);
+            }
+            job = rest;
+        }
     }
 }
 
 impl Shared {
-    /// Replaces the file with one that has its rows and `frozen`. Returns `None` if that is not possible now, in which
-    /// case nothing has changed. The caller must hold the writer lock, and publish the snapshot. Blocks.
-    pub(super) fn compact(
+    /// Commits the result of a merge, and removes the files that are then unused. Blocks.
+    fn commit_compaction(
         &self,
-        writer: &mut WriterState,
-        frozen: &FrozenState,
-    ) -> Result<Option<Compacted>, StoreError> {
-        // A split or merge needs the rows outside the shard's bounds.
-        let Some(range) = frozen.only_range.as_ref().filter(|_| !writer.is_being_split()) else {
-            return Ok(None);
-        };
-        let old = writer.engine.as_ref().ok_or(StoreError::Closed)?.snapshot();
-        let path = self.dir.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"));
-        let resources = (self.options.cache.share(), &self.corruption);
-        let engine = match ShardFile::compact((&*self.disk, &path), resources, (&*old, range), frozen) {
-            Ok(engine) => engine,
-            Err(error) => {
-                let _ = self.disk.remove(&path); // otherwise the next start removes it
-                if self.corruption.is_set() || matches!(error, EngineError::Damaged(_)) {
-                    return Err(self.classify_error(error));
-                }
-                tracing::warn!(shard = %self.shard, ?error, "cannot compact the shard's file");
-                return Ok(None);
-            }
-        };
-        let renamed = self.disk.rename(&path, &self.path()).and_then(|()| self.disk.sync_dir(&self.dir));
-        renamed.map_err(|error| self.fail(error))?;
-        let snapshot = engine.snapshot();
-        if let Ok(bytes) = self.allocated_bytes() {
-            self.usage.lock().record_compaction(snapshot.header(), bytes);
-        }
-        Ok(Some((snapshot, ReplacedFile(writer.engine.replace(engine)))))
-    }
-
-    fn allocated_bytes(&self) -> std::io::Result<u64> {
-        self.disk.open(&self.path(), false)?.allocated_bytes()
+        mut writer: OwnedMutexGuard<WriterState>,
+        merged: Result<Compacted, StoreError>,
+    ) -> Result<Option<u64>, StoreError> {
+        let committed = merged.and_then(|compacted| {
+            self.check_usable()?;
+            let Some(Engine::Runs(runs)) = &mut writer.engine else { return Ok(None) };
+            let bytes = compacted.written_bytes();
+            let is_committed =
+                catch_corruption(|| runs.replace_runs(compacted)).map_err(|error| self.write_error(error))?;
+            self.publish(Snapshot::Runs(runs.snapshot().clone()), &[]);
+            self.options.memory.wake(); // applying may be waiting for a shallower stack
+            Ok(is_committed.then_some(bytes))
+        });
+        self.remove_unused_runs(&writer);
+        committed
     }
 }

@@ -1,4 +1,5 @@
-//! Raft snapshots as files: copying the shard's file, and installing a file received from another replica.
+//! Raft snapshots as files: copying a B-tree file, and installing a file received from another replica. That file holds
+//! either a B-tree, or the manifest of runs that were received with it ([`super::transfer`]).
 //!
 //! A copy is taken while the file is not being written, and is read and verified completely before it is
 //! returned. It is not durable, because its consumer starts over after a crash. A received file is verified
@@ -7,6 +8,7 @@
 //! not send or receive files.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nodenomad_machine::disk::{Disk, DiskFile, newer_format_error};
@@ -15,28 +17,34 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Bug, planted};
+use nodenomad_runs::RunStream;
 
 use super::backend::CorruptionFlag;
 use super::block_checksums::block_checksum;
 use super::budget::MemoryReservation;
 use super::cache::CacheShare;
+use super::database::catch_corruption;
 use super::dirty::BLOCK_BYTES;
-use super::engine::{Engine, EngineError};
+use super::engine::EngineError;
 use super::error::StoreError;
-use super::file::{ShardFile, catch_corruption};
 use super::handle::{
-    Applier, DurableState, ReadView, Shared, Store, classify_error, durable_state_of, open_checked, parent,
+    Applier, DurableState, ReadView, Shared, Store, checked, classify_error, durable_state_of, parent,
 };
+use super::legacy::file::TEMPORARY_CACHE_BYTES;
+use super::lsm::directory::{RunDirectory, RunOptions};
+use super::lsm::snapshot::RunSnapshot;
+use super::lsm::transfer::StagedRuns;
 use super::memtable_stack::MemtableStack;
 use super::record::FileHeader;
-use super::writer::{SweepProgress, WriterState};
+use super::writer::{Engine, OpenFile, SweepProgress, WriterState};
 use tokio::sync::OwnedMutexGuard;
 
 /// Bytes read at once for a digest.
 const READ_BYTES: usize = 1 << 20;
 
-/// Cache size for inspecting a file, in bytes.
+/// Cache size for inspecting a file, in bytes, and the limit of its open run files.
 const INSPECT_CACHE_BYTES: u64 = 16 << 20;
+const INSPECT_DESCRIPTORS: usize = 64;
 
 /// A private copy of the shard's file.
 #[derive(Clone, Debug, PartialEq)]
@@ -50,17 +58,20 @@ pub struct FileCopy {
 }
 
 impl Store {
-    /// Copies the file, as of the last flush, to `to`, overwriting any file there. The caller owns the copy
+    /// Copies the B-tree file, as of the last flush, to `to`, overwriting any file there. The caller owns the copy
     /// and must remove it. Opening the store also removes files in its directory whose names end in `.copy`.
     ///
     /// # Errors
-    /// `Copy` on a disk error, which leaves the store unchanged. Also `Failed` and `Closed`.
+    /// `Copy` on a disk error, or if the store has sorted runs. The store is then unchanged. Also `Failed` and `Closed`.
     pub async fn copy_file(&self, to: &Path) -> Result<FileCopy, StoreError> {
         let writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;
         let (shared, path) = (self.shared.clone(), to.to_owned());
         let copy = move || {
-            let checksums = writer.engine.as_ref().map(|engine| engine.block_checksums()).unwrap_or_default();
+            let Some(Engine::Tree(tree)) = &writer.engine else {
+                return Err(std::io::Error::other("the replica has been converted to sorted runs"));
+            };
+            let checksums = tree.block_checksums();
             shared.disk.copy(&shared.path(), &path)?;
             let snapshot = shared.view.read().snapshot.clone();
             Ok((durable_state_of(&*snapshot), checksums))
@@ -88,7 +99,8 @@ impl Store {
     /// Verifies the block checksums of the shard's own file, and marks the store as damaged on a mismatch.
     async fn verify(&self) {
         let writer = self.shared.writer.clone().lock_owned().await;
-        let Some(checksums) = writer.engine.as_ref().map(|engine| engine.block_checksums()) else { return };
+        let Some(Engine::Tree(tree)) = &writer.engine else { return };
+        let checksums = tree.block_checksums();
         let shared = self.shared.clone();
         let verify = move || {
             let file = shared.disk.open(&shared.path(), false)?;
@@ -111,7 +123,7 @@ impl Store {
     /// `Damaged`, `Copy` or `Mismatch`.
     pub async fn check_received(&self, file: &Path, expected: &wire::LogId) -> Result<(), StoreError> {
         let (shared, file, expected) = (self.shared.clone(), file.to_owned(), *expected);
-        self.shared.exec.low_priority(move || shared.check_received(&file, expected)).await
+        self.shared.exec.low_priority(move || shared.check_received(&file, expected).map(drop)).await
     }
 
     /// Replaces the shard's file with the file at `from`, and discards the memtables. The file must be on the
@@ -129,35 +141,37 @@ impl Store {
     }
 }
 
-/// Verifies a whole shard file, which must not be open. Returns its state and its number of keys.
+/// Verifies a whole shard file and its runs, which must not be open. Returns its state and its number of keys.
 ///
 /// # Errors
 /// The same as for [`Store::create_or_open`].
-pub fn inspect(disk: &dyn Disk, path: &Path, shard: ShardId) -> Result<(DurableState, u64), StoreError> {
+pub fn inspect(disk: &Arc<dyn Disk>, path: &Path, shard: ShardId) -> Result<(DurableState, u64), StoreError> {
     let inspected = catch_corruption(|| {
-        let (file, applier) = open_checked(
-            disk,
-            path,
-            shard,
-            CacheShare::temporary(INSPECT_CACHE_BYTES),
-            &CorruptionFlag::default(),
-        )?;
-        if applier.state.version > SUPPORTED.highest {
+        let corruption = CorruptionFlag::default();
+        let options = RunOptions::new(INSPECT_CACHE_BYTES, INSPECT_DESCRIPTORS);
+        let directory = RunDirectory::new(disk.clone(), parent(path), &options, &corruption)?;
+        let file = OpenFile::open(path, &directory, CacheShare::temporary(INSPECT_CACHE_BYTES), &corruption)?;
+        let OpenFile { engine, state, inherited } = checked(file, shard)?;
+        if state.version > SUPPORTED.highest {
             return Err(newer_format_error().into());
         }
-        let snapshot = file.snapshot();
+        let snapshot = engine.snapshot();
+        for run in snapshot.runs().into_iter().flat_map(|runs| runs.manifest().files()) {
+            let mut bytes = RunStream::new(run.file().clone());
+            while bytes.next_chunk(READ_BYTES)?.is_some() {}
+        }
+        let everything = KeyRange::new(Key::FIRST, None);
         let mut keys = 0;
-        for row in snapshot.scan(&KeyRange::new(Key::FIRST, None), false)? {
+        for row in snapshot.scan(&everything, false)? {
             row?;
             keys += 1;
         }
-        for (key, _) in snapshot.inherited()?.iter() {
+        for (key, _) in inherited.iter() {
             keys += u64::from(snapshot.get(key, None)?.is_none());
         }
-        for mut run in snapshot.history(&KeyRange::new(Key::FIRST, None))? {
-            run.try_for_each(|row| row.map(|_| ()))?;
+        for mut rows in snapshot.versions(&everything, None)? {
+            rows.try_for_each(|row| row.map(|_| ()))?;
         }
-        drop(applier);
         Ok((durable_state_of(&*snapshot), keys))
     });
     inspected.map_err(|error| classify_error(path, error))
@@ -173,7 +187,7 @@ impl Shared {
         if writer.engine.is_none() {
             return Err(StoreError::Closed);
         }
-        self.check_received(from, expected)?;
+        let _runs = self.check_received(from, expected)?;
         // Block applying until the new file is in place.
         let mut applier = self.applier.lock();
         if let Some(applied) = applier.applied.filter(|applied| applied.index > expected.index)
@@ -181,12 +195,13 @@ impl Shared {
         {
             return Err(StoreError::Stale { offered: expected, applied });
         }
-        let path = self.path();
-        let (file, state) = self.replace(from, &path).map_err(|error| self.fail(error))?;
-        let inherited = file.snapshot().inherited().map_err(|error| self.fail(error))?;
+        self.replace_file(from)?;
+        let OpenFile { engine, state, inherited } =
+            self.open_installed(from).map_err(|error| self.fail(error))?;
+        let state = Applier::new(engine.snapshot().header(), state);
         let reservation = MemoryReservation::new(self.options.memory.clone());
         let view =
-            ReadView::from_snapshot(file.snapshot(), MemtableStack::new(inherited), &state, reservation);
+            ReadView::from_snapshot(engine.snapshot(), MemtableStack::new(inherited), &state, reservation);
         let durable = durable_state_of(&*view.snapshot);
         *applier = state;
         // Until readers see the new file, either file may have locks.
@@ -201,24 +216,36 @@ impl Shared {
         self.has_locks.store(!applier.state.txns.is_idle(), Ordering::Release);
         self.may_have_transactions.store(true, Ordering::Relaxed);
         drop(applier);
-        let retired = writer.engine.replace(Box::new(file));
-        let old = (old, self.take_split_copy(&mut writer));
+        let retired = writer.engine.replace(engine);
         writer.sweep_progress = SweepProgress::Due;
         self.usage.lock().allocated_bytes = None;
-        // A split copy in progress is based on the old file.
-        writer.backlog = None;
         drop(old);
         // Reads of the old file continue, and the last reader closes it.
-        retired.into_iter().for_each(|engine| engine.retire());
+        retired.into_iter().for_each(Engine::retire);
+        *self.staged.lock() = StagedRuns::default();
+        self.remove_unused_runs(&writer);
+        self.options.runs.changed.notify_one();
         Ok(durable)
     }
 
-    fn check_received(&self, file: &Path, expected: wire::LogId) -> Result<(), StoreError> {
-        let header = ShardFile::check(&*self.disk, file).map_err(|error| match error {
-            EngineError::Damaged(_) => StoreError::Damaged { path: file.to_owned(), source: error.into() },
+    /// Verifies every page of a received file, then closes and syncs it. Returns its runs, if it has any, which keeps
+    /// them from being removed.
+    fn check_received(&self, path: &Path, expected: wire::LogId) -> Result<Option<RunSnapshot>, StoreError> {
+        let checked = catch_corruption(|| {
+            let cache = CacheShare::temporary(TEMPORARY_CACHE_BYTES);
+            let file = OpenFile::open(path, &self.directory, cache, &CorruptionFlag::default())?;
+            let snapshot = file.engine.snapshot();
+            let found = (snapshot.header().clone(), snapshot.runs().cloned());
+            drop((snapshot, file));
+            self.disk.open(path, false)?.sync_data()?;
+            Ok(found)
+        });
+        let (header, runs) = checked.map_err(|error| match error {
+            EngineError::Damaged(_) => StoreError::Damaged { path: path.to_owned(), source: error.into() },
             EngineError::Disk(source) => StoreError::Copy(source),
+            error => StoreError::Copy(error.into()),
         })?;
-        self.check_matches(&header, expected)
+        self.check_matches(&header, expected).map(|()| runs)
     }
 
     fn check_matches(&self, header: &FileHeader, expected: wire::LogId) -> Result<(), StoreError> {
@@ -235,14 +262,14 @@ impl Shared {
         Ok(())
     }
 
-    /// Renames the received file to the shard's file name, durably, and opens it.
-    fn replace(&self, from: &Path, path: &Path) -> Result<(ShardFile, Applier), EngineError> {
-        self.disk.rename(from, path)?;
-        self.disk.sync_dir(&self.dir)?;
+    /// Opens the received file after it has been renamed.
+    fn open_installed(&self, from: &Path) -> Result<OpenFile, EngineError> {
         if parent(from) != self.dir {
             self.disk.sync_dir(parent(from))?;
         }
-        open_checked(&*self.disk, path, self.shard, self.options.cache.share(), &self.corruption)
+        let file =
+            OpenFile::open(&self.path(), &self.directory, self.options.cache.share(), &self.corruption)?;
+        checked(file, self.shard)
     }
 }
 

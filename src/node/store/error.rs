@@ -27,6 +27,9 @@ pub enum StoreError {
     /// A copy of the shard's file could not be written or read. The store itself is unchanged.
     #[error("cannot create or read a copy of the shard's file")]
     Copy(#[source] BoxError),
+    /// A flush or a compaction ran out of disk space or file descriptors. Nothing was changed, and it can be repeated.
+    #[error("cannot write the shard's files now")]
+    Postponed(#[source] std::io::Error),
     /// The log could not be synced, so nothing was flushed.
     #[error("cannot sync the log before a flush")]
     Log(#[source] BoxError),

@@ -10,26 +10,14 @@ use std::sync::Arc;
 use nodenomad_model::time::Timestamp;
 use tokio::sync::OwnedMutexGuard;
 
-use super::engine::{BoxError, Engine, EngineError, FrozenState, ReadSnapshot};
+use super::database::catch_corruption;
+use super::engine::{BoxError, FrozenState};
 use super::error::StoreError;
-use super::file::catch_corruption;
 use super::handle::{DurableState, Shared, Store, durable_state_of};
 use super::memtable::Memtable;
-use super::memtable_stack::merge_tables;
-use super::writer::{SplitCopy, SweepProgress, WriterState};
-
-/// Flushed rows that are buffered for a split copy in progress may always use twice this much memory.
-const MISSED_MIN_BYTES: u64 = 16 << 20;
-
-/// How a flush writes its rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FlushKind {
-    /// Into the existing file.
-    InPlace,
-    /// Into a new file, even if there are no new rows. Falls back to `InPlace` during a split or merge, or if the new
-    /// file cannot be written.
-    Compaction,
-}
+use super::record;
+use super::rewrite::FlushKind;
+use super::writer::{Engine, Snapshot, SweepProgress, WriterState};
 
 impl Store {
     /// Freezes the memtable and the state, awaits `log_synced`, and then writes the frozen data atomically
@@ -38,8 +26,8 @@ impl Store {
     /// memtables are empty and nothing was applied since the last flush.
     ///
     /// # Errors
-    /// `Log` if `log_synced` fails, in which case nothing was written. `Failed` if the transaction fails, in
-    /// which case the store is unusable and the process must stop. Also `Closed`.
+    /// `Log` if `log_synced` fails and `Postponed` if resources run out, in which cases nothing has changed. `Failed` if
+    /// a write fails, in which case the store is unusable and the process must stop. Also `Damaged` and `Closed`.
     pub async fn flush<F, E>(&self, log_synced: impl FnOnce() -> F) -> Result<DurableState, StoreError>
     where
         F: Future<Output = Result<(), E>>,
@@ -48,10 +36,10 @@ impl Store {
         self.flush_as(FlushKind::InPlace, log_synced).await
     }
 
-    /// Like [`Store::flush`], but can also compact the file.
+    /// Like [`Store::flush`], but can also compact or convert a B-tree file.
     ///
     /// # Errors
-    /// Those of [`Store::flush`], and `Damaged` if a compaction finds corruption.
+    /// Those of [`Store::flush`].
     pub async fn flush_as<F, E>(
         &self,
         kind: FlushKind,
@@ -63,110 +51,115 @@ impl Store {
     {
         let writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;
-        let Some((frozen, tables)) = self.shared.freeze(kind) else { return Ok(self.durable_state()) };
+        let Some((frozen, kind)) = self.shared.freeze(kind) else { return Ok(self.durable_state()) };
         log_synced().await.map_err(|error| StoreError::Log(error.into()))?;
         let shared = self.shared.clone();
         // The guard moves into the closure, so that the lock stays held even if this future is dropped.
-        self.shared.exec.low_priority(move || shared.write_frozen(writer, kind, frozen, &tables)).await
+        let writes_runs = kind == FlushKind::Conversion || matches!(writer.engine, Some(Engine::Runs(_)));
+        let write = move || shared.write_frozen(writer, kind, &frozen);
+        // Writes wait for a flush that falls behind. A B-tree is the exception, because its flush needs so much CPU
+        // time that a normal priority lowers the write rate.
+        match writes_runs {
+            true => self.shared.exec.blocking(write).await,
+            false => self.shared.exec.low_priority(write).await,
+        }
     }
 
-    /// Garbage-collects a bounded amount of the data that no read at or above the file's own watermark can
-    /// see: history runs, tombstones and expired rows. Also removes an abandoned split copy. Returns true if
-    /// there is more to examine.
+    /// Removes unused run files. In a B-tree file, also garbage-collects a bounded amount of the data that no read at
+    /// or above the file's own watermark can see: history, tombstones and expired rows. Returns true if there is more
+    /// to examine.
     ///
     /// # Errors
     /// Those of [`Store::flush`].
     pub async fn sweep(&self) -> Result<bool, StoreError> {
-        let mut writer = self.shared.writer.clone().lock_owned().await;
+        let writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;
+        self.shared.staged.lock().expire();
         let shared = self.shared.clone();
-        // Check here too, because a shard that is never written again has no flush that would remove the
-        // copy.
-        let is_abandoned = writer.split_copy.is_some() && shared.catch_up.is_abandoned();
-        let abandoned = is_abandoned.then(|| shared.take_split_copy(&mut writer)).flatten();
-        let sweep = move || {
-            if let Some(abandoned) = abandoned {
-                let _ = shared.disk.remove(&abandoned.path);
-            }
-            shared.sweep(writer)
-        };
-        self.shared.exec.low_priority(sweep).await
+        self.shared.exec.low_priority(move || shared.sweep(writer)).await
     }
 
-    /// The watermark stored in the file, which sweeps use.
+    /// Returns true if sweeps can remove rows that no longer belong to this shard.
+    pub fn can_trim(&self) -> bool {
+        let view = self.shared.view.read();
+        let header = view.snapshot.header();
+        header.has_foreign && header.state.as_ref().is_some_and(record::is_settled)
+    }
+
+    /// The watermark stored in the file, which sweeps and compactions use.
     pub fn flushed_watermark(&self) -> Timestamp {
         self.shared.view.read().snapshot.header().watermark()
     }
 }
 
 impl Shared {
-    /// Freezes the current state and returns it with all memtables, which the caller must merge. Returns
+    /// Freezes the current state and the memtables, and returns them with the kind of flush that is possible. Returns
     /// `None` if there is nothing to write. The caller must hold the writer lock.
-    fn freeze(&self, kind: FlushKind) -> Option<(FrozenState, Vec<Arc<Memtable>>)> {
+    fn freeze(&self, wanted: FlushKind) -> Option<(FrozenState, FlushKind)> {
         let applier = self.applier.lock();
         let mut view = self.view.write();
-        // The child of a split has rows in memory before it has applied any entry.
+        // A file can bring inherited rows into memory, without any new entry.
         let is_new = applier.applied != view.snapshot.header().applied || view.memory.rows() > 0;
-        let applied = applier.applied.filter(|_| is_new || kind == FlushKind::Compaction)?;
+        let rewrites = wanted != FlushKind::InPlace && view.snapshot.runs().is_none();
+        let applied = applier.applied.filter(|_| is_new || rewrites)?;
         assert_eq!(
             view.applied, applier.applied,
             "all applied entries are published while the applier is idle"
         );
-        let tables = view.memory.freeze();
+        let (tables, file) = (view.memory.freeze(), view.snapshot.clone());
         drop(view);
         let frozen = FrozenState {
-            table: Arc::default(),
+            tables,
             state: applier.state.to_wire(),
             applied,
             membership: applier.membership.clone(),
             uniform: applier.uniform.clone(),
             // Rows outside the bounds are not needed once no split or merge is in progress.
             only_range: applier.state.range.clone().filter(|_| applier.state.is_settled()),
-            since: Timestamp::ZERO,
         };
-        Some((frozen, tables))
+        let kind = self.possible_kind(wanted, &file, &frozen);
+        Some((frozen, kind))
     }
 
-    /// Writes the frozen state and memtables to the file. Blocks.
+    /// Writes the frozen state and memtables. Blocks.
     fn write_frozen(
         &self,
         mut writer: OwnedMutexGuard<WriterState>,
         kind: FlushKind,
-        frozen: FrozenState,
-        tables: &[Arc<Memtable>],
+        frozen: &FrozenState,
     ) -> Result<DurableState, StoreError> {
         writer.sweep_progress.record_write();
         self.usage.lock().allocated_bytes = None;
-        let frozen = FrozenState { table: merge_tables(tables), ..frozen };
-        if kind == FlushKind::Compaction
-            && let Some((snapshot, replaced)) = self.compact(&mut writer, &frozen)?
-        {
-            let durable = self.publish_flush(snapshot, tables);
-            drop((writer, replaced)); // unlock first, because deleting a large file is slow
-            return Ok(durable);
-        }
+        let replaced =
+            if kind == FlushKind::InPlace { None } else { self.rewrite(&mut writer, kind, frozen)? };
         let engine = writer.engine.as_mut().ok_or(StoreError::Closed)?;
-        let snapshot = match catch_corruption(|| engine.flush(&frozen)) {
-            Ok(snapshot) => snapshot,
-            Err(error) => return Err(self.fail(error)),
-        };
-        let durable = self.publish_flush(snapshot, tables);
-        let freed = catch_corruption(|| engine.free_pages()).map_err(|error| self.fail(error));
-        if let Some(discarded) = self.mirror_to_split_copy(&mut writer, &frozen) {
-            // Best effort: the next start removes any leftover file.
-            let _ = self.disk.remove(&discarded.path);
+        match engine {
+            _ if replaced.is_some() => {}
+            Engine::Runs(runs) => {
+                let flushed =
+                    catch_corruption(|| runs.flush(frozen)).map_err(|error| self.write_error(error));
+                flushed.inspect_err(|_| self.remove_unused_runs(&writer))?;
+            }
+            Engine::Tree(tree) => {
+                catch_corruption(|| tree.flush(frozen).map(drop)).map_err(|error| self.fail(error))?;
+            }
         }
-        let resized = match freed {
-            Ok(()) if !writer.is_being_split() => self.grow_cache(&mut writer),
-            freed => freed,
-        };
-        drop(writer); // unlock first, because dropping many rows is slow
-        resized.map(|()| durable)
+        let snapshot = writer.engine.as_ref().ok_or(StoreError::Closed)?.snapshot();
+        let durable = self.publish(snapshot, &frozen.tables);
+        if let (Some(Engine::Tree(tree)), None) = (&mut writer.engine, &replaced) {
+            catch_corruption(|| tree.free_pages()).map_err(|error| self.fail(error))?;
+            self.grow_cache(&mut writer);
+        }
+        self.remove_unused_runs(&writer);
+        drop(writer); // unlock first, because deleting a large file and dropping many rows are slow
+        replaced.into_iter().for_each(Engine::retire);
+        Ok(durable)
     }
 
     /// Makes readers use `snapshot` instead of the previous snapshot and the flushed `tables`.
-    fn publish_flush(&self, snapshot: Arc<dyn ReadSnapshot>, tables: &[Arc<Memtable>]) -> DurableState {
+    pub(super) fn publish(&self, snapshot: Snapshot, tables: &[Arc<Memtable>]) -> DurableState {
         let durable = durable_state_of(&*snapshot);
+        let has_runs = snapshot.runs().is_some();
         let old = {
             let mut view = self.view.write();
             view.memory.remove(tables);
@@ -174,53 +167,24 @@ impl Shared {
             std::mem::replace(&mut view.snapshot, snapshot)
         };
         drop(old);
+        if has_runs {
+            self.options.runs.changed.notify_one();
+        }
         durable
     }
 
-    /// Writes the flushed rows to the split copy too, or buffers them if the copy is still being built. If
-    /// that fails or the copy is abandoned, returns the copy so that the caller can delete it.
-    fn mirror_to_split_copy(&self, writer: &mut WriterState, frozen: &FrozenState) -> Option<SplitCopy> {
-        let upto = frozen.highest_stamp();
-        if let Some(missed) = &mut writer.backlog {
-            missed.add(frozen);
-            // The limit equals the memtables' hard limit, at which writes wait for a flush.
-            if missed.bytes() as u64 > 2 * self.options.memory.limit_bytes().max(MISSED_MIN_BYTES) {
-                writer.backlog = None;
-            }
-        }
-        if writer.split_copy.is_some() && self.catch_up.is_abandoned() {
-            return self.take_split_copy(writer);
-        }
-        let split_copy = writer.split_copy.as_mut()?;
-        let mirrored = split_copy.missing_from(frozen);
-        let written = split_copy
-            .write_newer(&mirrored, upto, self)
-            .and_then(|()| catch_corruption(|| split_copy.copy.file.free_pages()));
-        let Err(error) = written else {
-            self.catch_up.mark_caught_up(0);
-            return None;
-        };
-        tracing::warn!(shard = %self.shard, %error, "cannot write to the split copy; discarding it");
-        self.take_split_copy(writer)
-    }
-
-    /// Removes the split copy from the writer state and returns it.
-    pub(super) fn take_split_copy(&self, writer: &mut WriterState) -> Option<SplitCopy> {
-        self.catch_up.clear();
-        writer.split_copy.take()
-    }
-
     fn sweep(&self, mut writer: OwnedMutexGuard<WriterState>) -> Result<bool, StoreError> {
-        let WriterState { engine, sweep_progress: progress, .. } = &mut *writer;
-        let engine = engine.as_mut().ok_or(StoreError::Closed)?;
-        if matches!(progress, SweepProgress::Clean) || !engine.snapshot().header().may_have_garbage() {
+        self.remove_unused_runs(&writer);
+        let WriterState { engine, sweep_progress: progress } = &mut *writer;
+        let Engine::Tree(tree) = engine.as_mut().ok_or(StoreError::Closed)? else { return Ok(false) };
+        if matches!(progress, SweepProgress::Clean) || !tree.snapshot().header().may_have_garbage() {
             return Ok(false);
         }
-        let found: Result<_, EngineError> = catch_corruption(|| engine.sweep(progress.resume_key()));
-        let found = found.map_err(|error| self.fail(error))?;
+        let found =
+            catch_corruption(|| tree.sweep(progress.resume_key())).map_err(|error| self.fail(error))?;
         progress.record_sweep(found.snapshot.is_some(), found.next);
         // Publish the snapshot even if nothing was removed, because the sweep may have reopened the file.
-        self.view.write().snapshot = engine.snapshot();
+        self.view.write().snapshot = Snapshot::Tree(tree.snapshot());
         Ok(writer.sweep_progress.resume_key().is_some())
     }
 }

@@ -3,7 +3,7 @@
 //! Opening a store removes the leftovers of an interrupted copy or installation, and recovers the state of
 //! the last flush. The store reports when a flush is due, but the caller decides when to flush.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,21 +22,23 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnTable;
 use nodenomad_model::wire;
 use nodenomad_net::exec::Exec;
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_net::fault::{Bug, ExtraBug, planted};
 
 use super::backend::CorruptionFlag;
 use super::budget::{MemoryBudget, MemoryReservation};
-use super::cache::{CacheBudget, CacheShare};
-use super::compaction_policy::FileUsage;
+use super::cache::CacheBudget;
+use super::database::UNFINISHED_SUFFIX;
 use super::deletions::Deletions;
-use super::engine::{BoxError, Engine, EngineError, ReadSnapshot};
+use super::engine::{BoxError, EngineError, ReadSnapshot};
 use super::error::{FailedEarlier, StoreError};
 use super::feed::{ChangeFeed, FeedBudget};
-use super::file::{ShardFile, UNFINISHED_SUFFIX};
+use super::legacy::compaction_policy::FileUsage;
+use super::legacy::file::ShardFile;
+use super::lsm::directory::{RunDirectory, RunOptions};
+use super::lsm::transfer::StagedRuns;
 use super::memtable_stack::MemtableStack;
 use super::record::{BadRecord, FileHeader};
-use super::split_catch_up::SplitCatchUp;
-use super::writer::{OpenFile, WriterState};
+use super::writer::{Engine, OpenFile, Snapshot, SweepProgress, WriterState};
 
 /// The name of the shard's file in the replica's directory.
 pub const FILE_NAME: &str = "shard.redb";
@@ -44,14 +46,18 @@ pub const FILE_NAME: &str = "shard.redb";
 pub const COPY_SUFFIX: &str = ".copy";
 /// The suffix of files that are being received into the replica's directory. Opening the store removes them.
 pub const RECEIVED_SUFFIX: &str = ".received";
+/// The limit of open run files, unless the options set another.
+const RUN_DESCRIPTORS: usize = 256;
 
 /// Memory budgets and other resources that the stores of a node share.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     /// The budget for memtables.
     pub memory: Arc<MemoryBudget>,
-    /// The budget for page caches.
+    /// The budget for the page caches of B-tree files.
     pub cache: Arc<CacheBudget>,
+    /// The block cache and the sizes of sorted runs.
+    pub runs: RunOptions,
     /// Notified when any of the stores applies a split.
     pub splits: Arc<Notify>,
     /// The cluster versions that this program supports, and the highest one known to be in use.
@@ -63,11 +69,12 @@ pub struct StoreOptions {
 }
 
 impl StoreOptions {
-    /// Creates options whose page cache budget is as large as the memtable budget.
+    /// Creates options whose caches are about as large as the memtable budget.
     pub fn new(memory: Arc<MemoryBudget>) -> StoreOptions {
         let cache = CacheBudget::new(memory.limit_bytes());
         let (splits, versions, feeds) = (Arc::default(), VersionTracker::default(), FeedBudget::default());
-        StoreOptions { memory, cache, splits, versions, feeds, deletions: Arc::default() }
+        let runs = RunOptions::new(memory.limit_bytes().min(1 << 30), RUN_DESCRIPTORS);
+        StoreOptions { memory, cache, runs, splits, versions, feeds, deletions: Arc::default() }
     }
 }
 
@@ -79,29 +86,6 @@ pub struct DurableState {
     pub membership: wire::Membership,
     /// The replicated state without the deduplication table, which stays in the file.
     pub state: ShardState,
-}
-
-/// Statistics of a store.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StoreStats {
-    /// Estimated number of live keys.
-    pub keys: u64,
-    /// Estimated bytes of keys and their newest values.
-    pub live_bytes: u64,
-    /// The estimated share of written keys that are new, per thousand.
-    pub new_permille: u64,
-    /// Keys in the file, deleted ones included.
-    pub file_rows: u64,
-    /// History runs in the file.
-    pub history_runs: u64,
-    /// Replaced versions in the history runs.
-    pub history_rows: u64,
-    /// Bytes of keys and values in the history runs.
-    pub history_bytes: u64,
-    /// Keys in the memtables.
-    pub memtable_rows: u64,
-    /// Memory used by the memtables, including overhead.
-    pub memtable_bytes: u64,
 }
 
 /// The MVCC storage of one shard replica. Clones share the same store.
@@ -138,16 +122,33 @@ pub(super) struct Shared {
     /// This is the child of a split, and its file is incomplete and has a temporary name. The file is rebuilt
     /// if it is lost.
     pub is_unfinished: AtomicBool,
-    /// Held while a split copy is built. Lock it before all other locks.
-    pub preparing: tokio::sync::Mutex<()>,
-    /// The catch-up progress of the split copy.
-    pub catch_up: SplitCatchUp,
+    /// The B-tree file is being converted to sorted runs.
+    pub is_converting: AtomicBool,
+    pub directory: Arc<RunDirectory>,
+    /// The received files of a snapshot that is not installed yet.
+    pub staged: Arc<Mutex<StagedRuns>>,
+    /// Held for a whole compaction of runs. Lock it before `writer`.
+    pub compacting: tokio::sync::Mutex<()>,
+    /// Held for reading by each child of a split that still reads this store's files.
+    pub borrowers: Arc<tokio::sync::RwLock<()>>,
     /// The result for the last entry that requested a digest. Lock it after all other locks.
     pub digest_report: Mutex<DigestReport>,
     /// Lock it after all other locks.
     pub usage: Mutex<FileUsage>,
     /// The change feed. Lock it after `view`.
     pub feed: Arc<ChangeFeed>,
+}
+
+/// The contents of a store that is being opened.
+pub(super) struct StoreParts {
+    pub directory: Arc<RunDirectory>,
+    pub corruption: CorruptionFlag,
+    /// `None` for the child of a split.
+    pub engine: Option<Engine>,
+    pub snapshot: Snapshot,
+    /// The complete replicated state of `snapshot`.
+    pub state: ShardState,
+    pub memory: MemtableStack,
 }
 
 /// The full replicated state, at the end of the last batch.
@@ -165,7 +166,7 @@ pub(super) struct ReadView {
     pub memory: MemtableStack,
     /// The memtables' share of the memory budget.
     pub reservation: MemoryReservation,
-    pub snapshot: Arc<dyn ReadSnapshot>,
+    pub snapshot: Snapshot,
     /// The replicated state without the deduplication table and the transaction table.
     pub state: ShardState,
     /// The keys that transactions have locked for writing.
@@ -189,49 +190,42 @@ impl Store {
     ) -> Result<Store, StoreError> {
         let path = dir.join(FILE_NAME);
         let corruption = CorruptionFlag::default();
-        let opened = prepare_dir(&*disk, dir, shard).and_then(|()| {
-            let file = ShardFile::open(&*disk, &path, options.cache.share(), &corruption)?;
-            let inherited = file.snapshot().inherited()?;
-            Ok(OpenFile { file, corruption, inherited, unwritten: Vec::new() })
+        let opened = prepare_dir(&disk, dir, shard, &options, &corruption).and_then(|directory| {
+            let file = OpenFile::open(&path, &directory, options.cache.share(), &corruption);
+            if file.is_err() && ExtraBug::RunsOfCorruptManifestRemoved.is_planted() {
+                directory.remove_unused(|_| false);
+            }
+            Ok((directory, checked(file?, shard)?))
         });
-        let open = opened.map_err(|error| classify_error(&path, error))?;
-        Store::from_open_file(open, disk, dir, shard, exec, options)
-    }
-
-    /// Creates a replica's store from a file that is already open.
-    ///
-    /// # Errors
-    /// The same as for [`Store::create_or_open`].
-    pub fn from_open_file(
-        OpenFile { file, corruption, inherited, unwritten }: OpenFile,
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        shard: ShardId,
-        exec: Exec,
-        options: StoreOptions,
-    ) -> Result<Store, StoreError> {
-        let applier =
-            load_applier(&file, shard).map_err(|error| classify_error(&dir.join(FILE_NAME), error))?;
+        let (directory, OpenFile { engine, state, inherited }) =
+            opened.map_err(|error| classify_error(&path, error))?;
         options
             .versions
-            .observe(applier.state.version)
+            .observe(state.version)
             .map_err(|_| StoreError::Failed(newer_format_error().into()))?;
-        let mut memory = MemtableStack::new(inherited);
-        memory.push_newer(&unwritten);
+        let (snapshot, memory) = (engine.snapshot(), MemtableStack::new(inherited));
+        let parts = StoreParts { directory, corruption, engine: Some(engine), snapshot, state, memory };
+        Ok(Store::from_parts(parts, exec, options))
+    }
+
+    pub(super) fn from_parts(parts: StoreParts, exec: Exec, options: StoreOptions) -> Store {
+        let StoreParts { directory, corruption, engine, snapshot, state, memory } = parts;
+        let applier = Applier::new(snapshot.header(), state);
         let view = ReadView::from_snapshot(
-            file.snapshot(),
+            snapshot,
             memory,
             &applier,
             MemoryReservation::new(options.memory.clone()),
         );
         let has_locks = AtomicBool::new(!applier.state.txns.is_idle());
-        let writer = WriterState::new(Box::new(file));
+        let is_unfinished = AtomicBool::new(engine.is_none());
+        let writer = WriterState { engine, sweep_progress: SweepProgress::Due };
         let feed = ChangeFeed::new(options.feeds.clone());
         let shared = Shared {
             exec,
-            disk,
-            dir: dir.to_owned(),
-            shard,
+            disk: directory.disk.clone(),
+            dir: directory.path.clone(),
+            shard: applier.state.shard,
             options,
             applier: Mutex::new(applier),
             view: RwLock::new(view),
@@ -244,14 +238,17 @@ impl Store {
             may_have_transactions: AtomicBool::new(true),
             has_new_pages: AtomicBool::new(false),
             written_bytes: AtomicU64::new(0),
-            is_unfinished: AtomicBool::new(false),
-            preparing: tokio::sync::Mutex::default(),
-            catch_up: SplitCatchUp::new(),
+            is_unfinished,
+            is_converting: AtomicBool::new(false),
+            directory,
+            staged: Arc::default(),
+            compacting: tokio::sync::Mutex::default(),
+            borrowers: Arc::default(),
             digest_report: Mutex::default(),
             usage: Mutex::default(),
             feed,
         };
-        Ok(Store { shared: Arc::new(shared) })
+        Store { shared: Arc::new(shared) }
     }
 
     /// Returns true once a read has detected corruption in the file. The replica must then be replaced.
@@ -334,34 +331,6 @@ impl Store {
         self.shared.view.read().memory.rows()
     }
 
-    /// Keys in the file, deleted ones included.
-    pub fn flushed_rows(&self) -> u64 {
-        self.stats().file_rows
-    }
-
-    /// Returns statistics of this store. Cheap to call.
-    pub fn stats(&self) -> StoreStats {
-        let view = self.shared.view.read();
-        let header = view.snapshot.header();
-        let stats = header.tally.unwrap_or_default();
-        let (memory_keys, memory_live) = view.memory.live();
-        // It is unknown whether a key in memory is also in the file, so assume the same share of new keys as
-        // in the last flush.
-        let new_permille = if stats.rows == 0 { 1000 } else { stats.new_permille };
-        let new = |n: u64| n * new_permille / 1000;
-        StoreStats {
-            keys: stats.rows - stats.tombstones + new(memory_keys),
-            live_bytes: stats.bytes + new(memory_live),
-            new_permille,
-            file_rows: stats.rows,
-            history_runs: header.runs.len() as u64,
-            history_rows: header.runs.iter().map(|run| run.rows).sum(),
-            history_bytes: header.runs.iter().map(|run| run.bytes).sum(),
-            memtable_rows: view.memory.rows() as u64,
-            memtable_bytes: view.memory.bytes() as u64,
-        }
-    }
-
     /// The size of all keys and values that were written since the store was opened, including the keys of deletes.
     pub fn written_bytes(&self) -> u64 {
         self.shared.written_bytes.load(Ordering::Relaxed)
@@ -377,31 +346,44 @@ impl Store {
         self.shared.view.read().dedup_size
     }
 
-    /// Waits until the shared memtable budget is within its hard limit, or until the store has failed or is
-    /// closed, which the next call on the store reports. Another task must flush in the meantime. The meta
-    /// shard never waits, because it is small and all other shards depend on it.
+    /// Returns true once the shard's file is complete and durable under its final name.
+    pub fn is_file_complete(&self) -> bool {
+        !self.shared.is_unfinished.load(Ordering::Acquire)
+    }
+
+    /// Returns false while a flush or a sweep would have to wait for long: until the child of a split has its file,
+    /// and during a conversion.
+    pub fn can_flush(&self) -> bool {
+        self.is_file_complete() && !self.shared.is_converting.load(Ordering::Acquire)
+    }
+
+    /// Waits until the shared memtable budget is within its hard limit and no stack of runs is too deep, or until the
+    /// store has failed or is closed, which the next call on the store reports. Other tasks must flush and compact in
+    /// the meantime. The meta shard never waits, because it is small and all other shards depend on it.
     pub async fn wait_for_memory(&self) {
         let Shared { options, shard, .. } = &*self.shared;
         loop {
             let mut changed = std::pin::pin!(options.memory.changed());
             changed.as_mut().enable();
-            if *shard == ShardId::META || !options.memory.is_full() || self.shared.check_usable().is_err() {
+            let depth = self.shared.view.read().snapshot.runs().map_or(0, |runs| runs.stats().depth);
+            let must_wait = options.memory.is_full() || options.memory.is_stack_full(depth);
+            if *shard == ShardId::META || !must_wait || self.shared.check_usable().is_err() {
                 return;
             }
             changed.await;
         }
     }
 
-    /// Waits for the current writer and closes the file. The memtables are not flushed, because the log has
+    /// Waits for the current writer, compaction and split, and closes the file. The memtables are not flushed, because the log has
     /// their entries.
     pub async fn close(&self) {
         self.shared.closed.store(true, Ordering::Release);
         self.shared.options.memory.wake();
         self.shared.feed.reset();
+        // The caller may remove the directory next, so nothing may be reading or writing its files.
+        drop(self.shared.borrowers.write().await);
+        drop(self.shared.compacting.lock().await);
         let mut writer = self.shared.writer.clone().lock_owned().await;
-        if let Some(split_copy) = self.shared.take_split_copy(&mut writer) {
-            self.shared.exec.blocking(move || drop(split_copy)).await;
-        }
         if let Some(engine) = writer.engine.take() {
             self.shared.exec.blocking(move || drop(engine)).await;
         }
@@ -448,30 +430,62 @@ impl Shared {
         }
     }
 
+    /// Converts an error from writing runs or their manifest. Only a lack of resources leaves the store usable.
+    pub fn write_error(&self, error: EngineError) -> StoreError {
+        match error {
+            EngineError::Exhausted(source) => StoreError::Postponed(source),
+            EngineError::Damaged(_) => {
+                self.corruption.set();
+                self.fail(error)
+            }
+            error => self.fail(error),
+        }
+    }
+
+    /// Removes the run files that neither the durable manifest nor a reader refers to. Blocks.
+    pub fn remove_unused_runs(&self, writer: &WriterState) {
+        // After a failed commit or rename, the manifest on disk may be another than the one in memory.
+        let Some(engine) = writer.engine.as_ref().filter(|_| self.check_usable().is_ok()) else { return };
+        let listed: BTreeSet<u64> = match engine {
+            Engine::Tree(_) => BTreeSet::new(),
+            Engine::Runs(runs) => runs.snapshot().manifest().files().map(|one| one.number).collect(),
+        };
+        self.directory.remove_unused(|number| listed.contains(&number));
+    }
+
     pub fn path(&self) -> PathBuf {
         self.dir.join(FILE_NAME)
+    }
+
+    /// The name of the shard's next file until it is complete.
+    pub fn unfinished_path(&self) -> PathBuf {
+        self.dir.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"))
+    }
+
+    /// Durably renames the file at `from` to the shard's file name.
+    pub fn replace_file(&self, from: &Path) -> Result<(), StoreError> {
+        let renamed = self.disk.rename(from, &self.path()).and_then(|()| self.disk.sync_dir(&self.dir));
+        renamed.map_err(|error| self.fail(error))
     }
 }
 
 impl Applier {
-    /// Loads the replicated state from a snapshot of the file.
-    pub fn from_snapshot(snapshot: &dyn ReadSnapshot) -> Result<Applier, EngineError> {
-        let header = snapshot.header();
-        durable_state_from(header)?;
-        Ok(Applier {
-            state: snapshot.state()?,
+    /// `state` is the complete form of the state in `header`.
+    pub fn new(header: &FileHeader, state: ShardState) -> Applier {
+        Applier {
+            state,
             applied: header.applied,
             membership: header.membership.clone().unwrap_or_default(),
             uniform: header.uniform.clone(),
             notified_split: 0,
-        })
+        }
     }
 }
 
 impl ReadView {
-    /// Creates the view of a newly opened file. `memory` holds the rows that are not in its main tables yet.
+    /// Creates the view of a newly opened file. `memory` holds the rows that are not in the snapshot.
     pub fn from_snapshot(
-        snapshot: Arc<dyn ReadSnapshot>,
+        snapshot: Snapshot,
         memory: MemtableStack,
         applier: &Applier,
         reservation: MemoryReservation,
@@ -493,6 +507,11 @@ impl ReadView {
     /// Updates the memory reservation. Call this after adding or removing rows.
     pub fn update_reservation(&mut self) {
         self.reservation.set(self.memory.bytes());
+    }
+
+    /// The estimated live keys and bytes of this shard in the memtables.
+    pub fn live_in_memory(&self) -> (u64, u64) {
+        self.memory.live(self.state.range.as_ref())
     }
 
     /// The part of `range` that belongs to this shard.
@@ -557,28 +576,12 @@ pub(super) fn durable_state_of(snapshot: &dyn ReadSnapshot) -> DurableState {
         .expect("the header was validated on open, or written by this process")
 }
 
-/// Opens a file and checks that it belongs to `shard`.
-pub(super) fn open_checked(
-    disk: &dyn Disk,
-    path: &Path,
-    shard: ShardId,
-    cache: CacheShare,
-    corruption: &CorruptionFlag,
-) -> Result<(ShardFile, Applier), EngineError> {
-    let file = ShardFile::open(disk, path, cache, corruption)?;
-    let applier = load_applier(&file, shard)?;
-    Ok((file, applier))
-}
-
-fn load_applier(file: &ShardFile, shard: ShardId) -> Result<Applier, EngineError> {
-    let applier = Applier::from_snapshot(&*file.snapshot())?;
-    if applier.state.shard != shard {
-        return Err(EngineError::Damaged(format!(
-            "it belongs to shard {}, not {shard}",
-            applier.state.shard
-        )));
+/// Checks that a file belongs to `shard`.
+pub(super) fn checked(file: OpenFile, shard: ShardId) -> Result<OpenFile, EngineError> {
+    match file.state.shard {
+        found if found == shard => Ok(file),
+        found => Err(EngineError::Damaged(format!("it belongs to shard {found}, not {shard}"))),
     }
-    Ok(applier)
 }
 
 /// The directory that contains `path`.
@@ -590,11 +593,18 @@ pub(super) fn classify_error(path: &Path, error: EngineError) -> StoreError {
     match error {
         EngineError::Damaged(_) => StoreError::Damaged { path: path.to_owned(), source: error.into() },
         EngineError::Disk(source) => StoreError::Failed(source),
+        EngineError::Exhausted(_) | EngineError::WouldBlock => StoreError::Failed(error.into()),
     }
 }
 
 /// Removes temporary files from the directory, and creates the shard's file if it does not exist.
-fn prepare_dir(disk: &dyn Disk, dir: &Path, shard: ShardId) -> Result<(), EngineError> {
+fn prepare_dir(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    shard: ShardId,
+    options: &StoreOptions,
+    corruption: &CorruptionFlag,
+) -> Result<Arc<RunDirectory>, EngineError> {
     disk.create_dir(dir)?;
     disk.sync_dir(parent(dir))?;
     for name in disk.list(dir)? {
@@ -602,13 +612,18 @@ fn prepare_dir(disk: &dyn Disk, dir: &Path, shard: ShardId) -> Result<(), Engine
             disk.remove(&dir.join(name))?;
         }
     }
+    let directory = RunDirectory::new(disk.clone(), dir, &options.runs, corruption)?;
     match disk.exists(&dir.join(FILE_NAME))? {
         // A killed process can leave unsynced writes and an unsynced directory entry. Sync both, because the
-        // log may be purged on the basis of the file's contents.
+        // log may be purged, and runs may be removed, on the basis of the file's contents.
         true => {
             disk.open(&dir.join(FILE_NAME), false)?.sync_data()?;
-            Ok(disk.sync_dir(dir)?)
+            disk.sync_dir(dir)?;
         }
-        false => ShardFile::create(disk, dir, FILE_NAME, shard),
+        false if directory.has_files() => {
+            return Err(EngineError::Damaged("it is missing, although the replica has run files".into()));
+        }
+        false => ShardFile::create(&**disk, dir, FILE_NAME, shard)?,
     }
+    Ok(directory)
 }

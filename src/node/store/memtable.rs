@@ -13,14 +13,13 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use nodenomad_model::evaluate::{from_row, to_row};
+use nodenomad_model::evaluate::from_row;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire;
 
 use super::order_key::{INLINE_KEY_BYTES, OrderKey};
-use super::recent_writes::RecentWrites;
 use super::record::BadRecord;
 use super::row_arena::{RowArena, RowIndex};
 use super::version_chain::{VersionChain, version_bytes};
@@ -39,11 +38,6 @@ pub struct Memtable {
     index: RowIndex,
     /// A keyed hash, because clients choose the keys.
     hasher: RandomState,
-    /// Tracks recent writes from the call of `track_writes` until there are too many.
-    recent: Option<RecentWrites>,
-    /// Maps *late* versions, which were written after versions with higher timestamps, to the timestamp of
-    /// the entry that wrote them. Queries for newer versions use this write time.
-    late: BTreeMap<(Key, Timestamp), Timestamp>,
     bytes: usize,
     live_bytes: u64,
     /// Rows whose newest version is not a tombstone.
@@ -63,41 +57,11 @@ impl Memtable {
         // independent.
         std::hint::black_box(hashes.iter().fold(0, |sum, hash| sum ^ self.prefetch(*hash)));
         for ((key, version), hash) in written.drain(..).zip(hashes) {
-            let stamp = self.written_at(&key, version.stamp);
-            let row = self.write_one(&key, hash, version, watermark);
-            if self.recent.as_mut().is_some_and(|recent| !recent.record(stamp, row)) {
-                self.recent = None;
-            }
+            self.write_one(&key, hash, version, watermark);
         }
     }
 
-    /// Registers late versions before they are written, as (key, version timestamp, entry timestamp).
-    pub fn register_late(&mut self, versions: impl Iterator<Item = (Key, Timestamp, Timestamp)>) {
-        for (key, stamp, at) in versions {
-            let key = Key::from_internal(Bytes::copy_from_slice(key.as_bytes()))
-                .expect("a copy of a valid key is valid");
-            self.bytes += KEY_OVERHEAD_BYTES / 2 + key.as_bytes().len();
-            self.late.insert((key, stamp), at);
-        }
-    }
-
-    /// Returns the timestamp of the entry that wrote a version. Usually that is the version's own timestamp.
-    pub fn written_at(&self, key: &Key, stamp: Timestamp) -> Timestamp {
-        match self.late.is_empty() {
-            true => stamp,
-            false => self.late.get(&(key.clone(), stamp)).copied().unwrap_or(stamp),
-        }
-    }
-
-    /// Copies the write times after `since` of the late versions in `other`. Use this when copying versions
-    /// from `other`.
-    pub fn merge_late(&mut self, other: &Memtable, since: Timestamp) {
-        let newer = other.late.iter().filter(|(_, at)| **at > since);
-        self.late.extend(newer.map(|(version, at)| (version.clone(), *at)));
-    }
-
-    /// Writes one version and returns the id of its row.
-    fn write_one(&mut self, key: &Key, hash: u64, version: Version, watermark: Timestamp) -> u32 {
+    fn write_one(&mut self, key: &Key, hash: u64, version: Version, watermark: Timestamp) {
         // Copy the value, because it shares memory with its log entry, and a small row must not keep a large
         // entry alive.
         let version = Version { value: version.value.map(|value| Bytes::copy_from_slice(&value)), ..version };
@@ -113,50 +77,16 @@ impl Memtable {
             self.live_rows -= u64::from(versions.newest().value.is_some());
             versions.push(version);
             self.bytes -= versions.prune(watermark);
-            return row;
+            return;
         }
         let own = Key::from_internal(Bytes::copy_from_slice(key.as_bytes()))
             .expect("a copy of a valid key is valid");
         self.bytes += key_bytes(&own);
         self.live_bytes += own.as_bytes().len() as u64;
-        self.insert(own, hash, VersionChain::new(version))
+        self.insert(own, hash, VersionChain::new(version));
     }
 
-    /// Starts or continues tracking which rows are written. If the writes after `since` are already tracked,
-    /// older ones are discarded. Otherwise tracking starts at `now`, which must be at or above all existing
-    /// versions that the caller needs.
-    pub fn track_writes(&mut self, since: Timestamp, now: Timestamp) {
-        match &mut self.recent {
-            Some(recent) if recent.covers(since) => recent.prune(since),
-            _ => self.recent = Some(RecentWrites::new(now)),
-        }
-    }
-
-    /// Returns true if all writes after `since` are tracked.
-    pub fn tracks_writes_since(&self, since: Timestamp) -> bool {
-        self.recent.as_ref().is_some_and(|recent| recent.covers(since))
-    }
-
-    /// Returns the ids of the rows that have a version newer than `since`, or `None` if those writes were not
-    /// tracked.
-    pub fn written_since(&self, since: Timestamp) -> Option<Vec<u32>> {
-        self.recent.as_ref()?.rows(since)
-    }
-
-    /// Returns the versions in `range` that are newer than `since`, in their serialized form.
-    pub fn to_rows(&self, since: Timestamp, range: &KeyRange) -> Vec<wire::Row> {
-        let row = |(key, versions): (&Key, &VersionChain)| {
-            let is_newer = |version: &&Version| self.written_at(key, version.stamp) > since;
-            let newer = versions.iter().take_while(is_newer).map(to_row);
-            let mut versions: Vec<_> = newer.collect();
-            versions.reverse();
-            wire::Row { key: key.to_bytes(), versions }
-        };
-        self.range(range).map(row).filter(|row| !row.versions.is_empty()).collect()
-    }
-
-    /// Adds rows in the form that `to_rows` returns. Each version must be newer than all existing versions of
-    /// its key.
+    /// Adds rows in their serialized form. Each version must be newer than all existing versions of its key.
     pub fn add_rows(&mut self, rows: Vec<wire::Row>) -> Result<(), BadRecord> {
         let mut written = Vec::new();
         for row in rows {
@@ -175,13 +105,7 @@ impl Memtable {
 
     /// Merges in a table whose versions are all older than this table's versions of the same key.
     pub fn merge_older(&mut self, older: &Memtable) {
-        self.merge_late(older, Timestamp::ZERO);
-        self.merge_older_rows(older.iter().map(|(key, versions)| (key.clone(), versions.clone())));
-    }
-
-    /// Like `merge_older`, for individual rows.
-    pub fn merge_older_rows(&mut self, older: impl IntoIterator<Item = (Key, VersionChain)>) {
-        older.into_iter().for_each(|(key, versions)| self.merge_older_row(key, versions));
+        older.iter().for_each(|(key, versions)| self.merge_older_row(key.clone(), versions.clone()));
     }
 
     fn merge_older_row(&mut self, key: Key, versions: VersionChain) {
@@ -197,27 +121,6 @@ impl Memtable {
         self.live_bytes += key.as_bytes().len() as u64 + value_len(versions.newest());
         self.live_rows += u64::from(versions.newest().value.is_some());
         self.insert(key, hash, versions);
-    }
-
-    /// Returns the versions in `range` written after `stamps.0` and up to `stamps.1`. Keys and values are
-    /// shared, not copied.
-    pub fn newer(
-        &self,
-        stamps: (Timestamp, Timestamp),
-        range: &KeyRange,
-    ) -> impl Iterator<Item = (Key, VersionChain)> {
-        self.range(range).filter_map(move |row| self.newer_of(row, stamps))
-    }
-
-    /// Like `newer`, but examines only the rows in `row_ids`.
-    pub fn newer_at(
-        &self,
-        row_ids: &[u32],
-        stamps: (Timestamp, Timestamp),
-        range: &KeyRange,
-    ) -> impl Iterator<Item = (Key, VersionChain)> {
-        let rows = row_ids.iter().map(|row_id| self.row(*row_id)).filter(|(key, _)| range.contains(key));
-        rows.filter_map(move |row| self.newer_of(row, stamps))
     }
 
     /// The versions of `key` in this table.
@@ -238,13 +141,12 @@ impl Memtable {
         })
     }
 
-    /// Adds a new key and returns the id of its row.
-    fn insert(&mut self, key: Key, hash: u64, versions: VersionChain) -> u32 {
+    /// Adds a new key.
+    fn insert(&mut self, key: Key, hash: u64, versions: VersionChain) {
         let inline = OrderKey::new(key.as_bytes());
         let row = self.rows.push((key, versions));
         self.order.insert(inline, row);
         self.index.insert(hash, row);
-        row
     }
 
     /// All keys in order.
@@ -264,15 +166,6 @@ impl Memtable {
         });
         let rows = bounds.into_iter().flat_map(|bounds| self.order.range(bounds));
         rows.map(|(_, row)| self.row(*row))
-    }
-
-    fn newer_of(
-        &self,
-        (key, versions): (&Key, &VersionChain),
-        (since, upto): (Timestamp, Timestamp),
-    ) -> Option<(Key, VersionChain)> {
-        let newer = versions.between(since, upto, |version| self.written_at(key, version.stamp))?;
-        Some((key.clone(), newer))
     }
 
     fn row(&self, row: u32) -> (&Key, &VersionChain) {

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
@@ -27,40 +27,55 @@ pub struct MemtableStack {
     pub active: Memtable,
     /// Newest first.
     frozen: Vec<Arc<Memtable>>,
+    /// In the child of a split, until its file is complete: the parent's tables, newest first. They are older than all
+    /// other tables, also hold the parent's keys, and do not count as this stack's memory.
+    borrowed: Vec<Arc<Memtable>>,
 }
 
 impl MemtableStack {
     pub fn new(active: Memtable) -> MemtableStack {
-        MemtableStack { active, frozen: Vec::new() }
+        MemtableStack { active, ..MemtableStack::default() }
+    }
+
+    /// Creates the stack of a split's child on top of the parent's tables.
+    pub fn borrowing(borrowed: Vec<Arc<Memtable>>) -> MemtableStack {
+        MemtableStack { borrowed, ..MemtableStack::default() }
     }
 
     /// All tables, newest first.
     pub fn tables(&self) -> impl Iterator<Item = &Memtable> {
+        self.own_tables().chain(self.borrowed.iter().map(|table| &**table))
+    }
+
+    fn own_tables(&self) -> impl Iterator<Item = &Memtable> {
         std::iter::once(&self.active).chain(self.frozen.iter().map(|table| &**table))
     }
 
     /// Memory used, in bytes, including overhead.
     pub fn bytes(&self) -> usize {
-        self.tables().map(Memtable::bytes).sum()
+        self.own_tables().map(Memtable::bytes).sum()
     }
 
     /// The number of keys. A key counts once for each table that has it.
     pub fn rows(&self) -> usize {
-        self.tables().map(Memtable::rows).sum()
+        self.own_tables().map(Memtable::rows).sum()
     }
 
     /// The number of versions that were written to these tables.
     pub fn writes(&self) -> u64 {
-        self.tables().map(Memtable::writes).sum()
+        self.own_tables().map(Memtable::writes).sum()
     }
 
     /// Estimates the number of live keys and the bytes of keys and their newest values, counting each key
-    /// once.
-    pub fn live(&self) -> (u64, u64) {
+    /// once. Keys outside `own` do not count.
+    pub fn live(&self, own: Option<&KeyRange>) -> (u64, u64) {
         let tables: Vec<&Memtable> = self.tables().collect();
         let (mut keys, mut bytes) = (0, 0);
         for (n, table) in tables.iter().enumerate() {
-            let is_newest = |key: &&Key| !tables[..n].iter().any(|newer| newer.get(key).is_some());
+            let is_newest = |key: &&Key| {
+                own.is_none_or(|own| own.contains(key))
+                    && !tables[..n].iter().any(|newer| newer.get(key).is_some())
+            };
             let sampled = table.sample(SAMPLE_ROWS).count().max(1) as u64;
             let newest = table.sample(SAMPLE_ROWS).filter(is_newest).count() as u64;
             keys += table.live_rows() * newest / sampled;
@@ -79,16 +94,7 @@ impl MemtableStack {
         if self.active.rows() > 0 {
             self.frozen.insert(0, Arc::new(std::mem::take(&mut self.active)));
         }
-        self.frozen.clone()
-    }
-
-    /// Puts `newer`, which is ordered newest first, on top of all existing tables.
-    pub fn push_newer(&mut self, newer: &[Arc<Memtable>]) {
-        let newer: Vec<_> = newer.iter().filter(|table| table.rows() > 0).cloned().collect();
-        if !newer.is_empty() {
-            self.freeze();
-            self.frozen.splice(0..0, newer);
-        }
+        self.frozen.iter().chain(&self.borrowed).cloned().collect()
     }
 
     /// Returns immutable tables with the current contents, newest first. If many snapshots were taken without
@@ -98,13 +104,15 @@ impl MemtableStack {
             return self.freeze();
         }
         let active = Arc::new(self.active.clone());
-        std::iter::once(active).chain(self.frozen.iter().cloned()).collect()
+        std::iter::once(active).chain(self.frozen.iter().chain(&self.borrowed).cloned()).collect()
     }
 
     /// Removes frozen tables from the stack. Their rows are not freed here, because the caller still
     /// references them.
     pub fn remove(&mut self, tables: &[Arc<Memtable>]) {
-        self.frozen.retain(|held| !tables.iter().any(|table| Arc::ptr_eq(table, held)));
+        let stays = |held: &Arc<Memtable>| !tables.iter().any(|table| Arc::ptr_eq(table, held));
+        self.frozen.retain(stays);
+        self.borrowed.retain(stays);
     }
 }
 
@@ -150,7 +158,7 @@ mod tests {
         assert_eq!((first.len(), first[0].rows()), (1, 2), "a snapshot does not change");
         let all = merge_tables(&stack.freeze());
         assert_eq!((all.rows(), stack.rows()), (2, 3));
-        assert_eq!(stack.live().0, 2, "each key counts once");
+        assert_eq!(stack.live(None).0, 2, "each key counts once");
         write(&mut stack, "c", 4);
         stack.remove(&first);
         assert_eq!(
@@ -160,19 +168,19 @@ mod tests {
     }
 
     #[test]
-    fn pushed_tables_take_precedence() {
-        let (mut stack, mut newer) = (MemtableStack::default(), MemtableStack::default());
-        write(&mut stack, "a", 1);
-        write(&mut newer, "a", 2);
-        newer.freeze();
-        write(&mut newer, "a", 3);
-        stack.push_newer(&[newer.freeze(), vec![Arc::default()]].concat());
-        assert_eq!(
-            (stack.rows(), stamp(&stack, "a", None), stamp(&stack, "a", Some(1))),
-            (3, Some(3), Some(1))
-        );
-        write(&mut stack, "a", 4);
-        assert_eq!((stamp(&stack, "a", None), stamp(&stack, "a", Some(2))), (Some(4), Some(2)));
+    fn borrowed_tables_are_read_but_not_counted_as_memory() {
+        let mut parent = MemtableStack::default();
+        write(&mut parent, "a", 1);
+        write(&mut parent, "b", 2);
+        let borrowed = parent.freeze();
+        let mut child = MemtableStack::borrowing(borrowed.clone());
+        let own = KeyRange::new(Key::from_name(b"b").unwrap(), None);
+        assert_eq!((child.bytes(), child.rows(), child.live(Some(&own)).0), (0, 0, 1));
+        write(&mut child, "b", 3);
+        assert_eq!((stamp(&child, "b", None), stamp(&child, "b", Some(2))), (Some(3), Some(2)));
+        assert_eq!(child.snapshot().len(), 2);
+        child.remove(&borrowed);
+        assert_eq!((stamp(&child, "b", None), stamp(&child, "b", Some(2))), (Some(3), None));
     }
 
     #[test]

@@ -75,6 +75,7 @@ impl Store {
         let view = self.shared.view.read();
         let Some(own) = &view.state.range else { return false };
         view.snapshot.header().has_foreign
+            || !self.is_file_complete()
             || view.has_unflushed_bounds(own)
             || view.state.taking.is_some()
             || view.has_foreign_in_memory(own)

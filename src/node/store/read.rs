@@ -4,22 +4,26 @@
 //! below the watermark is rejected instead of returning wrong data. The work per page is bounded, even if the
 //! range has no live rows. The caller must check that it is allowed to read (leases and timestamp ceilings),
 //! and must also check expiry for point lookups.
+//!
+//! Each read has a blocking and an asynchronous form. Both take their snapshot when they start. The asynchronous form
+//! first tries the caches, and on a miss in sorted runs repeats the read on a thread that may wait for the disk.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
-use std::sync::Arc;
 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 
-use super::engine::{ReadSnapshot, RowScan};
+use super::engine::{EngineError, ReadSnapshot, RowScan};
 use super::error::StoreError;
-use super::handle::{ReadView, Shared, Store};
+use super::feed::is_single_key;
+use super::handle::{ReadView, Store};
 use super::memtable::Memtable;
 use super::record::VersionHeader;
 use super::version_chain::VersionChain;
+use super::writer::Snapshot;
 
 /// Maximum number of keys that one page examines, including deleted and expired ones.
 pub const SCAN_KEYS_MAX: usize = 4096;
@@ -69,12 +73,31 @@ pub struct RecentChanges {
     pub highest_stamp: Timestamp,
 }
 
-/// The rows collected from the memtables for one page.
-struct MemtableRows {
-    rows: std::vec::IntoIter<(Key, Option<Version>)>,
+/// A read after its first half, which consults the memtables under the view lock.
+enum Started<R: FileRead> {
+    Done(R::Output),
+    Pending(R, Snapshot),
+}
+
+/// The second half of a read, which can be repeated.
+trait FileRead: Send + 'static {
+    type Output: Send + 'static;
+
+    fn read(&self, file: &dyn ReadSnapshot) -> Result<Self::Output, EngineError>;
+}
+
+struct KeyRead {
+    key: Key,
+    at: Option<Timestamp>,
+}
+
+struct PageRead {
+    range: KeyRange,
+    options: ScanOptions,
+    /// The rows collected from the memtables.
+    rows: Vec<(Key, Option<Version>)>,
     /// The first memtable key that was not collected.
     beyond: Option<Key>,
-    snapshot: Arc<dyn ReadSnapshot>,
 }
 
 impl Store {
@@ -85,18 +108,15 @@ impl Store {
     /// `BelowWatermark` for a timestamp below the watermark. `Damaged` or `Failed` if the file cannot be
     /// read.
     pub fn get(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, StoreError> {
-        let snapshot = {
-            let view = self.shared.view.read();
-            view.check_watermark(at)?;
-            if !view.state.range.as_ref().is_some_and(|own| own.contains(key)) {
-                return Ok(None);
-            }
-            if let Some(version) = view.memory.get(key, at) {
-                return Ok(Some(version.clone()));
-            }
-            view.snapshot.clone()
-        };
-        snapshot.get(key, at).map_err(|error| self.shared.classify_error(error))
+        self.finish_blocking(self.start_get(key, at)?)
+    }
+
+    /// Like [`Store::get`], for a runtime thread.
+    ///
+    /// # Errors
+    /// Those of [`Store::get`].
+    pub async fn get_async(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, StoreError> {
+        self.finish(self.start_get(key, at)?).await
     }
 
     /// Returns the rows with a timestamp above `since`, or `None` if some of them may be only in the file.
@@ -124,33 +144,21 @@ impl Store {
     /// # Errors
     /// Those of [`Store::get`].
     pub fn range(&self, range: &KeyRange, options: &ScanOptions) -> Result<ScanPage, StoreError> {
-        let key = &range.start;
-        // A range of one key needs no search of the memtables' trees, and no cursor in the file.
-        if range.end.as_ref().is_some_and(|end| end.as_bytes().strip_suffix(&[0]) == Some(key.as_bytes())) {
-            let live = self.get(key, options.at)?.filter(|found| found.live_at(options.live_at).is_some());
-            return Ok(ScanPage { rows: Vec::from_iter(live.map(|found| (key.clone(), found))), next: None });
+        match is_single_key(range) {
+            true => Ok(page_of_key(&range.start, self.get(&range.start, options.at)?, options)),
+            false => self.finish_blocking(self.start_page(range, options)?),
         }
-        let (range, gathered) = {
-            let view = self.shared.view.read();
-            view.check_watermark(options.at)?;
-            let Some(range) = view.own_part(range).filter(|range| !range.is_empty()) else {
-                return Ok(ScanPage::default());
-            };
-            let gathered = gather(&view, &range, options);
-            (range, gathered)
-        };
-        let MemtableRows { rows, beyond, snapshot } = gathered;
-        let scan =
-            snapshot.scan(&range, options.reverse).map_err(|error| self.shared.classify_error(error))?;
-        let merge_scan = MergeScan {
-            shared: &self.shared,
-            snapshot: &*snapshot,
-            memory: rows.peekable(),
-            file: scan.peekable(),
-            beyond,
-            options,
-        };
-        merge_scan.page()
+    }
+
+    /// Like [`Store::range`], for a runtime thread.
+    ///
+    /// # Errors
+    /// Those of [`Store::get`].
+    pub async fn range_async(&self, range: &KeyRange, options: &ScanOptions) -> Result<ScanPage, StoreError> {
+        match is_single_key(range) {
+            true => Ok(page_of_key(&range.start, self.get_async(&range.start, options.at).await?, options)),
+            false => self.finish(self.start_page(range, options)?).await,
+        }
     }
 
     /// The first `limit` rows of `range` in key order, expired rows included, up to `max_bytes` of keys and
@@ -183,20 +191,93 @@ impl Store {
             }
         }
     }
+
+    fn start_get(&self, key: &Key, at: Option<Timestamp>) -> Result<Started<KeyRead>, StoreError> {
+        let view = self.shared.view.read();
+        view.check_watermark(at)?;
+        if !view.state.range.as_ref().is_some_and(|own| own.contains(key)) {
+            return Ok(Started::Done(None));
+        }
+        Ok(match view.memory.get(key, at) {
+            Some(version) => Started::Done(Some(version.clone())),
+            None => Started::Pending(KeyRead { key: key.clone(), at }, view.snapshot.clone()),
+        })
+    }
+
+    fn start_page(&self, range: &KeyRange, options: &ScanOptions) -> Result<Started<PageRead>, StoreError> {
+        let view = self.shared.view.read();
+        view.check_watermark(options.at)?;
+        Ok(match view.own_part(range).filter(|range| !range.is_empty()) {
+            Some(range) => Started::Pending(gather(&view, range, options), view.snapshot.clone()),
+            None => Started::Done(ScanPage::default()),
+        })
+    }
+
+    fn finish_blocking<R: FileRead>(&self, started: Started<R>) -> Result<R::Output, StoreError> {
+        match started {
+            Started::Done(output) => Ok(output),
+            Started::Pending(read, file) => {
+                read.read(&*file).map_err(|error| self.shared.classify_error(error))
+            }
+        }
+    }
+
+    async fn finish<R: FileRead>(&self, started: Started<R>) -> Result<R::Output, StoreError> {
+        let Started::Pending(read, Snapshot::Runs(runs)) = started else {
+            return self.finish_blocking(started);
+        };
+        let output = match read.read(&runs.nonblocking()) {
+            // Boxed, so that a read from memory does not carry this future.
+            Err(EngineError::WouldBlock) => {
+                let permits = self.shared.options.runs.disk_reads.clone();
+                Box::pin(async {
+                    let permit = permits.acquire_owned().await;
+                    self.shared.exec.blocking(move || (read.read(&runs), permit).0).await
+                })
+                .await
+            }
+            output => output,
+        };
+        output.map_err(|error| self.shared.classify_error(error))
+    }
+}
+
+impl FileRead for KeyRead {
+    type Output = Option<Version>;
+
+    fn read(&self, file: &dyn ReadSnapshot) -> Result<Option<Version>, EngineError> {
+        file.get(&self.key, self.at)
+    }
+}
+
+impl FileRead for PageRead {
+    type Output = ScanPage;
+
+    fn read(&self, snapshot: &dyn ReadSnapshot) -> Result<ScanPage, EngineError> {
+        let PageRead { range, options, rows, beyond } = self;
+        let file = snapshot.scan(range, options.reverse)?.peekable();
+        MergeScan { snapshot, memory: rows.iter().peekable(), file, beyond: beyond.clone(), options }.page()
+    }
+}
+
+/// The page of a range that has only one key. It needs no search of the memtables' trees, and no cursor in the file.
+fn page_of_key(key: &Key, found: Option<Version>, options: &ScanOptions) -> ScanPage {
+    let live = found.filter(|found| found.live_at(options.live_at).is_some());
+    ScanPage { rows: Vec::from_iter(live.map(|found| (key.clone(), found))), next: None }
 }
 
 /// Collects the memtable rows that a page may need.
-fn gather(view: &ReadView, range: &KeyRange, options: &ScanOptions) -> MemtableRows {
+fn gather(view: &ReadView, range: KeyRange, options: &ScanOptions) -> PageRead {
     let max_keys = options
         .limit
         .max(knob(Knob::ScanMemtableKeys, MEMORY_KEYS_MIN))
         .min(knob(Knob::ScanKeys, SCAN_KEYS_MAX));
-    let tables = view.memory.tables().map(|table| table.range(range));
+    let tables = view.memory.tables().map(|table| table.range(&range));
     let (rows, beyond) = match options.reverse {
         false => gather_from(tables.map(Iterator::peekable).collect(), max_keys, options),
         true => gather_from(tables.map(|rows| rows.rev().peekable()).collect(), max_keys, options),
     };
-    MemtableRows { rows: rows.into_iter(), beyond, snapshot: view.snapshot.clone() }
+    PageRead { range, options: *options, rows, beyond }
 }
 
 /// Merges `tables`, which are ordered newest first, in scan order. Returns each key with its version at the
@@ -229,16 +310,15 @@ fn scan_order(a: Option<&Key>, b: Option<&Key>, reverse: bool) -> Ordering {
 
 /// Merges memtable rows and file rows into one page.
 struct MergeScan<'a> {
-    shared: &'a Shared,
     snapshot: &'a dyn ReadSnapshot,
-    memory: Peekable<std::vec::IntoIter<(Key, Option<Version>)>>,
+    memory: Peekable<std::slice::Iter<'a, (Key, Option<Version>)>>,
     file: Peekable<RowScan<'a>>,
     beyond: Option<Key>,
     options: &'a ScanOptions,
 }
 
 impl MergeScan<'_> {
-    fn page(mut self) -> Result<ScanPage, StoreError> {
+    fn page(mut self) -> Result<ScanPage, EngineError> {
         let mut page = ScanPage::default();
         let (mut visited, mut skipped_bytes, mut page_bytes) = (0, 0, 0);
         let mut last: Option<Key> = None;
@@ -272,9 +352,9 @@ impl MergeScan<'_> {
     }
 
     /// Returns the next key and its version at the read timestamp.
-    fn step(&mut self) -> Result<Option<(Key, Option<Version>)>, StoreError> {
+    fn step(&mut self) -> Result<Option<(Key, Option<Version>)>, EngineError> {
         if let Some(Err(error)) = self.file.next_if(Result::is_err) {
-            return Err(self.shared.classify_error(error));
+            return Err(error);
         }
         let stored = self.file.peek().and_then(|row| row.as_ref().ok()).map(|row| &row.0);
         let in_memory = self.memory.peek().map(|row| &row.0);
@@ -282,18 +362,16 @@ impl MergeScan<'_> {
             return Ok(None);
         }
         let order = scan_order(in_memory, stored, self.options.reverse);
-        let in_memory = if order.is_le() { self.memory.next() } else { None };
+        let in_memory = if order.is_le() { self.memory.next().cloned() } else { None };
         let stored = match order.is_ge() {
-            true => self.file.next().transpose().map_err(|error| self.shared.classify_error(error))?,
+            true => self.file.next().transpose()?,
             false => None,
         };
         match (in_memory, stored) {
             (Some((key, Some(version))), _) => Ok(Some((key, Some(version)))),
             (_, Some((key, newest))) => {
                 let version = match self.options.at {
-                    Some(at) if newest.stamp > at => {
-                        self.snapshot.replaced(&key, at).map_err(|error| self.shared.classify_error(error))?
-                    }
+                    Some(at) if newest.stamp > at => self.snapshot.replaced(&key, at)?,
                     _ => Some(newest),
                 };
                 Ok(Some((key, version)))

@@ -15,7 +15,9 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 
-/// The standard file format.
+/// The file holds a manifest of sorted runs instead of rows. All other formats hold B-trees of rows.
+pub const FORMAT_RUNS: u32 = 8;
+/// The standard format of B-trees.
 pub const FORMAT: u32 = 3;
 /// The standard format plus [`InheritedRows`]. It has its own number, so that a release that does not know
 /// these rows rejects the file.
@@ -98,15 +100,14 @@ pub struct FileHeader {
     pub next_piece: u64,
 }
 
-/// One record of the side table of a split copy: rows that were written to the parent while the copy was
-/// being built.
+/// One record of the side table that releases up to 0.3 leave in the child of a split until its first flush.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct InheritedRows {
     #[prost(message, repeated, tag = "1")]
     pub rows: Vec<wire::Row>,
 }
 
-/// Exact statistics of the table of newest versions.
+/// Statistics of the newest versions. They are exact for a B-tree, and partly estimated for runs.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct TableStats {
     #[prost(uint64, tag = "1")]
@@ -124,7 +125,8 @@ pub struct TableStats {
     pub new_permille: u64,
 }
 
-/// Describes one history run, which is a table of replaced versions.
+/// Describes a part of the history: a table of replaced versions in a B-tree file, or else the versions in sorted runs
+/// that were replaced at about the same time.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct RunHeader {
     #[prost(uint64, tag = "1")]
@@ -204,6 +206,7 @@ impl FileHeader {
         let has_inherited = matches!(self.format, FORMAT_INHERITED | FORMAT_VERSIONED_INHERITED);
         let format = match (self.version() == ClusterVersion::FIRST, has_inherited) {
             (true, _) => self.format,
+            (false, _) if self.format == FORMAT_RUNS => FORMAT_RUNS,
             (false, false) => FORMAT_VERSIONED,
             (false, true) => FORMAT_VERSIONED_INHERITED,
         };

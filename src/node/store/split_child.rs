@@ -1,14 +1,13 @@
-//! Shard splits: creating the child shard's file, and choosing the split key.
+//! Shard splits: creates the child shard's store from its parent's.
 //!
-//! The child's rows stay in the parent, unchanged and outside its bounds, until the split is finalized. The
-//! child's file can therefore be built from them at any time. Usually most of the file was prepared before
-//! the split ([`super::split_copy`]), and few rows are missing. Because clients are waiting, the child starts
-//! with the missing rows in memory, and its file is completed while it serves requests. After a crash during
-//! that time, the file is built again.
+//! The child's rows stay in the parent, unchanged and outside its bounds, until the split is finalized. The child can
+//! therefore be created from them at any time, and again after a crash. Because clients are waiting, the child starts by
+//! reading a snapshot of the parent: its memtables, and its runs or its B-tree file. The child's own file is written
+//! while it serves requests. For sorted runs, that takes one hard link per run and a flush of the memtables' rows. The
+//! rows of a B-tree have to be copied.
 //!
-//! The child's file gets its final name only when it is complete and durable, and the parent's file is not
-//! modified. The child's rows in the parent's file are invisible, and sweeps remove them later. This module
-//! does not decide whether to create the child.
+//! The child's file gets its final name only when it is complete and durable. Until then the child flushes nothing, so
+//! its log holds all of its writes. The parent is not modified. This module does not decide whether to create the child.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,57 +15,55 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use tokio::sync::OwnedMutexGuard;
-use tokio::time::Instant;
+use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard};
 
-use nodenomad_machine::disk::Disk;
-use nodenomad_model::evaluate::ShardState;
+use nodenomad_machine::disk::{Disk, is_out_of_descriptors, is_out_of_space};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Point, fault};
 
-use super::engine::{BoxError, FrozenState};
+use super::backend::CorruptionFlag;
+use super::database::catch_corruption;
+use super::engine::{BoxError, EngineError, FrozenState};
 use super::error::StoreError;
-use super::file::{UNFINISHED_SUFFIX, catch_corruption};
-use super::handle::{FILE_NAME, Shared, Store, parent};
-use super::memtable::Memtable;
-use super::read::ScanOptions;
-use super::record::{self, VersionHeader};
-use super::split_copy::CopyPriority;
-use super::writer::{OpenFile, SplitCopy, WriterState};
-
-/// Approximate number of keys sampled as candidates for the split key.
-const SPLIT_KEY_SAMPLES: u64 = 1024;
-/// Rows read per page while searching for the split key. Applying is blocked while they are collected from
-/// memory, and the collecting thread may be preempted during that time.
-const PAGE_ROWS: usize = 256;
-/// Approximate limit of such a page, in bytes.
-const PAGE_BYTES: usize = 1 << 20;
+use super::handle::{FILE_NAME, Shared, Store, StoreParts, parent};
+use super::legacy::parent_snapshot::ParentSnapshot;
+use super::lsm::directory::{RUN_SUFFIX, RunDirectory};
+use super::lsm::engine::RunEngine;
+use super::lsm::snapshot::RunSnapshot;
+use super::memtable_stack::MemtableStack;
+use super::record;
+use super::rewrite::FlushKind;
+use super::writer::{Engine, Snapshot, WriterState};
 
 /// The delay that fault injection adds before the child's file is completed.
 const LATE_FILE_DELAY: Duration = Duration::from_secs(1);
+/// The pause before the child's file is written again, after disk space or descriptors ran out.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A marker file that exists next to a child's file while that file may have to be rebuilt. Because of its
 /// suffix, opening the completed store removes it.
 const IN_PROGRESS_MARKER: &str = "making.new";
 
-/// Rows that a child shard has in memory but not yet in its file.
-pub struct UnwrittenRows {
-    /// Newest first.
-    tables: Vec<Arc<Memtable>>,
-    /// The child's key range.
-    range: KeyRange,
+/// The file of a child's store, which remains to be written. It blocks the child's flushes and the closing of both
+/// stores, until it is finished or dropped.
+pub struct ChildFile {
+    child: Arc<Shared>,
+    writer: OwnedMutexGuard<WriterState>,
+    parent: Arc<Shared>,
+    _borrowed: OwnedRwLockReadGuard<()>,
+    /// The parent's B-tree, or the child's part of the parent's runs.
+    source: Snapshot,
+    /// The child's state at the split, with the parent's memtables.
     frozen: FrozenState,
 }
 
 impl Store {
-    /// Creates the file of `child` in `dir`, from the split copy if that still exists. The file has a
-    /// temporary name until it is complete ([`Store::finish_child_file`]). Clients wait for this call, and
-    /// each sync is slow on a busy disk, so `log_started` is awaited concurrently. It must resolve once the
-    /// child's log has been created durably.
+    /// Creates the store of `child` in `dir`. It serves requests immediately, and the caller must finish its file.
+    ///
+    /// `log_started` must resolve once the child's log has been created durably. The directory is created only after
+    /// that, because a directory with neither a log nor a file is treated as a new, empty replica.
     ///
     /// # Errors
     /// `Copy` on a disk error and `Log` if `log_started` fails; the store is unchanged in both cases.
@@ -77,227 +74,184 @@ impl Store {
         child: ShardId,
         dir: &Path,
         log_started: impl Future<Output = Result<(), E>>,
-    ) -> Result<(OpenFile, UnwrittenRows), StoreError> {
-        let (range, epoch) = self.shared.child_range(child)?;
-        let _guard = self.shared.preparing.lock().await;
-        let begin = Instant::now();
-        let ms = || begin.elapsed().as_millis() as u64;
-        let gathered = self.gather_child(child, (&range, epoch)).map(|done| (done, ms()));
-        let log_started = log_started.map(|done| (done, ms()));
-        let ((gathered, gathered_ms), (log_started, log_ms)) = tokio::join!(gathered, log_started);
-        let (SplitCopy { copy, path, .. }, unwritten) = gathered?;
-        let named = match log_started {
-            Ok(()) => self.move_to_child_dir(&path, dir).await,
-            Err(error) => Err(StoreError::Log(error.into())),
-        };
-        if let Err(error) = named {
-            let disk = self.shared.disk.clone();
-            // The copy may be the reason that the disk is full.
-            let _ = self.shared.exec.blocking(move || disk.remove(&path)).await;
-            return Err(error);
+    ) -> Result<(Store, ChildFile), StoreError> {
+        if self.state(|state| state.birth.as_ref().is_none_or(|split| split.child.shard != child)) {
+            return Err(unknown_child_error(child));
         }
-        self.sync_old_dir();
-        tracing::debug!(%child, gathered_ms, log_ms, ms = ms(), "created the child shard's file");
-        Ok((copy, unwritten))
-    }
-
-    /// Moves the split copy into the child's directory, durably. Call this only after the child's log exists,
-    /// because a directory with neither a log nor a file is treated as a new, empty replica.
-    async fn move_to_child_dir(&self, path: &Path, dir: &Path) -> Result<(), StoreError> {
-        let (disk, path, dir) = (self.shared.disk.clone(), path.to_owned(), dir.to_owned());
-        let name = move || {
-            disk.create_dir(&dir)?;
-            disk.open(&dir.join(IN_PROGRESS_MARKER), true)?;
-            disk.rename(&path, &unfinished_path(&dir))?;
-            disk.sync_dir(&dir)?;
-            disk.sync_dir(parent(&dir))
-        };
-        let named: io::Result<()> = self.shared.exec.blocking(name).await;
-        named.map_err(|error| StoreError::Copy(error.into()))
-    }
-
-    /// Returns a future that writes the missing rows to a child's file and gives the file its final name.
-    /// Flushes are blocked until it completes. Call this right after opening the child's store, before
-    /// sharing the store.
-    pub fn finish_child_file(
-        &self,
-        unwritten: UnwrittenRows,
-    ) -> impl Future<Output = Result<(), StoreError>> + Send + 'static {
-        let shared = self.shared.clone();
-        shared.is_unfinished.store(true, Ordering::Release);
-        let writer = shared.writer.clone().try_lock_owned().expect("the store has not been shared yet");
-        async move {
-            let exec = shared.exec;
-            if fault(Point::LateFile) {
-                tokio::time::sleep(LATE_FILE_DELAY).await;
-            }
-            exec.low_priority(move || shared.finish_child_file(writer, &unwritten)).await
+        if !self.is_file_complete() {
+            drop(self.shared.writer.lock().await); // this store is itself a new child
         }
-    }
-
-    /// Returns true once the shard's file is complete and durable under its final name.
-    pub fn is_file_complete(&self) -> bool {
-        !self.shared.is_unfinished.load(Ordering::Acquire)
-    }
-
-    /// Syncs the parent's directory in the background, so that the removal of the split copy's old name
-    /// becomes durable. If a power failure restores that name, the next start removes it.
-    fn sync_old_dir(&self) {
-        let (exec, disk, dir) = (self.shared.exec, self.shared.disk.clone(), self.shared.dir.clone());
-        exec.spawn(async move {
-            if let Err(error) = exec.blocking(move || disk.sync_dir(&dir)).await {
-                tracing::warn!(%error, "cannot sync the shard's directory");
-            }
-        });
-    }
-
-    /// Takes the split copy and collects its missing rows in memory. The caller must hold `preparing`.
-    async fn gather_child(
-        &self,
-        child: ShardId,
-        (range, epoch): (&KeyRange, u64),
-    ) -> Result<(SplitCopy, UnwrittenRows), StoreError> {
-        let is_match = |split_copy: &SplitCopy| split_copy.matches(range, epoch);
-        let mut writer = self.shared.writer.clone().lock_owned().await;
-        if !writer.split_copy.as_ref().is_some_and(is_match) {
-            drop(writer);
-            self.prepare_split_locked(range).await?;
-            writer = self.shared.writer.clone().lock_owned().await;
-        }
+        log_started.await.map_err(|error| StoreError::Log(error.into()))?;
+        let borrowed = self.shared.borrowers.clone().read_owned().await;
         self.shared.check_usable()?;
-        let split_copy = self.shared.take_split_copy(&mut writer).filter(is_match);
-        self.shared.catch_up.finish();
-        let discarded = || StoreError::Copy("the copy prepared for the split was discarded".into());
-        let mut split_copy = split_copy.ok_or_else(discarded)?;
-        let shared = self.shared.clone();
-        let gather = move || {
-            let unwritten = shared.unwritten_rows(child, &mut split_copy)?;
-            drop(writer); // moved into this closure so that the lock is held until here
-            split_copy.copy.unwritten = unwritten.tables.clone();
-            match catch_corruption(|| split_copy.copy.file.assume_state(&unwritten.frozen))
-                .map(|()| unwritten)
-            {
-                Ok(unwritten) => Ok((split_copy, unwritten)),
-                Err(error) => {
-                    let _ = shared.disk.remove(&split_copy.path); // the copy may be the reason that the disk is full
-                    Err(shared.copy_error(error))
-                }
-            }
-        };
-        self.shared.exec.blocking(gather).await
+        let (shared, dir) = (self.shared.clone(), dir.to_owned());
+        self.shared.exec.blocking(move || shared.create_child(child, dir, borrowed)).await
     }
 
-    /// Returns true if a split copy for `child` exists and is not being written.
-    pub fn is_prepared_for(&self, child: ShardId) -> bool {
-        let (Ok((range, epoch)), Ok(writer)) =
-            (self.shared.child_range(child), self.shared.writer.try_lock())
-        else {
-            return false;
-        };
-        writer.split_copy.as_ref().is_some_and(|split_copy| split_copy.matches(&range, epoch))
+    /// The disk space that the child of a split may need.
+    pub async fn child_bytes(&self) -> io::Result<u64> {
+        match self.stats().runs {
+            Some(_) => Ok(self.memtable_bytes() as u64),
+            None => self.file_bytes().await,
+        }
     }
+}
 
-    /// The size of the shard's file, in bytes.
-    pub async fn file_bytes(&self) -> std::io::Result<u64> {
-        let shared = self.shared.clone();
-        self.shared.exec.blocking(move || shared.disk.open(&shared.path(), false)?.len()).await
-    }
-
-    /// Returns the key that divides the bytes of keys and newest values roughly in half, or `None` if there
-    /// are fewer than two keys. Reads all rows, one page at a time.
+impl ChildFile {
+    /// Writes the child's file and gives it its final name. Waits for disk space if necessary.
     ///
     /// # Errors
-    /// Those of [`Store::get`].
-    pub async fn split_key(&self) -> Result<Option<Key>, StoreError> {
-        let store = self.clone();
-        self.shared.exec.low_priority(move || store.find_split_key()).await
-    }
-
-    fn find_split_key(&self) -> Result<Option<Key>, StoreError> {
-        let Some(mut range) = self.state(|state| state.range.clone()) else { return Ok(None) };
-        let mut samples = KeySamples::new(self.stats().live_bytes / SPLIT_KEY_SAMPLES);
+    /// `Closed` if one of the stores was closed first. `Damaged` or `Failed`. The child is unusable after any error.
+    pub async fn finish(mut self) -> Result<(), StoreError> {
+        if fault(Point::LateFile) {
+            tokio::time::sleep(LATE_FILE_DELAY).await;
+        }
+        let exec = self.child.exec;
         loop {
-            let live_at = self.state(|state| state.highest_stamp);
-            let (limit, max_bytes) = (PAGE_ROWS, PAGE_BYTES);
-            let page = ScanOptions { at: None, live_at, limit, max_bytes, reverse: false };
-            let page = self.range(&range, &page)?;
-            for (key, version) in page.rows {
-                let bytes = VersionHeader::of(&version).row_bytes(key.as_bytes().len());
-                samples.add(key, bytes);
-            }
-            match page.next {
-                Some(next) => range.start = next,
-                None => return Ok(samples.split_key()),
-            }
+            let (file, written) = exec
+                .blocking(move || {
+                    let written = self.write();
+                    (self, written)
+                })
+                .await;
+            let Err(StoreError::Postponed(error)) = written else {
+                exec.blocking(move || drop(file)).await; // this may free the parent's memtables
+                return written;
+            };
+            self = file;
+            tracing::warn!(shard = %self.child.shard, %error, "cannot write the file of the new shard yet");
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Returns true if sweeps can remove rows that no longer belong to this shard.
-    pub fn can_trim(&self) -> bool {
-        let view = self.shared.view.read();
-        let header = view.snapshot.header();
-        header.has_foreign && header.state.as_ref().is_some_and(record::is_settled)
+    fn write(&mut self) -> Result<(), StoreError> {
+        let child = &self.child;
+        child.check_usable()?;
+        if self.parent.closed.load(Ordering::Acquire) {
+            child.closed.store(true, Ordering::Release);
+            return Err(StoreError::Closed);
+        }
+        let engine = self.write_unfinished().map_err(|error| {
+            // The file may be the reason that the disk is full.
+            let _ = remove_incomplete_child(&*child.disk, &child.dir);
+            let lacks_resources = |error: &io::Error| is_out_of_space(error) || is_out_of_descriptors(error);
+            match error {
+                _ if child.closed.load(Ordering::Acquire) => StoreError::Closed,
+                // Nothing is committed before the rename, so even a failed write of the redb file can be repeated.
+                EngineError::Disk(source) => match source.downcast::<io::Error>() {
+                    Ok(error) if lacks_resources(&error) => StoreError::Postponed(*error),
+                    Ok(error) => child.fail(*error),
+                    Err(source) => child.fail(source),
+                },
+                error => child.write_error(error),
+            }
+        })?;
+        child.replace_file(&child.unfinished_path())?;
+        let _ = child.disk.remove(&child.dir.join(IN_PROGRESS_MARKER)); // the marker is ignored once the file is complete
+        let snapshot = self.writer.engine.insert(engine).snapshot();
+        child.publish(snapshot, &self.frozen.tables);
+        child.is_unfinished.store(false, Ordering::Release);
+        Ok(())
+    }
+
+    fn write_unfinished(&self) -> Result<Engine, EngineError> {
+        let ChildFile { child, source, frozen, .. } = self;
+        let Some(runs) = source.runs() else {
+            let converts = child.may_convert(ClusterVersion::from_wire(frozen.state.version));
+            let kind = if converts { FlushKind::Conversion } else { FlushKind::Compaction };
+            return child.write_new_file(kind, source, frozen);
+        };
+        catch_corruption(|| {
+            let manifest = runs.manifest().linked_into(&child.directory)?;
+            let location = (&child.directory, &*child.unfinished_path());
+            let engine = RunEngine::create_with_memtables(location, &child.corruption, &manifest, frozen)?;
+            Ok(Engine::Runs(Box::new(engine)))
+        })
     }
 }
 
 impl Shared {
-    /// Returns the key range of `child` and its epoch at the split.
-    fn child_range(&self, child: ShardId) -> Result<(KeyRange, u64), StoreError> {
-        let given = |state: &ShardState| {
-            let split = state.birth.as_ref().filter(|split| split.child.shard == child)?;
-            Some((split.child.range.clone()?, split.child.epoch))
+    /// Blocks.
+    fn create_child(
+        self: Arc<Shared>,
+        child: ShardId,
+        dir: PathBuf,
+        borrowed: OwnedRwLockReadGuard<()>,
+    ) -> Result<(Store, ChildFile), StoreError> {
+        let (frozen, file) = self.freeze_child(child).ok_or_else(|| unknown_child_error(child))?;
+        let (source, snapshot) =
+            self.child_snapshots(file, &frozen).map_err(|error| self.classify_error(error))?;
+        let state =
+            record::shard_state(frozen.state.clone()).map_err(|error| self.classify_error(error.into()))?;
+        let corruption = CorruptionFlag::default();
+        let directory = start_dir(&*self.disk, &dir)
+            .and_then(|()| RunDirectory::new(self.disk.clone(), &dir, &self.options.runs, &corruption))
+            .map_err(|error| StoreError::Copy(error.into()))?;
+        let memory = MemtableStack::borrowing(frozen.tables.clone());
+        let parts = StoreParts { directory, corruption, engine: None, snapshot, state, memory };
+        let store = Store::from_parts(parts, self.exec, self.options.clone());
+        let writer = store.shared.writer.clone().try_lock_owned().expect("the store has not been shared yet");
+        let file = ChildFile {
+            child: store.shared.clone(),
+            writer,
+            parent: self,
+            _borrowed: borrowed,
+            source,
+            frozen,
         };
-        given(&self.view.read().state).ok_or_else(|| unknown_child_error(child))
+        Ok((store, file))
     }
 
-    /// Collects the child's rows in memory that are newer than the split copy. These rows no longer change.
-    /// The caller must hold the writer lock.
-    fn unwritten_rows(
-        &self,
-        child: ShardId,
-        split_copy: &mut SplitCopy,
-    ) -> Result<UnwrittenRows, StoreError> {
-        let split = {
-            let applier = self.applier.lock();
-            let split = applier.state.birth.as_ref().filter(|split| split.child.shard == child);
-            split.cloned().ok_or_else(|| unknown_child_error(child))?
-        };
-        let prefetched = split_copy.prefetched.take();
-        let since = prefetched.as_ref().map_or(split_copy.since, |prefetched| prefetched.upto);
-        let last = self.newer((since, Timestamp::MAX), &split_copy.range, CopyPriority::Urgent);
+    /// Returns the state of `child` at the split with this store's memtables, and the snapshot below them.
+    fn freeze_child(&self, child: ShardId) -> Option<(FrozenState, Snapshot)> {
+        let applier = self.applier.lock();
+        let split = applier.state.birth.as_ref().filter(|split| split.child.shard == child)?;
+        let range = split.child.range.clone()?;
+        let mut view = self.view.write();
+        let (tables, file) = (view.memory.snapshot(), view.snapshot.clone());
+        drop(view);
         let frozen = FrozenState {
-            table: Arc::default(),
+            tables,
             state: split.child.to_wire(),
             applied: wire::LogId::default(),
             membership: split.membership.clone(),
             uniform: Some(split.membership.clone()),
-            only_range: Some(split_copy.range.clone()),
-            since: split_copy.since,
+            only_range: Some(range),
         };
-        let tables =
-            std::iter::once(Arc::new(last)).chain(prefetched.map(|prefetched| prefetched.table)).collect();
-        Ok(UnwrittenRows { tables, range: split_copy.range.clone(), frozen })
+        Some((frozen, file))
     }
 
-    /// Writes the missing rows to a child's file and gives the file its final name. Blocks.
-    fn finish_child_file(
+    /// Returns the snapshot from which the child's file is written, and the one that the child reads until then.
+    fn child_snapshots(
         &self,
-        mut writer: OwnedMutexGuard<WriterState>,
-        UnwrittenRows { tables, range, frozen }: &UnwrittenRows,
-    ) -> Result<(), StoreError> {
-        let engine = writer.engine.as_mut().ok_or(StoreError::Closed)?;
-        let rows: Vec<_> = tables.iter().rev().flat_map(|table| table.to_rows(frozen.since, range)).collect();
-        let snapshot =
-            catch_corruption(|| engine.append_inherited(&rows, frozen)).map_err(|error| self.fail(error))?;
-        writer.sweep_progress.record_write();
-        let named = self.disk.rename(&unfinished_path(&self.dir), &self.path());
-        named.and_then(|()| self.disk.sync_dir(&self.dir)).map_err(|error| self.fail(error))?;
-        let _ = self.disk.remove(&self.dir.join(IN_PROGRESS_MARKER)); // the marker is ignored once the file is complete
-        let old = std::mem::replace(&mut self.view.write().snapshot, snapshot);
-        drop(old);
-        self.is_unfinished.store(false, Ordering::Release);
-        Ok(())
+        file: Snapshot,
+        child: &FrozenState,
+    ) -> Result<(Snapshot, Snapshot), EngineError> {
+        match file {
+            Snapshot::Tree(tree) => {
+                tree.ensure_open()?;
+                Ok((Snapshot::Tree(tree.clone()), Snapshot::Tree(Arc::new(ParentSnapshot::new(tree, child)))))
+            }
+            Snapshot::Runs(ref runs) => {
+                let range = child.only_range.as_ref().expect("the child of a split has bounds");
+                let header = child.header(file.header().clone());
+                let runs = RunSnapshot::new(header, runs.manifest().narrowed(range)?, runs.rules().policy)?;
+                Ok((Snapshot::Runs(runs.clone()), Snapshot::Runs(runs)))
+            }
+        }
     }
+}
+
+/// Durably creates a child's directory with the marker, and without the files of an earlier attempt.
+fn start_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    disk.create_dir(dir)?;
+    if disk.exists(&dir.join(FILE_NAME))? {
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the new shard already has a file"));
+    }
+    disk.open(&dir.join(IN_PROGRESS_MARKER), true)?;
+    remove_incomplete_child(disk, dir)?;
+    disk.sync_dir(dir)?;
+    disk.sync_dir(parent(dir))
 }
 
 /// Returns true if `dir` holds a child replica whose file was incomplete when the node stopped. That file
@@ -306,108 +260,18 @@ pub fn is_incomplete_child(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     Ok(!disk.exists(&dir.join(FILE_NAME))? && disk.exists(&dir.join(IN_PROGRESS_MARKER))?)
 }
 
-/// Removes a child's incomplete file, to free disk space for rebuilding it.
+/// Removes the files of an incomplete child, to free disk space for rebuilding it. They are unlinked and never
+/// truncated, because the parent's runs may be among them. Does nothing if the child is complete.
 pub fn remove_incomplete_child(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    let path = unfinished_path(dir);
-    match disk.exists(&path)? {
-        true => disk.remove(&path),
-        false => Ok(()),
+    if !is_incomplete_child(disk, dir)? {
+        return Ok(());
     }
-}
-
-/// The temporary name of a child's file until it is complete.
-fn unfinished_path(dir: &Path) -> PathBuf {
-    dir.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"))
-}
-
-impl SplitCopy {
-    /// Returns true if this copy is for a child with this key range, and was made in the epoch of that split
-    /// or later.
-    fn matches(&self, range: &KeyRange, epoch: u64) -> bool {
-        self.range == *range && self.epoch + 1 >= epoch
-    }
+    let is_leftover = |name: &&String| name.starts_with(FILE_NAME) || name.contains(RUN_SUFFIX);
+    disk.list(dir)?.iter().filter(is_leftover).try_for_each(|name| disk.remove(&dir.join(name)))
 }
 
 fn unknown_child_error(child: ShardId) -> StoreError {
     StoreError::Mismatch(format!(
         "{child} was not split off from this shard, or its split is already finalized"
     ))
-}
-
-/// Shortens a split key in the hidden keyspace to its shortest prefix that is greater than `below`. Every client can
-/// see the bounds of shards, and an index entry contains a field's value. The result reveals only what all keys from
-/// `below` to `key` have in common, and one more byte.
-pub fn shorten_hidden_key(key: Key, below: &Key) -> Key {
-    if !key.is_hidden() {
-        return key;
-    }
-    let common = key.as_bytes().iter().zip(below.as_bytes()).take_while(|(one, other)| one == other).count();
-    // The name excludes the keyspace byte. Its first byte, which identifies the table, always stays.
-    key.sibling(&key.name()[..common.max(1).min(key.name().len())])
-}
-
-/// Samples of keys in ascending order, each with the total bytes that precede it.
-struct KeySamples {
-    step: u64,
-    samples: Vec<(u64, Key)>,
-    before: u64,
-}
-
-impl KeySamples {
-    /// Samples one key about every `step` bytes.
-    fn new(step: u64) -> KeySamples {
-        KeySamples { step: step.max(1), samples: Vec::new(), before: 0 }
-    }
-
-    fn add(&mut self, key: Key, bytes: u64) {
-        let next =
-            self.samples.last().map_or(0, |(before, _)| if *before == 0 { 1 } else { before + self.step });
-        if self.before >= next {
-            self.samples.push((self.before, key));
-        }
-        self.before += bytes;
-    }
-
-    /// Returns the sample closest to the middle, other than the first key. A shortened key can move the split back to
-    /// the end of the first third.
-    fn split_key(self) -> Option<Key> {
-        let half = self.before / 2;
-        let (middle, key) = self.samples.iter().skip(1).min_by_key(|(before, _)| before.abs_diff(half))?;
-        let (_, below) = self.samples.iter().rfind(|(before, _)| *before <= middle * 2 / 3)?;
-        Some(shorten_hidden_key(key.clone(), below))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn split_key_halves_the_bytes() {
-        let of = |sizes: &[u64]| {
-            let mut samples = KeySamples::new(1);
-            for (n, bytes) in sizes.iter().enumerate() {
-                samples.add(Key::from_name(&[b'a' + n as u8]).unwrap(), *bytes);
-            }
-            samples.split_key().map(|key| key.as_bytes().last().copied().unwrap())
-        };
-        assert_eq!(of(&[]), None);
-        assert_eq!(of(&[5]), None, "one key cannot be halved");
-        assert_eq!(of(&[5, 5]), Some(b'b'));
-        assert_eq!(of(&[1, 1, 1, 1]), Some(b'c'));
-        assert_eq!(of(&[9, 1, 1, 1]), Some(b'b'));
-        assert_eq!(of(&[1, 1, 1, 9]), Some(b'd'));
-    }
-
-    #[test]
-    fn split_key_contains_no_whole_index_entry() {
-        let entry = |rest: &str| Key::FIRST_HIDDEN.sibling(&[b"\x10header/", rest.as_bytes()].concat());
-        let mut samples = KeySamples::new(1);
-        (0..200).for_each(|n| samples.add(entry(&format!("123-45-{:04}/row", 17 + n)), 40));
-        assert_eq!(samples.split_key(), Some(entry("123-45-01")));
-        let user = Key::from_name(b"user").unwrap();
-        assert_eq!(shorten_hidden_key(entry("a"), &user), Key::FIRST_HIDDEN.sibling(b"\x10"));
-        assert_eq!(shorten_hidden_key(entry("abc"), &entry("a")), entry("ab"));
-        assert_eq!(shorten_hidden_key(user.clone(), &Key::FIRST_USER), user);
-    }
 }

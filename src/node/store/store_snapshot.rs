@@ -19,6 +19,7 @@ use super::error::StoreError;
 use super::handle::{Applier, Shared, Store};
 use super::memtable::Memtable;
 use super::record::VersionHeader;
+use super::writer::Snapshot;
 
 /// A version and the time at which it was replaced, or `Timestamp::MAX` if that follows from another version.
 /// Versions in memory are borrowed, because the first clone of a value allocates memory that lives as long as
@@ -35,7 +36,7 @@ pub(super) struct StoreSnapshot {
     pub range: Option<KeyRange>,
     /// Newest first.
     memory: Vec<Arc<Memtable>>,
-    file: Arc<dyn ReadSnapshot>,
+    file: Snapshot,
 }
 
 impl Store {
@@ -57,9 +58,15 @@ impl Shared {
 }
 
 impl StoreSnapshot {
+    /// A snapshot of only the rows in `file`, without any replicated state.
+    pub fn of_file(file: Snapshot) -> StoreSnapshot {
+        let (applied, state) = Default::default();
+        StoreSnapshot { applied, state, range: None, memory: Vec::new(), file }
+    }
+
     /// Returns true if `file` is the file snapshot that this snapshot reads from.
-    pub fn uses_file_snapshot(&self, file: &Arc<dyn ReadSnapshot>) -> bool {
-        Arc::ptr_eq(&self.file, file)
+    pub fn uses_file_snapshot(&self, file: &Snapshot) -> bool {
+        self.file.is_same(file)
     }
 
     /// Calls `visit` for each key in `range`, in order, until it breaks. Passes the versions that a read at
@@ -81,11 +88,11 @@ impl StoreSnapshot {
         watermark: Timestamp,
         visit: impl FnMut(&Key, &[VersionUntil<'_>]) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
-        merge(self.sources(range)?, watermark, visit)
+        merge(self.sources(range, None)?, watermark, visit)
     }
 
     /// Like [`StoreSnapshot::for_each`], for a caller that needs only the changes after `watermark`. Skips
-    /// the file if it cannot contain any.
+    /// the parts of the file that cannot contain any.
     pub fn for_each_newer(
         &self,
         range: &KeyRange,
@@ -94,19 +101,20 @@ impl StoreSnapshot {
     ) -> Result<(), EngineError> {
         match !has_newer(&*self.file, watermark) && !has_expiries(&*self.file) {
             true => merge(self.in_memory(range).collect(), watermark, if_visible(visit)),
-            false => self.for_each(range, watermark, visit),
+            false => merge(self.sources(range, Some(watermark))?, watermark, if_visible(visit)),
         }
     }
 
-    /// Returns an iterator over `range` for the `latest` table, each history run and each memtable.
-    fn sources(&self, range: &KeyRange) -> Result<Vec<VersionSource<'_>>, EngineError> {
-        let owned = |key, version, until| (Cow::Owned(key), (Cow::Owned(version), until));
-        let latest = self.file.scan(range, false)?;
-        let latest = latest.map(move |row| row.map(|(key, version)| owned(key, version, Timestamp::MAX)));
-        let mut sources: Vec<VersionSource<'_>> = vec![Box::new(latest)];
-        for run in self.file.history(range)? {
-            let run = run.map(move |row| row.map(|(key, version, until)| owned(key, version, until)));
-            sources.push(Box::new(run));
+    /// Returns the iterators over `range` of the file and of each memtable.
+    fn sources(
+        &self,
+        range: &KeyRange,
+        changed_after: Option<Timestamp>,
+    ) -> Result<Vec<VersionSource<'_>>, EngineError> {
+        let mut sources: Vec<VersionSource<'_>> = Vec::new();
+        for rows in self.file.versions(range, changed_after)? {
+            let owned = |(key, version, until)| (Cow::Owned(key), (Cow::Owned(version), until));
+            sources.push(Box::new(rows.map(move |row| row.map(owned))));
         }
         sources.extend(self.in_memory(range));
         Ok(sources)

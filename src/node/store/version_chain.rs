@@ -49,22 +49,6 @@ impl VersionChain {
         std::iter::once(&self.newest).chain(self.older.iter().flat_map(|older| older.iter().rev()))
     }
 
-    /// Returns the versions written in `(since, upto]`, or `None` if there are none. `written_at` gives a
-    /// version's write time, which must increase with its timestamp.
-    pub fn between(
-        &self,
-        since: Timestamp,
-        upto: Timestamp,
-        written_at: impl Fn(&Version) -> Timestamp,
-    ) -> Option<VersionChain> {
-        let newest_first = self.iter().skip_while(|version| written_at(version) > upto);
-        let mut newest_first = newest_first.take_while(|version| written_at(version) > since).cloned();
-        let newest = newest_first.next()?;
-        let mut older = VecDeque::new();
-        newest_first.for_each(|version| older.push_front(version));
-        Some(VersionChain { newest, older: (!older.is_empty()).then(|| Box::new(older)) })
-    }
-
     /// Adds a version that is newer than all others.
     pub fn push(&mut self, version: Version) {
         let replaced = std::mem::replace(&mut self.newest, version);

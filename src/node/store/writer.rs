@@ -1,48 +1,126 @@
 //! The state protected by the writer lock, which is held to write a shard's file or to prevent writes to it.
 //!
-//! It consists of the engine, the progress of sweeps, and the split copy.
+//! It consists of one of the two engines, and the progress of sweeps.
 
-use std::path::PathBuf;
+use std::ops::Deref;
+use std::path::Path;
 use std::sync::Arc;
 
-use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::key::Key;
 
 use super::backend::CorruptionFlag;
-use super::engine::Engine;
-use super::file::ShardFile;
+use super::cache::CacheShare;
+use super::database::{OpenDatabase, catch_corruption, read_header, read_state};
+use super::engine::{EngineError, ReadSnapshot};
+use super::legacy::engine::TreeEngine;
+use super::legacy::file::ShardFile;
+use super::lsm::directory::RunDirectory;
+use super::lsm::engine::RunEngine;
+use super::lsm::snapshot::RunSnapshot;
 use super::memtable::Memtable;
-use super::split_backlog::SplitBacklog;
+use super::record;
 
 /// The state that only the holder of the writer lock may use.
 pub(super) struct WriterState {
-    /// `None` once the store is closed.
-    pub engine: Option<Box<dyn Engine>>,
+    /// `None` once the store is closed, and in the child of a split until its file is complete.
+    pub engine: Option<Engine>,
     pub sweep_progress: SweepProgress,
-    /// The copy of the range that will be split off. Flushes also write their rows in that range to it.
-    pub split_copy: Option<SplitCopy>,
-    /// The rows flushed while a split copy is being built. `None` if no copy is being built or the backlog
-    /// grew too large.
-    pub backlog: Option<SplitBacklog>,
 }
 
-impl WriterState {
-    pub fn new(engine: Box<dyn Engine>) -> WriterState {
-        WriterState {
-            engine: Some(engine),
-            sweep_progress: SweepProgress::Due,
-            split_copy: None,
-            backlog: None,
+/// The rows below a replica's memtables, open for writing.
+pub(super) enum Engine {
+    Tree(Box<dyn TreeEngine>),
+    Runs(Box<RunEngine>),
+}
+
+/// A read snapshot of either engine.
+#[derive(Clone)]
+pub(super) enum Snapshot {
+    Tree(Arc<dyn ReadSnapshot>),
+    Runs(RunSnapshot),
+}
+
+/// A shard file that has just been opened and verified.
+pub(super) struct OpenFile {
+    pub engine: Engine,
+    pub state: ShardState,
+    /// Rows that belong in memory until the next flush.
+    pub inherited: Memtable,
+}
+
+impl OpenFile {
+    /// Opens the redb file at `path` and verifies every page. If it is a manifest, also opens its runs, which are in
+    /// `directory`, and verifies their lengths and footers.
+    pub fn open(
+        path: &Path,
+        directory: &Arc<RunDirectory>,
+        cache: CacheShare,
+        corruption: &CorruptionFlag,
+    ) -> Result<OpenFile, EngineError> {
+        catch_corruption(|| {
+            let file = OpenDatabase::open(&*directory.disk, path, cache, corruption)?;
+            let header = read_header(&file.meta()?)?;
+            // The state is read only after the format has been recognized.
+            let meta = file.meta()?;
+            let (engine, inherited) = if header.format == record::FORMAT_RUNS {
+                (Engine::Runs(Box::new(RunEngine::open(file, header, directory)?)), Memtable::default())
+            } else {
+                let tree = ShardFile::new(file)?;
+                let inherited = tree.inherited()?;
+                (Engine::Tree(Box::new(tree)), inherited)
+            };
+            let state = read_state(&meta);
+            drop(meta);
+            engine.snapshot().header().summary()?;
+            Ok(OpenFile { engine, state: record::shard_state(state?)?, inherited })
+        })
+    }
+}
+
+impl Engine {
+    /// A snapshot as of the last commit.
+    pub fn snapshot(&self) -> Snapshot {
+        match self {
+            Engine::Tree(tree) => Snapshot::Tree(tree.snapshot()),
+            Engine::Runs(runs) => Snapshot::Runs(runs.snapshot().clone()),
         }
     }
 
-    /// Whether a split copy exists or is being built.
-    pub fn is_being_split(&self) -> bool {
-        self.split_copy.is_some() || self.backlog.is_some()
+    /// Releases an engine whose file has been replaced. Its snapshots stay readable.
+    pub fn retire(self) {
+        if let Engine::Tree(tree) = self {
+            tree.retire();
+        }
     }
 }
 
-/// The progress of the current pass of sweeps through the file.
+impl Snapshot {
+    pub fn runs(&self) -> Option<&RunSnapshot> {
+        match self {
+            Snapshot::Tree(_) => None,
+            Snapshot::Runs(runs) => Some(runs),
+        }
+    }
+
+    /// Whether both are clones of one snapshot.
+    pub fn is_same(&self, other: &Snapshot) -> bool {
+        std::ptr::eq(self.header(), other.header())
+    }
+}
+
+impl Deref for Snapshot {
+    type Target = dyn ReadSnapshot;
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Snapshot::Tree(tree) => &**tree,
+            Snapshot::Runs(runs) => runs,
+        }
+    }
+}
+
+/// The progress of the current pass of sweeps through a B-tree file.
 pub(super) enum SweepProgress {
     /// The next sweep starts at the first key.
     Due,
@@ -82,37 +160,4 @@ impl SweepProgress {
             SweepProgress::Due | SweepProgress::Clean => None,
         }
     }
-}
-
-/// An open shard file whose contents have been verified.
-pub struct OpenFile {
-    pub(super) file: ShardFile,
-    /// Set when corruption is detected in the file.
-    pub(super) corruption: CorruptionFlag,
-    /// The rows in the file's side table of inherited rows.
-    pub(super) inherited: Memtable,
-    /// Rows that are not in the file yet, newest table first.
-    pub(super) unwritten: Vec<Arc<Memtable>>,
-}
-
-/// Rows that the split copy is missing, collected from memory shortly before the split so that the split
-/// itself has less to do.
-pub(super) struct PrefetchedRows {
-    pub table: Arc<Memtable>,
-    /// All versions up to this timestamp are in `table` or in the copy.
-    pub upto: Timestamp,
-}
-
-/// An open, durable file with the rows of the key range that will be split off.
-pub(super) struct SplitCopy {
-    pub copy: OpenFile,
-    /// The copy has all versions in its range up to this timestamp.
-    pub since: Timestamp,
-    /// Set when the split is imminent.
-    pub prefetched: Option<PrefetchedRows>,
-    /// The shard's epoch when the copy was started. A later split or merge invalidates the copy.
-    pub epoch: u64,
-    /// The key range that will be split off.
-    pub range: KeyRange,
-    pub path: PathBuf,
 }

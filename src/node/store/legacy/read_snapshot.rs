@@ -12,27 +12,19 @@ use prost::Message;
 use redb::{ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 
 use nodenomad_machine::disk::newer_format_error;
-use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire;
 
-use super::backend::{FenceGuard, WriteFence};
-use super::engine::{EngineError, HistoryScan, ReadSnapshot, RowScan};
-use super::memtable::Memtable;
 use super::pieces::{self, PIECES};
-use super::record::{self, FileHeader, InheritedRows, VersionHeader};
+use crate::backend::{FenceGuard, WriteFence};
+use crate::database::{META, read_header};
+use crate::engine::{EngineError, HistoryScan, ReadSnapshot, RowScan};
+use crate::memtable::Memtable;
+use crate::record::{self, FileHeader, InheritedRows, VersionHeader};
 
 /// Maps each key to its newest version.
 pub const LATEST: TableDefinition<&[u8], &[u8]> = TableDefinition::new("latest");
-/// Holds the header and the complete replicated state.
-pub const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
-/// The key of the header in `META`.
-pub const HEADER_KEY: &str = "head";
-/// The key of the replicated state in `META`. It is separate from the header, because it can be large and is
-/// rarely read.
-pub const STATE_KEY: &str = "state";
 /// Inherited rows ([`record::InheritedRows`]) in arrival order, which the next flush merges into the main
 /// tables. Their versions are newer than those in the other tables.
 pub const INHERITED: TableDefinition<u64, &[u8]> = TableDefinition::new("inherited-parts");
@@ -57,9 +49,6 @@ type Rows<'a> = redb::Range<'a, &'static [u8], &'static [u8]>;
 /// A read snapshot of the file.
 pub struct FileSnapshot {
     header: FileHeader,
-    /// Overrides the state stored in the file, if set.
-    state: Option<ShardState>,
-    meta: ReadOnlyTable<&'static str, &'static [u8]>,
     latest: ReadOnlyTable<&'static [u8], &'static [u8]>,
     /// `None` if the file was last written before overflow pieces were introduced.
     pieces: Option<ReadOnlyTable<u64, &'static [u8]>>,
@@ -101,30 +90,8 @@ impl FileSnapshot {
         database: &redb::Database,
         readers: &Arc<SnapshotReaders>,
     ) -> Result<Arc<FileSnapshot>, EngineError> {
-        FileSnapshot::read(database, readers).map(Arc::new)
-    }
-
-    /// Like `new`, but reports a header and a state that have not been written to the file yet.
-    pub fn with_assumed_state(
-        database: &redb::Database,
-        readers: &Arc<SnapshotReaders>,
-        header: FileHeader,
-        state: ShardState,
-    ) -> Result<Arc<FileSnapshot>, EngineError> {
-        let read = FileSnapshot::read(database, readers)?;
-        Ok(Arc::new(FileSnapshot { header, state: Some(state), ..read }))
-    }
-
-    fn read(database: &redb::Database, readers: &Arc<SnapshotReaders>) -> Result<FileSnapshot, EngineError> {
         let transaction = database.begin_read()?;
-        let meta = transaction.open_table(META)?;
-        let header = {
-            let stored = meta
-                .get(HEADER_KEY)?
-                .ok_or_else(|| EngineError::Damaged("the header record is missing".into()))?;
-            FileHeader::decode(stored.value())
-                .map_err(|error| EngineError::Damaged(format!("invalid header record: {error}")))?
-        };
+        let header = read_header(&transaction.open_table(META)?)?;
         let (mut inherited, mut inherited_single_record) = (None, None);
         match header.format {
             record::FORMAT | record::FORMAT_VERSIONED | record::FORMAT_INLINE_VALUES => {}
@@ -149,18 +116,35 @@ impl FileSnapshot {
         }
         let latest = transaction.open_table(LATEST)?;
         let _readers = readers.clone();
-        let state = None;
-        Ok(FileSnapshot {
+        Ok(Arc::new(FileSnapshot {
             header,
-            state,
-            meta,
             latest,
             pieces,
             inherited,
             inherited_single_record,
             runs,
             _readers,
-        })
+        }))
+    }
+
+    /// The inherited rows, which belong in memory until the next flush. They are newer than the versions that
+    /// the other methods return.
+    pub fn inherited(&self) -> Result<Memtable, EngineError> {
+        let mut table = Memtable::default();
+        let mut add = |stored: redb::AccessGuard<'_, &[u8]>| {
+            let inherited = InheritedRows::decode(stored.value())
+                .map_err(|error| EngineError::Damaged(format!("invalid inherited rows: {error}")))?;
+            Ok::<_, EngineError>(table.add_rows(inherited.rows)?)
+        };
+        if let Some(rows) = &self.inherited_single_record {
+            add(rows
+                .get(())?
+                .ok_or_else(|| EngineError::Damaged("the inherited rows are missing".into()))?)?;
+        }
+        if let Some(parts) = &self.inherited {
+            parts.iter()?.try_for_each(|part| add(part?.1))?;
+        }
+        Ok(table)
     }
 
     /// Returns the keys in `range` with the headers of their newest versions, without reading the values.
@@ -191,37 +175,6 @@ impl FileSnapshot {
 impl ReadSnapshot for FileSnapshot {
     fn header(&self) -> &FileHeader {
         &self.header
-    }
-
-    fn state(&self) -> Result<ShardState, EngineError> {
-        if let Some(state) = &self.state {
-            return Ok(state.clone());
-        }
-        let stored = self
-            .meta
-            .get(STATE_KEY)?
-            .ok_or_else(|| EngineError::Damaged("the state record is missing".into()))?;
-        let state = wire::ShardState::decode(stored.value())
-            .map_err(|error| EngineError::Damaged(format!("invalid state record: {error}")))?;
-        Ok(record::shard_state(state)?)
-    }
-
-    fn inherited(&self) -> Result<Memtable, EngineError> {
-        let mut table = Memtable::default();
-        let mut add = |stored: redb::AccessGuard<'_, &[u8]>| {
-            let inherited = InheritedRows::decode(stored.value())
-                .map_err(|error| EngineError::Damaged(format!("invalid inherited rows: {error}")))?;
-            Ok::<_, EngineError>(table.add_rows(inherited.rows)?)
-        };
-        if let Some(rows) = &self.inherited_single_record {
-            add(rows
-                .get(())?
-                .ok_or_else(|| EngineError::Damaged("the inherited rows are missing".into()))?)?;
-        }
-        if let Some(parts) = &self.inherited {
-            parts.iter()?.try_for_each(|part| add(part?.1))?;
-        }
-        Ok(table)
     }
 
     fn get(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, EngineError> {
@@ -271,8 +224,14 @@ impl ReadSnapshot for FileSnapshot {
         Ok(None)
     }
 
-    fn history<'a>(&'a self, range: &KeyRange) -> Result<Vec<HistoryScan<'a>>, EngineError> {
-        let mut runs: Vec<HistoryScan<'a>> = Vec::new();
+    fn versions<'a>(
+        &'a self,
+        range: &KeyRange,
+        _changed_after: Option<Timestamp>,
+    ) -> Result<Vec<HistoryScan<'a>>, EngineError> {
+        let newest =
+            self.scan(range, false)?.map(|row| row.map(|(key, version)| (key, version, Timestamp::MAX)));
+        let mut runs: Vec<HistoryScan<'a>> = vec![Box::new(newest)];
         for run in self.runs.iter().filter(|_| !range.is_empty()) {
             let start = Bound::Included((range.start.as_bytes(), 0));
             let end = range.end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded((end.as_bytes(), 0)));
@@ -291,33 +250,3 @@ fn stored_key(bytes: &[u8]) -> Result<Key, EngineError> {
     Key::from_internal(Bytes::copy_from_slice(bytes))
         .map_err(|error| EngineError::Damaged(format!("invalid key in the file: {error}")))
 }
-
-macro_rules! from_redb {
-    ($($error:ty),*) => {$(
-        impl From<$error> for EngineError {
-            fn from(error: $error) -> Self {
-                match redb::Error::from(error) {
-                    redb::Error::Io(error) => EngineError::from(error),
-                    error @ (redb::Error::Corrupted(_)
-                    | redb::Error::RepairAborted
-                    | redb::Error::UpgradeRequired(_)
-                    | redb::Error::TableTypeMismatch { .. }
-                    | redb::Error::TableIsMultimap(_)
-                    | redb::Error::TypeDefinitionChanged { .. }
-                    | redb::Error::TableDoesNotExist(_)) => EngineError::Damaged(error.to_string()),
-                    error => EngineError::Disk(error.into()),
-                }
-            }
-        }
-    )*};
-}
-
-from_redb!(
-    redb::StorageError,
-    redb::TableError,
-    redb::TransactionError,
-    redb::CommitError,
-    redb::CursorError,
-    redb::DatabaseError,
-    redb::SetDurabilityError
-);

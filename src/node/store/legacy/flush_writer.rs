@@ -14,20 +14,18 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 
-use super::dirty::BLOCK_BYTES;
-use super::engine::{EngineError, FrozenState};
-use super::memtable::Memtable;
 use super::pieces::PieceTable;
 use super::read_snapshot::{LATEST, RunKey, run_name};
-use super::record::{self, FileHeader, RunHeader, TableStats, VersionHeader};
-use super::version_chain::VersionChain;
+use crate::dirty::BLOCK_BYTES;
+use crate::engine::{EngineError, FrozenState};
+use crate::memtable::Memtable;
+use crate::record::{self, FileHeader, RunHeader, TableStats, VersionHeader};
+use crate::version_chain::VersionChain;
 
 /// A flush in progress: the rows that remain to be written, and statistics about those already written.
 pub struct FlushWriter<'a> {
-    table: &'a Memtable,
     remaining: Box<dyn Iterator<Item = (&'a Key, &'a VersionChain)> + 'a>,
     count: u64,
-    since: Timestamp,
     watermark: Timestamp,
     run: RunHeader,
     /// Empty between parts. Retained to reuse its allocation.
@@ -41,15 +39,18 @@ pub struct FlushWriter<'a> {
 }
 
 impl<'a> FlushWriter<'a> {
-    pub fn new(frozen: &'a FrozenState, header: &FileHeader) -> Result<FlushWriter<'a>, EngineError> {
+    /// `table` has the rows of all memtables in `frozen`.
+    pub fn new(
+        table: &'a Memtable,
+        frozen: &'a FrozenState,
+        header: &FileHeader,
+    ) -> Result<FlushWriter<'a>, EngineError> {
         Ok(FlushWriter {
-            table: &frozen.table,
             remaining: match &frozen.only_range {
-                None => Box::new(frozen.table.iter()),
-                Some(only) => Box::new(frozen.table.range(only)),
+                None => Box::new(table.iter()),
+                Some(only) => Box::new(table.range(only)),
             },
             count: 0,
-            since: frozen.since,
             watermark: Timestamp(frozen.state.watermark),
             run: RunHeader { id: header.next_run, ..RunHeader::default() },
             replaced: ReplacedVersions::default(),
@@ -77,7 +78,6 @@ impl<'a> FlushWriter<'a> {
         while bytes < max_bytes && !is_last {
             match self.remaining.next() {
                 None => is_last = true,
-                Some((key, versions)) if !self.is_new(key, versions.newest()) => {}
                 Some((key, versions)) => bytes += self.write(key, versions, &mut to)?,
             }
         }
@@ -95,8 +95,6 @@ impl<'a> FlushWriter<'a> {
         to: &mut OpenTables<'_>,
     ) -> Result<usize, EngineError> {
         self.has_foreign |= self.own.as_ref().is_some_and(|own| !own.contains(key));
-        let older: Vec<&Version> =
-            versions.iter().skip(1).take_while(|version| self.is_new(key, version)).collect();
         let (key, newest, watermark) = (key.as_bytes(), versions.newest(), self.watermark);
         let old = to.replace(key, newest, watermark, &mut self.stats)?;
         self.count += 1;
@@ -104,7 +102,7 @@ impl<'a> FlushWriter<'a> {
         // Keys are scattered, so each one modifies a page.
         let mut bytes = BLOCK_BYTES + newest.value.as_ref().map_or(0, Bytes::len);
         let (mut until, mut stored) = (newest.stamp, Vec::new());
-        for version in older {
+        for version in versions.iter().skip(1) {
             if until <= watermark {
                 break;
             }
@@ -124,10 +122,6 @@ impl<'a> FlushWriter<'a> {
             to.pieces.remove(overflow)?;
         }
         Ok(bytes + old.len())
-    }
-
-    fn is_new(&self, key: &Key, version: &Version) -> bool {
-        self.table.written_at(key, version.stamp) > self.since
     }
 
     /// Records the written rows in the header.

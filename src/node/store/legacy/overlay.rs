@@ -8,10 +8,10 @@ use std::cmp::Ordering;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 
-use super::engine::{EngineError, HistoryScan, ReadSnapshot, RowScan};
-use super::memtable::Memtable;
-use super::record::VersionHeader;
-use super::version_chain::VersionChain;
+use crate::engine::{EngineError, HistoryScan, ReadSnapshot, RowScan};
+use crate::memtable::Memtable;
+use crate::record::VersionHeader;
+use crate::version_chain::VersionChain;
 
 /// A file snapshot and a memtable from the same moment.
 #[derive(Clone, Copy)]

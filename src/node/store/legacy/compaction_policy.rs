@@ -7,7 +7,7 @@
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
 
-use super::record::FileHeader;
+use crate::record::FileHeader;
 
 /// A file is compacted when it exceeds the size of a compacted file by this percentage, and by these bytes.
 const WASTE_MAX_PERCENT: u64 = 40;

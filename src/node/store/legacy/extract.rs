@@ -14,11 +14,11 @@ use redb::{Database, Durability, TableDefinition, WriteTransaction};
 
 use nodenomad_model::time::Timestamp;
 
-use super::engine::{EngineError, HistoryScan, RowScan};
 use super::overlay::{KeyOverlap, MemtableOverlay};
 use super::pieces::PieceTable;
 use super::read_snapshot::{LATEST, RunKey, run_name};
-use super::record::{self, FileHeader, RunHeader, TableStats};
+use crate::engine::{EngineError, HistoryScan, RowScan};
+use crate::record::{self, FileHeader, RunHeader, TableStats};
 
 /// Writes the rows of `shard`, in transactions that each modify about `part_bytes` of pages. Returns the
 /// header for the new file, in which the caller must set the shard's state.
@@ -41,8 +41,9 @@ pub fn write(
     stats.new_permille = (new_keys * 1000).checked_div(keys).unwrap_or(flushed);
     let mut runs = Vec::new();
     let is_needed = |run: &RunHeader| Timestamp(run.replaced_max) > shard.watermark;
-    let old =
-        source_header.runs.iter().zip(shard.file.history(shard.range)?).filter(|(run, _)| is_needed(run));
+    // The first iterator has the newest versions, and each further one has a history run.
+    let history = shard.file.versions(shard.range, None)?.into_iter().skip(1);
+    let old = source_header.runs.iter().zip(history).filter(|(run, _)| is_needed(run));
     let old = old.map(|(run, rows)| {
         let visible = rows.filter(move |row| !matches!(row, Ok((_, _, until)) if *until <= shard.watermark));
         (run.id, Box::new(visible) as HistoryScan<'_>)

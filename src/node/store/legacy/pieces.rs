@@ -15,9 +15,9 @@ use redb::{ReadOnlyTable, Table, TableDefinition, WriteTransaction};
 
 use nodenomad_model::row::Version;
 
-use super::dirty::BLOCK_BYTES;
-use super::engine::EngineError;
-use super::record::{self, OverflowRef, VersionHeader};
+use crate::dirty::BLOCK_BYTES;
+use crate::engine::EngineError;
+use crate::record::{self, OverflowRef, VersionHeader};
 
 /// Maps the number of a piece to its bytes.
 pub const PIECES: TableDefinition<u64, &[u8]> = TableDefinition::new("pieces");

@@ -1,0 +1,227 @@
+//! The run files in a replica's directory: their numbers, and their removal by reference counting.
+//!
+//! The durable manifest holds a reference to each of its runs. So do readers, compactions and transfers. A file without
+//! references is therefore unused, and that includes the leftovers of a crash. Numbers are not reused while the store is
+//! open.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::fault::ExtraBug;
+use nodenomad_runs::policy::Policy;
+use nodenomad_runs::{
+    CacheOptions, ReadContext, Run, RunCache, RunDescription, RunError, RunSource, RunWriter, WriterOptions,
+};
+
+use crate::backend::CorruptionFlag;
+
+/// The suffix of run files.
+pub const RUN_SUFFIX: &str = ".run";
+/// Indexes and filters get the cache size divided by this.
+const INDEX_SHARE_DIVISOR: u64 = 2;
+/// Client reads that wait for the disk at the same time, per node.
+const DISK_READS_MAX: usize = 64;
+
+/// The resources and sizes that the runs of all stores of a node share.
+#[derive(Clone, Debug)]
+pub struct RunOptions {
+    pub cache: Arc<RunCache>,
+    /// Bounds the threads on which client reads wait for the disk.
+    pub disk_reads: Arc<Semaphore>,
+    pub layout: RunLayout,
+    /// Whether replicas are converted from B-trees to runs once their shard has cluster version 4.
+    pub converts: bool,
+    /// Notified when any of the stores has new runs, so that a compaction may be due.
+    pub changed: Arc<Notify>,
+}
+
+/// Sizes that never change a result. Tests shrink them, so that a few rows cross every bound.
+#[derive(Clone, Copy, Debug)]
+pub struct RunLayout {
+    pub writer: WriterOptions,
+    pub policy: Policy,
+    /// About this many keys of a flush are looked up, to estimate how much the flush replaces.
+    pub sample_keys: usize,
+    /// Bytes of rows in one step of a compaction, and between two write-backs.
+    pub step_bytes: u64,
+}
+
+/// The run files of one replica.
+pub struct RunDirectory {
+    pub disk: Arc<dyn Disk>,
+    pub path: PathBuf,
+    pub layout: RunLayout,
+    context: ReadContext,
+    files: Mutex<Files>,
+}
+
+#[derive(Default)]
+struct Files {
+    next_number: u64,
+    holders: BTreeMap<u64, Holder>,
+}
+
+/// What keeps a file from being removed.
+enum Holder {
+    Reserved(Weak<()>),
+    Open(Weak<Run>),
+}
+
+/// The number of a file that is being written. Hold it until the run is open.
+pub struct Reservation {
+    pub number: u64,
+    _token: Arc<()>,
+}
+
+impl RunOptions {
+    /// Options with a block cache of `cache_bytes`, and at most `descriptors` open run files.
+    pub fn new(cache_bytes: u64, descriptors: usize) -> RunOptions {
+        let index_bytes = cache_bytes / INDEX_SHARE_DIVISOR;
+        let cache = CacheOptions { data_bytes: cache_bytes - index_bytes, index_bytes, descriptors };
+        RunOptions {
+            cache: RunCache::new(cache),
+            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
+            layout: RunLayout::default(),
+            converts: true,
+            changed: Arc::default(),
+        }
+    }
+}
+
+impl Default for RunLayout {
+    fn default() -> RunLayout {
+        RunLayout {
+            // Inline runs stay in memory, and a node can have thousands of replicas.
+            writer: WriterOptions { inline_bytes: 16 << 10, ..WriterOptions::default() },
+            policy: Policy::default(),
+            sample_keys: 4096,
+            step_bytes: 1 << 20,
+        }
+    }
+}
+
+impl RunDirectory {
+    /// Takes charge of the run files in `path`. Each counts as unused until it is opened.
+    pub fn new(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: &RunOptions,
+        corruption: &CorruptionFlag,
+    ) -> io::Result<Arc<RunDirectory>> {
+        let mut files = Files::default();
+        for name in disk.list(path)? {
+            if let Some(number) = name.strip_suffix(RUN_SUFFIX).and_then(|number| number.parse().ok()) {
+                files.adopt(number);
+            }
+        }
+        let context = ReadContext { cache: options.cache.clone(), corruption: corruption.shared() };
+        let files = Mutex::new(files);
+        Ok(Arc::new(RunDirectory { disk, path: path.to_owned(), layout: options.layout, context, files }))
+    }
+
+    /// Takes charge of a file that was linked into the directory. It counts as unused until it is opened.
+    pub fn adopt(&self, number: u64) {
+        self.files.lock().adopt(number);
+    }
+
+    pub fn has_files(&self) -> bool {
+        !self.files.lock().holders.is_empty()
+    }
+
+    pub fn path_of(&self, number: u64) -> PathBuf {
+        self.path.join(format!("{number}{RUN_SUFFIX}"))
+    }
+
+    pub fn reserve(&self) -> Reservation {
+        let token = Arc::new(());
+        let mut files = self.files.lock();
+        let number = files.next_number;
+        files.skip(number);
+        files.holders.insert(number, Holder::Reserved(Arc::downgrade(&token)));
+        Reservation { number, _token: token }
+    }
+
+    /// Starts a new run. `now` distinguishes it from an earlier file with the same name.
+    pub fn create(&self, now: Timestamp, compress: bool) -> (Reservation, RunWriter) {
+        let reservation = self.reserve();
+        let path = self.path_of(reservation.number);
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(path.as_os_str().as_encoded_bytes()).update(&now.0.to_le_bytes());
+        let mut salt = [0; size_of::<u64>()];
+        hasher.finalize_xof().fill(&mut salt);
+        let options = WriterOptions { compress, ..self.layout.writer };
+        (reservation, RunWriter::new(self.disk.clone(), path, u64::from_le_bytes(salt), options))
+    }
+
+    /// The location of the file with this number.
+    pub fn file(&self, number: u64) -> RunSource {
+        RunSource::File { disk: self.disk.clone(), path: self.path_of(number) }
+    }
+
+    /// Opens a run, unless it is open already.
+    pub fn open(
+        &self,
+        number: u64,
+        source: RunSource,
+        description: RunDescription,
+    ) -> Result<Arc<Run>, RunError> {
+        let known = match self.files.lock().holders.get(&number) {
+            Some(Holder::Open(run)) => run.upgrade(),
+            _ => None,
+        };
+        if let Some(run) = known {
+            return match run.description().hash == description.hash {
+                true => Ok(run),
+                false => Err(RunError::Damaged(format!("two different runs have the number {number}"))),
+            };
+        }
+        let has_file = matches!(source, RunSource::File { .. });
+        let run = Run::open(source, description, &self.context)?;
+        let mut files = self.files.lock();
+        files.skip(number);
+        if has_file {
+            files.holders.insert(number, Holder::Open(Arc::downgrade(&run)));
+        }
+        Ok(run)
+    }
+
+    /// Removes the files without references. The caller must ensure that the durable manifest is in memory, which is
+    /// not so after a failed commit or after closing. A file that cannot be removed stays for the next call.
+    pub fn remove_unused(&self, is_listed: impl Fn(u64) -> bool) {
+        let is_unused = |number: u64, holder: &Holder| match holder {
+            Holder::Reserved(token) => token.strong_count() == 0,
+            Holder::Open(_) if ExtraBug::PinnedRunRemoved.is_planted() => !is_listed(number),
+            Holder::Open(run) => run.strong_count() == 0,
+        };
+        let unused: Vec<(u64, Holder)> =
+            self.files.lock().holders.extract_if(.., |number, holder| is_unused(*number, holder)).collect();
+        for (number, holder) in unused {
+            assert!(!is_listed(number), "the manifest holds a reference to each of its runs");
+            match self.disk.remove(&self.path_of(number)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    tracing::warn!(path = %self.path_of(number).display(), %error, "cannot remove an unused run");
+                    self.files.lock().holders.insert(number, holder);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Files {
+    fn adopt(&mut self, number: u64) {
+        self.skip(number);
+        self.holders.insert(number, Holder::Reserved(Weak::new()));
+    }
+
+    fn skip(&mut self, number: u64) {
+        self.next_number = self.next_number.max(number.saturating_add(1));
+    }
+}

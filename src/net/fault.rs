@@ -221,8 +221,6 @@ listed! {
         DamagedRunIsEmpty,
         /// A flush that runs out of disk space before its commit stops the store.
         FullDiskStopsStore,
-        /// A key rotation does not rewrap a file that was linked or renamed during its scan.
-        LinkNotRewrapped,
     }
 }
 

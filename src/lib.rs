@@ -58,7 +58,8 @@
 //!   bound on the timestamps at which reads have been served. *Watermark*: the timestamp at and below which
 //!   old versions may be garbage-collected.
 //! - *Memtable*: the applied writes that are held in memory. *Flush*: writes the memtable to the shard's
-//!   file, after which those log entries can be purged.
+//!   files, after which those log entries can be purged. *Run*: an immutable file of sorted rows. *Compaction*:
+//!   merges runs, and discards the versions that no read can see.
 
 #![forbid(unsafe_code)]
 

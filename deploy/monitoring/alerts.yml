@@ -198,13 +198,24 @@ groups:
           runbook: nomad doctor --data "${NODENOMAD_DATA:-/var/lib/nodenomad}"
 
       - alert: NodeNomadWriteBackpressure
-        expr: nodenomad_write_pace_seconds{job=~"nodenomad.*"} > 0
+        expr: rate(nodenomad_writes_throttled_total{job=~"nodenomad.*"}[2m]) > 0
         for: 10m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.instance }} delays writes because flushes cannot keep up"
+          summary: "{{ $labels.instance }} throttles writes because flushes or compactions cannot keep up"
           description: Use a faster disk, add a node, or raise the setting memtable_bytes and the node's memory.
           runbook: nomad config get memtable_bytes
+
+      - alert: NodeNomadCompactionBacklog
+        expr: nodenomad_run_stack_depth{job=~"nodenomad.*"} >= 12
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: Compactions on {{ $labels.instance }} cannot keep up
+          description: >-
+            Reads are slower, and a replica stops applying writes at 24 runs. Check the node's CPU and disk, or add a
+            node.
+          runbook: nomad doctor
 
   - name: nodenomad-clocks
     rules:

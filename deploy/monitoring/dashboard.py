@@ -197,7 +197,7 @@ DISK = [
     ),
     Graph(
         "Write backpressure",
-        "The delay that the node adds to each write so that flushes can keep up.",
+        "How long a write waits so that flushes and compactions can keep up.",
         "s",
         by_node(metric("nodenomad_write_pace_seconds")),
     ),
@@ -206,6 +206,18 @@ DISK = [
         "Memtable bytes written to the shards' files.",
         "Bps",
         by_node(rate("nodenomad_flushed_bytes_total", "instance")),
+    ),
+    Graph(
+        "Compaction backlog",
+        "The size of the runs that are due to be merged.",
+        "bytes",
+        by_node(metric("nodenomad_compaction_backlog_bytes")),
+    ),
+    Graph(
+        "Deepest stack of runs",
+        "From 12 runs, the node throttles writes. At 24, the replica waits for a compaction.",
+        "short",
+        by_node(metric("nodenomad_run_stack_depth")),
     ),
 ]
 

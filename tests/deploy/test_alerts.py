@@ -145,9 +145,15 @@ CASES = [
     Case("SlowFsync", 12, latency("nodenomad_wal_sync_seconds", 2), latency("nodenomad_wal_sync_seconds", 0.5)),
     Case(
         "WriteBackpressure",
-        11,
-        series("nodenomad_write_pace_seconds", "0.002x11"),
-        series("nodenomad_write_pace_seconds", "0.002x8 0x3"),
+        12,
+        series("nodenomad_writes_throttled_total", "0+100x12"),
+        series("nodenomad_writes_throttled_total", "0+100x8 800x3"),
+    ),
+    Case(
+        "CompactionBacklog",
+        16,
+        series("nodenomad_run_stack_depth", "12x16"),
+        nodes("nodenomad_run_stack_depth", "11x16", "20x12 6x3"),
     ),
     Case(
         "ClockBehind",

@@ -10,12 +10,7 @@ if ((EUID != 0)); then
     exit 1
 fi
 
-if [[ -z ${NOMAD:-} ]]; then
-    NOMAD=$(dirname "$tools")/debug/nomad
-    [[ -x $NOMAD ]] || cargo build --locked
-fi
-NOMAD=$(realpath "$NOMAD")
-export NOMAD
+find_executable
 PATH=$tools/deploy/bin:$PATH:/usr/sbin
 
 python_packages() {

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Functions that the scripts in this folder share: timed steps and tool installation. Source this file from the
 # repository root.
 
@@ -18,6 +19,26 @@ step() {
 finish() {
     step 'done'
     printf '%s\n%6d s  total\n' "$step_times" "$SECONDS"
+}
+
+# Sets the environment in which the tests are built. Scripts that share it also share the build.
+test_build_environment() {
+    export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 RUST_BACKTRACE=1
+    # Each code generation unit gets its own copy of every inline function, so more units than processors only add work.
+    export CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-2}
+    # RUSTFLAGS replaces the flags in .cargo/config.toml, which the tests need.
+    [[ -z ${RUSTFLAGS+set} ]] || export RUSTFLAGS="$RUSTFLAGS --cfg tokio_unstable"
+}
+
+# Exports NOMAD, the absolute path of the executable to test. Unless the variable is set, that is the debug executable,
+# which is built if it is missing.
+find_executable() {
+    if [[ -z ${NOMAD:-} ]]; then
+        NOMAD=$(dirname "$tools")/debug/nomad
+        [[ -x $NOMAD ]] || cargo build --locked
+    fi
+    NOMAD=$(realpath "$NOMAD")
+    export NOMAD
 }
 
 # Installs those of the named Debian packages that are missing.

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -23,9 +23,10 @@ def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
 
 
 @contextlib.contextmanager
-def running(command: list[str], log: Path, ready: str) -> Iterator[int]:
+def running(command: list[str], log: Path, ready: str, env: Mapping[str, str] | None = None) -> Iterator[int]:
     """Runs a server, from when its output contains `ready` until the context ends. Yields its process ID."""
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+    env = {**os.environ, **(env or {})}
+    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output, env=env) as process:
         try:
             while ready not in log.read_text():
                 if process.poll() is not None:
@@ -44,6 +45,8 @@ class Cluster:
     redis_ports: list[int]
     http_ports: list[int]
     memory: str
+    # More environment variables for the nodes.
+    env: Mapping[str, str] | None = None
 
     def command(self, *args: object) -> list[str]:
         return [self.nomad, "-q", "-c", str(self.folder / "0" / "admin.toml"), *map(str, args)]
@@ -79,18 +82,28 @@ class Cluster:
 
     def start_node(self, stack: contextlib.ExitStack, *flags: str, listen_port: int = 0) -> None:
         """Starts a node that lasts as long as `stack`. The first one creates the cluster, and the others join it."""
-        number, redis, http = len(self.pids), free_port(), free_port()
-        command = [self.nomad, "serve", "--data", str(self.folder / str(number)), "--no-context", *flags]
-        command += ["--listen", f"127.0.0.1:{listen_port}", "--memory", self.memory, "--http", f"127.0.0.1:{http}"]
-        command += ["--redis", f"127.0.0.1:{redis}", "--redis-user", "admin"]
+        number = len(self.pids)
+        self.redis_ports.append(free_port())
+        self.http_ports.append(free_port())
+        command = [*flags, "--listen", f"127.0.0.1:{listen_port}"]
         if number == 0:
             command += ["--bootstrap"]
         else:
             token = subprocess.check_output(self.command("token", "new", "-o", "raw"), text=True).strip()
             command += ["--join", json.loads((self.folder / "0" / "node.json").read_text())["quic"], "--token", token]
-        self.pids.append(stack.enter_context(running(command, self.folder / f"{number}.log", "ready:")))
-        self.redis_ports.append(redis)
-        self.http_ports.append(http)
+        self.pids.append(self._serve(stack, number, command))
+
+    def kill_and_restart(self, stack: contextlib.ExitStack, number: int) -> None:
+        os.kill(self.pids[number], signal.SIGKILL)
+        os.waitid(os.P_PID, self.pids[number], os.WEXITED | os.WNOWAIT)
+        address = json.loads((self.folder / str(number) / "node.json").read_text())["quic"]
+        self.pids[number] = self._serve(stack, number, ["--listen", address])
+
+    def _serve(self, stack: contextlib.ExitStack, number: int, flags: list[str]) -> int:
+        command = [self.nomad, "serve", "--data", str(self.folder / str(number)), "--no-context", *flags]
+        command += ["--memory", self.memory, "--http", f"127.0.0.1:{self.http_ports[number]}"]
+        command += ["--redis", f"127.0.0.1:{self.redis_ports[number]}", "--redis-user", "admin"]
+        return stack.enter_context(running(command, self.folder / f"{number}.log", "ready:", self.env))
 
 
 def disk_bytes(folder: Path, suffix: str = "") -> int:
@@ -104,10 +117,17 @@ def disk_bytes(folder: Path, suffix: str = "") -> int:
     return sum(blocks.values()) * 512
 
 
-def start_cluster(stack: contextlib.ExitStack, nomad: str, nodes: int, *bootstrap: str, memory: str = "2GiB") -> Cluster:
+def start_cluster(
+    stack: contextlib.ExitStack,
+    nomad: str,
+    nodes: int,
+    *bootstrap: str,
+    memory: str = "2GiB",
+    env: Mapping[str, str] | None = None,
+) -> Cluster:
     """Starts a cluster that lasts as long as `stack`. `bootstrap` has more flags for the first node."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    cluster = Cluster(nomad, folder, [], [], [], memory)
+    cluster = Cluster(nomad, folder, [], [], [], memory, env)
     cluster.start_node(stack, *bootstrap)
     for _ in range(1, nodes):
         cluster.start_node(stack)

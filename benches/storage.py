@@ -4,11 +4,17 @@
     cargo build --release
     benches/storage.py --nomad OLD --nomad target/release/nomad [--scale 0.1] [ROW ...]
 
-sustained   three nodes, five million keys, puts at a fixed rate for three minutes
-overwrite   one node with 1 GiB and six million keys, against Kvrocks: rate, bytes written and disk space
-migration   a verified migration of 500 MiB on loopback, against Valkey 9's CLUSTER MIGRATESLOTS
-link        a migration of 200 MiB over 200 Mbit/s with a round trip of 30 ms, without and with 0.1% loss
-split       a split of 500 MiB
+sustained      three nodes, five million keys, puts at a fixed rate for three minutes
+overwrite      one node with 1 GiB and six million keys, against Kvrocks: rate, bytes written and disk space
+reads          the same node: gets and scans of ten rows, directly after overwrites
+beyond_memory  one node with 512 MiB and ten times as much data: memory, puts against a tenth of the data, restart
+overload       the node of `overwrite`, offered twice the put rate that it sustains
+migration      a verified migration of 500 MiB on loopback, against Valkey 9's CLUSTER MIGRATESLOTS
+link           a migration of 200 MiB over 200 Mbit/s with a round trip of 30 ms, without and with 0.1% loss
+split          a split of 500 MiB
+
+`--nomad PATH:btree` measures an executable with the conversion to sorted runs postponed, so its rows stay in B-trees.
+`beyond_memory` does not limit the page cache; to do that, run this script in a control group with a memory limit.
 
 Each run starts new servers under TMPDIR, which must be on a real disk. `nomad bench --half-random` of one executable
 loads all servers. Needs Linux, and `kvrocks`, `valkey-server` and `valkey-cli` on the path; a missing peer is left out.
@@ -17,6 +23,7 @@ loads all servers. Needs Linux, and `kvrocks`, `valkey-server` and `valkey-cli` 
 import argparse
 import contextlib
 import functools
+import itertools
 import json
 import shutil
 import socket
@@ -25,7 +32,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -36,9 +44,12 @@ from udp_relay import Link, relaying
 
 KEY_BYTES = len("bench/k000000000000")
 PUT_BYTES = 256
-# The value size in the shards that are migrated or split.
+# The value size in the shards that are migrated or split, and in `beyond_memory`.
 SHARD_VALUE_BYTES = 1024
 SECONDS = 180
+# The most clients that `nomad bench` offers, and the connections that they need.
+CLIENTS_MAX, CONNECTIONS_MAX = 4096, 2
+BTREE_SUFFIX = ":btree"
 # Kvrocks gets this many connections and pipelined commands, and a node gets as many concurrent puts.
 CONNECTIONS, PIPELINE = 8, 64
 LINKS = {"link": Link(200e6, 0.030, 0.0), "link with 0.1% loss": Link(200e6, 0.030, 0.001)}
@@ -54,6 +65,8 @@ class Load:
 
     driver: str
     scale: float
+    # The duration of a measurement.
+    seconds: float
 
     def scaled(self, number: int) -> int:
         return max(1, round(number * self.scale))
@@ -68,22 +81,55 @@ class Load:
         else:
             command = [self.driver, "-q", "bench", "redis", "--at", f"127.0.0.1:{server}", "--reads", "0"]
         sizes = ["--keys", str(keys), "--value-bytes", str(value_bytes)]
-        return [*command, *sizes, "--half-random", "--timeout", "2m", "-o", "json", *map(str, flags)]
+        timeout = [] if "--timeout" in flags else ["--timeout", "2m"]
+        return [*command, *sizes, "--half-random", *timeout, "-o", "json", *map(str, flags)]
 
     def fill(self, server: Cluster | int, keys: int, value_bytes: int) -> None:
         subprocess.run(self.command(server, "get", keys, value_bytes, "--load-only"), check=True)
-        # The nodes flush the loaded keys after half a minute without writes.
-        while isinstance(server, Cluster) and server.metric("nodenomad_memtable_bytes") > 64 * MIB:
-            time.sleep(1)
+        if isinstance(server, Cluster):
+            flush_and_compact(server)
+
+    def timed(self, server: Cluster | int, workload: str, keys: int, value_bytes: int, *flags: object) -> list[str]:
+        return self.command(server, workload, keys, value_bytes, "--warm-up", 0, "--seconds", self.seconds, *flags)
 
     def puts(self, server: Cluster | int, keys: int, *flags: object) -> list[str]:
-        return self.command(server, "put", keys, PUT_BYTES, "--warm-up", 0, "--seconds", SECONDS * self.scale, *flags)
+        return self.timed(server, "put", keys, PUT_BYTES, *flags)
+
+
+def report(command: list[str]) -> Any:
+    """Runs a command of `nomad bench`, and returns its report."""
+    return json.loads(subprocess.check_output(command))
+
+
+def wait_until(what: str, is_done: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 600
+    while not is_done():
+        if time.monotonic() > deadline:
+            sys.exit(f"timed out while waiting until {what}")
+        time.sleep(0.05)
+
+
+def flush_and_compact(cluster: Cluster) -> None:
+    """Makes the nodes flush at once, and waits for the compactions that this causes."""
+    small_bytes = len(cluster.pids) * MIB
+
+    def wait_for(name: str, is_reached: Callable[[float], bool]) -> None:
+        # The metrics can be a second old.
+        time.sleep(1)
+        wait_until(f"{name} has settled", lambda: is_reached(cluster.metric(name)))
+
+    cluster.run("config", "set", "memtable_bytes", "64KiB")
+    wait_for("nodenomad_memtable_bytes", lambda used: used < small_bytes)
+    cluster.run("config", "reset", "memtable_bytes")
+    wait_for("nodenomad_memtable_limit_bytes", lambda limit: limit > small_bytes)
+    wait_for("nodenomad_compaction_backlog_bytes", lambda backlog: backlog == 0)
 
 
 def start_fixed(stack: contextlib.ExitStack, nomad: str, nodes: int, *bootstrap: str, memory: str = "2GiB") -> Cluster:
-    """Starts a cluster that neither splits nor moves its shards by itself."""
-    cluster = start_cluster(stack, nomad, nodes, *bootstrap, memory=memory)
-    for setting in ["split_bytes", "split_per_s", "rebalance"]:
+    """Starts a cluster that neither splits nor moves its shards by itself. `nomad` is a value of `--nomad`."""
+    env = {"NODENOMAD_POSTPONE_CONVERSION": "true"} if nomad.endswith(BTREE_SUFFIX) else None
+    cluster = start_cluster(stack, nomad.removesuffix(BTREE_SUFFIX), nodes, *bootstrap, memory=memory, env=env)
+    for setting in ["split_bytes", "split_per_s", "rebalance", "merge_after_ms"]:
         cluster.run("config", "set", setting, 0)
     return cluster
 
@@ -95,7 +141,7 @@ def short_rate(load: Load, nomad: str) -> float:
         load.fill(cluster, keys, PUT_BYTES)
         flags = ["--clients", 256, "--warm-up", 0, "--seconds", max(0.5, min(1, load.scale) * 4)]
         command = load.command(cluster, "put", keys, PUT_BYTES, *flags)
-        return statistics.median(float(json.loads(subprocess.check_output(command))["ops_per_s"]) for _ in range(3))
+        return statistics.median(float(report(command)["ops_per_s"]) for _ in range(3))
 
 
 def sustained(load: Load, rate: float, nomad: str, stack: contextlib.ExitStack) -> Figures:
@@ -103,7 +149,7 @@ def sustained(load: Load, rate: float, nomad: str, stack: contextlib.ExitStack) 
     # A lower memory limit would reduce the memtable budget below its default.
     cluster = start_fixed(stack, nomad, 3, *split_at(3, keys), memory="8GiB")
     load.fill(cluster, keys, PUT_BYTES)
-    result = json.loads(subprocess.check_output(load.puts(cluster, keys, "--clients", 256, "--rate", rate)))
+    result = report(load.puts(cluster, keys, "--clients", 256, "--rate", rate))
     return {
         "puts/s": result["ops_per_s"],
         "share of the offered rate": result["ops_per_s"] / rate,
@@ -140,10 +186,16 @@ def measure_overwrites(command: list[str], pid: int, keys: int, files: Callable[
     }
 
 
-def overwrite(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+def start_loaded_node(load: Load, nomad: str, stack: contextlib.ExitStack) -> tuple[Cluster, int]:
+    """Starts one node with 1 GiB and six million keys. Also returns the scaled number of keys."""
     keys = load.scaled(6_000_000)
     cluster = start_fixed(stack, nomad, 1, *split_at(3, keys), memory="1GiB")
     load.fill(cluster, keys, PUT_BYTES)
+    return cluster, keys
+
+
+def overwrite(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    cluster, keys = start_loaded_node(load, nomad, stack)
     command, folder = load.puts(cluster, keys, "--clients", CONNECTIONS * PIPELINE), cluster.folder / "0"
     return measure_overwrites(command, cluster.pids[0], keys, lambda: disk_bytes(folder / "replicas"), folder)
 
@@ -157,6 +209,93 @@ def overwrite_kvrocks(load: Load, stack: contextlib.ExitStack) -> Figures:
     load.fill(port, keys, PUT_BYTES)
     command = load.puts(port, keys, "--clients", CONNECTIONS, "--pipeline", PIPELINE)
     return measure_overwrites(command, pid, keys, lambda: disk_bytes(folder / "db", ".sst"), folder)
+
+
+def reads(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    cluster, keys = start_loaded_node(load, nomad, stack)
+    figures = {"overwrites per key": report(load.puts(cluster, keys, "--clients", CONNECTIONS * PIPELINE))["ops"] / keys}
+    for workload in ["get", "scan"]:
+        flags = ["--clients", 256, "--scan-length", 10, "--warm-up", 0, "--seconds", min(load.seconds, 15)]
+        before = cluster.cpu_seconds()
+        result = report(load.command(cluster, workload, keys, PUT_BYTES, *flags))
+        figures[f"{workload}s/s"] = result["ops_per_s"]
+        figures[f"p99 of {workload}s, ms"] = result["latency_us"]["p99"] / 1000
+        figures[f"µs of the node's CPU per {workload}"] = (cluster.cpu_seconds() - before) * 1e6 / result["ops"]
+        figures[f"failed {workload}s"] = result["errors"] + result["unknown"]
+    return figures
+
+
+def peak_memory_mib(pid: int) -> float:
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return int(fields["VmHWM"].split()[0]) / 1024
+
+
+def beyond_memory(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    memory_mib, shards = 512, 10
+
+    def load_and_overwrite(stack: contextlib.ExitStack, keys: int) -> tuple[Cluster, Any]:
+        cluster = start_fixed(stack, nomad, 1, *split_at(shards, keys), memory=f"{memory_mib}MiB")
+        load.fill(cluster, keys, SHARD_VALUE_BYTES)
+        return cluster, report(load.timed(cluster, "put", keys, SHARD_VALUE_BYTES, "--clients", 256))
+
+    with contextlib.ExitStack() as smaller:
+        _, with_tenth = load_and_overwrite(smaller, load.shard_keys(memory_mib))
+    keys = load.shard_keys(10 * memory_mib)
+    cluster, result = load_and_overwrite(stack, keys)
+    peak_mib, started = peak_memory_mib(cluster.pids[0]), time.monotonic()
+    cluster.kill_and_restart(stack, 0)
+    for shard in range(shards):
+        read = cluster.command("kv", "get", f"bench/k{keys * shard // shards:012}", "--timeout", "2m")
+        subprocess.run(read, check=True, stdout=subprocess.DEVNULL)
+    return {
+        "live data / memory limit": keys * (KEY_BYTES + SHARD_VALUE_BYTES) / MIB / memory_mib,
+        "peak resident memory / limit": peak_mib / memory_mib,
+        "puts/s": result["ops_per_s"],
+        "share of the rate with a tenth of the data": result["ops_per_s"] / with_tenth["ops_per_s"],
+        "failed puts": result["errors"] + result["unknown"],
+        "seconds from a kill until all shards serve reads": time.monotonic() - started,
+    }
+
+
+@contextlib.contextmanager
+def commit_times(cluster: Cluster, keys: int) -> Iterator[list[float]]:
+    """Watches the first 1 to 10% of the keys, and collects the times at which their changes arrive."""
+    prefix = "bench/k" + "0" * (14 - len(str(keys)))
+    times: list[float] = []
+    command = cluster.command("kv", "watch", "--prefix", prefix, "-o", "jsonl")
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as watch, ThreadPoolExecutor() as threads:
+        threads.submit(lambda: times.extend(time.monotonic() for _ in watch.stdout or []))
+        try:
+            yield times
+            if watch.poll() is not None:
+                sys.exit("the watch has ended before the load")
+        finally:
+            watch.kill()
+
+
+def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    cluster, keys = start_loaded_node(load, nomad, stack)
+    sustained_rate = report(load.puts(cluster, keys, "--clients", CONNECTIONS * PIPELINE))["ops_per_s"]
+    busy = 'nodenomad_request_failures_total{code="busy"'
+    busy_before, rate = cluster.metric(busy), 2 * sustained_rate
+    # With a longer timeout, all clients would be waiting, and the load would fall to what the node serves.
+    timeout_ms = round(1000 * min(1, CLIENTS_MAX / rate))
+    flags = ["--clients", CLIENTS_MAX, "--connections", CONNECTIONS_MAX, "--rate", rate, "--timeout", f"{timeout_ms}ms"]
+    with commit_times(cluster, keys) as times:
+        started = time.monotonic()
+        result = report(load.puts(cluster, keys, *flags))
+    gaps = (later - earlier for earlier, later in itertools.pairwise([started, *times, started + load.seconds]))
+    return {
+        "sustained puts/s": sustained_rate,
+        "timeout, ms": timeout_ms,
+        "puts/s under overload": result["ops_per_s"],
+        "share of the sustained rate": result["ops_per_s"] / sustained_rate,
+        "`busy` responses": cluster.metric(busy) - busy_before,
+        "failed puts": result["errors"],
+        "puts with an unknown outcome": result["unknown"],
+        "puts that no client was free to send": result["not_begun"],
+        "longest time without a watched commit, s": max(gaps),
+    }
 
 
 def timed_migration(cluster: Cluster, keys: int) -> Figures:
@@ -193,13 +332,6 @@ def migration_valkey(load: Load, stack: contextlib.ExitStack) -> Figures:
     def call(port: int, *args: object) -> Any:
         return json.loads(subprocess.check_output(["valkey-cli", "-e", "--json", "-p", str(port), *map(str, args)]))
 
-    def wait_until(is_done: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 600
-        while not is_done():
-            if time.monotonic() > deadline:
-                sys.exit("Valkey did not form its cluster or finish its migration")
-            time.sleep(0.05)
-
     def start() -> tuple[int, int]:
         folder, port, bus = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port(), free_port()
         server = ["valkey-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--save", ""]
@@ -214,12 +346,14 @@ def migration_valkey(load: Load, stack: contextlib.ExitStack) -> Figures:
     (source, _), (target, bus), keys = start(), start(), load.shard_keys(500)
     call(source, "CLUSTER", "ADDSLOTSRANGE", 0, 16383)
     call(source, "CLUSTER", "MEET", "127.0.0.1", target, bus)
-    wait_until(lambda: all("cluster_state:ok" in info(port, "CLUSTER", "INFO") for port in [source, target]))
+    for port in [source, target]:
+        wait_until("Valkey has formed its cluster", lambda: "cluster_state:ok" in info(port, "CLUSTER", "INFO"))
     load.fill(source, keys, SHARD_VALUE_BYTES)
-    wait_until(lambda: "aof_rewrite_in_progress:0" in info(source, "INFO", "persistence"))
+    wait_until("Valkey has rewritten its log", lambda: "aof_rewrite_in_progress:0" in info(source, "INFO", "persistence"))
     target_id, started = call(target, "CLUSTER", "MYID"), time.monotonic()
     call(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", 0, 16383, "NODE", target_id)
-    wait_until(lambda: call(source, "CLUSTER", "GETSLOTMIGRATIONS")[0]["state"] in ["success", "failed"])
+    ended = ["success", "failed"]
+    wait_until("Valkey has migrated", lambda: call(source, "CLUSTER", "GETSLOTMIGRATIONS")[0]["state"] in ended)
     seconds = time.monotonic() - started
     if call(target, "DBSIZE") < keys:
         sys.exit(f"Valkey's migration failed: {call(source, 'CLUSTER', 'GETSLOTMIGRATIONS')}")
@@ -286,19 +420,20 @@ def format_cell(values: list[float], baseline: list[float]) -> str:
 
 
 def find_driver(executables: list[str]) -> str:
-    for nomad in reversed(executables):
+    for nomad in (path.removesuffix(BTREE_SUFFIX) for path in reversed(executables)):
         if "--half-random" in subprocess.check_output([nomad, "bench", "--help"], text=True):
             return nomad
     sys.exit("no executable offers `nomad bench --half-random`; name a current build with --driver")
 
 
 def main() -> None:
-    names = ["sustained", "overwrite", "migration", "link", "split"]
+    names = ["sustained", "overwrite", "reads", "beyond_memory", "overload", "migration", "link", "split"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nomad", action="append", required=True, help="an executable to measure; can be repeated")
+    parser.add_argument("--nomad", action="append", required=True, help="PATH or PATH:btree to measure; can be repeated")
     parser.add_argument("--driver", help="the executable that generates the load [default: the last one that can]")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for all data sizes and durations")
+    parser.add_argument("--seconds", type=float, help=f"the duration of each load [default: {SECONDS} times the scale]")
     parser.add_argument("--rate", type=float, help="puts/s in `sustained` [default: half the first executable's peak]")
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(names))
     options = parser.parse_args()
@@ -306,7 +441,10 @@ def main() -> None:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if options.rounds < 1 or options.scale < 0.001:
         parser.error("--rounds must be at least 1, and --scale at least 0.001")
-    load = Load(find_driver([options.driver] if options.driver else options.nomad), options.scale)
+    seconds = SECONDS * options.scale if options.seconds is None else options.seconds
+    if seconds <= 0:
+        parser.error("--seconds must be positive")
+    load = Load(find_driver([options.driver] if options.driver else options.nomad), options.scale, seconds)
 
     def builds(run: Callable[..., Figures], *args: object) -> dict[str, Run]:
         return {nomad: functools.partial(run, *args, nomad) for nomad in options.nomad}
@@ -323,6 +461,9 @@ def main() -> None:
         compare(f"sustained, {rate:,.0f} puts/s offered", builds(sustained, load, rate), options.rounds)
     if "overwrite" in rows:
         compare("overwrite", peer("Kvrocks", "kvrocks", overwrite_kvrocks) | builds(overwrite, load), options.rounds)
+    for row in [reads, beyond_memory, overload]:
+        if row.__name__ in rows:
+            compare(row.__name__, builds(row, load), options.rounds)
     if "migration" in rows:
         compare("migration", peer("Valkey", "valkey-server", migration_valkey) | builds(migration, load), options.rounds)
     if "link" in rows:

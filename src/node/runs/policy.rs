@@ -5,6 +5,10 @@
 
 use std::cmp::max;
 
+/// Growth by less than a partition's size divided by this starts no compaction. Otherwise every flush of a tiny shard
+/// would.
+const GROWTH_MIN_DIVISOR: u64 = 64;
+
 /// The limits of the policy.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
@@ -74,7 +78,7 @@ impl Policy {
     pub fn due_compaction(&self, partition: &PartitionStats<'_>) -> Option<Compaction> {
         let (base, newer) = partition.runs.split_last()?;
         let is_too_deep = partition.runs.len() > self.runs_max && newer.len() >= 2;
-        match full_trigger(partition, base, newer) {
+        match full_trigger(partition, base, newer, self.partition_bytes / GROWTH_MIN_DIVISOR) {
             // Idle cleanup runs at low priority, and a deep stack must not wait for it.
             None | Some(Trigger::Idle) if is_too_deep => {
                 Some(Compaction::Partial { runs: similar_runs(newer) })
@@ -103,12 +107,17 @@ impl RunSize {
     }
 }
 
-fn full_trigger(partition: &PartitionStats<'_>, base: &RunSize, newer: &[RunSize]) -> Option<Trigger> {
+fn full_trigger(
+    partition: &PartitionStats<'_>,
+    base: &RunSize,
+    newer: &[RunSize],
+    growth_min_bytes: u64,
+) -> Option<Trigger> {
     let newer_bytes: u64 = newer.iter().map(RunSize::bytes).sum();
     let total_bytes = base.bytes() + newer_bytes;
     let reaches_share = |bytes: u64, divisor: u64| bytes > 0 && bytes >= total_bytes.div_ceil(divisor);
     // A full compaction rewrites the retained history too, so a long history makes it rarer.
-    let growth_bytes = max(base.newest_bytes, partition.retained_history_bytes / 2);
+    let growth_bytes = max(base.newest_bytes, partition.retained_history_bytes / 2).max(growth_min_bytes);
     let growth_percent = 75 + partition.stagger % 51;
     let blocks: u64 = partition.runs.iter().map(|run| run.blocks).sum();
     let uncompressed_bytes = partition.runs.iter().filter(|run| !run.is_compressed).map(RunSize::bytes).sum();
@@ -153,7 +162,8 @@ mod tests {
     }
 
     fn due(sizes: &[u64], stats: PartitionStats<'_>) -> Option<Compaction> {
-        Policy::default().due_compaction(&PartitionStats { runs: &stack(sizes), ..stats })
+        let policy = Policy { partition_bytes: 1000, ..Policy::default() };
+        policy.due_compaction(&PartitionStats { runs: &stack(sizes), ..stats })
     }
 
     #[test]
@@ -179,6 +189,7 @@ mod tests {
             assert_eq!(due(&[threshold - 1, 1000], stats), None);
             assert_eq!(due(&[threshold, 1000], stats), full(Trigger::Growth));
         }
+        assert_eq!(due(&[10, 10], stats), None, "the partition is tiny");
         assert_eq!(due(&[1000], PartitionStats { garbage_bytes: 499, ..stats }), None);
         assert_eq!(due(&[1000], PartitionStats { garbage_bytes: 500, ..stats }), full(Trigger::Garbage));
         assert_eq!(due(&[1, 1000], PartitionStats { extra_blocks: 20, ..stats }), None);

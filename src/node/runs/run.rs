@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use nodenomad_machine::disk::{Disk, DiskFile, newer_format_error};
+use nodenomad_machine::disk::{Disk, DiskFile, is_out_of_descriptors, newer_format_error};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 
@@ -235,7 +235,14 @@ impl Run {
         if mode == ReadMode::NonBlocking {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let file = disk.open(path, false)?;
+        let file = match disk.open(path, false) {
+            // A failed read would stop the replica, so the other runs give up their descriptors.
+            Err(error) if is_out_of_descriptors(&error) => {
+                descriptors.clear();
+                disk.open(path, false)?
+            }
+            file => file?,
+        };
         descriptors.insert(self.id, file.clone());
         Ok(file)
     }

@@ -99,6 +99,10 @@ impl Store {
                     shared.start_digest(&applier, log_id, throttled);
                 }
                 Err(error) => {
+                    // The child of a split may have read its parent's files, which set only the parent's flag.
+                    if matches!(error, ApplyError::Rows(EngineError::Damaged(_))) {
+                        shared.corruption.set();
+                    }
                     // The entry may have been applied partially.
                     shared.fail(FailedEarlier);
                     return Err(StoreError::Apply(error));

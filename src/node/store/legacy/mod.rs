@@ -20,9 +20,9 @@
 //! the same file has made obsolete, so a log replay from this file sees the same data as the original application did.
 
 pub mod engine;
-mod pieces;
-mod read_snapshot;
-mod overlay;
+pub mod pieces;
+pub mod read_snapshot;
+pub mod overlay;
 mod extract;
 mod flush_writer;
 pub mod file;

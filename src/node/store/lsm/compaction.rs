@@ -20,6 +20,8 @@ use super::summary::{Summary, Timeline};
 
 /// A run of a divided partition may exceed its share by that share divided by this, so that no tiny last run remains.
 const RUN_SLACK_DIVISOR: u64 = 16;
+/// An idle partition is compacted once its keys divided by this have expired.
+const EXPIRED_MAX_DIVISOR: u64 = 100;
 
 /// A compaction that is due. It keeps its inputs from being removed, so it should start soon.
 #[derive(Clone)]
@@ -84,8 +86,21 @@ impl CompactionRules {
             Some(Compaction::Full(trigger)) => {
                 Some(self.of_top_runs(partition, partition.stack.len(), trigger != Trigger::Idle))
             }
+            None if is_idle && self.miscounts(partition) => {
+                Some(self.of_top_runs(partition, partition.stack.len(), false))
+            }
             None => self.due_for_foreign_rows(partition),
         }
+    }
+
+    /// Whether so many keys have expired or were deleted that the key count may be noticeably wrong. Expired keys count
+    /// until a full compaction, and small ones never add up to much garbage.
+    fn miscounts(&self, partition: &Partition) -> bool {
+        let with_expiries = partition.stack.iter().filter(|one| one.description().expiry_min.is_some());
+        let buckets = with_expiries.flat_map(|one| &one.summary.expiring);
+        let ended: u64 =
+            buckets.filter(|bucket| bucket.stamp <= self.watermark.0).map(|bucket| bucket.rows).sum();
+        ended > partition.live_rows() / EXPIRED_MAX_DIVISOR
     }
 
     /// The compaction that removes the rows of other shards from a partition's files.

@@ -24,7 +24,7 @@ use super::engine::RunEngine;
 use super::manifest::{Manifest, StoredPartition};
 use super::snapshot::RunSnapshot;
 use crate::backend::CorruptionFlag;
-use crate::engine::{EngineError, ReadSnapshot};
+use crate::engine::{BoxError, EngineError, ReadSnapshot};
 use crate::record::FileHeader;
 
 /// How long received files are kept after the last one arrived.
@@ -125,8 +125,15 @@ impl IncomingFiles {
         manifest: &[u8],
         directory: Arc<RunDirectory>,
         staged: Arc<Mutex<StagedRuns>>,
-    ) -> Result<IncomingFiles, prost::DecodeError> {
+    ) -> Result<IncomingFiles, BoxError> {
         let sent = SentManifest::decode(manifest)?;
+        for run in sent.partitions.iter().flat_map(|partition| &partition.stack) {
+            let mut check = HashCheck::default();
+            check.add(run.inline.as_deref().unwrap_or_default());
+            if run.inline.is_some() && !check.matches(&run.description) {
+                return Err("an inline run has the wrong hash".into());
+            }
+        }
         let earlier = std::mem::take(&mut staged.lock().runs);
         let mut received = BTreeMap::new();
         let mut missing = VecDeque::new();

@@ -5,8 +5,9 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::support::commands::{run, run_with_input};
 use crate::support::writers::{Writers, verify};
-use crate::support::{Cluster, Node};
+use crate::support::{Cluster, Node, incompressible};
 
 /// Returns `long` if `NODENOMAD_TEST_LONG=1` is set, and `short` otherwise.
 fn long_or(long: u64, short: u64) -> u64 {
@@ -195,6 +196,33 @@ fn a_single_corrupt_node_refuses_to_start_and_reports_why() {
     for part in ["error: cannot start", "because: ", "r2 is damaged and is the only voter", "try: "] {
         assert!(err.contains(part), "{part} in\n{err}");
     }
+}
+
+#[test]
+fn a_corrupt_or_missing_run_file_damages_its_replica() {
+    let mut cluster = Cluster::single();
+    assert_eq!(run_with_input(&cluster, "kv put a -", &incompressible(0, 256 << 10)).code, 0);
+    assert_eq!(cluster.nodes[0].terminate(), Some(0));
+    let files = cluster.nodes[0].run_files();
+    let file =
+        files.iter().find(|file| file.parent().unwrap().ends_with("s1-r2")).expect("a shutdown flushes");
+    let assert_damaged = || {
+        let output = run(&cluster, &format!("debug store {} -o json", cluster.nodes[0].dir.display()));
+        let replicas = output.json();
+        assert_eq!(output.code, 7, "{output:?}");
+        assert_eq!([&replicas[0]["state"], &replicas[1]["state"]], ["sound", "damaged"], "{output:?}");
+    };
+    let mut bytes = std::fs::read(file).unwrap();
+    bytes[128 << 10] ^= 1;
+    std::fs::write(file, bytes).unwrap();
+    assert_damaged();
+    std::fs::remove_file(file).unwrap();
+    assert_damaged();
+
+    let node = &mut cluster.nodes[0];
+    let _output = node.spawn(&[]);
+    assert_eq!(node.wait_for_exit(), Some(7), "the replica must not open without the rows of its run");
+    assert!(node.log().contains("r2 is damaged and is the only voter"));
 }
 
 /// All nodes restart with new addresses, and each is given only the first node's address.

@@ -69,7 +69,10 @@ async fn marker_appears_in_no_file_after_flushes_and_migrations() {
     cluster.nodes[2].env = vec![("NODENOMAD_ENCRYPTION_KEY", key(3))];
     let settings = [("replicas", "1"), ("rebalance", "0"), ("merge_after_ms", "0")];
     cluster.start_all_with_settings(&format!("{MARKER}/z"), &settings);
-    let (client, value) = (cluster.client().await, MARKER.repeat(50));
+    let client = cluster.client().await;
+    // A run with this value is too large to be stored in `shard.redb`, even after compression.
+    let value: String =
+        (0..400_u32).map(|n| MARKER.to_owned() + blake3::hash(&n.to_le_bytes()).to_hex().as_str()).collect();
     for node in [2, 3, 4, 1, 2] {
         for n in 0..20 {
             client.put(format!("{MARKER}/{node}/{n}").as_bytes(), value.clone().into_bytes()).await.unwrap();
@@ -88,7 +91,8 @@ async fn marker_appears_in_no_file_after_flushes_and_migrations() {
         assert_eq!(cluster.nodes[n].terminate(), Some(0));
     }
     let control = files_with(&cluster.nodes[3].dir, MARKER);
-    assert!(control.contains("shard.redb") && control.contains(".seg"), "{control}");
+    assert!(["shard.redb", ".run", ".seg"].iter().all(|name| control.contains(name)), "{control}");
+    assert!(!cluster.nodes[1].run_files().is_empty(), "the search must include encrypted runs");
     for dir in cluster.nodes[..3].iter().map(|node| &node.dir).chain([&log]) {
         assert_eq!(files_with(dir, MARKER), "");
         assert_eq!(

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, LOAD_LOCK};
+use crate::support::{Cluster, LOAD_LOCK, incompressible};
 use nodenomad::client::{Client, Error};
 use nodenomad::node::wal::BALLAST_PIECES;
 
@@ -50,7 +50,7 @@ fn key(n: usize) -> String {
 /// Writes keys until a put fails because the disk is full. Returns the number of acknowledged puts.
 async fn fill(client: &Client) -> usize {
     for n in 0..PUTS_MAX {
-        match client.put(key(n).as_bytes(), vec![b'a' + (n % 26) as u8; VALUE_BYTES]).await {
+        match client.put(key(n).as_bytes(), incompressible(n, VALUE_BYTES)).await {
             Ok(_) => {}
             Err(Error::Full(_)) => return n,
             Err(error) => panic!("put {n} failed: {error:?}"),
@@ -83,7 +83,7 @@ async fn verify(client: &Client, count: usize, deleted: usize) {
     for n in deleted..count {
         let found =
             client.get(key(n).as_bytes()).await.unwrap().unwrap_or_else(|| panic!("key {n} is missing"));
-        assert!(found.value.len() == VALUE_BYTES && found.value[0] == b'a' + (n % 26) as u8, "{n}");
+        assert!(found.value == incompressible(n, VALUE_BYTES), "{n}");
     }
     for n in (0..deleted).chain([count]) {
         assert!(client.get(key(n).as_bytes()).await.unwrap().is_none(), "key {n} should not exist");
@@ -115,7 +115,7 @@ async fn assert_other_node_takes_over(cluster: &Cluster, client: &Client) {
 async fn run_full_node_scenario(count: usize) {
     let mut cluster = Cluster::new(count);
     let Some(_small_fs) = SmallFs::mount(&cluster.nodes[0].dir) else { return };
-    // Disable splits, which need disk space for copies.
+    // Disable splits, so that one shard holds all keys.
     cluster.start_all_with_settings("", &[("split_bytes", "0"), ("split_per_s", "0")]);
     let client = cluster.client().await;
     cluster.wait_until_replicated(&client, count).await;
@@ -167,12 +167,12 @@ async fn a_node_starts_with_no_free_space() {
     let mut cluster = Cluster::new(1);
     let dir = cluster.nodes[0].dir.clone();
     let Some(_small_fs) = SmallFs::mount(&dir) else { return };
-    // Disable splits, which need disk space for copies.
+    // Disable splits, so that one shard holds all keys.
     cluster.start_all_with_settings("", &[("split_bytes", "0"), ("split_per_s", "0")]);
     let client = cluster.client().await;
     cluster.wait_until_replicated(&client, 1).await;
     for n in 0..20 {
-        client.put(key(n).as_bytes(), vec![b'a' + (n % 26) as u8; VALUE_BYTES]).await.unwrap();
+        client.put(key(n).as_bytes(), incompressible(n, VALUE_BYTES)).await.unwrap();
     }
     let begin = Instant::now();
     while ballast_pieces(&dir) < BALLAST_PIECES {

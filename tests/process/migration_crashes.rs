@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::Cluster;
+use crate::support::{Cluster, incompressible};
 use nodenomad::client::Client;
 use nodenomad::model::id::{NodeId, ShardId};
 use nodenomad::model::job::migration::Stage;
@@ -70,9 +70,7 @@ fn key(n: usize) -> Vec<u8> {
 }
 
 fn value(n: usize) -> Vec<u8> {
-    let mut value = vec![0; VALUE_BYTES];
-    blake3::Hasher::new().update(&n.to_le_bytes()).finalize_xof().fill(&mut value);
-    value
+    incompressible(n, VALUE_BYTES)
 }
 
 impl CrashTest {

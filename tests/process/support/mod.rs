@@ -108,6 +108,13 @@ pub fn free_port() -> u16 {
     std::iter::repeat_with(next_candidate).take(TEST_PORTS.len()).find(is_free).expect("a port is free")
 }
 
+/// Returns bytes that depend only on `seed`, and that the storage engine cannot compress.
+pub fn incompressible(seed: usize, bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut value);
+    value
+}
+
 /// Reads from a socket that has a timeout. The kernel does not restart such a read after a signal, and the test process
 /// receives SIGCHLD all the time.
 pub fn read_uninterrupted(stream: &mut impl Read, buffer: &mut [u8]) -> std::io::Result<usize> {
@@ -227,6 +234,15 @@ impl Node {
 
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.with_extension("log")).unwrap_or_default()
+    }
+
+    /// Returns the run files of all replicas. A run of a few KiB has no file, because `shard.redb` holds it.
+    pub fn run_files(&self) -> Vec<PathBuf> {
+        // A running node can remove a replica's directory at any time.
+        let list =
+            |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let files = list(self.dir.join("replicas")).flat_map(list);
+        files.filter(|path| path.extension().is_some_and(|extension| extension == "run")).collect()
     }
 
     fn file(&self) -> serde_json::Value {

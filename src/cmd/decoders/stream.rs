@@ -25,7 +25,8 @@ use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
 use nodenomad_net::wire;
 use nodenomad_node::disk::Disk;
 use nodenomad_node::disk::sim::SimDisk;
-use nodenomad_node::raft::snapshot;
+use nodenomad_node::raft::snapshot::runs::{self, ManifestDigest};
+use nodenomad_node::raft::snapshot::tree;
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 /// A timeout that is far longer than any input needs.
@@ -122,7 +123,7 @@ impl Drop for Sink {
     }
 }
 
-/// Echoes the body of each call, and receives snapshots.
+/// Echoes the body of each call, and receives B-tree files and the manifests of runs.
 struct EchoService;
 
 impl Service for EchoService {
@@ -140,7 +141,10 @@ impl Service for EchoService {
         Box::pin(async move {
             let Ok(offer) = wire::SnapshotOffer::decode(head) else { return };
             let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
-            _ = snapshot::receive(&disk, &EXEC, Path::new(""), &offer, &mut frames).await;
+            match ManifestDigest::decode(&offer.digest) {
+                Some(digest) => _ = runs::receive_manifest(digest, &mut frames).await,
+                None => _ = tree::receive(&disk, &EXEC, Path::new("incoming"), &offer, &mut frames).await,
+            }
         })
     }
 }
@@ -184,6 +188,13 @@ fn payload(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_le_bytes()[..], bytes].concat()
 }
 
+fn snapshot_stream(bytes: usize, digest: Bytes, frames: &[&[u8]]) -> Vec<u8> {
+    let offer = wire::SnapshotOffer { bytes: bytes as u64, digest, ..Default::default() };
+    let head = [&kind::SNAPSHOT.to_le_bytes()[..], &offer.encode_to_vec()].concat();
+    let frames: Vec<u8> = frames.iter().copied().flat_map(payload).collect();
+    [&[3][..], &payload(&head), &frames, &[0xff; 4]].concat()
+}
+
 pub(super) fn served_samples() -> Vec<Vec<u8>> {
     let content = vec![5; 3000];
     let chunk = wire::SnapshotChunk {
@@ -193,11 +204,13 @@ pub(super) fn served_samples() -> Vec<Vec<u8>> {
         lz4: lz4_flex::block::compress(&content).into(),
     };
     let digest = Bytes::copy_from_slice(blake3::hash(&content).as_bytes());
-    let offer = wire::SnapshotOffer { bytes: content.len() as u64, digest, ..Default::default() };
-    let head = [&kind::SNAPSHOT.to_le_bytes()[..], &offer.encode_to_vec()].concat();
-    let snapshot = [&[3][..], &payload(&head), &payload(&chunk.encode_to_vec()), &[0xff; 4]].concat();
+    let file = snapshot_stream(content.len(), digest, &[&chunk.encode_to_vec()]);
+    let manifest = &content[..100];
+    // The empty frame is a keep-alive.
+    let frames: [&[u8]; 3] = [&manifest[..60], &[], &manifest[60..]];
+    let sorted_runs = snapshot_stream(manifest.len(), ManifestDigest::of(manifest).encode(), &frames);
     let calls = [&[1][..], &frame(0, 1, b"abc"), &frame(1, 20, b"")].concat();
-    vec![calls, [&[2][..], &frame(0, 1, &[7; 500])].concat(), snapshot]
+    vec![calls, [&[2][..], &frame(0, 1, &[7; 500])].concat(), file, sorted_runs]
 }
 
 pub(super) fn answers_samples() -> Vec<Vec<u8>> {

@@ -13,10 +13,11 @@ use crate::raft::state_machine::{SnapshotMeta, SnapshotSource};
 use crate::raft::types::{
     decode_entry, log_id_from_wire, log_id_to_wire, stored_membership, vote_from_wire, vote_to_wire,
 };
-use crate::replica::{Replica, VOTE_CHECK_MAX_BYTES, directory};
+use crate::replica::{Replica, VOTE_CHECK_MAX_BYTES};
 use crate::shards::CHILD_WAIT_TIMEOUT;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::error_chain::one_line;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::rpc::FrameStream;
 use nodenomad_net::wire::{self, PeerFailure, PeerFailureCode};
@@ -196,10 +197,10 @@ impl NodeRequestHandler {
         Ok(replica.handle_placement_step(step).await)
     }
 
-    /// Receives a shard's snapshot file for a replica on this node.
+    /// Receives a shard's snapshot for a replica on this node.
     pub(super) async fn snapshot(&self, head: Bytes, mut stream: FrameStream) {
         let reply = match wire::SnapshotOffer::decode(head) {
-            Ok(offer) if snapshot::is_space_query(&offer) => self.snapshot_space(&offer),
+            Ok(offer) if snapshot::is_space_query(&offer) => self.snapshot_space(&offer).await,
             offer => self.receive_snapshot(offer.ok(), &mut stream).await,
         };
         // Errors are ignored, because the sender detects a broken stream itself.
@@ -207,8 +208,10 @@ impl NodeRequestHandler {
         let _ = stream.finish().await;
     }
 
-    fn snapshot_space(&self, offer: &wire::SnapshotOffer) -> wire::SnapshotReply {
-        let is_full = snapshot::has_space(&*self.disk, offer).is_ok_and(|has_space| !has_space);
+    async fn snapshot_space(&self, offer: &wire::SnapshotOffer) -> wire::SnapshotReply {
+        let replica = self.shards.get_exact(ShardId(offer.shard), ReplicaId(offer.replica));
+        let store = replica.as_ref().map(|replica| &replica.store);
+        let is_full = matches!(snapshot::has_space(&*self.disk, store, offer.bytes).await, Ok(false));
         let failure = is_full.then(|| refused(PeerFailureCode::PeerFull, "no disk space for the snapshot"));
         wire::SnapshotReply { vote: None, failure }
     }
@@ -232,7 +235,7 @@ impl NodeRequestHandler {
         offer: Option<wire::SnapshotOffer>,
         stream: &mut FrameStream,
     ) -> Result<nodenomad_model::wire::Vote, Refused> {
-        let failed = |error: &dyn std::error::Error| refused(PeerFailureCode::PeerFailed, error);
+        let failed = |error: &dyn std::error::Error| refused(PeerFailureCode::PeerFailed, one_line(error));
         let offer = offer.ok_or_else(|| self.malformed("cannot be decoded"))?;
         let replica = self.replica(offer.shard, offer.replica)?;
         let vote = offer.vote.as_ref().map(vote_from_wire).ok_or_else(|| self.malformed("missing vote"))?;
@@ -242,10 +245,9 @@ impl NodeRequestHandler {
         let _guard = replica.receiving.try_lock().map_err(|_| {
             refused(PeerFailureCode::PeerBusy, "another snapshot is being received for this replica")
         })?;
-        let dir = directory(replica.shard, replica.id);
         tracing::info!(shard = %replica.shard, bytes = offer.bytes, index = last.index, "receiving a snapshot");
         let start = Instant::now();
-        let received = snapshot::receive(&self.disk, &self.exec, &dir, &offer, stream).await;
+        let received = snapshot::receive(&replica.store, &offer, stream).await;
         self.shards.raft_metrics().received.record(received.is_ok(), offer.bytes, start.elapsed());
         let file = received.map_err(|error| failed(&error))?;
         // The digest only proves that the file is what the sender sent. Validate the contents now, because an

@@ -41,10 +41,16 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "size of a shard file that is copied to another node",
+            "size of a shard's files that are copied to another node",
             format!("{} GiB", snapshot::FILE_MAX_BYTES >> 30),
-            "the receiving node rejects the file",
+            "the receiving node rejects the snapshot",
             "node::replication::raft::snapshot::transfer_that_differs_from_the_offer_is_rejected",
+        ),
+        (
+            "size of a snapshot's manifest, with the deduplication table and the locks",
+            bytes(snapshot::runs::MANIFEST_MAX_BYTES),
+            "the receiving node rejects the snapshot",
+            "node::replication::raft::snapshot::runs_that_differ_from_the_offer_are_rejected",
         ),
         (
             "size of a shard that is merged into its neighbor, including history",

@@ -43,7 +43,7 @@ use super::metrics::RaftMetricSet;
 use super::pipeline::{Append, RequestEnds, Route, Router, RpcFailure, send_in_order};
 use super::rate_limit::RateLimiter;
 use super::silence::Silence;
-use super::snapshot;
+use super::snapshot::{SnapshotSender, SnapshotTarget};
 use super::state_machine::SnapshotSource;
 use super::transfers::OutgoingTransfers;
 use super::types::{
@@ -341,15 +341,15 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let target =
-            snapshot::SnapshotTarget { shard: self.network.shard, replica: self.replica, node: self.node };
+        let to = SnapshotTarget { shard: self.network.shard, replica: self.replica, node: self.node };
         let Network { peers, store, counts, silence, transfers, rate_limiter, .. } = &self.network;
+        let sender = SnapshotSender { peers, store, metrics: &counts.sent, transfers, rate_limiter, to };
         let mut cancel = std::pin::pin!(cancel);
         // Before the transfer begins, because a transfer keeps the log from being truncated.
         tokio::select! {
             biased;
             closed = &mut cancel => return Err(StreamingError::Closed(closed)),
-            () = snapshot::wait_for_space(peers, store, target) => {}
+            () = sender.wait_for_space() => {}
         }
         if silence.is_active() {
             return Err(StreamingError::Unreachable(Unreachable::from_string("this replica is silent")));
@@ -361,7 +361,8 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
                 "the log has been purged beyond this snapshot",
             )));
         };
-        let sent = snapshot::send(peers, store, &counts.sent, (transfers, rate_limiter), target, &vote);
+        // Boxed, so that replication streams that send no snapshot don't carry this large future.
+        let sent = Box::pin(sender.send(&vote));
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),

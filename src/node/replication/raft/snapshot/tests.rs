@@ -1,28 +1,73 @@
-//! Tests that a receiver accepts only the complete file that was offered.
+//! Tests of snapshot transfers between two stores on a simulated network.
 
-use std::time::Duration;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
 
+use super::runs::{MANIFEST_MAX_BYTES, ManifestReply};
+use super::stream::{CHUNK_BYTES, RESERVE_BYTES, STALL_TIMEOUT};
 use super::*;
+use crate::raft::transfers::Throttle;
+use crate::raft::types::vote_from_wire;
 use crate::replica::tests::simulate;
-use nodenomad_machine::disk::sim::SimDisk;
-use nodenomad_model::id::NodeId;
+use nodenomad_machine::disk::sim::{PowerLoss, SimDisk};
+use nodenomad_model::config::Settings;
+use nodenomad_model::evaluate::RULES;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self as log_wire, entry::Kind, operation::Change};
+use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Peer;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{ServeLimits, Service, serve};
-use nodenomad_net::transport::Address;
 use nodenomad_net::transport::sim::SimNet;
-use nodenomad_net::transport::{Connection, Transport};
+use nodenomad_net::transport::{Address, Connection, Transport};
+use nodenomad_store::{CommittedEntry, CommittedPayload, FILE_NAME, MemoryBudget, StoreError, StoreOptions};
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 const DIR: &str = "replica";
+const TARGET: SnapshotTarget = SnapshotTarget { shard: ShardId(7), replica: 2, node: NodeId(2) };
+const VOTE: log_wire::Vote = log_wire::Vote { term: 1, replica: 1, committed: true };
+/// A filled store has this many flushes, each of a little more than one chunk.
+const FLUSHES: u64 = 3;
+const FLUSH_KEYS: u64 = 30;
+const VALUE_BYTES: usize = 10_000;
 
-/// Receives an offered snapshot and reports the result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Engine {
+    Tree,
+    Runs,
+}
+
+/// Receives an offered snapshot, installs it if the offer has a log id, and reports the result.
 struct Receiver {
-    disk: Arc<dyn Disk>,
+    store: Store,
     results: mpsc::UnboundedSender<Result<PathBuf, TransferError>>,
+}
+
+/// A sender with flushed rows, connected to a receiver.
+struct Pair {
+    source: Store,
+    source_disk: SimDisk,
+    target: Store,
+    target_disk: SimDisk,
+    peers: Peers,
+    metrics: TransferMetrics,
+    transfers: OutgoingTransfers,
+    rate_limiter: RateLimiter,
+    results: mpsc::UnboundedReceiver<Result<PathBuf, TransferError>>,
+}
+
+/// What a sender of runs sends.
+#[derive(Clone)]
+struct RunTransfer {
+    offer: wire::SnapshotOffer,
+    manifest: Vec<u8>,
+    files: Vec<Vec<u8>>,
 }
 
 impl Service for Receiver {
@@ -37,58 +82,122 @@ impl Service for Receiver {
         head: Bytes,
         mut frames: FrameStream,
     ) -> BoxFuture<'static, ()> {
-        let (disk, results) = (self.disk.clone(), self.results.clone());
+        let (store, results) = (self.store.clone(), self.results.clone());
         Box::pin(async move {
             let offer = wire::SnapshotOffer::decode(head).unwrap();
-            results.send(receive(&disk, &EXEC, Path::new(DIR), &offer, &mut frames).await).unwrap();
+            let received = receive(&store, &offer, &mut frames).await;
+            if let (Ok(path), Some(last)) = (&received, offer.last) {
+                store.install(path, &last).await.unwrap();
+            }
+            let failure = received.as_ref().err().map(ToString::to_string);
+            let failure = failure.map(|message| wire::PeerFailure { message, ..Default::default() });
+            let reply = wire::SnapshotReply { vote: offer.vote, failure };
+            // The sender may be gone.
+            let _ = frames.send(reply.encode_to_vec().into()).await;
+            let _ = frames.finish().await;
+            let _ = results.send(received);
         })
     }
 }
 
-fn content() -> Vec<u8> {
-    (0..CHUNK_BYTES * 2 + 1000).map(|n| (n / 7) as u8).collect()
+fn open(disk: &SimDisk, engine: Engine) -> Store {
+    let mut options = StoreOptions::new(MemoryBudget::new(1 << 30));
+    options.runs.converts = engine == Engine::Runs;
+    Store::create_or_open(Arc::new(disk.clone()), Path::new(DIR), TARGET.shard, EXEC, options).unwrap()
 }
 
-/// The offer and chunks of a valid transfer.
-fn transfer() -> (wire::SnapshotOffer, Vec<wire::SnapshotChunk>) {
-    let (disk, content) = (SimDisk::new(), content());
-    let file = disk.open(Path::new("copy"), true).unwrap();
-    file.write_at(0, &content).unwrap();
-    let offer = wire::SnapshotOffer {
-        bytes: content.len() as u64,
-        digest: Bytes::copy_from_slice(blake3::hash(&content).as_bytes()),
-        ..wire::SnapshotOffer::default()
+fn apply(store: &Store, payload: CommittedPayload) {
+    let index = store.applied().0.map_or(0, |id| id.index + 1);
+    store.apply(vec![CommittedEntry { log_id: log_wire::LogId { term: 1, index }, payload }]).unwrap();
+}
+
+fn entry(kind: Kind) -> CommittedPayload {
+    CommittedPayload::Normal(log_wire::Entry { rules: RULES, kind: Some(kind) }.encode_to_vec().into())
+}
+
+/// Writes incompressible values.
+fn write(store: &Store, keys: Range<u64>, value_bytes: usize) {
+    let stamp = store.state(|state| state.highest_stamp).plus(1).0;
+    let put = |n: u64| {
+        let mut value = vec![0; value_bytes];
+        blake3::Hasher::new().update(&n.to_be_bytes()).finalize_xof().fill(&mut value);
+        let change = Some(Change::Put(log_wire::Put { value: value.into(), ..Default::default() }));
+        let key = Key::from_name(format!("{n:04}").as_bytes()).unwrap().to_bytes();
+        log_wire::Operation { key, condition: None, change }
     };
-    let chunk = |at: usize| read_chunk(&*file, at as u64, CHUNK_BYTES.min(content.len() - at)).unwrap();
-    (offer, (0..content.len()).step_by(CHUNK_BYTES).map(chunk).collect())
+    let identity =
+        log_wire::Identity { client: 1, sequence: stamp, first_seen: stamp - 1, lowest_awaited: stamp };
+    let operations = keys.map(put).collect();
+    let writes = vec![log_wire::Write { identity: Some(identity), operations, ..Default::default() }];
+    apply(store, entry(Kind::Batch(log_wire::Batch { stamp, ceiling: stamp, writes, ..Default::default() })));
 }
 
-/// Sends a transfer, and returns the receiver's result and disk. If `ends` is true, the stream is finished
-/// properly.
-fn send(
-    offer: wire::SnapshotOffer,
-    chunks: Vec<wire::SnapshotChunk>,
-    ends: bool,
-    capacity_bytes: u64,
-) -> (Result<PathBuf, TransferError>, SimDisk) {
-    let sim = SimDisk::new();
-    sim.create_dir(Path::new(DIR)).unwrap();
-    sim.set_capacity(capacity_bytes);
-    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-    let received = simulate(async move {
+/// Creates a store with `flushes` flushes.
+async fn filled(disk: &SimDisk, engine: Engine, flushes: u64) -> Store {
+    let store = open(disk, engine);
+    let members = vec![log_wire::Member { replica: 1, node: 1 }];
+    let configs = vec![log_wire::VoterSet { replicas: vec![1] }];
+    apply(&store, CommittedPayload::Membership(log_wire::Membership { log_id: None, configs, members }));
+    let (start, stamp) = (Key::FIRST_USER.to_bytes(), Timestamp::from_ms(1_000).0);
+    apply(&store, entry(Kind::Genesis(log_wire::Genesis { start, end: Bytes::new(), stamp })));
+    for n in 0..flushes {
+        write(&store, n * FLUSH_KEYS..(n + 1) * FLUSH_KEYS, VALUE_BYTES);
+        store.flush(|| async { io::Result::Ok(()) }).await.unwrap();
+    }
+    assert_eq!(store.stats().runs.is_some(), engine == Engine::Runs);
+    store
+}
+
+impl Pair {
+    /// The receiver has the sender's first flush.
+    async fn new(from: Engine, to: Engine) -> Pair {
+        let (source_disk, target_disk) = (SimDisk::new(), SimDisk::new());
+        let (source, target) = (filled(&source_disk, from, FLUSHES).await, filled(&target_disk, to, 1).await);
         let net = SimNet::new(Rng::from_seed(1));
-        let (a, b) =
-            (net.transport("a:1", Peer::Node(NodeId(1))), net.transport("b:1", Peer::Node(NodeId(2))));
-        let connection = a.connect(&Address("b:1".to_owned()), Class::Bulk, None).await.unwrap();
-        let (results, mut result_receiver) = mpsc::unbounded_channel();
-        let accepted = b.accept().await.unwrap();
-        let limits = ServeLimits::for_class(Class::Bulk);
-        EXEC.spawn(serve(accepted, Arc::new(Receiver { disk, results }), EXEC, limits, Arc::default()));
-        let mut stream =
-            open_stream(&connection, kind::SNAPSHOT, offer.encode_to_vec().into()).await.unwrap();
-        for chunk in chunks {
+        let peers =
+            Peers::new(Arc::new(net.transport("a:1", Peer::Node(NodeId(1)))), EXEC, Rng::from_seed(2));
+        peers.set_address(TARGET.node, Address("b:1".to_owned()));
+        let listener = net.transport("b:1", Peer::Node(TARGET.node));
+        let (reported, results) = mpsc::unbounded_channel();
+        let receiver = Arc::new(Receiver { store: target.clone(), results: reported });
+        EXEC.spawn(async move {
+            let accepted = listener.accept().await.unwrap();
+            serve(accepted, receiver, EXEC, ServeLimits::for_class(Class::Bulk), Arc::default()).await;
+        });
+        let rate_limiter = RateLimiter::new(watch::channel(Settings::default()).1);
+        let (metrics, transfers) = Default::default();
+        Pair { source, source_disk, target, target_disk, peers, metrics, transfers, rate_limiter, results }
+    }
+
+    fn sender(&self) -> SnapshotSender<'_> {
+        let Pair { source, peers, metrics, transfers, rate_limiter, .. } = self;
+        SnapshotSender { peers, store: source, metrics, transfers, rate_limiter, to: TARGET }
+    }
+
+    async fn send(&self) -> Result<Vote, TransferError> {
+        self.sender().send(&vote_from_wire(&VOTE)).await
+    }
+
+    /// Keeps the transfer paused for longer than the stall timeout.
+    async fn pause(&self) {
+        for _ in 0..2 * STALL_TIMEOUT.as_secs() {
+            self.transfers.throttle(Some(Throttle { replica: TARGET.replica, bytes_per_s: 0 }));
+            sleep(Duration::from_secs(1)).await;
+        }
+        self.transfers.throttle(None);
+    }
+
+    /// Sends arbitrary frames, and returns the receiver's result. If `ends` is true, the stream is finished properly.
+    async fn send_frames(
+        &mut self,
+        offer: wire::SnapshotOffer,
+        frames: Vec<Vec<u8>>,
+        ends: bool,
+    ) -> Result<PathBuf, TransferError> {
+        let mut stream = self.sender().open(offer).await.unwrap().stream;
+        for frame in frames {
             // The receiver may already have rejected the transfer.
-            if stream.send(chunk.encode_to_vec().into()).await.is_err() {
+            if stream.send(frame.into()).await.is_err() {
                 break;
             }
         }
@@ -96,24 +205,79 @@ fn send(
             let _ = stream.finish().await;
         } else {
             // Let the chunks arrive first, because a stream reset could overtake them.
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_secs(1)).await;
             drop(stream);
         }
-        tokio::time::timeout(STALL_TIMEOUT * 2, result_receiver.recv()).await.unwrap().unwrap()
-    });
-    (received, sim)
+        self.results.recv().await.unwrap()
+    }
+
+    async fn send_chunks(
+        &mut self,
+        (offer, chunks): (wire::SnapshotOffer, Vec<wire::SnapshotChunk>),
+        ends: bool,
+    ) -> Result<PathBuf, TransferError> {
+        self.send_frames(offer, chunks.iter().map(Message::encode_to_vec).collect(), ends).await
+    }
+
+    async fn send_runs(&mut self, transfer: RunTransfer, ends: bool) -> Result<PathBuf, TransferError> {
+        let files = transfer.files.concat();
+        let frames = transfer.manifest.chunks(100).chain(files.chunks(CHUNK_BYTES)).map(<[u8]>::to_vec);
+        self.send_frames(transfer.offer, frames.collect(), ends).await
+    }
+
+    /// A valid transfer of the sender's runs.
+    async fn run_transfer(&self) -> RunTransfer {
+        let mut export = self.source.export_runs().await.unwrap().unwrap();
+        let files: Vec<Vec<u8>> =
+            std::iter::from_fn(|| export.next_chunk(usize::MAX).unwrap()).map(Vec::from).collect();
+        assert_eq!(files.len() as u64, FLUSHES);
+        let bytes = (export.manifest.len() + files.concat().len()) as u64;
+        let digest = ManifestDigest::of(&export.manifest).encode();
+        let offer = self.sender().offer(&vote_from_wire(&VOTE), &export.state, bytes, digest);
+        RunTransfer { offer, manifest: export.manifest.to_vec(), files }
+    }
+
+    /// Asserts that the transfer is reported as complete, and that the receiver has the rows after a power cut.
+    async fn assert_installed(&self) {
+        let [(_, progress)] = self.transfers.progress()[..] else { panic!("there is one receiver") };
+        assert_eq!((progress.bytes, self.metrics.bytes.get()), (progress.total_bytes, progress.total_bytes));
+        let disk = self.target_disk.power_cut_with(PowerLoss::All, &Rng::from_seed(1));
+        let digest = open(&disk, Engine::Tree).digest().await.unwrap();
+        assert_eq!((digest, digest.keys), (self.source.digest().await.unwrap(), FLUSHES * FLUSH_KEYS));
+    }
+}
+
+fn content() -> Vec<u8> {
+    (0..CHUNK_BYTES * 2 + 1000).map(|n| (n / 7) as u8).collect()
+}
+
+/// The offer and chunks of a valid transfer of a B-tree file, as older releases send them.
+fn file_transfer() -> (wire::SnapshotOffer, Vec<wire::SnapshotChunk>) {
+    let content = content();
+    let offer = wire::SnapshotOffer {
+        bytes: content.len() as u64,
+        digest: Bytes::copy_from_slice(blake3::hash(&content).as_bytes()),
+        ..wire::SnapshotOffer::default()
+    };
+    let chunk = |(n, bytes): (usize, &[u8])| wire::SnapshotChunk {
+        offset: (n * CHUNK_BYTES) as u64,
+        crc: crc32c::crc32c(bytes),
+        bytes: bytes.len() as u32,
+        lz4: lz4_flex::block::compress(bytes).into(),
+    };
+    (offer, content.chunks(CHUNK_BYTES).enumerate().map(chunk).collect())
 }
 
 #[test]
 fn received_file_is_complete_and_durable() {
-    let (offer, chunks) = transfer();
-    let (received, disk) = send(offer, chunks, true, 1 << 40);
-    let path = received.unwrap();
-    let disk = disk.power_cut(&Rng::from_seed(1));
-    let file = disk.open(&path, false).unwrap();
-    let mut found = vec![0; file.len().unwrap() as usize];
-    file.read_at(0, &mut found).unwrap();
-    assert!(found == content());
+    simulate(async {
+        let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        let path = pair.send_chunks(file_transfer(), true).await.unwrap();
+        let file = pair.target_disk.power_cut(&Rng::from_seed(1)).open(&path, false).unwrap();
+        let mut found = vec![0; file.len().unwrap() as usize];
+        file.read_at(0, &mut found).unwrap();
+        assert!(found == content());
+    });
 }
 
 #[test]
@@ -130,16 +294,168 @@ fn transfer_that_differs_from_the_offer_is_rejected() {
         ("a chunk decompresses to more than the limit", |_, chunks| chunks[0].bytes = CHUNK_BYTES as u32 + 1),
         ("the file exceeds the size limit", |offer, _| offer.bytes = FILE_MAX_BYTES + 1),
     ];
-    for (what, forge) in forgeries {
-        let (mut offer, mut chunks) = transfer();
-        forge(&mut offer, &mut chunks);
-        let (received, _) = send(offer, chunks, true, 1 << 40);
-        assert!(matches!(received, Err(TransferError::Malformed(_))), "{what}: {received:?}");
+    simulate(async {
+        let mut pair = Pair::new(Engine::Runs, Engine::Tree).await;
+        for (what, forge) in forgeries {
+            let (mut offer, mut chunks) = file_transfer();
+            forge(&mut offer, &mut chunks);
+            let received = pair.send_chunks((offer, chunks), true).await;
+            assert!(matches!(received, Err(TransferError::Malformed(_))), "{what}: {received:?}");
+        }
+        let unfinished = pair.send_chunks(file_transfer(), false).await;
+        assert!(matches!(unfinished, Err(TransferError::Stream(_))), "{unfinished:?}");
+        pair.target_disk.set_capacity(RESERVE_BYTES);
+        let without_space = pair.send_chunks(file_transfer(), true).await;
+        assert!(matches!(without_space, Err(TransferError::Stream(_))), "{without_space:?}");
+        assert_eq!(pair.target_disk.list(Path::new(DIR)).unwrap(), [FILE_NAME], "no file was created");
+    });
+}
+
+#[test]
+fn either_engine_installs_either_kind_durably() {
+    for from in [Engine::Tree, Engine::Runs] {
+        for to in [Engine::Tree, Engine::Runs] {
+            simulate(async {
+                let pair = Pair::new(from, to).await;
+                assert_eq!(pair.send().await.unwrap(), vote_from_wire(&VOTE));
+                assert_eq!(pair.target.stats().runs.is_some(), from == Engine::Runs, "{from:?} to {to:?}");
+                pair.assert_installed().await;
+            });
+        }
     }
-    let (offer, chunks) = transfer();
-    let (received, _) = send(offer.clone(), chunks.clone(), false, 1 << 40);
-    assert!(matches!(received, Err(TransferError::Stream(_))), "unfinished stream: {received:?}");
-    let (received, disk) = send(offer, chunks, true, RESERVE_BYTES);
-    assert!(matches!(received, Err(TransferError::Stream(_))), "no disk space: {received:?}");
-    assert!(disk.list(Path::new(DIR)).unwrap().is_empty(), "no file was created");
+}
+
+#[test]
+fn runs_that_differ_from_the_offer_are_rejected() {
+    type Forgery = fn(&mut RunTransfer);
+    let forgeries: [(&str, Forgery); 12] = [
+        ("the manifest is corrupt", |sent| sent.manifest[50] ^= 1),
+        ("the manifest is longer than offered", |sent| sent.manifest.push(0)),
+        ("the stream ends within the manifest", |sent| (sent.manifest, sent.files) = (vec![1], Vec::new())),
+        ("the manifest cannot be decoded", |sent| {
+            sent.manifest = vec![0xff; 20];
+            sent.offer.digest = ManifestDigest::of(&sent.manifest).encode();
+        }),
+        ("the manifest exceeds the size limit", |sent| {
+            let mut digest = ManifestDigest::of(&sent.manifest);
+            digest.bytes = MANIFEST_MAX_BYTES + 1;
+            sent.offer.digest = digest.encode();
+        }),
+        ("the files are larger than offered", |sent| sent.offer.bytes -= 1),
+        ("the snapshot exceeds the size limit", |sent| sent.offer.bytes = FILE_MAX_BYTES + 1),
+        ("a file is corrupt", |sent| sent.files[1][5000] ^= 1),
+        ("two files are swapped", |sent| sent.files.swap(1, 2)),
+        ("a file is omitted", |sent| _ = sent.files.remove(1)),
+        ("the last file is truncated", |sent| _ = sent.files[2].pop()),
+        ("a byte follows the last file", |sent| sent.files[2].push(0)),
+    ];
+    simulate(async {
+        for (what, forge) in forgeries {
+            // A new receiver, because the last one keeps the files that were intact.
+            let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+            let mut transfer = pair.run_transfer().await;
+            forge(&mut transfer);
+            let received = pair.send_runs(transfer, true).await;
+            let is_rejected = matches!(
+                received,
+                Err(TransferError::Malformed(_) | TransferError::Import(StoreError::Mismatch(_)))
+            );
+            assert!(is_rejected, "{what}: {received:?}");
+            assert_eq!(pair.target.digest().await.unwrap().keys, FLUSH_KEYS, "{what}");
+        }
+        let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        pair.target_disk.leave_free(RESERVE_BYTES);
+        let refused = pair.send().await;
+        assert!(matches!(refused, Err(TransferError::Refused(_))), "no disk space: {refused:?}");
+        assert!(matches!(pair.results.recv().await, Some(Err(TransferError::Stream(_)))));
+        pair.target_disk.set_capacity(u64::MAX);
+        let unchanged = pair.run_transfer().await;
+        pair.send_runs(unchanged, true).await.unwrap();
+    });
+}
+
+#[test]
+fn interrupted_transfer_resumes_after_the_complete_files() {
+    simulate(async {
+        let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        let mut transfer = pair.run_transfer().await;
+        let bytes = transfer.offer.bytes;
+        transfer.files.pop();
+        transfer.files[1].truncate(CHUNK_BYTES / 2);
+        let arrived_bytes = transfer.files.concat().len() as u64;
+        let interrupted = pair.send_runs(transfer.clone(), false).await;
+        assert!(matches!(interrupted, Err(TransferError::Stream(_))), "{interrupted:?}");
+
+        pair.target_disk.leave_free(RESERVE_BYTES + bytes - arrived_bytes);
+        assert!(!has_space(&pair.target_disk, None, bytes).await.unwrap());
+        assert!(has_space(&pair.target_disk, Some(&pair.target), bytes).await.unwrap());
+        assert!(!has_space(&pair.target_disk, Some(&pair.target), bytes + 1).await.unwrap());
+
+        let mut sender = pair.sender().open(transfer.offer).await.unwrap();
+        sender.stream.send(transfer.manifest.into()).await.unwrap();
+        assert_eq!(sender.response::<ManifestReply>().await.unwrap().missing, [1, 2]);
+        drop(sender);
+        assert!(pair.results.recv().await.unwrap().is_err());
+        pair.send().await.unwrap();
+        pair.assert_installed().await;
+    });
+}
+
+#[test]
+fn pause_outlasts_the_stall_timeout() {
+    // The pause begins before the first chunk, or between two chunks of the files.
+    for (from, after_ms) in [(Engine::Tree, 1000), (Engine::Runs, 0), (Engine::Runs, 1000)] {
+        simulate(async {
+            let mut pair = Pair::new(from, Engine::Runs).await;
+            let settings = Settings { migration_bytes_per_s: CHUNK_BYTES as u64, ..Settings::default() };
+            pair.rate_limiter = RateLimiter::new(watch::channel(settings).1);
+            let pause = async {
+                if after_ms > 0 {
+                    sleep(Duration::from_millis(after_ms)).await;
+                }
+                pair.pause().await;
+                pair.transfers.progress()[0].1
+            };
+            let (paused, sent) = futures_util::future::join(pause, pair.send()).await;
+            assert_eq!(paused.bytes > 0, after_ms > 0, "{from:?}: {paused:?}");
+            assert!(paused.bytes < paused.total_bytes, "{from:?}: {paused:?}");
+            sent.unwrap();
+            pair.assert_installed().await;
+        });
+    }
+}
+
+#[test]
+fn paused_transfer_releases_its_runs_when_the_disk_fills_up() {
+    simulate(async {
+        let pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        let fill = async {
+            sleep(Duration::from_secs(5)).await;
+            pair.source_disk.leave_free(RESERVE_BYTES - 1);
+        };
+        let ((), (), sent) = futures_util::future::join3(pair.pause(), fill, pair.send()).await;
+        assert!(matches!(sent, Err(TransferError::Evicted)), "{sent:?}");
+        // Without a pause, a node with a full disk can still send its shards away.
+        pair.send().await.unwrap();
+        pair.assert_installed().await;
+    });
+}
+
+#[test]
+fn only_large_memtables_are_flushed_for_a_new_replica() {
+    simulate(async {
+        let disk = SimDisk::new();
+        let store = filled(&disk, Engine::Runs, 1).await;
+        let flush = || flush_for_new_replica(&store, || async { Ok(()) });
+        write(&store, 0..1, VALUE_BYTES);
+        assert!(!flush().await);
+        for n in 0..(FLUSH_MIN_BYTES >> 20) as u64 {
+            write(&store, n..n + 1, 1 << 20);
+        }
+        disk.leave_free(RESERVE_BYTES);
+        assert!(!flush().await, "the flush would use the reserve");
+        disk.set_capacity(u64::MAX);
+        assert!(flush().await);
+        assert_eq!(store.flushed(), store.applied().0);
+    });
 }

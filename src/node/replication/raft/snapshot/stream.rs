@@ -1,0 +1,239 @@
+//! Pipelined streaming of a snapshot's chunks, for both kinds of snapshots.
+//!
+//! The sender reads ahead and the receiver writes behind, so both disks work while the network does. Each side hands a
+//! batch of chunks to a blocking thread at a time, and buffers a bounded number of them. This module applies the rate
+//! limits, pauses and timeouts. It does not interpret chunks.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join, try_join};
+use prost::Message;
+use tokio::sync::mpsc;
+
+use nodenomad_machine::disk::Disk;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::rpc::FrameStream;
+use nodenomad_net::wire;
+use nodenomad_store::{Store, StoreError};
+
+use crate::raft::rate_limit::{LeakyBucket, RateLimiter};
+use crate::raft::transfers::{OutgoingTransfers, TransferProgress};
+use crate::raft::types::{Vote, vote_from_wire};
+
+/// Bytes of the snapshot in one chunk.
+pub const CHUNK_BYTES: usize = 256 << 10;
+/// Largest snapshot accepted.
+pub const FILE_MAX_BYTES: u64 = 64 << 30;
+/// Disk space that must remain free on the receiver, and on a sender that pins files during a pause.
+pub const RESERVE_BYTES: u64 = 256 << 20;
+/// How often a paused transfer checks whether it may continue.
+pub const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long either side waits for the other to make progress.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Largest frame accepted. LZ4 slightly enlarges a chunk that it cannot compress.
+const FRAME_MAX_BYTES: usize = CHUNK_BYTES + CHUNK_BYTES / 8;
+/// Chunks that the sender reads at once. It holds at most three such batches.
+const READ_AHEAD_CHUNKS: usize = 8;
+/// Chunks that the receiver writes at once. It queues as many in the meantime.
+const WRITE_BEHIND_CHUNKS: usize = 16;
+
+/// Why a snapshot transfer failed. The receiving replica is unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    #[error("cannot read the shard's files")]
+    Copy(#[source] StoreError),
+    #[error("cannot store the snapshot's files")]
+    Import(#[source] StoreError),
+    #[error("the snapshot transfer was interrupted")]
+    Stream(#[from] io::Error),
+    #[error(transparent)]
+    Connect(#[from] nodenomad_net::transport::ConnectError),
+    #[error("the peer made no progress for {STALL_TIMEOUT:?}")]
+    Stalled,
+    #[error("the paused transfer was cancelled to free disk space on the sending node")]
+    Evicted,
+    #[error("the peer rejected the snapshot: {0}")]
+    Refused(String),
+    #[error("the peer sent invalid snapshot data: {0}")]
+    Malformed(&'static str),
+}
+
+/// A part of a snapshot, encoded for the stream.
+pub struct Chunk {
+    pub frame: Bytes,
+    /// The size before encoding, which rate limits and progress count.
+    pub bytes: u64,
+}
+
+/// Produces the chunks that a sender sends.
+pub trait ChunkSource: Send + 'static {
+    /// Whether the source keeps files that the store has replaced from being removed.
+    const PINS_FILES: bool;
+
+    /// Returns a chunk with the next `max_bytes` or fewer, or `None` at the end. Blocks.
+    fn read(&mut self, max_bytes: usize) -> Result<Option<Chunk>, TransferError>;
+
+    /// The frame that keeps the receiver from timing out during a pause after `sent_bytes`.
+    fn keep_alive(sent_bytes: u64) -> Bytes;
+}
+
+/// Consumes the frames that a receiver receives.
+pub trait ChunkSink: Send + 'static {
+    /// Verifies and stores the next chunk, or ignores a keep-alive. Blocks.
+    fn write(&mut self, frame: Bytes) -> Result<(), TransferError>;
+}
+
+/// The sending end of a transfer, after the offer.
+pub struct ChunkSender<'a> {
+    pub stream: FrameStream,
+    pub store: &'a Store,
+    pub transfers: &'a OutgoingTransfers,
+    pub rate_limiter: &'a RateLimiter,
+    /// The receiving replica.
+    pub replica: u64,
+    pub progress: TransferProgress,
+}
+
+impl ChunkSender<'_> {
+    /// Sends all chunks of `source`.
+    pub async fn send_all<S: ChunkSource>(&mut self, source: S) -> Result<(), TransferError> {
+        let (queue, mut batches) = mpsc::channel(1);
+        let read = read_ahead(source, *self.store.exec(), self.transfers, queue);
+        let send = async {
+            let bucket = LeakyBucket::default();
+            while let Some(batch) = batches.recv().await {
+                for Chunk { frame, bytes } in batch {
+                    self.wait_while_paused::<S>().await?;
+                    self.rate_limiter.admit(bytes).await;
+                    self.transfers.admit(self.replica, bytes, &bucket).await;
+                    with_timeout(self.stream.send(frame)).await??;
+                    self.advance(bytes);
+                }
+            }
+            Ok::<(), TransferError>(())
+        };
+        try_join(read, send).await.map(drop)
+    }
+
+    /// Reports `bytes` more as done.
+    pub fn advance(&mut self, bytes: u64) {
+        self.progress.bytes += bytes;
+        self.transfers.record_progress(self.replica, self.progress);
+    }
+
+    /// Waits for the receiver's next message.
+    pub async fn response<M: Message + Default>(&mut self) -> Result<M, TransferError> {
+        let frame =
+            with_timeout(self.stream.recv()).await??.ok_or(TransferError::Malformed("no response"))?;
+        M::decode(frame).map_err(|_| TransferError::Malformed("the response cannot be decoded"))
+    }
+
+    /// Ends the stream, waits for the installation, and returns the receiver's vote.
+    pub async fn finish(mut self) -> Result<Vote, TransferError> {
+        with_timeout(self.stream.finish()).await??;
+        let reply: wire::SnapshotReply = self.response().await?;
+        match (reply.failure, reply.vote) {
+            (Some(failure), _) => Err(TransferError::Refused(failure.message)),
+            (None, Some(vote)) => Ok(vote_from_wire(&vote)),
+            (None, None) => Err(TransferError::Malformed("the response contains no vote")),
+        }
+    }
+
+    async fn wait_while_paused<S: ChunkSource>(&mut self) -> Result<(), TransferError> {
+        while self.transfers.is_paused(self.replica) {
+            // A transfer that is running is never cancelled, because it may be what frees this disk.
+            if S::PINS_FILES && is_low_on_space(self.store) {
+                return Err(TransferError::Evicted);
+            }
+            with_timeout(self.stream.send(S::keep_alive(self.progress.bytes))).await??;
+            tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+async fn read_ahead(
+    mut source: impl ChunkSource,
+    exec: Exec,
+    transfers: &OutgoingTransfers,
+    queue: mpsc::Sender<Vec<Chunk>>,
+) -> Result<(), TransferError> {
+    loop {
+        let max_bytes = transfers.chunk_bytes(knob(Knob::SnapshotChunkBytes, CHUNK_BYTES));
+        // A throttled transfer must not occupy a processor for long.
+        let chunks = if transfers.is_throttled() { 1 } else { READ_AHEAD_CHUNKS };
+        let read = move || {
+            let batch: Result<Vec<Chunk>, TransferError> =
+                std::iter::from_fn(|| source.read(max_bytes).transpose()).take(chunks).collect();
+            (source, batch)
+        };
+        let (rest, batch) = exec.blocking(read).await;
+        let batch = batch?;
+        let is_last = batch.len() < chunks;
+        if queue.send(batch).await.is_err() || is_last {
+            return Ok(());
+        }
+        source = rest;
+    }
+}
+
+/// Writes every frame up to the end of the stream to `sink`. If the stream fails, the frames that have arrived are
+/// written first.
+pub async fn receive_all<S: ChunkSink>(
+    stream: &mut FrameStream,
+    exec: &Exec,
+    mut sink: S,
+) -> Result<S, TransferError> {
+    let (queue, mut frames) = mpsc::channel(WRITE_BEHIND_CHUNKS);
+    let receive = async move {
+        while let Some(frame) = next_frame(stream).await? {
+            if queue.send(frame).await.is_err() {
+                break; // a write has failed
+            }
+        }
+        Ok::<(), TransferError>(())
+    };
+    let write = async move {
+        loop {
+            let mut batch: Vec<Bytes> = Vec::new();
+            if frames.recv_many(&mut batch, WRITE_BEHIND_CHUNKS).await == 0 {
+                return Ok::<S, TransferError>(sink);
+            }
+            let work = move || batch.into_iter().try_for_each(|frame| sink.write(frame)).map(|()| sink);
+            sink = exec.blocking(work).await?;
+        }
+    };
+    // Not `try_join`, because no write may outlast this call and overlap with the next transfer.
+    let (received, written) = join(receive, write).await;
+    written.and_then(|sink| received.map(|()| sink))
+}
+
+/// Waits for the sender's next frame. Returns `None` at the end of the stream.
+pub async fn next_frame(stream: &mut FrameStream) -> Result<Option<Bytes>, TransferError> {
+    match with_timeout(stream.recv()).await?? {
+        Some(frame) if frame.len() > FRAME_MAX_BYTES => Err(TransferError::Malformed("a chunk is too large")),
+        frame => Ok(frame),
+    }
+}
+
+pub async fn with_timeout<T>(work: impl Future<Output = T>) -> Result<T, TransferError> {
+    tokio::time::timeout(STALL_TIMEOUT, work).await.map_err(|_| TransferError::Stalled)
+}
+
+/// Whether the reserve remains free after `bytes` more are written.
+pub fn fits(disk: &dyn Disk, bytes: u64) -> io::Result<bool> {
+    Ok(disk.free_bytes()? >= bytes.saturating_add(RESERVE_BYTES))
+}
+
+/// Fails with `StorageFull` unless `bytes` more fit on the disk.
+pub fn require_space(disk: &dyn Disk, bytes: u64) -> io::Result<()> {
+    fits(disk, bytes)?.then_some(()).ok_or_else(|| io::ErrorKind::StorageFull.into())
+}
+
+/// Whether less than the reserve is free on the store's disk.
+pub fn is_low_on_space(store: &Store) -> bool {
+    fits(&**store.disk(), 0).is_ok_and(|has_space| !has_space)
+}

@@ -15,12 +15,16 @@ use crate::redis::RespConnection;
 use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, NOMAD, Node, free_port};
+use nodenomad::cmd::cluster::context_file::Context;
+use nodenomad::cmd::cluster::session;
 use nodenomad::model::version::SUPPORTED;
 use serde_json::{Value, json};
 
 /// The number of writes that must succeed between two steps.
 const WRITES: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(30);
+const UNCONVERTED: &str = "nodenomad_unconverted_replicas ";
+const RUNS: &str = "nodenomad_runs ";
 
 /// The path of a file of the released executables and data.
 fn released(name: &str) -> PathBuf {
@@ -51,16 +55,45 @@ fn assert_rows_unchanged(now: &[Value], before: &[Value]) {
     }
 }
 
-/// Starts the nodes of an unpacked cluster and checks their data. Then raises the cluster to this program's
-/// version, restarts it, and checks the data again.
-fn assert_data_survives_upgrade(cluster: &mut Cluster, version: u32, before: &[Value]) {
+/// Asserts that all rows of a running node are in B-trees, which earlier releases can read.
+fn assert_unconverted(node: &Node) {
+    assert_eq!((node.current_metric(RUNS), node.run_files()), (0.0, Vec::new()), "{}", node.dir.display());
+}
+
+/// Waits until the nodes have converted all their replicas to sorted runs. Each node must have flushed some rows.
+fn wait_until_converted(nodes: &[Node]) {
+    eventually(|| nodes.iter().all(|node| node.metric(RUNS) > 0.0 && node.metric(UNCONVERTED) == 0.0));
+}
+
+/// Asserts that the followers have the same contents as the leaders, which serve the reads.
+fn assert_equal_digests(cluster: &Cluster) {
+    let mut context = Context::read(&cluster.context()).unwrap();
+    context.endpoints = vec![cluster.quic(0)];
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let client = session::connect_to(&context, TIMEOUT).await.expect("the cluster responds");
+        cluster.wait_for_equal_digests(&client, TIMEOUT).await;
+    });
+}
+
+/// Starts the nodes of an unpacked cluster, and raises it to this program's version. Checks the rows under `prefix`
+/// before that, after the conversion to sorted runs, and after all nodes were killed. In a cluster of several nodes, the
+/// last one postpones its conversion until the others have finished.
+fn assert_data_survives_upgrade(cluster: &mut Cluster, version: u32, prefix: &str, before: &[Value]) {
+    let last = cluster.nodes.len() - 1;
+    let postpones = last > 0;
+    if postpones {
+        cluster.nodes[last].env.push(("NODENOMAD_POSTPONE_CONVERSION", "true".to_owned()));
+    }
     cluster.restart_all();
     let address = cluster.quic(0);
     let assert_all_rows = |cluster: &Cluster| {
-        let all = cluster.nomad(&["range", "--prefix", "/", "-o", "jsonl", "-e", &address]);
+        let all = cluster.nomad(&["range", "--prefix", prefix, "-o", "jsonl", "-e", &address]);
         assert_rows_unchanged(&rows(all.as_bytes()), before);
+        assert_equal_digests(cluster);
     };
     assert_all_rows(cluster);
+    assert_unconverted(&cluster.nodes[0]);
     let upgrade = |subcommand: &[&str]| -> Value {
         let output = cluster.nomad(&[&["upgrade"], subcommand, &["-o", "json", "-e", &address]].concat());
         serde_json::from_str(&output).unwrap()
@@ -79,30 +112,53 @@ fn assert_data_survives_upgrade(cluster: &mut Cluster, version: u32, before: &[V
         assert_eq!((&output["version"], &output["state"]), (&json!(version), &json!(state)), "{output}");
         assert_eq!(output["nodes"].as_array().unwrap().len(), cluster.nodes.len());
     }
+    // A shutdown flushes the rows that were only in the log.
     for node in &mut cluster.nodes {
         assert_eq!(node.terminate(), Some(0));
     }
+    cluster.restart_all();
+    if postpones {
+        wait_until_converted(&cluster.nodes[..last]);
+        assert_all_rows(cluster);
+        let node = &mut cluster.nodes[last];
+        assert_unconverted(node);
+        assert!(node.metric(UNCONVERTED) > 0.0);
+        assert_eq!(node.terminate(), Some(0));
+        node.env.pop();
+        node.restart();
+    }
+    wait_until_converted(&cluster.nodes);
+    assert_all_rows(cluster);
+    cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.restart_all();
     assert_all_rows(cluster);
     cluster.nomad(&["kv", "put", "/after", "the upgrade", "-e", &address]);
     assert_eq!(cluster.nomad(&["kv", "get", "/after", "-e", &address]), "the upgrade");
 }
 
+/// Runs `test` for both archives of a release at the same time, because it mostly waits for idle shards to be converted.
+fn with_one_and_three_nodes(test: impl Fn(&str, usize) + Sync) {
+    std::thread::scope(|scope| {
+        scope.spawn(|| test("one", 1));
+        test("three", 3);
+    });
+}
+
 #[test]
 fn directories_of_version_1_keep_all_data() {
-    for (name, count) in [("one", 1), ("three", 3)] {
+    with_one_and_three_nodes(|name, count| {
         let mut cluster = Cluster::from_version_1(name, count);
         let before = rows(&std::fs::read(cluster.dir().join("range.jsonl")).unwrap());
         assert_eq!(before.len(), 7);
-        assert_data_survives_upgrade(&mut cluster, 1, &before);
-    }
+        assert_data_survives_upgrade(&mut cluster, 1, "/", &before);
+    });
 }
 
 #[test]
 #[ignore = "needs NODENOMAD_RELEASES"]
 fn directories_of_release_1_keep_all_data() {
     let released = released("1");
-    for (name, count) in [("one", 1), ("three", 3)] {
+    with_one_and_three_nodes(|name, count| {
         let mut cluster = Cluster::new(count);
         shell("tar -xJf $1 -C $2", &[&released.join(format!("{name}.tar.xz")), cluster.dir()]);
         let unpacked = cluster.dir().join(name);
@@ -114,8 +170,8 @@ fn directories_of_release_1_keep_all_data() {
         }
         let before = rows(&shell("xz -dc $1", &[&released.join(format!("{name}.jsonl.xz"))]));
         assert!(before.len() > 5000);
-        assert_data_survives_upgrade(&mut cluster, 1, &before);
-    }
+        assert_data_survives_upgrade(&mut cluster, 1, "/", &before);
+    });
 }
 
 /// The stopped cluster of release 2 or later, with its backups and a restricted user's context.
@@ -189,9 +245,10 @@ fn directories_and_backups_of_release_2_keep_all_data() {
     let backups = cluster.dir().join("backup").display().to_string();
     let early = succeeds(&cluster, &format!("backup now {backups}-early"));
     assert!(early.err.contains("may lack keys"), "a backup at version 2 is not marked: {early:?}");
+    cluster.nodes.iter_mut().for_each(Node::kill);
 
     let before = recorded["rows"].as_array().unwrap();
-    assert_data_survives_upgrade(&mut cluster, 2, before);
+    assert_data_survives_upgrade(&mut cluster, 2, "/", before);
     let ann = cluster.dir().join("ann.toml");
     let as_ann = |args: &[&str]| Command::new(NOMAD).args(args).arg("-c").arg(&ann).output().unwrap();
     assert_eq!(as_ann(&["kv", "get", "/k/0"]).stdout, b"-5");
@@ -275,10 +332,21 @@ fn directories_and_backups_of_release_3_keep_all_data() {
 
     // A rollback: the release opens the directories that this program has used.
     assert_eq!(succeeds(&cluster, "upgrade -o json").json()["version"], 3);
+    cluster.nodes.iter().for_each(assert_unconverted);
     let old = released_program(&cluster, 3);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
     assert_contents_of_release_3(&mut cluster, &recorded, "2");
     cluster.nodes.iter_mut().for_each(Node::kill);
+
+    // The node that postpones its conversion is the encrypted one.
+    cluster.nodes.iter_mut().for_each(|node| node.program = None);
+    assert_data_survives_upgrade(&mut cluster, 3, "/k/", recorded["rows"].as_array().unwrap());
+    assert_contents_of_release_3(&mut cluster, &recorded, "2");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    assert!(
+        redis_contents(&mut cluster, &recorded["redis"]) == expected,
+        "the Redis keys differ after the conversion"
+    );
 
     let mut restored = Cluster::single();
     succeeds(&restored, &format!("restore {}", cluster.dir().join("backup").display()));
@@ -305,8 +373,8 @@ async fn a_rolling_upgrade_from_release_3_loses_and_refuses_no_write() {
 }
 
 /// Upgrades a cluster from the released program to this one, downgrades it, and upgrades it again, one node
-/// at a time, while clients write. Then finishes the upgrade, after which the released program refuses to start. No
-/// write may be lost or refused.
+/// at a time, while clients write. Then finishes the upgrade, after which the replicas are converted, and the released
+/// program refuses to start. No write may be lost or refused.
 async fn rolling_upgrade(release: u32) {
     let mut cluster = Cluster::new(3);
     let old = released_program(&cluster, release);
@@ -315,7 +383,7 @@ async fn rolling_upgrade(release: u32) {
     let client = cluster.client().await;
     cluster.wait_until_replicated(&client, 3).await;
     let writers = Writers::start(&client, 4);
-    for program in [None, Some(old.clone()), None] {
+    for (pass, program) in [None, Some(old.clone()), None].into_iter().enumerate() {
         for n in 0..3 {
             writers.wait_for(WRITES, TIMEOUT).await;
             assert_eq!(cluster.nodes[n].terminate(), Some(0));
@@ -325,13 +393,22 @@ async fn rolling_upgrade(release: u32) {
             // Status reports and admin changes work in each mix of releases, and leave nothing that prevents a rollback.
             eventually(|| run(&cluster, "status").code == 0);
             succeeds(&cluster, &format!("config set retention_ms {}m", 6 + n));
+            if (release, pass, n) == (3, 0, 1) {
+                // Only the last node still runs the release, whose leaders copy the new shard before a split.
+                succeeds(&cluster, "config set balance_leaders 0");
+                split_with_leader(&cluster, &cluster.nodes[2], 1, "g");
+                split_with_leader(&cluster, &cluster.nodes[0], 2, "t");
+                succeeds(&cluster, "config reset balance_leaders");
+            }
         }
         cluster.wait_until_replicated(&client, 3).await;
         let upgrade: Value = serde_json::from_str(&cluster.nomad(&["upgrade", "-o", "json"])).unwrap();
         assert_eq!(upgrade["version"], release);
     }
     eventually(|| succeeds(&cluster, "upgrade -o json").json()["state"] == "ready");
+    cluster.nodes.iter().for_each(assert_unconverted);
     assert_eq!(succeeds(&cluster, "upgrade finish -o json").json()["version"], SUPPORTED.highest.0);
+    wait_until_converted(&cluster.nodes);
     writers.wait_for(WRITES, TIMEOUT).await;
     assert_rollback_is_refused(&mut cluster.nodes[0], &old);
     cluster.wait_until_replicated(&client, 3).await;
@@ -343,11 +420,26 @@ async fn rolling_upgrade(release: u32) {
         .iter()
         .fold((0, 0), |(failed, unknown), record| (failed + record.failed, unknown + record.unknown));
     assert_eq!((failed, unknown), (0, 0), "refused writes, and writes with an unknown outcome");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.restart_all();
+    verify(&client, &records).await;
     // The released program reads the same rows.
     let all = ["range", "a", "zz", "-o", "jsonl"];
     let output = Command::new(&old).args(all).arg("-c").arg(cluster.context()).output().unwrap();
     assert_rows_unchanged(&rows(cluster.nomad(&all).as_bytes()), &rows(&output.stdout));
     assert!(output.status.success() && !output.stdout.is_empty());
+}
+
+/// Splits a shard while `leader` leads both that shard and the meta shard, whose leader runs the split job.
+fn split_with_leader(cluster: &Cluster, leader: &Node, shard: u64, key: &str) {
+    for led in [0, shard] {
+        // A replica that has just restarted cannot lead until it has caught up.
+        eventually(|| run(cluster, &format!("shard lead {led} --to {}", leader.id())).code == 0);
+    }
+    let split = succeeds(cluster, &format!("shard split {shard} --at {key} -o json")).json();
+    let child = succeeds(cluster, &format!("shard show {} -o json", split["child"])).json();
+    assert_eq!(child["start"], key, "{child}");
+    cluster.wait_until_healthy();
 }
 
 /// Restarts a node with `old`, which must refuse the newer files, and then with this program.

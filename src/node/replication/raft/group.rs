@@ -34,11 +34,13 @@ use nodenomad_model::state::ReplicaState;
 use nodenomad_model::wire;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
+use nodenomad_store::Store;
 use nodenomad_wal::NoHeadroom;
 
 use super::log::RaftLog;
 use super::network::Network;
 use super::silence::{Silence, SilenceCause};
+use super::snapshot::flush_for_new_replica;
 use super::state_machine::{Applied, SnapshotMeta, SnapshotSource};
 use super::types::{
     MemberNode, Proposal, ProposalOutcomes, StoredMembership, Types, Vote, log_id_from_wire,
@@ -161,6 +163,7 @@ pub struct Group {
     watchdog: Arc<Mutex<Watchdog>>,
     silence: Arc<Silence>,
     log: RaftLog,
+    store: Store,
     /// See [`Network::announced_commit`].
     announced_commit: Arc<AtomicU64>,
     abandoned: Arc<AbandonedProposals>,
@@ -206,6 +209,7 @@ impl Group {
     ) -> Result<Group, ProposeError> {
         let (shard, silence, announced_commit) =
             (network.shard, network.silence.clone(), network.announced_commit.clone());
+        let store = network.store.clone();
         let (sender, applied) = watch::channel(Applied::default());
         let parts = CoreParts::new(replica, network, log.clone(), sender, exec);
         let core = Arc::new(RaftCore::start(parts, leads).await?);
@@ -223,6 +227,7 @@ impl Group {
             watchdog,
             silence,
             log,
+            store,
             announced_commit,
             abandoned,
             transfers_in_progress,
@@ -380,6 +385,9 @@ impl Group {
         member: &wire::Member,
         seen: Option<&wire::LogId>,
     ) -> Result<(), MembershipError> {
+        if flush_for_new_replica(&self.store, || self.log.synced()).await {
+            self.notify_flushed(None).await;
+        }
         let nodes = BTreeMap::from([(member.replica, MemberNode { node: member.node })]);
         self.change(ChangeMembers::AddNodes(nodes), seen).await
     }

@@ -52,6 +52,11 @@ impl RaftLog {
         self.0.state()
     }
 
+    /// Waits until all earlier changes of the log are durable.
+    pub async fn synced(&self) -> io::Result<()> {
+        self.0.synced().await.map_err(to_io)
+    }
+
     /// Purges the entries up to `index`. Used while the Raft core is parked.
     pub async fn purge_to(&self, index: u64) -> Result<(), WalError> {
         match self.0.read(index..index + 1, 1)?.first() {

@@ -21,9 +21,17 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Gauge,
         "nodenomad_write_pace_seconds",
-        "Current delay added to each write so that flushes can keep up",
+        "Current wait of a write, so that flushes and compactions can keep up",
         "above 0 for a long time: the disk is too slow, or `memtable_bytes` is too small",
         |scrape, out| out.value(scrape.requests.memory.write_delay().as_secs_f64()),
+    ),
+    unlabeled(
+        Counter,
+        "nodenomad_writes_throttled_total",
+        "Writes and commits that were delayed or refused so that flushes and compactions can keep up",
+        "rising for a long time: compare `nodenomad_memtable_bytes` with its limit, and check \
+         `nodenomad_run_stack_depth`",
+        |scrape, out| out.value(scrape.requests.memory.throttled_writes()),
     ),
     unlabeled(
         Histogram,

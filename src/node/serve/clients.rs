@@ -206,7 +206,7 @@ impl NodeRequestHandler {
         match body {
             request::Body::Get(get) => self.get(get).await,
             request::Body::Range(range) => Box::pin(self.range(range)).await,
-            request::Body::Write(write) => self.write(write).await,
+            request::Body::Write(write) => self.write(write, deadline).await,
             request::Body::Memory(req) => Box::pin(self.memory_request(req)).await,
             request::Body::Tier(req) => Box::pin(self.change_tier(req)).await,
             request::Body::Map(map) => Box::pin(self.map(map)).await,
@@ -217,7 +217,7 @@ impl NodeRequestHandler {
             request::Body::Monitor(req) => self.monitor(&req).await,
             request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,
             request::Body::Fresh(req) => Box::pin(self.snapshot_time(req)).await,
-            request::Body::Commit(commit) => self.commit_audited(from, id, commit).await,
+            request::Body::Commit(commit) => self.commit_audited(from, id, deadline, commit).await,
             request::Body::Outcome(req) => Box::pin(self.outcome(req)).await,
             request::Body::Changes(req) => Box::pin(self.watch(from, id, req)).await,
             request::Body::Versions(req) => Box::pin(self.versions(req)).await,

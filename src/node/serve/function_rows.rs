@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 use crate::audit::{AuditCaller, AuditOutcome};
 use nodenomad_model::key::Key;
@@ -53,16 +54,17 @@ impl NodeRequestHandler {
         &self,
         from: &dyn Connection,
         id: u64,
+        deadline: Instant,
         request: CommitRequest,
     ) -> BoxFuture<'_, HandlerResult> {
         let mut operations = request.transaction.iter().flat_map(|txn| txn.then.iter().chain(&txn.otherwise));
         if matches!(from.peer(), Peer::Node(_)) || !operations.any(|it| is_function_row(&it.key)) {
-            return Box::pin(self.commit(request));
+            return Box::pin(self.commit(request, deadline));
         }
         let what = "restore the Redis function libraries".to_owned();
         let entry = self.audit.begin_request(AuditCaller::from_connection(from), what, id);
         Box::pin(async move {
-            let result = self.commit(request).await;
+            let result = self.commit(request, deadline).await;
             entry.finish(&match &result {
                 Ok(reply::Body::Commit(done)) if matches!(done.kind, Some(outcome::Kind::Applied(_))) => {
                     AuditOutcome::Done

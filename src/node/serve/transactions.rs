@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::replica::{ReadError, ReadRequest, Replica, WriteError};
 use nodenomad_model::evaluate::{LockHolder, check_operations};
@@ -50,7 +51,7 @@ impl NodeRequestHandler {
         Ok(reply::Body::Fresh(ReadTimestampReply { at: at.0 }))
     }
 
-    pub(super) async fn commit(&self, mut request: CommitRequest) -> HandlerResult {
+    pub(super) async fn commit(&self, mut request: CommitRequest, deadline: Instant) -> HandlerResult {
         self.check_version()?;
         let txn = request.transaction.as_mut();
         let txn = txn.ok_or_else(|| invalid("the commit request has no transaction"))?;
@@ -63,10 +64,10 @@ impl NodeRequestHandler {
         self.apply_classes(&mut txn.then)?;
         self.apply_classes(&mut txn.otherwise)?;
         exclude_hidden_keys_from_ranges(txn);
-        let delay = self.memory.write_delay();
-        // Even a sleep of zero duration lasts until the next millisecond.
-        if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
+        // Only here, before the transaction holds locks. Its later steps, which release them, are never throttled.
+        let keys = txn.then.len().max(txn.otherwise.len());
+        if keys > 0 {
+            self.throttle(keys, txn.encoded_len(), deadline).await?;
         }
         let outcome = self.transactions.commit(request).await;
         let outcome = outcome.map_err(commit_failure)?;

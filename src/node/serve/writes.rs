@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::disk_space::may_grow;
 use crate::txn::OUTDATED_RULES;
@@ -13,7 +14,7 @@ use nodenomad_model::evaluate::check;
 use nodenomad_model::fence::{claim, is_write};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
-use nodenomad_model::reason::NEEDS_TRANSACTION;
+use nodenomad_model::reason::{NEEDS_TRANSACTION, OVERLOADED, fill};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
 use nodenomad_model::wire::{Operation, Outcome, Owner, Refusal, Write, operation, outcome};
@@ -30,7 +31,7 @@ pub const WRITE_MAX_BYTES: usize = 17 << 20;
 const SETTING_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl NodeRequestHandler {
-    pub(super) async fn write(&self, request: wire::WriteRequest) -> HandlerResult {
+    pub(super) async fn write(&self, request: wire::WriteRequest, deadline: Instant) -> HandlerResult {
         let mut write = request.write.ok_or_else(|| invalid("the write request contains no write"))?;
         if planted(Bug::RetryAppliedTwice) {
             write.identity = None;
@@ -61,21 +62,14 @@ impl NodeRequestHandler {
         if !replica.store.state(|state| state.tier.is_disk()) {
             Box::pin(self.check_logged_write(&replica, &write)).await?;
         }
-        // Check disk space only on the leader. A follower redirects the client, and the leader may have
-        // space.
-        let mut delay = self.memory.write_delay().max(replica.store.split_write_delay());
-        if may_grow(&write) && replica.group.leadership().here {
-            self.disk_space
-                .check_growing(replica.shard)
-                .map_err(|full| failure(FailureCode::FailureFull, full))?;
-            let cluster = self.view.current();
-            let shard_count = || cluster.map.shards().count();
-            let split_bytes = cluster.settings.split_bytes;
-            delay =
-                delay.max(replica.growth_pacer.delay(&replica.store, split_bytes, shard_count, bytes as u64));
-        }
-        if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
+        // A follower only redirects the client, and the leader may have both disk space and memory.
+        if replica.group.leadership().here {
+            if may_grow(&write) {
+                self.disk_space
+                    .check_growing(replica.shard)
+                    .map_err(|full| failure(FailureCode::FailureFull, full))?;
+            }
+            self.throttle(write.operations.len(), bytes, deadline).await?;
         }
         if let Some(refused) = replica.reject_if_split_off(&write) {
             return Ok(reply::Body::Write(refused));
@@ -109,6 +103,21 @@ impl NodeRequestHandler {
             return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
         }
         Ok(reply::Body::Write(outcome.map_err(|rejected| self.write_failure(rejected))?))
+    }
+
+    /// Applies write backpressure: waits for the turn of a write, or refuses it before anything is proposed.
+    pub(super) async fn throttle(&self, keys: usize, bytes: usize, deadline: Instant) -> Result<(), Failure> {
+        let Some(wait) = self.memory.admit(keys, bytes, deadline) else {
+            self.counts.overload.inc();
+            // This reason makes clients send fewer requests at once.
+            let message = fill(OVERLOADED, &[&"writes arrive faster than it can flush and compact them"]);
+            return Err(failure(FailureCode::FailureBusy, message));
+        };
+        // Even a sleep of zero duration lasts until the next millisecond.
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        Ok(())
     }
 
     /// Returns the refusal that a put or delete would get from the settings, classes, guards and schemas, so that a

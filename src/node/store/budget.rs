@@ -1,35 +1,46 @@
 //! Write backpressure, based on one memory budget for the memtables of all stores on a node.
 //!
-//! Within the budget, writes are not delayed. Above it, each write is delayed in proportion to the excess, so
-//! that the write rate and the flush rate reach a balance. At twice the budget, the *hard limit*, no entries
-//! are applied until a flush frees memory.
+//! Writes are throttled ([`throttle`]) while the memtables exceed the budget or a stack has 12 runs. At twice
+//! the budget, the *hard limit*, no entries are applied until a flush frees memory. At 24 runs, a replica applies none
+//! until a compaction finishes.
 //!
 //! ## Invariants and what guards each
 //!
 //! - All memtables of a node count against the budget until they are dropped or flushed: guarded by
 //!   `tests::dropping_a_reservation_releases_its_memory`,
 //!   `node::store::tests::flushing::stores_share_one_budget`.
-//! - Writes are not delayed within the budget, and the delay below the hard limit is bounded: guarded by
-//!   `tests::write_delay_grows_with_the_excess`.
+//! - Writes are not delayed within the budget and below 12 runs: guarded by
+//!   `tests::pressure_grows_with_memory_and_runs`.
+//! - Overload neither stalls writes nor lowers their throughput by much: guarded by
+//!   `tests::twice_the_sustainable_rate_keeps_the_throughput`.
 //! - Lowering the budget does not stall writes, and the new value is eventually reached: guarded by
 //!   `tests::lowering_the_limit_does_not_stall_writes`.
 //!
 //! This module does not decide which store to flush.
 
+mod throttle;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::time::Instant;
+
+use throttle::Throttle;
 
 /// Budget usage at which a flush is due, in percent. The rest is for writes that arrive during the flush.
 const FLUSH_THRESHOLD_PERCENT: u64 = 75;
-/// The budget is never lowered below this percentage of the memory in use. At that point writes are delayed
-/// by 33 ms.
+/// The budget is never lowered below this percentage of the memory in use. At that point the pressure is a third.
 const FLOOR_PERCENT: u64 = 75;
-/// The maximum delay of a write, in microseconds, which is reached at the hard limit.
-const DELAY_MAX_US: u64 = 100_000;
+/// The memory that a new key and its version need in a memtable, apart from their bytes.
+const KEY_OVERHEAD_BYTES: u64 = 264;
+/// A write takes at most the budget divided by this in tokens, so that a few large writes cannot lock out all others.
+const WRITE_COST_DIVISOR: u64 = 32;
+/// With this many runs in a stack, writes are throttled.
+const STACK_THROTTLE_RUNS: u64 = 12;
 /// With this many runs in a stack, a replica applies no entries until a compaction finishes.
 const STACK_MAX_RUNS: u64 = 24;
 
@@ -40,6 +51,7 @@ pub struct MemoryBudget {
     limit_bytes: AtomicU64,
     used_bytes: AtomicU64,
     stack_depth: AtomicU64,
+    throttle: Mutex<Throttle>,
     changed: Notify,
 }
 
@@ -57,6 +69,7 @@ impl MemoryBudget {
             limit_bytes: AtomicU64::new(cap_bytes),
             used_bytes: AtomicU64::new(0),
             stack_depth: AtomicU64::new(0),
+            throttle: Mutex::new(Throttle::new()),
             changed: Notify::new(),
         })
     }
@@ -84,7 +97,11 @@ impl MemoryBudget {
 
     /// Returns true if usage is high enough that a store should be flushed.
     pub fn is_flush_due(&self) -> bool {
-        self.used_bytes() > self.limit_bytes() / 100 * FLUSH_THRESHOLD_PERCENT
+        self.used_bytes() > self.flush_threshold_bytes()
+    }
+
+    fn flush_threshold_bytes(&self) -> u64 {
+        self.limit_bytes() / 100 * FLUSH_THRESHOLD_PERCENT
     }
 
     /// Returns true if usage exceeds the hard limit.
@@ -105,16 +122,42 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns true if adding `bytes` at once would not exceed the hard limit.
-    pub fn fits(&self, bytes: u64) -> bool {
-        self.used_bytes() + bytes <= 2 * self.limit_bytes()
+    /// How near the memtables or the deepest stack are to their hard limit, up to 1. `None` unless writes are throttled.
+    fn pressure(&self) -> Option<f64> {
+        let limit_bytes = self.limit_bytes().max(1);
+        let excess_bytes = self.used_bytes().saturating_sub(limit_bytes);
+        let free_runs = STACK_THROTTLE_RUNS - 1;
+        let excess_runs = self.stack_depth.load(Ordering::Relaxed).saturating_sub(free_runs);
+        (excess_bytes > 0 || excess_runs > 0).then(|| {
+            let of_runs = excess_runs as f64 / (STACK_MAX_RUNS - free_runs) as f64;
+            (excess_bytes as f64 / limit_bytes as f64).max(of_runs).min(1.0)
+        })
     }
 
-    /// How long a write is currently delayed before it is admitted.
+    /// Returns how long a write of `keys` keys and `bytes` encoded bytes must wait, or `None` if it must be refused.
+    /// A wait takes at most half of the time until `deadline`, because a write that times out has an unknown outcome.
+    pub fn admit(&self, keys: usize, bytes: usize, deadline: Instant) -> Option<Duration> {
+        let Some(pressure) = self.pressure() else { return Some(Duration::ZERO) };
+        let cost =
+            (bytes as u64 + keys as u64 * KEY_OVERHEAD_BYTES).min(self.limit_bytes() / WRITE_COST_DIVISOR);
+        let mut throttle = self.throttle.lock();
+        let now = Instant::now();
+        throttle.take(now, pressure, cost, deadline.duration_since(now) / 2)
+    }
+
+    /// How long a write that arrives now would wait.
     pub fn write_delay(&self) -> Duration {
-        let limit_bytes = self.limit_bytes().max(1);
-        let excess_bytes = self.used_bytes().saturating_sub(limit_bytes).min(limit_bytes);
-        Duration::from_micros(excess_bytes * DELAY_MAX_US / limit_bytes)
+        self.pressure().map_or(Duration::ZERO, |pressure| self.throttle.lock().wait(Instant::now(), pressure))
+    }
+
+    /// The number of writes that were delayed or refused.
+    pub fn throttled_writes(&self) -> u64 {
+        self.throttle.lock().throttled
+    }
+
+    /// For how long writes have been throttled, without a pause of a few seconds. `None` if they are not.
+    pub fn throttled_for(&self) -> Option<Duration> {
+        self.throttle.lock().throttled_for(Instant::now())
     }
 
     /// Resolves when memory is released, the limit increases, or a store stops.
@@ -136,11 +179,18 @@ impl MemoryReservation {
     /// Sets the size of the reservation.
     pub fn set(&mut self, bytes: usize) {
         let (old, new) = (std::mem::replace(&mut self.bytes, bytes as u64), bytes as u64);
+        let budget = &*self.budget;
+        let threshold_bytes = budget.flush_threshold_bytes();
         if new >= old {
-            self.budget.used_bytes.fetch_add(new - old, Ordering::Relaxed);
+            let before = budget.used_bytes.fetch_add(new - old, Ordering::Relaxed);
+            if (before..before + (new - old)).contains(&threshold_bytes) {
+                budget.throttle.lock().start_drain(Instant::now());
+            }
         } else {
-            self.budget.used_bytes.fetch_sub(old - new, Ordering::Relaxed);
-            self.budget.wake();
+            if budget.used_bytes.fetch_sub(old - new, Ordering::Relaxed) > threshold_bytes {
+                budget.throttle.lock().record_drain(Instant::now(), old - new, budget.is_flush_due());
+            }
+            budget.wake();
         }
     }
 }
@@ -153,6 +203,8 @@ impl Drop for MemoryReservation {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     const MIB: usize = 1 << 20;
@@ -162,28 +214,104 @@ mod tests {
     }
 
     #[test]
-    fn write_delay_grows_with_the_excess() {
+    fn pressure_grows_with_memory_and_runs() {
         let budget = budget(128);
         let mut reservation = MemoryReservation::new(budget.clone());
-        let mut with = |mib: usize| {
+        let mut with = |mib: usize, depth| {
             reservation.set(mib * MIB);
-            (budget.is_flush_due(), budget.write_delay().as_millis(), budget.is_full())
+            budget.set_stack_depth(depth);
+            let percent = budget.pressure().map(|pressure| (pressure * 100.0) as u64);
+            (budget.is_flush_due(), percent, budget.is_full() || budget.is_stack_full(depth))
         };
-        assert_eq!(with(0), (false, 0, false));
-        assert_eq!(with(97), (true, 0, false));
-        assert_eq!(with(128), (true, 0, false));
-        assert_eq!(with(192), (true, 50, false));
-        assert_eq!(with(256), (true, 100, false));
-        assert_eq!(with(1000), (true, 100, true));
+        assert_eq!(with(0, 0), (false, None, false));
+        assert_eq!(with(97, 0), (true, None, false));
+        assert_eq!(with(192, 12), (true, Some(50), false));
+        assert_eq!(with(256, 0), (true, Some(100), false));
+        assert_eq!(with(1000, 0), (true, Some(100), true));
+        assert_eq!(with(0, 12), (false, Some(7), false));
+        assert_eq!(with(192, 24), (true, Some(100), true));
+        assert_eq!(with(128, 11), (true, None, false));
+        for _ in 0..100 {
+            assert_eq!(budget.admit(1, 16 * MIB, Instant::now()), Some(Duration::ZERO));
+        }
     }
 
-    #[test]
-    fn a_bulk_addition_must_fit_below_the_hard_limit() {
-        let budget = budget(8);
-        let mut reservation = MemoryReservation::new(budget.clone());
-        reservation.set(12 * MIB);
-        assert!(budget.fits(4 * MIB as u64));
-        assert!(!budget.fits(4 * MIB as u64 + 1));
+    /// A node that flushes its largest memtable, and compacts one run at a time.
+    #[derive(Clone, Copy, Debug)]
+    struct ModelNode {
+        shards: usize,
+        /// Entries that the node applies per write that it admits. Other leaders send the rest.
+        applied_per_write: usize,
+        flush_mib_per_s: usize,
+        compact_mib_per_s: usize,
+    }
+
+    impl ModelNode {
+        const TICKS_PER_S: usize = 500;
+
+        /// Offers twice the sustainable rate, in one write per tick. Returns the writes applied in each second.
+        async fn overload(self, seconds: usize) -> Vec<usize> {
+            let per_tick = |mib_per_s: usize| mib_per_s * MIB / Self::TICKS_PER_S;
+            let growth_bytes = 2 * per_tick(self.flush_mib_per_s.min(self.compact_mib_per_s));
+            let write_bytes = growth_bytes / self.applied_per_write;
+            let budget = budget(64);
+            let mut reservation = MemoryReservation::new(budget.clone());
+            let (mut memtables, mut stack) = (vec![0; self.shards], Vec::new());
+            let (mut frozen_bytes, mut flushed_at, mut compacted_bytes) = (0, 0, 0);
+            let (mut waiting, mut applied) = (BTreeMap::<Instant, usize>::new(), vec![0; seconds]);
+            for tick in 0..seconds * Self::TICKS_PER_S {
+                tokio::time::advance(Duration::from_secs(1) / Self::TICKS_PER_S as u32).await;
+                let now = Instant::now();
+                if let Some(wait) = budget.admit(0, write_bytes, now + Duration::from_secs(2)) {
+                    *waiting.entry(now + wait).or_default() += 1;
+                }
+                while let Some(due) = waiting.first_entry().filter(|due| *due.key() <= now) {
+                    let writes = due.remove();
+                    applied[tick / Self::TICKS_PER_S] += writes;
+                    for bytes in &mut memtables {
+                        *bytes += writes * growth_bytes / self.shards;
+                    }
+                }
+                reservation.set(memtables.iter().sum::<usize>() + frozen_bytes);
+                assert!(!budget.is_full() && !budget.is_stack_full(stack.len() as u64), "{self:?} stalls");
+                if frozen_bytes > 0 && tick >= flushed_at {
+                    stack.push(std::mem::take(&mut frozen_bytes));
+                    reservation.set(memtables.iter().sum());
+                }
+                if frozen_bytes == 0 && budget.is_flush_due() {
+                    frozen_bytes = std::mem::take(memtables.iter_mut().max().unwrap());
+                    flushed_at = tick + frozen_bytes / per_tick(self.flush_mib_per_s);
+                }
+                if let Some(&oldest_bytes) = stack.first() {
+                    compacted_bytes += per_tick(self.compact_mib_per_s);
+                    if compacted_bytes >= oldest_bytes {
+                        compacted_bytes -= stack.remove(0);
+                    }
+                }
+                budget.set_stack_depth(stack.len() as u64);
+            }
+            applied
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn twice_the_sustainable_rate_keeps_the_throughput() {
+        let single =
+            ModelNode { shards: 1, applied_per_write: 1, flush_mib_per_s: 40, compact_mib_per_s: 400 };
+        for node in [
+            single,
+            ModelNode { shards: 8, ..single },
+            ModelNode { shards: 8, applied_per_write: 3, ..single },
+            ModelNode { flush_mib_per_s: 200, compact_mib_per_s: 50, ..single },
+        ] {
+            let applied = node.overload(60).await;
+            assert!(!applied.contains(&0), "{node:?}: {applied:?}");
+            // Half of the offered writes are sustainable. The others must have been refused.
+            for window in applied[30..].chunks(10) {
+                let percent = window.iter().sum::<usize>() * 100 / (10 * ModelNode::TICKS_PER_S / 2);
+                assert!((80..=120).contains(&percent), "{node:?}: {applied:?}");
+            }
+        }
     }
 
     #[test]
@@ -215,8 +343,8 @@ mod tests {
         reservation.set(100 * MIB);
         while budget.limit_bytes() > 10 << 20 {
             budget.set_limit(10 << 20);
-            assert!(budget.is_flush_due() && !budget.is_full() && budget.write_delay().as_millis() < 40);
-            // At a constant delay, writes arrive as fast as they are flushed.
+            assert!(budget.is_flush_due() && !budget.is_full() && budget.pressure() < Some(0.4));
+            // At a constant pressure, writes arrive as fast as they are flushed.
             reservation.set(budget.limit_bytes() as usize / 100 * 115);
         }
         assert_eq!(budget.limit_bytes(), 10 << 20);

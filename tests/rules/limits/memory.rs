@@ -15,7 +15,7 @@ pub fn rows() -> Vec<Row> {
             "unflushed writes (the `memtable_bytes` setting can lower the limit)",
             of(|it| it.memtables),
             "writes are throttled, and block at twice the limit",
-            "node::store::budget::write_delay_grows_with_the_excess",
+            "node::store::budget::pressure_grows_with_memory_and_runs",
         ),
         (
             "page cache for shard files",

@@ -5,6 +5,7 @@
 //! These tests cover what the simulation cannot: real QUIC over sockets that silently drop every packet in
 //! one direction, and real processes that are paused.
 
+use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -111,6 +112,15 @@ fn clients(cluster: &Cluster, shard: usize, shards: usize, time: Duration) -> Ch
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
+/// Waits until the clients have connected, which they report on stderr. A fault before that would make them exit.
+fn wait_until_connected(clients: &mut Child) {
+    let mut stderr = BufReader::new(clients.stderr.as_mut().unwrap());
+    let mut printed = String::new();
+    while !printed.contains(" keys under ") {
+        assert!(stderr.read_line(&mut printed).unwrap() > 0, "the clients did not start: {printed}");
+    }
+}
+
 /// Waits for the clients, asserts that their history is linearizable, and returns the number of operations.
 fn finish_clients(clients: Child) -> u64 {
     let output = clients.wait_with_output().unwrap();
@@ -135,6 +145,7 @@ fn run_with_faults(mut cluster: Cluster, shards: usize, faults: &[Fault]) {
     let time = (FAULT_DURATION + Duration::from_secs(3)) * faults.len() as u32;
     let begin = Instant::now();
     let mut workers: Vec<_> = (0..shards).map(|shard| clients(&cluster, shard, shards, time)).collect();
+    workers.iter_mut().for_each(wait_until_connected);
     for fault in faults {
         inject(&mut cluster, *fault);
         let healed = Instant::now();

@@ -22,7 +22,7 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use crate::replica::{ReadError, Replica};
-use crate::store::ScanOptions;
+use crate::store::{ScanOptions, ScanPage};
 use nodenomad_model::class::{Classes, Storage};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason;
@@ -129,7 +129,7 @@ impl NodeRequestHandler {
             is_full: false,
         };
         if starts_inline {
-            scan.read_inline().map_err(|error| self.scan_failure(error))?;
+            scan.read_inline().await.map_err(|error| self.scan_failure(error))?;
         }
         if !scan.is_finished() {
             // The thread holds the permit, because it keeps running if the request times out.
@@ -187,7 +187,7 @@ impl PageScan {
     }
 
     /// Reads leading ranges while they fit in [`INLINE_BATCH`] together.
-    fn read_inline(&mut self) -> Result<(), ScanError> {
+    async fn read_inline(&mut self) -> Result<(), ScanError> {
         let end = Instant::now() + INLINE_TIME;
         for _ in 0..INLINE_RANGES {
             let rows = INLINE_BATCH.0.saturating_sub(self.reply.rows_read as usize);
@@ -195,9 +195,11 @@ impl PageScan {
             if rows == 0 || bytes == 0 {
                 break;
             }
-            let pending = self.ranges.len();
-            self.read_batch((rows, bytes), bytes)?;
-            if self.is_finished() || self.ranges.len() == pending || Instant::now() >= end {
+            let range_count = self.ranges.len();
+            let Some((pending, options)) = self.next_batch((rows, bytes)) else { break };
+            let batch = self.replica.scan_batch_async(&pending.range, &options).await;
+            self.add_batch(pending, batch.map_err(ScanError::Read)?, bytes)?;
+            if self.is_finished() || self.ranges.len() == range_count || Instant::now() >= end {
                 break;
             }
         }
@@ -206,27 +208,35 @@ impl PageScan {
 
     fn fill_page(&mut self) -> Result<(), ScanError> {
         self.deadline = Instant::now() + PAGE_TIME;
-        while !self.is_finished() {
-            self.read_batch(BATCH, usize::MAX)?;
+        while !self.is_full
+            && let Some((pending, options)) = self.next_batch(BATCH)
+        {
+            let batch = self.replica.scan_batch(&pending.range, &options).map_err(ScanError::Read)?;
+            self.add_batch(pending, batch, usize::MAX)?;
             // A range of deleted keys takes time without yielding any row.
             self.is_full |= Instant::now() >= self.deadline;
         }
         Ok(())
     }
 
-    /// Reads from the first range, and shrinks or removes it. Each call makes progress, unless it meets a value above
-    /// `value_max_bytes`.
-    fn read_batch(
-        &mut self,
-        (rows, max_bytes): (usize, usize),
-        value_max_bytes: usize,
-    ) -> Result<(), ScanError> {
-        let Some(mut pending) = self.ranges.pop_front() else { return Ok(()) };
+    /// Takes the first range, and returns it with the options for its next batch.
+    fn next_batch(&mut self, (rows, max_bytes): (usize, usize)) -> Option<(PendingRange, ScanOptions)> {
+        let pending = self.ranges.pop_front()?;
         // Read no more than the limit needs, unless the filter has already rejected rows.
         let rejected = self.reply.rows_read - self.reply.matched.iter().sum::<u64>() - pending.matched;
         let wanted = (pending.limit - pending.matched).saturating_add(rejected);
         let options = ScanOptions { limit: wanted.min(rows as u64) as usize, max_bytes, ..self.options };
-        let batch = self.replica.scan_batch(&pending.range, &options).map_err(ScanError::Read)?;
+        Some((pending, options))
+    }
+
+    /// Adds a batch of `pending` to the page, and puts back the rest of that range. Each call makes progress, unless it
+    /// meets a value above `value_max_bytes`.
+    fn add_batch(
+        &mut self,
+        mut pending: PendingRange,
+        batch: ScanPage,
+        value_max_bytes: usize,
+    ) -> Result<(), ScanError> {
         if batch.rows.iter().any(|(_, row)| row.value.as_ref().is_some_and(|it| it.len() > value_max_bytes)) {
             self.ranges.push_front(pending);
             return Ok(());

@@ -16,6 +16,10 @@
 //! was once seen as expired never reappears, whatever the clocks do. Writes that were in flight or abandoned
 //! at that time must not be applied afterwards either.
 //!
+//! **Waiting for the disk** suspends a read after the store has taken its snapshot. Locks are checked before the snapshot is
+//! taken, because a lock that is resolved later leaves no version in it. The bounds and the watermark are checked after
+//! each read of the store.
+//!
 //! ## Invariants and what guards each
 //!
 //! - A linearizable read is confirmed by a round that began after it arrived: guarded by
@@ -117,22 +121,19 @@ impl Replica {
         let begin = Instant::now();
         let request =
             ReadRequest { consistency: Consistency::Linearizable, at: Some(at), seen: Timestamp::ZERO };
-        let owns_keys = || self.check_bounds(|range| keys.iter().all(|key| range.contains(key)));
         self.prepare(request).await?;
-        owns_keys()?;
+        self.check_bounds(|range| keys.iter().all(|key| range.contains(key)))?;
         let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for key in keys {
             if bytes >= max_bytes {
                 break;
             }
-            self.check_key_lock(key, &request)?;
-            let version = self.store.get(key, request.at)?.filter(|version| version.live_at(at).is_some());
+            let version =
+                self.read_version(key, &request).await?.filter(|version| version.live_at(at).is_some());
             bytes +=
                 version.as_ref().and_then(|version| version.value.as_ref()).map_or(0, |value| value.len());
             found.push(version);
         }
-        self.check_history(request.at)?;
-        owns_keys()?;
         self.key_sample.record(found.len(), |n| keys[n].as_bytes());
         let elapsed = begin.elapsed();
         found.iter().for_each(|_| self.counts.read_seconds.observe_time(elapsed));
@@ -169,9 +170,26 @@ impl Replica {
         Ok(evaluated_at)
     }
 
-    /// Reads rows of a range that [`Replica::prepare_scan`] has prepared. Can be called on a blocking thread.
+    /// Reads rows of a range that [`Replica::prepare_scan`] has prepared. Blocks.
     pub fn scan_batch(&self, range: &KeyRange, options: &ScanOptions) -> Result<ScanPage, ReadError> {
-        let page = self.store.range(range, options);
+        self.checked_batch(range, options, self.store.range(range, options))
+    }
+
+    /// Like [`Replica::scan_batch`], for a runtime thread.
+    pub async fn scan_batch_async(
+        &self,
+        range: &KeyRange,
+        options: &ScanOptions,
+    ) -> Result<ScanPage, ReadError> {
+        self.checked_batch(range, options, self.store.range_async(range, options).await)
+    }
+
+    fn checked_batch(
+        &self,
+        range: &KeyRange,
+        options: &ScanOptions,
+        page: Result<ScanPage, StoreError>,
+    ) -> Result<ScanPage, ReadError> {
         self.check_history(options.at)?;
         self.check_covers(range)?;
         Ok(page.inspect(|page| self.counts.add_read(page.rows.len()))?)
@@ -198,21 +216,29 @@ impl Replica {
     async fn read_key(&self, key: &Key, request: ReadRequest) -> Result<Option<Version>, ReadError> {
         self.prepare(request).await?;
         self.check_bounds(|range| range.contains(key))?;
-        self.check_key_lock(key, &request)?;
-        let version = self.store.get(key, request.at)?;
-        self.check_history(request.at)?;
-        // Check the bounds again too: a split that was applied during the read hides the keys that moved.
-        self.check_bounds(|range| range.contains(key))?;
-        let Some(version) = version else { return Ok(None) };
+        let Some(version) = self.read_version(key, &request).await? else { return Ok(None) };
         let Some(expires_at) = version.expires_at else {
             return Ok(Some(version).filter(|version| version.value.is_some()));
         };
         let evaluated_at = self.expiry_time(request, expires_at).await?;
+        // Do not read a live key again: a newer version may have expired, and nothing has made that final.
+        if version.live_at(evaluated_at).is_some() {
+            return Ok(Some(version));
+        }
         // Read again: a write in flight may have updated the key before it expired. A key may be reported as
         // expired only after such writes are applied.
-        let version = self.store.get(key, request.at)?;
-        self.check_bounds(|range| range.contains(key))?;
+        let version = self.read_version(key, &request).await?;
         Ok(version.filter(|version| version.live_at(evaluated_at).is_some()))
+    }
+
+    /// Reads a key that the shard owned when the read was prepared. The version may be deleted or expired.
+    async fn read_version(&self, key: &Key, request: &ReadRequest) -> Result<Option<Version>, ReadError> {
+        self.check_key_lock(key, request)?;
+        let version = self.store.get_async(key, request.at).await;
+        self.check_history(request.at)?;
+        // Check the bounds again too: a split that was applied before the snapshot hides the keys that moved.
+        self.check_bounds(|range| range.contains(key))?;
+        Ok(version?)
     }
 
     async fn read_page(
@@ -232,10 +258,10 @@ impl Replica {
             max_bytes: page.max_bytes,
             reverse: page.reverse,
         };
-        let rows = self.store.range(wanted, &bounds)?;
+        let rows = self.store.range_async(wanted, &bounds).await;
         self.check_history(request.at)?;
         self.check_covers(wanted)?;
-        Ok((rows, evaluated_at))
+        Ok((rows?, evaluated_at))
     }
 
     /// Waits until this replica is allowed to serve the read.

@@ -138,10 +138,12 @@ impl ViewModel {
         }
     }
 
-    /// Adds the background tasks that came with the response, and their warnings.
+    /// Adds the background tasks that came with the response, their warnings, and the states of the nodes' storage.
     pub fn with_workers(mut self, statuses: &[WorkerStatus]) -> ViewModel {
-        self.health.workers =
-            workers::views(statuses, |node| self.node(node).is_some_and(|it| it.view.is_up()));
+        let is_up = |node| self.nodes.iter().any(|it| it.view.id == node && it.view.is_up());
+        self.health.workers = workers::views(statuses, is_up);
+        let current = statuses.iter().filter(|status| is_up(status.node));
+        self.messages.extend(current.filter_map(workers::storage_message));
         self.messages.extend(self.health.workers.iter().filter_map(|worker| {
             let (text, hint) = worker.warning()?;
             let which = if worker.subject.is_empty() {

@@ -7,9 +7,15 @@ use nodenomad_net::trailer::{WorkerState, WorkerStatus};
 
 use super::escape;
 use super::humanize::short_duration;
+use super::message::{HealthMessage, Topic};
+use super::severity::Severity;
 
 /// Steps fail during every election, so only failures that last this long are a problem.
 const RETRY_WARNING_MS: u64 = 60_000;
+/// Any large burst is throttled, so only throttling that lasts this long is a problem.
+const THROTTLE_WARNING_MS: u64 = 60_000;
+/// The kind of the states that describe a node's storage engine instead of a task.
+const STORAGE: &str = "storage";
 
 /// A background task on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -44,7 +50,31 @@ pub fn views(workers: &[WorkerStatus], is_up: impl Fn(u64) -> bool) -> Vec<Worke
         error: worker.detail.clone(),
         for_ms: worker.for_ms,
     };
-    workers.iter().filter(|worker| is_up(worker.node)).map(view).collect()
+    workers.iter().filter(|worker| worker.kind != STORAGE && is_up(worker.node)).map(view).collect()
+}
+
+/// Describes a node's throttled writes, compaction backlog or unconverted replicas. `None` for any other state.
+pub(crate) fn storage_message(status: &WorkerStatus) -> Option<HealthMessage> {
+    if status.kind != STORAGE {
+        return None;
+    }
+    let (node, detail) = (NodeId(status.node), escape::value(status.detail.as_bytes()));
+    let (severity, text, hint) = match status.subject.as_str() {
+        "throttle" => (
+            if status.for_ms >= THROTTLE_WARNING_MS { Severity::Warning } else { Severity::Busy },
+            format!("writes throttled for {}; flushes or compactions lag", short_duration(status.for_ms)),
+            "write more slowly, add a node, or check its disk with nomad doctor --data DIR",
+        ),
+        "compaction" => (Severity::Busy, format!("compaction backlog of {detail}"), ""),
+        "conversion" => (
+            Severity::Busy,
+            format!("{detail} not yet converted to sorted runs"),
+            "if this lasts, free disk space, or start the node without --postpone-conversion",
+        ),
+        _ => return None,
+    };
+    let topic = Topic::Worker(status.subject.clone(), node.to_string());
+    Some(HealthMessage::new(topic, severity, format!("{node}: {text}"), hint))
 }
 
 impl WorkerView {

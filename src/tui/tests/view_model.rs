@@ -3,6 +3,7 @@
 use super::fixtures::{self, healthy};
 use crate::theme::Severity;
 use crate::view_model::ViewModel;
+use nodenomad_net::trailer::WorkerStatus;
 
 fn texts(model: &ViewModel) -> Vec<(Severity, String)> {
     model.messages.iter().map(|message| (message.state, message.text.clone())).collect()
@@ -16,6 +17,38 @@ fn healthy_cluster_has_one_message() {
     assert_eq!(texts(&model), [(Severity::Good, all)]);
     assert_eq!(model.nodes.iter().map(|node| node.share_permille).sum::<u64>(), 999);
     assert_eq!(model.shard(1).unwrap().operations_per_s, 100);
+}
+
+#[test]
+fn throttling_and_backlog_are_reported_per_node() {
+    let (map, mut response) = healthy(3, 4);
+    fixtures::mark_silent(&mut response, 3);
+    let state = |node, subject: &str, detail: &str, for_ms| WorkerStatus {
+        node,
+        kind: "storage".to_owned(),
+        subject: subject.to_owned(),
+        detail: detail.to_owned(),
+        for_ms,
+        ..WorkerStatus::default()
+    };
+    let model = ViewModel::new(&map, &response).with_workers(&[
+        state(1, "throttle", "", 7000),
+        state(1, "compaction", "120 MiB, up to 14 runs deep", 0),
+        state(1, "added by a later release", "", 0),
+        state(2, "throttle", "", 960_000),
+        state(2, "conversion", "2 replicas", 0),
+        state(3, "throttle", "", 960_000),
+    ]);
+    let (before, mut added) = (texts(&ViewModel::new(&map, &response)), texts(&model));
+    added.retain(|message| !before.contains(message));
+    let expected = [
+        (Severity::Warning, "n2: writes throttled for 16m; flushes or compactions lag"),
+        (Severity::Busy, "n1: writes throttled for 7s; flushes or compactions lag"),
+        (Severity::Busy, "n1: compaction backlog of 120 MiB, up to 14 runs deep"),
+        (Severity::Busy, "n2: 2 replicas not yet converted to sorted runs"),
+    ];
+    assert_eq!(added, expected.map(|(severity, text)| (severity, text.to_owned())));
+    assert_eq!(model.health.workers, [], "these states are not tasks");
 }
 
 #[test]

@@ -1,7 +1,15 @@
 //! The states of background workers, which travel in the trailer of each status report.
+//!
+//! The states of kind `storage` belong to no task. They report throttled writes, the compaction backlog and unconverted
+//! replicas, and are listed only while there are any.
 
+use std::time::Duration;
+
+use crate::store::StoreStats;
 use nodenomad_model::id::NodeId;
-use nodenomad_net::trailer::WorkerStatus;
+use nodenomad_model::version::SORTED_RUNS_SINCE;
+use nodenomad_model::wording::counted;
+use nodenomad_net::trailer::{WorkerState, WorkerStatus};
 use nodenomad_net::wire::NodeStatus;
 
 use super::NodeReports;
@@ -10,9 +18,16 @@ use super::NodeReports;
 const WORKERS_MAX: usize = 1024;
 
 impl NodeReports {
-    /// Returns the states of this node's workers, worst first.
+    /// Returns the states of this node's storage, and those of its workers, worst first.
     pub fn own_workers(&self) -> Vec<WorkerStatus> {
-        let mut workers = self.own.sources.requests.workers.statuses();
+        let shards = &self.own.sources.shards;
+        let replicas = shards.all();
+        let stats: Vec<_> = replicas.iter().map(|replica| replica.store.stats()).collect();
+        // All stores share one budget.
+        let throttled_for = replicas.first().and_then(|replica| replica.store.budget().throttled_for());
+        let mut workers =
+            storage_states(&stats, throttled_for, shards.versions().cluster() >= SORTED_RUNS_SINCE);
+        workers.extend(self.own.sources.requests.workers.statuses());
         workers.truncate(WORKERS_MAX);
         workers
     }
@@ -36,5 +51,65 @@ impl NodeReports {
             workers.into_iter().map(move |worker| WorkerStatus { node: node.0, ..worker })
         };
         nodes.iter().flat_map(|status| of_node(NodeId(status.node))).collect()
+    }
+}
+
+fn storage_states(
+    stats: &[StoreStats],
+    throttled_for: Option<Duration>,
+    may_convert: bool,
+) -> Vec<WorkerStatus> {
+    let state = |subject: &str, detail: String| WorkerStatus {
+        kind: "storage".to_owned(),
+        subject: subject.to_owned(),
+        state: WorkerState::WorkerBusy.into(),
+        detail,
+        ..WorkerStatus::default()
+    };
+    let mut states = Vec::new();
+    if let Some(duration) = throttled_for {
+        states.push(WorkerStatus { for_ms: duration.as_millis() as u64, ..state("throttle", String::new()) });
+    }
+    let runs = || stats.iter().filter_map(|stats| stats.runs);
+    let backlog_mib = runs().map(|runs| runs.backlog_bytes).sum::<u64>() >> 20;
+    if backlog_mib > 0 {
+        let depth = runs().map(|runs| runs.depth).max().unwrap_or(0);
+        states.push(state(
+            "compaction",
+            format!("{backlog_mib} MiB, up to {} deep", counted(depth, "run", "runs")),
+        ));
+    }
+    // An empty B-tree file converts with its next flush, at no cost.
+    let unconverted = stats.iter().filter(|stats| stats.runs.is_none() && stats.file_rows > 0).count();
+    if may_convert && unconverted > 0 {
+        states.push(state("conversion", counted(unconverted, "replica", "replicas")));
+    }
+    states
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::RunStats;
+
+    #[test]
+    fn storage_is_reported_only_while_it_has_work_or_throttles() {
+        let tree = |file_rows| StoreStats { file_rows, ..StoreStats::default() };
+        let runs = |mib: u64, depth| StoreStats {
+            runs: Some(RunStats { backlog_bytes: mib << 20, depth, ..RunStats::default() }),
+            ..tree(1)
+        };
+        assert_eq!(storage_states(&[tree(0), runs(0, 6)], None, true), []);
+        assert_eq!(storage_states(&[tree(1)], None, false), []);
+        let states =
+            storage_states(&[tree(1), runs(100, 14), runs(20, 7)], Some(Duration::from_secs(2)), true);
+        assert_eq!(
+            states.iter().map(|one| (&*one.subject, &*one.detail, one.for_ms)).collect::<Vec<_>>(),
+            [
+                ("throttle", "", 2000),
+                ("compaction", "120 MiB, up to 14 runs deep", 0),
+                ("conversion", "1 replica", 0)
+            ]
+        );
     }
 }

@@ -36,6 +36,7 @@ impl HistoryRetention {
         let oldest_kept = Timestamp::from_ms(now_ms.saturating_sub(FEED_POSITION_AGE_MAX_MS));
         let watermark =
             store.oldest_feed_position().map_or(watermark, |after| watermark.min(after.max(oldest_kept)));
-        self.holds.borrow().limit_watermark(watermark, now_ms, stats.live_bytes, stats.history_bytes)
+        // The estimates come from samples and can be far off, so only certain sizes may override a hold.
+        self.holds.borrow().limit_watermark(watermark, now_ms, stats.live_max_bytes, stats.history_min_bytes)
     }
 }

@@ -1,7 +1,7 @@
 //! Offline integrity check of a stopped node's files. It reports what each file holds and what is damaged,
 //! and modifies nothing.
 //!
-//! The check uses the same code as startup, so it finds the same problems. Files that a running node is
+//! The check uses the same code as startup, and also reads every run completely. Files that a running node is
 //! writing can appear damaged when they are not.
 
 use std::io;
@@ -47,14 +47,14 @@ impl Inspection {
         wal::inspect(&*self.disk, Path::new("wal"), &known)
     }
 
-    /// Reads and checks every replica's file, except incomplete files that the next start recreates.
+    /// Reads and checks every replica's file and the runs that it lists, except incomplete files that the next start recreates.
     pub fn files(&self) -> impl Iterator<Item = io::Result<FileReport>> {
         let is_half_made =
             |dir: &Path| store::is_incomplete_child(&*self.disk, dir).is_ok_and(|is_half_made| is_half_made);
         let complete = self.replicas.iter().filter(move |(shard, id)| !is_half_made(&directory(*shard, *id)));
         complete.map(|(shard, replica)| {
             let path = directory(*shard, *replica).join(FILE_NAME);
-            let contents = store::inspect(&*self.disk, &path, *shard);
+            let contents = store::inspect(&self.disk, &path, *shard);
             let set_aside = damage_reason(&*self.disk, *shard, *replica)?;
             Ok(FileReport { shard: *shard, replica: *replica, path, set_aside, contents })
         })

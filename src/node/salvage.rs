@@ -30,7 +30,7 @@ use super::raft::types::decode_entry;
 use super::replica::directory;
 use super::shards::{damage_reason, list_replicas};
 use super::store::{
-    CommittedPayload, MemoryBudget, ScanOptions, ScanPage, Store, StoreError, StoreOptions,
+    CommittedPayload, MemoryBudget, RunOptions, ScanOptions, ScanPage, Store, StoreError, StoreOptions,
     is_incomplete_child,
 };
 use super::wal::{GroupId, LogPoint, WalError, WalReader};
@@ -40,6 +40,9 @@ const BATCH_BYTES: usize = 4 << 20;
 /// Maximum rows and bytes per page.
 const PAGE_ROWS: usize = 4096;
 const PAGE_BYTES: usize = 4 << 20;
+/// The block cache and the open run files that the replicas of one node share.
+const RUN_CACHE_BYTES: u64 = 64 << 20;
+const RUN_DESCRIPTORS: usize = 32;
 
 /// The data directory of a stopped node.
 pub struct OfflineNode {
@@ -47,6 +50,7 @@ pub struct OfflineNode {
     disk: Arc<dyn Disk>,
     log: WalReader,
     replicas: Vec<(ShardId, ReplicaId)>,
+    runs: RunOptions,
 }
 
 /// A replica with its whole log applied.
@@ -97,7 +101,8 @@ impl OfflineNode {
         let replicas = list_replicas(&*disk)?;
         let known: Vec<GroupId> = replicas.iter().map(|(_, replica)| GroupId(replica.0)).collect();
         let log = WalReader::open(&*disk, Path::new("wal"), &known)?;
-        Ok(Some(OfflineNode { member, disk, log, replicas }))
+        let runs = RunOptions::new(RUN_CACHE_BYTES, RUN_DESCRIPTORS);
+        Ok(Some(OfflineNode { member, disk, log, replicas, runs }))
     }
 
     /// Reconstructs each of the node's replicas.
@@ -133,7 +138,8 @@ impl OfflineNode {
         }
         let group = GroupId(replica.0);
         let state = self.log.state(group).ok_or(SalvageError::LogMismatch)?;
-        let options = StoreOptions::new(MemoryBudget::new(u64::MAX / 4));
+        let options =
+            StoreOptions { runs: self.runs.clone(), ..StoreOptions::new(MemoryBudget::new(u64::MAX / 4)) };
         let dir = directory(shard, replica);
         let store = Store::create_or_open(self.disk.clone(), &dir, shard, exec, options)?;
         let flushed = store.durable_state().applied.map_or(0, |applied| applied.index);

@@ -1,7 +1,6 @@
 //! Shard merges in simulated time, under load and with machine failures, and automatic splits and merges.
 
 use std::cell::Cell;
-use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -243,33 +242,6 @@ fn shards_are_split_by_size_and_merged_again() {
         assert_eq!(user_shard_count(&resharder).await, before + 1, "a manual split is kept");
         world.assert_equal_digests(&client).await;
         world.wait_for_replica_cleanup(&resharder.client).await;
-    });
-}
-
-#[test]
-fn a_shard_that_awaits_its_split_grows_slowly_but_not_forever() {
-    for_seeds("a_shard_that_awaits_its_split_grows_slowly_but_not_forever", [1], |world| async move {
-        // With smaller writes, the simulation's small memtables would limit the rate more than the pacing does.
-        world.segment_bytes.set(4 << 20);
-        let client = world.start_cluster(3).await;
-        world.transfer_all_leaders(&client, 0).await;
-        world.configure(&client, "split_bytes", "8MiB").await;
-        // No shard is split while one of its replicas is down.
-        world.machine(2).crash();
-        let time_to_add = async |mibs: Range<u32>| {
-            let start = Instant::now();
-            for name in mibs.map(|mib| format!("{mib:02}")) {
-                client.put(name.as_bytes(), vec![7; 1 << 20]).await.expect("the write succeeds");
-            }
-            start.elapsed()
-        };
-        // From 160% of `split_bytes` on, each of these writes delays the next by a second.
-        time_to_add(0..14).await;
-        let paced = time_to_add(14..18).await;
-        sleep(Duration::from_secs(120)).await;
-        let unpaced = time_to_add(18..22).await;
-        let limit = Duration::from_secs(3);
-        assert!(paced >= limit && unpaced < limit, "{paced:?}, {unpaced:?}");
     });
 }
 

@@ -1,9 +1,13 @@
 //! Shard splits in simulated time, under load and with machine failures.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
+use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::wire::{Operation, Write};
@@ -12,18 +16,69 @@ use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, Peer, Transport};
 use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{MigrationBegin, MigrationList, Request, WriteRequest, request};
+use nodenomad_net::wire::{MigrationBegin, MigrationList, Request, ShardSplit, WriteRequest, request};
 use nodenomad_node::raft::group::FIRST_TERM;
+use nodenomad_node::replica::{Replica, directory};
+use nodenomad_node::running::StopReason;
 use nodenomad_node::serve::RANGE_MOVE_WAITERS_MAX;
+use nodenomad_node::store::RUN_SUFFIX;
 use prost::Message;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use nodenomad_simulation::machine::EXEC;
+use nodenomad_simulation::machine::{EXEC, Machine};
 use nodenomad_simulation::resharder::{LIMIT, Resharder, ScanWorkload};
-use nodenomad_simulation::{Ledger, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_seeds};
 
 /// The longest wait for keys that are moving to another shard, if no node fails.
 const WAIT_MAX: Duration = Duration::from_secs(4);
+/// The rows of each half in [`split_stored_rows`], and the size of their values.
+const HALF_ROWS: usize = 20;
+const VALUE_BYTES: usize = 8 << 10;
+
+/// Stores incompressible rows in sorted runs, and splits their shard between them. Returns the parent and the child on
+/// the first machine, as soon as that child is open.
+async fn split_stored_rows(world: &World, client: &Client) -> (Arc<Replica>, Arc<Replica>) {
+    let name = |n: usize| format!("b{n:02}");
+    for n in 0..2 * HALF_ROWS {
+        let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| world.rng.number().to_le_bytes()).collect();
+        client.put(name(n).as_bytes(), value).await.expect("the write succeeds");
+    }
+    world.wait_until_caught_up(0).await;
+    let at = Key::from_name(name(HALF_ROWS).as_bytes()).unwrap();
+    let shards = world.machine(0).node().shards.clone();
+    let owns_key = |replica: &&Arc<Replica>| {
+        replica.store.state(|state| state.range.as_ref().is_some_and(|range| range.contains(&at)))
+    };
+    let parent = shards.all().iter().find(owns_key).cloned().expect("a shard owns the key");
+    parent.flush().await.unwrap();
+    world.until("the shard has sorted runs", LIMIT, || async { parent.store.stats().runs.is_some() }).await;
+    let request = ShardSplit { shard: parent.shard.0, at: at.to_bytes() };
+    let reply = client.admin(Body::ShardSplit(request)).await.expect("no other job is running");
+    let child = ShardId(reply.split.expect("the split has started").child);
+    wait_closely(|| shards.get(child).is_some()).await;
+    (parent, shards.get(child).unwrap())
+}
+
+/// Checks `condition` every millisecond until it holds.
+async fn wait_closely(condition: impl Fn() -> bool) {
+    let begin = Instant::now();
+    while !condition() {
+        assert!(begin.elapsed() < LIMIT);
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// The contents of a replica's run files, by name.
+fn run_files(machine: &Machine, replica: &Replica) -> BTreeMap<String, Vec<u8>> {
+    let dir = directory(replica.shard, replica.id);
+    let names = machine.disk().list(&dir).unwrap().into_iter().filter(|name| name.ends_with(RUN_SUFFIX));
+    names.map(|name| (name.clone(), machine.content(&dir.join(name)))).collect()
+}
+
+/// Makes every child of a split wait before it writes its file.
+fn delay_child_files(world: &World) {
+    arm(Armed::generate(world.rng.fork()).without_points().with_points(&[(Point::LateFile, 1000)]));
+}
 
 #[test]
 fn splits_cause_no_client_errors() {
@@ -125,7 +180,7 @@ fn requests_wait_for_a_split_that_is_not_yet_applied() {
         let (parent, started) = resharder.split().await;
         let (child, all) = (ShardId(started.child), [0, 1, 2].map(|id| world.machine(id)));
         let parents = || all.iter().filter_map(|machine| machine.node().shards.get(parent));
-        while !parents().all(|parent| parent.store.is_split_requested_for(child)) {
+        while !parents().all(|parent| parent.expected_child() == Some(child)) {
             sleep(Duration::from_millis(1)).await;
         }
         assert!(
@@ -222,6 +277,77 @@ fn writes_acknowledged_before_the_child_file_is_complete_survive() {
         disarm();
         assert!(early > 6, "{early} of 18 replicas served before their files were complete");
         ledger.verify(&client).await;
+        world.assert_equal_digests(&client).await;
+    });
+}
+
+/// A split under writes does not rewrite the stored rows. A rewritten run would differ, because each file has its own
+/// checksum salt.
+#[test]
+fn child_shares_the_run_files_of_its_parent() {
+    for_seeds("child_shares_the_run_files_of_its_parent", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let ledger = Ledger::new(world.now_ms());
+        let workers = ledger.start(&client, &world.rng, 2, 20);
+        let (parent, child) = split_stored_rows(&world, &client).await;
+        wait_closely(|| child.store.is_file_complete()).await;
+        let [of_parent, of_child] = [&parent, &child].map(|replica| run_files(&world.machine(0), replica));
+        let shared = of_child.iter().filter(|(name, bytes)| of_parent.get(*name) == Some(*bytes));
+        let shared_bytes: usize = shared.map(|(_, bytes)| bytes.len()).sum();
+        assert!(shared_bytes >= HALF_ROWS * VALUE_BYTES, "only {shared_bytes} bytes are shared");
+        ledger.stop(workers).await;
+        assert_eq!(ledger.first_error(), None, "no writer receives an error");
+        ledger.verify(&client).await;
+    });
+}
+
+/// Like a failed flush, this stops the node even if the child is never written. The next start writes the file.
+#[test]
+fn child_file_that_cannot_be_written_stops_its_node() {
+    for_seeds("child_file_that_cannot_be_written_stops_its_node", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let machine = world.machine(0);
+        delay_child_files(&world);
+        let (parent, child) = split_stored_rows(&world, &client).await;
+        // A link never replaces an existing file.
+        for name in run_files(&machine, &parent).keys() {
+            machine.disk().open(&directory(child.shard, child.id).join(name), true).unwrap();
+        }
+        let stopped = timeout(WAIT_MAX, machine.node().stopped()).await;
+        assert!(
+            matches!(&stopped, Ok(StopReason::Disk(why)) if why.contains("after a split")),
+            "{stopped:?}"
+        );
+        disarm();
+        let shard = child.shard;
+        drop((parent, child));
+        machine.crash();
+        world.start_all().await;
+        wait_closely(|| world.replica(0, shard).is_some_and(|child| child.store.is_file_complete())).await;
+        let moved = client.get(format!("b{HALF_ROWS}").as_bytes()).await.expect("the read succeeds");
+        assert_eq!(moved.map(|found| found.value.len()), Some(VALUE_BYTES));
+    });
+}
+
+/// A parent is set aside while its child still reads its files. The node keeps running, and gets both back.
+#[test]
+fn child_without_a_file_is_closed_with_its_parent() {
+    for_seeds("child_without_a_file_is_closed_with_its_parent", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let node = world.machine(0).node();
+        delay_child_files(&world);
+        let (parent, child) = split_stored_rows(&world, &client).await;
+        assert!(node.shards.set_aside(&parent, "the test says so").await.unwrap());
+        disarm();
+        assert!(node.shards.closed().contains(&(child.shard, child.id)));
+        world
+            .until("the node has both halves again", LIMIT, || async {
+                let is_back = |shard| node.shards.get(shard).is_some_and(|new| new.store.is_file_complete());
+                is_back(parent.shard) && is_back(child.shard)
+            })
+            .await;
+        world.wait_until_replicated(&client).await;
+        assert!(node.stopped().now_or_never().is_none());
         world.assert_equal_digests(&client).await;
     });
 }

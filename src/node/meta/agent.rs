@@ -183,9 +183,11 @@ pub async fn watch_damage(shards: Shards) -> String {
             let (shard, id) = (replica.shard, replica.id);
             // Read the failure first: a replica is marked as damaged before it fails, so the check below sees
             // the mark.
-            let failure = replica.group.failure();
+            let failure = replica.failure();
             if !replica.is_damaged() {
-                match failure.filter(|_| shards.get_exact(shard, id).is_some()) {
+                // A replica that was closed in the meantime has stopped too, even if it has been reopened.
+                let is_open = || shards.get(shard).is_some_and(|open| Arc::ptr_eq(&open, replica));
+                match failure.filter(|_| is_open()) {
                     Some(why) => return format!("replica {id} of shard {shard} has stopped: {why}"),
                     None => continue,
                 }

@@ -23,7 +23,7 @@ pub async fn follow(view: ClusterView, shards: Shards, disk_space: Arc<DiskSpace
         for replica in shards.all().iter() {
             let Some((child, id)) = pending_child(&view.current().map, replica, own) else { continue };
             let _creating = shards.begin_creation(child);
-            if shards.get(child).is_none() && !has_disk_space(replica, child, &disk_space).await {
+            if shards.get(child).is_none() && !has_disk_space(replica, &disk_space).await {
                 tracing::warn!(shard = %replica.shard, %child, "not enough disk space to create the child replica of a split");
                 done = false;
             } else if let Err(error) = create_child(&shards, replica, child, id).await {
@@ -46,14 +46,11 @@ pub async fn follow(view: ClusterView, shards: Shards, disk_space: Arc<DiskSpace
     }
 }
 
-/// Returns true if there is disk space for copying the parent's data. The parent's file counts only if its
-/// copy was not prepared earlier.
-async fn has_disk_space(parent: &Replica, child: ShardId, disk_space: &DiskSpace) -> bool {
-    let file_bytes = match parent.store.is_prepared_for(child) {
-        true => 0,
-        false => parent.store.file_bytes().await.unwrap_or(u64::MAX / 4),
-    };
-    disk_space.fits_flush(parent.store.memtable_bytes() as u64 + file_bytes).await
+/// Returns true if there is disk space for the child's file, and for the parent's unflushed rows.
+async fn has_disk_space(parent: &Replica, disk_space: &DiskSpace) -> bool {
+    let Ok(child_bytes) = parent.store.child_bytes().await else { return false };
+    // A flush is given twice the size of its rows, for copied pages. A new file has no such pages.
+    disk_space.fits_flush((child_bytes + parent.store.memtable_bytes() as u64) / 2).await
 }
 
 async fn create_child(

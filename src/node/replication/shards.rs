@@ -16,6 +16,8 @@
 //! - A request for a child shard whose local replica is still being created waits instead of being rejected:
 //!   guarded by `cluster::split::requests_wait_for_a_child_replica_that_is_being_created`,
 //!   `cluster::split::replica_being_created_learns_its_leader_immediately`.
+//! - A child replica never runs without both its own file and its parent: guarded by
+//!   `cluster::split::child_without_a_file_is_closed_with_its_parent`.
 //! - A lookup by replica id never returns a different replica: guarded by
 //!   `cluster::node::unauthorized_and_misaddressed_messages_change_nothing`.
 
@@ -271,17 +273,38 @@ impl Shards {
     /// unchanged and returns false.
     pub async fn set_aside(&self, replica: &Arc<Replica>, why: &str) -> io::Result<bool> {
         let _guard = self.lifecycle_lock.lock().await;
-        if self.get_exact(replica.shard, replica.id).is_none() {
-            return Ok(true);
-        }
+        let Some(replica) = self.get_exact(replica.shard, replica.id) else { return Ok(true) };
         if is_sole_voter(&*self.parts.disk, replica.shard, replica.id)? {
             return Ok(false);
         }
         self.record_damage(replica.shard, replica.id, why)?;
-        self.open.write().change(|open| open.remove(&replica.shard));
-        replica.group.shutdown().await;
-        replica.store.close().await;
+        self.close_locked(&replica).await;
         Ok(true)
+    }
+
+    /// Closes an open replica without a flush. The caller must hold the lock.
+    ///
+    /// A child of a split that has no file yet cannot continue without this replica, so it is stopped first. It is
+    /// reopened if its file gets finished meanwhile. Otherwise it is incomplete, as after a crash.
+    async fn close_locked(&self, replica: &Replica) {
+        let children: Vec<_> =
+            self.all().iter().filter(|child| child.depends_on(replica.shard)).cloned().collect();
+        self.open.write().change(|open| {
+            open.retain(|shard, _| {
+                *shard != replica.shard && children.iter().all(|child| child.shard != *shard)
+            });
+        });
+        for child in &children {
+            child.group.shutdown().await;
+        }
+        replica.close(false).await;
+        for child in children {
+            child.store.close().await;
+            // Boxed, because this future is large and rarely needed.
+            if let Err(error) = Box::pin(self.open_locked(child.shard, child.id, None)).await {
+                tracing::error!(shard = %child.shard, %error, "cannot reopen the replica of a new shard");
+            }
+        }
     }
 
     fn record_damage(&self, shard: ShardId, id: ReplicaId, why: &str) -> io::Result<()> {
@@ -339,11 +362,8 @@ impl Shards {
     /// Closes a replica and removes all its data from this node.
     pub async fn destroy(&self, shard: ShardId, id: ReplicaId) -> Result<(), ReplicaError> {
         let _guard = self.lifecycle_lock.lock().await;
-        let replica = self.get(shard).filter(|replica| replica.id == id);
-        if let Some(replica) = replica {
-            self.open.write().change(|open| open.remove(&shard));
-            replica.group.shutdown().await;
-            replica.store.close().await;
+        if let Some(replica) = self.get_exact(shard, id) {
+            self.close_locked(&replica).await;
         }
         Replica::destroy(&self.parts, shard, id).await?;
         self.damaged.write().remove(&id);
@@ -383,7 +403,7 @@ impl Shards {
                 let created = self.pending_child.created.notified();
                 // The order matters: a replica is registered as open before its creation flag is cleared.
                 let is_coming = *self.pending_child.creating.lock() == Some(shard)
-                    || self.all().iter().any(|parent| parent.store.is_split_requested_for(shard));
+                    || self.all().iter().any(|parent| parent.expected_child() == Some(shard));
                 match self.get(shard) {
                     None if is_coming => created.await,
                     found => return found,

@@ -255,7 +255,7 @@ impl Controller {
             Some(leader) => self.send_job_step(job, leader, None, None, None).await,
             None => None,
         };
-        let prepared = self.prepare_copies(job, split).await;
+        let prepared = self.announce_split(job, split).await;
         for _ in 0..STEPS_MAX {
             let seen = reply.as_ref().map(|reply| split_status(round, split, reply));
             let seen = seen.map(|seen| SplitStatus { prepared, now_ms: self.clock.wall_ms(), ..seen });
@@ -272,9 +272,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Asks every replica of the parent to prepare a copy of its data. Returns true once all copies are
-    /// ready.
-    async fn prepare_copies(&self, job: &JobRecord, split: &SplitJob) -> bool {
+    /// Announces the split to every replica of the parent. Returns true once all of them can create their child. Only
+    /// nodes of release 0.3 and earlier need time for that, because they copy the child's rows in advance.
+    async fn announce_split(&self, job: &JobRecord, split: &SplitJob) -> bool {
         if job.phase() != JobPhase::JobLearn {
             return true;
         }
@@ -284,7 +284,7 @@ impl Controller {
         let own = self.reports.node();
         let all = members
             .map(|member| self.placement_client.send_to_replica(own, NodeId(member.node), prepare.clone()));
-        // A follower replies that it is not the leader, but still reports whether its copy is ready.
+        // A follower replies that it is not the leader, but still reports whether it is ready.
         join_all(all).await.iter().all(|reply| reply.as_ref().is_some_and(|reply| reply.prepared))
     }
 

@@ -4,6 +4,9 @@
 //! them from the log. The log is therefore purged too, up to an entry after which the shard has given up no
 //! keys. A replica built from the remaining data never sees the old rows. A replica is *clean* as of an entry
 //! once all of this is durable.
+//!
+//! A flush removes the rows from sorted runs, by narrowing their bounds. A B-tree file also needs sweeps. After an error,
+//! such as a flush that was postponed for lack of disk space, the next request starts the cleanup again.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

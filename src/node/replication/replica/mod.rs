@@ -20,7 +20,6 @@
 //! This module relies on [`nodenomad_store`], [`nodenomad_wal`] and [`crate::raft`]. It does not decide
 //! whether a replica should exist.
 
-mod growth_pacer;
 mod key_sample;
 mod metrics;
 mod write_pause;
@@ -45,8 +44,8 @@ mod cleanup;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -58,7 +57,7 @@ use tokio::time::Instant;
 use nodenomad_model::backup::Holds;
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnId;
 use nodenomad_model::wire::{self as log_wire, Outcome, Write};
@@ -86,7 +85,6 @@ use nodenomad_store::{FlushKind, Store, StoreError, StoreOptions};
 use nodenomad_wal::{GroupId, GroupLog, LogPoint, Wal, WalError};
 
 use cleanup::CleanupState;
-use growth_pacer::GrowthPacer;
 use history_retention::HistoryRetention;
 use key_sample::KeySample;
 pub use memory_tier::{DiscardProgress, MemoryTier};
@@ -147,7 +145,6 @@ pub struct Replica {
     /// Admission control of the clients' reads and writes.
     pub read_gate: AdmissionGate,
     pub write_gate: AdmissionGate,
-    pub growth_pacer: GrowthPacer,
     retention: HistoryRetention,
     key_sample: KeySample,
     split_point: SplitPointSearch,
@@ -158,8 +155,12 @@ pub struct Replica {
     write_pause: WritePause,
     /// Permits for requests that wait until a leader is known.
     leader_waiters: Semaphore,
-    /// The key range that is being pre-copied for a split, and kept up to date.
-    preparing: Arc<Mutex<Option<KeyRange>>>,
+    /// The child shard that the last split request named, and when that request arrived.
+    split_request: Mutex<Option<(ShardId, Instant)>>,
+    /// The shard from whose local replica this one was created, unless it was opened from its own file.
+    parent: OnceLock<ShardId>,
+    /// Why the file of this child replica could not be written.
+    file_failure: OnceLock<String>,
     cleanup: Arc<CleanupState>,
     /// The operation count last seen during sleep, and when that value was first seen.
     last_activity: Mutex<Option<(u64, Instant)>>,
@@ -244,27 +245,6 @@ impl Replica {
         Replica::from_store(parts, shard, id, store, false).await
     }
 
-    /// Opens a child replica that a split has just created.
-    pub(crate) async fn open_child(
-        parts: &ReplicaParts,
-        shard: ShardId,
-        id: ReplicaId,
-        NewChild { file, unwritten, leads }: NewChild,
-    ) -> Result<Arc<Replica>, ReplicaError> {
-        let (disk, exec, options) = (parts.disk.clone(), parts.exec, parts.store.clone());
-        // Use a blocking thread: the child may have inherited much state, which is read into memory.
-        let open = move || Store::from_open_file(file, disk, &directory(shard, id), shard, exec, options);
-        let store = exec.blocking(open).await?;
-        let finished = store.finish_child_file(unwritten);
-        let replica = Replica::from_store(parts, shard, id, store, leads).await?;
-        exec.spawn(async move {
-            if let Err(error) = finished.await {
-                tracing::error!(%shard, %error, "cannot write the file of the new shard after a split");
-            }
-        });
-        Ok(replica)
-    }
-
     async fn from_store(
         parts: &ReplicaParts,
         shard: ShardId,
@@ -323,7 +303,6 @@ impl Replica {
             counts: ShardMetrics::default(),
             read_gate: AdmissionGate::default(),
             write_gate: AdmissionGate::default(),
-            growth_pacer: GrowthPacer::default(),
             retention,
             key_sample: KeySample::default(),
             split_point: SplitPointSearch::default(),
@@ -331,7 +310,9 @@ impl Replica {
             transfers,
             write_pause: WritePause::default(),
             leader_waiters: Semaphore::new(LEADER_WAITERS_MAX),
-            preparing: Arc::default(),
+            split_request: Mutex::default(),
+            parent: OnceLock::new(),
+            file_failure: OnceLock::new(),
             cleanup: Arc::default(),
             last_activity: Mutex::default(),
             undecided: Mutex::default(),
@@ -456,7 +437,7 @@ impl Replica {
         self.flush_as(FlushKind::InPlace).await
     }
 
-    /// Like [`Replica::flush`], but can also compact the file.
+    /// Like [`Replica::flush`], but can also compact or convert a B-tree file.
     pub async fn flush_as(&self, kind: FlushKind) -> Result<(), StoreError> {
         flush(kind, &self.store, &self.log, &self.group).await
     }
@@ -469,6 +450,11 @@ impl Replica {
     /// Returns true once corruption has been detected in the store or the log.
     pub fn is_damaged(&self) -> bool {
         self.store.is_damaged() || self.log.is_damaged()
+    }
+
+    /// Why the replica has stopped, if it has.
+    pub fn failure(&self) -> Option<String> {
+        self.file_failure.get().cloned().or_else(|| self.group.failure())
     }
 
     /// A sample of the recently requested keys that the shard still owns.
@@ -545,7 +531,11 @@ impl Replica {
 
     /// Flushes if `flush` is true, stops the Raft group and closes the shard file.
     pub async fn close(&self, flush: bool) {
-        if flush && let Err(error) = self.flush().await {
+        // Do not wait for a conversion or for the file of a new child. Both start again after a restart.
+        if flush
+            && self.store.can_flush()
+            && let Err(error) = self.flush().await
+        {
             tracing::warn!(shard = %self.shard, %error, "the final flush failed; no data is lost, because it is still in the log");
         }
         self.group.shutdown().await;

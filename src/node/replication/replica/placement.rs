@@ -113,7 +113,7 @@ impl Replica {
                 SplitPoint::Pending => reply.middle_later = true,
             },
             Some(Step::BusyMiddle(_)) => reply.middle = key_bytes(self.load_split_point()),
-            Some(Step::Prepare(request)) => reply.prepared = self.is_split_prepared(request.at.clone()).await,
+            Some(Step::Prepare(request)) => reply.prepared = self.can_split_at(request.at.clone()),
             Some(Step::Leftover(query)) => {
                 reply.leftover = self.read_merge_batch(query).await;
                 let bytes = reply.leftover.as_ref().map_or(0, |leftover| leftover.encoded_len());
@@ -221,7 +221,7 @@ impl Replica {
             Some(Step::HandOver(target)) => self.transfer_leadership(ReplicaId(target)).await,
             // This step is also sent to followers.
             Some(Step::Prepare(request)) => {
-                self.prepare_split(request.at, ShardId(request.child));
+                self.expect_split(ShardId(request.child));
                 Ok(())
             }
             Some(Step::Tidy(index)) => {

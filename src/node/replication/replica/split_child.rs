@@ -1,17 +1,21 @@
 //! Shard splits: creates the child shard's replica from the parent's replica on the same node.
+//!
+//! Nothing is copied before the split. The child serves requests from a snapshot of its parent, and writes its own file
+//! in the background ([`ChildFile`]).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::raft::group::FIRST_TERM;
 use nodenomad_model::evaluate::{ShardState, SplitChild};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::key::Key;
 use nodenomad_model::wire::{self, Outcome, Refusal, Vote, Write};
-use nodenomad_store::{FILE_NAME, OpenFile, Store, UnwrittenRows};
+use nodenomad_net::error_chain;
+use nodenomad_store::{ChildFile, FILE_NAME, Store, StoreError};
 use nodenomad_wal::{GroupId, GroupState, LogPoint, WalError};
 
 use super::sole_voter::SoleVoterMarker;
@@ -21,8 +25,8 @@ use super::{Replica, ReplicaError, ReplicaParts, directory};
 /// after it.
 const SPLIT_ORIGIN: LogPoint = LogPoint { term: 0, index: 0 };
 
-/// How often to check that the pre-copy for a split is still up to date.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a split is expected after a request for it. The controller repeats the request until it splits the shard.
+const SPLIT_REQUEST_TTL: Duration = Duration::from_secs(3);
 
 /// Returns true if this is the log of a child replica and has every entry since the split, so that the
 /// child's file can be recreated.
@@ -40,11 +44,11 @@ pub(crate) enum ChildStatus {
 
 /// A child replica that has just been created and has never been opened.
 pub(crate) struct NewChild {
-    pub file: OpenFile,
-    /// The part of the store's initial state that is not in `file` yet.
-    pub unwritten: UnwrittenRows,
+    parent: ShardId,
+    store: Store,
+    file: ChildFile,
     /// Whether all replicas of the child shard start with a vote for this one.
-    pub leads: bool,
+    leads: bool,
 }
 
 impl Replica {
@@ -52,7 +56,7 @@ impl Replica {
     /// on this node before.
     ///
     /// The child's log is initialized first, durably, after its nominal first entry. Then its directory is
-    /// created, and then its file. From that point the child votes and acknowledges entries, although its
+    /// created. From that point the child votes and acknowledges entries, although its
     /// file is incomplete. If the node crashes before the file is complete, the directory shows this
     /// ([`is_incomplete_child`](nodenomad_store::is_incomplete_child)). The file is then recreated with the
     /// same contents, and the log supplies all later entries. The parent keeps the data for this until all
@@ -100,21 +104,49 @@ impl Replica {
             }
             Ok::<(), WalError>(())
         };
-        let (file, unwritten) = self.store.create_child(child, &dir, begun).await?;
-        let new_child = NewChild { file, unwritten, leads: is_new && leader == id.0 };
+        let (store, file) = self.store.create_child(child, &dir, begun).await?;
+        let new_child = NewChild { parent: self.shard, store, file, leads: is_new && leader == id.0 };
         Ok(ChildStatus::Present(Some(Box::new(new_child))))
     }
 
-    /// Starts pre-copying the data that a split will move, so that the split itself is quick. The copy is
-    /// kept up to date for as long as calls are repeated. Returns immediately. `at` is the internal key to
-    /// split at, and `child` is the shard that gets the keys from there on.
-    pub(super) fn prepare_split(&self, at: Bytes, child: ShardId) {
-        self.store.request_split(child);
-        let Some(range) = self.upper_range(at) else { return };
-        if self.preparing.lock().replace(range).is_none() {
-            let (store, preparing) = (self.store.clone(), self.preparing.clone());
-            self.store.exec().spawn(refresh_precopy(self.shard, store, preparing));
-        }
+    /// Opens a child replica that a split has just created, and starts writing its file. If that fails, the replica
+    /// reports it in [`Replica::failure`], even if no entry is ever applied.
+    pub(crate) async fn open_child(
+        parts: &ReplicaParts,
+        shard: ShardId,
+        id: ReplicaId,
+        NewChild { parent, store, file, leads }: NewChild,
+    ) -> Result<Arc<Replica>, ReplicaError> {
+        // An error drops `file`, which releases the parent and leaves an incomplete child on disk.
+        let replica = Replica::from_store(parts, shard, id, store, leads).await?;
+        replica.parent.get_or_init(|| parent);
+        let child = replica.clone();
+        parts.exec.spawn(async move {
+            let Err(error) = file.finish().await else { return };
+            let why = format!("cannot write its file after a split: {}", error_chain::one_line(&error));
+            if !matches!(error, StoreError::Closed) {
+                tracing::error!(%shard, replica = %id, why, "the replica of the new shard has stopped");
+            }
+            child.file_failure.get_or_init(|| why);
+        });
+        Ok(replica)
+    }
+
+    /// Returns true if this is a child replica that still reads the files of the local replica of `parent`.
+    pub(crate) fn depends_on(&self, parent: ShardId) -> bool {
+        self.parent.get() == Some(&parent) && !self.store.is_file_complete()
+    }
+
+    /// Records that `child` is about to be split off, so that early requests for that shard wait for its replica.
+    pub(super) fn expect_split(&self, child: ShardId) {
+        *self.split_request.lock() = Some((child, Instant::now()));
+    }
+
+    /// The shard that is about to be split off from this one, or that just was.
+    pub fn expected_child(&self) -> Option<ShardId> {
+        let mut request = self.split_request.lock();
+        request.take_if(|(_, at)| at.elapsed() >= SPLIT_REQUEST_TTL);
+        request.map(|(child, _)| child)
     }
 
     /// Returns `split` with the child's replica on this node as its first leader, if that replica is a voter.
@@ -127,16 +159,11 @@ impl Replica {
         wire::Split { leader: first.unwrap_or(0), ..split }
     }
 
-    /// Returns true if the pre-copy for a split at `at` is nearly complete, or will be in a moment. The split
-    /// may then follow immediately, so this also starts collecting the remaining changes.
-    pub(super) async fn is_split_prepared(&self, at: Bytes) -> bool {
-        let Some(range) = self.upper_range(at) else { return false };
-        if !self.store.await_split_readiness(&range).await {
-            return false;
-        }
-        let store = self.store.clone();
-        self.store.exec().spawn(async move { store.prefetch_split_rows(&range).await });
-        true
+    /// Returns true if this replica can create a child for the keys from the internal key `at` on, without waiting.
+    pub(super) fn can_split_at(&self, at: Bytes) -> bool {
+        let Ok(at) = Key::from_internal(at) else { return false };
+        let owns_key = |state: &ShardState| state.range.as_ref().is_some_and(|own| own.contains(&at));
+        self.store.is_file_complete() && self.store.state(|state| state.birth.is_none() && owns_key(state))
     }
 
     /// Rejects a write to a key that was just split off from this shard. The client would get the same result
@@ -151,35 +178,7 @@ impl Replica {
             child_range.is_some_and(|child_range| key.is_ok_and(|key| child_range.contains(&key)))
         };
         let refuse = |state: &ShardState| is_split_off(state).then(|| state.refusal(Refusal::OutOfBounds));
-        self.store.is_split_requested().then(|| self.store.state(refuse)).flatten()
-    }
-
-    /// Returns the shard's key range from this internal key on, if the shard can be split there.
-    fn upper_range(&self, at: Bytes) -> Option<KeyRange> {
-        let own = self.store.state(|state| state.range.clone().filter(|_| state.birth.is_none()))?;
-        let at = Key::from_internal(at).ok().filter(|at| own.contains(at))?;
-        Some(KeyRange::new(at, own.end))
-    }
-}
-
-/// Refreshes the pre-copy whenever it falls behind, until the shard is split or the split is no longer
-/// requested.
-async fn refresh_precopy(shard: ShardId, store: Store, preparing: Arc<Mutex<Option<KeyRange>>>) {
-    loop {
-        let range = {
-            let mut wanted = preparing.lock();
-            wanted.take_if(|_| !store.is_split_requested() || store.state(|state| state.birth.is_some()));
-            wanted.clone()
-        };
-        let Some(range) = range else { return };
-        if !store.is_split_imminent()
-            && !store.is_split_copy_caught_up(&range)
-            && let Err(error) = store.prepare_split(&range).await
-        {
-            tracing::warn!(%shard, %error, "cannot pre-copy data for a split");
-            *preparing.lock() = None; // the next request starts again
-            return;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // Other writes do not take the store's lock here.
+        self.expected_child().and_then(|_| self.store.state(refuse))
     }
 }

@@ -1,5 +1,5 @@
-//! Finds the key that splits a shard into two halves by size. The search reads the whole shard, so it runs in
-//! the background.
+//! Finds the key that splits a shard into two halves by size. The search reads the indexes of a large shard's sorted
+//! runs, and all rows of any other shard, so it runs in the background.
 //!
 //! Only one search runs at a time, at lower priority than client requests. A caller waits only briefly, and
 //! gets the result on a later call. The result is cached for a few minutes, as long as the shard's bounds are
@@ -25,7 +25,7 @@ const SIZE_CHANGE_DIVISOR: u64 = 4;
 /// The result of a request for the split point.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum SplitPoint {
-    /// This key has equally many bytes before and after it.
+    /// This key has about equally many bytes before and after it.
     At(Key),
     /// The shard has too few keys to split.
     TooFewKeys,

@@ -43,7 +43,7 @@ use super::readiness::Readiness;
 use super::running::{Node, NodeDeps, NodeError};
 pub use super::running::{NodeHandle, StopReason};
 use super::storage::{self, Encryption, Storage, StorageError, StorageOptions};
-use super::store::{CacheBudget, FeedBudget, MemoryBudget, StoreOptions};
+use super::store::{CacheBudget, FeedBudget, MemoryBudget, RunOptions, StoreOptions};
 use super::wal::WalOptions;
 use super::wall_clock::SystemWallClock;
 pub use addresses::HTTP_ADDRESS_FILE;
@@ -59,6 +59,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(15);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lifetime and number of uses of the join token that a bootstrap prints.
 const FIRST_TOKEN: TokenNew = TokenNew { ttl_ms: 24 * 3600 * 1000, uses: 100 };
+/// Run files can keep the open file limit divided by this number open, up to the maximum. The rest is for the replicas'
+/// manifests, the log and connections.
+const RUN_DESCRIPTORS_DIVISOR: u64 = 4;
+const RUN_DESCRIPTORS_MAX: u64 = 16_384;
 /// The placeholder for the CA fingerprint in the join tokens of an insecure cluster.
 const NO_FINGERPRINT: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
@@ -103,6 +107,8 @@ pub struct ServerOptions {
     pub insecure: bool,
     /// The memory limit of the process. `None` means that of its control group, or the machine's memory.
     pub memory_bytes: Option<u64>,
+    /// Keeps replicas in B-tree files, although the cluster version allows sorted runs.
+    pub postpone_conversion: bool,
     /// The holds that `/readyz` reports. The caller can add its own.
     pub readiness: Readiness,
 }
@@ -335,6 +341,8 @@ fn node_deps(
 ) -> NodeDeps {
     let pinned = ready.identity.as_ref().map(|identity| fingerprint(&identity.ca_der));
     let budgets = Budgets::of(options.memory_bytes.unwrap_or_else(memory_bytes));
+    let open_files_max = process::usage().max_fds.unwrap_or(u64::MAX);
+    let descriptors = (open_files_max / RUN_DESCRIPTORS_DIVISOR).clamp(1, RUN_DESCRIPTORS_MAX);
     NodeDeps {
         disk: disk.clone(),
         transport,
@@ -353,6 +361,10 @@ fn node_deps(
         wal: WalOptions { cache_bytes: budgets.log_cache as usize, ..WalOptions::default() },
         store: StoreOptions {
             cache: CacheBudget::new(budgets.page_cache),
+            runs: RunOptions {
+                converts: !options.postpone_conversion,
+                ..RunOptions::new(budgets.page_cache, descriptors as usize)
+            },
             feeds: FeedBudget::new(budgets.change_feeds as usize),
             ..StoreOptions::new(MemoryBudget::new(budgets.memtables))
         },

@@ -42,6 +42,7 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
         labels: Vec::new(),
         insecure: false,
         memory_bytes: Some(1 << 30),
+        postpone_conversion: false,
         readiness: Default::default(),
     };
     let server = Server::start(options).await.unwrap();

@@ -360,6 +360,7 @@ fn server_options(
         weight: config.weight,
         labels: config.labels.clone(),
         insecure: config.insecure,
+        postpone_conversion: config.postpone_conversion,
         memory_bytes: config.memory_bytes,
         readiness,
     })

@@ -29,6 +29,14 @@ fn defaults() {
 }
 
 #[test]
+fn conversion_is_postponed_by_the_flag_or_the_file() {
+    let is_postponed = |flags, file| resolve(flags, file).unwrap().postpone_conversion;
+    assert!(!is_postponed("--data /d", ""));
+    assert!(is_postponed("--data /d --postpone-conversion", ""));
+    assert!(is_postponed("--data /d", "postpone-conversion = true"));
+}
+
+#[test]
 fn flags_override_the_file() {
     let file = r#"
         data = "/file"

@@ -17,10 +17,10 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "rows and history of a shard whose file is compacted",
+            "rows and history of a B-tree replica whose file is compacted",
             bytes(store::COMPACTION_MAX_BYTES),
             "the file does not shrink, but its free space is reused",
-            "node::store::compaction_policy::only_a_large_share_of_many_wasted_bytes_causes_a_compaction",
+            "node::store::legacy::compaction_policy::only_a_large_share_of_many_wasted_bytes_causes_a_compaction",
         ),
         (
             "pairs of shard and region whose requests a node counts",

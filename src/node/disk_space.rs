@@ -48,15 +48,18 @@
 //!   `cluster::disk::a_full_follower_that_was_left_behind_gets_a_snapshot`.
 //! - When all disks are full, acknowledged data is still readable: guarded by
 //!   `cluster::disk::reads_and_some_deletes_succeed_when_all_disks_are_full`.
-//! - A flush that would not fit is not started, because a failed flush stops the node: guarded by
-//!   `tests::flush_needs_space_for_the_memtable_and_copied_pages`.
+//! - A flush that would not fit is not started, because it would take the log's headroom, and a failed flush of a
+//!   B-tree file stops the node: guarded by `tests::flush_needs_space_for_the_memtable_and_copied_pages`.
+//! - Compactions in progress never count on the same space, or on the log's headroom: guarded by
+//!   `tests::allocations_leave_the_margin_and_add_up`.
 //!
-//! A shard file shrinks only by a compaction, which needs space for the new file. Until then, space freed by deletes
-//! is reused within the file, so a shard whose file has free space accepts growing writes although the disk is still
-//! full ([`super::file_space`]).
+//! A compaction of sorted runs allocates the size of its output first. It may use the reserve if it frees space or
+//! shortens a deep stack, so deletes return space to the file system even on a full disk. A B-tree file shrinks only by
+//! being rewritten, which never uses the reserve. Until then, space freed by deletes is reused within the file, so its
+//! shard accepts growing writes although the disk is still full ([`super::file_space`]).
 //!
 //! If the log has its own disk, the reserve applies to both disks, the log's headroom to the log's disk, and the
-//! space for a flush to the data disk.
+//! space for flushes and compactions to the data disk.
 //!
 //! Free space is polled. The data written between two polls, including that of other programs on the same
 //! disk, must be smaller than the reserve. If the log runs out of space anyway, the node stops, and uses its
@@ -78,12 +81,13 @@ use nodenomad_model::wire::{Write, operation};
 use nodenomad_net::exec::Exec;
 
 use super::disk::Disk;
+use super::store::Store;
 use super::wal::{SEGMENT_BYTES, Wal};
 
 /// How often free space is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes that a flush needs in addition to twice the memtable's size: the upper pages of the tree, and one
-/// log segment for the next start.
+/// Bytes that must be free in addition to the rows of a flush or a compaction: indexes or the upper pages of a tree,
+/// and one log segment for the next start.
 const FLUSH_MARGIN_BYTES: u64 = (16 << 20) + SEGMENT_BYTES;
 
 /// A node takes over work from full nodes only if its free space exceeds the reserve by the reserve divided
@@ -106,8 +110,30 @@ pub struct DiskSpace {
     /// The same for the disk that holds the log.
     log_free_bytes: AtomicU64,
     disk_bytes: u64,
-    /// Reusable bytes inside each shard's file. Tracked only while the disk is full.
+    /// The sum of all [`SpaceAllocation`]s.
+    allocated_bytes: AtomicU64,
+    /// Reusable bytes inside each B-tree file. Tracked only while the disk is full.
     reusable_bytes: RwLock<BTreeMap<ShardId, u64>>,
+}
+
+/// Whether an allocation may take the free space below the reserve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReserveAccess {
+    Allowed,
+    Denied,
+}
+
+/// Disk space that is set aside for a compaction or a conversion until this value is dropped. The part that has been
+/// written already is missing from the free space as well, which errs on the safe side.
+pub struct SpaceAllocation<'a> {
+    total_bytes: &'a AtomicU64,
+    bytes: u64,
+}
+
+impl Drop for SpaceAllocation<'_> {
+    fn drop(&mut self) {
+        self.total_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 /// The disk's free space is below the reserve.
@@ -142,6 +168,7 @@ impl DiskSpace {
             free_bytes,
             log_free_bytes,
             disk_bytes,
+            allocated_bytes: AtomicU64::new(0),
             reusable_bytes,
         }))
     }
@@ -246,16 +273,43 @@ impl DiskSpace {
         has_spare_space(self.usable_bytes(), self.reserve_bytes())
     }
 
-    /// Whether a memtable of this size can be flushed. Queries the disk now, and returns true if the query
-    /// fails.
+    /// Whether a memtable of this size can be flushed to either kind of store. Queries the disk now, and returns true
+    /// if the query fails.
     pub async fn fits_flush(&self, memtable_bytes: u64) -> bool {
-        self.query_free_bytes().await.unwrap_or(u64::MAX) >= flush_bytes(memtable_bytes)
+        self.unallocated_bytes().await.unwrap_or(u64::MAX) >= flush_bytes(memtable_bytes)
     }
 
-    /// Whether a compacted file of about this size fits next to the old one, without using the reserve. A full disk
-    /// therefore compacts nothing: writes can use free space inside a file, but not the reserve to which it would go.
+    /// Like [`DiskSpace::fits_flush`], for the memtable of this store. Runs need no more space than their rows.
+    pub async fn fits_flush_of(&self, store: &Store) -> bool {
+        let stats = store.stats();
+        let needed_bytes = match stats.runs {
+            Some(_) => stats.memtable_bytes + FLUSH_MARGIN_BYTES,
+            None => flush_bytes(stats.memtable_bytes),
+        };
+        self.unallocated_bytes().await.unwrap_or(u64::MAX) >= needed_bytes
+    }
+
+    /// Whether a compacted B-tree file of about this size fits next to the old one, without using the reserve. On a
+    /// full disk, writes can use free space inside the file, but not the reserve to which it would go.
     pub async fn fits_compaction(&self, file_bytes: u64) -> bool {
-        self.query_free_bytes().await.unwrap_or(0) >= flush_bytes(file_bytes) + self.reserve_bytes()
+        self.unallocated_bytes().await.unwrap_or(0) >= flush_bytes(file_bytes) + self.reserve_bytes()
+    }
+
+    /// Sets aside space for new runs of this size, if they fit.
+    pub async fn allocate(&self, bytes: u64, access: ReserveAccess) -> Option<SpaceAllocation<'_>> {
+        let free_bytes = self.query_free_bytes().await.unwrap_or(self.free_bytes());
+        let kept_bytes = match access {
+            ReserveAccess::Allowed => FLUSH_MARGIN_BYTES,
+            ReserveAccess::Denied => FLUSH_MARGIN_BYTES.max(self.reserve_bytes()),
+        };
+        let total_bytes = &self.allocated_bytes;
+        let other_bytes = total_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let allocation = SpaceAllocation { total_bytes, bytes };
+        (other_bytes + bytes + kept_bytes <= free_bytes).then_some(allocation)
+    }
+
+    async fn unallocated_bytes(&self) -> io::Result<u64> {
+        Ok(self.query_free_bytes().await?.saturating_sub(self.allocated_bytes.load(Ordering::Relaxed)))
     }
 
     async fn query_free_bytes(&self) -> io::Result<u64> {
@@ -265,7 +319,7 @@ impl DiskSpace {
     }
 }
 
-/// The space that a flush may need. Changed pages are written alongside the old ones (copy-on-write).
+/// The space that a flush to a B-tree file may need. Changed pages are written alongside the old ones (copy-on-write).
 fn flush_bytes(memtable_bytes: u64) -> u64 {
     2 * memtable_bytes + FLUSH_MARGIN_BYTES
 }
@@ -329,6 +383,19 @@ mod tests {
         disk_space.log_free_bytes.store(99 << 20, Ordering::Relaxed);
         assert_eq!(disk_space.check().unwrap_err().free_bytes, 99 << 20);
         assert!(!disk_space.has_spare_space() && disk_space.fits_flush(100 << 20).await);
+    }
+
+    #[tokio::test]
+    async fn allocations_leave_the_margin_and_add_up() {
+        let disk_space = disk_space(110 << 20);
+        let fits = async |mib: u64, access| disk_space.allocate(mib << 20, access).await.is_some();
+        assert!(fits(10, ReserveAccess::Denied).await && !fits(11, ReserveAccess::Denied).await);
+        assert!(fits(30, ReserveAccess::Allowed).await && !fits(31, ReserveAccess::Allowed).await);
+        let held = disk_space.allocate(20 << 20, ReserveAccess::Allowed).await;
+        assert!(fits(10, ReserveAccess::Allowed).await && !fits(11, ReserveAccess::Allowed).await);
+        assert!(!disk_space.fits_flush(6 << 20).await);
+        drop(held);
+        assert!(disk_space.fits_flush(6 << 20).await);
     }
 
     #[tokio::test]

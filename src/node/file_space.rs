@@ -1,42 +1,42 @@
-//! # Reusable space inside shard files
+//! # Garbage collection on a full disk
 //!
-//! Reclaims and estimates free space inside shard files while the disk is full ([`super::disk_space`]). Space freed
-//! by deletes is reused within a shard's file. No file is compacted on a full disk, so that is the only space that
-//! deletes gain. A shard whose file has reusable space accepts growing writes until that space is used up.
+//! Makes deletes free space while the disk is full ([`super::disk_space`]). Deleted rows stay readable as MVCC history
+//! for a while. Removing them takes three steps. This module drives the first two, because no other writes occur: the
+//! leader commits a timestamp ceiling, which advances the shard's watermark, and each replica persists the watermark
+//! with a flush. The third step removes the versions below the persisted watermark:
 //!
-//! Deleted rows stay readable as MVCC history for a while. Removing them takes three steps, which this module
-//! drives because no other writes occur: the leader commits a timestamp ceiling, which advances the shard's
-//! watermark; a flush persists the watermark; and a sweep removes the versions below the persisted watermark.
-//! Each replica performs the last two steps independently.
+//! | the replica has | removal | the space goes to |
+//! |---|---|---|
+//! | sorted runs | [`super::compactor`] compacts every partition with garbage, within the disk reserve | the file system |
+//! | a B-tree file | this module sweeps the file, which is never compacted on a full disk | later writes to the same shard |
 //!
-//! Free space inside a file is not tracked, so it is estimated. Stored data occupies at most twice its size,
-//! because tree pages are at least half full and a large value is rounded up to a power of two. The rest of
-//! the file is free.
+//! A shard whose B-tree file has reusable space accepts growing writes until that space is used up. The space is not
+//! tracked, so it is estimated. Stored data occupies at most twice its size, because tree pages are at least half full
+//! and a large value is rounded up to a power of two. The rest of the file is free.
 //!
 //! ## Invariants and what guards each
 //!
 //! - After deletes on a full disk, writes are accepted again automatically: guarded by
-//!   `cluster::disk::deletes_on_a_full_disk_free_space`.
+//!   `cluster::disk::deletes_on_a_full_disk_free_space`,
+//!   `cluster::disk::deletes_on_a_full_disk_free_space_inside_a_tree_file`.
 //! - A file without reusable space gets no growing writes: guarded by
 //!   `cluster::node::full_disk_allows_deletes_and_restarts`, `tests::stored_data_counts_twice_its_size`.
 //!
 //! The disk reserve must absorb the writes that arrive between two checks.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use nodenomad_model::id::ShardId;
-use nodenomad_net::exec::Exec;
 
 use super::clock::Clock;
 use super::disk_space::DiskSpace;
 use super::replica::Replica;
 use super::shards::Shards;
-use super::store::{FILE_NAME, StoreStats};
+use super::store::StoreStats;
 
 /// How often reusable space is estimated on a full disk, and how often old versions are garbage-collected.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,8 +46,8 @@ const SWEEP_TIME_MAX: Duration = Duration::from_secs(1);
 /// Less reusable space than this, in bytes, counts as none, because even a new file has some.
 const REUSABLE_MIN_BYTES: u64 = 8 << 20;
 
-/// Reclaims and estimates space inside shard files whenever the disk is full. Runs forever.
-pub async fn watch(clock: Clock, disk_space: Arc<DiskSpace>, shards: Shards, exec: Exec) {
+/// Collects garbage, and estimates the space inside B-tree files, whenever the disk is full. Runs forever.
+pub async fn watch(clock: Clock, disk_space: Arc<DiskSpace>, shards: Shards) {
     let mut collected_at = Instant::now();
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -64,19 +64,20 @@ pub async fn watch(clock: Clock, disk_space: Arc<DiskSpace>, shards: Shards, exe
             collected_at = Instant::now();
         }
         let mut reusable = BTreeMap::new();
-        for replica in data_replicas {
+        for replica in data_replicas.filter(|replica| replica.store.stats().runs.is_none()) {
             // A file whose size cannot be read counts as having no space.
-            let file_bytes = file_bytes(replica, exec).await.unwrap_or(0);
+            let file_bytes = replica.store.file_bytes().await.unwrap_or(0);
             reusable.insert(replica.shard, reusable_bytes(file_bytes, &replica.store.stats()));
         }
         disk_space.set_reusable_bytes(reusable);
     }
 }
 
-/// Removes versions that can no longer be read from a shard's file.
+/// Advances and persists a replica's watermark, and sweeps its files.
 async fn collect_garbage(replica: &Replica, clock: &Clock, disk_space: &DiskSpace) {
     let stats = replica.store.stats();
-    if stats.memtable_rows == 0 && stats.history_rows == 0 && stats.file_rows <= stats.keys {
+    let is_clean = stats.memtable_rows == 0 && stats.history_rows == 0 && stats.file_rows <= stats.keys;
+    if (is_clean && replica.expired_history_bytes() == 0) || !replica.store.can_flush() {
         return;
     }
     if replica.group.leadership().here {
@@ -84,19 +85,14 @@ async fn collect_garbage(replica: &Replica, clock: &Clock, disk_space: &DiskSpac
         let _ = replica.proposer.reserve(clock.now()).await;
     }
     // A failed flush is detected by the next regular flush, which stops the node.
-    if !disk_space.fits_flush(stats.memtable_bytes).await || replica.flush().await.is_err() {
+    if !disk_space.fits_flush_of(&replica.store).await || replica.flush().await.is_err() {
         return;
     }
     let begin = Instant::now();
     while begin.elapsed() < SWEEP_TIME_MAX && replica.store.sweep().await.is_ok_and(|more| more) {}
 }
 
-async fn file_bytes(replica: &Replica, exec: Exec) -> io::Result<u64> {
-    let (disk, path) = (replica.store.disk().clone(), replica.store.dir().join(FILE_NAME));
-    exec.blocking(move || disk.open(&path, false)?.len()).await
-}
-
-/// Estimates the reusable bytes in a file of this size.
+/// Estimates the reusable bytes in a B-tree file of this size.
 fn reusable_bytes(file_bytes: u64, stats: &StoreStats) -> u64 {
     let stored_bytes = stats.live_bytes + stats.history_bytes + stats.memtable_bytes;
     Some(file_bytes.saturating_sub(2 * stored_bytes)).filter(|free| *free >= REUSABLE_MIN_BYTES).unwrap_or(0)

@@ -1,15 +1,19 @@
-//! Schedules memtable flushes and the garbage collection (sweeping) of old versions.
+//! Schedules memtable flushes and the removal (sweeping) of unused run files and of old versions in B-tree files.
 //!
-//! Memtables are flushed one at a time, largest first. The cost of a flush depends on the fraction of the
-//! file's rows that it touches, so a few full memtables are cheaper than many small ones. A flush starts when
-//! the node's memory budget is used up, when a shard's unflushed log grows long, or when data has been in
-//! memory for a long time (to keep replay after a restart short). The last two triggers are staggered across
-//! nodes, because clients wait for a quorum of a shard's replicas, which should not all flush at once.
+//! Memtables are flushed one at a time, largest first, because a few full memtables are cheaper than many small
+//! ones. A flush starts when half of the node's memory budget is used, when a memtable is very large, when a shard's
+//! unflushed log grows long, or when data has been in memory for a long time (to keep replay after a restart short).
+//! The last two triggers are staggered across nodes, because clients wait for a quorum of a shard's replicas, which
+//! should not all flush at once. A B-tree file waits for more of the budget, because the cost of its flush depends on
+//! the fraction of the file's rows that it touches.
+//!
+//! A flush never waits for a compaction of runs ([`super::compactor`]). A store that is being converted, or whose file
+//! is incomplete after a split, is skipped.
 //!
 //! A shard is also flushed soon after a burst of writes has ended. Only a flush finds out which keys in
 //! memory replace or delete keys in the file, so until then the shard's reported size is an estimate.
 //!
-//! A flush becomes a compaction when the shard's file would otherwise waste much space ([`super::space_reclaimer`]).
+//! A flush becomes a compaction when a B-tree file would otherwise waste much space ([`super::space_reclaimer`]).
 //!
 //! ## Invariants and what guards each
 //!
@@ -32,6 +36,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Point, fault};
 
@@ -68,7 +73,9 @@ const WRITES_STAGGER_MAX: u64 = 400_000;
 /// A shard skips its staggered flush if it has fewer unflushed entries than the maximum divided by this
 /// number.
 const MIN_ENTRIES_DIVISOR: u64 = 4;
-/// How often old versions are swept.
+/// The pause after a flush ran out of disk space or file descriptors.
+const POSTPONED_BACKOFF: Duration = Duration::from_secs(1);
+/// How often old versions and unused run files are swept.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// How often shards are swept while they hold rows outside their key range.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
@@ -86,19 +93,25 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 /// 600 MiB).
 const LOW_RATE_BYTES_PER_S: u64 = (1 << 30) / 3600;
 
-/// While a split is imminent, memory use can exceed the budget by the budget divided by this number. At that
-/// level each write is delayed by 25 ms.
-const SPLIT_OVERDRAFT_DIVISOR: u64 = 4;
-/// While a splitting shard cannot be flushed, another shard is flushed only if that frees the budget divided
-/// by this number.
+/// A memtable on top of runs is flushed at this size, or as the largest one once the budget divided by
+/// `RUNS_FLUSH_DIVISOR` is used.
+const MEMTABLE_MAX_BYTES: u64 = 256 << 20;
+const RUNS_FLUSH_DIVISOR: u64 = 2;
+/// While stores that cannot be flushed hold the memory, another store is flushed only if that frees the budget divided
+/// by the first number, or if the other stores together hold the budget divided by the second.
 const MIN_FLUSH_DIVISOR: u64 = 32;
+const MIN_FLUSHABLE_DIVISOR: u64 = 4;
 
-/// Metrics of flushes and sweeps.
+/// Metrics of flushes, sweeps, compactions and scrubbing.
 #[derive(Debug)]
 pub struct FlushMetrics {
     pub flush_seconds: Histogram,
-    /// The duration of the flushes that were compactions.
+    /// The duration of the compactions of runs, and of the flushes that compacted a B-tree file.
     pub compaction_seconds: Histogram,
+    /// The size of the runs that compactions wrote.
+    pub compaction_written_bytes: Counter,
+    /// The size of the run files whose hashes were verified.
+    pub scrubbed_bytes: Counter,
     /// The memory that flushed rows occupied.
     pub flushed_bytes: Counter,
     /// Checks at which a flush was due but did not fit on the disk.
@@ -112,6 +125,8 @@ impl Default for FlushMetrics {
         FlushMetrics {
             flush_seconds: Histogram::for_seconds(),
             compaction_seconds: Histogram::for_seconds(),
+            compaction_written_bytes: Counter::default(),
+            scrubbed_bytes: Counter::default(),
             flushed_bytes: Counter::default(),
             postponed: Counter::default(),
             sweep_seconds: Histogram::for_seconds(),
@@ -140,25 +155,27 @@ impl Flusher {
         let (mut scanned, mut swept, mut trimmed, mut parked) = (start, start, start, start);
         let (mut held_bytes, mut table_peak_bytes) = (0, 0);
         let mut freed = FreedMemory { has_freed: false, checked_at: start, ingested_bytes: 0 };
+        let mut has_flushed = false;
         loop {
             let before = std::mem::replace(&mut held_bytes, self.memory.used_bytes());
-            let is_idle = held_bytes == before && !self.memory.is_flush_due();
-            tokio::time::sleep(if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+            if !(std::mem::take(&mut has_flushed) && self.is_memory_short()) {
+                let is_idle = held_bytes == before && !self.memory.is_flush_due();
+                tokio::time::sleep(if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+            }
             self.memory.set_limit(self.view.current().settings.memtable_bytes);
-            let mut due = None;
-            if self.memory.is_flush_due() || fault(Point::EarlyFlush) {
-                due = self.largest();
-            } else if scanned.elapsed() >= SCAN_INTERVAL {
+            let mut due = self.due_for_memory();
+            if due.is_none() && scanned.elapsed() >= SCAN_INTERVAL {
                 scanned = Instant::now();
-                due = dirty.overdue(stagger, &self.shards.all(), |replica| self.can_write_file(replica));
+                due = dirty.overdue(stagger, &self.shards.all());
             }
             if due.is_none() {
-                due = self.reclaimer.next_compaction(|shard| dirty.is_being_written(shard)).await;
+                due = self.reclaimer.next_flush(|shard| dirty.is_being_written(shard)).await;
             }
             if let Some(replica) = due {
                 dirty.0.remove(&replica.shard); // writes that arrive during the flush count as new
-                if let Err(error) = self.flush(&replica).await {
-                    return error;
+                match self.flush(&replica).await {
+                    Ok(is_done) => has_flushed = is_done,
+                    Err(error) => return error,
                 }
                 freed.has_freed = true;
             }
@@ -198,36 +215,54 @@ impl Flusher {
         self.metrics.flushed_bytes.get() + self.memory.used_bytes()
     }
 
-    /// Whether a shard's file may be written. During a split it may not, unless memory is exhausted.
-    fn can_write_file(&self, replica: &Replica) -> bool {
-        // Above the limit, every write would wait for memory until the split is ready, so flush. An imminent
-        // split gets extra memory, because it would wait for the flush, and clients would wait for the split.
-        let limit_bytes = self.memory.limit_bytes();
-        let spare_bytes =
-            if replica.store.is_split_imminent() { limit_bytes / SPLIT_OVERDRAFT_DIVISOR } else { 0 };
-        self.memory.used_bytes() >= limit_bytes + spare_bytes || !replica.store.is_splitting()
+    /// Whether the memtables are large enough that one of them may be due.
+    fn is_memory_short(&self) -> bool {
+        self.memory.used_bytes() > MEMTABLE_MAX_BYTES.min(self.memory.limit_bytes() / RUNS_FLUSH_DIVISOR)
     }
 
-    /// The flushable shard with the largest memtable, if flushing it frees enough memory.
-    fn largest(&self) -> Option<Arc<Replica>> {
+    /// The flushable replica with the largest memtable, if its flush is due for the sake of memory.
+    fn due_for_memory(&self) -> Option<Arc<Replica>> {
+        let is_early = fault(Point::EarlyFlush);
+        if !is_early && !self.is_memory_short() {
+            return None;
+        }
         let all = self.shards.all();
-        let free = all.iter().filter(|replica| self.can_write_file(replica));
-        let largest = free.max_by_key(|replica| replica.store.memtable_bytes())?;
-        let waits = all.iter().any(|replica| !self.can_write_file(replica));
-        let min_bytes = if waits { self.memory.limit_bytes() / MIN_FLUSH_DIVISOR } else { 0 };
-        (largest.store.memtable_bytes() as u64 >= min_bytes).then(|| largest.clone())
+        let flushable = all.iter().filter(|replica| replica.store.can_flush());
+        let sizes = Vec::from_iter(flushable.map(|replica| (replica.store.memtable_bytes() as u64, replica)));
+        let (largest_bytes, largest) = *sizes.iter().max_by_key(|(bytes, _)| *bytes)?;
+        let memory = MemoryUse {
+            limit_bytes: self.memory.limit_bytes(),
+            used_bytes: self.memory.used_bytes(),
+            flushable_bytes: sizes.iter().map(|(bytes, _)| bytes).sum(),
+            largest_bytes,
+        };
+        let is_due = match largest.store.stats().runs {
+            Some(_) => memory.is_flush_to_runs_due(),
+            None => self.memory.is_flush_due() && memory.is_flush_useful(),
+        };
+        (is_early || is_due).then(|| largest.clone())
     }
 
-    async fn flush(&self, replica: &Replica) -> Result<(), StoreError> {
+    /// Returns false if the flush was not possible. The WAL then retains the data, and a later check tries again.
+    async fn flush(&self, replica: &Replica) -> Result<bool, StoreError> {
         let bytes = replica.store.memtable_bytes() as u64;
-        if !self.disk_space.fits_flush(bytes).await {
+        if !self.disk_space.fits_flush_of(&replica.store).await {
             self.metrics.postponed.inc();
-            return Ok(()); // `disk_space` has logged the problem; the WAL retains the unflushed data
+            return Ok(false); // `disk_space` has logged the problem
         }
         let start = Instant::now();
         let kind = self.reclaimer.flush_kind(replica).await;
-        if let Err(error) = replica.flush_as(kind).await {
-            return if is_gone(&error) { Ok(()) } else { Err(error) };
+        match unless_converting(&replica.store, replica.flush_as(kind)).await {
+            Some(Ok(())) => {}
+            Some(Err(error)) if is_fatal(&error) => return Err(error),
+            Some(Err(error @ StoreError::Postponed(_))) => {
+                let error = error_chain::one_line(&error);
+                tracing::warn!(shard = %replica.shard, error, "a flush was postponed");
+                self.metrics.postponed.inc();
+                tokio::time::sleep(POSTPONED_BACKOFF).await;
+                return Ok(false);
+            }
+            Some(Err(_)) | None => return Ok(false),
         }
         self.purge_logs().await;
         self.metrics.flushed_bytes.inc_by(bytes);
@@ -236,7 +271,7 @@ impl Flusher {
             self.metrics.compaction_seconds.observe_time(start.elapsed());
         }
         tracing::debug!(shard = %replica.shard, ?kind, ms = start.elapsed().as_millis() as u64, "flushed");
-        Ok(())
+        Ok(true)
     }
 
     async fn purge_logs(&self) {
@@ -252,12 +287,12 @@ impl Flusher {
     async fn park(&self) -> Result<bool, StoreError> {
         let start = Instant::now();
         let unread = if fault(Point::EarlyPark) { Duration::ZERO } else { PARK_INTERVAL };
-        for replica in self.shards.all().iter().filter(|replica| replica.group.is_asleep()) {
+        for replica in self.shards.all().iter().filter(|one| one.group.is_asleep() && one.store.can_flush()) {
             if start.elapsed() >= PARK_TIME_MAX || self.memory.is_flush_due() {
                 return Ok(false);
             }
             if let Err(error) = replica.park(unread).await
-                && !is_gone(&error)
+                && is_fatal(&error)
             {
                 return Err(error);
             }
@@ -269,17 +304,17 @@ impl Flusher {
     /// garbage waits for the next pass.
     async fn sweep(&self, which: impl Fn(&Replica) -> bool) -> Result<bool, StoreError> {
         let mut swept = false;
-        for replica in self.shards.all().iter().filter(|one| which(one) && self.can_write_file(one)) {
+        for replica in self.shards.all().iter().filter(|one| which(one) && one.store.can_flush()) {
             swept = true;
             let start = Instant::now();
             // A split leaves many rows to remove at once, and the shard cannot split again until they are
             // gone.
             loop {
                 let one = Instant::now();
-                match replica.store.sweep().await {
-                    Err(error) if !is_gone(&error) => return Err(error),
-                    Err(_) => break,
-                    Ok(_) => self.metrics.sweep_seconds.observe_time(one.elapsed()),
+                match unless_converting(&replica.store, replica.store.sweep()).await {
+                    Some(Err(error)) if is_fatal(&error) => return Err(error),
+                    Some(Err(_)) | None => break,
+                    Some(Ok(_)) => self.metrics.sweep_seconds.observe_time(one.elapsed()),
                 }
                 if !replica.store.can_trim() || start.elapsed() >= TRIM_TIME_MAX || self.memory.is_flush_due()
                 {
@@ -313,10 +348,48 @@ async fn purge_logs(replicas: &[Arc<Replica>], keep_bytes: u64, has_space: bool)
     }
 }
 
-/// Whether the error concerns only this replica and the disk still works: the replica was removed after it
-/// was listed, the node is stopping, or the replica is damaged and will be set aside.
-fn is_gone(error: &StoreError) -> bool {
-    matches!(error, StoreError::Closed | StoreError::Damaged { .. })
+/// Whether the node must stop. It continues if the operation can be repeated, or if the error concerns only one replica:
+/// the replica was removed after it was listed, the node is stopping, or the replica is damaged and will be set aside.
+pub(super) fn is_fatal(error: &StoreError) -> bool {
+    !matches!(error, StoreError::Closed | StoreError::Damaged { .. } | StoreError::Postponed(_))
+}
+
+/// Awaits a flush or a sweep, unless a conversion has taken the store's writer lock first. All other stores would
+/// otherwise go without flushes until the conversion ends.
+async fn unless_converting<T>(store: &Store, write: impl Future<Output = T>) -> Option<T> {
+    let converting = async {
+        while store.can_flush() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        result = write => Some(result),
+        () = converting => None,
+    }
+}
+
+/// The memtables of a node, and its budget for them.
+#[derive(Clone, Copy)]
+struct MemoryUse {
+    limit_bytes: u64,
+    used_bytes: u64,
+    /// The total and the maximum over the stores that can be flushed.
+    flushable_bytes: u64,
+    largest_bytes: u64,
+}
+
+impl MemoryUse {
+    /// Whether the largest memtable is due, given that its store has sorted runs.
+    fn is_flush_to_runs_due(&self) -> bool {
+        self.largest_bytes >= MEMTABLE_MAX_BYTES
+            || (self.used_bytes > self.limit_bytes / RUNS_FLUSH_DIVISOR && self.is_flush_useful())
+    }
+
+    fn is_flush_useful(&self) -> bool {
+        self.largest_bytes >= self.limit_bytes / MIN_FLUSH_DIVISOR
+            || self.flushable_bytes >= self.limit_bytes / MIN_FLUSHABLE_DIVISOR
+    }
 }
 
 /// Tracks whether flushes, sweeps or the memory tier have freed memory, and the write volume at the last check.
@@ -369,12 +442,7 @@ impl DirtyShards {
     }
 
     /// Returns a flushable shard whose flush is due although memory is still available.
-    fn overdue(
-        &mut self,
-        stagger: f64,
-        replicas: &[Arc<Replica>],
-        can_write_file: impl Fn(&Replica) -> bool,
-    ) -> Option<Arc<Replica>> {
+    fn overdue(&mut self, stagger: f64, replicas: &[Arc<Replica>]) -> Option<Arc<Replica>> {
         let before = std::mem::take(&mut self.0);
         let is_dirty = |store: &Store| store.memtable_bytes() > 0 || store.needs_flush_before_sweep();
         for replica in replicas.iter().filter(|replica| is_dirty(&replica.store)) {
@@ -398,7 +466,7 @@ impl DirtyShards {
             old || replica.store.unflushed_writes() > writes_max(stagger)
                 || is_log_long(stagger, replica.applied().borrow().index, flushed_index)
         };
-        replicas.iter().find(|replica| overdue(replica) && can_write_file(replica)).cloned()
+        replicas.iter().find(|replica| overdue(replica) && replica.store.can_flush()).cloned()
     }
 }
 
@@ -431,6 +499,19 @@ fn is_log_long(stagger: f64, applied_index: u64, flushed_index: impl FnOnce() ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn runs_are_flushed_at_half_the_budget_if_that_frees_memory() {
+        let is_due = |used: u64, flushable: u64, largest: u64| {
+            let [used_bytes, flushable_bytes, largest_bytes] =
+                [used, flushable, largest].map(|mib| mib << 20);
+            MemoryUse { limit_bytes: 1 << 30, used_bytes, flushable_bytes, largest_bytes }
+                .is_flush_to_runs_due()
+        };
+        assert!(!is_due(512, 512, 255) && is_due(513, 513, 1) && is_due(256, 256, 256));
+        assert!(!is_due(900, 255, 31), "stores that cannot be flushed hold the memory");
+        assert!(is_due(900, 32, 32) && is_due(900, 256, 1));
+    }
 
     #[test]
     fn flushes_are_staggered_across_nodes() {

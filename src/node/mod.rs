@@ -7,11 +7,11 @@
 //! |---|---|
 //! | the machine | [`disk`], [`wall_clock`], [`process`], [`heap`]; [`clock`] issues timestamps; [`storage`] adds encryption and a separate log directory |
 //! | node identity | [`member`], [`versions`]; [`incarnation`] and [`handshake`] prevent a node with a rolled-back disk from voting |
-//! | durable storage | [`wal`], one write-ahead log for all shards; [`store`], a memtable and a file per shard |
+//! | durable storage | [`wal`], one write-ahead log for all shards; [`store`], a memtable and sorted runs per shard |
 //! | the memory tier | [`memory_table`] holds the rows of a shard; [`tier_change`] moves shards between the tiers |
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
-//! | memory and disk space | [`flusher`], [`space_reclaimer`], [`file_space`], [`disk_space`] |
-//! | failure handling | [`stall`] detects a hung disk; [`quorum`] detects an isolated leader; [`handover`] transfers leadership |
+//! | memory and disk space | [`flusher`], [`compactor`], [`space_reclaimer`], [`file_space`], [`disk_space`] |
+//! | failure handling | [`stall`] detects a hung disk, and [`scrubber`] corrupt files; [`quorum`] detects an isolated leader; [`handover`] transfers leadership |
 //! | idle shards | [`node_heartbeat`]: idle Raft groups sleep, and node heartbeats replace their heartbeats |
 //! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader |
 //! | becoming a member | [`enrollment`] initializes a directory; [`formation`] finds or founds a cluster from a list of peers |
@@ -70,6 +70,8 @@ pub mod tier_change;
 pub mod catch_up;
 pub mod space_reclaimer;
 pub mod flusher;
+pub mod compactor;
+pub mod scrubber;
 pub mod txn;
 pub mod change_feed;
 pub mod recent_clients;

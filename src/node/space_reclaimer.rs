@@ -1,19 +1,26 @@
 //! Returns the disk space of overwritten and deleted data to the file system.
 //!
-//! While a shard is written, some of its flushes become compactions. After the writes have stopped, periodic rounds
-//! take the remaining steps:
+//! While a shard is written, its flushes make the watermark durable, and compactions discard the versions below it.
+//! After the writes have stopped, periodic rounds take the remaining steps:
 //!
 //! 1. The leader commits an empty entry when much of the history has expired, because only entries advance the
 //!    watermark.
-//! 2. Each replica compacts its file.
+//! 2. Each replica is flushed. For sorted runs, that makes the watermark durable, and [`super::compactor`] does the
+//!    rest. A B-tree file is compacted by the flush itself.
 //! 3. The node trims its write-ahead log.
 //!
-//! The flusher ([`super::flusher`]) performs the compactions, so that it writes one file at a time.
+//! The flusher ([`super::flusher`]) performs the flushes, so that it writes one file at a time.
+//!
+//! Only entries raise a shard's cluster version, too. After an upgrade, the leader of an idle shard therefore also
+//! commits an empty entry, which allows the replicas to convert their B-tree files.
 //!
 //! ## Invariants and what guards each
 //!
 //! - The space of deleted data is returned without further writes: guarded by
-//!   `cluster::disk::deleted_data_is_returned_to_the_file_system`.
+//!   `cluster::disk::deleted_data_is_returned_to_the_file_system`,
+//!   `cluster::disk::deleted_data_is_returned_from_a_tree_file`.
+//! - An idle shard with rows reaches the version of sorted runs: guarded by
+//!   `cluster::storage::replicas_are_converted_after_an_upgrade_unless_postponed`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +29,7 @@ use tokio::time::Instant;
 
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::SORTED_RUNS_SINCE;
 use nodenomad_net::exec::Exec;
 
 use super::disk_space::DiskSpace;
@@ -36,6 +44,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(20);
 /// divided by this number.
 const EXPIRED_MIN_BYTES: u64 = 4 << 20;
 const EXPIRED_MIN_DIVISOR: u64 = 8;
+/// Shards that one round wakes to raise their version. Thousands of groups must not wake at once.
+const UPGRADES_MAX: usize = 128;
 /// The log is trimmed only if it advanced by less than this since the previous round. A busier log reuses its files.
 const QUIET_LOG_BYTES: u64 = 4 << 20;
 
@@ -47,6 +57,8 @@ pub struct SpaceReclaimer {
     exec: Exec,
     /// The shards that this round has not checked yet, or `None` between rounds.
     unchecked: Option<Vec<ShardId>>,
+    /// The shards that this round has woken to raise their version.
+    upgrades: usize,
     /// When the previous round ended, and the log's position at that time.
     ended_at: Instant,
     log_position: u64,
@@ -55,10 +67,10 @@ pub struct SpaceReclaimer {
 impl SpaceReclaimer {
     pub fn new(shards: Shards, disk_space: Arc<DiskSpace>, wal: Wal, exec: Exec) -> SpaceReclaimer {
         let (ended_at, log_position) = (Instant::now(), wal.durable_position());
-        SpaceReclaimer { shards, disk_space, wal, exec, unchecked: None, ended_at, log_position }
+        SpaceReclaimer { shards, disk_space, wal, exec, unchecked: None, upgrades: 0, ended_at, log_position }
     }
 
-    /// Decides whether the next flush of a shard compacts its file.
+    /// Decides whether the next flush of a shard compacts its B-tree file.
     pub async fn flush_kind(&self, replica: &Replica) -> FlushKind {
         match replica.store.due_compaction_bytes().await {
             Some(bytes) if self.disk_space.fits_compaction(bytes).await => FlushKind::Compaction,
@@ -68,19 +80,25 @@ impl SpaceReclaimer {
 
     /// Continues the round, if one is due, up to the next shard that the caller should flush. Skips shards that are
     /// being written, because they will be flushed anyway.
-    pub async fn next_compaction(
-        &mut self,
-        is_being_written: impl Fn(ShardId) -> bool,
-    ) -> Option<Arc<Replica>> {
+    pub async fn next_flush(&mut self, is_being_written: impl Fn(ShardId) -> bool) -> Option<Arc<Replica>> {
         if self.unchecked.is_none() && self.ended_at.elapsed() >= ROUND_INTERVAL {
             self.unchecked = Some(self.shards.all().iter().map(|replica| replica.shard).collect());
+            self.upgrades = 0;
         }
         while let Some(shard) = self.unchecked.as_mut()?.pop() {
             let replica =
                 self.shards.get(shard).filter(|replica| !replica.is_damaged() && !is_being_written(shard));
             let Some(replica) = replica else { continue };
-            self.advance_watermark(&replica);
-            if self.flush_kind(&replica).await == FlushKind::Compaction {
+            if replica.group.leadership().here
+                && (has_expired_history(&replica) || self.begins_upgrade(&replica))
+            {
+                let proposer = replica.proposer.clone();
+                // If the proposal fails, the next round repeats it.
+                self.exec.spawn(async move { _ = proposer.reserve(Timestamp::ZERO).await });
+            }
+            if (replica.store.can_flush() && replica.store.needs_flush_before_compaction())
+                || self.flush_kind(&replica).await == FlushKind::Compaction
+            {
                 return Some(replica);
             }
         }
@@ -92,12 +110,20 @@ impl SpaceReclaimer {
         None
     }
 
-    fn advance_watermark(&self, replica: &Replica) {
-        let min_bytes = EXPIRED_MIN_BYTES.max(replica.store.stats().live_bytes / EXPIRED_MIN_DIVISOR);
-        if replica.expired_history_bytes() >= min_bytes && replica.group.leadership().here {
-            let proposer = replica.proposer.clone();
-            // If the proposal fails, the next round repeats it.
-            self.exec.spawn(async move { _ = proposer.reserve(Timestamp::ZERO).await });
-        }
+    /// Whether this round raises the shard's version. A shard without rows gets the version with its first write.
+    fn begins_upgrade(&mut self, replica: &Replica) -> bool {
+        let stats = replica.store.stats();
+        let is_due = self.upgrades < UPGRADES_MAX
+            && stats.file_rows + stats.memtable_rows > 0
+            && self.shards.versions().cluster() >= SORTED_RUNS_SINCE
+            && replica.store.state(|state| state.version) < SORTED_RUNS_SINCE;
+        self.upgrades += usize::from(is_due);
+        is_due
     }
+}
+
+/// Whether advancing the watermark would free enough to justify waking the shard.
+fn has_expired_history(replica: &Replica) -> bool {
+    let min_bytes = EXPIRED_MIN_BYTES.max(replica.store.stats().live_bytes / EXPIRED_MIN_DIVISOR);
+    replica.expired_history_bytes() >= min_bytes
 }

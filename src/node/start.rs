@@ -10,7 +10,7 @@
 //! | `open_meta` | the node has its meta shard replica, or has bootstrapped the cluster; `member.json` records that it has served |
 //! | `prepare_requests` | the node can handle every kind of request |
 //! | `accept` | the node accepts connections |
-//! | `watch_health`, `follow_cluster`, `start_flusher` | the background tasks are running |
+//! | `watch_health`, `follow_cluster`, `start_maintenance` | the background tasks are running |
 //!
 //! Before the node accepts its first connection, it records that in `member.json`. From then on, a missing
 //! log means that the node has lost its votes and acknowledged entries. Such a node refuses to start, and
@@ -34,6 +34,7 @@ use nodenomad_net::transport::{Address, Transport};
 use super::audit::AuditLog;
 use super::authentication::Authenticator;
 use super::clock::Clock;
+use super::compactor::Compactor;
 use super::disk_space::DiskSpace;
 use super::file_space;
 use super::flusher::{FlushMetrics, Flusher};
@@ -64,11 +65,13 @@ use super::raft::rate_limit::RateLimiter;
 use super::replica::{self, ProposalSlots, ReplicaMetrics, ReplicaParts, VoteChecks};
 use super::request_metrics::RequestMetrics;
 use super::running::{Node, NodeDeps, NodeError, StopReason};
+use super::scrubber;
 use super::serve::request_limiter::RequestLimiter;
 use super::serve::{Admission, NodeRequestHandler, NodeService, RANGE_MOVE_WAITERS_MAX, WATCHERS_MAX};
 use super::shards::{self, Shards};
 use super::space_reclaimer::SpaceReclaimer;
 use super::stall;
+use super::store::StoreError;
 use super::tier_change;
 use super::txn::{TransactionDeps, TxnCoordinator};
 use super::versions::VersionTracker;
@@ -123,7 +126,7 @@ impl Node {
         exec.spawn(requests.controller.clone().run(stop.subscribe()));
         exec.spawn(requests.transactions.clone().run_lock_sweeper(stop.subscribe()));
         exec.spawn(requests.transactions.clone().run_fence_driver(stop.subscribe()));
-        let flushes = start_flusher(&deps, &requests, wal.clone(), stopper);
+        let flushes = start_maintenance(&deps, &requests, wal.clone(), stopper);
         let metrics = Arc::new(Metrics::new(MetricSources {
             shards: shards.clone(),
             wal: wal.clone(),
@@ -133,6 +136,7 @@ impl Node {
             served,
             transport: deps.transport.counts(),
             flushes,
+            runs: deps.store.runs.clone(),
             udp_address: deps.transport.local_addr(),
             http_refused: OnceLock::new(),
             started_ms,
@@ -431,7 +435,7 @@ fn watch_health(opened: &OpenedNode, requests: &NodeRequestHandler) {
     let NodeRequestHandler { exec, disk_space, heartbeats, .. } = requests;
     exec.spawn(stall::watch(wal.clone(), shards.clone()));
     exec.spawn(quorum::watch(shards.clone()));
-    exec.spawn(file_space::watch(clock.clone(), disk_space.clone(), shards.clone(), *exec));
+    exec.spawn(file_space::watch(clock.clone(), disk_space.clone(), shards.clone()));
     let unfit =
         handover::transfer_while_unfit(clock.clone(), disk_space.clone(), shards.clone(), heartbeats.clone());
     exec.spawn(unfit);
@@ -466,8 +470,8 @@ fn follow_cluster(
     exec.spawn(agent::follow_placement(view.clone(), shards, own));
 }
 
-/// Starts the flusher, and returns its metrics.
-fn start_flusher(
+/// Starts the flusher, the compactor and the scrubber, and returns their metrics.
+fn start_maintenance(
     deps: &NodeDeps,
     requests: &NodeRequestHandler,
     wal: Wal,
@@ -485,7 +489,17 @@ fn start_flusher(
         exec: deps.exec,
         release_memory: deps.release_memory,
     };
-    deps.exec.spawn(watch_flusher(flusher, stopper));
+    let compactor = Compactor {
+        shards: requests.shards.clone(),
+        disk_space: requests.disk_space.clone(),
+        memory: requests.memory.clone(),
+        runs: deps.store.runs.clone(),
+        metrics: counts.clone(),
+        exec: deps.exec,
+    };
+    deps.exec.spawn(stop_on_failure("a flush", flusher.run(), stopper.clone()));
+    deps.exec.spawn(stop_on_failure("a compaction", compactor.run(), stopper));
+    deps.exec.spawn(scrubber::run(requests.shards.clone(), counts.clone()));
     counts
 }
 
@@ -518,8 +532,8 @@ async fn stop_on_unsupported_version(versions: VersionTracker, stopped: Stopper)
     stop_for(&stopped, StopReason::UnsupportedVersion(outgrown));
 }
 
-async fn watch_flusher(flusher: Flusher, stopped: Stopper) {
-    let error = flusher.run().await;
-    tracing::error!(%error, "stopping the node: a flush failed");
+async fn stop_on_failure(what: &'static str, task: impl Future<Output = StoreError>, stopped: Stopper) {
+    let error = task.await;
+    tracing::error!(%error, "stopping the node: {what} failed");
     stop_for(&stopped, StopReason::Disk(error.to_string()));
 }

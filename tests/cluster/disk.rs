@@ -13,6 +13,7 @@ use nodenomad_client::Error;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Armed, Bug, Point, arm, disarm};
+use nodenomad_net::rng::Rng;
 use nodenomad_node::disk::Disk;
 use nodenomad_node::raft::group::GroupStatus;
 use nodenomad_node::raft::state_machine::{SnapshotMeta, SnapshotSource};
@@ -358,10 +359,47 @@ fn redundant_snapshot_is_acknowledged_only_when_the_log_is_durable() {
     });
 }
 
-/// The disk is not enlarged. The space that the deletes free is enough.
+/// Returns a value that takes its full size on disk.
+pub fn incompressible(rng: &Rng, bytes: usize) -> Vec<u8> {
+    std::iter::repeat_with(|| rng.number().to_le_bytes()).flatten().take(bytes).collect()
+}
+
+/// The disk is not enlarged. Compactions use the reserve to return the space of the deleted values.
 #[test]
 fn deletes_on_a_full_disk_free_space() {
     for_seeds("deletes_on_a_full_disk_free_space", [1], |world| async move {
+        const VALUES: usize = 160;
+        let (client, key) = (world.start_single_node().await, |n: usize| format!("a{n:03}").into_bytes());
+        world.configure(&client, "split_bytes", "0").await;
+        world.configure(&client, "log_keep_bytes", "1MiB").await;
+        let value = incompressible(&world.rng, 100_000);
+        for n in 0..VALUES {
+            client.put(&key(n), value.clone()).await.unwrap();
+        }
+        // Let the node compact the idle shard and trim its log.
+        sleep(Duration::from_secs(60)).await;
+        let disk = world.machine(0).disk.borrow().clone();
+        disk.leave_free(251 << 20);
+        let is_full = || async { matches!(client.put(b"a", "1").await, Err(Error::Full(_))) };
+        world.until("writes that add data are refused", Duration::from_secs(10), is_full).await;
+        sleep(Duration::from_secs(30)).await;
+        assert!(is_full().await, "nothing was deleted");
+        // The compactions must rewrite the rows that remain.
+        for n in (0..VALUES).filter(|n| !n.is_multiple_of(8)) {
+            client.delete(&key(n)).await.unwrap();
+        }
+        let accepts_writes = || async { client.put(b"a", "1").await.is_ok() };
+        world.until("writes are accepted again", Duration::from_secs(600), accepts_writes).await;
+        assert!(disk.free_bytes().unwrap() > 255 << 20, "the space went to the file system");
+        assert_eq!(client.get(&key(8)).await.unwrap().unwrap().value, value);
+    });
+}
+
+/// A B-tree file does not shrink on a full disk, but the space that the deletes free inside it is enough.
+#[test]
+fn deletes_on_a_full_disk_free_space_inside_a_tree_file() {
+    for_seeds("deletes_on_a_full_disk_free_space_inside_a_tree_file", [1], |world| async move {
+        world.on_new_machine(|machine| machine.set_converts(false));
         const VALUES: usize = 160;
         let (client, key) = (world.start_single_node().await, |n: usize| format!("a{n}").into_bytes());
         world.configure(&client, "split_bytes", "0").await;
@@ -392,30 +430,40 @@ fn deletes_on_a_full_disk_free_space() {
     });
 }
 
+async fn delete_nearly_all_data(world: Rc<World>) {
+    const VALUES: usize = 240;
+    const VALUE_BYTES: usize = 100_000;
+    let (client, key) = (world.start_single_node().await, |n: usize| format!("a{n}").into_bytes());
+    for (name, value) in [("log_keep_bytes", "1MiB"), ("retention_ms", "1m")] {
+        world.configure(&client, name, value).await;
+    }
+    let value = incompressible(&world.rng, VALUE_BYTES);
+    for n in 0..VALUES {
+        client.put(&key(n), value.clone()).await.unwrap();
+    }
+    let disk = world.machine(0).disk.borrow().clone();
+    let loaded_bytes = disk.used_bytes();
+    for n in 1..VALUES {
+        client.delete(&key(n)).await.unwrap();
+    }
+    let is_returned = || async { disk.used_bytes() + (VALUES * VALUE_BYTES * 9 / 10) as u64 <= loaded_bytes };
+    world.until("the space is returned", Duration::from_secs(300), is_returned).await;
+    world.cut_all_power();
+    world.start_all().await;
+    world.wait_for_leader(ShardId(1)).await;
+    assert_eq!(client.get(&key(0)).await.unwrap().unwrap().value.len(), VALUE_BYTES);
+    assert!(client.get(&key(1)).await.unwrap().is_none());
+}
+
 #[test]
 fn deleted_data_is_returned_to_the_file_system() {
-    for_seeds("deleted_data_is_returned_to_the_file_system", [1], |world| async move {
-        const VALUES: usize = 240;
-        const VALUE_BYTES: usize = 100_000;
-        let (client, key) = (world.start_single_node().await, |n: usize| format!("a{n}").into_bytes());
-        for (name, value) in [("log_keep_bytes", "1MiB"), ("retention_ms", "1m")] {
-            world.configure(&client, name, value).await;
-        }
-        for n in 0..VALUES {
-            client.put(&key(n), vec![b'v'; VALUE_BYTES]).await.unwrap();
-        }
-        let disk = world.machine(0).disk.borrow().clone();
-        let loaded_bytes = disk.used_bytes();
-        for n in 1..VALUES {
-            client.delete(&key(n)).await.unwrap();
-        }
-        let is_returned =
-            || async { disk.used_bytes() + (VALUES * VALUE_BYTES * 9 / 10) as u64 <= loaded_bytes };
-        world.until("the space is returned", Duration::from_secs(300), is_returned).await;
-        world.cut_all_power();
-        world.start_all().await;
-        world.wait_for_leader(ShardId(1)).await;
-        assert_eq!(client.get(&key(0)).await.unwrap().unwrap().value.len(), VALUE_BYTES);
-        assert!(client.get(&key(1)).await.unwrap().is_none());
+    for_seeds("deleted_data_is_returned_to_the_file_system", [1], delete_nearly_all_data);
+}
+
+#[test]
+fn deleted_data_is_returned_from_a_tree_file() {
+    for_seeds("deleted_data_is_returned_from_a_tree_file", [1], |world| async move {
+        world.on_new_machine(|machine| machine.set_converts(false));
+        delete_nearly_all_data(world).await;
     });
 }

@@ -52,6 +52,7 @@ mod schema;
 mod slow_requests;
 mod sole_voter;
 mod split;
+mod storage;
 mod transactions;
 mod undo;
 mod upgrade;

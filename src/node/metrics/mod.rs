@@ -35,6 +35,7 @@
 mod metric;
 mod log;
 mod memory;
+mod runs;
 mod outbox;
 mod workers;
 mod memory_tier;
@@ -66,6 +67,7 @@ use super::flusher::FlushMetrics;
 use super::meta::view::ClusterView;
 use super::serve::NodeRequestHandler;
 use super::shards::Shards;
+use super::store::RunOptions;
 use super::wal::Wal;
 
 use metric::Scrape;
@@ -84,6 +86,7 @@ pub struct MetricSources {
     pub served: Arc<ServeCounts>,
     pub transport: Arc<TransportCounts>,
     pub flushes: Arc<FlushMetrics>,
+    pub runs: RunOptions,
     /// The address of the node's UDP socket.
     pub udp_address: SocketAddr,
     /// HTTP connections rejected because of the connection limit. Empty if the node has no HTTP port.
@@ -112,6 +115,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         workers::METRICS,
         log::METRICS,
         memory::METRICS,
+        runs::METRICS,
         memory_tier::METRICS,
         machine::METRICS,
     ];

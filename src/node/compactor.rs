@@ -1,0 +1,317 @@
+//! Schedules the compactions of sorted runs, and the conversion of B-tree replicas, for all replicas of a node.
+//!
+//! The store decides which compaction is due. This module orders the stores: urgent compactions first, and among
+//! those the deepest stack. Urgent compactions run at normal priority, because writes depend on them. The others only
+//! save space, and run at low priority unless urgent work is waiting. The depth of the deepest stack goes to the
+//! node's [`MemoryBudget`], which applies backpressure.
+//!
+//! A compaction reserves disk space for its output ([`super::disk_space`]). On a full disk, each partition with any
+//! garbage is compacted.
+//!
+//! Replicas are converted one at a time, beside the compactions, so a conversion delays none of them.
+//!
+//! ## Invariants and what guards each
+//!
+//! - Stacks stay shallow under sustained writes: guarded by `cluster::storage::stacks_stay_shallow_under_writes`.
+//! - A stack that cannot be compacted for lack of disk space holds up no write, and is compacted once there is space:
+//!   guarded by `cluster::storage::a_stack_without_disk_space_blocks_no_write`.
+//! - After an upgrade, every replica with rows is converted, unless its node postpones that: guarded by
+//!   `cluster::storage::replicas_are_converted_after_an_upgrade_unless_postponed`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_net::error_chain;
+use nodenomad_net::exec::Exec;
+
+use super::disk_space::{DiskSpace, ReserveAccess};
+use super::flusher::{FlushMetrics, is_fatal};
+use super::replica::Replica;
+use super::shards::Shards;
+use super::store::{DueCompaction, FlushKind, MemoryBudget, RunOptions, Store, StoreError};
+
+/// One compaction runs at a time for this many processors.
+const PROCESSORS_PER_WORKER: usize = 4;
+/// How often the replicas are checked while no runs change. Scans and idleness also make compactions due.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum pause between two checks of all replicas, for each replica. It bounds their share of a processor.
+const PAUSE_PER_REPLICA: Duration = Duration::from_micros(25);
+/// A shard is idle once it has not been written for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
+/// How long a replica is skipped after a compaction that made no progress.
+const COMPACTION_BACKOFF: Duration = Duration::from_secs(10);
+/// The same after a conversion that failed, which may have read and written the whole replica.
+const CONVERSION_BACKOFF: Duration = Duration::from_secs(3600);
+/// Multiplying IDs by this number, 2^64 divided by the golden ratio, shuffles their order.
+const SHUFFLE_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// The background task that compacts and converts replicas.
+pub struct Compactor {
+    pub shards: Shards,
+    pub disk_space: Arc<DiskSpace>,
+    pub memory: Arc<MemoryBudget>,
+    pub runs: RunOptions,
+    pub metrics: Arc<FlushMetrics>,
+    pub exec: Exec,
+}
+
+/// What the compactor knows about the replicas that have runs.
+#[derive(Default)]
+struct Schedule {
+    shards: BTreeMap<ShardId, ShardActivity>,
+    /// The shards with a due compaction, the most pressing one last. A [`DueCompaction`] would pin its files.
+    queue: BTreeMap<Priority, Arc<Replica>>,
+}
+
+#[derive(Clone, Copy)]
+struct ShardActivity {
+    /// The store's count of written bytes, and when it last changed.
+    written_bytes: u64,
+    written_at: Instant,
+    is_compacting: bool,
+    /// No compaction starts before this time.
+    backoff_until: Instant,
+}
+
+/// Compared field by field.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Priority {
+    is_urgent: bool,
+    depth: usize,
+    garbage_bytes: u64,
+    shard: ShardId,
+}
+
+impl Compactor {
+    /// Runs until a write fails, and returns the error. The node must then stop.
+    pub async fn run(self) -> StoreError {
+        tokio::select! {
+            biased;
+            error = self.run_compactions() => error,
+            error = self.run_conversions() => error,
+        }
+    }
+
+    async fn run_compactions(&self) -> StoreError {
+        let workers = (self.exec.processors() / PROCESSORS_PER_WORKER).max(1);
+        let has_urgent_work = AtomicBool::new(false);
+        let mut schedule = Schedule::default();
+        let mut jobs = FuturesUnordered::new();
+        let mut scanned_at = Instant::now();
+        self.runs.changed.notify_one(); // stacks may be deep from before a restart
+        loop {
+            tokio::select! {
+                biased;
+                () = self.wait_for_change(scanned_at) => {
+                    has_urgent_work.store(self.scan(&mut schedule), Ordering::Relaxed);
+                    scanned_at = Instant::now();
+                }
+                Some((replica, outcome)) = jobs.next() => {
+                    if let Err(error) = self.finish(&mut schedule, replica, outcome) {
+                        return error;
+                    }
+                }
+            }
+            while jobs.len() < workers
+                && let Some((_, replica)) = schedule.queue.pop_last()
+                && let Some(activity) = schedule.shards.get_mut(&replica.shard)
+            {
+                activity.is_compacting = true;
+                jobs.push(self.job(replica, activity.is_idle(), &has_urgent_work));
+            }
+        }
+    }
+
+    async fn wait_for_change(&self, scanned_at: Instant) {
+        sleep_until(scanned_at + PAUSE_PER_REPLICA * self.shards.all().len() as u32).await;
+        let _ = timeout_at(scanned_at + POLL_INTERVAL, self.runs.changed.notified()).await;
+    }
+
+    /// Rebuilds the queue, and publishes the depth of the deepest stack. Returns whether there is urgent work.
+    fn scan(&self, schedule: &mut Schedule) -> bool {
+        let before = std::mem::take(schedule).shards;
+        let now = Instant::now();
+        let mut depth = 0;
+        let mut has_backlog = false;
+        for replica in self.shards.all().iter() {
+            let Some(runs) = replica.store.stats().runs else { continue };
+            let written_bytes = replica.store.written_bytes();
+            let new =
+                ShardActivity { written_bytes, written_at: now, is_compacting: false, backoff_until: now };
+            let activity = match before.get(&replica.shard) {
+                Some(known) if known.written_bytes == written_bytes => *known,
+                Some(known) => ShardActivity { written_bytes, written_at: now, ..*known },
+                None => new,
+            };
+            schedule.shards.insert(replica.shard, activity);
+            if activity.backoff_until > now || !replica.store.is_file_complete() || replica.is_damaged() {
+                continue;
+            }
+            if self.is_deep(runs.depth as usize) {
+                depth = runs.depth.max(depth);
+            }
+            has_backlog |= runs.backlog_bytes > 0;
+            if !activity.is_compacting {
+                schedule
+                    .queue
+                    .extend(self.priority(replica, activity.is_idle()).map(|at| (at, replica.clone())));
+            }
+        }
+        self.memory.set_stack_depth(depth);
+        has_backlog || schedule.queue.last_key_value().is_some_and(|(first, _)| first.is_urgent)
+    }
+
+    /// Records the outcome of a job, and queues the replica's next compaction.
+    fn finish(
+        &self,
+        schedule: &mut Schedule,
+        replica: Arc<Replica>,
+        outcome: Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
+        let has_progressed = match outcome {
+            Ok(has_progressed) => has_progressed,
+            Err(error) if is_fatal(&error) => return Err(error),
+            Err(StoreError::Closed) => false,
+            Err(error) => {
+                let error = error_chain::one_line(&error);
+                tracing::warn!(shard = %replica.shard, error, "a compaction was abandoned");
+                false
+            }
+        };
+        // The shard's next replica on this node may be in the queue already.
+        schedule.queue.retain(|at, _| at.shard != replica.shard);
+        if let Some(activity) = schedule.shards.get_mut(&replica.shard) {
+            activity.is_compacting = false;
+            if has_progressed {
+                schedule.queue.extend(self.priority(&replica, activity.is_idle()).map(|at| (at, replica)));
+            } else {
+                activity.backoff_until = Instant::now() + COMPACTION_BACKOFF;
+            }
+        }
+        self.runs.changed.notify_one(); // the depth to publish has changed
+        Ok(())
+    }
+
+    fn priority(&self, replica: &Replica, is_idle: bool) -> Option<Priority> {
+        let DueCompaction { is_urgent, depth, garbage_bytes, .. } =
+            self.candidates(&replica.store, is_idle).next()?;
+        Some(Priority { is_urgent, depth, garbage_bytes, shard: replica.shard })
+    }
+
+    /// The compactions to try in a store, in order.
+    fn candidates(&self, store: &Store, is_idle: bool) -> impl Iterator<Item = DueCompaction> + use<> {
+        let is_full = self.disk_space.check().is_err();
+        let due = store.due_compaction(is_idle).filter(|due| due.is_urgent || !is_full);
+        due.into_iter().chain(is_full.then(|| store.most_reclaiming_compaction()).flatten())
+    }
+
+    fn is_deep(&self, depth: usize) -> bool {
+        depth > self.runs.layout.policy.runs_max
+    }
+
+    async fn job(
+        &self,
+        replica: Arc<Replica>,
+        is_idle: bool,
+        has_urgent_work: &AtomicBool,
+    ) -> (Arc<Replica>, Result<bool, StoreError>) {
+        let outcome = self.compact(&replica.store, is_idle, has_urgent_work).await;
+        (replica, outcome)
+    }
+
+    /// Runs the store's first candidate that fits on the disk. Returns false if trying again now would be futile.
+    async fn compact(
+        &self,
+        store: &Store,
+        is_idle: bool,
+        has_urgent_work: &AtomicBool,
+    ) -> Result<bool, StoreError> {
+        let mut lacks_space = false;
+        let mut candidates = self.candidates(store, is_idle);
+        let (due, _space) = loop {
+            let Some(due) = candidates.next() else { return Ok(!lacks_space) };
+            let access = match due.garbage_bytes > 0 || self.is_deep(due.depth) {
+                true => ReserveAccess::Allowed,
+                false => ReserveAccess::Denied,
+            };
+            match self.disk_space.allocate(due.output_bytes(), access).await {
+                Some(space) => break (due, space),
+                None => lacks_space = true,
+            }
+        };
+        drop(candidates); // they pin their inputs
+        let start = Instant::now();
+        let before = store.stats().runs;
+        let is_urgent = due.is_urgent;
+        let written = store.compact(due, || is_urgent || has_urgent_work.load(Ordering::Relaxed)).await?;
+        let Some(bytes) = written else { return Ok(true) };
+        self.metrics.compaction_seconds.observe_time(start.elapsed());
+        self.metrics.compaction_written_bytes.inc_by(bytes);
+        // Compactions are chosen by estimates, and a wrong estimate must not cause a busy loop.
+        Ok(store.stats().runs != before)
+    }
+
+    async fn run_conversions(&self) -> StoreError {
+        let mut failed_at: BTreeMap<ReplicaId, Instant> = BTreeMap::new();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            failed_at.retain(|_, at| at.elapsed() < CONVERSION_BACKOFF);
+            for shard in self.conversion_order() {
+                let replica = self.shards.get(shard).filter(|replica| !failed_at.contains_key(&replica.id));
+                let Some(replica) = replica else { continue };
+                match self.convert(&replica).await {
+                    Ok(true) => {}
+                    Err(error) if is_fatal(&error) => return error,
+                    Ok(false) | Err(_) => _ = failed_at.insert(replica.id, Instant::now()),
+                }
+            }
+        }
+    }
+
+    /// The shards whose replica can be converted. The order differs between nodes, so that the replicas of a shard
+    /// are seldom converted at the same time.
+    fn conversion_order(&self) -> Vec<ShardId> {
+        let all = self.shards.all();
+        let mut due =
+            Vec::from_iter(all.iter().filter(|replica| replica.store.due_conversion_bytes().is_some()));
+        due.sort_by_key(|replica| replica.id.0.wrapping_mul(SHUFFLE_FACTOR));
+        due.into_iter().map(|replica| replica.shard).collect()
+    }
+
+    /// Converts a replica, if that is still due and there is disk space. Returns false if the conversion failed.
+    async fn convert(&self, replica: &Replica) -> Result<bool, StoreError> {
+        let due = replica.store.due_conversion_bytes();
+        let Some(bytes) = due.filter(|bytes| *bytes < self.disk_space.free_bytes() && !replica.is_damaged())
+        else {
+            return Ok(true);
+        };
+        // A conversion that fails is completed as an ordinary flush, which must fit as well.
+        let flush_bytes = 2 * replica.store.memtable_bytes() as u64;
+        let space = self.disk_space.allocate(bytes.max(flush_bytes), ReserveAccess::Denied).await;
+        let Some(_space) = space else { return Ok(true) };
+        let start = Instant::now();
+        tracing::info!(shard = %replica.shard, bytes, "converting the replica to sorted runs");
+        replica.flush_as(FlushKind::Conversion).await?;
+        if replica.store.stats().runs.is_some() {
+            let ms = start.elapsed().as_millis() as u64;
+            tracing::info!(shard = %replica.shard, ms, "converted the replica to sorted runs");
+            return Ok(true);
+        }
+        tracing::warn!(shard = %replica.shard, "the replica was not converted; the node will try again later");
+        // If a split or merge has begun, the conversion did not start, and can follow when that has ended.
+        Ok(replica.store.due_conversion_bytes().is_none())
+    }
+}
+
+impl ShardActivity {
+    fn is_idle(&self) -> bool {
+        self.written_at.elapsed() >= IDLE_AFTER
+    }
+}

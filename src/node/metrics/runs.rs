@@ -1,0 +1,75 @@
+//! Metrics of sorted runs: their files, cache, compactions and scrubbing.
+
+use super::metric::MetricKind::{Counter, Gauge};
+use super::metric::{Metric, Scrape, unlabeled};
+use crate::store::RunStats;
+
+pub(super) const METRICS: &[Metric] = &[
+    unlabeled(
+        Gauge,
+        "nodenomad_runs",
+        "Sorted runs, over all replicas",
+        "grows with the data; see `nodenomad_run_stack_depth` for whether compactions keep up",
+        |scrape, out| out.value(run_stats(scrape).map(|runs| runs.runs).sum::<u64>()),
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_run_file_bytes",
+        "Size of the run files, over all replicas; a file that two shards share after a split counts twice",
+        "far above the live data: see `nodenomad_shard_history_bytes` and `nodenomad_compaction_backlog_bytes`",
+        |scrape, out| out.value(run_stats(scrape).map(|runs| runs.file_bytes).sum::<u64>()),
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_run_stack_depth",
+        "Runs in the deepest stack on this node, which is the most that one read has to search",
+        "12 or more: compactions cannot keep up or lack disk space; in the first case, writes are throttled",
+        |scrape, out| out.value(run_stats(scrape).map(|runs| runs.depth).max().unwrap_or(0)),
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_compaction_backlog_bytes",
+        "Bytes of keys and values that urgent compactions have yet to merge",
+        "rising for a long time: the disk or the processors are too slow for the write rate, or the disk is full",
+        |scrape, out| out.value(run_stats(scrape).map(|runs| runs.backlog_bytes).sum::<u64>()),
+    ),
+    unlabeled(
+        Counter,
+        "nodenomad_compaction_written_bytes_total",
+        "Bytes of runs that compactions have written",
+        "shows the write load that compactions put on the disk",
+        |scrape, out| out.value(scrape.flushes.compaction_written_bytes.get()),
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_run_cache_bytes",
+        "Memory used by cached blocks, indexes and filters of runs",
+        "the cache is a share of the node's memory; raise it with `--memory`",
+        |scrape, out| {
+            let usage = scrape.runs.cache.usage();
+            out.value(usage.data_bytes + usage.index_bytes)
+        },
+    ),
+    unlabeled(
+        Counter,
+        "nodenomad_scrubbed_bytes_total",
+        "Bytes of run files whose hashes the weekly scrub has verified",
+        "a corrupt file makes its replica count in `nodenomad_replicas_damaged`",
+        |scrape, out| out.value(scrape.flushes.scrubbed_bytes.get()),
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_unconverted_replicas",
+        "Replicas that have rows in a B-tree file instead of sorted runs",
+        "above 0 long after an upgrade to cluster version 4: the node lacks disk space, or runs with \
+         `--postpone-conversion`",
+        |scrape, out| {
+            let stores = scrape.replicas.iter().map(|(_, stats)| stats);
+            out.value(stores.filter(|stats| stats.runs.is_none() && stats.file_rows > 0).count())
+        },
+    ),
+];
+
+fn run_stats(scrape: &Scrape<'_>) -> impl Iterator<Item = RunStats> {
+    scrape.replicas.iter().filter_map(|(_, stats)| stats.runs)
+}

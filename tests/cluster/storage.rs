@@ -1,0 +1,173 @@
+//! The background work on sorted runs: compaction, the conversion of B-tree files, and scrubbing.
+
+use std::time::Duration;
+
+use nodenomad_client::Client;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::version::{ClusterVersion, SORTED_RUNS_SINCE, SUPPORTED, VersionRange};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{UpgradeRequest, UpgradeRequestKind};
+use nodenomad_node::replica::directory;
+use tokio::time::{sleep, sleep_until};
+
+use nodenomad_simulation::{World, for_seeds};
+
+use crate::disk::incompressible;
+
+const SHARD: ShardId = ShardId(1);
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// Returns the value of a series without labels.
+fn metric(world: &World, n: usize, name: &str) -> u64 {
+    let text = world.machine(n).node().metrics.text();
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.expect("the series is exported").parse().unwrap()
+}
+
+fn depth(world: &World) -> u64 {
+    world.replica(0, SHARD).unwrap().store.stats().runs.map_or(0, |runs| runs.depth)
+}
+
+/// Writes ten values below each prefix, flushes all replicas, and returns the rows.
+async fn write_and_flush(world: &World, client: &Client, prefixes: &[&str]) -> Vec<(String, Vec<u8>)> {
+    let keys = prefixes.iter().flat_map(|prefix| (0..10).map(move |n| format!("{prefix}/{n}")));
+    let rows: Vec<_> = keys.map(|key| (key, incompressible(&world.rng, 2000))).collect();
+    for (key, value) in &rows {
+        client.put(key.as_bytes(), value.clone()).await.unwrap();
+    }
+    for n in 0..world.count() {
+        world.wait_until_caught_up(n).await;
+        for replica in world.machine(n).node().shards.all().iter() {
+            replica.flush().await.unwrap();
+        }
+    }
+    rows
+}
+
+async fn assert_rows(world: &World, client: &Client, rows: &[(String, Vec<u8>)]) {
+    world.assert_equal_digests(client).await;
+    for (key, value) in rows {
+        assert_eq!(client.get(key.as_bytes()).await.unwrap().expect("the key exists").value, *value, "{key}");
+    }
+}
+
+#[test]
+fn stacks_stay_shallow_under_writes() {
+    for_seeds("stacks_stay_shallow_under_writes", [1], |world| async move {
+        let client = world.start_single_node().await;
+        for _ in 0..600 {
+            let key = format!("a/{}", world.rng.between(0, 50));
+            client.put(key.as_bytes(), incompressible(&world.rng, 4000)).await.unwrap();
+            assert!(depth(&world) < 12, "writes are throttled from 12 runs");
+            sleep(Duration::from_millis(10)).await;
+        }
+        assert!(metric(&world, 0, "nodenomad_flush_seconds_count") >= 15);
+        for name in [
+            "nodenomad_runs",
+            "nodenomad_run_file_bytes",
+            "nodenomad_run_stack_depth",
+            "nodenomad_run_cache_bytes",
+            "nodenomad_compaction_seconds_count",
+            "nodenomad_compaction_written_bytes_total",
+        ] {
+            assert!(metric(&world, 0, name) > 0, "{name}");
+        }
+        let is_done = || async { metric(&world, 0, "nodenomad_compaction_backlog_bytes") == 0 };
+        world.until("the backlog is gone", Duration::from_secs(2), is_done).await;
+    });
+}
+
+/// The disk always has space for the next flush, but never for merging two runs.
+#[test]
+fn a_stack_without_disk_space_blocks_no_write() {
+    for_seeds("a_stack_without_disk_space_blocks_no_write", [1], |world| async move {
+        const VALUE_BYTES: usize = 80_000;
+        const FREE_BYTES: u64 = (80 << 20) + 150_000;
+        let client = world.start_single_node().await;
+        world.configure(&client, "disk_reserve_bytes", "1MiB").await;
+        client.put(b"a/99", vec![b'v'; VALUE_BYTES]).await.unwrap();
+        world.until("the shard has runs", LIMIT, || async { depth(&world) > 0 }).await;
+        let disk = world.machine(0).disk.borrow().clone();
+        let replica = world.replica(0, SHARD).unwrap();
+        // Descending keys stay in one partition.
+        for n in (69..99).rev() {
+            disk.leave_free(FREE_BYTES);
+            client.put(format!("a/{n}").as_bytes(), vec![b'v'; VALUE_BYTES]).await.unwrap();
+            let is_flushed = || async {
+                disk.leave_free(FREE_BYTES);
+                replica.store.memtable_rows() == 0
+            };
+            world.until("the write is flushed", LIMIT, is_flushed).await;
+        }
+        assert!(depth(&world) > 24, "applying pauses at 24 runs only if a compaction can help");
+        assert!(metric(&world, 0, "nodenomad_compaction_backlog_bytes") > 0);
+        disk.set_capacity(u64::MAX);
+        world.until("the stack is compacted", Duration::from_secs(20), || async { depth(&world) <= 6 }).await;
+    });
+}
+
+/// No shard is written after the upgrade, and the groups hibernate.
+#[test]
+fn replicas_are_converted_after_an_upgrade_unless_postponed() {
+    for_seeds("replicas_are_converted_after_an_upgrade_unless_postponed", [1], |world| async move {
+        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
+        let client = world.start_cluster(3).await;
+        world.configure(&client, "hibernate_after_ms", "1000").await;
+        let rows = write_and_flush(&world, &client, &["a", "k", "z"]).await;
+        let restart = async |n: usize, converts: bool| {
+            let machine = world.machine(n);
+            machine.crash();
+            machine.supports.set(SUPPORTED);
+            machine.set_converts(converts);
+            assert!(machine.start().await);
+        };
+        for n in 0..3 {
+            restart(n, n < 2).await;
+        }
+        let unconverted = |n| metric(&world, n, "nodenomad_unconverted_replicas");
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!([0, 1, 2].map(unconverted), [4, 4, 4], "the nodes can still be rolled back");
+        let finish = || async {
+            let finish = UpgradeRequest { order: UpgradeRequestKind::UpgradeFinish.into() };
+            client.admin(Body::UpgradeOrder(finish)).await.is_ok()
+                && client.cluster_version().await.is_ok_and(|version| version >= Some(SORTED_RUNS_SINCE))
+        };
+        world.until("the cluster version rises", LIMIT, finish).await;
+        let with_runs = |n: usize| {
+            let replicas = world.machine(n).node().shards.all();
+            replicas.iter().filter(|replica| replica.store.stats().runs.is_some()).count()
+        };
+        world.until("two nodes are converted", LIMIT, || async { with_runs(0) + with_runs(1) == 8 }).await;
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!([0, 1, 2].map(unconverted), [0, 0, 4]);
+        assert_rows(&world, &client, &rows).await;
+        restart(2, true).await;
+        world.until("the third node is converted", LIMIT, || async { with_runs(2) == 4 }).await;
+        world.cut_all_power();
+        world.start_all().await;
+        assert_rows(&world, &client, &rows).await;
+    });
+}
+
+#[test]
+fn the_scrub_finds_a_flipped_bit_and_the_replica_is_replaced() {
+    for_seeds("the_scrub_finds_a_flipped_bit_and_the_replica_is_replaced", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let rows = write_and_flush(&world, &client, &["a"]).await;
+        // The shard is compacted once it is idle. The first scrub begins five minutes after startup.
+        sleep_until(world.begin + Duration::from_secs(270)).await;
+        let n = (world.wait_for_leader(SHARD).await + 1) % 3;
+        let (machine, damaged) = (world.machine(n), world.replica(n, SHARD).unwrap().id);
+        let files = machine.run_files(&directory(SHARD, damaged));
+        machine.disk.borrow().flip_bit(&files[0], 100, 0);
+        sleep(Duration::from_secs(20)).await;
+        assert!(!world.replica(n, SHARD).unwrap().is_damaged(), "nothing else reads the run");
+        let is_replaced = || async { world.replica(n, SHARD).is_some_and(|replica| replica.id != damaged) };
+        world.until("the replica is replaced", Duration::from_secs(600), is_replaced).await;
+        world.wait_until_replicated(&client).await;
+        let has_scrubbed =
+            || async { metric(&world, (n + 1) % 3, "nodenomad_scrubbed_bytes_total") >= 20_000 };
+        world.until("an intact replica is scrubbed", LIMIT, has_scrubbed).await;
+        assert_rows(&world, &client, &rows).await;
+    });
+}

@@ -339,6 +339,7 @@ impl Run {
 async fn compare(world: Rc<World>, bug: Option<Bug>, more_steps: &[(Step, usize)]) {
     let armed = Armed::generate(world.rng.fork()).without_points().with_knobs(&world.rng);
     arm(bug.into_iter().fold(armed, Armed::with_bug));
+    world.shrink_run_layouts();
     let mut run = Run::start(world).await;
     let steps: Vec<_> =
         WEIGHTS.iter().chain(more_steps).flat_map(|(step, weight)| vec![*step; *weight]).collect();

@@ -23,12 +23,14 @@ use nodenomad_node::disk::sim::{PowerLoss, SimDisk};
 use nodenomad_node::member::{self, Member};
 use nodenomad_node::process::UsageSample;
 use nodenomad_node::running::{Node, NodeDeps, NodeError};
-use nodenomad_node::store::{CacheBudget, MemoryBudget, StoreOptions};
+use nodenomad_node::store::{CacheBudget, MemoryBudget, RUN_SUFFIX, RunLayout, RunOptions, StoreOptions};
 use nodenomad_node::versions::VersionTracker;
 use nodenomad_node::wal::{BALLAST_PIECES, WalError, WalOptions};
 use nodenomad_node::wall_clock::SimWallClock;
 use nodenomad_services::Services;
 use tokio::task::{JoinHandle, LocalSet};
+
+use super::run_layout;
 
 /// The simulated duration of each piece of blocking work.
 const DELAY: Duration = Duration::from_micros(300);
@@ -70,6 +72,10 @@ pub struct Machine {
     pub zone: RefCell<String>,
     /// The labels with which the node starts.
     pub labels: RefCell<Vec<String>>,
+    /// The sizes of sorted runs. A change takes effect at the next start.
+    pub run_layout: Cell<RunLayout>,
+    /// The number of further starts that postpone the conversion of B-trees to sorted runs.
+    pub postponing_starts: Cell<u64>,
 }
 
 /// Whether a process is paused (as by SIGSTOP), and the waker that resumes it.
@@ -98,13 +104,9 @@ fn wal_options(segment_bytes: u64) -> WalOptions {
 /// The memory budget for unflushed data on one machine.
 pub const MEMORY_BYTES: u64 = 128 << 10;
 
-fn store_options(supports: VersionRange) -> StoreOptions {
-    StoreOptions {
-        versions: VersionTracker::new(supports),
-        cache: CacheBudget::with_file_max(0, 256 << 10),
-        ..StoreOptions::new(MemoryBudget::new(MEMORY_BYTES))
-    }
-}
+/// The block cache of sorted runs on one machine, and the number of run files that stay open.
+const RUN_CACHE_BYTES: u64 = 256 << 10;
+const RUN_DESCRIPTORS: usize = 8;
 
 impl Machine {
     /// Creates machine number `n`, whose clock shows `now_ms`.
@@ -127,6 +129,8 @@ impl Machine {
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
             labels: RefCell::default(),
+            run_layout: Cell::new(run_layout::SMALL),
+            postponing_starts: Cell::new(0),
         }
     }
 
@@ -151,7 +155,15 @@ impl Machine {
             supports: self.supports.clone(),
             zone: self.zone.clone(),
             labels: self.labels.clone(),
+            run_layout: self.run_layout.clone(),
+            postponing_starts: self.postponing_starts.clone(),
         }
+    }
+
+    /// Sets whether the node converts its replicas from B-trees to sorted runs, which it does by default. A change
+    /// takes effect at the next start.
+    pub fn set_converts(&self, converts: bool) {
+        self.postponing_starts.set(if converts { 0 } else { u64::MAX });
     }
 
     pub fn disk(&self) -> Arc<dyn Disk> {
@@ -193,11 +205,25 @@ impl Machine {
             authority: None,
             formation: None,
             wal: wal_options(self.segment_bytes.get()),
-            store: store_options(self.supports.get()),
+            store: self.store_options(),
             budgets: Budgets::of(self.memory_bytes.get()),
             release_memory: || MEMORY_RELEASES.set(MEMORY_RELEASES.get() + 1),
             // Real CPU usage does not depend on the seed.
             resource_usage: UsageSample::default,
+        }
+    }
+
+    /// Returns the options of the next process, whose caches start empty.
+    fn store_options(&self) -> StoreOptions {
+        StoreOptions {
+            versions: VersionTracker::new(self.supports.get()),
+            cache: CacheBudget::with_file_max(0, 256 << 10),
+            runs: RunOptions {
+                layout: self.run_layout.get(),
+                converts: self.postponing_starts.get() == 0,
+                ..RunOptions::new(RUN_CACHE_BYTES, RUN_DESCRIPTORS)
+            },
+            ..StoreOptions::new(MemoryBudget::new(MEMORY_BYTES))
         }
     }
 
@@ -216,6 +242,7 @@ impl Machine {
         let old = self.process.replace(Some(Process { tasks, node: None }));
         assert!(old.is_none(), "a machine runs one process at a time");
         let Ok(started) = starting.await else { return Ok(false) };
+        self.postponing_starts.set(self.postponing_starts.get().saturating_sub(1));
         let node = match started {
             Ok(node) => Rc::new(node),
             Err(error) => {
@@ -255,6 +282,12 @@ impl Machine {
         let disk = self.disk();
         let names = disk.list(Path::new(dir)).unwrap();
         names.iter().map(|name| Path::new(dir).join(name)).collect()
+    }
+
+    /// Lists the run files in a replica's directory.
+    pub fn run_files(&self, dir: &Path) -> Vec<PathBuf> {
+        let names = self.disk().list(dir).unwrap();
+        names.iter().filter(|name| name.ends_with(RUN_SUFFIX)).map(|name| dir.join(name)).collect()
     }
 
     /// Returns whether the log's ballast is complete.

@@ -9,6 +9,7 @@
 pub mod indexes;
 pub mod ledger;
 pub mod log_capture;
+pub mod run_layout;
 pub mod machine;
 pub mod parallel;
 pub mod resp;
@@ -117,7 +118,7 @@ pub fn simulate_with_limit<F: Future>(
     let runtime = runtime(&rng);
     let outer = LocalSet::new();
     let done = outer.block_on(&runtime, async {
-        let world = Rc::new(World::new(rng));
+        let world = Rc::new(World::new(seed, rng));
         let done = tokio::select! {
             biased;
             () = wait_for_panic() => panic!("a task has panicked"),

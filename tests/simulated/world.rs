@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::clock_freeze::ClockFreeze;
 use super::machine::{EPOCH_MS, EXEC, Machine, SEGMENT_BYTES};
+use super::run_layout;
 use super::trace::Trace;
 
 /// The keys at which the key space is split initially.
@@ -33,8 +34,15 @@ pub const SPLIT_AT: [&str; 2] = ["h", "q"];
 /// Time allowed for a cluster to become fully replicated, or for its replicas to converge.
 const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Separates the random numbers of run layouts from all others.
+const LAYOUT_SALT: u64 = 0x4C41_594F_5554;
+
+/// A function that configures a machine before its first start.
+type MachineSetup = Box<dyn Fn(&Machine)>;
 
 pub struct World {
+    /// The seed of the simulation.
+    pub seed: u64,
     pub net: SimNet,
     pub machines: RefCell<Vec<Rc<Machine>>>,
     pub rng: Rng,
@@ -54,12 +62,15 @@ pub struct World {
     pub labels: RefCell<Vec<String>>,
     /// The size of the WAL segments of new machines, which limits the size of an entry.
     pub segment_bytes: Cell<u64>,
+    /// Applied to new machines in order, after the settings above.
+    setups: RefCell<Vec<MachineSetup>>,
     clients: Cell<u64>,
 }
 
 impl World {
-    pub fn new(rng: Rng) -> World {
+    pub fn new(seed: u64, rng: Rng) -> World {
         World {
+            seed,
             net: SimNet::new(rng.fork()),
             machines: RefCell::default(),
             rng,
@@ -72,8 +83,21 @@ impl World {
             services: RefCell::default(),
             labels: RefCell::default(),
             segment_bytes: Cell::new(SEGMENT_BYTES),
+            setups: RefCell::default(),
             clients: Cell::new(0),
         }
+    }
+
+    /// Calls `setup` for each machine that is added from now on, before its first start.
+    pub fn on_new_machine(&self, setup: impl Fn(&Machine) + 'static) {
+        self.setups.borrow_mut().push(Box::new(setup));
+    }
+
+    /// Gives each new machine its own layout of a few rows. The layouts depend only on the seed, and leave the
+    /// other random numbers of the run as they are.
+    pub fn shrink_run_layouts(&self) {
+        let rng = Rng::from_seed(self.seed ^ LAYOUT_SALT);
+        self.on_new_machine(move |machine| machine.run_layout.set(run_layout::few_rows(&rng)));
     }
 
     /// Starts a cluster of `count` nodes, waits until every shard has three voters, and returns a client.
@@ -123,6 +147,7 @@ impl World {
         machine.services.replace(self.services.borrow().clone());
         machine.zone.replace(self.zone.borrow().clone());
         machine.labels.replace(self.labels.borrow().clone());
+        self.setups.borrow().iter().for_each(|setup| setup(&machine));
         self.machines.borrow_mut().push(machine.clone());
         machine
     }

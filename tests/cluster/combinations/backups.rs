@@ -225,7 +225,7 @@ async fn log_changes(cluster: &mut Cluster) {
 /// Replaces the cluster with an empty one.
 async fn replace(cluster: &mut Cluster) {
     cluster.world.end();
-    let world = Rc::new(World::new(cluster.world.rng.fork()));
+    let world = Rc::new(World::new(cluster.world.seed, cluster.world.rng.fork()));
     let saved = cluster.saved.take();
     *cluster = Cluster::start(world, Vec::new()).await;
     cluster.saved = saved;

@@ -271,6 +271,7 @@ impl Tiers {
 
 async fn compare(world: Rc<World>) {
     arm(Armed::generate(world.rng.fork()).without_points().with_knobs(&world.rng));
+    world.shrink_run_layouts();
     let (rng, client) = (world.rng.fork(), world.start_cluster(3).await);
     let run = Run::on_cluster(world, rng, client).await;
     run.world.configure(&run.client, "balance_leaders", "0").await;

@@ -6,6 +6,7 @@
 //! | *quorum on disk* | every entry that a shard has applied is in the logs or data files of a quorum of its voters |
 //! | *acknowledged on disk* | every entry that a replica has acknowledged to its leader is durable in its log or data file |
 //! | *votes on disk* | if a term has a leader, a quorum of voters has persisted that term |
+//! | *readable on disk* | a data file and all runs that it lists are intact, unless a run file was corrupted on purpose |
 //! | *purged within the file* | a log is never truncated beyond what the shard's data file contains |
 //! | *file behind its log* | a data file is never ahead of its replica's log, unless the file replaces the log |
 //! | *one place a replica* | a replica ID exists on only one machine, whatever the replica's state |
@@ -14,12 +15,14 @@
 //! | *nobody damaged* | no replica is abandoned in a run without disk errors or corruption |
 //!
 //! An abandoned replica counts as still having its data: it never votes again, and another replica replaces
-//! it. The same applies to a replica on a machine that is permanently lost.
+//! it. The same applies to a replica on a machine that is permanently lost, and to one with a corrupt run file that
+//! it has not read yet.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
@@ -28,10 +31,12 @@ use nodenomad_model::wire;
 use nodenomad_node::disk::Disk;
 use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_node::replica::{Replica, directory, is_sole_voter};
-use nodenomad_node::store::{self, FILE_NAME};
+use nodenomad_node::store::{self, FILE_NAME, StoreError};
 use nodenomad_node::wal::{GroupId, GroupState, inspect};
 use tokio::time::sleep;
 
+use crate::faults::FaultKind;
+use crate::run_spec::RunSpec;
 use nodenomad_simulation::World;
 
 /// Periodically checks the durable contents of all simulated disks.
@@ -39,6 +44,8 @@ pub struct DurabilityChecker {
     interval: Duration,
     /// Whether this run injects disk errors or corruption.
     may_be_damaged: bool,
+    /// Whether this run corrupts run files. A replica keeps running until it reads the corrupt block.
+    has_corrupt_runs: bool,
     /// For each replica, the highest index that it has acknowledged and that its shard has applied.
     acknowledged: RefCell<HashMap<ReplicaId, u64>>,
     /// Replicas that have had a log. The value is false if the log no longer exists.
@@ -53,10 +60,11 @@ pub struct DurabilityChecker {
 type Logs = BTreeMap<ReplicaId, Option<GroupState>>;
 
 impl DurabilityChecker {
-    pub fn new(interval: Duration, may_be_damaged: bool) -> Rc<DurabilityChecker> {
+    pub fn new(interval: Duration, spec: &RunSpec) -> Rc<DurabilityChecker> {
         Rc::new(DurabilityChecker {
             interval,
-            may_be_damaged,
+            may_be_damaged: spec.all_faults().any(|fault| fault.kind.damages_disk()),
+            has_corrupt_runs: spec.all_faults().any(|fault| fault.kind == FaultKind::RotRun),
             acknowledged: RefCell::default(),
             has_log: RefCell::default(),
             retired: RefCell::default(),
@@ -94,7 +102,7 @@ impl DurabilityChecker {
             for replica in node.shards.all().iter() {
                 self.record_acknowledged(replica);
                 let known = node.wal.group(GroupId(replica.id.0)).state();
-                check_file(disk, replica, known, logs.get(&replica.id).copied().flatten());
+                self.check_file(disk, replica, known, logs.get(&replica.id).copied().flatten());
             }
         }
         for (node, _) in &running {
@@ -174,7 +182,9 @@ impl DurabilityChecker {
         // After a snapshot is received, the log may still end before the snapshot's index.
         let reaches = |voter: u64, index: u64| {
             has(voter, &|state| state.last.is_some_and(|last| last.index >= index))
-                || disks.iter().any(|disk| file_applied_index(disk, shard, ReplicaId(voter)) >= Some(index))
+                || disks
+                    .iter()
+                    .any(|disk| self.file_applied_index(disk, shard, ReplicaId(voter)) >= Some(index))
         };
         // A leader counts quorums with the newest membership in its log, applied or not. Until that
         // membership is committed, it is joint with the previous one.
@@ -190,8 +200,10 @@ impl DurabilityChecker {
         };
         let describe_disks = || {
             let of = |voter: &u64| {
-                let file =
-                    disks.iter().filter_map(|disk| file_applied_index(disk, shard, ReplicaId(*voter))).max();
+                let file = disks
+                    .iter()
+                    .filter_map(|disk| self.file_applied_index(disk, shard, ReplicaId(*voter)))
+                    .max();
                 format!("r{voter}: log {:?}, file {file:?}", logs.get(&ReplicaId(*voter)))
             };
             membership.configs.iter().flat_map(|set| &set.replicas).map(of).collect::<Vec<_>>().join("; ")
@@ -226,6 +238,39 @@ impl DurabilityChecker {
             );
         }
     }
+
+    /// Returns the index of the last entry applied to a replica's data file on this disk.
+    fn file_applied_index(&self, disk: &SimDisk, shard: ShardId, id: ReplicaId) -> Option<u64> {
+        match inspect_file(disk, shard, id)? {
+            Err(StoreError::Damaged { .. }) if self.has_corrupt_runs => Some(u64::MAX),
+            inspected => inspected.ok()?,
+        }
+    }
+
+    /// Compares a replica's data file with its log, both as they are on disk. `known` is the log as the replica's
+    /// process sees it in memory.
+    fn check_file(&self, disk: &SimDisk, replica: &Replica, known: GroupState, log: Option<GroupState>) {
+        let (id, shard) = (replica.id, replica.shard);
+        let Some(log) = log else { return };
+        let base = match inspect_file(disk, shard, id) {
+            None => return,
+            Some(Err(StoreError::Damaged { .. })) if self.has_corrupt_runs => return,
+            Some(Err(error)) => panic!("readable on disk: cannot inspect the data file of {id}: {error:?}"),
+            Some(Ok(base)) => base,
+        };
+        let purged = log.purged.map(|purged| purged.index);
+        assert!(
+            purged <= base,
+            "purged within the file: the log of {id} of {shard} is truncated up to {purged:?}, but its data \
+             file ends at {base:?}"
+        );
+        let (has, in_memory) = (log.last.map(|last| last.index), known.last.map(|last| last.index));
+        let replaces_log = known.purged.map(|purged| purged.index) >= base || in_memory < base;
+        assert!(
+            has >= base || replaces_log,
+            "file behind its log: the data file of {id} of {shard} ends at {base:?}, but its log ends at {has:?}"
+        );
+    }
 }
 
 /// Returns the index of the log entry that established this membership.
@@ -233,32 +278,11 @@ fn index(membership: &wire::Membership) -> Option<u64> {
     membership.log_id.map(|id| id.index)
 }
 
-/// Returns the index of the last entry applied to a replica's data file on this disk.
-fn file_applied_index(disk: &SimDisk, shard: ShardId, id: ReplicaId) -> Option<u64> {
+/// Verifies a replica's data file and its runs, and returns the index of its last entry. Returns `None` if this disk
+/// has no such file.
+fn inspect_file(disk: &SimDisk, shard: ShardId, id: ReplicaId) -> Option<Result<Option<u64>, StoreError>> {
     let path = directory(shard, id).join(FILE_NAME);
-    let (basis, _) = store::inspect(disk, &path, shard).ok()?;
-    Some(basis.applied?.index)
-}
-
-/// Compares a replica's data file with its log, both as they are on disk. `known` is the log as the replica's
-/// process sees it in memory.
-fn check_file(disk: &SimDisk, replica: &Replica, known: GroupState, log: Option<GroupState>) {
-    let path = directory(replica.shard, replica.id).join(FILE_NAME);
-    let Some(log) = log.filter(|_| disk.exists(&path).is_ok_and(|exists| exists)) else { return };
-    let (id, shard) = (replica.id, replica.shard);
-    let (basis, _) = store::inspect(disk, &path, shard)
-        .unwrap_or_else(|error| panic!("cannot inspect the data file of {id}: {error:?}"));
-    let base = basis.applied.map(|applied| applied.index);
-    let purged = log.purged.map(|purged| purged.index);
-    assert!(
-        purged <= base,
-        "purged within the file: the log of {id} of {shard} is truncated up to {purged:?}, but its data \
-         file ends at {base:?}"
-    );
-    let (has, in_memory) = (log.last.map(|last| last.index), known.last.map(|last| last.index));
-    let replaces_log = known.purged.map(|purged| purged.index) >= base || in_memory < base;
-    assert!(
-        has >= base || replaces_log,
-        "file behind its log: the data file of {id} of {shard} ends at {base:?}, but its log ends at {has:?}"
-    );
+    let disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let inspected = disk.exists(&path).ok()?.then(|| store::inspect(&disk, &path, shard))?;
+    Some(inspected.map(|(state, _)| state.applied.map(|applied| applied.index)))
 }

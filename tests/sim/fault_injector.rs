@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin_ops::{merge_shards, migrate_shard, split_shard, transfer_leadership};
 use crate::faults::{Fault, FaultKind};
+use crate::storage;
 use nodenomad_simulation::World;
 
 /// A disk that is set to stop in the middle of an operation has this long to do so. Then the power is cut
@@ -27,7 +28,7 @@ use nodenomad_simulation::World;
 const STOP_WITHIN: Duration = Duration::from_millis(400);
 /// Maximum number of writes and syncs before the disk stops.
 const STOP_AFTER_OPS: u32 = 60;
-/// Maximum number of corrupted positions in a log.
+/// Maximum number of corrupted positions in a log or a run file.
 const CORRUPT_POSITIONS_MAX: u64 = 3;
 /// Free bytes on a nearly full disk. Half of the full-disk faults leave this much, and the others leave none.
 const NEARLY_FULL_BYTES: u64 = 64 << 10;
@@ -57,6 +58,8 @@ const COUNTER_LEAP_S: i64 = 5;
 /// How long a fault waits for its preconditions.
 const WAIT_MAX: Duration = Duration::from_secs(15);
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time allowed for replacing a replica with a corrupt run file, during which other faults continue.
+const REPLACE_WITHIN: Duration = Duration::from_secs(120);
 
 /// How soon a process that has exited by itself is noticed, and the delay before it is restarted.
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(500);
@@ -157,6 +160,10 @@ impl FaultInjector {
             sleep(STOP_WITHIN).await;
             self.world.machine(fault.machine).cut_power_with(loss(fault));
         }
+        if fault.kind == FaultKind::RotRun && fault.detail.is_multiple_of(2) {
+            self.world.machine(fault.machine).cut_power();
+            self.start(fault.machine).await;
+        }
         sleep(Duration::from_millis(fault.lasts_ms)).await;
         self.end(fault).await;
     }
@@ -215,7 +222,7 @@ impl FaultInjector {
                     || other.machine == fault.machine)
         };
         let is_faulty = self.permanently_faulty() == Some(fault.machine) && !is_cluster_wide(fault.kind);
-        let is_damage = matches!(fault.kind, FaultKind::Eio | FaultKind::Rot);
+        let is_damage = fault.kind.damages_disk();
         let lost = self.world.lost();
         is_faulty
             || lost.contains(&fault.machine) && !is_cluster_wide(fault.kind)
@@ -268,6 +275,15 @@ impl FaultInjector {
                 }
             }
             FaultKind::Rot => return self.corrupt_log(fault),
+            FaultKind::RotRun => {
+                // A machine that is down may have a damaged replica that no other machine knows about.
+                return self.repairable_machines().all(|n| world.machine(n).is_running())
+                    && storage::corrupt_run(
+                        &machine,
+                        1 + detail % CORRUPT_POSITIONS_MAX,
+                        &Rng::from_seed(detail),
+                    );
+            }
             FaultKind::Blackout => {
                 world.clock_freeze.begin();
                 self.repairable_machines().for_each(|n| {
@@ -325,9 +341,12 @@ impl FaultInjector {
             // then.
             self.start(fault.machine).await;
         }
+        if fault.kind == FaultKind::RotRun {
+            self.scrub_until_intact(fault.machine).await;
+        }
         self.active.borrow_mut().retain(|other| *other != fault);
         match fault.kind {
-            FaultKind::Rot => {}
+            FaultKind::Rot | FaultKind::RotRun => {}
             FaultKind::Kill | FaultKind::Power | FaultKind::Crash => self.start(fault.machine).await,
             FaultKind::Blackout => {
                 for n in 0..world.count() {
@@ -359,6 +378,15 @@ impl FaultInjector {
                 machine.reset_clock()
             }
         }
+    }
+
+    /// Scrubs a machine until no corrupt run is left. A start verifies only the footers of runs, so corruption in a
+    /// block that nothing reads would stay hidden, and a later fault could destroy a second replica.
+    async fn scrub_until_intact(&self, n: usize) {
+        let machine = self.world.machine(n);
+        let is_intact =
+            || async { machine.is_running() && machine.spawn(storage::scrub).await.unwrap_or(false) };
+        self.world.until("the replica with a corrupt run is replaced", REPLACE_WITHIN, is_intact).await;
     }
 
     /// Starts a machine that is down, unless another task is already starting it. Retries while disk errors

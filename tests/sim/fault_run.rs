@@ -23,6 +23,7 @@ use crate::memory::MemorySamples;
 use crate::redis::RedisWorkload;
 use crate::register_workload::{self, RegisterWorkload};
 use crate::run_spec::RunSpec;
+use crate::storage;
 use crate::time_workload::TimeWorkload;
 use crate::totals::RunStats;
 use nodenomad_simulation::World;
@@ -62,9 +63,8 @@ pub async fn execute_run(world: Rc<World>, spec: RunSpec) -> RunStats {
         world.trace.keep_hash_only();
     }
     let invariants = Rc::new(InvariantChecker::default());
-    let may_be_damaged = spec.all_faults().any(|fault| matches!(fault.kind, FaultKind::Eio | FaultKind::Rot));
     let interval = if spec.plan.is_some() { DISK_CHECK_INTERVAL_PLANTED } else { DISK_CHECK_INTERVAL };
-    let disks = DurabilityChecker::new(interval, may_be_damaged);
+    let disks = DurabilityChecker::new(interval, &spec);
     let checkers = [
         tokio::task::spawn_local(invariants.clone().watch(world.clone())),
         tokio::task::spawn_local(disks.clone().watch(world.clone())),
@@ -91,6 +91,7 @@ pub async fn execute_run(world: Rc<World>, spec: RunSpec) -> RunStats {
     memory.check();
     checkers.into_iter().for_each(stop_checker);
     stats.simulated = begin.elapsed();
+    storage::check_no_unused_runs(&runner.world).await;
     stats.compared = runner.invariants.compared.get();
     stats.disk_checks = runner.disks.checks.get();
     (stats.trace, stats.hash) = (runner.world.trace.text(), runner.world.trace.hash());

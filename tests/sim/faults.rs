@@ -84,6 +84,9 @@ pub enum FaultKind {
     /// A log is corrupted while its machine is off; affects only one machine, because another must still have
     /// the lost data
     Rot,
+    /// A run file is corrupted, in half of the cases just before a restart; the fault ends with a scrub of its
+    /// machine
+    RotRun,
     /// Not a failure: leadership of a shard is transferred; used in brief runs
     Lead,
     /// A machine's clock jumps by up to an hour and its monotonic counter by seconds, regardless of the other
@@ -132,7 +135,12 @@ impl FaultKind {
     /// Returns true if this fault can cost a shard a replica. The shard cannot lose another one until that
     /// replica is rebuilt.
     pub fn destroys_replicas(self) -> bool {
-        matches!(self, FaultKind::Eio | FaultKind::Rot | FaultKind::Lose)
+        self == FaultKind::Lose || self.damages_disk()
+    }
+
+    /// Returns true if this fault can make stored data unreadable.
+    pub fn damages_disk(self) -> bool {
+        matches!(self, FaultKind::Eio | FaultKind::Rot | FaultKind::RotRun)
     }
 
     /// Returns the name used in the text format.

@@ -26,6 +26,7 @@ mod txn_scenarios;
 mod fault_injector;
 mod run_spec;
 mod services;
+mod storage;
 mod time_workload;
 mod totals;
 mod admin_ops;
@@ -93,7 +94,7 @@ struct Options {
     /// Also run a workload on the Redis gateway
     #[arg(long, conflicts_with_all = ["plant", "rounds"])]
     redis: bool,
-    /// Shrink internal limits at random: pages, batches, windows and caches
+    /// Shrink internal limits at random: pages, batches, windows, caches and sorted runs
     #[arg(long, conflicts_with = "plant")]
     knobs: bool,
     /// After a failure, search for the smallest set of faults that still fails

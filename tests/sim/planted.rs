@@ -9,13 +9,14 @@
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use nodenomad_net::fault::{Armed, Bug, Point};
+use nodenomad_net::fault::{Armed, Bug, ExtraBug, Point};
 use nodenomad_simulation::parallel;
 use parking_lot::Mutex;
 
 use crate::faults::FaultKind;
 use crate::handover_scenarios;
 use crate::redis;
+use crate::storage::Engines;
 use crate::timestamp_scenarios;
 use crate::txn_scenarios;
 use crate::vote_check_scenarios::{self, Scenario};
@@ -28,7 +29,7 @@ const SEEDS_MAX_QUICK: u64 = 20;
 /// Seeds to run with the same faults but without the bug. None of them may fail.
 const SEEDS_WITHOUT_BUG: u64 = 20;
 /// The names of the checks. A check's failure message starts with its name.
-const CHECKS: [&str; 27] = [
+const CHECKS: [&str; 29] = [
     "accounts",
     "acknowledged on disk",
     "atomicity",
@@ -52,8 +53,10 @@ const CHECKS: [&str; 27] = [
     "purged within the file",
     "quorum on disk",
     "ranges",
+    "readable on disk",
     "set",
     "settling in time",
+    "unused runs",
     "verify",
     "votes on disk",
 ];
@@ -61,8 +64,9 @@ const CHECKS: [&str; 27] = [
 /// A planted bug and the conditions that expose it.
 #[derive(Clone, Debug)]
 pub struct BugPlan {
-    /// `None` runs the same conditions without the bug.
+    /// If both are `None`, the plan runs the same conditions without the bug.
     bug: Option<Bug>,
+    extra_bug: Option<ExtraBug>,
     pub name: &'static str,
     /// The checks that are expected to detect the bug. Other failures do not count.
     checks: &'static [&'static str],
@@ -71,6 +75,8 @@ pub struct BugPlan {
     points: &'static [(Point, u64)],
     /// The period in which faults start, and the maximum duration of each fault.
     pub bounds_ms: (u64, u64),
+    /// The engines that have the bug. A scripted scenario ignores this.
+    pub engines: Engines,
     /// A seed that exposes the bug within seconds.
     quick_seed: u64,
     /// The exact sequence of events that exposes the bug, run instead of a random workload. The seed
@@ -110,7 +116,7 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (5_000, 12_000),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::VoteNotDurable),
@@ -120,7 +126,7 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (5_000, 12_000),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::AppliedApart),
@@ -129,8 +135,9 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Crash],
         points: &[(Point::EarlyFlush, 500)],
         bounds_ms: (6_000, 2_000),
+        engines: Engines::BTrees,
         quick_seed: 2,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::ReadWithoutRound),
@@ -140,7 +147,7 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (12_000, 12_000),
         quick_seed: 2,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::RetryAppliedTwice),
@@ -150,7 +157,7 @@ pub static PLANS: [BugPlan;
         points: &[(Point::LostAnswer, 100)],
         bounds_ms: (2_000, 2_000),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::TornTail),
@@ -160,7 +167,7 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (10_000, 2_000),
         quick_seed: 45,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::EndAtBadRecord),
@@ -170,7 +177,7 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (10_000, 2_000),
         quick_seed: 3,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::DamagedVotes),
@@ -180,7 +187,7 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (10_000, 2_000),
         quick_seed: 2,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::IdReused),
@@ -190,7 +197,7 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (20_000, 500),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::PurgePastDurable),
@@ -200,7 +207,7 @@ pub static PLANS: [BugPlan;
         points: &[(Point::EarlyFlush, 300), (Point::EarlyForget, 500)],
         bounds_ms: (10_000, 2_000),
         quick_seed: 2,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::FlushOvertakesLog),
@@ -210,7 +217,7 @@ pub static PLANS: [BugPlan;
         points: &[(Point::EarlyFlush, 1000), (Point::SlowConsumer, 300)],
         bounds_ms: (10_000, 2_000),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::VoteRecycled),
@@ -220,7 +227,7 @@ pub static PLANS: [BugPlan;
         points: &[(Point::EarlySegment, 200), (Point::SmallBatch, 300)],
         bounds_ms: (10_000, 2_000),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan::scripted(
         Bug::LocalExpiry,
@@ -236,17 +243,18 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (10_000, 150),
         quick_seed: 6,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::OwnGarbage),
         name: "own-garbage",
         checks: &["history"],
+        engines: Engines::BTrees,
         kinds: &[FaultKind::Kill],
         points: &[(Point::EarlyFlush, 500)],
         bounds_ms: (10_000, 2_000),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::StaleSnapshot),
@@ -256,7 +264,7 @@ pub static PLANS: [BugPlan;
         points: &[(Point::EarlyFlush, 500), (Point::EarlyForget, 500)],
         bounds_ms: (15_000, 6_000),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::EpochAtReceipt),
@@ -266,7 +274,7 @@ pub static PLANS: [BugPlan;
         points: &[(Point::SlowConsumer, 300)],
         bounds_ms: (10_000, 2_000),
         quick_seed: 2,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan {
         bug: Some(Bug::CopyDiffers),
@@ -276,7 +284,7 @@ pub static PLANS: [BugPlan;
         points: &[],
         bounds_ms: (10_000, 6_000),
         quick_seed: 1,
-        scenario: None,
+        ..BugPlan::BASE
     },
     BugPlan::scripted(
         Bug::SnapshotAnsweredEarly,
@@ -411,6 +419,37 @@ pub static PLANS: [BugPlan;
     ),
 ];
 
+/// Plans that `--plant` runs and `cargo test` omits to save time.
+static SEARCH_PLANS: [BugPlan; 3] = [
+    BugPlan {
+        bug: Some(Bug::AppliedApart),
+        name: "applied-apart-from-runs",
+        checks: &["equal replicas", "set", "linearizability", "lists"],
+        kinds: &[FaultKind::Crash],
+        points: &[(Point::EarlyFlush, 500)],
+        bounds_ms: (6_000, 2_000),
+        ..BugPlan::BASE
+    },
+    BugPlan {
+        extra_bug: Some(ExtraBug::RunNamesNotSynced),
+        name: "run-names-not-synced",
+        checks: &["readable on disk"],
+        kinds: &[FaultKind::Power],
+        points: &[(Point::EarlyFlush, 300)],
+        bounds_ms: (5_000, 2_000),
+        ..BugPlan::BASE
+    },
+    BugPlan {
+        extra_bug: Some(ExtraBug::PendingRowsDropped),
+        name: "pending-rows-dropped",
+        checks: &["equal replicas", "set", "linearizability", "lists", "history"],
+        kinds: &[FaultKind::Halve, FaultKind::Fuse, FaultKind::Kill],
+        points: &[(Point::EarlyFlush, 1000)],
+        bounds_ms: (15_000, 2_000),
+        ..BugPlan::BASE
+    },
+];
+
 /// The result of a search through seeds.
 #[derive(Default)]
 struct SearchResult {
@@ -423,22 +462,27 @@ struct SearchResult {
 }
 
 impl BugPlan {
+    /// The defaults of all plans.
+    const BASE: BugPlan = BugPlan {
+        bug: None,
+        extra_bug: None,
+        name: "",
+        checks: &[],
+        kinds: &[],
+        points: &[],
+        bounds_ms: (0, 0),
+        engines: Engines::SortedRuns,
+        quick_seed: 1,
+        scenario: None,
+    };
+
     const fn scripted(
         bug: Bug,
         name: &'static str,
         checks: &'static [&'static str],
         scenario: Scenario,
     ) -> BugPlan {
-        BugPlan {
-            bug: Some(bug),
-            name,
-            checks,
-            kinds: &[],
-            points: &[],
-            bounds_ms: (0, 0),
-            quick_seed: 1,
-            scenario: Some(scenario),
-        }
+        BugPlan { bug: Some(bug), name, checks, scenario: Some(scenario), ..BugPlan::BASE }
     }
 
     /// The seeds from which `cargo test` searches. Each search must detect the bug.
@@ -457,23 +501,25 @@ impl BugPlan {
         let none: Vec<_> =
             Point::ALL.iter().filter(|_| self.scenario.is_some()).map(|point| (*point, 0)).collect();
         let armed = armed.with_points(&none).with_points(self.points);
-        match self.bug {
-            Some(bug) => armed.with_bug(bug),
-            None => armed,
-        }
+        let armed = self.bug.into_iter().fold(armed, Armed::with_bug);
+        self.extra_bug.into_iter().fold(armed, Armed::with_extra_bug)
     }
 
     /// Returns the same plan without the bug. The copy is leaked, because plans must live as long as the
     /// program.
     fn without_bug(&self) -> &'static BugPlan {
-        Box::leak(Box::new(BugPlan { bug: None, ..self.clone() }))
+        Box::leak(Box::new(BugPlan { bug: None, extra_bug: None, ..self.clone() }))
     }
+}
+
+fn all_plans() -> impl Iterator<Item = &'static BugPlan> {
+    PLANS.iter().chain(&SEARCH_PLANS)
 }
 
 /// Returns the plan with this name, or all plans for `all`.
 pub fn named(name: &str) -> Result<Vec<&'static BugPlan>, String> {
-    let found: Vec<&BugPlan> = PLANS.iter().filter(|plan| name == "all" || plan.name == name).collect();
-    let names = || PLANS.iter().map(|plan| plan.name).collect::<Vec<_>>().join(", ");
+    let found: Vec<&BugPlan> = all_plans().filter(|plan| name == "all" || plan.name == name).collect();
+    let names = || all_plans().map(|plan| plan.name).collect::<Vec<_>>().join(", ");
     if found.is_empty() { Err(format!("expected `all` or one of {}", names())) } else { Ok(found) }
 }
 
@@ -577,8 +623,8 @@ pub fn quick(options: &Options) -> bool {
     {
         assert!(PLANS.iter().any(|plan| plan.bug == Some(*bug)), "{bug:?} has no plan");
     }
-    for plan in &PLANS {
-        let row = format!("| `{}`", plan.name);
+    for plan in all_plans() {
+        let row = format!("| `{}` ", plan.name);
         assert!(include_str!("README.md").contains(&row), "{} has no row in README.md", plan.name);
     }
     let caught = Mutex::new(Vec::new());

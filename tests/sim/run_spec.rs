@@ -2,6 +2,7 @@
 //! and its execution.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -11,8 +12,10 @@ use nodenomad_net::rng::Rng;
 use crate::fault_run::execute_run;
 use crate::faults::{self, Fault, FaultKind, Schedule};
 use crate::planted::BugPlan;
+use crate::storage::{self, Engines};
 use crate::totals::RunStats;
 use crate::{Options, brief, services};
+use nodenomad_simulation::World;
 use nodenomad_simulation::trace::first_difference;
 
 /// Mixed into the seed to derive the random numbers for the faults, and for the faults of later rounds.
@@ -124,16 +127,16 @@ impl RunSpec {
             }
             None if self.mode == Mode::Brief => {
                 nodenomad_simulation::simulate_with_limit(self.limit(), self.seed, |world| {
-                    brief::run(world, self.clone())
+                    brief::run(self.with_storage(world), self.clone())
                 })
             }
             None if self.mode == Mode::Services => {
                 nodenomad_simulation::simulate_with_limit(self.limit(), self.seed, |world| {
-                    Box::pin(services::run(world, self.clone()))
+                    Box::pin(services::run(self.with_storage(world), self.clone()))
                 })
             }
             None => nodenomad_simulation::simulate_with_limit(self.limit(), self.seed, |world| {
-                execute_run(world, self.clone())
+                execute_run(self.with_storage(world), self.clone())
             }),
         };
         let result = catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
@@ -142,6 +145,15 @@ impl RunSpec {
         });
         let fault_points = disarm();
         result.map(|stats| RunStats { fault_points, ..stats })
+    }
+
+    /// Configures the storage of the machines that `world` gets.
+    fn with_storage(&self, world: Rc<World>) -> Rc<World> {
+        storage::configure(&world, self.plan.map_or(Engines::Mixed, |plan| plan.engines));
+        if self.has_knobs {
+            world.shrink_run_layouts();
+        }
+        world
     }
 
     /// Removes faults one at a time for as long as the run still fails.

@@ -1,0 +1,113 @@
+//! Chooses the storage engines of a run's machines, and checks their run files.
+//!
+//! *unused runs*: after the faults, a replica's directory has no run files but those that its manifest lists.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use nodenomad_net::rng::Rng;
+use nodenomad_node::replica::Replica;
+use nodenomad_node::running::Node;
+use nodenomad_node::store::StoreError;
+use nodenomad_simulation::machine::Machine;
+use nodenomad_simulation::{World, run_layout};
+use tokio::time::{Instant, sleep};
+
+/// Separates the random numbers of engines and cache misses from all others.
+const ENGINES_SALT: u64 = 0x454E_4749_4E45;
+/// In a mixed cluster, each machine postpones conversion for one of these numbers of starts.
+const POSTPONING_STARTS: [u64; 8] = [0, 0, 0, 0, 1, 1, 2, u64::MAX];
+/// The files of an interrupted snapshot transfer are kept for ten minutes, in case it is repeated.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(700);
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// The storage engines with which the machines of a run start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Engines {
+    /// Some machines postpone conversion, and most of those start to convert after a restart.
+    Mixed,
+    SortedRuns,
+    BTrees,
+}
+
+/// Gives the machines that are added from now on their engines, small partitions, and disks that miss their cache.
+pub fn configure(world: &World, engines: Engines) {
+    let rng = Rng::from_seed(world.seed ^ ENGINES_SALT);
+    world.on_new_machine(move |machine| {
+        machine.run_layout.set(run_layout::FEW_KEYS);
+        machine.disk.borrow().report_misses(rng.fork());
+        match engines {
+            Engines::Mixed => {
+                let choice = rng.between(0, POSTPONING_STARTS.len() as u64);
+                machine.postponing_starts.set(POSTPONING_STARTS[choice as usize]);
+            }
+            Engines::SortedRuns | Engines::BTrees => machine.set_converts(engines == Engines::SortedRuns),
+        }
+    });
+}
+
+/// Flips `count` bits in one of a machine's run files. Returns false if it has none.
+pub fn corrupt_run(machine: &Machine, count: u64, rng: &Rng) -> bool {
+    let files: Vec<_> = machine.files("replicas").iter().flat_map(|dir| machine.run_files(dir)).collect();
+    if !files.is_empty() {
+        machine.flip_bits(&files[rng.between(0, files.len() as u64) as usize], count, rng);
+    }
+    !files.is_empty()
+}
+
+/// Verifies all run files of a node, as its own scrub would do much later. Returns true if they are intact and no
+/// damaged replica awaits its replacement.
+pub async fn scrub(node: Rc<Node>) -> bool {
+    for replica in node.shards.all().iter() {
+        // The child of a split may still get links to damaged files.
+        if !replica.store.is_file_complete() || scrub_replica(replica).await.is_err() || replica.is_damaged()
+        {
+            return false;
+        }
+    }
+    node.shards.damaged().is_empty()
+}
+
+async fn scrub_replica(replica: &Replica) -> Result<(), StoreError> {
+    let mut number = 0;
+    while let Some(run) = replica.store.scrub_run(number).await? {
+        number = run.number + 1;
+    }
+    Ok(())
+}
+
+/// Waits until every running replica has removed the run files that its manifest does not list.
+pub async fn check_no_unused_runs(world: &World) {
+    for machine in (0..world.count()).map(|n| world.machine(n)).filter(|machine| machine.is_running()) {
+        for replica in machine.node().shards.all().iter() {
+            let (begin, mut pause) = (Instant::now(), FIRST_PAUSE);
+            // A replica that has been removed in the meantime cannot be swept.
+            while sweep(&machine, replica).await {
+                let listed_bytes = replica.store.stats().runs.map_or(0, |runs| runs.file_bytes);
+                let files = machine.run_files(replica.store.dir());
+                let bytes: u64 = files.iter().map(|path| machine.content(path).len() as u64).sum();
+                if bytes == listed_bytes {
+                    break;
+                }
+                assert!(
+                    begin.elapsed() < UNUSED_TIMEOUT,
+                    "unused runs: {} lists {listed_bytes} bytes, but has {bytes} bytes in {files:?}",
+                    replica.id
+                );
+                sleep(pause).await;
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+        }
+    }
+}
+
+/// Sweeps a replica in its node's process. Returns false if the replica is closed.
+async fn sweep(machine: &Machine, replica: &Replica) -> bool {
+    let store = replica.store.clone();
+    match machine.spawn(|_| async move { store.sweep().await }).await.expect("the faults have ended") {
+        Ok(_) => true,
+        Err(StoreError::Closed) => false,
+        Err(error) => panic!("unused runs: cannot sweep {}: {error:?}", replica.id),
+    }
+}

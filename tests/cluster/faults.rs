@@ -5,12 +5,12 @@
 //! complete. Everything runs on one thread, from one seed, without real time, files or sockets, and the same
 //! seed gives the same run. `NOMAD_SIM_SEED=7` runs that seed, and `NOMAD_SIM_LOG=debug` shows the log.
 
-use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_model::id::ShardId;
 use nodenomad_node::running::NodeError;
+use nodenomad_node::store::FILE_NAME;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::trace::first_difference;
@@ -240,13 +240,13 @@ fn damaged_node_is_repaired_from_the_others() {
             1 => machine.disk().remove(segments.last().unwrap()).unwrap(),
             2 => {
                 for dir in machine.files("replicas") {
-                    machine.flip_bits(&dir.join("shard.redb"), world.rng.between(0, 4), &world.rng);
+                    machine.flip_bits(&dir.join(FILE_NAME), world.rng.between(0, 4), &world.rng);
                 }
             }
             _ => {
                 let dirs = machine.files("replicas");
                 let dir = &dirs[world.rng.between(0, dirs.len() as u64) as usize];
-                machine.flip_bits(&dir.join("shard.redb"), 20, &world.rng);
+                machine.flip_bits(&dir.join(FILE_NAME), 20, &world.rng);
             }
         }
         world.start_all().await;
@@ -278,32 +278,74 @@ fn damaged_node_is_repaired_from_the_others() {
     });
 }
 
-/// Bits flip while the node runs. The corruption is detected when it is read, and no client receives wrong
-/// data.
+/// Bits flip in the files that hold a follower's rows while the node runs. The corruption is detected when it is read,
+/// and no client receives wrong data.
+async fn corrupt_while_serving(world: Rc<World>, converts: bool) {
+    world.on_new_machine(move |machine| machine.set_converts(converts));
+    let client = world.start_cluster(3).await;
+    let ledger = Ledger::new(world.now_ms());
+    let workers = ledger.start(&client, &world.rng, 3, 40);
+    ledger.wait_for(200, Duration::from_secs(60)).await;
+    let shard = ShardId(world.rng.between(1, 4));
+    let damaged_node = (world.wait_for_leader(shard).await + 1) % 3;
+    let machine = world.machine(damaged_node);
+    let replica = machine.node().shards.get(shard).expect("every node has every shard");
+    replica.flush().await.unwrap();
+    let dir = replica.store.dir();
+    let files = if converts { machine.run_files(dir) } else { vec![dir.join(FILE_NAME)] };
+    assert!(!files.is_empty(), "the rows are in run files");
+    let had = replica.id;
+    drop(replica);
+    files.iter().for_each(|file| machine.flip_bits(file, 3000, &world.rng));
+    world
+        .until("the replica is rebuilt", Duration::from_secs(600), || async {
+            machine.node().shards.get(shard).is_some_and(|replica| replica.id != had)
+        })
+        .await;
+    world.wait_until_replicated(&client).await;
+    ledger.stop(workers).await;
+    ledger.verify(&client).await;
+    world.assert_equal_digests(&client).await;
+}
+
 #[test]
 fn replica_corrupted_while_serving_is_rebuilt() {
-    for_seeds("replica_corrupted_while_serving_is_rebuilt", 1..=1, |world| async move {
+    for converts in [true, false] {
+        let test = "replica_corrupted_while_serving_is_rebuilt";
+        for_seeds(test, 1..=1, |world| corrupt_while_serving(world, converts));
+    }
+}
+
+/// A start verifies only the footers of runs, so a node with a corrupt block starts and can even lead. The read that
+/// meets the block is served by another replica.
+#[test]
+fn corrupt_run_is_detected_by_its_first_read() {
+    for_seeds("corrupt_run_is_detected_by_its_first_read", [1], |world| async move {
+        const SHARD: ShardId = ShardId(1);
         let client = world.start_cluster(3).await;
-        let ledger = Ledger::new(world.now_ms());
-        let workers = ledger.start(&client, &world.rng, 3, 40);
-        ledger.wait_for(200, Duration::from_secs(60)).await;
-        let shard = ShardId(world.rng.between(1, 4));
-        let damaged_node = (world.wait_for_leader(shard).await + 1) % 3;
-        let machine = world.machine(damaged_node);
-        let replica = machine.node().shards.get(shard).expect("every node has every shard");
-        let file = Path::new("replicas").join(format!("{shard}-{}", replica.id)).join("shard.redb");
+        world.configure(&client, "balance_leaders", "0").await;
+        // Random bytes are stored as they are, even in a compressed run.
+        let value: Vec<u8> = (0..4000).map(|_| world.rng.number() as u8).collect();
+        client.put(b"a", value.clone()).await.unwrap();
+        world.wait_until_caught_up(2).await;
+        let (machine, replica) = (world.machine(2), world.replica(2, SHARD).unwrap());
         replica.flush().await.unwrap();
-        let had = replica.id;
+        let (had, dir) = (replica.id, replica.store.dir().to_owned());
         drop(replica);
-        machine.flip_bits(&file, 3000, &world.rng);
-        world
-            .until("the replica is rebuilt", Duration::from_secs(600), || async {
-                machine.node().shards.get(shard).is_some_and(|replica| replica.id != had)
-            })
-            .await;
+        machine.cut_power();
+        let [file] = &machine.run_files(&dir)[..] else { panic!("the value is in one run file") };
+        let at = machine.content(file).windows(value.len()).position(|bytes| bytes == value).unwrap();
+        machine.disk.borrow().flip_bit(file, at as u64, 0);
+
+        assert!(machine.start().await);
+        assert!(machine.node().shards.damaged().is_empty(), "a start reads no data block");
+        world.transfer_leader(SHARD, 2).await;
+        let is_read =
+            || async { client.get(b"a").await.map(|found| assert_eq!(found.unwrap().value, value)).is_ok() };
+        world.until("the read succeeds", Duration::from_secs(30), is_read).await;
+        let is_rebuilt = || async { world.replica(2, SHARD).is_some_and(|replica| replica.id != had) };
+        world.until("the replica is rebuilt", Duration::from_secs(120), is_rebuilt).await;
         world.wait_until_replicated(&client).await;
-        ledger.stop(workers).await;
-        ledger.verify(&client).await;
         world.assert_equal_digests(&client).await;
     });
 }
@@ -324,7 +366,7 @@ fn single_node_refuses_to_start_with_a_damaged_disk() {
             0 => {
                 let dirs = machine.files("replicas");
                 machine.flip_bits(
-                    &dirs[world.rng.between(0, dirs.len() as u64) as usize].join("shard.redb"),
+                    &dirs[world.rng.between(0, dirs.len() as u64) as usize].join(FILE_NAME),
                     200,
                     &world.rng,
                 );

@@ -1,5 +1,6 @@
 //! The estimated number of keys in a shard converges within a minute of the last change.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_client::Client;
@@ -25,32 +26,39 @@ async fn converges(world: &World, client: &Client, expected: u64) {
     world.until(&format!("{expected} keys are reported"), Duration::from_secs(60), is_reported).await;
 }
 
+async fn delete_and_split(world: Rc<World>, converts: bool) {
+    world.on_new_machine(move |machine| machine.set_converts(converts));
+    let client = world.start_single_node().await;
+    for n in 0..100 {
+        client.put(&key(n), "1").await.unwrap();
+    }
+    converges(&world, &client, 100).await;
+    for n in 0..10 {
+        client.delete(&key(n)).await.unwrap();
+    }
+    converges(&world, &client, 90).await;
+
+    // The same for rows that are in the shard's file, with overwrites that look like new keys.
+    world.replica(0, SHARD).unwrap().flush().await.unwrap();
+    for n in 10..20 {
+        client.delete(&key(n)).await.unwrap();
+        client.put(&key(n + 10), "2").await.unwrap();
+    }
+    converges(&world, &client, 80).await;
+
+    let at = Key::from_name(&key(50)).unwrap().to_bytes();
+    let split = client.admin(Body::ShardSplit(ShardSplit { shard: SHARD.0, at })).await.unwrap();
+    let child = ShardId(split.split.unwrap().child);
+    world.wait_for_leader(child).await;
+    client.put(&key(100), "1").await.unwrap();
+    converges(&world, &client, 81).await;
+}
+
 #[test]
 fn key_counts_converge_after_deletes_and_splits() {
-    for_seeds("key_counts_converge_after_deletes_and_splits", [1], |world| async move {
-        let client = world.start_single_node().await;
-        for n in 0..100 {
-            client.put(&key(n), "1").await.unwrap();
-        }
-        converges(&world, &client, 100).await;
-        for n in 0..10 {
-            client.delete(&key(n)).await.unwrap();
-        }
-        converges(&world, &client, 90).await;
-
-        // The same for rows that are in the shard's file, with overwrites that look like new keys.
-        world.replica(0, SHARD).unwrap().flush().await.unwrap();
-        for n in 10..20 {
-            client.delete(&key(n)).await.unwrap();
-            client.put(&key(n + 10), "2").await.unwrap();
-        }
-        converges(&world, &client, 80).await;
-
-        let at = Key::from_name(&key(50)).unwrap().to_bytes();
-        let split = client.admin(Body::ShardSplit(ShardSplit { shard: SHARD.0, at })).await.unwrap();
-        let child = ShardId(split.split.unwrap().child);
-        world.wait_for_leader(child).await;
-        client.put(&key(100), "1").await.unwrap();
-        converges(&world, &client, 81).await;
-    });
+    for converts in [true, false] {
+        for_seeds("key_counts_converge_after_deletes_and_splits", [1], |world| {
+            delete_and_split(world, converts)
+        });
+    }
 }

@@ -311,7 +311,10 @@ fn snapshot_is_sent_once_despite_concurrent_writes() {
         let start = map.shard(shard).unwrap().range.start.to_name();
         let put = async |n: usize, bytes: usize| {
             let key = [&start[..], format!("/{n}").as_bytes()].concat();
-            client.put(&key, vec![n as u8; bytes]).await.unwrap();
+            // Compressible values would shrink the snapshot, and end its transfer too soon.
+            let mut value = vec![0; bytes];
+            blake3::Hasher::new().update(&key).finalize_xof().fill(&mut value);
+            client.put(&key, value).await.unwrap();
             let leader = world.wait_for_leader(shard).await;
             let replica = world.replica(leader, shard).expect("the leader has a replica");
             replica.flush().await.unwrap();

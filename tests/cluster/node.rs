@@ -242,22 +242,32 @@ fn full_disk_allows_deletes_and_restarts() {
     });
 }
 
-/// The log still works, but the contents of the shard's file are unknown.
+/// The log still works, but the contents of the shard's files are unknown.
 #[test]
 fn a_flush_that_fails_stops_its_node() {
-    for_seeds("a_flush_that_fails_stops_its_node", [1], |world| async move {
-        world.bootstrap().await;
-        let machine = world.machine(0);
-        world
-            .until("the ballast is complete", Duration::from_secs(30), || async { machine.has_ballast() })
-            .await;
-        // The write exceeds the memtable limit, so a flush is due. No other sync is needed for serving.
-        world.replica(0, SHARD).unwrap().write(write_of(&"v".repeat(120_000), 0, None)).await.unwrap();
-        // One of the two syncs may belong to a preallocated segment.
-        machine.disk.borrow().fail(DiskOp::Sync, 2);
-        let stopped = timeout(Duration::from_secs(5), machine.node().stopped()).await;
-        assert!(matches!(&stopped, Ok(StopReason::Disk(why)) if why.contains("storage")), "{stopped:?}");
-    });
+    for converts in [true, false] {
+        for_seeds("a_flush_that_fails_stops_its_node", [1], |world| async move {
+            world.on_new_machine(move |machine| machine.set_converts(converts));
+            world.bootstrap().await;
+            let (machine, replica) = (world.machine(0), world.replica(0, SHARD).unwrap());
+            // The first flush can be a conversion, whose failure leaves the old file intact.
+            let has_engine = || async {
+                replica.write(write_of("first", 0, None)).await.unwrap();
+                replica.flush().await.unwrap();
+                replica.store.stats().runs.is_some() == converts
+            };
+            world.until("the replica has its engine", Duration::from_secs(30), has_engine).await;
+            world
+                .until("the ballast is complete", Duration::from_secs(30), || async { machine.has_ballast() })
+                .await;
+            // The write exceeds the memtable limit, so a flush is due. No other sync is needed for serving.
+            replica.write(write_of(&"v".repeat(120_000), 0, None)).await.unwrap();
+            // One of the two syncs may belong to a preallocated segment.
+            machine.disk.borrow().fail(DiskOp::Sync, 2);
+            let stopped = timeout(Duration::from_secs(5), machine.node().stopped()).await;
+            assert!(matches!(&stopped, Ok(StopReason::Disk(why)) if why.contains("storage")), "{stopped:?}");
+        });
+    }
 }
 
 #[test]

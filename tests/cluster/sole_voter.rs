@@ -54,7 +54,7 @@ fn segments(machine: &Machine) -> Vec<PathBuf> {
 /// Returns the voters in the file of the first machine's meta replica. They are all that the node knows
 /// before it hears from a peer.
 fn voters_in_file(machine: &Machine) -> Vec<u64> {
-    let (held, _) = store::inspect(&*machine.disk(), &shard_file(ShardId::META), ShardId::META).unwrap();
+    let (held, _) = store::inspect(&machine.disk(), &shard_file(ShardId::META), ShardId::META).unwrap();
     held.membership.configs.iter().flat_map(|set| set.replicas.clone()).collect()
 }
 

@@ -167,7 +167,8 @@ impl Runner {
         let default_count = if log.or(data).is_none() { Some(3) } else { None };
         let segments = machine.files("wal").into_iter();
         let segments = segments.filter(|path| path.extension().is_some_and(|kind| kind == "seg"));
-        let shards = machine.files("replicas").into_iter().map(|dir| dir.join(FILE_NAME));
+        let dirs = machine.files("replicas").into_iter();
+        let shards = dirs.flat_map(|dir| [vec![dir.join(FILE_NAME)], machine.run_files(&dir)].concat());
         let all: Vec<(PathBuf, u32)> = segments
             .flat_map(|path| log.or(default_count).map(|count| (path, count)))
             .chain(shards.flat_map(|path| data.or(default_count).map(|count| (path, count))))

@@ -16,7 +16,7 @@
 //! - A request for a child shard whose local replica is still being created waits instead of being rejected:
 //!   guarded by `cluster::split::requests_wait_for_a_child_replica_that_is_being_created`,
 //!   `cluster::split::replica_being_created_learns_its_leader_immediately`.
-//! - A child replica never runs without both its own file and its parent: guarded by
+//! - A child replica that has no file yet runs only while its parent is open: guarded by
 //!   `cluster::split::child_without_a_file_is_closed_with_its_parent`.
 //! - A lookup by replica id never returns a different replica: guarded by
 //!   `cluster::node::unauthorized_and_misaddressed_messages_change_nothing`.

@@ -16,9 +16,9 @@
 //! was once seen as expired never reappears, whatever the clocks do. Writes that were in flight or abandoned
 //! at that time must not be applied afterwards either.
 //!
-//! **Waiting for the disk** suspends a read after the store has taken its snapshot. Locks are checked before the snapshot is
-//! taken, because a lock that is resolved later leaves no version in it. The bounds and the watermark are checked after
-//! each read of the store.
+//! **Waiting for the disk** suspends a read after the store has taken its snapshot. Locks are checked before the
+//! snapshot is taken, because a transaction that is resolved later has no version in it. The bounds and the
+//! watermark are checked after each read of the store.
 //!
 //! ## Invariants and what guards each
 //!

@@ -56,8 +56,8 @@ impl Replica {
     /// on this node before.
     ///
     /// The child's log is initialized first, durably, after its nominal first entry. Then its directory is
-    /// created. From that point the child votes and acknowledges entries, although its
-    /// file is incomplete. If the node crashes before the file is complete, the directory shows this
+    /// created. From that point the child votes and acknowledges entries, although its file is incomplete. If
+    /// the node crashes before the file is complete, the directory shows this
     /// ([`is_incomplete_child`](nodenomad_store::is_incomplete_child)). The file is then recreated with the
     /// same contents, and the log supplies all later entries. The parent keeps the data for this until all
     /// child replicas are reported as ready, and a child is ready only once its file is complete. A replica

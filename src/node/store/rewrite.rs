@@ -155,24 +155,31 @@ impl Shared {
                 ShardFile::extract((&*self.disk, &path), resources, (&**old, range), frozen).map(Engine::Tree)
             }
             range => catch_corruption(|| {
-                let manifest = match range {
-                    Some(range) => self.convert_rows(old, range, frozen)?,
-                    None => {
-                        assert!(
-                            !has_rows(old.header()),
-                            "only an empty file is replaced during a split or merge"
-                        );
-                        Manifest::default()
-                    }
-                };
                 let location = (&self.directory, &*path);
-                let engine = RunEngine::create_with_memtables(location, &self.corruption, &manifest, frozen)?;
+                let engine = if has_rows(old.header()) {
+                    let range =
+                        range.as_ref().expect("only an empty file is replaced during a split or merge");
+                    let manifest = self.convert_rows(old, range, frozen)?;
+                    let header =
+                        frozen.header(FileHeader { tally: old.header().tally, ..FileHeader::default() });
+                    RunEngine::create(location, &self.corruption, (header, &frozen.state), manifest)?
+                } else {
+                    RunEngine::create_with_memtables(
+                        location,
+                        &self.corruption,
+                        &Manifest::default(),
+                        frozen,
+                    )?
+                };
                 Ok(Engine::Runs(Box::new(engine)))
             }),
         }
     }
 
-    /// Writes the rows of `old` in `range` as one run for each partition, and verifies the result.
+    /// Writes the rows of `old` and `frozen` in `range` as one run for each partition, and verifies the result.
+    ///
+    /// The memtables cannot be flushed on top of the B-tree's rows. After a split and a merge, its history can have
+    /// versions that the merge has brought into the memtables again.
     fn convert_rows(
         &self,
         old: &Snapshot,
@@ -191,7 +198,7 @@ impl Shared {
             undivided_upto: Vec::new(),
         };
         let mut builder = RunBuilder::new(self.directory.clone(), options);
-        let source = StoreSnapshot::of_file(old.clone());
+        let source = StoreSnapshot::of_rows(frozen.tables.clone(), old.clone());
         let mut added = Ok(());
         source.for_each(range, watermark, |key, versions| {
             added = versions.iter().try_for_each(|(version, _)| builder.add(Row::new(key, version)));
@@ -209,7 +216,7 @@ impl Shared {
             partitions.push(Partition::new(stored_key(&run.description().first_key)?, vec![run]));
         }
         let runs = RunSnapshot::new(frozen.header(FileHeader::default()), Manifest::new(partitions), policy)?;
-        let converted = StoreSnapshot::of_file(Snapshot::Runs(runs.clone()));
+        let converted = StoreSnapshot::of_rows(Vec::new(), Snapshot::Runs(runs.clone()));
         match converted.digest_rows(range, watermark)? == source.digest_rows(range, watermark)? {
             true => Ok(runs.manifest().clone()),
             false => Err(EngineError::Disk("the converted rows differ from the original ones".into())),

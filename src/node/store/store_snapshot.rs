@@ -58,10 +58,10 @@ impl Shared {
 }
 
 impl StoreSnapshot {
-    /// A snapshot of only the rows in `file`, without any replicated state.
-    pub fn of_file(file: Snapshot) -> StoreSnapshot {
+    /// A snapshot of only the rows in `memory` and `file`, without any replicated state.
+    pub fn of_rows(memory: Vec<Arc<Memtable>>, file: Snapshot) -> StoreSnapshot {
         let (applied, state) = Default::default();
-        StoreSnapshot { applied, state, range: None, memory: Vec::new(), file }
+        StoreSnapshot { applied, state, range: None, memory, file }
     }
 
     /// Returns true if `file` is the file snapshot that this snapshot reads from.

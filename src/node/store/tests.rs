@@ -1,29 +1,53 @@
 //! Tests of the whole store on an in-memory disk. This file has the helpers that build and apply a log.
+//!
+//! A test's stores use B-trees, unless the test is repeated by `on_runs!` or runs within `engines::simulate`.
+
+/// Repeats tests of the calling module on sorted runs, each group with its own layout.
+macro_rules! on_runs {
+    ($($layout:expr => [$($test:ident),+ $(,)?]),+ $(,)?) => {
+        mod on_runs {
+            use super::*;
+            $($(
+                #[test]
+                fn $test() {
+                    crate::tests::engines::with_runs($layout, super::$test);
+                }
+            )+)+
+        }
+    };
+}
 
 mod splits;
 mod compactions;
+mod conversion;
 mod copies;
 mod crash;
 mod damage;
 mod encrypted;
+mod engines;
 mod feeds;
 mod flushing;
+mod interruptions;
 mod large_values;
 mod merges;
 mod model;
+mod partitions;
 mod ram_disk;
 mod read_path;
 mod idle;
+mod safety_rules;
+mod simulation;
 mod versions;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::*;
-use nodenomad_machine::versions::VersionTracker;
+use engines::small_layout;
 use nodenomad_model::evaluate::RULES;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
@@ -33,6 +57,8 @@ use nodenomad_net::exec::Exec;
 use ram_disk::RamDisk;
 
 const SHARD: ShardId = ShardId(7);
+/// The shard that a split creates.
+const CHILD: ShardId = ShardId(8);
 /// The memtable budget.
 const BUDGET_BYTES: usize = 64 << 10;
 /// Above this limit, no entries are applied.
@@ -40,12 +66,9 @@ const HARD_LIMIT_BYTES: usize = 2 * BUDGET_BYTES;
 
 fn options() -> StoreOptions {
     StoreOptions {
-        memory: MemoryBudget::new(BUDGET_BYTES as u64),
         cache: CacheBudget::with_file_max(0, 1 << 20),
-        splits: Arc::default(),
-        versions: VersionTracker::default(),
-        feeds: FeedBudget::default(),
-        deletions: Arc::default(),
+        runs: engines::run_options(),
+        ..StoreOptions::new(MemoryBudget::new(BUDGET_BYTES as u64))
     }
 }
 
@@ -54,6 +77,8 @@ fn options() -> StoreOptions {
 struct Log {
     entries: Vec<CommittedEntry>,
     stamp: Timestamp,
+    /// The cluster version of new entries, if it is not the highest one.
+    version: Option<u32>,
 }
 
 impl Log {
@@ -63,11 +88,27 @@ impl Log {
     }
 
     fn between(start: Bytes, end: Bytes) -> Log {
-        let mut log = Log { entries: Vec::new(), stamp: Timestamp::from_ms(1_000) };
-        log.members(&[1, 2, 3]);
-        let genesis = wire::Genesis { start, end, stamp: log.stamp.0 };
-        log.entry(wire::entry::Kind::Genesis(genesis));
+        Log::default().started(start, end)
+    }
+
+    /// Like [`Log::new`], for a shard whose cluster version does not allow sorted runs.
+    fn before_sorted_runs() -> Log {
+        let version = Some(nodenomad_model::version::SORTED_RUNS_SINCE.0 - 1);
+        Log { version, ..Log::default() }.started(Key::FIRST_USER.to_bytes(), Bytes::new())
+    }
+
+    /// Creates the log of the child of this log's last split.
+    fn of_child(&self) -> Log {
+        let mut log = Log { entries: Vec::new(), ..*self };
+        log.push(CommittedPayload::Blank); // the child's store starts after this entry
         log
+    }
+
+    fn started(mut self, start: Bytes, end: Bytes) -> Log {
+        self.stamp = Timestamp::from_ms(1_000);
+        self.members(&[1, 2, 3]);
+        self.entry(wire::entry::Kind::Genesis(wire::Genesis { start, end, stamp: self.stamp.0 }));
+        self
     }
 
     fn push(&mut self, payload: CommittedPayload) {
@@ -76,7 +117,7 @@ impl Log {
     }
 
     fn entry(&mut self, kind: wire::entry::Kind) {
-        let entry = wire::Entry { rules: RULES, kind: Some(kind) };
+        let entry = wire::Entry { rules: self.version.unwrap_or(RULES), kind: Some(kind) };
         self.push(CommittedPayload::Normal(entry.encode_to_vec().into()));
     }
 
@@ -122,6 +163,56 @@ impl Log {
         self.batch(Vec::new(), to);
     }
 
+    /// Gives the keys from `at` on to `CHILD`, and applies the log to `parent`.
+    fn split(&mut self, parent: &Store, at: &str) {
+        self.replay(parent);
+        let membership = Some(wire::Membership {
+            log_id: Some(wire::LogId::default()),
+            configs: vec![wire::VoterSet { replicas: vec![11] }],
+            members: vec![wire::Member { replica: 11, node: 1 }],
+        });
+        let epoch = parent.state(|state| state.epoch);
+        let split = wire::Split { epoch, at: key(at).to_bytes(), child: CHILD.0, membership, leader: 11 };
+        self.entry(wire::entry::Kind::Split(split));
+        self.replay(parent);
+    }
+
+    fn finalize_split(&mut self) {
+        self.entry(wire::entry::Kind::Settled(wire::SplitComplete { child: CHILD.0 }));
+    }
+
+    /// Freezes `right`, whose log is `other`, and appends its rows to this log as ingest entries.
+    async fn ingest(&mut self, right: &Store, other: &mut Log, attempt: u64) {
+        other.entry(wire::entry::Kind::Freeze(wire::Freeze { attempt }));
+        other.replay(right);
+        let mut after = None;
+        loop {
+            let chunk = right.export_chunk(after.clone(), 100).await.unwrap();
+            let is_last = chunk.rest.is_some();
+            if let Some(row) = chunk.rows.last() {
+                after = Some(Key::from_internal(row.key.clone()).unwrap());
+            }
+            self.entry(wire::entry::Kind::Ingest(wire::Ingest { attempt, ..chunk }));
+            if is_last {
+                return;
+            }
+        }
+    }
+
+    fn take_over(&mut self, attempt: u64) {
+        self.entry(wire::entry::Kind::TakeOver(wire::TakeOver { attempt }));
+    }
+
+    fn abort_merge(&mut self, attempt: u64) {
+        self.entry(wire::entry::Kind::Forgo(wire::AbortMerge { attempt }));
+    }
+
+    /// Applies the log to `store`, and flushes it.
+    async fn flush_into(&self, store: &Store) {
+        self.replay(store);
+        flush(store).await.unwrap();
+    }
+
     /// Applies the entries that `store` has not applied yet.
     fn replay(&self, store: &Store) {
         self.replay_until(store, self.entries.len());
@@ -147,7 +238,11 @@ fn open(disk: &RamDisk, dir: &str) -> Store {
 }
 
 fn try_open(disk: &RamDisk, dir: &str) -> Result<Store, StoreError> {
-    Store::create_or_open(encrypted::mount(disk), Path::new(dir), SHARD, Exec::Threads, options())
+    Store::create_or_open(encrypted::mount(disk), Path::new(dir), SHARD, engines::exec(), options())
+}
+
+fn open_with(disk: &RamDisk, dir: &str, shard: ShardId, options: StoreOptions) -> Store {
+    Store::create_or_open(encrypted::mount(disk), Path::new(dir), shard, engines::exec(), options).unwrap()
 }
 
 fn key(name: impl AsRef<[u8]>) -> Key {
@@ -171,6 +266,12 @@ fn increment(name: impl AsRef<[u8]>) -> Operation {
     operation(name, operation::Change::Increment(wire::Increment { by: 1, canonical: false, ttl_ms: 0 }))
 }
 
+/// An operation that fails its write unless the key exists.
+fn if_exists(name: impl AsRef<[u8]>) -> Operation {
+    let condition = Some(wire::Condition { kind: Some(wire::condition::Kind::Absent(false)) });
+    Operation { condition, ..operation(name, operation::Change::Check(wire::Check {})) }
+}
+
 /// The newest live value of a key.
 fn value(store: &Store, name: &str) -> Option<Bytes> {
     let version = store.get(&key(name), None).unwrap()?;
@@ -185,21 +286,40 @@ async fn compact(store: &Store) -> Result<DurableState, StoreError> {
     store.flush_as(FlushKind::Compaction, || async { Ok::<(), std::io::Error>(()) }).await
 }
 
-/// Creates the store of a split's child. Also returns the rows that its file is missing.
-async fn create_child(disk: &RamDisk, parent: &Store, child: ShardId, dir: &Path) -> (Store, UnwrittenRows) {
-    let created = parent.create_child(child, dir, async { Ok::<(), std::io::Error>(()) }).await;
-    let (file, unwritten) = created.unwrap();
-    (
-        Store::from_open_file(file, Arc::new(disk.clone()), dir, child, Exec::Threads, options()).unwrap(),
-        unwritten,
-    )
+async fn convert(store: &Store) -> Result<DurableState, StoreError> {
+    store.flush_as(FlushKind::Conversion, || async { Ok::<(), std::io::Error>(()) }).await
+}
+
+/// Creates the store of a split's child, whose file remains to be written.
+async fn create_child(parent: &Store, dir: &str) -> Result<(Store, ChildFile), StoreError> {
+    parent.create_child(CHILD, Path::new(dir), async { Ok::<(), std::io::Error>(()) }).await
 }
 
 /// Like `create_child`, but also completes the child's file.
-async fn create_finished_child(disk: &RamDisk, parent: &Store, child: ShardId, dir: &Path) -> Store {
-    let (store, unwritten) = create_child(disk, parent, child, dir).await;
-    store.finish_child_file(unwritten).await.unwrap();
+async fn create_finished_child(parent: &Store, dir: &str) -> Store {
+    let (store, file) = create_child(parent, dir).await.unwrap();
+    file.finish().await.unwrap();
     store
+}
+
+/// Returns the future's output if it is ready at the first poll.
+fn poll_once<F: Future>(future: F) -> Option<F::Output> {
+    match std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => Some(output),
+        Poll::Pending => None,
+    }
+}
+
+/// The names of the live keys. A reverse scan must find the same ones.
+fn names(store: &Store) -> Vec<String> {
+    let scan = |reverse| -> Vec<String> {
+        let bounds = ScanOptions { reverse, ..all(None, store.state(|state| state.highest_stamp)) };
+        let rows = pages(store, &KeyRange::user(), &bounds).into_iter().flat_map(|page| page.rows);
+        rows.map(|(key, _)| String::from_utf8(key.name().to_vec()).unwrap()).collect()
+    };
+    let names = scan(false);
+    assert!(names.iter().rev().eq(&scan(true)), "a reverse scan finds the same keys");
+    names
 }
 
 fn all(at: Option<Timestamp>, live_at: Timestamp) -> ScanOptions {

@@ -3,8 +3,10 @@
 use super::*;
 use crate::backend::CorruptionFlag;
 use crate::cache::CacheShare;
-use crate::engine::{Engine, FrozenState};
-use crate::file::{ShardFile, catch_corruption};
+use crate::database::{OpenDatabase, catch_corruption};
+use crate::engine::FrozenState;
+use crate::legacy::engine::TreeEngine;
+use crate::legacy::file::ShardFile;
 use crate::memtable::Memtable;
 use nodenomad_machine::disk::Disk;
 use nodenomad_model::evaluate::ShardState;
@@ -120,8 +122,9 @@ fn large_flush_that_panics_is_rolled_back() {
     disk.create_dir(dir).unwrap();
     ShardFile::create(&disk, dir, "f", ShardId(1)).unwrap();
     let open = || {
-        ShardFile::open(&disk, &dir.join("f"), CacheShare::temporary(1 << 20), &CorruptionFlag::default())
-            .unwrap()
+        let cache = CacheShare::temporary(1 << 20);
+        let file = OpenDatabase::open(&disk, &dir.join("f"), cache, &CorruptionFlag::default());
+        ShardFile::new(file.unwrap()).unwrap()
     };
     // The last key is rewritten with the same timestamp, which makes the flush panic.
     let frozen = |index: u64, stamp: u64, last: u64| {
@@ -137,13 +140,12 @@ fn large_flush_that_panics_is_rolled_back() {
             table.write(&mut vec![(key(format!("k{n:04}")), version)], Timestamp::ZERO);
         }
         FrozenState {
-            table: Arc::new(table),
+            tables: vec![Arc::new(table)],
             state: ShardState::new(ShardId(1)).to_wire(),
             applied: wire::LogId { index, ..wire::LogId::default() },
             membership: wire::Membership::default(),
             uniform: None,
             only_range: None,
-            since: Timestamp::ZERO,
         }
     };
     let mut file = open();
@@ -243,3 +245,5 @@ async fn corrupt_empty_or_foreign_file_is_reported_as_damaged() {
     disk.open(Path::new("empty/shard.redb"), true).unwrap();
     assert!(matches!(try_open(&disk, "empty"), Err(StoreError::Damaged { .. })));
 }
+
+on_runs!(small_layout() => [corrupt_empty_or_foreign_file_is_reported_as_damaged]);

@@ -5,9 +5,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::backend::{ChecksumBackend, CorruptionFlag, WriteFence};
 use crate::block_checksums::BlockChecksums;
-use crate::read_snapshot::{HEADER_KEY, META};
+use crate::database::{HEADER_KEY, META};
 use crate::record::FileHeader;
 use nodenomad_machine::disk::{Disk, is_newer_format};
+use nodenomad_machine::versions::VersionTracker;
 use nodenomad_model::version::{ClusterVersion, VersionRange};
 
 const ROWS: usize = 400;
@@ -232,3 +233,5 @@ async fn unknown_file_format_is_not_reported_as_damage() {
     };
     assert!(why.downcast_ref().is_some_and(is_newer_format), "{why}");
 }
+
+on_runs!(small_layout() => [corruption_of_a_closed_store_is_detected]);

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use super::*;
-use crate::file::ShardFile;
+use crate::legacy::file::ShardFile;
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
 use nodenomad_net::identity::Secrets;
@@ -53,4 +53,9 @@ fn power_cut_during_creation() {
 #[test]
 fn power_cut_during_installation() {
     with_encryption(crash::interrupted_installation_leaves_the_old_or_the_new_file);
+}
+
+#[test]
+fn power_cut_during_a_conversion() {
+    with_encryption(interruptions::interrupted_conversion_leaves_the_tree_or_the_runs);
 }

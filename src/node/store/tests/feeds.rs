@@ -139,3 +139,5 @@ async fn all_expirations_are_delivered_beyond_the_index_limit() {
     assert_eq!(received, COUNT);
     assert!(pages < 200, "{pages}");
 }
+
+on_runs!(small_layout() => [change_feed_matches_the_model]);

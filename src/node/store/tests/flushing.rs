@@ -1,7 +1,5 @@
 //! Flushes, back-pressure, sweeps, membership.
 
-use futures_util::FutureExt;
-
 use super::*;
 
 fn fill(log: &mut Log, rows: usize) {
@@ -47,7 +45,7 @@ async fn failed_log_sync_writes_nothing_and_the_next_flush_writes_everything() {
     assert!(matches!(failed, Err(StoreError::Log(_))));
     assert_eq!(store.durable_state(), before);
     // Cancel a flush by dropping its future.
-    assert!(store.flush(std::future::pending::<Result<(), std::io::Error>>).now_or_never().is_none());
+    assert!(poll_once(store.flush(std::future::pending::<Result<(), std::io::Error>>)).is_none());
     log.write(vec![put("a", "2", 0), put("c", "2", 0)]);
     log.replay(&store);
     assert_eq!(value(&store, "b").as_deref(), Some(&b"1"[..]));
@@ -77,19 +75,19 @@ async fn waiting_for_memory_ends_after_a_flush_or_close() {
     let mut log = Log::new();
     fill(&mut log, 50);
     log.replay(&store);
-    assert!(store.wait_for_memory().now_or_never().is_some() && !store.budget().is_flush_due());
+    assert!(poll_once(store.wait_for_memory()).is_some() && !store.budget().is_flush_due());
     fill(&mut log, HARD_LIMIT_BYTES / 200);
     log.replay(&store);
     assert!(store.budget().is_flush_due() && store.memtable_bytes() > HARD_LIMIT_BYTES);
     let mut waiting = std::pin::pin!(store.wait_for_memory());
-    assert!(waiting.as_mut().now_or_never().is_none());
+    assert!(poll_once(waiting.as_mut()).is_none());
     let (flushed, ()) = tokio::join!(flush(&store), waiting);
     flushed.unwrap();
     assert_eq!(store.memtable_bytes(), 0);
     fill(&mut log, HARD_LIMIT_BYTES / 200);
     log.replay(&store);
     let mut waiting = std::pin::pin!(store.wait_for_memory());
-    assert!(waiting.as_mut().now_or_never().is_none());
+    assert!(poll_once(waiting.as_mut()).is_none());
     tokio::join!(store.close(), waiting);
 }
 
@@ -106,8 +104,8 @@ async fn stores_share_one_budget() {
     log.replay(&full);
     assert_eq!((shared.memory.used_bytes(), empty.memtable_bytes()), (full.memtable_bytes() as u64, 0));
     let mut waiting = std::pin::pin!(empty.wait_for_memory());
-    assert!(waiting.as_mut().now_or_never().is_none());
-    assert!(meta.wait_for_memory().now_or_never().is_some(), "the meta shard never waits");
+    assert!(poll_once(waiting.as_mut()).is_none());
+    assert!(poll_once(meta.wait_for_memory()).is_some(), "the meta shard never waits");
     drop(full);
     waiting.await;
     assert_eq!(shared.memory.used_bytes(), 0);
@@ -243,3 +241,12 @@ async fn writes_and_their_log_id_become_visible_atomically() {
     }
     applying.await.unwrap();
 }
+
+on_runs!(small_layout() => [
+    flush_excludes_entries_applied_during_the_log_sync,
+    failed_log_sync_writes_nothing_and_the_next_flush_writes_everything,
+    empty_flush_does_not_sync_the_log,
+    waiting_for_memory_ends_after_a_flush_or_close,
+    snapshot_detects_a_later_flush,
+    epoch_increases_only_when_a_membership_change_completes,
+]);

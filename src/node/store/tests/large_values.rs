@@ -9,9 +9,8 @@ use super::versions::{Model, NAMES, extend, run_step, runtime, step};
 use super::*;
 use crate::backend::{ChecksumBackend, CorruptionFlag, WriteFence};
 use crate::block_checksums::BlockChecksums;
-use crate::engine::Engine;
-use crate::pieces::PIECES;
-use crate::read_snapshot::{LATEST, RunKey};
+use crate::legacy::pieces::PIECES;
+use crate::legacy::read_snapshot::{LATEST, RunKey};
 use crate::record::{self, OverflowRef};
 use nodenomad_machine::disk::Disk;
 
@@ -87,29 +86,29 @@ proptest! {
     }
 }
 
-/// A split copy includes values that are stored in overflow pieces.
+/// The child of a split gets the values that are stored in overflow pieces.
 #[tokio::test]
-async fn split_copy_includes_large_values() {
+async fn child_of_a_split_includes_large_values() {
     let disk = RamDisk::default();
     let (store, mut log) = (open(&disk, "s"), Log::new());
     let value_of = |n: usize, round: usize| format!("{n}-{round}").repeat(1000 + n * 300);
+    let mut round_ends = Vec::new();
     for round in 0..2 {
         for n in 0..20 {
             log.write(vec![put(format!("k{n:02}"), &value_of(n, round), 0)]);
         }
         log.replay(&store);
         flush(&store).await.unwrap();
+        round_ends.push(log.stamp);
     }
-    let range = KeyRange::new(key("k10"), None);
-    store.prepare_split(&range).await.unwrap();
-    let writer = store.shared.writer.lock().await;
-    let snapshot = writer.split_copy.as_ref().unwrap().copy.file.snapshot();
-    let newest: Vec<_> = snapshot.scan(&range, false).unwrap().map(Result::unwrap).collect();
-    assert_eq!(newest.len(), 10);
-    for (n, (found, version)) in (10..).zip(newest) {
-        assert_eq!((found, version.value.unwrap()), (key(format!("k{n:02}")), value_of(n, 1).into()));
+    log.split(&store, "k10");
+    let child = create_finished_child(&store, "child").await;
+    for (round, at) in round_ends.into_iter().enumerate() {
+        let rows = child.range(&KeyRange::user(), &all(Some(at), at)).unwrap().rows;
+        let found: Vec<_> = rows.into_iter().map(|(key, version)| (key, version.value.unwrap())).collect();
+        let expected = (10..20).map(|n| (key(format!("k{n:02}")), Bytes::from(value_of(n, round))));
+        assert_eq!(found, expected.collect::<Vec<_>>());
     }
-    let history = snapshot.history(&range).unwrap().into_iter().flatten().map(Result::unwrap);
-    let replaced: Vec<_> = history.map(|(_, version, _)| version.value.unwrap()).collect();
-    assert_eq!(replaced, (10..20).map(|n| Bytes::from(value_of(n, 0))).collect::<Vec<_>>());
 }
+
+on_runs!(small_layout() => [child_of_a_split_includes_large_values]);

@@ -3,20 +3,11 @@
 
 use super::*;
 use nodenomad_model::feed::VersionQuery;
-use nodenomad_model::wire::entry;
 
 const ATTEMPT: u64 = 5;
 
-fn freeze() -> entry::Kind {
-    entry::Kind::Freeze(wire::Freeze { attempt: ATTEMPT })
-}
-
-fn take_over() -> entry::Kind {
-    entry::Kind::TakeOver(wire::TakeOver { attempt: ATTEMPT })
-}
-
 /// Creates a store and a log for a shard with the bounds `from` and `to`.
-fn half(disk: &RamDisk, dir: &str, from: &str, to: &str) -> (Store, Log) {
+pub(super) fn half(disk: &RamDisk, dir: &str, from: &str, to: &str) -> (Store, Log) {
     let store = open(disk, dir);
     let bound = |name: &str| match name {
         "" => Bytes::new(),
@@ -31,30 +22,6 @@ fn put_numbered(log: &mut Log, from: usize, to: usize) {
     }
 }
 
-fn names(store: &Store) -> Vec<String> {
-    let bounds =
-        ScanOptions { at: None, live_at: Timestamp::ZERO, limit: 10_000, max_bytes: 1 << 20, reverse: false };
-    let own = store.state(|state| state.range.clone()).unwrap();
-    let rows = store.range(&own, &bounds).unwrap().rows;
-    rows.into_iter().map(|(key, _)| String::from_utf8(key.name().to_vec()).unwrap()).collect()
-}
-
-/// Appends the right shard's rows to the left shard's log as ingest entries.
-async fn copy(right: &Store, log: &mut Log) {
-    let mut after = None;
-    loop {
-        let chunk = right.export_chunk(after.clone(), 100).await.unwrap();
-        let is_last = chunk.rest.is_some();
-        if let Some(row) = chunk.rows.last() {
-            after = Some(Key::from_internal(row.key.clone()).unwrap());
-        }
-        log.entry(entry::Kind::Ingest(wire::Ingest { attempt: ATTEMPT, ..chunk }));
-        if is_last {
-            return;
-        }
-    }
-}
-
 #[tokio::test]
 async fn merged_rows_survive_a_flush_at_any_stage() {
     for flush_at in 0..5 {
@@ -64,7 +31,6 @@ async fn merged_rows_survive_a_flush_at_any_stage() {
         put_numbered(&mut log, 0, 50);
         put_numbered(&mut other, 50, 90);
         put_numbered(&mut other, 60, 70); // history
-        other.entry(freeze());
         log.replay(&left);
         other.replay(&right);
         if flush_at == 1 {
@@ -72,7 +38,7 @@ async fn merged_rows_survive_a_flush_at_any_stage() {
             flush(&right).await.unwrap();
         }
         assert!(!left.has_foreign_rows());
-        copy(&right, &mut log).await;
+        log.ingest(&right, &mut other, ATTEMPT).await;
         log.replay(&left);
         assert!(left.has_foreign_rows(), "the ingested rows are still outside the bounds");
         if flush_at == 2 {
@@ -86,7 +52,7 @@ async fn merged_rows_survive_a_flush_at_any_stage() {
         assert_eq!(theirs, ours);
         assert_eq!(names(&left).len(), 50, "the ingested rows are invisible");
         let behind = right.state(|state| state.highest_stamp);
-        log.entry(take_over());
+        log.take_over(ATTEMPT);
         log.replay(&left);
         if flush_at >= 3 {
             flush(&left).await.unwrap();
@@ -110,20 +76,20 @@ async fn rows_of_an_aborted_merge_are_removed() {
         let (right, mut other) = half(&disk, "right", "k050", "");
         put_numbered(&mut log, 0, 50);
         put_numbered(&mut other, 50, 90);
-        other.entry(freeze());
         log.replay(&left);
         other.replay(&right);
-        copy(&right, &mut log).await;
+        log.ingest(&right, &mut other, ATTEMPT).await;
         if flushes {
             log.replay(&left);
             flush(&left).await.unwrap();
         }
-        log.entry(entry::Kind::Forgo(wire::AbortMerge { attempt: ATTEMPT }));
-        log.entry(take_over());
+        log.abort_merge(ATTEMPT);
+        log.take_over(ATTEMPT);
         log.replay(&left);
         assert!(left.has_foreign_rows(), "the ingested rows are in memory or in the file");
         flush(&left).await.unwrap();
-        assert_eq!(left.can_trim(), flushes, "rows of an aborted merge are not flushed");
+        let needs_sweeps = flushes && !engines::has_runs(&left);
+        assert_eq!(left.can_trim(), needs_sweeps, "rows of an aborted merge are not flushed");
         while left.sweep().await.unwrap() {}
         assert!(!left.has_foreign_rows());
         assert_eq!((names(&left).len(), left.flushed_rows()), (50, 50));
@@ -136,32 +102,16 @@ async fn split_includes_merged_rows_that_are_not_flushed_yet() {
     let disk = RamDisk::default();
     let (right, mut other) = half(&disk, "right", "k050", "");
     put_numbered(&mut other, 50, 90);
-    other.entry(freeze());
     other.replay(&right);
     let (left, mut log) = half(&disk, "left", "a", "k050");
     log.stamp = other.stamp;
     put_numbered(&mut log, 0, 50);
     log.replay(&left);
     flush(&left).await.unwrap();
-    copy(&right, &mut log).await;
-    log.entry(take_over());
-    log.replay(&left);
-    let at = Key::from_name(b"k060").unwrap();
-    let end = left.state(|state| state.range.clone()).unwrap().end;
-    let upper = KeyRange::new(at.clone(), end);
-    left.prepare_split(&upper).await.unwrap();
-    assert!(left.is_split_copy_caught_up(&upper));
-    let membership = wire::Membership {
-        log_id: Some(wire::LogId::default()),
-        configs: vec![wire::VoterSet { replicas: vec![11] }],
-        members: vec![wire::Member { replica: 11, node: 1 }],
-    };
-    let epoch = left.state(|state| state.epoch);
-    let split = wire::Split { epoch, at: at.to_bytes(), child: 9, membership: Some(membership), leader: 20 };
-    log.entry(entry::Kind::Split(split));
-    log.replay(&left);
-    let (child, dir) = (ShardId(9), Path::new("born"));
-    let child_store = create_finished_child(&disk, &left, child, dir).await;
+    log.ingest(&right, &mut other, ATTEMPT).await;
+    log.take_over(ATTEMPT);
+    log.split(&left, "k060");
+    let child_store = create_finished_child(&left, "child").await;
     assert_eq!(names(&child_store).len(), 30);
 }
 
@@ -191,12 +141,11 @@ async fn change_feed_includes_rows_flushed_before_the_merge_completed() {
     other.stamp = log.stamp.plus(1 << 40);
     let after = other.stamp;
     put_numbered(&mut other, 50, 60);
-    other.entry(freeze());
     other.replay(&right);
-    copy(&right, &mut log).await;
+    log.ingest(&right, &mut other, ATTEMPT).await;
     log.replay(&left);
     flush(&left).await.unwrap();
-    log.entry(take_over());
+    log.take_over(ATTEMPT);
     log.replay(&left);
     let (range, upto) = (KeyRange::user(), other.stamp);
     let query = ChangeQuery { range: range.clone(), after, upto, from: Timestamp::ZERO };
@@ -204,3 +153,10 @@ async fn change_feed_includes_rows_flushed_before_the_merge_completed() {
     let query = VersionQuery { range, start_stamp: Timestamp::ZERO, after, upto };
     assert_eq!(left.versions_between(query).await.unwrap().versions.len(), 10);
 }
+
+on_runs!(small_layout() => [
+    merged_rows_survive_a_flush_at_any_stage,
+    rows_of_an_aborted_merge_are_removed,
+    split_includes_merged_rows_that_are_not_flushed_yet,
+    change_feed_includes_rows_flushed_before_the_merge_completed,
+]);

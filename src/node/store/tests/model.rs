@@ -1,26 +1,27 @@
 //! Model-based test: seeded random operations on a store with shrunk bounds, compared with an ordered map.
 //!
 //! Writes cover runs of neighboring keys, so that dense and sparse stretches alternate between the memtables and the
-//! file. `NODENOMAD_MODEL_SEEDS=1000..2000` runs other seeds.
+//! file. Each seed runs on a B-tree, and on sorted runs with a layout of its own. With an odd seed, the runs come from a
+//! conversion in the middle. `NODENOMAD_MODEL_SEEDS=1000..2000` runs other seeds.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use proptest::prelude::*;
 
+use super::engines::{collect_garbage, compact_any, has_runs, random_layout, simulate_armed};
 use super::versions::Model;
 use super::*;
 use nodenomad_model::checksum::Checksum;
 use nodenomad_model::feed::VersionQuery;
 use nodenomad_model::row::Version;
-use nodenomad_net::fault::{Armed, Bug, arm, disarm};
+use nodenomad_net::fault::{Armed, Bug};
 use nodenomad_net::rng::Rng;
 
 const SEEDS: Range<u64> = 0..40;
 const STEPS: usize = 60;
-const KEYS: u64 = 48;
+pub(super) const KEYS: u64 = 48;
 /// Times to live and idle periods.
-const PERIODS_MS: [u64; 5] = [1, 7, 1_000, 60_000, 86_400_000];
+pub(super) const PERIODS_MS: [u64; 5] = [1, 7, 1_000, 60_000, 86_400_000];
 
 struct Run {
     rng: Rng,
@@ -32,20 +33,56 @@ struct Run {
     events: Vec<Timestamp>,
 }
 
-/// Knobs belong to a thread, so the store must do all its work on this one.
-fn open_inline(disk: &RamDisk) -> Store {
-    let exec = Exec::Inline { delay: Duration::ZERO, gate: None };
-    Store::create_or_open(Arc::new(disk.clone()), Path::new("s"), SHARD, exec, options()).unwrap()
+/// Every second name is the immediate successor of the name before it.
+pub(super) fn name(n: u64) -> String {
+    format!("k{:02}{}", n / 2, if n.is_multiple_of(2) { "" } else { "\0" })
 }
 
-/// Every second name is the immediate successor of the name before it.
-fn name(n: u64) -> String {
-    format!("k{:02}{}", n / 2, if n.is_multiple_of(2) { "" } else { "\0" })
+pub(super) fn pick<T: Copy>(rng: &Rng, choices: &[T]) -> T {
+    choices[rng.between(0, choices.len() as u64) as usize]
+}
+
+/// The seeds that `NODENOMAD_MODEL_SEEDS` selects.
+pub(super) fn selected_seeds() -> Option<Range<u64>> {
+    let text = std::env::var("NODENOMAD_MODEL_SEEDS").ok()?;
+    let (first, end) = text.split_once("..").expect("seeds are written as 1..100");
+    Some(first.parse().unwrap()..end.parse().unwrap())
+}
+
+/// Returns puts and deletes of some of these keys, and adds them to the model at `stamp`. Adds their expiries to `events`.
+pub(super) fn random_changes(
+    rng: &Rng,
+    (model, events): (&mut Model, &mut Vec<Timestamp>),
+    keys: Range<u64>,
+    stamp: Timestamp,
+) -> Vec<Operation> {
+    let first = rng.between(keys.start, keys.end);
+    let end = keys.end.min(first + pick(rng, &[1, 4, 16, KEYS]));
+    let delete_percent = pick(rng, &[0, 0, 30, 100]);
+    let mut operations = Vec::new();
+    for name in (first..end).step_by(pick(rng, &[1, 1, 2, 11])).map(name) {
+        if rng.between(0, 100) < delete_percent {
+            if model.at(&key(&name), stamp).is_some() {
+                model.add(name.as_bytes(), stamp, None, None);
+            }
+            operations.push(delete(name));
+            continue;
+        }
+        // The largest values are stored in pieces, or in blocks of their own.
+        let bytes = if rng.between(0, 40) == 0 { 9_000 } else { pick(rng, &[0, 10, 100]) };
+        let value = format!("{:.<bytes$}", rng.between(0, 1_000));
+        let ttl_ms = if rng.between(0, 3) == 0 { pick(rng, &PERIODS_MS) } else { 0 };
+        let expires_at = (ttl_ms > 0).then(|| Timestamp::from_ms(stamp.ms() + ttl_ms));
+        operations.push(put(&name, &value, ttl_ms));
+        model.add(name.as_bytes(), stamp, expires_at, Some(value));
+        events.extend(expires_at);
+    }
+    operations
 }
 
 impl Run {
     fn pick<T: Copy>(&self, choices: &[T]) -> T {
-        choices[self.rng.between(0, choices.len() as u64) as usize]
+        pick(&self.rng, choices)
     }
 
     async fn step(&mut self) {
@@ -54,40 +91,32 @@ impl Run {
             7 | 8 => self.log.stamp = Timestamp::from_ms(self.log.stamp.ms() + self.pick(&PERIODS_MS)),
             9 => self.log.watermark(self.readable_time()),
             10 | 11 => _ = flush(&self.store).await.unwrap(),
-            12 | 13 => _ = self.store.sweep().await.unwrap(),
+            12 | 13 => collect_garbage(&self.store).await,
             14 => self.store.close_if_idle(|| true).await.unwrap(),
+            15 if has_runs(&self.store) => compact_any(&self.store, &self.rng).await,
             15 => _ = compact(&self.store).await.unwrap(),
             _ => {
                 self.store.close().await;
-                self.store = open_inline(&self.disk);
+                self.store = open(&self.disk, "s");
             }
         }
         self.log.replay(&self.store);
     }
 
     fn write(&mut self) {
-        let first = self.rng.between(0, KEYS);
-        let end = KEYS.min(first + self.pick(&[1, 4, 16, KEYS]));
-        let delete_percent = self.pick(&[0, 0, 30, 100]);
-        let (stamp, mut operations) = (self.log.stamp.plus(1), Vec::new());
-        for name in (first..end).step_by(self.pick(&[1, 1, 2, 11])).map(name) {
-            if self.rng.between(0, 100) < delete_percent {
-                if self.model.at(&key(&name), stamp).is_some() {
-                    self.model.add(name.as_bytes(), stamp, None, None);
-                }
-                operations.push(delete(name));
-                continue;
-            }
-            // The largest values are stored in pieces.
-            let bytes = if self.rng.between(0, 40) == 0 { 9_000 } else { self.pick(&[0, 10, 100]) };
-            let value = format!("{:.<bytes$}", self.rng.between(0, 1_000));
-            let ttl_ms = if self.rng.between(0, 3) == 0 { self.pick(&PERIODS_MS) } else { 0 };
-            let expires_at = (ttl_ms > 0).then(|| Timestamp::from_ms(stamp.ms() + ttl_ms));
-            operations.push(put(&name, &value, ttl_ms));
-            self.model.add(name.as_bytes(), stamp, expires_at, Some(value));
-            self.events.extend(expires_at);
-        }
+        let stamp = self.log.stamp.plus(1);
+        let operations = random_changes(&self.rng, (&mut self.model, &mut self.events), 0..KEYS, stamp);
         self.events.push(self.log.write(operations));
+    }
+
+    /// Raises the cluster version, and converts the store.
+    async fn upgrade(&mut self) {
+        assert!(!has_runs(&self.store), "the cluster version does not allow runs yet");
+        self.log.version = None;
+        self.write();
+        self.log.replay(&self.store);
+        convert(&self.store).await.unwrap();
+        assert!(has_runs(&self.store));
     }
 
     /// A timestamp between the watermark and the last write, at or just before an event.
@@ -182,18 +211,20 @@ impl Run {
 }
 
 /// Returns the first difference between the store and the model.
-fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
+fn run(seed: u64, layout: Option<RunLayout>, bug: Option<Bug>) -> Result<(), String> {
     let rng = Rng::from_seed(seed);
     let armed = Armed::generate(rng.fork()).without_points().with_knobs(&rng);
-    arm(bug.into_iter().fold(armed, Armed::with_bug));
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let outcome = tokio::task::LocalSet::new().block_on(&runtime, async {
+    let upgrades = layout.is_some() && !seed.is_multiple_of(2);
+    let outcome = simulate_armed(layout, bug.into_iter().fold(armed, Armed::with_bug), async {
         let disk = RamDisk::default();
-        let (store, log) = (open_inline(&disk), Log::new());
+        let store = open(&disk, "s");
+        let log = if upgrades { Log::before_sorted_runs() } else { Log::new() };
         log.replay(&store);
         let mut run = Run { rng, disk, store, log, model: Model::default(), events: Vec::new() };
-        for _ in 0..STEPS {
+        for step in 0..STEPS {
+            if upgrades && step == STEPS / 2 {
+                run.upgrade().await;
+            }
             run.step().await;
             run.check_reads(None)?;
             run.check_reads(Some(run.readable_time()))?;
@@ -206,26 +237,30 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
         }
         Ok::<(), TestCaseError>(())
     });
-    disarm();
     outcome.map_err(|error| error.to_string())
 }
 
-#[test]
-fn the_store_matches_the_model() {
-    let seeds = std::env::var("NODENOMAD_MODEL_SEEDS").map_or(SEEDS, |text| {
-        let (first, end) = text.split_once("..").expect("seeds are written as 1..100");
-        first.parse().unwrap()..end.parse().unwrap()
-    });
-    for seed in seeds {
+fn check_seeds(layout_of: impl Fn(u64) -> Option<RunLayout>) {
+    for seed in selected_seeds().unwrap_or(SEEDS) {
         // The test harness shows this only after a failure, also after a panic in the store.
         println!("NODENOMAD_MODEL_SEEDS={seed}..{}", seed + 1);
-        run(seed, None).unwrap_or_else(|difference| panic!("seed {seed}: {difference}"));
+        run(seed, layout_of(seed), None).unwrap_or_else(|difference| panic!("seed {seed}: {difference}"));
     }
 }
 
 #[test]
+fn the_store_matches_the_model() {
+    check_seeds(|_| None);
+}
+
+#[test]
+fn sorted_runs_match_the_model() {
+    check_seeds(|seed| Some(random_layout(&Rng::from_seed(!seed))));
+}
+
+#[test]
 fn the_model_detects_a_scan_that_skips_keys() {
-    let mut differences = SEEDS.filter_map(|seed| run(seed, Some(Bug::ScanSkipsMemtable)).err());
+    let mut differences = SEEDS.filter_map(|seed| run(seed, None, Some(Bug::ScanSkipsMemtable)).err());
     let difference = differences.next().expect("no seed detects the planted bug");
     assert!(difference.contains("scan of") && difference.contains("reverse: false"), "{difference}");
 }

@@ -1,13 +1,13 @@
 //! An in-memory disk for tests, which can fail after a given number of operations and simulate power loss.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::RUN_SUFFIX;
 use nodenomad_machine::disk::{Disk, DiskFile, EntryMetadata, conformance};
 use nodenomad_net::rng::Rng;
 
@@ -15,12 +15,32 @@ const SECTOR_BYTES: usize = 512;
 const COPY_PIECE_BYTES: usize = 4096;
 
 /// An in-memory disk. Clones share the same contents.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct RamDisk {
     names: Arc<Mutex<Names>>,
-    /// The number of modifying operations that succeed before the disk fails.
-    operations_left: Arc<AtomicU64>,
+    faults: Arc<Mutex<Faults>>,
     during_copy: Arc<Mutex<Option<Hook>>>,
+}
+
+/// The kind of a modifying operation.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Access {
+    /// Creates or writes a run file.
+    RunWrite,
+    Sync,
+    Other,
+}
+
+#[derive(Default)]
+struct Faults {
+    /// The number of modifying operations that succeed before one fails.
+    operations_left: Option<u64>,
+    /// If set, only one operation fails, with this error number. Otherwise all later ones fail too.
+    transient: Option<i32>,
+    /// The first operation that failed.
+    refused: Option<Access>,
+    is_full: bool,
+    is_uncached: bool,
 }
 
 /// A callback that runs at a specific point.
@@ -32,7 +52,7 @@ struct Names {
     synced: BTreeMap<PathBuf, Arc<Mutex<Content>>>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Content {
     now: Vec<u8>,
     synced: Vec<u8>,
@@ -47,23 +67,35 @@ enum Change {
 
 struct RamFile {
     content: Arc<Mutex<Content>>,
-    operations_left: Arc<AtomicU64>,
-}
-
-impl Default for RamDisk {
-    fn default() -> Self {
-        RamDisk {
-            names: Arc::default(),
-            operations_left: Arc::new(AtomicU64::new(u64::MAX)),
-            during_copy: Arc::default(),
-        }
-    }
+    faults: Arc<Mutex<Faults>>,
+    writes: Access,
 }
 
 impl RamDisk {
     /// Makes the disk fail after `changes` more modifying operations.
     pub fn fail_after(&self, changes: u64) {
-        self.operations_left.store(changes, Ordering::Relaxed);
+        *self.faults.lock() = Faults { operations_left: Some(changes), ..Faults::default() };
+    }
+
+    /// Makes only the operation after `changes` more modifying operations fail, with this error number.
+    pub fn fail_once_after(&self, changes: u64, errno: i32) {
+        *self.faults.lock() =
+            Faults { operations_left: Some(changes), transient: Some(errno), ..Faults::default() };
+    }
+
+    /// Refuses new files and any growth of a file.
+    pub fn fill(&self) {
+        self.faults.lock().is_full = true;
+    }
+
+    /// Makes every nonblocking read miss the operating system's cache.
+    pub fn evict_cache(&self) {
+        self.faults.lock().is_uncached = true;
+    }
+
+    /// Ends all faults. Returns the operation at which the disk began to fail, if it did.
+    pub fn repair(&self) -> Option<Access> {
+        std::mem::take(&mut *self.faults.lock()).refused
     }
 
     /// Calls `hook` in the middle of every copy.
@@ -71,22 +103,40 @@ impl RamDisk {
         *self.during_copy.lock() = Some(Box::new(hook));
     }
 
-    /// Returns the disk after a power loss: all synced data, and a random part of the unsynced data.
+    /// Returns the disk after a power loss: all synced data, and a random part of the unsynced data. Of the unsynced
+    /// changes to directories, all, none or some survive.
     pub fn cut_power(&self, seed: u64) -> RamDisk {
         let rng = Rng::from_seed(seed);
         let names = self.names.lock();
-        let surviving = if rng.between(0, 2) == 0 { &names.now } else { &names.synced };
+        let surviving_halves = rng.between(0, 3);
+        let paths: BTreeSet<&PathBuf> = names.now.keys().chain(names.synced.keys()).collect();
         // The names of one file keep sharing it.
         let mut files = BTreeMap::new();
-        let file = |(path, content): (&PathBuf, &Arc<Mutex<Content>>)| {
-            let image = content.lock().after_power_loss(&rng);
-            let after = Content { now: image.clone(), synced: image, pending: Vec::new() };
-            let shared = files.entry(Arc::as_ptr(content)).or_insert_with(|| Arc::new(Mutex::new(after)));
-            (path.clone(), shared.clone())
+        let file = |path: &PathBuf| {
+            let surviving = if rng.between(0, 2) < surviving_halves { &names.now } else { &names.synced };
+            let content = surviving.get(path)?;
+            let shared = files.entry(Arc::as_ptr(content)).or_insert_with(|| {
+                let image = content.lock().after_power_loss(&rng);
+                Arc::new(Mutex::new(Content { now: image.clone(), synced: image, pending: Vec::new() }))
+            });
+            Some((path.clone(), shared.clone()))
         };
-        let now: BTreeMap<_, _> = surviving.iter().map(file).collect();
+        let now: BTreeMap<_, _> = paths.into_iter().filter_map(file).collect();
         let names = Names { synced: now.clone(), now };
         RamDisk { names: Arc::new(Mutex::new(names)), ..RamDisk::default() }
+    }
+
+    /// Returns the disk after the process was killed: nothing is lost, and nothing has become durable.
+    pub fn kill(&self) -> RamDisk {
+        let names = self.names.lock();
+        let mut files = BTreeMap::new();
+        let mut file = |(path, content): (&PathBuf, &Arc<Mutex<Content>>)| {
+            let copy = || Arc::new(Mutex::new(content.lock().clone()));
+            (path.clone(), files.entry(Arc::as_ptr(content)).or_insert_with(copy).clone())
+        };
+        let now = names.now.iter().map(&mut file).collect();
+        let synced = names.synced.iter().map(&mut file).collect();
+        RamDisk { names: Arc::new(Mutex::new(Names { now, synced })), ..RamDisk::default() }
     }
 
     /// Changes bits of the byte at `offset`.
@@ -99,7 +149,7 @@ impl RamDisk {
         if names.now.contains_key(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        count_operation(&self.operations_left)?;
+        self.faults.lock().allocate(access_to(path))?;
         names.now.insert(path.to_owned(), content);
         Ok(())
     }
@@ -142,25 +192,51 @@ fn apply(image: &mut Vec<u8>, change: &Change) {
     }
 }
 
-fn count_operation(operations_left: &AtomicU64) -> io::Result<()> {
-    let spent = operations_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |operations_left| {
-        match operations_left {
-            u64::MAX => Some(operations_left),
-            _ => operations_left.checked_sub(1),
+impl Faults {
+    /// Counts a modifying operation, and decides whether it fails.
+    fn count(&mut self, access: Access) -> io::Result<()> {
+        if self.operations_left != Some(0) {
+            self.operations_left = self.operations_left.map(|left| left - 1);
+            return Ok(());
         }
-    });
-    spent.map(|_| ()).map_err(|_| io::Error::other("the disk is broken"))
+        self.refused.get_or_insert(access);
+        let Some(errno) = self.transient else { return Err(io::Error::other("the disk is broken")) };
+        self.operations_left = None;
+        Err(io::Error::from_raw_os_error(errno))
+    }
+
+    /// Like `count`, for an operation that needs space.
+    fn allocate(&mut self, access: Access) -> io::Result<()> {
+        if self.is_full { Err(io::ErrorKind::StorageFull.into()) } else { self.count(access) }
+    }
+}
+
+impl RamFile {
+    /// Applies a change that reaches up to the offset `end`.
+    fn change(&self, change: Change, end: usize) -> io::Result<()> {
+        let mut content = self.content.lock();
+        match end > content.now.len() {
+            true => self.faults.lock().allocate(self.writes)?,
+            false => self.faults.lock().count(self.writes)?,
+        }
+        content.change(change);
+        Ok(())
+    }
+}
+
+fn access_to(path: &Path) -> Access {
+    if path.to_string_lossy().ends_with(RUN_SUFFIX) { Access::RunWrite } else { Access::Other }
 }
 
 impl Disk for RamDisk {
     fn open(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>> {
         let mut names = self.names.lock();
         if create && !names.now.contains_key(path) {
-            count_operation(&self.operations_left)?;
+            self.faults.lock().allocate(access_to(path))?;
             names.now.insert(path.to_owned(), Arc::default());
         }
         let content = names.now.get(path).cloned().ok_or(io::ErrorKind::NotFound)?;
-        Ok(Arc::new(RamFile { content, operations_left: self.operations_left.clone() }))
+        Ok(Arc::new(RamFile { content, faults: self.faults.clone(), writes: access_to(path) }))
     }
 
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -187,7 +263,7 @@ impl Disk for RamDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        count_operation(&self.operations_left)?;
+        self.faults.lock().count(Access::Other)?;
         let mut names = self.names.lock();
         let content = names.now.remove(from).ok_or(io::ErrorKind::NotFound)?;
         names.now.insert(to.to_owned(), content);
@@ -195,18 +271,18 @@ impl Disk for RamDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        count_operation(&self.operations_left)?;
+        self.faults.lock().count(Access::Other)?;
         self.names.lock().now.remove(path).map(|_| ()).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        count_operation(&self.operations_left)?;
+        self.faults.lock().count(Access::Other)?;
         self.names.lock().now.retain(|name, _| !name.starts_with(path));
         Ok(())
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
-        count_operation(&self.operations_left)?;
+        self.faults.lock().count(Access::Other)?;
         // Copy in chunks, as a real disk does, so that concurrent writes tear the copy.
         let (content, mut now) = (self.content(from)?, Vec::new());
         loop {
@@ -230,7 +306,7 @@ impl Disk for RamDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        count_operation(&self.operations_left)?;
+        self.faults.lock().count(Access::Sync)?;
         let mut names = self.names.lock();
         let Names { now, synced } = &mut *names;
         synced.retain(|path, _| path.parent() != Some(dir));
@@ -262,23 +338,22 @@ impl DiskFile for RamFile {
     }
 
     fn try_read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if self.faults.lock().is_uncached {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
         self.read_at(offset, buffer)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        count_operation(&self.operations_left)?;
-        self.content.lock().change(Change::Write(offset as usize, bytes.to_vec()));
-        Ok(())
+        self.change(Change::Write(offset as usize, bytes.to_vec()), offset as usize + bytes.len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        count_operation(&self.operations_left)?;
-        self.content.lock().change(Change::Length(len as usize));
-        Ok(())
+        self.change(Change::Length(len as usize), len as usize)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        count_operation(&self.operations_left)?;
+        self.faults.lock().count(Access::Sync)?;
         let mut content = self.content.lock();
         for change in std::mem::take(&mut content.pending) {
             apply(&mut content.synced, &change);

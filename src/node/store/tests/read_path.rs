@@ -4,15 +4,16 @@ use redb::Database;
 use redb::backends::InMemoryBackend;
 
 use super::super::backend::WriteFence;
+use super::super::database::{HEADER_KEY, META};
 use super::super::engine::{EngineError, ReadSnapshot};
+use super::super::legacy::overlay::{KeyOverlap, MemtableOverlay};
+use super::super::legacy::read_snapshot::{FileSnapshot, INHERITED_SINGLE_RECORD, LATEST, SnapshotReaders};
 use super::super::memtable::Memtable;
 use super::super::memtable_stack::MemtableStack;
-use super::super::overlay::{KeyOverlap, MemtableOverlay};
-use super::super::read_snapshot::{
-    FileSnapshot, HEADER_KEY, INHERITED_SINGLE_RECORD, LATEST, META, SnapshotReaders,
-};
 use super::super::record::{self, FileHeader, InheritedRows};
+use super::super::writer::Snapshot;
 use super::*;
+use nodenomad_model::evaluate::to_row;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
@@ -45,7 +46,7 @@ fn empty_file(format: u32) -> Database {
 }
 
 /// Applies and flushes `log`, and returns the snapshot of the file.
-async fn flushed(log: &Log, store: &Store) -> Arc<dyn ReadSnapshot> {
+async fn flushed(log: &Log, store: &Store) -> Snapshot {
     log.replay(store);
     flush(store).await.unwrap();
     store.shared.view.read().snapshot.clone()
@@ -179,19 +180,12 @@ fn key_in_two_memtables_counts_once_in_the_live_bytes() {
     let bytes = stack.active.live_bytes();
     stack.freeze();
     stack.active = memtable(&["a"], Timestamp(2));
-    assert_eq!(stack.live(), (2, bytes));
-}
-
-#[test]
-fn pushing_an_empty_memtable_does_not_grow_the_stack() {
-    let mut stack = MemtableStack::new(memtable(&["a"], Timestamp(1)));
-    stack.push_newer(&[Arc::default()]);
-    assert_eq!(stack.tables().count(), 1);
+    assert_eq!(stack.live(None), (2, bytes));
 }
 
 #[test]
 fn inherited_rows_in_the_single_record_formats_are_readable() {
-    let rows = memtable(&["a"], Timestamp(1)).to_rows(Timestamp::ZERO, &user_keys());
+    let rows = vec![wire::Row { key: key("a").to_bytes(), versions: vec![to_row(&version(Timestamp(1)))] }];
     let stored = InheritedRows { rows }.encode_to_vec();
     for format in [record::FORMAT_INHERITED_SINGLE_RECORD, record::FORMAT_INLINE_VALUES_INHERITED] {
         let database = empty_file(format);
@@ -234,3 +228,9 @@ fn snapshot_of_a_retired_file_stays_readable() {
     drop(readers);
     assert_eq!(snapshot.get(&keys[0], None).unwrap(), Some(expected));
 }
+
+on_runs!(small_layout() => [
+    file_returns_the_newest_version_at_or_below_a_timestamp,
+    file_reports_the_first_key_in_a_range_that_changed_after_a_timestamp,
+    unflushed_writes_counts_the_versions_since_the_last_flush,
+]);

@@ -134,7 +134,7 @@ pub(super) fn extend(log: &mut Log, model: &mut Model, step: &Step) {
 pub(super) async fn run_step(disk: &RamDisk, mut store: Store, log: &Log, step: &Step) -> Store {
     match step {
         Step::Flush => _ = flush(&store).await.unwrap(),
-        Step::Sweep => _ = store.sweep().await.unwrap(),
+        Step::Sweep => engines::collect_garbage(&store).await,
         Step::CloseIdle => store.close_if_idle(|| true).await.unwrap(),
         Step::Reopen => {
             store.close().await;
@@ -419,3 +419,8 @@ fn keys_outside_the_shard_are_invisible() {
     let upside_down = KeyRange::new(key("d"), Some(key("a")));
     assert_eq!(store.range(&upside_down, &all(None, log.stamp)).unwrap(), ScanPage::default());
 }
+
+on_runs!(
+    small_layout() => [reads_at_or_above_the_watermark_match_the_model, digest_does_not_depend_on_flush_timing],
+    RunLayout::default() => [scan_over_deleted_rows_ends_the_page_early_and_continues],
+);

@@ -58,8 +58,8 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Histogram,
         "nodenomad_compaction_seconds",
-        "Duration of the flushes that rewrote a shard's file to return its free space",
-        "no other shard is flushed during a compaction; a lower `split_bytes` makes compactions shorter",
+        "Duration of each compaction of sorted runs, and of each flush that rewrote a B-tree file",
+        "see `nodenomad_compaction_backlog_bytes`; no other shard is flushed while a B-tree file is rewritten",
         |scrape, out| out.value(&scrape.flushes.compaction_seconds),
     ),
     unlabeled(

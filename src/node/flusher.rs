@@ -245,7 +245,7 @@ impl Flusher {
 
     /// Returns false if the flush was not possible. The WAL then retains the data, and a later check tries again.
     async fn flush(&self, replica: &Replica) -> Result<bool, StoreError> {
-        let bytes = replica.store.memtable_bytes() as u64;
+        let (bytes, is_memory_short) = (replica.store.memtable_bytes() as u64, self.is_memory_short());
         if !self.disk_space.fits_flush_of(&replica.store).await {
             self.metrics.postponed.inc();
             return Ok(false); // `disk_space` has logged the problem
@@ -265,6 +265,10 @@ impl Flusher {
             Some(Err(_)) | None => return Ok(false),
         }
         self.purge_logs().await;
+        // Other flushes are mostly small, so their fixed costs would understate the rate.
+        if is_memory_short {
+            self.memory.record_flush(bytes, start.elapsed());
+        }
         self.metrics.flushed_bytes.inc_by(bytes);
         self.metrics.flush_seconds.observe_time(start.elapsed());
         if kind == FlushKind::Compaction {

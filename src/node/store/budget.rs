@@ -97,11 +97,7 @@ impl MemoryBudget {
 
     /// Returns true if usage is high enough that a store should be flushed.
     pub fn is_flush_due(&self) -> bool {
-        self.used_bytes() > self.flush_threshold_bytes()
-    }
-
-    fn flush_threshold_bytes(&self) -> u64 {
-        self.limit_bytes() / 100 * FLUSH_THRESHOLD_PERCENT
+        self.used_bytes() > self.limit_bytes() / 100 * FLUSH_THRESHOLD_PERCENT
     }
 
     /// Returns true if usage exceeds the hard limit.
@@ -145,6 +141,11 @@ impl MemoryBudget {
         throttle.take(now, pressure, cost, deadline.duration_since(now) / 2)
     }
 
+    /// Records how long a flush of `bytes` of memory took, which determines the rate of throttled writes.
+    pub fn record_flush(&self, bytes: u64, duration: Duration) {
+        self.throttle.lock().record_flush(bytes, duration);
+    }
+
     /// How long a write that arrives now would wait.
     pub fn write_delay(&self) -> Duration {
         self.pressure().map_or(Duration::ZERO, |pressure| self.throttle.lock().wait(Instant::now(), pressure))
@@ -179,18 +180,11 @@ impl MemoryReservation {
     /// Sets the size of the reservation.
     pub fn set(&mut self, bytes: usize) {
         let (old, new) = (std::mem::replace(&mut self.bytes, bytes as u64), bytes as u64);
-        let budget = &*self.budget;
-        let threshold_bytes = budget.flush_threshold_bytes();
         if new >= old {
-            let before = budget.used_bytes.fetch_add(new - old, Ordering::Relaxed);
-            if (before..before + (new - old)).contains(&threshold_bytes) {
-                budget.throttle.lock().start_drain(Instant::now());
-            }
+            self.budget.used_bytes.fetch_add(new - old, Ordering::Relaxed);
         } else {
-            if budget.used_bytes.fetch_sub(old - new, Ordering::Relaxed) > threshold_bytes {
-                budget.throttle.lock().record_drain(Instant::now(), old - new, budget.is_flush_due());
-            }
-            budget.wake();
+            self.budget.used_bytes.fetch_sub(old - new, Ordering::Relaxed);
+            self.budget.wake();
         }
     }
 }
@@ -275,6 +269,8 @@ mod tests {
                 reservation.set(memtables.iter().sum::<usize>() + frozen_bytes);
                 assert!(!budget.is_full() && !budget.is_stack_full(stack.len() as u64), "{self:?} stalls");
                 if frozen_bytes > 0 && tick >= flushed_at {
+                    let seconds = frozen_bytes as f64 / (self.flush_mib_per_s * MIB) as f64;
+                    budget.record_flush(frozen_bytes as u64, Duration::from_secs_f64(seconds));
                     stack.push(std::mem::take(&mut frozen_bytes));
                     reservation.set(memtables.iter().sum());
                 }

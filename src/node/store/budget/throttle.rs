@@ -34,11 +34,9 @@ const EPISODE_GAP: Duration = Duration::from_secs(3);
 /// The bucket, and the measurement of its refill rate.
 #[derive(Debug)]
 pub(super) struct Throttle {
-    /// The memory that was released recently, and the time for which a flush was due meanwhile.
+    /// The memory that recent flushes released, and the time that they took.
     drained_bytes: f64,
     drained_s: f64,
-    /// The start of the next measurement.
-    due_since: Option<Instant>,
     debt_bytes: f64,
     refilled_at: Option<Instant>,
     /// The first and the last throttled write of the latest episode.
@@ -52,7 +50,6 @@ impl Throttle {
         Throttle {
             drained_bytes: DRAIN_RATE_INITIAL,
             drained_s: 1.0,
-            due_since: None,
             debt_bytes: 0.0,
             refilled_at: None,
             episode: None,
@@ -60,15 +57,9 @@ impl Throttle {
         }
     }
 
-    /// Records that a flush has become due.
-    pub fn start_drain(&mut self, now: Instant) {
-        self.due_since = Some(now);
-    }
-
-    /// Records that memory was released while a flush was due, and whether another flush is due.
-    pub fn record_drain(&mut self, now: Instant, bytes: u64, is_still_due: bool) {
-        let Some(since) = std::mem::replace(&mut self.due_since, is_still_due.then_some(now)) else { return };
-        let seconds = self.drained_s + now.duration_since(since).as_secs_f64();
+    /// Adds a flush to the moving average of the drain rate.
+    pub fn record_flush(&mut self, bytes: u64, duration: Duration) {
+        let seconds = self.drained_s + duration.as_secs_f64();
         let weight = (DRAIN_WINDOW_S / seconds).min(1.0);
         self.drained_bytes = (self.drained_bytes + bytes as f64) * weight;
         self.drained_s = seconds * weight;
@@ -150,13 +141,11 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_follows_the_flushes_and_ignores_idle_time() {
-        let (mut throttle, mut now) = (Throttle::new(), Instant::now());
+    fn the_rate_follows_the_flushes() {
+        let mut throttle = Throttle::new();
         for mib_per_s in [8, 200] {
             for _ in 0..50 {
-                throttle.start_drain(now);
-                throttle.record_drain(now + SECOND, mib_per_s * MIB, false);
-                now += 60 * SECOND;
+                throttle.record_flush(mib_per_s * MIB, SECOND);
             }
             assert_eq!((throttle.rate(0.0) / MIB as f64).round() as u64, mib_per_s);
         }

@@ -5,10 +5,12 @@
 //! client, so they are in the services crate. Nothing here survives a restart, and nothing needs to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use nodenomad_model::class::{PrefixClass, ShardUsage};
 use nodenomad_model::id::ShardId;
@@ -19,6 +21,8 @@ use nodenomad_net::wire::{ClassCounts, MeasuredShard};
 
 /// Maximum number of keys that wait for renewal. A key that does not fit is renewed by its next read.
 pub const RENEWALS_MAX: usize = 4096;
+/// Long enough for two status reports, so that one of them reaches the other nodes.
+const EVICTION_REPORTED_FOR: Duration = Duration::from_secs(2);
 
 /// The state of one node.
 #[derive(Debug, Default)]
@@ -35,11 +39,13 @@ pub struct ClassActivity {
 struct ShardSizes {
     /// The shards that this node leads, each with the store's count of written bytes before the measurement.
     own: BTreeMap<ShardId, (Measurement, u64)>,
+    /// The measurements that are reported instead of those in `own`, and until when.
+    before_eviction: BTreeMap<ShardId, (Measurement, Instant)>,
     /// All shards, as the meta leader last listed them.
     reported: BTreeMap<ShardId, Measurement>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Measurement {
     usage: ShardUsage,
     /// The key at which the shard ended. Its start never changes.
@@ -68,8 +74,19 @@ impl ClassActivity {
         self.sizes.lock().own.insert(shard, (Measurement { usage, end }, written_bytes));
     }
 
+    /// Keeps reporting the shard's current size for a moment, although its keys are about to be evicted. Otherwise the
+    /// leaders of other shards might never see the excess, and would keep older keys.
+    pub fn announce_eviction(&self, shard: ShardId) {
+        let mut sizes = self.sizes.lock();
+        if let Some((measurement, _)) = sizes.own.get(&shard).cloned() {
+            sizes.before_eviction.insert(shard, (measurement, Instant::now() + EVICTION_REPORTED_FOR));
+        }
+    }
+
     pub fn remove_measurement(&self, shard: ShardId) {
-        self.sizes.lock().own.remove(&shard);
+        let mut sizes = self.sizes.lock();
+        sizes.own.remove(&shard);
+        sizes.before_eviction.remove(&shard);
     }
 
     /// The store's count of written bytes when this node last measured the shard.
@@ -79,15 +96,20 @@ impl ClassActivity {
 
     /// This node's measurements, for its status report.
     pub fn measurements(&self) -> Vec<MeasuredShard> {
-        let to_wire =
-            |(shard, (Measurement { usage, end }, _)): (&ShardId, &(Measurement, u64))| MeasuredShard {
+        let mut sizes = self.sizes.lock();
+        sizes.before_eviction.retain(|_, (_, until)| Instant::now() < *until);
+        let to_wire = |(shard, (last, _)): (&ShardId, &(Measurement, u64))| {
+            let Measurement { usage, end } =
+                sizes.before_eviction.get(shard).map_or(last, |(before, _)| before);
+            MeasuredShard {
                 shard: shard.0,
                 keys: usage.keys,
                 bytes: usage.bytes,
                 quantiles: usage.quantiles.iter().map(|stamp| stamp.0).collect(),
                 end: end.clone(),
-            };
-        self.sizes.lock().own.iter().map(to_wire).collect()
+            }
+        };
+        sizes.own.iter().map(to_wire).collect()
     }
 
     /// Replaces the measurements that the meta leader has collected.

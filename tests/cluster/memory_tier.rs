@@ -42,6 +42,13 @@ async fn shard_of(client: &Client, name: &str) -> ShardId {
     client.newest_map().await.unwrap().route(&key(name)).unwrap().shard
 }
 
+/// Waits until the three replicas have applied the same entries. A follower refuses a table until it has changed tiers.
+async fn await_followers(world: &World, shard: ShardId) {
+    let applied = |n| world.replica(n, shard).unwrap().store.applied().0;
+    let is_even = || async { applied(0) == applied(1) && applied(1) == applied(2) };
+    world.until("the followers have applied the log", Duration::from_secs(10), is_even).await;
+}
+
 async fn value_of(client: &Client, name: &str) -> Option<Bytes> {
     client.get(name.as_bytes()).await.unwrap().map(|found| found.value)
 }

@@ -86,9 +86,10 @@ fn a_stack_without_disk_space_blocks_no_write() {
         let client = world.start_single_node().await;
         world.configure(&client, "disk_reserve_bytes", "1MiB").await;
         client.put(b"a/99", vec![b'v'; VALUE_BYTES]).await.unwrap();
-        world.until("the shard has runs", LIMIT, || async { depth(&world) > 0 }).await;
         let disk = world.machine(0).disk.borrow().clone();
         let replica = world.replica(0, SHARD).unwrap();
+        replica.flush().await.unwrap();
+        assert_eq!(depth(&world), 1);
         // Descending keys stay in one partition.
         for n in (69..99).rev() {
             disk.leave_free(FREE_BYTES);

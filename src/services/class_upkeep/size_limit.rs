@@ -163,13 +163,19 @@ impl SizeLimits {
         has_changed && last.ended_at.elapsed() >= last.took * factor
     }
 
+    /// What this shard must evict. If other shards must evict too, makes sure that their leaders learn of the excess.
     fn plan(&self, shard: ShardId, owner: &PrefixClass, max_bytes: u64) -> Option<EvictionPlan> {
         let (mut all, mut own) = (Vec::new(), None);
         self.0.activity().visit_usage(&self.0.node.view.current().map, owner, |id, usage| {
             own = own.or((id == shard).then_some(all.len()));
             all.push(usage.clone());
         });
-        eviction_plan(&all, own?, max_bytes)
+        let plan = eviction_plan(&all, own?, max_bytes)?;
+        all.remove(own?);
+        if all.iter().any(|other| other.quantiles.first().is_some_and(|oldest| *oldest < plan.cutoff)) {
+            self.0.activity().announce_eviction(shard);
+        }
+        Some(plan)
     }
 
     /// Evicts the keys that `plan` selects, and publishes the usage of the others. Returns `None` if the scan did not

@@ -12,7 +12,7 @@ use nodenomad_node::replica::TABLE_COPY_TIME;
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::sleep;
 
-use super::{LIMIT, fill, names_in, prefix, shard_of, start};
+use super::{LIMIT, await_followers, fill, names_in, prefix, shard_of, start};
 
 const KEYS: usize = 5_000;
 
@@ -100,6 +100,7 @@ fn leader_resigns_if_no_transfer_follows_its_release() {
         let shard = shard_of(&client, "/cache/").await;
         world.transfer_leader(shard, 0).await;
         client.put(b"/cache/x", "1").await.unwrap();
+        await_followers(&world, shard).await;
         let (leader, target) = (world.replica(0, shard).unwrap(), world.replica(1, shard).unwrap().id);
         leader.memory.copy_table(target).await.unwrap().release().await.unwrap();
         client.put(b"/cache/x", "2").await.unwrap();

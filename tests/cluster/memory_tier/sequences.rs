@@ -19,7 +19,7 @@ use nodenomad_net::wire::{
 use nodenomad_node::replica::{Handover, Replica};
 use nodenomad_simulation::{World, run};
 
-use super::{LIMIT, discard, fill, key, merge_at, shard_of, split_at, start, value_of};
+use super::{LIMIT, await_followers, discard, fill, key, merge_at, shard_of, split_at, start, value_of};
 
 const A: usize = 0;
 const B: usize = 1;
@@ -77,6 +77,7 @@ impl Stage {
         let client = start(&world, 3, &["max=64KiB"]).await;
         let shard = shard_of(&client, X).await;
         world.transfer_leader(shard, A).await;
+        await_followers(&world, shard).await;
         client.put(X.as_bytes(), "1").await.unwrap();
         Stage { world, client, shard, latest: Cell::new(Some(1)) }
     }

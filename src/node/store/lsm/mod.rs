@@ -14,7 +14,16 @@
 //! ## Invariants and what guards each
 //!
 //! - Runs and their directory entries are durable before the manifest that lists them: guarded by
-//!   `node::store::tests::crash::interrupted_flush_leaves_the_old_or_the_new_state`.
+//!   `node::store::tests::interruptions::interrupted_flush_leaves_the_old_or_the_new_runs`.
+//! - A compaction changes no replicated state, and survives an interruption: guarded by
+//!   `node::store::tests::interruptions::interrupted_compaction_changes_no_state`.
+//! - Installation and conversion are one rename, after all files are durable: guarded by
+//!   `node::store::tests::interruptions::interrupted_installation_leaves_the_old_or_the_new_runs`,
+//!   `node::store::tests::interruptions::interrupted_conversion_leaves_the_tree_or_the_runs`.
+//! - A run outlives its readers, bounds never widen, a compaction replaces exactly its inputs at the durable watermark,
+//!   only a full compaction drops tombstones, and a missing or corrupt run is never taken for empty: guarded by
+//!   `node::store::tests::safety_rules::every_planted_bug_is_detected`,
+//!   `node::store::tests::simulation::sorted_runs_survive_crashes_splits_and_merges`.
 //! - A manifest has ascending partitions that cover all keys: guarded by the check in `manifest::load`.
 //!
 //! ## Relies on

@@ -84,10 +84,7 @@ pub async fn preview_split(
         }
         Some(_) => return Err(refused(&what, format!("the key is not inside {id} ({})", shard.range), id)),
     };
-    let summary = format!(
-        "{id} would be split {at}; each of its nodes copies about {} locally",
-        size(shard.view.bytes)
-    );
+    let summary = format!("{id} would be split {at}; it holds about {}", size(shard.view.bytes));
     let pause = "requests for the upper part wait briefly for the new shard to start".to_owned();
     Ok(Outcome::new(summary, ()).warn(unhealthy_replicas(shard).chain([pause])))
 }

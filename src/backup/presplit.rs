@@ -1,8 +1,7 @@
 //! Pre-splitting: splits the target range of a restore into shards while it is still empty.
 //!
-//! A shard that splits during a restore must copy half of its data, and that copy barely keeps up with the
-//! incoming writes. This halves the restore rate, and the shard keeps growing meanwhile. The manifest records
-//! the size of each key range, so the split keys are known in advance.
+//! The shards then share the writes from the start, and none splits during the restore, which below cluster version 4
+//! would copy half of its data. The manifest records the size of each key range, so the split keys are known in advance.
 //!
 //! Pre-splitting affects only speed. It ignores the data that the log adds; the cluster splits those shards
 //! automatically.

@@ -166,7 +166,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Crash],
         points: &[],
         bounds_ms: (10_000, 2_000),
-        quick_seed: 45,
+        quick_seed: 48,
         ..BugPlan::BASE
     },
     BugPlan {
@@ -206,7 +206,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Power],
         points: &[(Point::EarlyFlush, 300), (Point::EarlyForget, 500)],
         bounds_ms: (10_000, 2_000),
-        quick_seed: 2,
+        quick_seed: 3,
         ..BugPlan::BASE
     },
     BugPlan {
@@ -242,7 +242,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Blackout],
         points: &[],
         bounds_ms: (10_000, 150),
-        quick_seed: 6,
+        quick_seed: 15,
         ..BugPlan::BASE
     },
     BugPlan {
@@ -263,7 +263,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Isolate, FaultKind::Split, FaultKind::Slow],
         points: &[(Point::EarlyFlush, 500), (Point::EarlyForget, 500)],
         bounds_ms: (15_000, 6_000),
-        quick_seed: 1,
+        quick_seed: 8,
         ..BugPlan::BASE
     },
     BugPlan {

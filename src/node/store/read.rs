@@ -238,7 +238,10 @@ impl Store {
             }
             output => output,
         };
-        output.map_err(|error| self.shared.classify_error(error))
+        // The files of a store that was closed in the meantime may have been removed.
+        output.map_err(|error| {
+            self.shared.check_usable().err().unwrap_or_else(|| self.shared.classify_error(error))
+        })
     }
 }
 

@@ -107,10 +107,11 @@ impl ChildFile {
             tokio::time::sleep(LATE_FILE_DELAY).await;
         }
         let exec = self.child.exec;
+        let mut is_retry = false;
         loop {
             let (file, written) = exec
                 .blocking(move || {
-                    let written = self.write();
+                    let written = self.write(is_retry);
                     (self, written)
                 })
                 .await;
@@ -119,17 +120,22 @@ impl ChildFile {
                 return written;
             };
             self = file;
+            is_retry = true;
             tracing::warn!(shard = %self.child.shard, %error, "cannot write the file of the new shard yet");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn write(&mut self) -> Result<(), StoreError> {
+    fn write(&mut self, is_retry: bool) -> Result<(), StoreError> {
         let child = &self.child;
         child.check_usable()?;
         if self.parent.closed.load(Ordering::Acquire) {
             child.closed.store(true, Ordering::Release);
             return Err(StoreError::Closed);
+        }
+        // An attempt that fills the disk could stop the log, so it is not repeated before there is space.
+        if is_retry && child.disk.free_bytes().is_ok_and(|bytes| bytes < self.needed_bytes()) {
+            return Err(StoreError::Postponed(io::ErrorKind::StorageFull.into()));
         }
         let engine = self.write_unfinished().map_err(|error| {
             // The file may be the reason that the disk is full.
@@ -152,6 +158,18 @@ impl ChildFile {
         child.publish(snapshot, &self.frozen.tables);
         child.is_unfinished.store(false, Ordering::Release);
         Ok(())
+    }
+
+    /// An upper estimate of the size of the child's new files.
+    fn needed_bytes(&self) -> u64 {
+        let header = self.source.header();
+        let copied_bytes = match self.source {
+            Snapshot::Runs(_) => 0,
+            Snapshot::Tree(_) => {
+                header.tally.unwrap_or_default().bytes + header.runs.iter().map(|run| run.bytes).sum::<u64>()
+            }
+        };
+        copied_bytes + self.frozen.tables.iter().map(|table| table.bytes() as u64).sum::<u64>()
     }
 
     fn write_unfinished(&self) -> Result<Engine, EngineError> {

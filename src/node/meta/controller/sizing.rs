@@ -29,7 +29,7 @@ use super::{Controller, ControllerRound};
 const OVERLOAD_MIN_DURATION: Duration = Duration::from_secs(30);
 /// Delay before retrying a split or merge that was refused.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Maximum number of concurrent automatic splits. Each split copies a file on every node of its shard.
+/// Maximum number of concurrent automatic splits. Each split writes files on every node of its shard.
 const SPLITS_MAX: usize = 1;
 
 /// A split or merge that is due.

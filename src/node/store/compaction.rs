@@ -57,10 +57,14 @@ impl Store {
         due: DueCompaction,
         is_pressing: impl Fn() -> bool,
     ) -> Result<Option<u64>, StoreError> {
-        let _only_one = self.shared.compacting.lock().await;
+        let mut has_compacted = self.shared.compacting.lock().await;
         self.shared.check_usable()?;
         if self.own_runs().is_none_or(|runs| due.position_in(runs.manifest()).is_none()) {
             return Ok(None);
+        }
+        // Otherwise a node that crashes repeatedly would leave one unfinished output after another.
+        if !std::mem::replace(&mut *has_compacted, true) {
+            self.sweep().await?;
         }
         let merged = self.merge_runs(due, is_pressing).await;
         let writer = self.shared.writer.clone().lock_owned().await;

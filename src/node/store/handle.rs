@@ -127,8 +127,8 @@ pub(super) struct Shared {
     pub directory: Arc<RunDirectory>,
     /// The received files of a snapshot that is not installed yet.
     pub staged: Arc<Mutex<StagedRuns>>,
-    /// Held for a whole compaction of runs. Lock it before `writer`.
-    pub compacting: tokio::sync::Mutex<()>,
+    /// Held for a whole compaction of runs. Lock it before `writer`. Says whether there was an earlier one.
+    pub compacting: tokio::sync::Mutex<bool>,
     /// Held for reading by each child of a split that still reads this store's files.
     pub borrowers: Arc<tokio::sync::RwLock<()>>,
     /// The result for the last entry that requested a digest. Lock it after all other locks.

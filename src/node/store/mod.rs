@@ -86,7 +86,7 @@
 //!   received file is removed when the store is next opened. A crash after the rename leaves either file,
 //!   which is safe because the log has not been purged yet.
 //! - *Removal of runs*: a run file is removed only when neither the durable manifest nor a reader refers to it. The
-//!   leftovers of a crash are removed by the first flush or sweep, so never on the basis of an unverified manifest.
+//!   leftovers of a crash are removed by the first flush, compaction or sweep, so never on the basis of an unverified manifest.
 //!
 //! ## Locks
 //!

@@ -31,6 +31,6 @@ pub fn reserve(disk: &dyn Disk, path: &Path, bytes: u64) -> io::Result<()> {
 /// Writes one chunk of zeros at offset `at` of a file of `bytes` bytes. Returns the length of the chunk.
 pub fn fill_chunk(file: &dyn DiskFile, at: u64, bytes: u64) -> io::Result<u64> {
     let chunk = CHUNK_BYTES.min(bytes - at);
-    file.write_at(at, &vec![0; chunk as usize])?;
+    file.write_zeros(at, chunk as usize)?;
     Ok(chunk)
 }

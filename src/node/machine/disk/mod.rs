@@ -157,6 +157,11 @@ pub trait DiskFile: Send + Sync + 'static {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
+    /// Writes zeros that small, synced writes will later replace.
+    fn write_zeros(&self, offset: u64, bytes: usize) -> io::Result<()> {
+        self.write_at(offset, &vec![0; bytes])
+    }
+
     /// Truncates the file or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 

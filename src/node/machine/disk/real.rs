@@ -15,6 +15,8 @@ use super::removal::{self, BackgroundRemover};
 use super::{Disk, DiskFile, EntryMetadata, link};
 
 const LOCK: &str = "LOCK";
+/// Zeros are written in pieces of this size.
+const ZEROS_PIECE_BYTES: usize = 16 << 10;
 
 /// A directory in the real file system.
 pub struct RealDisk {
@@ -350,6 +352,15 @@ impl DiskFile for RealFile {
         self.0.write_all_at(bytes, offset)
     }
 
+    /// Linux sizes a folio of the page cache by the write that creates it, and a later write dirties the whole folio.
+    /// After zeros in pieces of 1 MiB, synced writes of 30 KB were accounted at 36 times their size.
+    fn write_zeros(&self, offset: u64, bytes: usize) -> io::Result<()> {
+        let zeros = [0; ZEROS_PIECE_BYTES];
+        let write =
+            |at: usize| self.write_at(offset + at as u64, &zeros[..ZEROS_PIECE_BYTES.min(bytes - at)]);
+        (0..bytes).step_by(ZEROS_PIECE_BYTES).try_for_each(write)
+    }
+
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.0.set_len(len)
     }
@@ -392,6 +403,18 @@ mod tests {
     fn real_disk_conforms() {
         let dir = tempfile::tempdir().unwrap();
         conformance::check(&RealDisk::open(dir.path().to_owned()).unwrap(), Path::new("")).unwrap();
+    }
+
+    #[test]
+    fn zeros_cover_exactly_their_range() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = RealDisk::open(dir.path().to_owned()).unwrap().open(Path::new("a"), true).unwrap();
+        let bytes = 2 * ZEROS_PIECE_BYTES + 7;
+        file.write_at(0, &vec![1; bytes + 6]).unwrap();
+        file.write_zeros(3, bytes).unwrap();
+        assert!(
+            std::fs::read(dir.path().join("a")).unwrap() == [&[1; 3][..], &vec![0; bytes], &[1; 3]].concat()
+        );
     }
 
     #[test]

@@ -25,6 +25,7 @@ import contextlib
 import functools
 import itertools
 import json
+import os
 import shutil
 import socket
 import statistics
@@ -164,9 +165,20 @@ def written_bytes(pid: int) -> int:
     return int(counters["write_bytes"])
 
 
+def device_bytes(folder: Path) -> int:
+    """The bytes that all processes have written to the block device of `folder`, or 0 if it has none.
+
+    The count of a process can be far higher, because a small write adds the size of its whole page cache folio.
+    """
+    device = folder.stat().st_dev
+    statistics_file = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    return int(statistics_file.read_text().split()[6]) * 512 if statistics_file.exists() else 0
+
+
 def measure_overwrites(command: list[str], pid: int, keys: int, files: Callable[[], int], folder: Path) -> Figures:
     """Runs the load `command`. `files` returns the size of the data files, and `folder` also contains the log."""
     before, live = written_bytes(pid), keys * (KEY_BYTES + PUT_BYTES)
+    device_before = device_bytes(folder)
     peak_files, peak_total = 0, 0
     with subprocess.Popen(command, stdout=subprocess.PIPE) as puts:
         while puts.poll() is None:
@@ -180,6 +192,7 @@ def measure_overwrites(command: list[str], pid: int, keys: int, files: Callable[
     return {
         "puts/s": result["ops_per_s"],
         "bytes written per put": (written_bytes(pid) - before) / result["ops"],
+        "the same, counted by the device": (device_bytes(folder) - device_before) / result["ops"],
         "peak of data files / live data": peak_files / live,
         "the same with the log": peak_total / live,
         "failed puts": result["errors"] + result["unknown"],

@@ -42,7 +42,7 @@ use super::wal::Wal;
 const ROUND_INTERVAL: Duration = Duration::from_secs(20);
 /// An idle shard is woken to advance its watermark only if that frees this much history, and at least its live data
 /// divided by this number.
-const EXPIRED_MIN_BYTES: u64 = 1 << 20;
+const EXPIRED_MIN_BYTES: u64 = 4 << 20;
 const EXPIRED_MIN_DIVISOR: u64 = 8;
 /// Shards that one round wakes to raise their version. Thousands of groups must not wake at once.
 const UPGRADES_MAX: usize = 128;

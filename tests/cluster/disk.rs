@@ -437,9 +437,6 @@ async fn delete_nearly_all_data(world: Rc<World>) {
     for (name, value) in [("log_keep_bytes", "1MiB"), ("retention_ms", "1m")] {
         world.configure(&client, name, value).await;
     }
-    // The ballast is written piece by piece, and must not count as space that was not returned.
-    let has_ballast = || async { world.machine(0).has_ballast() };
-    world.until("the ballast is complete", Duration::from_secs(60), has_ballast).await;
     let value = incompressible(&world.rng, VALUE_BYTES);
     for n in 0..VALUES {
         client.put(&key(n), value.clone()).await.unwrap();

@@ -193,7 +193,7 @@ impl Store {
         let opened = prepare_dir(&disk, dir, shard, &options, &corruption).and_then(|directory| {
             let file = OpenFile::open(&path, &directory, options.cache.share(), &corruption);
             if file.is_err() && ExtraBug::RunsOfCorruptManifestRemoved.is_planted() {
-                directory.remove_unused(|_| false);
+                let _ = directory.remove_unused(|_| false);
             }
             Ok((directory, checked(file?, shard)?))
         });
@@ -450,7 +450,10 @@ impl Shared {
             Engine::Tree(_) => BTreeSet::new(),
             Engine::Runs(runs) => runs.snapshot().manifest().files().map(|one| one.number).collect(),
         };
-        self.directory.remove_unused(|number| listed.contains(&number));
+        if let Err(error) = self.directory.remove_unused(|number| listed.contains(&number)) {
+            // After a failed sync, the next operation returns the failure.
+            self.write_error(error);
+        }
     }
 
     pub fn path(&self) -> PathBuf {

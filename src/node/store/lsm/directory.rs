@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::{Disk, is_out_of_descriptors};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_runs::policy::Policy;
@@ -21,6 +21,7 @@ use nodenomad_runs::{
 };
 
 use crate::backend::CorruptionFlag;
+use crate::engine::EngineError;
 
 /// The suffix of run files.
 pub const RUN_SUFFIX: &str = ".run";
@@ -194,7 +195,7 @@ impl RunDirectory {
 
     /// Removes the files without references. The caller must ensure that the durable manifest is in memory, which is
     /// not so after a failed commit or after closing. A file that cannot be removed stays for the next call.
-    pub fn remove_unused(&self, is_listed: impl Fn(u64) -> bool) {
+    pub fn remove_unused(&self, is_listed: impl Fn(u64) -> bool) -> Result<(), EngineError> {
         let is_unused = |number: u64, holder: &Holder| match holder {
             Holder::Reserved(token) => token.strong_count() == 0,
             Holder::Open(_) if ExtraBug::PinnedRunRemoved.is_planted() => !is_listed(number),
@@ -202,6 +203,9 @@ impl RunDirectory {
         };
         let unused: Vec<(u64, Holder)> =
             self.files.lock().holders.extract_if(.., |number, holder| is_unused(*number, holder)).collect();
+        if unused.is_empty() {
+            return Ok(());
+        }
         for (number, holder) in unused {
             assert!(!is_listed(number), "the manifest holds a reference to each of its runs");
             match self.disk.remove(&self.path_of(number)) {
@@ -212,6 +216,19 @@ impl RunDirectory {
                 _ => {}
             }
         }
+        // A file system may keep the space until the removal is durable, and a full disk causes no further commit.
+        self.sync_names()
+    }
+
+    /// Makes the creation and the removal of files durable.
+    pub fn sync_names(&self) -> Result<(), EngineError> {
+        if ExtraBug::RunNamesNotSynced.is_planted() {
+            return Ok(());
+        }
+        self.disk.sync_dir(&self.path).map_err(|error| match is_out_of_descriptors(&error) {
+            true => EngineError::Exhausted(error),
+            false => EngineError::Disk(error.into()),
+        })
     }
 }
 

@@ -10,10 +10,9 @@ use std::sync::Arc;
 use prost::Message;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
-use nodenomad_machine::disk::is_out_of_descriptors;
 use nodenomad_model::key::Key;
 use nodenomad_model::wire;
-use nodenomad_net::fault::{Bug, ExtraBug, planted};
+use nodenomad_net::fault::{Bug, planted};
 
 use super::compaction::Compacted;
 use super::directory::RunDirectory;
@@ -71,7 +70,7 @@ impl RunEngine {
         let cache = CacheShare::temporary(CACHE_BYTES);
         let OpenDatabase { database, source, .. } =
             OpenDatabase::create(&*directory.disk, path, cache, corruption)?;
-        sync_names(directory)?;
+        directory.sync_names()?;
         write(&database, &[], &snapshot, Some(state))?;
         Ok(RunEngine { database: Some(database), source, directory: directory.clone(), snapshot })
     }
@@ -144,7 +143,7 @@ impl RunEngine {
         let before = self.snapshot.clone();
         let listed: BTreeSet<u64> = before.manifest().files().map(|one| one.number).collect();
         if !snapshot.manifest().files().all(|one| listed.contains(&one.number)) {
-            sync_names(&self.directory)?;
+            self.directory.sync_names()?;
         }
         write(self.database()?, before.manifest().partitions(), &snapshot, state)?;
         self.snapshot = snapshot;
@@ -158,16 +157,6 @@ fn header_after(before: FileHeader, flushed: &Flushed, frozen: &FrozenState) -> 
         header.tally.get_or_insert_default().new_permille = new_permille;
     }
     header
-}
-
-fn sync_names(directory: &RunDirectory) -> Result<(), EngineError> {
-    if ExtraBug::RunNamesNotSynced.is_planted() {
-        return Ok(());
-    }
-    directory.disk.sync_dir(&directory.path).map_err(|error| match is_out_of_descriptors(&error) {
-        true => EngineError::Exhausted(error),
-        false => EngineError::Disk(error.into()),
-    })
 }
 
 /// Replaces the stored partitions, which are `before`, with those of `snapshot`.

@@ -115,13 +115,14 @@ impl Store {
         let directory = Arc::clone(directory);
         let mut job = exec.blocking(move || CompactionJob::start(due, &directory)).await.map_err(failed)?;
         loop {
-            self.shared.check_usable()?;
-            let step = move || job.step().map(|is_done| (job, is_done));
+            let shared = self.shared.clone();
+            let step = move || shared.merge_step(move || job.step().map(|is_done| (job, is_done)));
             let stepped =
                 if is_pressing() { exec.blocking(step).await } else { exec.low_priority(step).await };
-            let (rest, is_done) = stepped.map_err(failed)?;
+            let (rest, is_done) = stepped?;
             if is_done {
-                return exec.blocking(move || rest.finish()).await.map_err(failed);
+                let shared = self.shared.clone();
+                return exec.blocking(move || shared.merge_step(move || rest.finish())).await;
             }
             job = rest;
         }
@@ -129,6 +130,12 @@ impl Store {
 }
 
 impl Shared {
+    /// Runs a step that writes the output of a merge, unless the store is closed or has failed. Blocks.
+    fn merge_step<R>(&self, step: impl FnOnce() -> Result<R, RunError>) -> Result<R, StoreError> {
+        let _borrowed = self.borrow_directory()?;
+        step().map_err(|error| self.write_error(error.into()))
+    }
+
     /// Commits the result of a merge, and removes the files that are then unused. Blocks.
     fn commit_compaction(
         &self,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, RwLockReadGuard};
 
 use nodenomad_machine::disk::{Disk, newer_format_error};
 use nodenomad_machine::versions::VersionTracker;
@@ -129,7 +129,8 @@ pub(super) struct Shared {
     pub staged: Arc<Mutex<StagedRuns>>,
     /// Held for a whole compaction of runs. Lock it before `writer`. Says whether there was an earlier one.
     pub compacting: tokio::sync::Mutex<bool>,
-    /// Held for reading by each child of a split that still reads this store's files.
+    /// Held for reading by each child of a split that still reads this store's files, and by each job that creates
+    /// files without the writer lock. Only closing locks it for writing.
     pub borrowers: Arc<tokio::sync::RwLock<()>>,
     /// The result for the last entry that requested a digest. Lock it after all other locks.
     pub digest_report: Mutex<DigestReport>,
@@ -256,7 +257,8 @@ impl Store {
         self.shared.corruption.is_set()
     }
 
-    /// Durably removes all data of a replica. Its store must be closed.
+    /// Durably removes all data of a replica. Its store must be closed. A crash can leave any of the files, and the
+    /// store may then open as damaged, so the caller must repeat the removal after a restart.
     pub fn destroy(disk: &dyn Disk, dir: &Path) -> Result<(), StoreError> {
         let removed = disk.remove_dir(dir).and_then(|()| disk.sync_dir(parent(dir)));
         removed.map_err(|error| StoreError::Failed(error.into()))
@@ -374,8 +376,8 @@ impl Store {
         }
     }
 
-    /// Waits for the current writer, compaction and split, and closes the file. The memtables are not flushed, because the log has
-    /// their entries.
+    /// Waits for the current writer, compaction, import and split, and closes the file. The memtables are not flushed,
+    /// because the log has their entries.
     pub async fn close(&self) {
         self.shared.closed.store(true, Ordering::Release);
         self.shared.options.memory.wake();
@@ -401,6 +403,17 @@ impl Shared {
             true => Err(StoreError::Closed),
             false => Ok(()),
         }
+    }
+
+    /// Delays closing until the guard is dropped. Call this within a blocking job that creates files without the writer
+    /// lock, because the job outlives a cancelled caller and that caller's locks.
+    ///
+    /// # Errors
+    /// Those of [`Shared::check_usable`].
+    pub fn borrow_directory(&self) -> Result<RwLockReadGuard<'_, ()>, StoreError> {
+        let borrowed = self.borrowers.try_read();
+        self.check_usable()?;
+        borrowed.map_err(|_| StoreError::Closed)
     }
 
     /// Marks the store as failed, because the file cannot be trusted after a failed write.

@@ -133,7 +133,7 @@ impl RunImport {
     /// `Mismatch` if the bytes are not those of the manifest, and `Copy` on a disk error. `Failed` if a sync fails, in
     /// which case the process must stop. Also `Closed`.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), StoreError> {
-        self.shared.check_usable()?;
+        let _borrowed = self.shared.borrow_directory()?;
         self.files.write(chunk).map_err(|error| match error {
             RunError::InvalidInput(why) => StoreError::Mismatch(why.into()),
             RunError::Sync(_) => self.shared.fail(error),
@@ -146,7 +146,7 @@ impl RunImport {
     /// # Errors
     /// `Copy` if files are missing, or on a disk error. Also `Failed` and `Closed`.
     pub fn finish(self, path: &Path) -> Result<(), StoreError> {
-        self.shared.check_usable()?;
+        let _borrowed = self.shared.borrow_directory()?;
         let finished = catch_corruption(|| self.files.finish(path, &Default::default()));
         finished.map_err(|error| StoreError::Copy(error.into()))
     }

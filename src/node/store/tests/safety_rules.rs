@@ -2,10 +2,11 @@
 //! [`super::interruptions`] tests the order of writes and syncs. The encrypted disk tests key rotation.
 
 use std::panic::catch_unwind;
+use std::sync::Barrier;
 
 use super::engines::{
     SteppedCompaction, assert_no_unused_files, compact_fully, numbered, put_rows, run_files, runs_of,
-    send_runs, send_snapshot, simulate_armed, single_stack_layout, top_runs, without_faults,
+    send_runs, send_snapshot, simulate_armed, single_stack_layout, top_runs, with_runs, without_faults,
 };
 use super::merges::half;
 use super::*;
@@ -65,6 +66,40 @@ fn every_planted_bug_is_detected() {
         println!("{bug:?}:");
         assert!(catch_unwind(|| scenario(bug)).is_err(), "{bug:?} was not detected");
     }
+}
+
+/// This needs real threads, because a simulated job is cancelled with its caller.
+#[test]
+fn cancelled_compaction_creates_no_file_after_closing() {
+    with_runs(RunLayout { step_bytes: 1 << 20, ..single_stack_layout() }, || {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        runtime.block_on(close_before_an_abandoned_step());
+    });
+}
+
+async fn close_before_an_abandoned_step() {
+    let (_, store, _) = stacked(&["1", "2", "3"]).await;
+    let files = run_files(&store);
+    let barrier = Arc::new(Barrier::new(2));
+    let is_queued = tokio::sync::Notify::new();
+    // The first step has to wait for the only blocking thread.
+    let occupy_thread = || {
+        let barrier = barrier.clone();
+        assert!(poll_once(store.exec().blocking(move || barrier.wait())).is_none());
+        is_queued.notify_one();
+        true
+    };
+    tokio::select! {
+        biased;
+        () = is_queued.notified() => {}
+        outcome = store.compact(top_runs(&store, 2), occupy_thread) => panic!("{outcome:?}"),
+    }
+    let mut closing = std::pin::pin!(store.close());
+    let early = poll_once(closing.as_mut());
+    barrier.wait();
+    assert!(early.is_none());
+    closing.await;
+    assert_eq!(run_files(&store), files);
 }
 
 /// A store with one run of all keys for each of `fills`.

@@ -13,7 +13,7 @@
 //! | memory and disk space | [`flusher`], [`compactor`], [`space_reclaimer`], [`file_space`], [`disk_space`] |
 //! | failure handling | [`stall`] detects a hung disk, and [`scrubber`] corrupt files; [`quorum`] detects an isolated leader; [`handover`] transfers leadership |
 //! | idle shards | [`node_heartbeat`]: idle Raft groups sleep, and node heartbeats replace their heartbeats |
-//! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader |
+//! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader; [`early_reports`] tells it when a migration can continue |
 //! | becoming a member | [`enrollment`] initializes a directory; [`formation`] finds or founds a cluster from a list of peers |
 //! | cross-shard features | [`txn`]: transactions; [`change_feed`]: watches; [`pubsub`]: publish/subscribe |
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
@@ -65,6 +65,7 @@ pub mod node_heartbeat;
 pub mod meta;
 pub mod enrollment;
 pub mod formation;
+pub mod early_reports;
 pub mod handover;
 pub mod tier_change;
 pub mod catch_up;

@@ -36,6 +36,7 @@ use super::authentication::Authenticator;
 use super::clock::Clock;
 use super::compactor::Compactor;
 use super::disk_space::DiskSpace;
+use super::early_reports;
 use super::file_space;
 use super::flusher::{FlushMetrics, Flusher};
 use super::formation::agent::{AgentDeps, FormationAgent};
@@ -461,6 +462,7 @@ fn follow_cluster(
         applied,
     ));
     exec.spawn(tier_change::maintain(shards.clone(), view.clone()));
+    exec.spawn(early_reports::run(view.clone(), shards.clone(), reports.clone()));
     exec.spawn(agent::watch_own_removal(view.clone(), own, handshake));
     exec.spawn(agent::follow_meta_replacement(reports.watch_meta_replacement(), shards.clone(), membership));
     exec.spawn(stop_with(agent::watch_damage(shards.clone()), stopper.clone()));

@@ -44,7 +44,7 @@ mod cleanup;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -161,6 +161,8 @@ pub struct Replica {
     parent: OnceLock<ShardId>,
     /// Why the file of this child replica could not be written.
     file_failure: OnceLock<String>,
+    /// The last scrub found a corrupt run, and the replica stays in service because it is its shard's only voter.
+    pub has_corrupt_run: AtomicBool,
     cleanup: Arc<CleanupState>,
     /// The operation count last seen during sleep, and when that value was first seen.
     last_activity: Mutex<Option<(u64, Instant)>>,
@@ -313,6 +315,7 @@ impl Replica {
             split_request: Mutex::default(),
             parent: OnceLock::new(),
             file_failure: OnceLock::new(),
+            has_corrupt_run: AtomicBool::new(false),
             cleanup: Arc::default(),
             last_activity: Mutex::default(),
             undecided: Mutex::default(),

@@ -40,7 +40,7 @@ use nodenomad_wal::NoHeadroom;
 use super::log::RaftLog;
 use super::network::Network;
 use super::silence::{Silence, SilenceCause};
-use super::snapshot::flush_for_new_replica;
+use super::snapshot::{FLUSH_TIMEOUT, flush_for_new_replica};
 use super::state_machine::{Applied, SnapshotMeta, SnapshotSource};
 use super::types::{
     MemberNode, Proposal, ProposalOutcomes, StoredMembership, Types, Vote, log_id_from_wire,
@@ -385,9 +385,14 @@ impl Group {
         member: &wire::Member,
         seen: Option<&wire::LogId>,
     ) -> Result<(), MembershipError> {
-        if flush_for_new_replica(&self.store, || self.log.synced()).await {
-            self.notify_flushed(None).await;
-        }
+        // A separate task, so that a flush that outlasts the timeout still completes and notifies openraft.
+        let group = self.clone();
+        let flush = self.store.exec().spawn(async move {
+            if flush_for_new_replica(&group.store, || group.log.synced()).await {
+                group.notify_flushed(None).await;
+            }
+        });
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, flush).await;
         let nodes = BTreeMap::from([(member.replica, MemberNode { node: member.node })]);
         self.change(ChangeMembers::AddNodes(nodes), seen).await
     }

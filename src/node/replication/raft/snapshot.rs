@@ -45,7 +45,7 @@ pub mod tree;
 pub mod runs;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -77,7 +77,7 @@ const SPACE_QUERY_EVERY: Duration = Duration::from_secs(2);
 /// Memtables of this size are flushed for a new replica. Smaller ones are quickly copied as log entries.
 const FLUSH_MIN_BYTES: usize = 32 << 20;
 /// How long the addition of a replica waits for that flush.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The recipient of a snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +96,19 @@ pub struct SnapshotSender<'a> {
     pub transfers: &'a OutgoingTransfers,
     pub rate_limiter: &'a RateLimiter,
     pub to: SnapshotTarget,
+}
+
+/// Removes the private copy of a B-tree file when its transfer ends or is cancelled.
+struct CopyGuard<'a> {
+    store: &'a Store,
+    path: &'a Path,
+}
+
+impl Drop for CopyGuard<'_> {
+    fn drop(&mut self) {
+        // Best effort: the next start removes leftover files.
+        let _ = self.store.disk().remove(self.path);
+    }
 }
 
 impl<'a> SnapshotSender<'a> {
@@ -152,19 +165,14 @@ impl<'a> SnapshotSender<'a> {
     /// Returns the receiver's vote and the size of the snapshot.
     async fn send_tree(self, vote: &Vote) -> Result<(Vote, u64), TransferError> {
         let path = self.store.dir().join(format!("outgoing-{}{COPY_SUFFIX}", self.to.replica));
-        let send = async {
-            let copy = self.store.copy_file(&path).await.map_err(TransferError::Copy)?;
-            let digest = Bytes::copy_from_slice(&copy.digest);
-            let mut sender = self.open(self.offer(vote, &copy.state, copy.bytes, digest)).await?;
-            sender.advance(0);
-            let file = self.store.disk().open(&path, false)?;
-            sender.send_all(OutgoingFile { file, rest: 0..copy.bytes }).await?;
-            Ok::<_, TransferError>((sender.finish().await?, copy.bytes))
-        };
-        let sent = send.await;
-        // Best effort: the next start removes leftover files.
-        let _ = self.store.disk().remove(&path);
-        sent
+        let _guard = CopyGuard { store: self.store, path: &path };
+        let copy = self.store.copy_file(&path).await.map_err(TransferError::Copy)?;
+        let digest = Bytes::copy_from_slice(&copy.digest);
+        let mut sender = self.open(self.offer(vote, &copy.state, copy.bytes, digest)).await?;
+        sender.advance(0);
+        let file = self.store.disk().open(&path, false)?;
+        sender.send_all(OutgoingFile { file, rest: 0..copy.bytes }).await?;
+        Ok((sender.finish().await?, copy.bytes))
     }
 
     fn offer(self, vote: &Vote, state: &DurableState, bytes: u64, digest: Bytes) -> wire::SnapshotOffer {
@@ -203,7 +211,7 @@ where
         && store.can_flush()
         && fits(&**store.disk(), 2 * bytes as u64).unwrap_or(false);
     // An error that stops the store is also reported to the store's next caller.
-    is_due && matches!(tokio::time::timeout(FLUSH_TIMEOUT, store.flush(log_synced)).await, Ok(Ok(_)))
+    is_due && store.flush(log_synced).await.is_ok()
 }
 
 /// Whether an offer only asks for disk space. No file follows it.

@@ -33,6 +33,9 @@ pub const RESERVE_BYTES: u64 = 256 << 20;
 pub const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long either side waits for the other to make progress.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The sender also allows time to verify and install the snapshot at this rate. A busy receiver is slow at that, and
+/// after a timeout it would receive the whole snapshot again, with the same result.
+const INSTALL_MIN_BYTES_PER_S: u64 = 1 << 20;
 /// Largest frame accepted. LZ4 slightly enlarges a chunk that it cannot compress.
 const FRAME_MAX_BYTES: usize = CHUNK_BYTES + CHUNK_BYTES / 8;
 /// Chunks that the sender reads at once. It holds at most three such batches.
@@ -126,15 +129,21 @@ impl ChunkSender<'_> {
 
     /// Waits for the receiver's next message.
     pub async fn response<M: Message + Default>(&mut self) -> Result<M, TransferError> {
-        let frame =
-            with_timeout(self.stream.recv()).await??.ok_or(TransferError::Malformed("no response"))?;
+        self.response_within(STALL_TIMEOUT).await
+    }
+
+    async fn response_within<M: Message + Default>(&mut self, limit: Duration) -> Result<M, TransferError> {
+        let received = tokio::time::timeout(limit, self.stream.recv()).await;
+        let frame = received.map_err(|_| TransferError::Stalled)??;
+        let frame = frame.ok_or(TransferError::Malformed("no response"))?;
         M::decode(frame).map_err(|_| TransferError::Malformed("the response cannot be decoded"))
     }
 
     /// Ends the stream, waits for the installation, and returns the receiver's vote.
     pub async fn finish(mut self) -> Result<Vote, TransferError> {
         with_timeout(self.stream.finish()).await??;
-        let reply: wire::SnapshotReply = self.response().await?;
+        let installation = Duration::from_secs(self.progress.total_bytes / INSTALL_MIN_BYTES_PER_S);
+        let reply: wire::SnapshotReply = self.response_within(STALL_TIMEOUT + installation).await?;
         match (reply.failure, reply.vote) {
             (Some(failure), _) => Err(TransferError::Refused(failure.message)),
             (None, Some(vote)) => Ok(vote_from_wire(&vote)),

@@ -442,6 +442,44 @@ fn paused_transfer_releases_its_runs_when_the_disk_fills_up() {
 }
 
 #[test]
+fn installation_of_a_large_snapshot_may_outlast_the_stall_timeout() {
+    simulate(async {
+        let pair = Pair::new(Engine::Tree, Engine::Tree).await;
+        for n in 0..6 {
+            write(&pair.source, n..n + 1, 1 << 20);
+        }
+        pair.source.flush(|| async { io::Result::Ok(()) }).await.unwrap();
+        // The installation waits for this flush.
+        write(&pair.target, 0..1, VALUE_BYTES);
+        let slow_flush = pair.target.flush(|| async {
+            sleep(STALL_TIMEOUT + Duration::from_secs(4)).await;
+            io::Result::Ok(())
+        });
+        let (flushed, sent) = futures_util::future::join(slow_flush, pair.send()).await;
+        flushed.unwrap();
+        sent.unwrap();
+        pair.assert_installed().await;
+    });
+}
+
+#[test]
+fn cancelled_transfer_removes_its_copy() {
+    simulate(async {
+        let pair = Pair::new(Engine::Tree, Engine::Tree).await;
+        let has_copy = || {
+            let names = pair.source.disk().list(Path::new(DIR)).unwrap();
+            names.iter().any(|name| name.ends_with(COPY_SUFFIX))
+        };
+        pair.transfers.throttle(Some(Throttle { replica: TARGET.replica, bytes_per_s: 0 }));
+        let mut send = Box::pin(pair.send());
+        assert!(tokio::time::timeout(Duration::from_secs(2), &mut send).await.is_err());
+        assert!(has_copy());
+        drop(send);
+        assert!(!has_copy());
+    });
+}
+
+#[test]
 fn only_large_memtables_are_flushed_for_a_new_replica() {
     simulate(async {
         let disk = SimDisk::new();

@@ -46,3 +46,4 @@ mod saved_files;
 mod soak;
 mod travel;
 mod upgrade;
+mod upgrade_power_cuts;

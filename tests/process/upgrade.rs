@@ -27,13 +27,13 @@ const UNCONVERTED: &str = "nodenomad_unconverted_replicas ";
 const RUNS: &str = "nodenomad_runs ";
 
 /// The path of a file of the released executables and data.
-fn released(name: &str) -> PathBuf {
+pub fn released(name: &str) -> PathBuf {
     let folder =
         std::env::var_os("NODENOMAD_RELEASES").expect("NODENOMAD_RELEASES names the folder of the releases");
     Path::new(&folder).join(name)
 }
 
-fn shell(command: &str, args: &[&Path]) -> Vec<u8> {
+pub fn shell(command: &str, args: &[&Path]) -> Vec<u8> {
     let output = Command::new("sh").args(["-c", command, "sh"]).args(args).output().unwrap();
     assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
     output.stdout

@@ -6,13 +6,13 @@
 //! | *quorum on disk* | every entry that a shard has applied is in the logs or data files of a quorum of its voters |
 //! | *acknowledged on disk* | every entry that a replica has acknowledged to its leader is durable in its log or data file |
 //! | *votes on disk* | if a term has a leader, a quorum of voters has persisted that term |
-//! | *readable on disk* | a data file and all runs that it lists are intact, unless a run file was corrupted on purpose |
+//! | *readable on disk* | a data file and all runs that it lists are intact, unless a fault has corrupted a run of this replica |
 //! | *purged within the file* | a log is never truncated beyond what the shard's data file contains |
 //! | *file behind its log* | a data file is never ahead of its replica's log, unless the file replaces the log |
 //! | *one place a replica* | a replica ID exists on only one machine, whatever the replica's state |
 //! | *one life a replica* | a replica that was abandoned or removed never reappears under the same ID |
 //! | *sole on disk* | no disk marks a replica as its shard's only voter while other replicas vote |
-//! | *nobody damaged* | no replica is abandoned in a run without disk errors or corruption |
+//! | *nobody damaged* | in a run without disk errors or corrupt logs, only a machine with a corrupted run file abandons a replica |
 //!
 //! An abandoned replica counts as still having its data: it never votes again, and another replica replaces
 //! it. The same applies to a replica on a machine that is permanently lost, and to one with a corrupt run file that
@@ -20,7 +20,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,14 +38,13 @@ use tokio::time::sleep;
 use crate::faults::FaultKind;
 use crate::run_spec::RunSpec;
 use nodenomad_simulation::World;
+use nodenomad_simulation::machine::Machine;
 
 /// Periodically checks the durable contents of all simulated disks.
 pub struct DurabilityChecker {
     interval: Duration,
-    /// Whether this run injects disk errors or corruption.
+    /// Whether this run injects disk errors or corrupts a log.
     may_be_damaged: bool,
-    /// Whether this run corrupts run files. A replica keeps running until it reads the corrupt block.
-    has_corrupt_runs: bool,
     /// For each replica, the highest index that it has acknowledged and that its shard has applied.
     acknowledged: RefCell<HashMap<ReplicaId, u64>>,
     /// Replicas that have had a log. The value is false if the log no longer exists.
@@ -59,12 +58,19 @@ pub struct DurabilityChecker {
 /// The logs of all machines, by replica; `None` for an abandoned replica.
 type Logs = BTreeMap<ReplicaId, Option<GroupState>>;
 
+/// The durable contents of one machine's disk.
+struct DiskImage {
+    disk: SimDisk,
+    corrupted_runs: Vec<(PathBuf, blake3::Hash)>,
+}
+
 impl DurabilityChecker {
     pub fn new(interval: Duration, spec: &RunSpec) -> Rc<DurabilityChecker> {
         Rc::new(DurabilityChecker {
             interval,
-            may_be_damaged: spec.all_faults().any(|fault| fault.kind.damages_disk()),
-            has_corrupt_runs: spec.all_faults().any(|fault| fault.kind == FaultKind::RotRun),
+            may_be_damaged: spec
+                .all_faults()
+                .any(|fault| fault.kind.damages_disk() && fault.kind != FaultKind::RotRun),
             acknowledged: RefCell::default(),
             has_log: RefCell::default(),
             retired: RefCell::default(),
@@ -83,12 +89,13 @@ impl DurabilityChecker {
     pub fn check(&self, world: &World) {
         self.checks.set(self.checks.get() + 1);
         let machines: Vec<_> = (0..world.count()).map(|n| world.machine(n)).collect();
-        let disks: Vec<SimDisk> =
-            machines.iter().map(|machine| machine.disk.borrow().durable_copy(Path::new(""))).collect();
+        let disks: Vec<DiskImage> = machines.iter().map(|machine| DiskImage::of(machine)).collect();
         let (mut logs, mut damage) = (Logs::new(), Vec::new());
-        for (machine, disk) in machines.iter().zip(&disks) {
-            let report = inspect(disk, Path::new("wal"), &[]).expect("a simulated disk can be read");
-            damage.extend(report.damage.into_iter().map(|damage| format!("{}: {damage}", machine.address)));
+        for (machine, image) in machines.iter().zip(&disks) {
+            let report = inspect(&image.disk, Path::new("wal"), &[]).expect("a simulated disk can be read");
+            if image.corrupted_runs.is_empty() {
+                damage.extend(report.damage.iter().map(|damage| format!("{}: {damage}", machine.address)));
+            }
             for (id, state) in report.groups {
                 let duplicate = logs.insert(ReplicaId(id.0), state);
                 assert!(duplicate.is_none(), "one place a replica: r{} is on two machines", id.0);
@@ -96,13 +103,16 @@ impl DurabilityChecker {
         }
         self.check_no_id_reuse(&logs);
         let running = machines.iter().zip(&disks).filter(|(machine, _)| machine.is_running());
-        let running: Vec<_> = running.map(|(machine, disk)| (machine.node(), disk)).collect();
-        for (node, disk) in &running {
-            damage.extend(node.shards.damaged().iter().map(|damaged| format!("abandoned: {damaged:?}")));
+        let running: Vec<_> = running.map(|(machine, image)| (machine.node(), image)).collect();
+        for (node, image) in &running {
+            // The child of a split can read a corrupt run before it has a link to it, so this is decided per machine.
+            if image.corrupted_runs.is_empty() {
+                damage.extend(node.shards.damaged().iter().map(|damaged| format!("abandoned: {damaged:?}")));
+            }
             for replica in node.shards.all().iter() {
                 self.record_acknowledged(replica);
                 let known = node.wal.group(GroupId(replica.id.0)).state();
-                self.check_file(disk, replica, known, logs.get(&replica.id).copied().flatten());
+                self.check_file(image, replica, known, logs.get(&replica.id).copied().flatten());
             }
         }
         for (node, _) in &running {
@@ -160,7 +170,7 @@ impl DurabilityChecker {
         }
     }
 
-    fn check_shard(&self, shard: ShardId, replicas: &[&Replica], logs: &Logs, disks: &[SimDisk]) {
+    fn check_shard(&self, shard: ShardId, replicas: &[&Replica], logs: &Logs, disks: &[DiskImage]) {
         let furthest = replicas.iter().max_by_key(|replica| replica.applied().borrow().index);
         let Some(furthest) = furthest else { return };
         let (Some(applied), membership) = furthest.store.applied() else { return };
@@ -170,8 +180,9 @@ impl DurabilityChecker {
             None => false,
         };
         for voter in membership.configs.iter().flat_map(|set| &set.replicas) {
-            let is_marked_sole =
-                |disk: &SimDisk| is_sole_voter(disk, shard, ReplicaId(*voter)).is_ok_and(|sole| sole);
+            let is_marked_sole = |image: &DiskImage| {
+                is_sole_voter(&image.disk, shard, ReplicaId(*voter)).is_ok_and(|sole| sole)
+            };
             assert!(
                 membership.configs.iter().all(|set| set.replicas == [*voter])
                     || !disks.iter().any(is_marked_sole),
@@ -182,9 +193,7 @@ impl DurabilityChecker {
         // After a snapshot is received, the log may still end before the snapshot's index.
         let reaches = |voter: u64, index: u64| {
             has(voter, &|state| state.last.is_some_and(|last| last.index >= index))
-                || disks
-                    .iter()
-                    .any(|disk| self.file_applied_index(disk, shard, ReplicaId(voter)) >= Some(index))
+                || disks.iter().any(|image| image.applied_index(shard, ReplicaId(voter)) >= Some(index))
         };
         // A leader counts quorums with the newest membership in its log, applied or not. Until that
         // membership is committed, it is joint with the previous one.
@@ -200,10 +209,8 @@ impl DurabilityChecker {
         };
         let describe_disks = || {
             let of = |voter: &u64| {
-                let file = disks
-                    .iter()
-                    .filter_map(|disk| self.file_applied_index(disk, shard, ReplicaId(*voter)))
-                    .max();
+                let file =
+                    disks.iter().filter_map(|image| image.applied_index(shard, ReplicaId(*voter))).max();
                 format!("r{voter}: log {:?}, file {file:?}", logs.get(&ReplicaId(*voter)))
             };
             membership.configs.iter().flat_map(|set| &set.replicas).map(of).collect::<Vec<_>>().join("; ")
@@ -239,22 +246,14 @@ impl DurabilityChecker {
         }
     }
 
-    /// Returns the index of the last entry applied to a replica's data file on this disk.
-    fn file_applied_index(&self, disk: &SimDisk, shard: ShardId, id: ReplicaId) -> Option<u64> {
-        match inspect_file(disk, shard, id)? {
-            Err(StoreError::Damaged { .. }) if self.has_corrupt_runs => Some(u64::MAX),
-            inspected => inspected.ok()?,
-        }
-    }
-
     /// Compares a replica's data file with its log, both as they are on disk. `known` is the log as the replica's
     /// process sees it in memory.
-    fn check_file(&self, disk: &SimDisk, replica: &Replica, known: GroupState, log: Option<GroupState>) {
+    fn check_file(&self, image: &DiskImage, replica: &Replica, known: GroupState, log: Option<GroupState>) {
         let (id, shard) = (replica.id, replica.shard);
         let Some(log) = log else { return };
-        let base = match inspect_file(disk, shard, id) {
+        let base = match inspect_file(&image.disk, shard, id) {
             None => return,
-            Some(Err(StoreError::Damaged { .. })) if self.has_corrupt_runs => return,
+            Some(Err(StoreError::Damaged { .. })) if image.was_corrupted(shard, id) => return,
             Some(Err(error)) => panic!("readable on disk: cannot inspect the data file of {id}: {error:?}"),
             Some(Ok(base)) => base,
         };
@@ -270,6 +269,38 @@ impl DurabilityChecker {
             has >= base || replaces_log,
             "file behind its log: the data file of {id} of {shard} ends at {base:?}, but its log ends at {has:?}"
         );
+    }
+}
+
+impl DiskImage {
+    fn of(machine: &Machine) -> DiskImage {
+        let disk = machine.disk.borrow().durable_copy(Path::new(""));
+        DiskImage { disk, corrupted_runs: machine.corrupted_runs.borrow().clone() }
+    }
+
+    /// Returns the index of the last entry applied to a replica's data file on this disk.
+    fn applied_index(&self, shard: ShardId, id: ReplicaId) -> Option<u64> {
+        match inspect_file(&self.disk, shard, id)? {
+            Err(StoreError::Damaged { .. }) if self.was_corrupted(shard, id) => Some(u64::MAX),
+            inspected => inspected.ok()?,
+        }
+    }
+
+    /// Whether a fault has corrupted a run of this replica, which keeps running until it reads the corrupt block. After a
+    /// split, the parent and the child have the same file under the same name.
+    fn was_corrupted(&self, shard: ShardId, id: ReplicaId) -> bool {
+        let dir = directory(shard, id);
+        self.corrupted_runs.iter().any(|(path, hash)| {
+            let link = dir.join(path.file_name().expect("a run file has a name"));
+            link == *path || self.hash_of(&link) == Some(*hash)
+        })
+    }
+
+    fn hash_of(&self, path: &Path) -> Option<blake3::Hash> {
+        let file = self.disk.open(path, false).ok()?;
+        let mut bytes = vec![0; file.len().ok()? as usize];
+        file.read_at(0, &mut bytes).ok()?;
+        Some(blake3::hash(&bytes))
     }
 }
 

@@ -51,7 +51,10 @@ pub fn configure(world: &World, engines: Engines) {
 pub fn corrupt_run(machine: &Machine, count: u64, rng: &Rng) -> bool {
     let files: Vec<_> = machine.files("replicas").iter().flat_map(|dir| machine.run_files(dir)).collect();
     if !files.is_empty() {
-        machine.flip_bits(&files[rng.between(0, files.len() as u64) as usize], count, rng);
+        let path = &files[rng.between(0, files.len() as u64) as usize];
+        machine.flip_bits(path, count, rng);
+        let hash = blake3::hash(&machine.content(path));
+        machine.corrupted_runs.borrow_mut().push((path.clone(), hash));
     }
     !files.is_empty()
 }

@@ -76,6 +76,8 @@ pub struct Machine {
     pub run_layout: Cell<RunLayout>,
     /// The number of further starts that postpone the conversion of B-trees to sorted runs.
     pub postponing_starts: Cell<u64>,
+    /// The run files that a fault has corrupted, each with the hash of its corrupt contents.
+    pub corrupted_runs: RefCell<Vec<(PathBuf, blake3::Hash)>>,
 }
 
 /// Whether a process is paused (as by SIGSTOP), and the waker that resumes it.
@@ -131,6 +133,7 @@ impl Machine {
             labels: RefCell::default(),
             run_layout: Cell::new(run_layout::SMALL),
             postponing_starts: Cell::new(0),
+            corrupted_runs: RefCell::default(),
         }
     }
 
@@ -157,6 +160,7 @@ impl Machine {
             labels: self.labels.clone(),
             run_layout: self.run_layout.clone(),
             postponing_starts: self.postponing_starts.clone(),
+            corrupted_runs: self.corrupted_runs.clone(),
         }
     }
 

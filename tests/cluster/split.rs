@@ -16,7 +16,10 @@ use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, Peer, Transport};
 use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{MigrationBegin, MigrationList, Request, ShardSplit, WriteRequest, request};
+use nodenomad_net::wire::placement_step::Step;
+use nodenomad_net::wire::{
+    MigrationBegin, MigrationList, PlacementStep, Prepare, Request, ShardSplit, WriteRequest, request,
+};
 use nodenomad_node::raft::group::FIRST_TERM;
 use nodenomad_node::replica::{Replica, directory};
 use nodenomad_node::running::StopReason;
@@ -206,6 +209,27 @@ fn requests_wait_for_a_split_that_is_not_yet_applied() {
             assert!(parent.reject_if_split_off(&write(&[moved_key])).is_some());
             assert_eq!(parent.reject_if_split_off(&write(&[&first])), None);
             assert_eq!(parent.reject_if_split_off(&write(&[&first, moved_key])), None);
+        }
+    });
+}
+
+/// A meta leader of release 0.3.0 postpones a split until every replica reports that it has copied the child's rows.
+#[test]
+fn every_replica_is_prepared_at_the_first_announcement_of_a_split() {
+    for_seeds("every_replica_is_prepared_at_the_first_announcement_of_a_split", [1], |world| async move {
+        const SHARD: ShardId = ShardId(1);
+        let client = world.start_cluster(3).await;
+        client.put(b"a/2", b"moves to the child".to_vec()).await.unwrap();
+        for n in 0..3 {
+            world.wait_until_caught_up(n).await;
+            let replica = world.replica(n, SHARD).unwrap();
+            for (name, is_owned) in [("a/1", true), ("z", false)] {
+                let at = Key::from_name(name.as_bytes()).unwrap().to_bytes();
+                let step = Some(Step::Prepare(Prepare { at, child: 99 }));
+                let request = PlacementStep { shard: SHARD.0, step, ..PlacementStep::default() };
+                let reply = replica.handle_placement_step(request).await;
+                assert_eq!(reply.prepared, is_owned, "machine {n}, key {name}");
+            }
         }
     });
 }

@@ -376,13 +376,16 @@ impl Cluster {
         }
         let left = end.saturating_duration_since(sent_at);
         let response = self.send_now(node, body, left, end).await;
+        let was_late = left < self.timeout.min(Duration::from_millis(ATTEMPT_MS)) / 2;
         match (flow, &response) {
             (Some(flow), Ok(_)) => self.congestion.record_success(flow),
             (Some(flow), Err(AttemptError::Failure(_, failure)))
                 if recognize(&failure.message) == Some(Reason::Overloaded) =>
             {
-                let was_late = left < self.timeout.min(Duration::from_millis(ATTEMPT_MS)) / 2;
                 self.congestion.record_refusal(flow, sent_at, was_late);
+            }
+            (Some(flow), Err(AttemptError::Lost(Cause::NoAnswer { .. }))) if !was_late => {
+                self.congestion.record_timeout(flow, sent_at);
             }
             _ => {}
         }

@@ -1,8 +1,9 @@
-//! Congestion control: after a node has refused a request as overloaded, the caller sends it fewer at a time.
+//! Congestion control: after a node has refused a request as overloaded, or has not responded in time, the caller
+//! sends it fewer at a time.
 //!
-//! [`SendWindow`] has the rule. A window exists from the first refusal until it has grown back to the limit of the
-//! connection. Each caller of a gateway has its own windows, one for each admission gate of a node, so that a refusal
-//! slows down neither other callers nor other shards.
+//! [`SendWindow`] has the rule. A window exists from the first refusal or timeout until it has grown back to the limit
+//! of the connection. Each caller of a gateway has its own windows, one for each admission gate of a node, so that a
+//! refusal slows down neither other callers nor other shards.
 //!
 //! ## Invariants and what guards each
 //!
@@ -10,6 +11,8 @@
 //!   `tests::one_burst_of_refusals_shrinks_the_window_once`.
 //! - An overloaded shard refuses only a small part of a client's requests: guarded by
 //!   `cluster::overload::a_client_slows_down_after_refusals`.
+//! - Abandoned requests do not keep the connection's buffers full: guarded by
+//!   `cluster::overload::a_client_slows_down_after_timeouts`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,7 +23,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use nodenomad_model::admission::{CallerId, SendWindow};
+use nodenomad_model::admission::{CallerId, SEND_WINDOW_MIN, SendWindow};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 use nodenomad_net::rpc::ServeLimits;
@@ -130,6 +133,20 @@ impl CongestionControl {
             windows.insert(flow, Window { size, permits, shrunk_at: now, responded_at: now });
             self.has_windows.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Records that a request has timed out, although it had most of its time when it passed the window.
+    ///
+    /// The node cannot refuse requests that wait in the connection's buffers, and each abandoned one makes room for
+    /// another behind it. As in TCP, a timeout therefore shrinks the window to its minimum, which lets the buffers drain.
+    pub(super) fn record_timeout(&self, flow: Flow, sent_at: Instant) {
+        self.record_refusal(flow, sent_at, true);
+        let mut windows = self.windows.lock();
+        let Some(window) = windows.get_mut(&flow) else { return };
+        while window.size.limit() > SEND_WINDOW_MIN {
+            window.size.shrink();
+        }
+        window.permits.set_limit(window.size.limit());
     }
 
     fn retain(&self, windows: &mut BTreeMap<Flow, Window>, keep: impl Fn(&Window) -> bool) {

@@ -60,6 +60,10 @@ async fn slowest_put(client: &Client, duration: Duration) -> Duration {
 /// Starts `per_s` puts per second for `duration`, whether or not earlier ones have ended. Returns how many succeeded
 /// per second in the second half.
 async fn open_loop(client: &Client, per_s: usize, duration: Duration) -> usize {
+    open_loop_of(client, per_s, duration, 1).await
+}
+
+async fn open_loop_of(client: &Client, per_s: usize, duration: Duration, value_bytes: usize) -> usize {
     let (succeeded, mut ticks) = (Rc::new(Cell::new(0)), interval(SECOND / 100));
     let (total_ticks, mut first_half) = (duration.as_secs() * 100, 0);
     for tick in 0..total_ticks {
@@ -70,7 +74,8 @@ async fn open_loop(client: &Client, per_s: usize, duration: Duration) -> usize {
         for n in 0..per_s / 100 {
             let (client, succeeded) = (client.clone(), succeeded.clone());
             spawn_local(async move {
-                let has_succeeded = put(&client, n).await;
+                let key = format!("/{}", n % 50);
+                let has_succeeded = client.put(key.as_bytes(), vec![b'v'; value_bytes]).await.is_ok();
                 succeeded.set(succeeded.get() + usize::from(has_succeeded));
             });
         }
@@ -150,6 +155,18 @@ fn a_client_slows_down_after_refusals() {
         let refused = world.machine(0).node().requests.admission.refused_late.get();
         println!("{goodput} puts/s, {refused} refusals");
         assert!(goodput >= 500 && refused < 5000);
+    });
+}
+
+/// The requests wait in the connection, where the node neither sees nor refuses them.
+#[test]
+fn a_client_slows_down_after_timeouts() {
+    for_seeds("a_client_slows_down_after_timeouts", [1], |world| async move {
+        let client = world.start_single_node().await.with_timeout(2 * SECOND);
+        // The link carries 100 puts per second, and the connection buffers those of five seconds.
+        world.net.limit_inbound(&world.machine(0).address, 210_000);
+        let goodput = open_loop_of(&client, 200, 60 * SECOND, 2000).await;
+        assert!(goodput >= 80, "{goodput} puts/s");
     });
 }
 

@@ -151,6 +151,23 @@ fn replicas_are_converted_after_an_upgrade_unless_postponed() {
 }
 
 #[test]
+fn the_scrub_only_reports_corruption_of_the_only_copy() {
+    for_seeds("the_scrub_only_reports_corruption_of_the_only_copy", [1], |world| async move {
+        let client = world.start_single_node().await;
+        write_and_flush(&world, &client, &["a"]).await;
+        sleep_until(world.begin + Duration::from_secs(270)).await;
+        let machine = world.machine(0);
+        let files = machine.run_files(&directory(SHARD, world.replica(0, SHARD).unwrap().id));
+        machine.disk.borrow().flip_bit(&files[0], 100, 0);
+        let is_reported = || async { metric(&world, 0, "nodenomad_replicas_damaged") == 1 };
+        world.until("the corruption is reported", LIMIT, is_reported).await;
+        sleep(Duration::from_secs(5)).await;
+        assert!(machine.is_running() && !world.replica(0, SHARD).unwrap().is_damaged());
+        assert!(client.get(b"z").await.unwrap().is_none());
+    });
+}
+
+#[test]
 fn the_scrub_finds_a_flipped_bit_and_the_replica_is_replaced() {
     for_seeds("the_scrub_finds_a_flipped_bit_and_the_replica_is_replaced", [1], |world| async move {
         let client = world.start_cluster(3).await;

@@ -1,6 +1,8 @@
 //! Raft metrics, summed over the node's groups: entries, appends, elections, read rounds and snapshot
 //! transfers.
 
+use std::sync::atomic::Ordering;
+
 use nodenomad_model::time::Timestamp;
 
 use super::metric::MetricKind::{Counter, Gauge, Histogram};
@@ -75,9 +77,13 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Gauge,
         "nodenomad_replicas_damaged",
-        "Replicas taken out of service because their data is corrupt",
+        "Replicas whose data is corrupt; each is out of service, unless it is its shard's only voter",
         "the disk has lost or corrupted data; the node's log has details",
-        |scrape, out| out.value(scrape.shards.damaged().len()),
+        |scrape, out| {
+            let open = scrape.shards.all();
+            let corrupt = open.iter().filter(|replica| replica.has_corrupt_run.load(Ordering::Relaxed));
+            out.value(scrape.shards.damaged().len() + corrupt.count())
+        },
     ),
     unlabeled(
         Gauge,

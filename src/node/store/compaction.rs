@@ -8,12 +8,13 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 use nodenomad_net::fault::ExtraBug;
-use nodenomad_runs::{RunError, RunStream};
+use nodenomad_runs::{ReadContext, Run, RunError, RunStream};
 
+use super::backend::CorruptionFlag;
 use super::database::catch_corruption;
 use super::engine::EngineError;
 use super::error::StoreError;
-use super::handle::{Shared, Store};
+use super::handle::{Shared, Store, classify_error};
 use super::lsm::compaction::{Compacted, CompactionJob, DueCompaction};
 use super::lsm::snapshot::RunSnapshot;
 use super::writer::{Engine, Snapshot, WriterState};
@@ -78,15 +79,32 @@ impl Store {
     /// # Errors
     /// `Damaged`, which also marks the store as damaged. `Failed` if the file cannot be opened. Also `Closed`.
     pub async fn scrub_run(&self, number: u64) -> Result<Option<ScrubbedRun>, StoreError> {
+        self.verify_run(number, &self.shared.corruption).await
+    }
+
+    /// Like [`Store::scrub_run`], but never marks the store as damaged.
+    pub async fn check_run(&self, number: u64) -> Result<Option<ScrubbedRun>, StoreError> {
+        self.verify_run(number, &CorruptionFlag::default()).await
+    }
+
+    /// Opens the file again, so that damage sets only `corruption`.
+    async fn verify_run(
+        &self,
+        number: u64,
+        corruption: &CorruptionFlag,
+    ) -> Result<Option<ScrubbedRun>, StoreError> {
         self.shared.check_usable()?;
         let next = self.own_runs().and_then(|runs| {
             runs.manifest().files().filter(|one| one.number >= number).min_by_key(|one| one.number).cloned()
         });
         let Some(run) = next else { return Ok(None) };
         let exec = self.shared.exec;
+        let source = self.shared.directory.file(run.number);
+        let cache = self.shared.options.runs.cache.clone();
+        let context = ReadContext { cache, corruption: corruption.shared() };
         let verify = move || {
             let mut pacer = exec.duty_cycle();
-            let mut bytes = RunStream::new(run.file().clone());
+            let mut bytes = RunStream::new(Run::open(source, run.description().clone(), &context)?);
             while bytes.next_chunk(SCRUB_READ_BYTES)?.is_some() {
                 pacer.pause();
             }
@@ -94,7 +112,7 @@ impl Store {
         };
         let verified: Result<_, EngineError> = exec.low_priority(verify).await;
         self.shared.check_usable()?; // the files of a closed store may have been removed
-        verified.map_err(|error| self.shared.classify_error(error))
+        verified.map_err(|error| classify_error(&self.shared.path(), error))
     }
 
     /// The durable runs, unless the store has a B-tree or still reads its parent's files.

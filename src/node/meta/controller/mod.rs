@@ -165,11 +165,16 @@ impl Controller {
     /// Runs rounds until `stop` becomes true.
     pub async fn run(self: Arc<Controller>, mut stop: watch::Receiver<bool>) {
         let mut wait = ROUND_INTERVAL;
+        let mut changes = self.view.watch();
         loop {
+            // A job that an operator has started does not wait for the end of the idle interval.
+            let has_job = |cluster: &Arc<ClusterMetadata>| cluster.map.jobs().next().is_some();
+            let job_started = async { changes.wait_for(has_job).await.is_ok() };
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
                 () = tokio::time::sleep(wait) => {}
+                true = job_started, if wait == IDLE_INTERVAL => {}
             }
             wait = ROUND_INTERVAL;
             if let Some(term) = self.metadata.leader_term() {

@@ -197,6 +197,11 @@ impl NodeReports {
         self.own.urgent.notify_one();
     }
 
+    /// Sends the next report immediately, because the controller is waiting for something that it will contain.
+    pub fn report_now(&self) {
+        self.own.urgent.notify_one();
+    }
+
     /// Builds this node's status report.
     pub fn own_status(&self) -> NodeStatus {
         let sources = &self.own.sources;

@@ -99,7 +99,7 @@ struct OpenReplicas {
     by_shard: BTreeMap<ShardId, Arc<Replica>>,
     /// The same replicas as a list, because some tasks iterate over them many times a second.
     all: Arc<Vec<Arc<Replica>>>,
-    /// Child replicas that are not open because their files must be recreated.
+    /// Replicas that are not open because their files must be recreated or removed.
     incomplete: BTreeSet<(ShardId, ReplicaId)>,
 }
 
@@ -153,6 +153,11 @@ impl Shards {
         listed.sort_by_key(|(_, replica)| !logged.contains(&replica.0));
         for (shard, replica) in listed {
             self.open(shard, replica).await?;
+            if self.get(shard).is_some_and(|open| open.id != replica)
+                && !self.damaged.read().contains_key(&replica)
+            {
+                self.open.write().incomplete.insert((shard, replica));
+            }
         }
         Ok(())
     }
@@ -350,8 +355,8 @@ impl Shards {
         self.damaged.read().values().cloned().collect()
     }
 
-    /// The replicas that have a directory but are not open: they were set aside, or are waiting to be
-    /// recreated from their parent shard.
+    /// The replicas that have a directory but are not open: they were set aside, are left over from an
+    /// interrupted removal, or are waiting to be recreated from their parent shard.
     pub fn closed(&self) -> Vec<(ShardId, ReplicaId)> {
         let mut closed: Vec<_> =
             self.damaged.read().values().map(|damaged| (damaged.shard, damaged.id)).collect();
@@ -365,7 +370,9 @@ impl Shards {
         if let Some(replica) = self.get_exact(shard, id) {
             self.close_locked(&replica).await;
         }
-        Replica::destroy(&self.parts, shard, id).await?;
+        // If the removal fails, the replica counts as closed, so that the removal is repeated.
+        let destroyed = Replica::destroy(&self.parts, shard, id).await;
+        destroyed.inspect_err(|_| _ = self.open.write().incomplete.insert((shard, id)))?;
         self.damaged.write().remove(&id);
         self.open.write().incomplete.remove(&(shard, id));
         tracing::info!(%shard, replica = %id, "replica removed");

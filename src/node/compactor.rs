@@ -1,9 +1,9 @@
 //! Schedules the compactions of sorted runs, and the conversion of B-tree replicas, for all replicas of a node.
 //!
 //! The store decides which compaction is due. This module orders the stores: urgent compactions first, and among
-//! those the deepest stack. Urgent compactions run at normal priority, because writes depend on them. The others only
-//! save space, and run at low priority unless urgent work is waiting. The depth of the deepest stack goes to the
-//! node's [`MemoryBudget`], which applies backpressure.
+//! those the deepest stack. Compactions run at low priority, so that they do not delay requests. They get normal priority
+//! once they fall behind the flushes, and on a full disk. The depth of the deepest stack goes to the node's
+//! [`MemoryBudget`], which applies backpressure.
 //!
 //! A compaction reserves disk space for its output ([`super::disk_space`]). On a full disk, each partition with any
 //! garbage is compacted.
@@ -20,7 +20,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -101,7 +100,6 @@ impl Compactor {
 
     async fn run_compactions(&self) -> StoreError {
         let workers = (self.exec.processors() / PROCESSORS_PER_WORKER).max(1);
-        let has_urgent_work = AtomicBool::new(false);
         let mut schedule = Schedule::default();
         let mut jobs = FuturesUnordered::new();
         let mut scanned_at = Instant::now();
@@ -110,7 +108,7 @@ impl Compactor {
             tokio::select! {
                 biased;
                 () = self.wait_for_change(scanned_at) => {
-                    has_urgent_work.store(self.scan(&mut schedule), Ordering::Relaxed);
+                    self.scan(&mut schedule);
                     scanned_at = Instant::now();
                 }
                 Some((replica, outcome)) = jobs.next() => {
@@ -124,7 +122,7 @@ impl Compactor {
                 && let Some(activity) = schedule.shards.get_mut(&replica.shard)
             {
                 activity.is_compacting = true;
-                jobs.push(self.job(replica, activity.is_idle(), &has_urgent_work));
+                jobs.push(self.job(replica, activity.is_idle()));
             }
         }
     }
@@ -134,12 +132,11 @@ impl Compactor {
         let _ = timeout_at(scanned_at + POLL_INTERVAL, self.runs.changed.notified()).await;
     }
 
-    /// Rebuilds the queue, and publishes the depth of the deepest stack. Returns whether there is urgent work.
-    fn scan(&self, schedule: &mut Schedule) -> bool {
+    /// Rebuilds the queue, and publishes the depth of the deepest stack.
+    fn scan(&self, schedule: &mut Schedule) {
         let before = std::mem::take(schedule).shards;
         let now = Instant::now();
         let mut depth = 0;
-        let mut has_backlog = false;
         for replica in self.shards.all().iter() {
             let Some(runs) = replica.store.stats().runs else { continue };
             let written_bytes = replica.store.written_bytes();
@@ -157,7 +154,6 @@ impl Compactor {
             if self.is_deep(runs.depth as usize) {
                 depth = runs.depth.max(depth);
             }
-            has_backlog |= runs.backlog_bytes > 0;
             if !activity.is_compacting {
                 schedule
                     .queue
@@ -165,7 +161,6 @@ impl Compactor {
             }
         }
         self.memory.set_stack_depth(depth);
-        has_backlog || schedule.queue.last_key_value().is_some_and(|(first, _)| first.is_urgent)
     }
 
     /// Records the outcome of a job, and queues the replica's next compaction.
@@ -216,23 +211,19 @@ impl Compactor {
         depth > self.runs.layout.policy.runs_max
     }
 
-    async fn job(
-        &self,
-        replica: Arc<Replica>,
-        is_idle: bool,
-        has_urgent_work: &AtomicBool,
-    ) -> (Arc<Replica>, Result<bool, StoreError>) {
-        let outcome = self.compact(&replica.store, is_idle, has_urgent_work).await;
+    /// Whether writes depend on compactions: a stack that was due has grown by another flush, or the disk is full.
+    fn is_pressing(&self) -> bool {
+        self.memory.stack_depth() as usize > self.runs.layout.policy.runs_max + 1
+            || self.disk_space.check().is_err()
+    }
+
+    async fn job(&self, replica: Arc<Replica>, is_idle: bool) -> (Arc<Replica>, Result<bool, StoreError>) {
+        let outcome = self.compact(&replica.store, is_idle).await;
         (replica, outcome)
     }
 
     /// Runs the store's first candidate that fits on the disk. Returns false if trying again now would be futile.
-    async fn compact(
-        &self,
-        store: &Store,
-        is_idle: bool,
-        has_urgent_work: &AtomicBool,
-    ) -> Result<bool, StoreError> {
+    async fn compact(&self, store: &Store, is_idle: bool) -> Result<bool, StoreError> {
         let mut lacks_space = false;
         let mut candidates = self.candidates(store, is_idle);
         let (due, _space) = loop {
@@ -249,8 +240,7 @@ impl Compactor {
         drop(candidates); // they pin their inputs
         let start = Instant::now();
         let before = store.stats().runs;
-        let is_urgent = due.is_urgent;
-        let written = store.compact(due, || is_urgent || has_urgent_work.load(Ordering::Relaxed)).await?;
+        let written = store.compact(due, || self.is_pressing()).await?;
         let Some(bytes) = written else { return Ok(true) };
         self.metrics.compaction_seconds.observe_time(start.elapsed());
         self.metrics.compaction_written_bytes.inc_by(bytes);

@@ -1,9 +1,9 @@
 //! Schedules memtable flushes and the removal (sweeping) of unused run files and of old versions in B-tree files.
 //!
 //! Memtables are flushed one at a time, largest first, because a few full memtables are cheaper than many small
-//! ones. A flush starts when half of the node's memory budget is used, when a memtable is very large, when a shard's
-//! unflushed log grows long, or when data has been in memory for a long time (to keep replay after a restart short).
-//! The last two triggers are staggered across nodes, because clients wait for a quorum of a shard's replicas, which
+//! ones. A flush starts when up to half of the node's memory budget is used, when a memtable is very large, when a
+//! shard's unflushed log grows long, or when data has been in memory for a long time (to keep replay after a restart
+//! short). The triggers are staggered across nodes, because clients wait for a quorum of a shard's replicas, which
 //! should not all flush at once. A B-tree file waits for more of the budget, because the cost of its flush depends on
 //! the fraction of the file's rows that it touches.
 //!
@@ -97,6 +97,8 @@ const LOW_RATE_BYTES_PER_S: u64 = (1 << 30) / 3600;
 /// `RUNS_FLUSH_DIVISOR` is used.
 const MEMTABLE_MAX_BYTES: u64 = 256 << 20;
 const RUNS_FLUSH_DIVISOR: u64 = 2;
+/// The largest share by which staggering lowers both sizes.
+const MEMORY_STAGGER_MAX: f64 = 0.4;
 /// While stores that cannot be flushed hold the memory, another store is flushed only if that frees the budget divided
 /// by the first number, or if the other stores together hold the budget divided by the second.
 const MIN_FLUSH_DIVISOR: u64 = 32;
@@ -217,7 +219,8 @@ impl Flusher {
 
     /// Whether the memtables are large enough that one of them may be due.
     fn is_memory_short(&self) -> bool {
-        self.memory.used_bytes() > MEMTABLE_MAX_BYTES.min(self.memory.limit_bytes() / RUNS_FLUSH_DIVISOR)
+        let threshold_bytes = MEMTABLE_MAX_BYTES.min(self.memory.limit_bytes() / RUNS_FLUSH_DIVISOR);
+        self.memory.used_bytes() > staggered(threshold_bytes, stagger_offset(self.node))
     }
 
     /// The flushable replica with the largest memtable, if its flush is due for the sake of memory.
@@ -237,7 +240,7 @@ impl Flusher {
             largest_bytes,
         };
         let is_due = match largest.store.stats().runs {
-            Some(_) => memory.is_flush_to_runs_due(),
+            Some(_) => memory.is_flush_to_runs_due(stagger_offset(self.node)),
             None => self.memory.is_flush_due() && memory.is_flush_useful(),
         };
         (is_early || is_due).then(|| largest.clone())
@@ -251,6 +254,7 @@ impl Flusher {
             return Ok(false); // `disk_space` has logged the problem
         }
         let start = Instant::now();
+        let earlier_pauses = self.memory.flush_pauses();
         let kind = self.reclaimer.flush_kind(replica).await;
         match unless_converting(&replica.store, replica.flush_as(kind)).await {
             Some(Ok(())) => {}
@@ -267,7 +271,8 @@ impl Flusher {
         self.purge_logs().await;
         // Other flushes are mostly small, so their fixed costs would understate the rate.
         if is_memory_short {
-            self.memory.record_flush(bytes, start.elapsed());
+            let pauses = self.memory.flush_pauses() - earlier_pauses;
+            self.memory.record_flush(bytes, start.elapsed().saturating_sub(pauses));
         }
         self.metrics.flushed_bytes.inc_by(bytes);
         self.metrics.flush_seconds.observe_time(start.elapsed());
@@ -385,9 +390,10 @@ struct MemoryUse {
 
 impl MemoryUse {
     /// Whether the largest memtable is due, given that its store has sorted runs.
-    fn is_flush_to_runs_due(&self) -> bool {
-        self.largest_bytes >= MEMTABLE_MAX_BYTES
-            || (self.used_bytes > self.limit_bytes / RUNS_FLUSH_DIVISOR && self.is_flush_useful())
+    fn is_flush_to_runs_due(&self, stagger: f64) -> bool {
+        let threshold_bytes = staggered(self.limit_bytes / RUNS_FLUSH_DIVISOR, stagger);
+        self.largest_bytes >= staggered(MEMTABLE_MAX_BYTES, stagger)
+            || (self.used_bytes > threshold_bytes && self.is_flush_useful())
     }
 
     fn is_flush_useful(&self) -> bool {
@@ -482,6 +488,11 @@ fn stagger_offset(node: NodeId) -> f64 {
     (node.0 as f64 * 0.618_033_988_749_894_9).fract()
 }
 
+/// A size at which memtables are flushed, on a node with this stagger offset.
+fn staggered(bytes: u64, stagger: f64) -> u64 {
+    bytes - (bytes as f64 * stagger * MEMORY_STAGGER_MAX) as u64
+}
+
 /// The maximum number of unflushed versions per shard on a node with this stagger offset.
 fn writes_max(stagger: f64) -> u64 {
     UNFLUSHED_MAX_WRITES - (stagger * WRITES_STAGGER_MAX as f64) as u64
@@ -510,7 +521,7 @@ mod tests {
             let [used_bytes, flushable_bytes, largest_bytes] =
                 [used, flushable, largest].map(|mib| mib << 20);
             MemoryUse { limit_bytes: 1 << 30, used_bytes, flushable_bytes, largest_bytes }
-                .is_flush_to_runs_due()
+                .is_flush_to_runs_due(0.0)
         };
         assert!(!is_due(512, 512, 255) && is_due(513, 513, 1) && is_due(256, 256, 256));
         assert!(!is_due(900, 255, 31), "stores that cannot be flushed hold the memory");

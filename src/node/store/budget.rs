@@ -19,6 +19,7 @@
 //! This module does not decide which store to flush.
 
 mod throttle;
+mod flush_pacer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,6 +31,8 @@ use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
 use throttle::Throttle;
+
+pub(super) use flush_pacer::FlushPacer;
 
 /// Budget usage at which a flush is due, in percent. The rest is for writes that arrive during the flush.
 const FLUSH_THRESHOLD_PERCENT: u64 = 75;
@@ -51,6 +54,8 @@ pub struct MemoryBudget {
     limit_bytes: AtomicU64,
     used_bytes: AtomicU64,
     stack_depth: AtomicU64,
+    /// The total time for which flushes have paused.
+    paused_us: AtomicU64,
     throttle: Mutex<Throttle>,
     changed: Notify,
 }
@@ -69,6 +74,7 @@ impl MemoryBudget {
             limit_bytes: AtomicU64::new(cap_bytes),
             used_bytes: AtomicU64::new(0),
             stack_depth: AtomicU64::new(0),
+            paused_us: AtomicU64::new(0),
             throttle: Mutex::new(Throttle::new()),
             changed: Notify::new(),
         })
@@ -118,6 +124,16 @@ impl MemoryBudget {
         }
     }
 
+    /// The last value of [`MemoryBudget::set_stack_depth`].
+    pub fn stack_depth(&self) -> u64 {
+        self.stack_depth.load(Ordering::Relaxed)
+    }
+
+    /// The total time for which flushes have paused, because they did not have to hurry.
+    pub fn flush_pauses(&self) -> Duration {
+        Duration::from_micros(self.paused_us.load(Ordering::Relaxed))
+    }
+
     /// How near the memtables or the deepest stack are to their hard limit, up to 1. `None` unless writes are throttled.
     fn pressure(&self) -> Option<f64> {
         let limit_bytes = self.limit_bytes().max(1);
@@ -141,7 +157,8 @@ impl MemoryBudget {
         throttle.take(now, pressure, cost, deadline.duration_since(now) / 2)
     }
 
-    /// Records how long a flush of `bytes` of memory took, which determines the rate of throttled writes.
+    /// Records how long a flush of `bytes` of memory took without its pauses, which determines the rate of throttled
+    /// writes.
     pub fn record_flush(&self, bytes: u64, duration: Duration) {
         self.throttle.lock().record_flush(bytes, duration);
     }

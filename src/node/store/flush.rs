@@ -10,6 +10,7 @@ use std::sync::Arc;
 use nodenomad_model::time::Timestamp;
 use tokio::sync::OwnedMutexGuard;
 
+use super::budget::FlushPacer;
 use super::database::catch_corruption;
 use super::engine::{BoxError, FrozenState};
 use super::error::StoreError;
@@ -136,8 +137,9 @@ impl Shared {
         match engine {
             _ if replaced.is_some() => {}
             Engine::Runs(runs) => {
-                let flushed =
-                    catch_corruption(|| runs.flush(frozen)).map_err(|error| self.write_error(error));
+                let mut pacer = FlushPacer::new(&self.options.memory, self.exec);
+                let flushed = catch_corruption(|| runs.flush(frozen, &mut || pacer.step()));
+                let flushed = flushed.map_err(|error| self.write_error(error));
                 flushed.inspect_err(|_| self.remove_unused_runs(&writer))?;
             }
             Engine::Tree(tree) => {

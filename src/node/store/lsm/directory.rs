@@ -203,21 +203,20 @@ impl RunDirectory {
         };
         let unused: Vec<(u64, Holder)> =
             self.files.lock().holders.extract_if(.., |number, holder| is_unused(*number, holder)).collect();
-        if unused.is_empty() {
-            return Ok(());
-        }
+        let mut has_removed = false;
         for (number, holder) in unused {
             assert!(!is_listed(number), "the manifest holds a reference to each of its runs");
             match self.disk.remove(&self.path_of(number)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Ok(()) => has_removed = true,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
                     tracing::warn!(path = %self.path_of(number).display(), %error, "cannot remove an unused run");
                     self.files.lock().holders.insert(number, holder);
                 }
-                _ => {}
             }
         }
         // A file system may keep the space until the removal is durable, and a full disk causes no further commit.
-        self.sync_names()
+        if has_removed { self.sync_names() } else { Ok(()) }
     }
 
     /// Makes the creation and the removal of files durable.

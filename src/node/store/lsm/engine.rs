@@ -82,7 +82,7 @@ impl RunEngine {
         manifest: &Manifest,
         frozen: &FrozenState,
     ) -> Result<RunEngine, EngineError> {
-        let flushed = flush::write(directory, manifest, frozen)?;
+        let flushed = flush::write(directory, manifest, frozen, &mut || ())?;
         let header = header_after(FileHeader::default(), &flushed, frozen);
         RunEngine::create((directory, path), corruption, (header, &frozen.state), flushed.manifest)
     }
@@ -96,9 +96,10 @@ impl RunEngine {
         database::read_state(&self.database()?.begin_read()?.open_table(META)?)
     }
 
-    /// Writes `frozen` atomically and durably. After any error but `Exhausted`, the engine is unusable.
-    pub fn flush(&mut self, frozen: &FrozenState) -> Result<(), EngineError> {
-        let flushed = flush::write(&self.directory, self.snapshot.manifest(), frozen)?;
+    /// Writes `frozen` atomically and durably, and calls `pace` after each small step. After any error but `Exhausted`,
+    /// the engine is unusable.
+    pub fn flush(&mut self, frozen: &FrozenState, pace: &mut dyn FnMut()) -> Result<(), EngineError> {
+        let flushed = flush::write(&self.directory, self.snapshot.manifest(), frozen, pace)?;
         if planted(Bug::AppliedApart) {
             let header = FileHeader { applied: Some(frozen.applied), ..self.snapshot.header().clone() };
             self.commit(header, self.snapshot.manifest().clone(), None)?;

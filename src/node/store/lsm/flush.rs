@@ -20,6 +20,8 @@ use crate::version_chain::VersionChain;
 
 /// At least about this many keys of each partition are looked up.
 const PARTITION_SAMPLE_KEYS: usize = 16;
+/// The keys in one step of a flush.
+const STEP_KEYS: u64 = 16;
 /// The multiples of this number, 2^64 divided by the golden ratio, are spread evenly and follow no period. A fixed
 /// stride could coincide with a pattern in the keys.
 const WEYL_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -47,11 +49,12 @@ struct ReplacementSample<'a> {
     counted: Bucket,
 }
 
-/// Writes the memtables of `frozen` on top of `manifest`.
+/// Writes the memtables of `frozen` on top of `manifest`. Calls `pace` after each small step.
 pub fn write(
     directory: &Arc<RunDirectory>,
     manifest: &Manifest,
     frozen: &FrozenState,
+    pace: &mut dyn FnMut(),
 ) -> Result<Flushed, RunError> {
     let everything = KeyRange::new(Key::FIRST, None);
     let planted_range = ExtraBug::PendingRowsDropped
@@ -63,7 +66,7 @@ pub fn write(
     let memtable_rows: usize = frozen.tables.iter().map(|table| table.rows()).sum();
     let stride = memtable_rows.div_ceil(directory.layout.sample_keys.max(1));
     let mut partitions = Vec::new();
-    let mut keys = 0;
+    let mut keys: u64 = 0;
     let mut replaced_keys = 0;
     for (position, partition) in manifest.partitions().iter().enumerate() {
         let range = manifest.range_of(position).intersection(range.unwrap_or(&everything));
@@ -88,6 +91,9 @@ pub fn write(
             }
             sample.add(key, oldest, newest.newest().value.is_none())?;
             keys += 1;
+            if keys.is_multiple_of(STEP_KEYS) {
+                pace();
+            }
         }
         let mut runs = builder.finish()?.runs.into_iter();
         let mut stacked = Partition::clone(partition);
@@ -100,7 +106,7 @@ pub fn write(
             partitions.push(Partition::new(stored_key(&run.description().first_key)?, vec![run]));
         }
     }
-    let new_permille = (u64::saturating_sub(keys, replaced_keys) * 1000).checked_div(keys);
+    let new_permille = (keys.saturating_sub(replaced_keys) * 1000).checked_div(keys);
     Ok(Flushed { manifest: Manifest::new(partitions), new_permille })
 }
 

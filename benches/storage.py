@@ -8,7 +8,7 @@ sustained      three nodes, five million keys, puts at a fixed rate for three mi
 overwrite      one node with 1 GiB and six million keys, against Kvrocks: rate, bytes written and disk space
 reads          the same node: gets and scans of ten rows, directly after overwrites
 beyond_memory  one node with 512 MiB and ten times as much data: memory, puts against a tenth of the data, restart
-overload       the node of `overwrite`, offered twice the put rate that it sustains
+overload       one node with 1 GiB and values of 8 KiB, offered twice the put rate that it sustains
 migration      a verified migration of 500 MiB on loopback, against Valkey 9's CLUSTER MIGRATESLOTS
 link           a migration of 200 MiB over 200 Mbit/s with a round trip of 30 ms, without and with 0.1% loss
 split          a split of 500 MiB
@@ -47,6 +47,8 @@ KEY_BYTES = len("bench/k000000000000")
 PUT_BYTES = 256
 # The value size in the shards that are migrated or split, and in `beyond_memory`.
 SHARD_VALUE_BYTES = 1024
+# With smaller values, the load generator would need most of two cores to offer twice the rate that a node sustains.
+OVERLOAD_VALUE_BYTES = 8192
 SECONDS = 180
 # The most clients that `nomad bench` offers, and the connections that they need.
 CLIENTS_MAX, CONNECTIONS_MAX = 4096, 2
@@ -287,8 +289,11 @@ def commit_times(cluster: Cluster, keys: int) -> Iterator[list[float]]:
 
 
 def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
-    cluster, keys = start_loaded_node(load, nomad, stack)
-    sustained_rate = report(load.puts(cluster, keys, "--clients", CONNECTIONS * PIPELINE))["ops_per_s"]
+    keys = load.scaled(1536 * MIB // OVERLOAD_VALUE_BYTES)
+    cluster = start_fixed(stack, nomad, 1, *split_at(3, keys), memory="1GiB")
+    load.fill(cluster, keys, OVERLOAD_VALUE_BYTES)
+    puts = functools.partial(load.timed, cluster, "put", keys, OVERLOAD_VALUE_BYTES)
+    sustained_rate = report(puts("--clients", 256))["ops_per_s"]
     busy = 'nodenomad_request_failures_total{code="busy"'
     busy_before, rate = cluster.metric(busy), 2 * sustained_rate
     # With a longer timeout, all clients would be waiting, and the load would fall to what the node serves.
@@ -296,7 +301,7 @@ def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     flags = ["--clients", CLIENTS_MAX, "--connections", CONNECTIONS_MAX, "--rate", rate, "--timeout", f"{timeout_ms}ms"]
     with commit_times(cluster, keys) as times:
         started = time.monotonic()
-        result = report(load.puts(cluster, keys, *flags))
+        result = report(puts(*flags))
     gaps = (later - earlier for earlier, later in itertools.pairwise([started, *times, started + load.seconds]))
     return {
         "sustained puts/s": sustained_rate,

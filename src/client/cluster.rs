@@ -367,16 +367,17 @@ impl Cluster {
             authorizer.authorize(&body).map_err(|refusal| AttemptError::Failure(node, refusal))?;
         }
         let (mut sent_at, flow) = (Instant::now(), Flow::of(node, self.caller_id(), &body));
-        let (end, mut _permit) = (sent_at + within, None);
+        let (end, mut permit) = (sent_at + within, None);
         if let Some(permits) = flow.and_then(|flow| self.congestion.permits(flow)) {
             // Boxed, so that requests to a healthy cluster don't each carry this future.
             let acquired = Box::pin(congestion::acquire(permits, end)).await;
             let busy = || AttemptError::Unsent(Cause::Call { node, source: CallError::Busy });
-            (_permit, sent_at) = (Some(acquired.ok_or_else(busy)?), Instant::now());
+            (permit, sent_at) = (Some(acquired.ok_or_else(busy)?), Instant::now());
         }
         let left = end.saturating_duration_since(sent_at);
         let response = self.send_now(node, body, left, end).await;
-        let was_late = left < self.timeout.min(Duration::from_millis(ATTEMPT_MS)) / 2;
+        let full_attempt = self.timeout.min(Duration::from_millis(ATTEMPT_MS));
+        let was_late = left < full_attempt / 2;
         match (flow, &response) {
             (Some(flow), Ok(_)) => self.congestion.record_success(flow),
             (Some(flow), Err(AttemptError::Failure(_, failure)))
@@ -384,8 +385,13 @@ impl Cluster {
             {
                 self.congestion.record_refusal(flow, sent_at, was_late);
             }
-            (Some(flow), Err(AttemptError::Lost(Cause::NoAnswer { .. }))) if !was_late => {
-                self.congestion.record_timeout(flow, sent_at);
+            (Some(flow), Err(AttemptError::Lost(Cause::NoAnswer { .. }))) => {
+                if !was_late {
+                    self.congestion.record_timeout(flow, sent_at);
+                }
+                if let Some(permit) = permit {
+                    self.exec.spawn(congestion::release_at(permit, sent_at + full_attempt));
+                }
             }
             _ => {}
         }

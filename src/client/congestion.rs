@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use nodenomad_model::admission::{CallerId, SEND_WINDOW_MIN, SendWindow};
 use nodenomad_model::id::NodeId;
@@ -163,6 +163,12 @@ pub(super) async fn acquire(permits: Arc<FairSemaphore>, deadline: Instant) -> O
     let Ok(mut permit) = permits.request(CallerId::default, Some(stale_at), |_| Ok::<(), Infallible>(()));
     timeout_at(deadline, permit.granted()).await.ok()?;
     Some(permit)
+}
+
+/// Keeps the place of an abandoned request until `at`. Otherwise short attempts could pass through even the smallest
+/// window faster than the connection drains.
+pub(super) async fn release_at(_permit: Permit, at: Instant) {
+    sleep_until(at).await;
 }
 
 impl Window {

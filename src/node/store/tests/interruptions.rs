@@ -132,7 +132,9 @@ impl Case {
             disk.fail_once_after(changes, libc::ENOSPC);
             let outcome = self.run(&store).await;
             let Some(refused) = disk.repair() else { return outcome.unwrap() };
-            let has_failed = matches!(outcome, Err(StoreError::Failed(_)));
+            // The sync after the removal of runs follows the commit, so the next operation reports its failure.
+            let has_failed = matches!(outcome, Err(StoreError::Failed(_)))
+                || (refused == Access::Sync && outcome.is_ok() && store.apply(Vec::new()).is_err());
             assert!(
                 refused != Access::RunWrite || !has_failed,
                 "a lack of space before the commit is retried"

@@ -1,8 +1,7 @@
 //! Automatic shard splitting and merging: decides when a shard is too large or too hot, and when two shards
 //! are small enough to merge.
 //!
-//! *By size*: once a shard holds `split_bytes`, it is split at the midpoint of its data. Until then, its growth is
-//! limited ([`growth_limit_bytes_per_s`]).
+//! *By size*: once a shard holds `split_bytes`, it is split at the midpoint of its data.
 //!
 //! *By load*: a shard is split if its request rate exceeds `split_per_s`, and is so far above a node's fair
 //! share that leader balancing ([`super::leadership`]) cannot spread the work. If leader balancing is
@@ -112,9 +111,8 @@ pub fn shards_to_split(
 
 /// Returns how many bytes per second a shard may grow while it waits for its split, or `None` if there is no limit.
 ///
-/// Without a limit, a bulk load outruns the split, which competes with it for the same processors and disk. The rate
-/// falls linearly with the size, so the shard stays below twice `split_bytes` unless the split is very slow. A shard
-/// that is far larger did not get there by growing, but because `split_bytes` was lowered, and is not slowed down.
+/// Nodes no longer apply this limit, because a split copies no data. It remains for programs that use it. The rate falls
+/// linearly with the size. A shard that is far larger than `split_bytes` has no limit.
 pub fn growth_limit_bytes_per_s(split_bytes: u64, live_bytes: u64) -> Option<u64> {
     let percent = live_bytes.saturating_mul(100).checked_div(split_bytes)?;
     let rate = GROWTH_MAX_BYTES_PER_S * GROWTH_SLOWEST_PERCENT.saturating_sub(percent)

@@ -6,9 +6,10 @@
 //!
 //! A single entry in the parent's log performs the split. From that entry on, the parent's range ends before
 //! the split key, and the parent stores the child's initial state. Each parent replica creates the child
-//! replica on its node from its own data (`node::store::split_child`), usually from a copy prepared before
-//! the entry. The entry also names the leader of the child's first term, which avoids an election: all child
-//! replicas are created as having voted for that leader (`node::replica::split_child`).
+//! replica on its node from its own data (`node::store::split_child`). Nodes of release 0.3.0 and earlier
+//! prepare a copy before the entry, and the others report at once that they are prepared. The entry also names
+//! the leader of the child's first term, which avoids an election: all child replicas are created as having
+//! voted for that leader (`node::replica::split_child`).
 //!
 //! The parent retains the child's data until the split is *finalized*, which requires that every child
 //! replica either exists with complete files or has been replaced.
@@ -66,8 +67,7 @@ pub struct SplitStatus {
     pub damaged: BTreeSet<ReplicaId>,
     /// The child replicas that have been created.
     pub made: BTreeSet<ReplicaId>,
-    /// Whether all parent replicas have prepared their copies, so that little work remains after the split
-    /// entry.
+    /// Whether all parent replicas are prepared for the split entry. Only nodes of earlier releases need time for it.
     pub prepared: bool,
     /// The current Unix time in milliseconds.
     pub now_ms: u64,
@@ -98,8 +98,8 @@ pub enum Step {
 /// How long a split waits for nodes and replicas, in milliseconds. Other jobs of the shard wait meanwhile.
 pub const WAIT_MAX_MS: u64 = 60_000;
 
-/// How long a split waits for the copies to be prepared, in milliseconds. Without them, the child's keys
-/// would be unavailable for as long as the copying takes.
+/// How long a split waits for nodes of earlier releases to prepare their copies, in milliseconds. Without them, the
+/// child's keys would be unavailable for as long as the copying takes.
 pub const PREPARE_MAX_MS: u64 = 300_000;
 
 /// Returns the next step of a split job. `child` is the child's entry in the shard map, if it has one.

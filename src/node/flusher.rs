@@ -97,8 +97,10 @@ const LOW_RATE_BYTES_PER_S: u64 = (1 << 30) / 3600;
 /// `RUNS_FLUSH_DIVISOR` is used.
 const MEMTABLE_MAX_BYTES: u64 = 256 << 20;
 const RUNS_FLUSH_DIVISOR: u64 = 2;
-/// The largest share by which staggering lowers both sizes.
-const MEMORY_STAGGER_MAX: f64 = 0.4;
+/// Staggering lowers the part of both sizes above `UNSTAGGERED_BYTES` by up to this share. Small flushes are too short
+/// to delay requests, and making them smaller would only cause more compactions.
+const MEMORY_STAGGER_MAX: f64 = 0.5;
+const UNSTAGGERED_BYTES: u64 = 64 << 20;
 /// While stores that cannot be flushed hold the memory, another store is flushed only if that frees the budget divided
 /// by the first number, or if the other stores together hold the budget divided by the second.
 const MIN_FLUSH_DIVISOR: u64 = 32;
@@ -490,7 +492,7 @@ fn stagger_offset(node: NodeId) -> f64 {
 
 /// A size at which memtables are flushed, on a node with this stagger offset.
 fn staggered(bytes: u64, stagger: f64) -> u64 {
-    bytes - (bytes as f64 * stagger * MEMORY_STAGGER_MAX) as u64
+    bytes - (bytes.saturating_sub(UNSTAGGERED_BYTES) as f64 * stagger * MEMORY_STAGGER_MAX) as u64
 }
 
 /// The maximum number of unflushed versions per shard on a node with this stagger offset.
@@ -526,6 +528,12 @@ mod tests {
         assert!(!is_due(512, 512, 255) && is_due(513, 513, 1) && is_due(256, 256, 256));
         assert!(!is_due(900, 255, 31), "stores that cannot be flushed hold the memory");
         assert!(is_due(900, 32, 32) && is_due(900, 256, 1));
+    }
+
+    #[test]
+    fn only_large_flushes_start_early() {
+        let sizes = [1, 64, 256].map(|mib| staggered(mib << 20, 1.0) >> 20);
+        assert_eq!(sizes, [1, 64, 160]);
     }
 
     #[test]

@@ -387,7 +387,7 @@ impl Cluster {
             }
             (Some(flow), Err(AttemptError::Lost(Cause::NoAnswer { .. }))) => {
                 if !was_late {
-                    self.congestion.record_timeout(flow, sent_at);
+                    self.congestion.record_timeout(flow);
                 }
                 if let Some(permit) = permit {
                     self.exec.spawn(congestion::release_at(permit, sent_at + full_attempt));

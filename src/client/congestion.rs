@@ -23,7 +23,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use nodenomad_model::admission::{CallerId, SEND_WINDOW_MIN, SendWindow};
+use nodenomad_model::admission::{CallerId, SendWindow};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 use nodenomad_net::rpc::ServeLimits;
@@ -127,26 +127,33 @@ impl CongestionControl {
                 window.shrunk_at = now;
                 window.permits.set_limit(window.size.limit());
             }
-        } else if windows.len() < WINDOWS_MAX {
-            let size = SendWindow::default();
-            let permits = FairSemaphore::new(size.limit());
-            windows.insert(flow, Window { size, permits, shrunk_at: now, responded_at: now });
-            self.has_windows.store(true, Ordering::Relaxed);
+        } else {
+            self.open(&mut windows, flow, SendWindow::default());
         }
     }
 
     /// Records that a request has timed out, although it had most of its time when it passed the window.
     ///
-    /// The node cannot refuse requests that wait in the connection's buffers, and each abandoned one makes room for
+    /// The node cannot refuse requests that wait in the connection's buffers, and each abandoned one is replaced by
     /// another behind it. As in TCP, a timeout therefore shrinks the window to its minimum, which lets the buffers drain.
-    pub(super) fn record_timeout(&self, flow: Flow, sent_at: Instant) {
-        self.record_refusal(flow, sent_at, true);
+    pub(super) fn record_timeout(&self, flow: Flow) {
         let mut windows = self.windows.lock();
-        let Some(window) = windows.get_mut(&flow) else { return };
-        while window.size.limit() > SEND_WINDOW_MIN {
-            window.size.shrink();
+        if let Some(window) = windows.get_mut(&flow) {
+            window.responded_at = Instant::now();
+            window.size = SendWindow::MIN;
+            window.permits.set_limit(window.size.limit());
+        } else {
+            self.open(&mut windows, flow, SendWindow::MIN);
         }
-        window.permits.set_limit(window.size.limit());
+    }
+
+    fn open(&self, windows: &mut BTreeMap<Flow, Window>, flow: Flow, size: SendWindow) {
+        if windows.len() < WINDOWS_MAX {
+            let now = Instant::now();
+            let permits = FairSemaphore::new(size.limit());
+            windows.insert(flow, Window { size, permits, shrunk_at: now, responded_at: now });
+            self.has_windows.store(true, Ordering::Relaxed);
+        }
     }
 
     fn retain(&self, windows: &mut BTreeMap<Flow, Window>, keep: impl Fn(&Window) -> bool) {

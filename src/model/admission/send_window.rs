@@ -25,6 +25,9 @@ impl Default for SendWindow {
 }
 
 impl SendWindow {
+    /// The window after a timeout.
+    pub const MIN: SendWindow = SendWindow { scaled: SEND_WINDOW_MIN * RESPONSES_PER_INCREASE };
+
     /// How many requests can be in progress.
     pub fn limit(&self) -> usize {
         self.scaled / RESPONSES_PER_INCREASE
@@ -37,7 +40,7 @@ impl SendWindow {
 
     /// Records a refusal.
     pub fn shrink(&mut self) {
-        self.scaled = (self.scaled - self.scaled / 4).max(SEND_WINDOW_MIN * RESPONSES_PER_INCREASE);
+        self.scaled = (self.scaled - self.scaled / 4).max(SendWindow::MIN.scaled);
     }
 }
 

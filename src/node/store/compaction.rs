@@ -170,7 +170,7 @@ impl Shared {
             self.options.memory.wake(); // applying may be waiting for a shallower stack
             Ok(is_committed.then_some(bytes))
         });
-        self.remove_unused_runs(&writer);
+        self.remove_unused_runs(&writer)?;
         committed
     }
 }

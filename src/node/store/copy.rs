@@ -223,8 +223,8 @@ impl Shared {
         // Reads of the old file continue, and the last reader closes it.
         retired.into_iter().for_each(Engine::retire);
         *self.staged.lock() = StagedRuns::default();
-        self.remove_unused_runs(&writer);
         self.options.runs.changed.notify_one();
+        self.remove_unused_runs(&writer)?;
         Ok(durable)
     }
 

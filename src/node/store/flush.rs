@@ -139,8 +139,10 @@ impl Shared {
             Engine::Runs(runs) => {
                 let mut pacer = FlushPacer::new(&self.options.memory, self.exec);
                 let flushed = catch_corruption(|| runs.flush(frozen, &mut || pacer.step()));
-                let flushed = flushed.map_err(|error| self.write_error(error));
-                flushed.inspect_err(|_| self.remove_unused_runs(&writer))?;
+                if let Err(error) = flushed.map_err(|error| self.write_error(error)) {
+                    self.remove_unused_runs(&writer)?;
+                    return Err(error);
+                }
             }
             Engine::Tree(tree) => {
                 catch_corruption(|| tree.flush(frozen).map(drop)).map_err(|error| self.fail(error))?;
@@ -152,7 +154,7 @@ impl Shared {
             catch_corruption(|| tree.free_pages()).map_err(|error| self.fail(error))?;
             self.grow_cache(&mut writer);
         }
-        self.remove_unused_runs(&writer);
+        self.remove_unused_runs(&writer)?;
         drop(writer); // unlock first, because deleting a large file and dropping many rows are slow
         replaced.into_iter().for_each(Engine::retire);
         Ok(durable)
@@ -176,7 +178,7 @@ impl Shared {
     }
 
     fn sweep(&self, mut writer: OwnedMutexGuard<WriterState>) -> Result<bool, StoreError> {
-        self.remove_unused_runs(&writer);
+        self.remove_unused_runs(&writer)?;
         let WriterState { engine, sweep_progress: progress } = &mut *writer;
         let Engine::Tree(tree) = engine.as_mut().ok_or(StoreError::Closed)? else { return Ok(false) };
         if matches!(progress, SweepProgress::Clean) || !tree.snapshot().header().may_have_garbage() {

@@ -456,16 +456,20 @@ impl Shared {
     }
 
     /// Removes the run files that neither the durable manifest nor a reader refers to. Blocks.
-    pub fn remove_unused_runs(&self, writer: &WriterState) {
+    ///
+    /// # Errors
+    /// `Failed` if the directory cannot be synced.
+    pub fn remove_unused_runs(&self, writer: &WriterState) -> Result<(), StoreError> {
         // After a failed commit or rename, the manifest on disk may be another than the one in memory.
-        let Some(engine) = writer.engine.as_ref().filter(|_| self.check_usable().is_ok()) else { return };
+        let Some(engine) = writer.engine.as_ref().filter(|_| self.check_usable().is_ok()) else { return Ok(()) };
         let listed: BTreeSet<u64> = match engine {
             Engine::Tree(_) => BTreeSet::new(),
             Engine::Runs(runs) => runs.snapshot().manifest().files().map(|one| one.number).collect(),
         };
-        if let Err(error) = self.directory.remove_unused(|number| listed.contains(&number)) {
-            // After a failed sync, the next operation returns the failure.
-            self.write_error(error);
+        match self.directory.remove_unused(|number| listed.contains(&number)) {
+            // Without a descriptor for the sync, the space is only freed later.
+            Ok(()) | Err(EngineError::Exhausted(_)) => Ok(()),
+            Err(error) => Err(self.write_error(error)),
         }
     }
 

@@ -125,7 +125,7 @@ impl Shared {
             Ok(engine) => engine,
             Err(error) => {
                 let _ = self.disk.remove(&self.unfinished_path()); // otherwise the next start removes it
-                self.remove_unused_runs(writer);
+                self.remove_unused_runs(writer)?;
                 self.check_usable()?;
                 if self.corruption.is_set() || matches!(error, EngineError::Damaged(_)) {
                     return Err(self.classify_error(error));

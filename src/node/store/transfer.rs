@@ -73,7 +73,7 @@ impl Store {
         let files = IncomingFiles::new(manifest, self.shared.directory.clone(), self.shared.staged.clone())
             .map_err(|error| StoreError::Mismatch(format!("the manifest is invalid: {error}")))?;
         let shared = self.shared.clone();
-        self.shared.exec.blocking(move || shared.remove_unused_runs(&writer)).await;
+        self.shared.exec.blocking(move || shared.remove_unused_runs(&writer)).await?;
         Ok(RunImport { files, shared: self.shared.clone() })
     }
 

@@ -132,9 +132,7 @@ impl Case {
             disk.fail_once_after(changes, libc::ENOSPC);
             let outcome = self.run(&store).await;
             let Some(refused) = disk.repair() else { return outcome.unwrap() };
-            // The sync after the removal of runs follows the commit, so the next operation reports its failure.
-            let has_failed = matches!(outcome, Err(StoreError::Failed(_)))
-                || (refused == Access::Sync && outcome.is_ok() && store.apply(Vec::new()).is_err());
+            let has_failed = matches!(outcome, Err(StoreError::Failed(_)));
             assert!(
                 refused != Access::RunWrite || !has_failed,
                 "a lack of space before the commit is retried"

@@ -12,7 +12,7 @@
 //! | *one place a replica* | a replica ID exists on only one machine, whatever the replica's state |
 //! | *one life a replica* | a replica that was abandoned or removed never reappears under the same ID |
 //! | *sole on disk* | no disk marks a replica as its shard's only voter while other replicas vote |
-//! | *nobody damaged* | in a run without disk errors or corrupt logs, only a machine with a corrupted run file abandons a replica |
+//! | *no unexplained damage* | in a run without disk errors or corrupt logs, only a machine with a corrupted run file abandons a replica |
 //!
 //! An abandoned replica counts as still having its data: it never votes again, and another replica replaces
 //! it. The same applies to a replica on a machine that is permanently lost, and to one with a corrupt run file that
@@ -40,6 +40,9 @@ use crate::run_spec::RunSpec;
 use nodenomad_simulation::World;
 use nodenomad_simulation::machine::Machine;
 
+/// How often the progress of the shards is recorded. A replica can be replaced and removed between two checks.
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Periodically checks the durable contents of all simulated disks.
 pub struct DurabilityChecker {
     interval: Duration,
@@ -47,6 +50,9 @@ pub struct DurabilityChecker {
     may_be_damaged: bool,
     /// For each replica, the highest index that it has acknowledged and that its shard has applied.
     acknowledged: RefCell<HashMap<ReplicaId, u64>>,
+    /// For each shard, the last entry that any replica was seen to apply, and the membership at that entry. After a
+    /// blackout, the first replica to start can be far behind, and its voters may have been removed since.
+    applied: RefCell<BTreeMap<ShardId, (wire::LogId, wire::Membership)>>,
     /// Replicas that have had a log. The value is false if the log no longer exists.
     has_log: RefCell<BTreeMap<ReplicaId, bool>>,
     /// Replicas that any node has ever known to be permanently removed. This is accumulated because a node
@@ -72,6 +78,7 @@ impl DurabilityChecker {
                 .all_faults()
                 .any(|fault| fault.kind.damages_disk() && fault.kind != FaultKind::RotRun),
             acknowledged: RefCell::default(),
+            applied: RefCell::default(),
             has_log: RefCell::default(),
             retired: RefCell::default(),
             checks: Cell::new(0),
@@ -81,7 +88,10 @@ impl DurabilityChecker {
     /// Runs the checks periodically. Never returns.
     pub async fn watch(self: Rc<Self>, world: Rc<World>) {
         loop {
-            sleep(self.interval).await;
+            for _ in 0..self.interval.as_millis() / OBSERVE_INTERVAL.as_millis() {
+                sleep(OBSERVE_INTERVAL).await;
+                self.observe(&world);
+            }
             self.check(&world);
         }
     }
@@ -115,9 +125,7 @@ impl DurabilityChecker {
                 self.check_file(image, replica, known, logs.get(&replica.id).copied().flatten());
             }
         }
-        for (node, _) in &running {
-            self.record_retired(&node.view.current().map);
-        }
+        self.observe(world);
         let all: Vec<_> = running.iter().flat_map(|(node, _)| node.shards.all().to_vec()).collect();
         let shards: BTreeSet<ShardId> = all.iter().map(|replica| replica.shard).collect();
         for shard in shards {
@@ -132,7 +140,7 @@ impl DurabilityChecker {
             }
         }
         // Checked last, because this failure is the least informative.
-        assert!(damage.is_empty() || self.may_be_damaged, "nobody damaged: {damage:?}");
+        assert!(damage.is_empty() || self.may_be_damaged, "no unexplained damage: {damage:?}");
     }
 
     fn check_no_id_reuse(&self, logs: &Logs) {
@@ -170,10 +178,24 @@ impl DurabilityChecker {
         }
     }
 
+    /// Records what the running nodes know, and would forget in a blackout.
+    fn observe(&self, world: &World) {
+        let mut known = self.applied.borrow_mut();
+        for machine in (0..world.count()).map(|n| world.machine(n)).filter(|machine| machine.is_running()) {
+            let node = machine.node();
+            self.record_retired(&node.view.current().map);
+            for replica in node.shards.all().iter() {
+                if let (Some(applied), membership) = replica.store.applied()
+                    && known.get(&replica.shard).is_none_or(|(last, _)| last.index < applied.index)
+                {
+                    known.insert(replica.shard, (applied, membership));
+                }
+            }
+        }
+    }
+
     fn check_shard(&self, shard: ShardId, replicas: &[&Replica], logs: &Logs, disks: &[DiskImage]) {
-        let furthest = replicas.iter().max_by_key(|replica| replica.applied().borrow().index);
-        let Some(furthest) = furthest else { return };
-        let (Some(applied), membership) = furthest.store.applied() else { return };
+        let Some((applied, membership)) = self.applied.borrow().get(&shard).cloned() else { return };
         let has = |voter: u64, predicate: &dyn Fn(&GroupState) -> bool| match logs.get(&ReplicaId(voter)) {
             Some(Some(state)) => predicate(state),
             Some(None) => true,
@@ -218,8 +240,7 @@ impl DurabilityChecker {
         // The initial state of a shard created by a split is on the disks of its parent's replicas.
         assert!(
             applied.index == 0 || quorum(&|voter| reaches(voter, applied.index)),
-            "quorum on disk: {} of {shard} has applied {}, its voters' disks have {}",
-            furthest.id,
+            "quorum on disk: {shard} has applied {}, its voters' disks have {}",
             applied.index,
             describe_disks()
         );

@@ -45,7 +45,7 @@ const CHECKS: [&str; 29] = [
     "log matching",
     "monotone applied",
     "monotone terms",
-    "nobody damaged",
+    "no unexplained damage",
     "one life a replica",
     "one place a replica",
     "outcome",

@@ -56,7 +56,7 @@ use super::wire::{self, Operation, Outcome, Refusal, Write, outcome};
 pub use fencing::uses_fence;
 pub use merging::{MergeIngest, from_row, to_row};
 use operations::evaluate_operations;
-pub use operations::{check_operations, condition_holds};
+pub use operations::{check_operations, condition_holds, keys_read_by};
 pub use steps::{TxnStatus, access_kind, committed_at, part_of};
 #[doc(hidden)]
 pub use {operations::EvaluationFailure, tiers::evaluate_unlogged};

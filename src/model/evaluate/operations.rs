@@ -11,7 +11,7 @@ use crate::time::Timestamp;
 use crate::version::{ABSOLUTE_EXPIRY_SINCE, CANONICAL_INCREMENT_SINCE, CLASSES_SINCE, ClusterVersion};
 use crate::wire::{self, Operation, Outcome, Refusal, condition, operation, outcome};
 
-use super::{Rows, WriteError, to_row};
+use super::{Rows, WriteError, part_of, to_row};
 
 /// The maximum total bytes of values returned in the results of one list. Further results report only that
 /// the key exists; a caller that needs the value reads it at the timestamp of the response.
@@ -108,6 +108,20 @@ pub fn check_operations(operations: &[Operation]) -> Result<(), WriteError> {
 /// A blind put must not cost a read.
 fn needs_old_value(operation: &Operation) -> bool {
     operation.condition.is_some() || !matches!(operation.change, Some(operation::Change::Put(_)))
+}
+
+/// The keys whose stored versions the evaluation of `batch` may read, with duplicates. Ranges are not included.
+pub fn keys_read_by(batch: &wire::Batch) -> impl Iterator<Item = Key> {
+    let parts = || batch.steps.iter().filter_map(part_of);
+    let of_writes = batch.writes.iter().flat_map(|write| &write.operations);
+    let of_parts = parts().flat_map(|part| part.conditions.iter().chain(&part.then).chain(&part.otherwise));
+    let operations = of_writes.chain(of_parts).filter(|operation| needs_old_value(operation));
+    let read_set = parts().flat_map(|part| &part.relies_on).filter_map(|entry| match &entry.what {
+        Some(wire::read_set_entry::What::Key(key)) => Some(key),
+        _ => None,
+    });
+    let keys = operations.map(|operation| &operation.key).chain(read_set);
+    keys.filter_map(|key| Key::from_internal(key.clone()).ok())
 }
 
 /// Returns whether `condition` holds for a key. `found` is the key's live version, if it has one.

@@ -344,7 +344,7 @@ impl Rows for WriteBuffer<'_> {
             }
             view.snapshot.clone()
         };
-        snapshot.get(key, None)
+        self.shared.read_for_apply(&snapshot, key)
     }
 
     fn changed_since(&self, range: &KeyRange, since: Timestamp) -> Result<Option<Key>, EngineError> {

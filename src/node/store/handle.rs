@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, RwLockReadGuard};
@@ -119,6 +119,8 @@ pub(super) struct Shared {
     pub has_new_pages: AtomicBool,
     /// See [`Store::written_bytes`].
     pub written_bytes: AtomicU64,
+    /// How many more batches of entries are prefetched ([`super::prefetch`]).
+    pub prefetch_batches: AtomicU32,
     /// This is the child of a split, and its file is incomplete and has a temporary name. The file is rebuilt
     /// if it is lost.
     pub is_unfinished: AtomicBool,
@@ -239,6 +241,7 @@ impl Store {
             may_have_transactions: AtomicBool::new(true),
             has_new_pages: AtomicBool::new(false),
             written_bytes: AtomicU64::new(0),
+            prefetch_batches: AtomicU32::new(0),
             is_unfinished,
             is_converting: AtomicBool::new(false),
             directory,
@@ -461,7 +464,9 @@ impl Shared {
     /// `Failed` if the directory cannot be synced.
     pub fn remove_unused_runs(&self, writer: &WriterState) -> Result<(), StoreError> {
         // After a failed commit or rename, the manifest on disk may be another than the one in memory.
-        let Some(engine) = writer.engine.as_ref().filter(|_| self.check_usable().is_ok()) else { return Ok(()) };
+        let Some(engine) = writer.engine.as_ref().filter(|_| self.check_usable().is_ok()) else {
+            return Ok(());
+        };
         let listed: BTreeSet<u64> = match engine {
             Engine::Tree(_) => BTreeSet::new(),
             Engine::Runs(runs) => runs.snapshot().manifest().files().map(|one| one.number).collect(),

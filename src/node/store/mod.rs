@@ -126,6 +126,7 @@ mod handle;
 
 mod stats;
 mod apply;
+mod prefetch;
 mod copy;
 mod store_snapshot;
 mod changes;

@@ -130,12 +130,16 @@ impl StateMachine {
         self.applied.send_replace(Applied { index, term, stamp });
     }
 
-    fn apply_batch(&self, entries: Vec<EntryResponder<Types>>) -> io::Result<()> {
+    async fn apply_batch(&self, entries: Vec<EntryResponder<Types>>) -> io::Result<()> {
         let mut committed = Vec::with_capacity(entries.len());
         let mut responders = Vec::with_capacity(entries.len());
         for (entry, responder) in entries {
             committed.push(to_committed(entry));
             responders.push(responder);
+        }
+        if self.store.take_prefetch() {
+            // Boxed, so that the state machine of every replica does not carry this future.
+            Box::pin(self.store.prefetch(&committed)).await;
         }
         let outcomes = self.store.apply(committed).map_err(to_io)?;
         self.publish();
@@ -226,7 +230,7 @@ impl RaftStateMachine<Types> for StateMachine {
             let entries: Vec<_> = chunk.into_iter().collect::<io::Result<_>>()?;
             let mut entries = entries.into_iter().peekable();
             loop {
-                self.apply_batch(next_batch(&mut entries, |(entry, _)| payload_bytes(entry)))?;
+                self.apply_batch(next_batch(&mut entries, |(entry, _)| payload_bytes(entry))).await?;
                 if entries.peek().is_none() {
                     break;
                 }

@@ -1,6 +1,6 @@
 //! Spreads a flush over time, so that it takes no burst of CPU time from the requests that run beside it.
 //!
-//! A flush pauses only while writes keep arriving and the budget has room for them. It therefore runs at full speed at
+//! A flush pauses only while writes keep arriving and fit into the budget. It therefore runs at full speed at
 //! shutdown, and well before writes would be throttled.
 
 use std::sync::atomic::Ordering;

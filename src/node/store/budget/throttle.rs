@@ -65,7 +65,7 @@ impl Throttle {
         self.drained_s = seconds * weight;
     }
 
-    /// The refill rate, in bytes per second. The square makes the rate fall early, which leaves room below the hard
+    /// The refill rate, in bytes per second. The square makes the rate fall early, which leaves a margin below the hard
     /// limits for a node that must admit only a fraction of its drain rate.
     fn rate(&self, pressure: f64) -> f64 {
         let headroom = 1.0 - pressure;

@@ -134,6 +134,31 @@ fn large_partitions_divide_and_small_ones_coalesce() {
 }
 
 #[test]
+fn entries_are_prefetched_after_apply_has_waited_for_the_disk() {
+    simulate(small_layout(), async {
+        let disk = RamDisk::default();
+        let store = open(&disk, "s");
+        let mut log = Log::new();
+        put_rows(&mut log, 0..60, "1");
+        log.flush_into(&store).await;
+        disk.evict_cache();
+        log.write(vec![put(numbered(0), "2", 0)]);
+        log.replay(&store);
+        assert!(!store.take_prefetch(), "a blind put reads nothing");
+        log.write(vec![delete(numbered(1))]);
+        log.replay(&store);
+        assert!(store.take_prefetch());
+
+        log.write(vec![delete(numbered(20)), delete(numbered(40)), put(numbered(59), "2", 0)]);
+        store.prefetch(&log.entries[log.entries.len() - 1..]).await;
+        while store.take_prefetch() {}
+        log.replay(&store);
+        assert!(!store.take_prefetch(), "apply has found its rows in the cache");
+        assert_eq!(store.digest().await.unwrap(), log.digest().await);
+    });
+}
+
+#[test]
 fn asynchronous_reads_wait_for_the_disk_only_after_a_miss() {
     simulate(small_layout(), async {
         let disk = RamDisk::default();

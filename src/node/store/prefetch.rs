@@ -1,0 +1,63 @@
+//! Prefetching: loads the rows that log entries will read into the cache before the entries are applied.
+//!
+//! [`Store::apply`] runs on a runtime thread and reads one row at a time, so each read that waits for the disk delays
+//! other shards too. Prefetching does these reads concurrently on other threads. It decodes every entry a second time,
+//! so a store prefetches only for a while after `apply` has waited for the disk. It never affects a result.
+
+use std::sync::atomic::Ordering;
+
+use futures_util::StreamExt;
+use prost::Message;
+
+use nodenomad_model::evaluate::keys_read_by;
+use nodenomad_model::key::Key;
+use nodenomad_model::row::Version;
+use nodenomad_model::wire;
+
+use super::apply::{CommittedEntry, CommittedPayload};
+use super::engine::{EngineError, ReadSnapshot};
+use super::handle::{Shared, Store};
+use super::writer::Snapshot;
+
+/// How many batches are prefetched after one wait for the disk.
+const BATCHES_AFTER_MISS: u32 = 1024;
+/// The maximum number of concurrent reads of one store.
+const CONCURRENT_READS: usize = 16;
+
+impl Store {
+    /// Whether the next batch of entries should be passed to [`Store::prefetch`]. Call this once for each batch.
+    pub fn take_prefetch(&self) -> bool {
+        let batches = &self.shared.prefetch_batches;
+        batches.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+    }
+
+    /// Reads the keys that applying `entries` will read. Errors are left for [`Store::apply`] to report.
+    pub async fn prefetch(&self, entries: &[CommittedEntry]) {
+        let mut keys: Vec<Key> = Vec::new();
+        for entry in entries {
+            if let CommittedPayload::Normal(bytes) = &entry.payload
+                && let Ok(wire::Entry { kind: Some(wire::entry::Kind::Batch(batch)), .. }) =
+                    wire::Entry::decode(bytes.clone())
+            {
+                keys.extend(keys_read_by(&batch));
+            }
+        }
+        let read = |key: Key| async move { _ = self.get_async(&key, None).await };
+        futures_util::stream::iter(keys).for_each_concurrent(CONCURRENT_READS, read).await;
+    }
+}
+
+impl Shared {
+    /// Reads the newest version of `key` for `apply`, and starts prefetching if that waits for the disk. Blocks.
+    pub(super) fn read_for_apply(&self, file: &Snapshot, key: &Key) -> Result<Option<Version>, EngineError> {
+        if let Some(runs) = file.runs() {
+            match runs.nonblocking().get(key, None) {
+                Err(EngineError::WouldBlock) => {
+                    self.prefetch_batches.store(BATCHES_AFTER_MISS, Ordering::Relaxed)
+                }
+                result => return result,
+            }
+        }
+        file.get(key, None)
+    }
+}

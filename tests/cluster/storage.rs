@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::version::{ClusterVersion, SORTED_RUNS_SINCE, SUPPORTED, VersionRange};
@@ -74,6 +75,19 @@ fn stacks_stay_shallow_under_writes() {
         }
         let is_done = || async { metric(&world, 0, "nodenomad_compaction_backlog_bytes") == 0 };
         world.until("the backlog is gone", Duration::from_secs(2), is_done).await;
+    });
+}
+
+/// The simulated log has small segments, and thus a lower limit for an entry than the proposer's own.
+#[test]
+fn concurrent_writes_are_divided_into_entries_that_fit_the_log() {
+    for_seeds("concurrent_writes_are_divided_into_entries_that_fit_the_log", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let rows = Vec::from_iter((0..50).map(|n| (format!("a/{n}"), incompressible(&world.rng, 20_000))));
+        try_join_all(rows.iter().map(|(key, value)| client.put(key.as_bytes(), value.clone())))
+            .await
+            .unwrap();
+        assert_rows(&world, &client, &rows).await;
     });
 }
 

@@ -242,6 +242,11 @@ impl Group {
         self.replica
     }
 
+    /// Maximum encoded size of a log entry, in bytes.
+    pub fn entry_max_bytes(&self) -> usize {
+        self.log.entry_max_bytes()
+    }
+
     /// The progress of the proposer's entry in flight.
     pub fn entry_tracker(&self) -> &EntryTracker {
         self.log.entry_tracker()

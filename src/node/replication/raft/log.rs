@@ -42,6 +42,11 @@ impl RaftLog {
         &self.3
     }
 
+    /// Maximum encoded size of an entry, in bytes.
+    pub fn entry_max_bytes(&self) -> usize {
+        self.0.entry_max_bytes()
+    }
+
     /// Reserves disk space for appending `bytes`.
     pub fn admit(&self, bytes: u64) -> Result<AppendPermit, NoHeadroom> {
         self.0.admit(bytes)

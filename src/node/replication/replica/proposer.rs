@@ -230,6 +230,8 @@ impl Worker {
     async fn run(mut self, mut queue: mpsc::Receiver<Job>) {
         // The jobs that have been received and are in no entry yet.
         let (mut received, mut delay) = (VecDeque::new(), CommitDelay::default());
+        // The rest of an entry is left for the framing of its writes.
+        let max_bytes = BATCH_MAX_BYTES.min(self.group.entry_max_bytes() / 4 * 3);
         loop {
             if received.is_empty() {
                 let Some(job) = queue.recv().await else { return };
@@ -242,9 +244,9 @@ impl Worker {
             let _slot = if led.is_ok() { self.slots.acquire().await } else { None };
             let mut pending = PendingBatch::default();
             let mut bytes = received.pop_front().map_or(0, |first| pending.add(first));
-            while bytes < BATCH_MAX_BYTES && pending.len() < knob(Knob::ProposalWrites, BATCH_MAX_WRITES) {
+            while bytes < max_bytes && pending.len() < knob(Knob::ProposalWrites, BATCH_MAX_WRITES) {
                 let Some(job) = received.pop_front().or_else(|| queue.try_recv().ok()) else { break };
-                if bytes + job.bytes() > BATCH_MAX_BYTES {
+                if bytes + job.bytes() > max_bytes {
                     received.push_front(job);
                     break;
                 }

@@ -371,8 +371,7 @@ impl Cluster {
         if let Some(permits) = flow.and_then(|flow| self.congestion.permits(flow)) {
             // Boxed, so that requests to a healthy cluster don't each carry this future.
             let acquired = Box::pin(congestion::acquire(permits, end)).await;
-            let busy = || AttemptError::Unsent(Cause::Call { node, source: CallError::Busy });
-            (permit, sent_at) = (Some(acquired.ok_or_else(busy)?), Instant::now());
+            (permit, sent_at) = (Some(acquired.ok_or_else(|| self.held_back(node, within))?), Instant::now());
         }
         let left = end.saturating_duration_since(sent_at);
         let response = self.send_now(node, body, left, end).await;
@@ -440,7 +439,7 @@ impl Cluster {
         };
         let turns = self.pool.turns(node);
         let Ok(_turn) = timeout_at(end, turns.acquire(self.turn_of(&body), end)).await else {
-            return Err(AttemptError::Unsent(Cause::Call { node, source: CallError::Busy }));
+            return Err(self.held_back(node, within));
         };
         let left = end.saturating_duration_since(Instant::now());
         let request = self.encode(self.build_request(body, left));
@@ -500,6 +499,14 @@ impl Cluster {
             reply::Body::Failure(failure) => Err(AttemptError::Failure(node, failure)),
             body => Ok(body),
         }
+    }
+
+    /// The error of a request that has `waited` behind other requests to `node` until its time was up.
+    fn held_back(&self, node: NodeId, waited: Duration) -> AttemptError {
+        AttemptError::Unsent(match self.has_responded(node, waited.max(Duration::from_millis(ATTEMPT_MS))) {
+            true => Cause::Call { node, source: CallError::Busy },
+            false => Cause::NoAnswer { who: node.to_string(), waited_ms: waited.as_millis() as u64 },
+        })
     }
 
     fn mark_suspect(&self, node: NodeId, error: AttemptError) -> AttemptError {

@@ -436,6 +436,7 @@ impl Cause {
         match self {
             Cause::Failure { message, .. } => recognize(message),
             Cause::ValueTooLong { .. } => Some(Reason::ValueTooLarge),
+            Cause::Call { source: CallError::Busy, .. } => Some(Reason::Overloaded),
             Cause::Connect { source, .. } => match &**source {
                 ConnectError::Refused { reason, .. } => recognize(reason),
                 _ => None,
@@ -450,7 +451,12 @@ impl Cause {
 
     /// Converts this cause into the error of an operation that reached no member.
     pub(super) fn into_unreachable_error(self) -> Error {
-        if self.is_refused_identity() { Error::Forbidden(self) } else { Error::Unreachable(self) }
+        match self {
+            _ if self.is_refused_identity() => Error::Forbidden(self),
+            // The member is serving this client's other requests.
+            Cause::Call { source: CallError::Busy, .. } => Error::TimedOut(self),
+            _ => Error::Unreachable(self),
+        }
     }
 
     /// Whether a node refused the client's certificate, for example because it was revoked or has expired.

@@ -9,8 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nodenomad_client::Client;
+use nodenomad_client::{Client, Error};
 use nodenomad_gateway::{Host, ReadPurpose};
+use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::Write;
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
@@ -155,6 +156,23 @@ fn a_client_slows_down_after_refusals() {
         let refused = world.machine(0).node().requests.admission.refused_late.get();
         println!("{goodput} puts/s, {refused} refusals");
         assert!(goodput >= 500 && refused < 5000);
+    });
+}
+
+#[test]
+fn requests_that_the_client_holds_back_fail_as_overloaded() {
+    for_seeds("requests_that_the_client_holds_back_fail_as_overloaded", [1], |world| async move {
+        let (client, _capacity) = start(&world).await;
+        let client = client.with_timeout(2 * SECOND);
+        let probes = join_all((0..400).map(async |n| {
+            sleep(3 * SECOND + SECOND * n / 100).await;
+            client.put(b"/probe", "v").await.err()
+        }));
+        let (_, errors) = tokio::join!(biased; open_loop(&client, 3000, 10 * SECOND), probes);
+        let errors = Vec::from_iter(errors.into_iter().flatten());
+        assert!(errors.iter().all(|error| !matches!(error, Error::Unreachable(_))), "{errors:?}");
+        let overloaded = errors.iter().filter(|error| error.reason() == Some(Reason::Overloaded)).count();
+        assert!(overloaded >= 50, "{errors:?}");
     });
 }
 

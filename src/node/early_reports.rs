@@ -3,6 +3,8 @@
 //! The controller learns of a replica's digest, and of the new leader after a cutover, only from status reports. Each
 //! would cost a migration up to one report interval. This task polls the local replicas of the shards that are in those
 //! phases, and requests one report for each such event. It does nothing while there is no such migration.
+//!
+//! `cluster::migration::a_migration_does_not_wait_for_periodic_reports` guards the gain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

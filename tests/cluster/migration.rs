@@ -12,6 +12,7 @@ use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
     LeadSet, MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, MigrationStatus,
 };
+use nodenomad_node::replica::directory;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::{Ledger, World, for_seeds};
@@ -173,6 +174,51 @@ fn migrations_under_load_cause_no_client_errors() {
 
 /// A client that sees a finished migration also sees the new voters. Leadership cannot be transferred to the
 /// source, which is now a learner, because that would stall the shard.
+/// With only the periodic status reports, these migrations take 1.6 s on average.
+#[test]
+fn a_migration_does_not_wait_for_periodic_reports() {
+    for_seeds("a_migration_does_not_wait_for_periodic_reports", [1], |world| async move {
+        world.start_cluster(4).await;
+        let migrator = Migrator::new(&world).await;
+        let mut durations = Vec::new();
+        for _ in 0..8 {
+            sleep(world.random_duration_ms(3000, 4000)).await;
+            let (id, begin) = (migrator.start_random().await.id, Instant::now());
+            while rank(&migrator.find(id).await.unwrap().stage) < rank("cleanup") {
+                assert!(begin.elapsed() < MIGRATION_LIMIT, "{}", world.describe());
+                sleep(Duration::from_millis(20)).await;
+            }
+            durations.push(begin.elapsed());
+            migrator.wait_until_ended(id).await;
+        }
+        assert!(durations.iter().sum::<Duration>() < Duration::from_secs(8), "{durations:?}");
+    });
+}
+
+/// The node stopped after it had destroyed the log of its old replica, but before it had removed the directory.
+#[test]
+fn an_interrupted_removal_is_repeated_beside_a_new_replica() {
+    for_seeds("an_interrupted_removal_is_repeated_beside_a_new_replica", [1], |world| async move {
+        let client = world.start_cluster(4).await;
+        let migrator = Migrator::new(&world).await;
+        let away = migrator.start_random().await;
+        let (shard, source) = (ShardId(away.shard), world.machine_index(NodeId(away.source_node)));
+        let old = directory(shard, world.replica(source, shard).unwrap().id);
+        assert_eq!(migrator.wait_until_ended(away.id).await.state, "done");
+        let back = MigrationStatus { source_node: away.target_node, target_node: away.source_node, ..away };
+        let back = migrator.start_specific(&back).await;
+        assert_eq!(migrator.wait_until_ended(back.id).await.state, "done");
+        world.wait_for_replica_cleanup(&client).await;
+
+        let machine = world.machine(source);
+        machine.crash();
+        machine.disk().create_dir(&old).unwrap();
+        assert!(machine.start().await);
+        world.wait_for_replica_cleanup(&client).await;
+        world.assert_equal_digests(&client).await;
+    });
+}
+
 #[test]
 fn source_of_a_migration_cannot_become_leader() {
     for_seeds("source_of_a_migration_cannot_become_leader", [1], |world| async move {

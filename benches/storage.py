@@ -52,6 +52,8 @@ OVERLOAD_VALUE_BYTES = 8192
 SECONDS = 180
 # The most clients that `nomad bench` offers, and the connections that they need.
 CLIENTS_MAX, CONNECTIONS_MAX = 4096, 2
+# A put that is due waits for a free client, so too few clients would limit the rate instead of the cluster.
+OPEN_LOOP_CLIENTS = 2048
 BTREE_SUFFIX = ":btree"
 # Kvrocks gets this many connections and pipelined commands, and a node gets as many concurrent puts.
 CONNECTIONS, PIPELINE = 8, 64
@@ -152,7 +154,7 @@ def sustained(load: Load, rate: float, nomad: str, stack: contextlib.ExitStack) 
     # A lower memory limit would reduce the memtable budget below its default.
     cluster = start_fixed(stack, nomad, 3, *split_at(3, keys), memory="8GiB")
     load.fill(cluster, keys, PUT_BYTES)
-    result = report(load.puts(cluster, keys, "--clients", 256, "--rate", rate))
+    result = report(load.puts(cluster, keys, "--clients", OPEN_LOOP_CLIENTS, "--rate", rate))
     return {
         "puts/s": result["ops_per_s"],
         "share of the offered rate": result["ops_per_s"] / rate,
@@ -274,8 +276,8 @@ def beyond_memory(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figure
 
 @contextlib.contextmanager
 def commit_times(cluster: Cluster, keys: int) -> Iterator[list[float]]:
-    """Watches the first 1 to 10% of the keys, and collects the times at which their changes arrive."""
-    prefix = "bench/k" + "0" * (14 - len(str(keys)))
+    """Watches the first 0.1 to 1% of the keys, and collects the times at which their changes arrive."""
+    prefix = "bench/k" + "0" * min(12, 15 - len(str(keys)))
     times: list[float] = []
     command = cluster.command("kv", "watch", "--prefix", prefix, "-o", "jsonl")
     with subprocess.Popen(command, stdout=subprocess.PIPE) as watch, ThreadPoolExecutor() as threads:
@@ -292,8 +294,9 @@ def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     keys = load.scaled(1536 * MIB // OVERLOAD_VALUE_BYTES)
     cluster = start_fixed(stack, nomad, 1, *split_at(3, keys), memory="1GiB")
     load.fill(cluster, keys, OVERLOAD_VALUE_BYTES)
-    puts = functools.partial(load.timed, cluster, "put", keys, OVERLOAD_VALUE_BYTES)
-    sustained_rate = report(puts("--clients", 256))["ops_per_s"]
+    # A node is faster at first, until its stacks of runs are deep enough to throttle writes.
+    flags = ["--clients", 256, "--warm-up", load.seconds / 4, "--seconds", load.seconds]
+    sustained_rate = report(load.command(cluster, "put", keys, OVERLOAD_VALUE_BYTES, *flags))["ops_per_s"]
     busy = 'nodenomad_request_failures_total{code="busy"'
     busy_before, rate = cluster.metric(busy), 2 * sustained_rate
     # With a longer timeout, all clients would be waiting, and the load would fall to what the node serves.
@@ -301,7 +304,7 @@ def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     flags = ["--clients", CLIENTS_MAX, "--connections", CONNECTIONS_MAX, "--rate", rate, "--timeout", f"{timeout_ms}ms"]
     with commit_times(cluster, keys) as times:
         started = time.monotonic()
-        result = report(puts(*flags))
+        result = report(load.timed(cluster, "put", keys, OVERLOAD_VALUE_BYTES, *flags))
     gaps = (later - earlier for earlier, later in itertools.pairwise([started, *times, started + load.seconds]))
     return {
         "sustained puts/s": sustained_rate,

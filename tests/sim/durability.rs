@@ -131,13 +131,7 @@ impl DurabilityChecker {
         for shard in shards {
             let replicas: Vec<&Replica> =
                 all.iter().filter(|one| one.shard == shard).map(|one| &**one).collect();
-            let voters = replicas.iter().flat_map(|replica| replica.store.applied().1.configs);
-            let mut voters = voters.flat_map(|set| set.replicas);
-            // Skip a shard that was merged into another: its data is no longer needed, and all its replicas
-            // are being removed.
-            if voters.all(|id| !self.retired.borrow().contains(&ReplicaId(id))) {
-                self.check_shard(shard, &replicas, &logs, &disks);
-            }
+            self.check_shard(shard, &replicas, &logs, &disks);
         }
         // Checked last, because this failure is the least informative.
         assert!(damage.is_empty() || self.may_be_damaged, "no unexplained damage: {damage:?}");
@@ -196,6 +190,12 @@ impl DurabilityChecker {
 
     fn check_shard(&self, shard: ShardId, replicas: &[&Replica], logs: &Logs, disks: &[DiskImage]) {
         let Some((applied, membership)) = self.applied.borrow().get(&shard).cloned() else { return };
+        // Skip a shard that was merged into another: its data is no longer needed, and all its replicas are being
+        // removed.
+        let mut voters = membership.configs.iter().flat_map(|set| &set.replicas);
+        if voters.any(|id| self.retired.borrow().contains(&ReplicaId(*id))) {
+            return;
+        }
         let has = |voter: u64, predicate: &dyn Fn(&GroupState) -> bool| match logs.get(&ReplicaId(voter)) {
             Some(Some(state)) => predicate(state),
             Some(None) => true,

@@ -172,8 +172,6 @@ fn migrations_under_load_cause_no_client_errors() {
     });
 }
 
-/// A client that sees a finished migration also sees the new voters. Leadership cannot be transferred to the
-/// source, which is now a learner, because that would stall the shard.
 /// With only the periodic status reports, these migrations take 1.6 s on average.
 #[test]
 fn a_migration_does_not_wait_for_periodic_reports() {
@@ -219,6 +217,8 @@ fn an_interrupted_removal_is_repeated_beside_a_new_replica() {
     });
 }
 
+/// A client that sees a finished migration also sees the new voters. Leadership cannot be transferred to the
+/// source, which is now a learner, because that would stall the shard.
 #[test]
 fn source_of_a_migration_cannot_become_leader() {
     for_seeds("source_of_a_migration_cannot_become_leader", [1], |world| async move {

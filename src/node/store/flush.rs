@@ -154,10 +154,10 @@ impl Shared {
             catch_corruption(|| tree.free_pages()).map_err(|error| self.fail(error))?;
             self.grow_cache(&mut writer);
         }
-        self.remove_unused_runs(&writer)?;
+        let removed = self.remove_unused_runs(&writer);
         drop(writer); // unlock first, because deleting a large file and dropping many rows are slow
         replaced.into_iter().for_each(Engine::retire);
-        Ok(durable)
+        removed.map(|()| durable)
     }
 
     /// Makes readers use `snapshot` instead of the previous snapshot and the flushed `tables`.

@@ -2,7 +2,7 @@
 //!
 //! [`Store::apply`] runs on a runtime thread and reads one row at a time, so each read that waits for the disk delays
 //! other shards too. Prefetching does these reads concurrently on other threads. It decodes every entry a second time,
-//! so a store prefetches only for a while after `apply` has waited for the disk. It never affects a result.
+//! so a store prefetches only for a while after `apply` has waited for the disk.
 
 use std::sync::atomic::Ordering;
 
@@ -31,7 +31,8 @@ impl Store {
         batches.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
-    /// Reads the keys that applying `entries` will read. Errors are left for [`Store::apply`] to report.
+    /// Reads the keys that applying `entries` may read. Errors are left for [`Store::apply`] to report, but a
+    /// corrupt block marks the store as damaged, as in any read.
     pub async fn prefetch(&self, entries: &[CommittedEntry]) {
         let mut keys: Vec<Key> = Vec::new();
         for entry in entries {
@@ -42,7 +43,7 @@ impl Store {
                 keys.extend(keys_read_by(&batch));
             }
         }
-        let read = |key: Key| async move { _ = self.get_async(&key, None).await };
+        let read = |key: Key| async move { _ = self.prefetch_key(&key).await };
         futures_util::stream::iter(keys).for_each_concurrent(CONCURRENT_READS, read).await;
     }
 }

@@ -10,6 +10,9 @@
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
@@ -116,7 +119,12 @@ impl Store {
     /// # Errors
     /// Those of [`Store::get`].
     pub async fn get_async(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, StoreError> {
-        self.finish(self.start_get(key, at)?).await
+        self.finish(self.start_get(key, at)?, &self.shared.options.runs.disk_reads).await
+    }
+
+    /// Loads the blocks that a read of the newest version of `key` needs into the cache.
+    pub(super) async fn prefetch_key(&self, key: &Key) -> Result<(), StoreError> {
+        self.finish(self.start_get(key, None)?, &self.shared.options.runs.prefetch_reads).await.map(drop)
     }
 
     /// Returns the rows with a timestamp above `since`, or `None` if some of them may be only in the file.
@@ -157,7 +165,9 @@ impl Store {
     pub async fn range_async(&self, range: &KeyRange, options: &ScanOptions) -> Result<ScanPage, StoreError> {
         match is_single_key(range) {
             true => Ok(page_of_key(&range.start, self.get_async(&range.start, options.at).await?, options)),
-            false => self.finish(self.start_page(range, options)?).await,
+            false => {
+                self.finish(self.start_page(range, options)?, &self.shared.options.runs.disk_reads).await
+            }
         }
     }
 
@@ -222,16 +232,20 @@ impl Store {
         }
     }
 
-    async fn finish<R: FileRead>(&self, started: Started<R>) -> Result<R::Output, StoreError> {
+    /// Needs one of `permits` to wait for the disk.
+    async fn finish<R: FileRead>(
+        &self,
+        started: Started<R>,
+        permits: &Arc<Semaphore>,
+    ) -> Result<R::Output, StoreError> {
         let Started::Pending(read, Snapshot::Runs(runs)) = started else {
             return self.finish_blocking(started);
         };
         let output = match read.read(&runs.nonblocking()) {
             // Boxed, so that a read from memory does not carry this future.
             Err(EngineError::WouldBlock) => {
-                let permits = self.shared.options.runs.disk_reads.clone();
                 Box::pin(async {
-                    let permit = permits.acquire_owned().await;
+                    let permit = permits.clone().acquire_owned().await;
                     self.shared.exec.blocking(move || (read.read(&runs), permit).0).await
                 })
                 .await

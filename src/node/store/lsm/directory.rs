@@ -27,7 +27,7 @@ use crate::engine::EngineError;
 pub const RUN_SUFFIX: &str = ".run";
 /// Indexes and filters get the cache size divided by this.
 const INDEX_SHARE_DIVISOR: u64 = 2;
-/// Client reads that wait for the disk at the same time, per node.
+/// Client reads that wait for the disk at the same time, per node. Prefetching has the same limit.
 const DISK_READS_MAX: usize = 64;
 
 /// The resources and sizes that the runs of all stores of a node share.
@@ -36,6 +36,8 @@ pub struct RunOptions {
     pub cache: Arc<RunCache>,
     /// Bounds the threads on which client reads wait for the disk.
     pub disk_reads: Arc<Semaphore>,
+    /// The same for prefetching, which must not queue behind client reads, because writes wait for it.
+    pub prefetch_reads: Arc<Semaphore>,
     pub layout: RunLayout,
     /// Whether replicas are converted from B-trees to runs once their shard has cluster version 4.
     pub converts: bool,
@@ -89,6 +91,7 @@ impl RunOptions {
         RunOptions {
             cache: RunCache::new(cache),
             disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
+            prefetch_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
             layout: RunLayout::default(),
             converts: true,
             changed: Arc::default(),

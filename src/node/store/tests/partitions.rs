@@ -150,6 +150,8 @@ fn entries_are_prefetched_after_apply_has_waited_for_the_disk() {
         assert!(store.take_prefetch());
 
         log.write(vec![delete(numbered(20)), delete(numbered(40)), put(numbered(59), "2", 0)]);
+        // Client reads have taken all their permits.
+        store.shared.options.runs.disk_reads.forget_permits(usize::MAX);
         store.prefetch(&log.entries[log.entries.len() - 1..]).await;
         while store.take_prefetch() {}
         log.replay(&store);

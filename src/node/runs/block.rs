@@ -136,6 +136,16 @@ mod tests {
     }
 
     #[test]
+    fn the_builder_predicts_the_size_of_its_block() {
+        let rows = Vec::from_iter((0..5).map(|n| Row::plain(b"key", Timestamp(9 - n), b"value")));
+        let mut builder = BlockBuilder::default();
+        rows[..4].iter().for_each(|row| builder.add(row));
+        let predicted = builder.bytes_with(&rows[4]);
+        builder.add(&rows[4]);
+        assert_eq!(builder.finish().unwrap().as_bytes().len(), predicted);
+    }
+
+    #[test]
     fn malformed_blocks_are_rejected() {
         let valid = encoded([("a", 2), ("a", 1)]);
         assert_eq!(Block::decode(valid.clone().into()).unwrap().rows(), 2);

@@ -172,6 +172,19 @@ fn bounds_never_widen() {
 }
 
 #[test]
+fn bounds_include_their_start_and_exclude_their_end() {
+    let rig = Rig::new(LARGE_CACHE);
+    let [run] = rig.stack("1.run", &two_versions(30), SMALL);
+    assert!(run.narrowed(&KeyRange::new(Key::FIRST, Some(key("00000")))).is_none());
+    let last = run.narrowed(&KeyRange::new(key("00029"), None)).unwrap();
+    let mut blocks = 0;
+    last.for_each_block(Section::Newest, ReadMode::Cached, |_, _| blocks += 1).unwrap();
+    assert_eq!(blocks, 1);
+    let [empty] = rig.stack("2.run", &Model::new(), SMALL);
+    assert!(last.has_foreign_rows() && !empty.has_foreign_rows());
+}
+
+#[test]
 fn the_largest_row_gets_a_block_of_its_own() {
     let rig = Rig::new(LARGE_CACHE);
     let large = version(1, vec![0; VALUE_MAX_BYTES]);

@@ -20,6 +20,9 @@ use crate::version_chain::VersionChain;
 
 /// At least about this many keys of each partition are looked up.
 const PARTITION_SAMPLE_KEYS: usize = 16;
+/// A flush takes only the smallest sample once the usual sample's size divided by this number of lookups have waited for
+/// the disk. With data beyond memory, they would otherwise take most of its time.
+const DISK_LOOKUPS_DIVISOR: usize = 32;
 /// The keys in one step of a flush.
 const STEP_KEYS: u64 = 16;
 /// The multiples of this number, 2^64 divided by the golden ratio, are spread evenly and follow no period. A fixed
@@ -41,12 +44,17 @@ struct ReplacementSample<'a> {
     partition: &'a Partition,
     /// One of this many puts is looked up.
     stride: u64,
+    /// The stride of the smallest sample, and how many more lookups may wait for the disk before it applies.
+    stride_max: u64,
+    disk_lookups_left: &'a mut usize,
+    /// The puts since the stride has last changed.
     puts: u64,
     sampled_puts: u64,
     /// The sizes of the rows that the sampled puts replace.
     sizes: Vec<u64>,
-    /// The rows that are certainly replaced, with the latest time at which any stored row may be.
+    /// The replaced rows so far, with the latest time at which any stored row may be replaced.
     counted: Bucket,
+    is_exact: bool,
 }
 
 /// Writes the memtables of `frozen` on top of `manifest`. Calls `pace` after each small step.
@@ -65,6 +73,7 @@ pub fn write(
     let manifest = range.map_or_else(|| Ok(manifest.clone()), |range| manifest.narrowed(range))?;
     let memtable_rows: usize = frozen.tables.iter().map(|table| table.rows()).sum();
     let stride = memtable_rows.div_ceil(directory.layout.sample_keys.max(1));
+    let mut disk_lookups_left = directory.layout.sample_keys.div_ceil(DISK_LOOKUPS_DIVISOR);
     let mut partitions = Vec::new();
     let mut keys: u64 = 0;
     let mut replaced_keys = 0;
@@ -79,8 +88,7 @@ pub fn write(
         if frozen.tables.len() > 1 {
             rows.sort_by_key(|(key, _)| *key); // stable, so the newer tables stay first
         }
-        let mut sample =
-            ReplacementSample::new(partition, stride.min(rows.len() / PARTITION_SAMPLE_KEYS).max(1));
+        let mut sample = ReplacementSample::new(partition, rows.len(), stride, &mut disk_lookups_left);
         let mut builder = RunBuilder::new(directory.clone(), build_options(directory, partition, frozen));
         for of_key in rows.chunk_by(|one, next| one.0 == next.0) {
             let (key, newest) = of_key[0];
@@ -126,15 +134,18 @@ fn build_options(directory: &RunDirectory, partition: &Partition, frozen: &Froze
 }
 
 impl<'a> ReplacementSample<'a> {
-    fn new(partition: &'a Partition, stride: usize) -> ReplacementSample<'a> {
-        let counted = Bucket::default();
+    fn new(partition: &'a Partition, rows: usize, stride: usize, disk_lookups_left: &'a mut usize) -> Self {
+        let stride_max = (rows / PARTITION_SAMPLE_KEYS).max(1) as u64;
         ReplacementSample {
             partition,
-            stride: stride as u64,
+            stride: (stride as u64).clamp(1, stride_max),
+            stride_max,
+            disk_lookups_left,
             puts: 0,
             sampled_puts: 0,
             sizes: Vec::new(),
-            counted,
+            counted: Bucket::default(),
+            is_exact: true,
         }
     }
 
@@ -143,6 +154,10 @@ impl<'a> ReplacementSample<'a> {
     fn add(&mut self, key: &Key, stamp: Timestamp, is_deleted: bool) -> Result<(), RunError> {
         if self.partition.stack.is_empty() {
             return Ok(());
+        }
+        if *self.disk_lookups_left == 0 && self.stride < self.stride_max {
+            self.extrapolate();
+            self.stride = self.stride_max;
         }
         if !is_deleted {
             let is_sampled = self.puts.wrapping_mul(WEYL_STEP) <= u64::MAX / self.stride;
@@ -153,7 +168,14 @@ impl<'a> ReplacementSample<'a> {
             }
             self.sampled_puts += 1;
         }
-        let stored = nodenomad_runs::get(self.partition.runs(), key, Timestamp::MAX, ReadMode::Cached)?;
+        let look_up = |mode| nodenomad_runs::get(self.partition.runs(), key, Timestamp::MAX, mode);
+        let stored = match look_up(ReadMode::NonBlocking) {
+            Err(RunError::WouldBlock) => {
+                *self.disk_lookups_left = self.disk_lookups_left.saturating_sub(1);
+                look_up(ReadMode::Cached)?
+            }
+            stored => stored?,
+        };
         if let Some(value) = stored.and_then(|version| version.value) {
             let row = Bucket::of_row(stamp, key.as_bytes().len() + value.len());
             self.counted.add(row);
@@ -162,9 +184,9 @@ impl<'a> ReplacementSample<'a> {
         Ok(())
     }
 
-    /// Moves the replaced rows from the live data to the history of the new run. Returns their number.
-    fn subtract_from(mut self, summary: &mut Summary) -> u64 {
-        let mut replaced = self.counted;
+    /// Counts the rows that the puts outside the sample have probably replaced, and starts a new sample.
+    fn extrapolate(&mut self) {
+        let replaced = &mut self.counted;
         if !self.sizes.is_empty() {
             self.sizes.sort_unstable();
             let found = self.sizes.len() as u64;
@@ -176,10 +198,20 @@ impl<'a> ReplacementSample<'a> {
             replaced.bytes =
                 (replaced.bytes + rows * row_bytes).min(self.partition.live_bytes().max(replaced.bytes));
         }
+        self.is_exact &= self.puts == self.sampled_puts;
+        self.puts = 0;
+        self.sampled_puts = 0;
+        self.sizes.clear();
+    }
+
+    /// Moves the replaced rows from the live data to the history of the new run. Returns their number.
+    fn subtract_from(mut self, summary: &mut Summary) -> u64 {
+        self.extrapolate();
+        let mut replaced = self.counted;
         let rows = replaced.rows;
         summary.live_rows -= replaced.rows as i64;
         summary.live_bytes -= replaced.bytes as i64;
-        summary.is_exact = self.puts == self.sampled_puts;
+        summary.is_exact = self.is_exact;
         // One bucket, so that the history's budget keeps or drops a large delete as a whole.
         summary.replaced.drain(..).for_each(|bucket| replaced.add(bucket));
         summary.replaced.extend((replaced.bytes > 0).then_some(replaced));

@@ -1,5 +1,7 @@
 //! The shape and the statistics of sorted runs, and the reads that depend on them.
 
+use nodenomad_runs::ReadMode;
+
 use super::engines::{
     assert_no_unused_files, compact_fully, compact_while_due, numbered, put_rows, runs_of, send_snapshot,
     simulate,
@@ -66,6 +68,30 @@ fn large_flushes_are_estimated_until_a_full_compaction() {
         compact_fully(&store).await.unwrap();
         assert_eq!(sizes(&store), (6500, 6500 * ROW_BYTES, 1500 * ROW_BYTES));
         assert_eq!(store.stats().history_min_bytes, 1500 * ROW_BYTES);
+    });
+}
+
+#[test]
+fn a_flush_takes_a_small_sample_of_uncached_rows() {
+    simulate(RunLayout::default(), async {
+        let disk = RamDisk::default();
+        let store = open(&disk, "s");
+        let mut log = Log::new();
+        let value = "v".repeat(3000); // each row gets a block
+        let puts = |keys: std::ops::Range<usize>| keys.map(|n| put(numbered(n), &value, 0)).collect();
+        log.write(puts(0..1000));
+        log.flush_into(&store).await;
+        disk.evict_cache();
+        log.write(puts(0..1300));
+        log.flush_into(&store).await;
+        let is_cached = |n: &usize| {
+            let stack = runs_of(&store).manifest().partitions()[0].clone();
+            let base = stack.runs().skip(1);
+            nodenomad_runs::get(base, &key(numbered(*n)), Timestamp::MAX, ReadMode::NonBlocking).is_ok()
+        };
+        let read = (0..1000).filter(is_cached).count();
+        assert!((128..=160).contains(&read), "{read} rows were read");
+        assert!(store.stats().keys.abs_diff(1300) <= 130, "{:?}", store.stats());
     });
 }
 

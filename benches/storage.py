@@ -395,7 +395,6 @@ def migration_over(link: Link, load: Load, nomad: str, stack: contextlib.ExitSta
     busy_seconds = sent * 8 / link.bits_per_s
     return {
         "share of the link": busy_seconds / figures["seconds"],
-        "the same without verification": busy_seconds / (figures["seconds"] - figures["seconds of verification"]),
         "MiB on the link": sent / MIB,
         **figures,
     }

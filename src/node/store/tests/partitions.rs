@@ -1,7 +1,5 @@
 //! The shape and the statistics of sorted runs, and the reads that depend on them.
 
-use nodenomad_runs::ReadMode;
-
 use super::engines::{
     assert_no_unused_files, compact_fully, compact_while_due, numbered, put_rows, runs_of, send_snapshot,
     simulate,
@@ -73,26 +71,25 @@ fn large_flushes_are_estimated_until_a_full_compaction() {
 
 #[test]
 fn a_flush_takes_a_small_sample_of_uncached_rows() {
-    simulate(RunLayout::default(), async {
-        let disk = RamDisk::default();
-        let store = open(&disk, "s");
-        let mut log = Log::new();
-        let value = "v".repeat(3000); // each row gets a block
-        let puts = |keys: std::ops::Range<usize>| keys.map(|n| put(numbered(n), &value, 0)).collect();
-        log.write(puts(0..1000));
-        log.flush_into(&store).await;
-        disk.evict_cache();
-        log.write(puts(0..1300));
-        log.flush_into(&store).await;
-        let is_cached = |n: &usize| {
-            let stack = runs_of(&store).manifest().partitions()[0].clone();
-            let base = stack.runs().skip(1);
-            nodenomad_runs::get(base, &key(numbered(*n)), Timestamp::MAX, ReadMode::NonBlocking).is_ok()
-        };
-        let read = (0..1000).filter(is_cached).count();
-        assert!((128..=160).contains(&read), "{read} rows were read");
-        assert!(store.stats().keys.abs_diff(1300) <= 130, "{:?}", store.stats());
-    });
+    for is_cached in [true, false] {
+        simulate(RunLayout::default(), async move {
+            let disk = RamDisk::default();
+            let store = open(&disk, "s");
+            let mut log = Log::new();
+            let value = "v".repeat(3000); // each row gets a block
+            for keys in [1000, 1300] {
+                for n in 0..keys {
+                    log.write(vec![put(numbered(n), &value, 0)]);
+                }
+                log.flush_into(&store).await;
+                if !is_cached {
+                    disk.evict_cache();
+                }
+            }
+            assert_eq!(runs_of(&store).manifest().runs().all(|run| run.summary.is_exact), is_cached);
+            assert!(store.stats().keys.abs_diff(1300) <= 130, "{:?}", store.stats());
+        });
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nodenomad_model::evaluate::committed_at;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::span_of;
 use nodenomad_model::wire::{
     Condition, Decide, Identity, Operation, Outcome, Prepare, Put, ReadSetEntry, Step, Transaction,
@@ -74,7 +75,7 @@ impl WireClient {
     }
 
     /// Reads a key at timestamp `at`, or its current value if `at` is 0. Returns `None` if that timestamp has
-    /// expired.
+    /// expired, or is far in the future.
     pub async fn get(&self, name: &str, at: u64) -> Option<Option<Bytes>> {
         let key = key(name);
         loop {
@@ -89,6 +90,13 @@ impl WireClient {
                 match self.send(leader, request::Body::Get(get)).await {
                     Some(reply::Body::Get(found)) => return Some(found.row.map(|row| row.value)),
                     Some(reply::Body::Failure(failure)) if failure.code() == FailureCode::FailureTooOld => {
+                        return None;
+                    }
+                    // If most clocks leap ahead and return, the cluster's time follows them both ways.
+                    Some(reply::Body::Failure(failure))
+                        if failure.code() == FailureCode::FailureInvalid
+                            && Timestamp(at).ms() > self.world.now_ms() =>
+                    {
                         return None;
                     }
                     _ => {}

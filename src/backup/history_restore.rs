@@ -1,46 +1,50 @@
 //! Point-in-time restore from MVCC history: resets keys to their state at a time that the cluster still
-//! retains.
+//! retains, and brings back the definitions of that time.
 //!
 //! A merge join compares the old snapshot with a current one, and the keys that differ are written again. The
-//! writes use optimistic transactions: if a key is written during the restore, its batch is read again and
+//! writes use optimistic transactions: if a key is written during the restore, its page is read again and
 //! retried. Up to [`CHANGES_MAX`] keys and [`CHANGES_MAX_BYTES`] change atomically. A larger restore runs in
-//! several batches, in key order.
+//! several pages, in key order.
 //!
-//! Afterwards each key has its old value, unless another client has written it since, and a second run
-//! changes nothing. A key with a time to live keeps its remaining time. Keys outside the range are not
-//! touched. The restore does not hold history, so it fails if the old snapshot expires before it finishes.
+//! Afterwards each key has its old value and expiry time, unless another client has written it since, and a second run
+//! changes nothing. Keys outside the range are not touched.
+//!
+//! From cluster version 4 on, a data job performs the steps, and holds the history. [`HistoryRestore::run`] performs
+//! them in the caller's process, and fails if the old snapshot expires before it finishes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::collections::{CollectionCopy, CollectionHead, has_same_content, pages};
+use super::catalog::{Catalog, Definition, DefinitionChanges, compare};
+use super::collections::{CollectionHead, has_same_content};
 use super::cursor::RowCursor;
+use super::graphs::repair_graphs;
 use super::resume::same_expiry;
-use super::size_limit::{LimitedClass, counted_bytes, limited_classes};
-use nodenomad_client::{Client, Draft, Effects, Error, Snapshot, StoredRow, TRIES_MAX, Txn};
+use super::row_writes::{RowWrites, all_pages, unless_expired};
+use super::size_limit::{limited_classes, live_rows};
+use nodenomad_client::schema::{OnProgress, SchemaError};
+use nodenomad_client::{Client, Effects, Error, Snapshot, StoredRow, TRIES_MAX};
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Action, Kind, Operation, Request};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::Owner;
+use nodenomad_model::wording::counted;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::rng::Rng;
 
 /// The maximum number of keys that change in one transaction.
 pub const CHANGES_MAX: usize = 10_000;
-/// The maximum number of bytes that one transaction writes.
+/// A transaction ends once it writes this many bytes.
 pub const CHANGES_MAX_BYTES: usize = 8 << 20;
 /// The maximum number of example keys in a report.
 pub const EXAMPLES_MAX: usize = 10;
-/// The range of the random delay before a conflicting batch is retried, in milliseconds.
+/// A page without changes ends after this many keys, so that the progress advances.
+const UNCHANGED_KEYS_MAX: u64 = 50_000;
+/// The range of the random delay before a conflicting page is retried, in milliseconds.
 const RETRY_DELAY_MS: (u64, u64) = (20, 200);
-/// The time for measuring the other keys of a class with `max`. After it, only the restored keys count.
-const CLASS_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The key range and target time of a restore from history.
 pub struct HistoryRestore {
@@ -50,6 +54,29 @@ pub struct HistoryRestore {
     /// Only count the changes, without writing them.
     pub dry_run: bool,
     pub rng: Rng,
+}
+
+/// What a restore may do with the definitions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DefinitionPolicy {
+    /// Changes none, because the user lacks the permission `config`.
+    Keep,
+    /// Creates the missing ones.
+    #[default]
+    Create,
+    /// Makes them as they were.
+    Replace,
+}
+
+/// What a restore has found out before its first write.
+#[derive(Clone, Debug, Default)]
+pub struct HistoryPlan {
+    pub definitions: DefinitionChanges,
+    pub warnings: Vec<String>,
+    /// The rows of the views that stay. They follow their restored sources by themselves.
+    view_rows: Vec<KeyRange>,
+    /// The targets of the views that return. They must be empty, because those views are built again.
+    cleared: Vec<KeyRange>,
 }
 
 /// The changes that were made so far, or that a dry run would make.
@@ -65,6 +92,9 @@ pub struct HistoryRestoreProgress {
     pub transactions: u64,
     /// The first changed keys, by their user-visible names.
     pub examples: Vec<ChangedKey>,
+    /// The changes of definitions.
+    pub definitions: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// A key that the restore changes.
@@ -75,6 +105,16 @@ pub struct ChangedKey {
     pub is_removed: bool,
 }
 
+/// The changes of one transaction.
+pub struct HistoryPage {
+    pub writes: RowWrites,
+    /// The number of keys that were compared.
+    pub compared: u64,
+    /// The start of the next page, or `None` at the end of the range.
+    pub next: Option<Key>,
+    examples: Vec<ChangedKey>,
+}
+
 /// A key's rows at the target time and in the current snapshot.
 struct RowPair {
     key: Key,
@@ -82,196 +122,300 @@ struct RowPair {
     now: Option<StoredRow>,
 }
 
-/// The row to write to a key, or `None` to remove the key.
-type TargetRow = Option<StoredRow>;
-
-/// A batch of keys that differ between the two snapshots.
-#[derive(Default)]
-struct DiffBatch {
-    keys: u64,
-    /// For each key, the row to write and the expiry time of the current row.
-    changes: BTreeMap<Key, (TargetRow, Option<u64>)>,
-    bytes: usize,
-    /// Keys whose collections may differ, because their head or one of their pages differs.
-    collections: BTreeSet<Key>,
-    /// The start of the next batch, or `None` at the end of the range.
-    next: Option<Key>,
-}
-
-/// Collects changes and commits them in transactions of limited size.
-struct BatchWriter<'a> {
-    restore: &'a HistoryRestore,
-    now: &'a Snapshot,
-    txn: Txn,
-    pending: HistoryRestoreProgress,
-    bytes: usize,
-    done: &'a mut HistoryRestoreProgress,
-    effects: &'a Effects,
-}
-
 impl HistoryRestore {
-    /// Runs the restore. `done` holds the progress even after an error, because committed batches are not
-    /// rolled back.
+    /// Runs the restore, and creates the missing definitions if the user is allowed to. `done` holds the progress even
+    /// after an error, because committed pages are not rolled back.
     pub async fn run(
         &self,
         done: &mut HistoryRestoreProgress,
+        report: impl FnMut(&HistoryRestoreProgress),
+    ) -> Result<(), Error> {
+        self.run_with(DefinitionPolicy::Create, done, report).await
+    }
+
+    /// Like [`HistoryRestore::run`], with a policy for the definitions.
+    pub async fn run_with(
+        &self,
+        policy: DefinitionPolicy,
+        done: &mut HistoryRestoreProgress,
         mut report: impl FnMut(&HistoryRestoreProgress),
     ) -> Result<(), Error> {
-        let mut remaining = self.range.clone().within_keyspace();
-        let view_rows = self.plan(&remaining).await?;
-        let (effects, mut tries) = (Effects::default(), 0);
-        loop {
-            match self.restore_batch(&remaining, &view_rows, done, &effects).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(next)) => (remaining.start, tries) = (next, 0),
-                Err(Error::Conflict(_)) if tries < TRIES_MAX => {
-                    tries += 1;
-                    sleep(Duration::from_millis(self.rng.between(RETRY_DELAY_MS.0, RETRY_DELAY_MS.1))).await;
-                }
-                Err(error) => return Err(effects.error(error)),
+        let policy = match self.client.require_permissions(&[Verb::Config], &self.range).await {
+            Err(Error::Forbidden(_)) if policy != DefinitionPolicy::Replace => DefinitionPolicy::Keep,
+            allowed => allowed.map(|()| policy)?,
+        };
+        let plan = self.plan(policy, None).await?;
+        done.definitions = plan.definitions.describe();
+        done.warnings.clone_from(&plan.warnings);
+        let effects = Effects::default();
+        let steps = async {
+            if !self.dry_run && !plan.definitions.is_empty() {
+                effects.doubt(1);
+                plan.definitions.apply_before_rows(&self.client, &|_, _| {}).await?;
             }
+            self.write_pages(&plan, &effects, done, &mut report).await?;
+            if !self.dry_run {
+                done.warnings.extend(self.finish_definitions(&plan, &|_, _| {}).await?);
+                done.warnings.extend(repair_graphs(&self.client, &self.keys()).await?);
+            }
+            Ok(())
+        };
+        steps.await.map_err(|error| match error {
+            SchemaError::Request(error) => effects.error(error),
+            other => effects.error(self.client.refusal(other.to_string())),
+        })
+    }
+
+    async fn write_pages(
+        &self,
+        plan: &HistoryPlan,
+        effects: &Effects,
+        done: &mut HistoryRestoreProgress,
+        report: &mut impl FnMut(&HistoryRestoreProgress),
+    ) -> Result<(), Error> {
+        let mut remaining = self.keys();
+        let mut tries = 0;
+        loop {
+            let now = self.client.fresh_snapshot_of(std::slice::from_ref(&remaining)).await?;
+            let HistoryPage { writes, compared, next, examples } =
+                self.page(plan, &now, &remaining, CHANGES_MAX).await?;
+            let changed = writes.keys.len() as u64;
+            if changed > 0 && !self.dry_run {
+                match effects
+                    .record(changed, self.client.with_graph_claim().forward_commit(writes.transaction).await)
+                {
+                    Err(Error::Conflict(_)) if tries < TRIES_MAX => {
+                        tries += 1;
+                        sleep(Duration::from_millis(self.rng.between(RETRY_DELAY_MS.0, RETRY_DELAY_MS.1)))
+                            .await;
+                        continue;
+                    }
+                    committed => committed.map(drop)?,
+                }
+            }
+            done.keys += compared;
+            done.restored += changed - writes.deleted;
+            done.removed += writes.deleted;
+            done.transactions += u64::from(changed > 0);
+            done.examples.extend(examples);
+            done.examples.truncate(EXAMPLES_MAX);
             report(done);
+            let Some(next) = next else { return Ok(()) };
+            remaining.start = next;
+            tries = 0;
         }
     }
 
-    /// Checks permissions and classes before the first write. Returns the rows of views, which follow their restored
-    /// sources by themselves.
-    async fn plan(&self, range: &KeyRange) -> Result<Vec<KeyRange>, Error> {
+    /// The keys of the restore, in all databases that its range covers.
+    fn keys(&self) -> KeyRange {
+        self.range.clone().without_hidden()
+    }
+
+    /// Checks permissions and classes, and compares the definitions. Changes nothing. A restore that continues passes the
+    /// time of its start, so that it gets the same plan again.
+    pub async fn plan(
+        &self,
+        policy: DefinitionPolicy,
+        started_at: Option<Timestamp>,
+    ) -> Result<HistoryPlan, Error> {
+        let range = self.keys();
         let verbs: &[Verb] = if self.dry_run { &[Verb::Read] } else { &[Verb::Read, Verb::Write] };
-        let plan = self.client.plan_bulk(&Request::new(Operation::Restore, range.clone(), verbs)).await?;
-        let then = self.client.snapshot(self.at);
+        let spans = self.client.plan_bulk(&Request::new(Operation::Restore, range.clone(), verbs)).await?;
+        let mut plan = HistoryPlan::default();
+        let then = match Catalog::read(&self.client, Some(self.at)).await {
+            Err(Error::TooOld(_)) => {
+                plan.warnings
+                    .push("the definitions of that time have expired, and are not restored".to_owned());
+                None
+            }
+            then => then?,
+        };
+        if let Some((then, now)) = then.zip(Catalog::read(&self.client, started_at).await?) {
+            self.plan_definitions(&mut plan, (&then, &now), policy).await?;
+        } else {
+            plan.view_rows = spans.with_action(Action::Skip).map(|span| span.range.clone()).collect();
+        }
         // Snapshots skip the memory tier, so no key differs there.
-        for span in &plan.spans {
-            if span.kind == Kind::Available {
-                let now = self.client.fresh_snapshot_of(std::slice::from_ref(&span.range)).await?;
-                let differing = diff_batch(&then, &now, &span.range).await?;
-                if !differing.changes.is_empty() || !differing.collections.is_empty() {
-                    return Err(self.client.bulk_refusal(&span.refusal()));
-                }
+        for span in spans.spans.iter().filter(|span| span.kind == Kind::Available) {
+            let is_lifted =
+                |it: &Definition| matches!(it, Definition::Class(class) if class.prefix == span.prefix);
+            let changes = &plan.definitions;
+            if !changes.remove.iter().chain(&changes.create).any(is_lifted)
+                && self.count_changes(&span.range).await? > 0
+            {
+                return Err(self.client.bulk_refusal(&span.refusal()));
             }
         }
-        for limited in limited_classes(&self.client.classes(), range) {
-            self.check_size(range, limited).await?;
+        if policy != DefinitionPolicy::Replace {
+            self.check_sizes().await?;
         }
-        Ok(plan.with_action(Action::Skip).map(|span| span.range.clone()).collect())
+        Ok(plan)
+    }
+
+    async fn plan_definitions(
+        &self,
+        plan: &mut HistoryPlan,
+        (then, now): (&Catalog, &Catalog),
+        policy: DefinitionPolicy,
+    ) -> Result<(), Error> {
+        let range = self.keys();
+        plan.definitions = compare(then, now, &range, policy == DefinitionPolicy::Replace);
+        plan.warnings.extend(plan.definitions.warnings());
+        if policy == DefinitionPolicy::Keep {
+            let missing = std::mem::take(&mut plan.definitions.create);
+            plan.warnings.extend(
+                missing
+                    .iter()
+                    .map(|it| format!("{it} is not restored, because that needs the permission `config`")),
+            );
+        }
+        let is_view = |it: &&Definition| matches!(it, Definition::View(_));
+        plan.cleared = plan.definitions.create.iter().filter(is_view).map(Definition::range).collect();
+        let views: Vec<&Definition> = now.overlapping(&range).filter(is_view).collect();
+        for view in views.into_iter().filter(|it| !plan.definitions.remove.contains(it)) {
+            let rows = view.range().intersection(&range);
+            if !then.0.contains(view) {
+                let (skipped, _) = live_rows(&self.client.snapshot(self.at), &rows, self.at).await?;
+                let skipped = (skipped > 0).then(|| counted(skipped, "key", "keys"));
+                plan.warnings
+                    .extend(skipped.map(|keys| {
+                        format!("{keys} cannot be restored, because {view} now has that prefix")
+                    }));
+            }
+            plan.view_rows.push(rows);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of keys that the first page of a range would change.
+    async fn count_changes(&self, range: &KeyRange) -> Result<usize, Error> {
+        let preview = HistoryRestore {
+            client: self.client.clone(),
+            range: range.clone(),
+            at: self.at,
+            dry_run: true,
+            rng: self.rng.clone(),
+        };
+        let now = self.client.fresh_snapshot_of(std::slice::from_ref(range)).await?;
+        let mut remaining = range.clone();
+        loop {
+            let page = preview.page(&HistoryPlan::default(), &now, &remaining, 1).await?;
+            match page.next {
+                Some(next) if page.writes.keys.is_empty() => remaining.start = next,
+                _ => return Ok(page.writes.keys.len()),
+            }
+        }
     }
 
     /// Refuses a restore that would take a class beyond its `max`.
-    async fn check_size(&self, range: &KeyRange, mut limited: LimitedClass) -> Result<(), Error> {
-        let then = self.client.snapshot(self.at);
-        let now = self.client.fresh_snapshot_of(&limited.spans).await?;
-        let now_ms = now.at().ms();
-        for span in &limited.spans {
-            let restored = span.intersection(range);
-            limited.bytes_after += live_bytes(&then, &restored, now_ms).await?;
-            limited.bytes_before += live_bytes(&now, &restored, now_ms).await?;
+    async fn check_sizes(&self) -> Result<(), Error> {
+        let (range, then) = (self.keys(), self.client.snapshot(self.at));
+        for mut limited in limited_classes(&self.client.classes(), &range) {
+            let now = self.client.fresh_snapshot_of(&limited.spans).await?;
+            for span in &limited.spans {
+                let restored = span.intersection(&range);
+                limited.bytes_after += live_rows(&then, &restored, now.at()).await?.1;
+                limited.bytes_before += live_rows(&now, &restored, now.at()).await?.1;
+            }
+            limited.check_with_other_keys(&self.client, &now).await?;
         }
-        if limited.bytes_after <= limited.bytes_before {
+        Ok(())
+    }
+
+    /// Makes the changes of definitions that follow the rows, and returns their warnings.
+    pub async fn finish_definitions(
+        &self,
+        plan: &HistoryPlan,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<String>, SchemaError> {
+        match plan.definitions.is_empty() {
+            true => Ok(Vec::new()),
+            false => plan.definitions.apply_after_rows(&self.client, &self.keys(), progress).await,
+        }
+    }
+
+    /// Compares the snapshots from the start of `remaining`, until `limit` keys differ. A dry run builds no writes.
+    pub async fn page(
+        &self,
+        plan: &HistoryPlan,
+        now: &Snapshot,
+        remaining: &KeyRange,
+        limit: usize,
+    ) -> Result<HistoryPage, Error> {
+        let then = self.client.snapshot(self.at);
+        let rows = |snapshot: &Snapshot| RowCursor::new(snapshot.stored(remaining.clone(), Timestamp::ZERO));
+        let (mut before, mut after) = (rows(&then), rows(now));
+        let limit = knob(Knob::HistoryRestoreKeys, limit);
+        let mut page =
+            HistoryPage { writes: RowWrites::new(now.at()), compared: 0, next: None, examples: Vec::new() };
+        // The latest key that is not a page, unless it has been changed already. The pages of a collection follow it.
+        let mut unchanged: Option<RowPair> = None;
+        while let Some(mut pair) = next_pair(&mut before, &mut after).await? {
+            let is_in = |ranges: &[KeyRange]| ranges.iter().any(|range| range.contains(&pair.key));
+            if is_in(&plan.view_rows) {
+                continue;
+            }
+            let is_cleared = is_in(&plan.cleared);
+            pair.then = unless_expired(pair.then, now.at()).filter(|_| !is_cleared);
+            let is_page = |row: &Option<StoredRow>| row.as_ref().is_some_and(|row| row.kind == RowKind::Page);
+            let is_same = is_same_row(&pair.then, &pair.now);
+            if is_page(&pair.then) || is_page(&pair.now) {
+                let owner = pair.key.owner_of_page().map(|(owner, _)| owner);
+                let Some(head) = unchanged.take_if(|head| !is_same && Some(&head.key) == owner.as_ref())
+                else {
+                    continue;
+                };
+                self.restore_key(&mut page, (&then, now), head).await?;
+                continue;
+            }
+            let changes = page.writes.keys.len();
+            if changes >= limit
+                || page.writes.bytes >= CHANGES_MAX_BYTES
+                || changes == 0 && page.compared >= UNCHANGED_KEYS_MAX
+            {
+                page.next = Some(pair.key);
+                break;
+            }
+            page.compared += 1;
+            if !is_same {
+                self.restore_key(&mut page, (&then, now), pair).await?;
+            } else if unchanged.as_ref().is_none_or(|head| !all_pages(&head.key).contains(&pair.key)) {
+                unchanged = Some(pair)
+                    .filter(|it| it.then.as_ref().is_some_and(|row| row.kind == RowKind::Collection));
+            }
+        }
+        Ok(page)
+    }
+
+    /// Adds the change that gives a key its old row, unless it holds a collection with the same content.
+    async fn restore_key(
+        &self,
+        page: &mut HistoryPage,
+        (then, now): (&Snapshot, &Snapshot),
+        pair: RowPair,
+    ) -> Result<(), Error> {
+        let head = |row: &StoredRow| CollectionHead::parse(row.kind, row.value.as_ref()?);
+        if let Some((old, new)) = pair.then.as_ref().zip(pair.now.as_ref())
+            && let Some((old_head, new_head)) = head(old).zip(head(new))
+            && same_expiry(old.expires_at_ms, new.expires_at_ms)
+            && has_same_content(&pair.key, (then, &old_head), (now, &new_head)).await?
+        {
             return Ok(());
         }
-        // The history expires while the other keys of the class are read. For a large class, the undo matters more.
-        let all = async {
-            let mut bytes = 0;
-            for span in &limited.spans {
-                bytes += live_bytes(&now, span, now_ms).await?;
+        if page.examples.len() < EXAMPLES_MAX {
+            page.examples.push(ChangedKey { key: pair.key.to_name(), is_removed: pair.then.is_none() });
+        }
+        page.writes.rely_on(&pair.key);
+        match pair.then {
+            None => page.writes.delete(pair.key),
+            Some(row) if self.dry_run => {
+                page.writes.bytes += row.bytes();
+                page.writes.keys.push(pair.key);
             }
-            Ok(bytes)
-        };
-        let other_bytes = match timeout(CLASS_SCAN_TIMEOUT, all).await {
-            // The user may be allowed to read only the restored keys.
-            Err(_) | Ok(Err(Error::Forbidden(_))) => 0,
-            Ok(bytes) => bytes?.saturating_sub(limited.bytes_before),
-        };
-        limited.bytes_before += other_bytes;
-        limited.bytes_after += other_bytes;
-        limited.check(&self.client)
+            Some(row) => page.writes.restore(&self.client, then, row, &self.rng).await?,
+        }
+        Ok(())
     }
-
-    /// Restores the first batch of a range, and returns the start of the next batch.
-    async fn restore_batch(
-        &self,
-        range: &KeyRange,
-        view_rows: &[KeyRange],
-        done: &mut HistoryRestoreProgress,
-        effects: &Effects,
-    ) -> Result<Option<Key>, Error> {
-        let then = self.client.snapshot(self.at);
-        let now = self.client.fresh_snapshot_of(std::slice::from_ref(range)).await?;
-        let DiffBatch { keys, mut changes, collections, next, .. } = diff_batch(&then, &now, range).await?;
-        changes.retain(|key, _| !view_rows.iter().any(|rows| rows.contains(key)));
-        let txn = self.client.with_claim(Owner::Graph, 0).resume(Draft::at(now.at()));
-        let mut writer = BatchWriter {
-            restore: self,
-            now: &now,
-            txn,
-            pending: HistoryRestoreProgress::default(),
-            bytes: 0,
-            done,
-            effects,
-        };
-        for (key, (target, expires_at_ms)) in changes {
-            writer.restore_key(key, target, expires_at_ms).await?;
-        }
-        for owner in collections {
-            writer.restore_collection(&then, owner).await?;
-        }
-        writer.commit().await?;
-        done.keys += keys;
-        Ok(next)
-    }
-}
-
-/// Compares two snapshots from the start of `range`, until a batch is full.
-async fn diff_batch(then: &Snapshot, now: &Snapshot, range: &KeyRange) -> Result<DiffBatch, Error> {
-    let rows = |snapshot: &Snapshot| RowCursor::new(snapshot.stored(range.clone(), Timestamp::ZERO));
-    let (mut before, mut after) = (rows(then), rows(now));
-    let mut batch = DiffBatch::default();
-    while let Some(RowPair { key, then, now: found }) = next_pair(&mut before, &mut after).await? {
-        if batch.changes.len() + batch.collections.len() >= knob(Knob::HistoryRestoreKeys, CHANGES_MAX)
-            || batch.bytes >= CHANGES_MAX_BYTES
-        {
-            batch.next = Some(key);
-            break;
-        }
-        let now_ms = now.at().ms();
-        // A row that would have expired by now counts as absent.
-        let then = then.filter(|row| row.expires_at_ms.is_none_or(|end_ms| end_ms > now_ms));
-        let is_page = |row: &Option<StoredRow>| row.as_ref().is_some_and(|row| row.kind == RowKind::Page);
-        let is_collection =
-            |row: &Option<StoredRow>| row.as_ref().is_some_and(|row| row.kind == RowKind::Collection);
-        if is_page(&then) || is_page(&found) {
-            if !is_same_row(&then, &found) {
-                batch.collections.extend(key.owner_of_page().map(|(owner, _)| owner));
-            }
-            continue;
-        }
-        batch.keys += 1;
-        if is_same_row(&then, &found) {
-            continue;
-        }
-        if is_collection(&then) {
-            batch.collections.insert(key);
-            continue;
-        }
-        batch.bytes += key.as_bytes().len() + value_bytes(&then);
-        batch.changes.insert(key, (then, found.and_then(|row| row.expires_at_ms)));
-    }
-    Ok(batch)
-}
-
-/// The size of a snapshot's rows in `range` that have not expired by `now_ms`.
-async fn live_bytes(snapshot: &Snapshot, range: &KeyRange, now_ms: u64) -> Result<u64, Error> {
-    let mut pages = snapshot.stored(range.clone(), Timestamp::ZERO);
-    let mut bytes = 0;
-    while let Some(rows) = pages.try_next().await? {
-        let live = rows.iter().filter(|row| row.expires_at_ms.is_none_or(|end_ms| end_ms > now_ms));
-        bytes += live.map(counted_bytes).sum::<u64>();
-    }
-    Ok(bytes)
-}
-
-fn value_bytes(row: &Option<StoredRow>) -> usize {
-    row.as_ref().and_then(|row| row.value.as_ref()).map_or(0, Bytes::len)
 }
 
 fn is_same_row(one: &Option<StoredRow>, other: &Option<StoredRow>) -> bool {
@@ -287,108 +431,4 @@ async fn next_pair(then: &mut RowCursor, now: &mut RowCursor) -> Result<Option<R
     let then = then.next_if(|row| row.key == key).await?;
     let now = now.next_if(|row| row.key == key).await?;
     Ok(Some(RowPair { key, then, now }))
-}
-
-impl BatchWriter<'_> {
-    /// Restores a key's old value, or removes the key.
-    async fn restore_key(
-        &mut self,
-        key: Key,
-        target: TargetRow,
-        expires_at_ms: Option<u64>,
-    ) -> Result<(), Error> {
-        self.reserve(key.as_bytes().len() + value_bytes(&target)).await?;
-        self.count_change(&key, target.is_none());
-        if self.restore.dry_run {
-            return Ok(());
-        }
-        self.txn.add_read_dependency(key.clone(), expires_at_ms)?;
-        match target {
-            None => self.txn.remove(key),
-            Some(StoredRow { value, kind, expires_at_ms: Some(end_ms), .. }) => {
-                self.txn.write_until(key, value.unwrap_or_default(), kind, end_ms).await
-            }
-            Some(row) => self.txn.write(key, row.value.unwrap_or_default(), row.kind, None),
-        }
-    }
-
-    /// Restores a collection, unless its content is unchanged.
-    async fn restore_collection(&mut self, then: &Snapshot, owner: Key) -> Result<(), Error> {
-        let keys = std::slice::from_ref(&owner);
-        let (before, found) = (then.get_many(keys).await?, self.now.get_many(keys).await?);
-        let (before, found) = (before.get(&owner).cloned().flatten(), found.get(&owner).cloned().flatten());
-        let head = |found: &nodenomad_client::FoundRow| CollectionHead::parse(found.kind, &found.value.value);
-        // A collection that would have expired by now must not be restored.
-        let now_ms = self.now.at().ms();
-        let before = before.filter(|before| before.value.expires_at_ms.is_none_or(|end_ms| end_ms > now_ms));
-        // The pages are orphans, or the key held no collection at the target time. The key's own row covers
-        // that case.
-        let Some((before, target)) = before.and_then(|found| head(&found).map(|head| (found, head))) else {
-            return Ok(());
-        };
-        if let Some(found) = &found
-            && same_expiry(before.value.expires_at_ms, found.value.expires_at_ms)
-            && let Some(held) = head(found)
-            && has_same_content(&owner, (then, &target), (self.now, &held)).await?
-        {
-            return Ok(());
-        }
-        if self.restore.dry_run {
-            self.count_change(&owner, false);
-            return Ok(());
-        }
-        let mut copy = CollectionCopy::new(&self.restore.client, owner.clone(), &self.restore.rng);
-        let mut pages = pages(then, &owner, target.generation);
-        while let Some((number, value)) = pages.try_next().await? {
-            copy.add_page(number, value).await?;
-        }
-        let finish = copy.finish(&target)?;
-        let bytes = finish.head.len() + finish.pages.iter().map(|(_, value)| value.len()).sum::<usize>();
-        self.reserve(bytes).await?;
-        self.count_change(&owner, false);
-        self.txn.add_read_dependency(owner.clone(), found.and_then(|found| found.value.expires_at_ms))?;
-        for (key, value) in finish.pages {
-            self.txn.write(key, value, RowKind::Page, None)?;
-        }
-        let ttl = self.remaining_ttl(before.value.expires_at_ms);
-        self.txn.write(owner, finish.head, RowKind::Collection, ttl)
-    }
-
-    fn remaining_ttl(&self, expires_at_ms: Option<u64>) -> Option<Duration> {
-        let left_ms = expires_at_ms?.saturating_sub(self.now.at().ms());
-        Some(Duration::from_millis(left_ms.max(1)))
-    }
-
-    fn count_change(&mut self, key: &Key, is_removed: bool) {
-        *(if is_removed { &mut self.pending.removed } else { &mut self.pending.restored }) += 1;
-        if self.done.examples.len() + self.pending.examples.len() < EXAMPLES_MAX {
-            self.pending.examples.push(ChangedKey { key: key.to_name(), is_removed });
-        }
-    }
-
-    /// Commits the pending changes if `bytes` more would exceed the transaction's size limit.
-    async fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
-        if self.bytes > 0 && self.bytes + bytes > CHANGES_MAX_BYTES {
-            self.commit().await?;
-        }
-        self.bytes += bytes;
-        Ok(())
-    }
-
-    async fn commit(&mut self) -> Result<(), Error> {
-        let next = self.restore.client.with_claim(Owner::Graph, 0).resume(Draft::at(self.now.at()));
-        let (txn, pending) = (std::mem::replace(&mut self.txn, next), std::mem::take(&mut self.pending));
-        self.bytes = 0;
-        if pending.restored + pending.removed == 0 {
-            return Ok(());
-        }
-        if !self.restore.dry_run {
-            self.effects.record(pending.restored + pending.removed, txn.commit().await)?;
-        }
-        self.done.restored += pending.restored;
-        self.done.removed += pending.removed;
-        self.done.transactions += 1;
-        self.done.examples.extend(pending.examples);
-        Ok(())
-    }
 }

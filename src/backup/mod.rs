@@ -14,8 +14,9 @@
 //! | creating, verifying and pruning backups | [`plan`], [`history_hold`], [`create`]; [`rows`], [`check`]; [`retention`] |
 //! | reporting the progress of backups and restores to the cluster | [`run_report`] |
 //! | the log of all changes between backups | [`log`] |
-//! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`schemas`], [`views`], `resume`, `size_limit`; the dry run is [`preview`] |
+//! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`schemas`], [`views`], `resume`; the dry run is [`preview`] |
 //! | turning the data of a cluster that has lost its quorum into a backup | [`recovery`] |
+//! | what restores share with the undo of a data job | [`catalog`], [`row_writes`], [`size_limit`], [`graphs`] |
 //! | restoring keys from the cluster's own MVCC history | [`history_restore`] |
 //!
 //! A backup lists every key that existed, and either contains its value or refers to a chunk that does. Each
@@ -46,8 +47,11 @@ pub mod retention;
 pub mod recovery;
 pub mod collections;
 mod resume;
-mod size_limit;
+pub mod row_writes;
+pub mod size_limit;
 pub mod views;
+pub mod catalog;
+pub mod graphs;
 pub mod restore;
 pub mod schemas;
 pub mod preview;

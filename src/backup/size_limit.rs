@@ -5,19 +5,27 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt;
+use tokio::time::timeout;
 
-use nodenomad_client::{Client, Error, StoredRow};
+use super::row_writes::unless_expired;
+use nodenomad_client::{Client, Error, Snapshot, StoredRow};
 use nodenomad_model::class::{Classes, PrefixClass};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::reason;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
 
 /// A prefix that does not evict can exceed its limit by the limit divided by this number, and so can its backup.
 const OVERSHOOT_DIVISOR: u64 = 10;
+/// The time for measuring the other keys of a class with `max`. After it, only the restored keys count.
+const CLASS_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A class with a size limit on disk.
-pub(super) struct LimitedClass {
+pub struct LimitedClass {
     owner: Arc<PrefixClass>,
     /// All keys that count towards the limit, including those outside the restore.
     pub spans: Vec<KeyRange>,
@@ -27,7 +35,7 @@ pub(super) struct LimitedClass {
 }
 
 /// Returns the classes with a size limit that apply to any key of `target`.
-pub(super) fn limited_classes(classes: &Classes, target: &KeyRange) -> Vec<LimitedClass> {
+pub fn limited_classes(classes: &Classes, target: &KeyRange) -> Vec<LimitedClass> {
     let owners =
         classes.spans_in(target).map(|span| &span.owner).filter(|it| it.class.disk_limit().is_some());
     let owners: BTreeMap<&Bytes, &Arc<PrefixClass>> = owners.map(|owner| (&owner.prefix, owner)).collect();
@@ -44,7 +52,46 @@ pub(super) fn counted_bytes(row: &StoredRow) -> u64 {
     row.bytes() as u64 - 1
 }
 
+/// The number and the size of a snapshot's keys in `range` that have not expired by `now`.
+pub(super) async fn live_rows(
+    snapshot: &Snapshot,
+    range: &KeyRange,
+    now: Timestamp,
+) -> Result<(u64, u64), Error> {
+    let mut pages = snapshot.stored(range.clone(), Timestamp::ZERO);
+    let mut sums = (0, 0);
+    while let Some(rows) = pages.try_next().await? {
+        for row in rows.into_iter().filter_map(|row| unless_expired(Some(row), now)) {
+            sums = (sums.0 + u64::from(row.kind != RowKind::Page), sums.1 + counted_bytes(&row));
+        }
+    }
+    Ok(sums)
+}
+
 impl LimitedClass {
+    /// Like [`LimitedClass::check`], if the sizes so far cover only the keys that change.
+    pub async fn check_with_other_keys(mut self, client: &Client, now: &Snapshot) -> Result<(), Error> {
+        if self.bytes_after <= self.bytes_before {
+            return Ok(());
+        }
+        // The history expires while the other keys of the class are read. For a large class, the restore matters more.
+        let all = async {
+            let mut bytes = 0;
+            for span in &self.spans {
+                bytes += live_rows(now, span, now.at()).await?.1;
+            }
+            Ok(bytes)
+        };
+        let other_bytes = match timeout(CLASS_SCAN_TIMEOUT, all).await {
+            // The user may be allowed to read only the restored keys.
+            Err(_) | Ok(Err(Error::Forbidden(_))) => 0,
+            Ok(bytes) => bytes?.saturating_sub(self.bytes_before),
+        };
+        self.bytes_before += other_bytes;
+        self.bytes_after += other_bytes;
+        self.check(client)
+    }
+
     /// Fails if the restore would grow the prefix beyond its limit.
     pub fn check(&self, client: &Client) -> Result<(), Error> {
         let (class, after) = (&self.owner.class, self.bytes_after);

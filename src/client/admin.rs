@@ -280,7 +280,7 @@ impl Client {
 }
 
 impl Cluster {
-    async fn call_meta_leader(
+    pub(super) async fn call_meta_leader(
         &self,
         nature: RetryKind,
         request: request::Body,

@@ -240,7 +240,7 @@ impl Cluster {
             delegation,
             write_id: self.write_id,
             context,
-            trailer: self.trailer,
+            trailer: self.trailer.clone(),
             warnings: self.warnings.clone(),
             claim: self.claim.clone(),
             write_queues: OnceLock::new(),
@@ -418,7 +418,8 @@ impl Cluster {
             // Most requests have no trailer, and avoid the second allocation that answering one can take.
             let reply = match self.trailer.body {
                 Some(_) => {
-                    timeout_at(end, member.answer_with_trailer(request, self.context, self.trailer)).await
+                    timeout_at(end, member.answer_with_trailer(request, self.context, self.trailer.clone()))
+                        .await
                 }
                 None => timeout_at(end, member.answer_in_context(request, self.context))
                     .await

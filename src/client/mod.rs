@@ -184,6 +184,8 @@ mod admin;
 pub mod schema;
 mod class;
 mod bulk;
+mod data_jobs;
+mod deletion;
 mod diagnostics;
 #[doc(hidden)]
 pub mod private_file;
@@ -197,6 +199,8 @@ pub use cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
 pub use class::UnfitKeys;
 pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 pub use context::{Context, ContextError};
+#[doc(hidden)]
+pub use data_jobs::{OnJobStatus, StartedJob, job_error};
 #[doc(hidden)]
 pub use effects::Effects;
 pub use error::{Cause, Error, ErrorOutcome, Reason, Trouble};

@@ -45,6 +45,8 @@ mod migrate;
 pub use apply::{AppliedSchema, ApplyOptions, SchemaPlan};
 pub use check::{CheckReport, EXAMPLES_MAX, Finding};
 pub use error::SchemaError;
+#[doc(hidden)]
+pub use migrate::{MigrationPage, MigrationRun};
 pub use nodenomad_query::SyntaxError;
 pub use nodenomad_schema::{
     Change, DefinitionError, EdgeType, GraphSchema, INDEXES_MAX, Impact, Index, SCHEMAS_MAX, Schema, Schemas,

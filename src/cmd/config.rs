@@ -64,7 +64,7 @@ impl Config {
         let ui = global.ui();
         match self {
             Config::Ls => {
-                let settings = views(&fetch_settings(&session::connect(global).await?).await?);
+                let settings = fetch_views(global).await?;
                 let row = |setting: &SettingView| {
                     let mark = if setting.value == setting.default { "" } else { "*" };
                     vec![format!("{}{mark}", setting.name), setting.shown.clone(), setting.doc.to_owned()]
@@ -74,7 +74,7 @@ impl Config {
             }
             Config::Get { name } => {
                 find_setting(&name)?;
-                let settings = views(&fetch_settings(&session::connect(global).await?).await?);
+                let settings = fetch_views(global).await?;
                 let setting = settings
                     .iter()
                     .find(|setting| setting.name == name)
@@ -129,6 +129,11 @@ async fn list_history(global: &Global, name: Option<&str>) -> Result<(), Failure
     global
         .ui()
         .list(&changes, &["TIME", "NAME", ">OLD", ">NEW", "USER"], row, |change| row(change).join("\t"))
+}
+
+async fn fetch_views(global: &Global) -> Result<Vec<SettingView>, Failure> {
+    let stored = settings::fetch_stored(&session::connect(global).await?).await;
+    Ok(views(&stored.or_fail(|| "cannot read the cluster metadata".to_owned())?))
 }
 
 /// Fetches the cluster's current settings.

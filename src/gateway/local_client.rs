@@ -36,12 +36,7 @@ impl RequestHandler for LocalMember {
         context: RequestContext,
         trailer: RequestTrailer,
     ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
-        let (node, requests) = (self.0, Arc::clone(&self.1));
-        Box::pin(async move {
-            let reply = Arc::clone(&requests).serve_in_process(node, request, context).await;
-            let trailer = requests.serve_trailer(trailer, &reply);
-            (reply, trailer)
-        })
+        Box::pin(Arc::clone(&self.1).serve_in_process_with_trailer(self.0, request, context, trailer))
     }
 
     fn classes(&self) -> Option<Classes> {

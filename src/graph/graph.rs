@@ -162,6 +162,19 @@ impl Graph {
         delete.await.map_err(|error| GraphError::Client(effects.error(error)).after(!effects.is_empty()))
     }
 
+    /// Whether a drop of the graph with this prefix deletes the key with this name.
+    #[doc(hidden)]
+    pub fn has_row(prefix: &str, name: &[u8]) -> bool {
+        Layout::new(prefix).is_ok_and(|layout| layout.parse(name).is_some_and(|row| row != RowKey::Dropped))
+    }
+
+    /// Whether [`Graph::drop_all`] was interrupted for this prefix, and must be called again.
+    #[doc(hidden)]
+    pub async fn is_half_dropped(client: &Client, prefix: &str) -> Result<bool, GraphError> {
+        let marker = client.get(Layout::new(prefix)?.dropped().name()).await?;
+        Ok(marker.is_some_and(|row| row.value == DROPPED))
+    }
+
     /// The key prefix under which the graph is stored.
     pub fn prefix(&self) -> &str {
         self.0.layout.prefix()

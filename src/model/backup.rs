@@ -13,9 +13,13 @@
 //! **The backup log**, while it is enabled, holds history from its current position in the same way and
 //! within the same bounds.
 //!
+//! **Data jobs** hold the history of their own shards, so that they can be undone. A shard that approaches the bound
+//! drops these holds first, and permanently.
+//!
 //! This module does not copy any data.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use prost::Message;
 
@@ -51,6 +55,31 @@ pub const LOG_LATE_MS: u64 = 10_000;
 pub struct Holds {
     named: BTreeMap<String, HoldRecord>,
     log: Option<Timestamp>,
+    undo: Arc<Vec<UndoHold>>,
+}
+
+/// The history that a data job needs.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct UndoHold {
+    /// The oldest timestamp that must remain readable.
+    pub since: Timestamp,
+    /// When the hold ends, in milliseconds since 1970.
+    pub until_ms: u64,
+    /// The keys. The hold also covers the meta shard.
+    pub ranges: Vec<KeyRange>,
+}
+
+/// What a shard's leader knows about its history.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct ShardHistory<'a> {
+    pub range: &'a KeyRange,
+    /// The shard's current watermark.
+    pub watermark: Timestamp,
+    pub live_bytes: u64,
+    pub history_bytes: u64,
 }
 
 /// All backup-related cluster metadata.
@@ -84,12 +113,40 @@ impl Holds {
         live_bytes: u64,
         history_bytes: u64,
     ) -> Timestamp {
-        let limit = live_bytes.saturating_mul(HELD_MAX_TIMES).max(HELD_MAX_BYTES);
         match self.since(now_ms) {
-            Some(since) if history_bytes <= limit => watermark.min(since.previous()),
+            Some(since) if history_bytes <= held_limit(live_bytes) => watermark.min(since.previous()),
             _ => watermark,
         }
     }
+
+    /// Replaces the holds of data jobs.
+    #[doc(hidden)]
+    pub fn set_undo_holds(&mut self, holds: Vec<UndoHold>) {
+        self.undo = Arc::new(holds);
+    }
+
+    /// Returns the holds of data jobs that cover a shard with this range.
+    #[doc(hidden)]
+    pub fn undo_holds<'a>(&'a self, shard: &'a KeyRange, now_ms: u64) -> impl Iterator<Item = &'a UndoHold> {
+        let overlaps = |range: &KeyRange| range.contains(&shard.start) || shard.contains(&range.start);
+        let is_held = move |hold: &&UndoHold| shard.start.is_system() || hold.ranges.iter().any(overlaps);
+        self.undo.iter().filter(move |hold| hold.until_ms > now_ms).filter(is_held)
+    }
+
+    /// Returns the highest watermark that the holds of data jobs allow a shard.
+    #[doc(hidden)]
+    pub fn undo_limit(&self, shard: ShardHistory<'_>, now_ms: u64) -> Timestamp {
+        // Discarded history is counted until it is compacted, so these holds must end well before those of backups.
+        let limit = held_limit(shard.live_bytes);
+        let limit = if self.since(now_ms).is_some() { limit / 4 * 3 } else { limit };
+        let intact = self.undo_holds(shard.range, now_ms).filter(|hold| shard.watermark <= hold.since);
+        let oldest = intact.map(|hold| hold.since.previous()).min();
+        oldest.filter(|_| shard.history_bytes <= limit).unwrap_or(Timestamp::MAX)
+    }
+}
+
+fn held_limit(live_bytes: u64) -> u64 {
+    live_bytes.saturating_mul(HELD_MAX_TIMES).max(HELD_MAX_BYTES)
 }
 
 impl BackupLog {

@@ -1,4 +1,4 @@
-//! Compiles `proto/model.proto` without `protoc`. The file in this package is a link to the one at the top level.
+//! Compiles the stored messages without `protoc`. The files in this package are links to those at the top level.
 
 use std::io::{Error, Result};
 
@@ -8,7 +8,9 @@ const SECRET: [&str; 3] =
 
 fn main() -> Result<()> {
     println!("cargo::rerun-if-changed=proto/model.proto");
-    let files = protox::compile(["proto/model.proto"], ["proto"]).map_err(Error::other)?;
+    println!("cargo::rerun-if-changed=proto/data_job.proto");
+    let files =
+        protox::compile(["proto/model.proto", "proto/data_job.proto"], ["proto"]).map_err(Error::other)?;
     prost_build::Config::new()
         // `Bytes` fields share the memory of the frame they were decoded from.
         .bytes(["."])

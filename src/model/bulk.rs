@@ -220,6 +220,11 @@ impl Kind {
 }
 
 impl Span {
+    /// Returns the warning of an operation that skips this span.
+    pub fn skipped(&self) -> String {
+        format!("{}, whose rows were skipped", self.kind.obstacle(&self.prefix))
+    }
+
     /// Returns the error for an operation that would have to change a key of this span, but cannot.
     pub fn refusal(&self) -> Refusal {
         Refusal::Span { prefix: self.prefix.clone(), kind: self.kind }

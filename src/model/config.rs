@@ -4,6 +4,9 @@
 //! reported and leaves the setting at its default, because another release may have written the row. This
 //! module does not store or watch settings.
 
+#[doc(hidden)]
+pub mod added;
+
 use std::fmt;
 
 use super::key::{VALUE_DEFAULT_MAX_BYTES, VALUE_MAX_BYTES};
@@ -124,7 +127,8 @@ pub struct Setting {
     pub allowed: Allowed,
     /// A one-line description for users.
     pub doc: &'static str,
-    field: fn(&mut Settings) -> &mut u64,
+    /// `None` for the settings of [`added`].
+    field: Option<fn(&mut Settings) -> &mut u64>,
 }
 
 /// The reason why a setting cannot be changed as requested. The message says what is accepted.
@@ -168,7 +172,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Count,
         allowed: Allowed::OneOf(&[0, 1]),
         doc: "1: balance leaders across nodes automatically, first by load, then by count; 0: disabled",
-        field: |all| &mut all.balance_leaders,
+        field: Some(|all| &mut all.balance_leaders),
     },
     Setting {
         name: "client_certificate_ms",
@@ -176,7 +180,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(CERTIFICATE_MIN_MS, CERTIFICATE_MAX_MS),
         doc: "lifetime of a client certificate; clients renew theirs after two thirds of it",
-        field: |all| &mut all.client_certificate_ms,
+        field: Some(|all| &mut all.client_certificate_ms),
     },
     Setting {
         name: "cold_after_ms",
@@ -184,7 +188,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(10_000, 3650 * DAY_MS),
         doc: "how long a shard with tier=auto must receive no request before it moves to the cold nodes",
-        field: |all| &mut all.cold_after_ms,
+        field: Some(|all| &mut all.cold_after_ms),
     },
     Setting {
         name: "cold_move_interval_ms",
@@ -192,7 +196,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(0, 365 * DAY_MS),
         doc: "minimum time between two moves of a shard with tier=auto to or from the cold nodes",
-        field: |all| &mut all.cold_move_interval_ms,
+        field: Some(|all| &mut all.cold_move_interval_ms),
     },
     Setting {
         name: "cold_return_after_ms",
@@ -200,7 +204,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(5_000, 30 * DAY_MS),
         doc: "how long a cold shard with tier=auto must receive over one request per second before it moves back",
-        field: |all| &mut all.cold_return_after_ms,
+        field: Some(|all| &mut all.cold_return_after_ms),
     },
     Setting {
         name: "disk_reserve_bytes",
@@ -209,7 +213,7 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::Between(MIB, 1024 * GIB),
         doc: "disk space each node keeps free; below it only reads and deletes are accepted, and restarts \
              still work",
-        field: |all| &mut all.disk_reserve_bytes,
+        field: Some(|all| &mut all.disk_reserve_bytes),
     },
     Setting {
         name: "follow_workload_after_ms",
@@ -217,7 +221,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::ZeroOrBetween(10_000, DAY_MS),
         doc: "how long a region must send most of a shard's requests before the leader moves there; 0: never",
-        field: |all| &mut all.follow_workload_after_ms,
+        field: Some(|all| &mut all.follow_workload_after_ms),
     },
     Setting {
         name: "follow_workload_percent",
@@ -225,7 +229,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Count,
         allowed: Allowed::Between(55, 99),
         doc: "percentage of a shard's requests that a region must send for the leader to move there",
-        field: |all| &mut all.follow_workload_percent,
+        field: Some(|all| &mut all.follow_workload_percent),
     },
     Setting {
         name: "follow_workload_round_trip_ms",
@@ -233,7 +237,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(0, 1_000),
         doc: "a leader follows the requests only to a region whose round-trip time is longer than this",
-        field: |all| &mut all.follow_workload_round_trip_ms,
+        field: Some(|all| &mut all.follow_workload_round_trip_ms),
     },
     Setting {
         name: "heartbeat_ms",
@@ -242,7 +246,7 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::ZeroOrBetween(HEARTBEAT_MIN_MS, HEARTBEAT_MAX_MS),
         doc: "interval of leader heartbeats, and the time allowed for a response; 0: derived from round-trip \
              times",
-        field: |all| &mut all.heartbeat_ms,
+        field: Some(|all| &mut all.heartbeat_ms),
     },
     Setting {
         name: "hibernate_after_ms",
@@ -250,7 +254,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(0, DAY_MS),
         doc: "how long a shard is idle before its replicas stop exchanging heartbeats; 0: never",
-        field: |all| &mut all.hibernate_after_ms,
+        field: Some(|all| &mut all.hibernate_after_ms),
     },
     Setting {
         name: "log_keep_bytes",
@@ -259,7 +263,7 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::Between(MIB, 64 * GIB),
         doc: "total Raft log that a node retains for lagging replicas; replicas further behind receive \
              snapshots",
-        field: |all| &mut all.log_keep_bytes,
+        field: Some(|all| &mut all.log_keep_bytes),
     },
     Setting {
         name: "max_concurrent_migrations",
@@ -267,7 +271,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Count,
         allowed: Allowed::Between(1, 64),
         doc: "maximum concurrent migrations for draining and rebalancing; at most four per node",
-        field: |all| &mut all.max_concurrent_migrations,
+        field: Some(|all| &mut all.max_concurrent_migrations),
     },
     Setting {
         name: "member_certificate_ms",
@@ -275,7 +279,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(CERTIFICATE_MIN_MS, CERTIFICATE_MAX_MS),
         doc: "lifetime of a node certificate; nodes renew theirs after two thirds of it",
-        field: |all| &mut all.member_certificate_ms,
+        field: Some(|all| &mut all.member_certificate_ms),
     },
     Setting {
         name: "memtable_bytes",
@@ -283,7 +287,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Bytes,
         allowed: Allowed::Between(MIB / 16, 64 * GIB),
         doc: "memory that a node uses for unflushed writes, capped at an eighth of the machine's memory",
-        field: |all| &mut all.memtable_bytes,
+        field: Some(|all| &mut all.memtable_bytes),
     },
     Setting {
         name: "merge_after_ms",
@@ -291,7 +295,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::ZeroOrBetween(1_000, 30 * DAY_MS),
         doc: "how long automatically split shards must be small and idle before they are merged; 0: never",
-        field: |all| &mut all.merge_after_ms,
+        field: Some(|all| &mut all.merge_after_ms),
     },
     Setting {
         name: "migration_bytes_per_s",
@@ -300,7 +304,7 @@ pub const TABLE: &[Setting] = &[
         // At a lower rate the receiver would time out waiting for the sender.
         allowed: Allowed::ZeroOrBetween(MIB, 64 * GIB),
         doc: "maximum bytes per second that each node sends when copying shards; 0: unlimited",
-        field: |all| &mut all.migration_bytes_per_s,
+        field: Some(|all| &mut all.migration_bytes_per_s),
     },
     Setting {
         name: "migration_keep_p99_ms",
@@ -308,7 +312,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::ZeroOrBetween(1, MINUTE_MS),
         doc: "throttle migrations while p99 request latency exceeds this; 0: disabled",
-        field: |all| &mut all.migration_keep_p99_ms,
+        field: Some(|all| &mut all.migration_keep_p99_ms),
     },
     Setting {
         name: "rebalance",
@@ -317,7 +321,7 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::OneOf(&[0, 1]),
         doc: "1: rebalance when a node, such as a new one, holds 10% more or fewer replicas than its share; \
              0: disabled",
-        field: |all| &mut all.rebalance,
+        field: Some(|all| &mut all.rebalance),
     },
     Setting {
         name: "redis_keyspace_events",
@@ -325,7 +329,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Count,
         allowed: Allowed::Between(0, 8191),
         doc: "keyspace notifications of the Redis gateway, as bits; change it with CONFIG SET notify-keyspace-events",
-        field: |all| &mut all.redis_keyspace_events,
+        field: Some(|all| &mut all.redis_keyspace_events),
     },
     Setting {
         name: "replicas",
@@ -334,7 +338,7 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::OneOf(&[1, 3, 5]),
         doc: "replicas of each user shard, if there are enough nodes; 3 tolerates one node failure, 5 \
              tolerates two",
-        field: |all| &mut all.replicas,
+        field: Some(|all| &mut all.replicas),
     },
     Setting {
         name: "retention_ms",
@@ -342,7 +346,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(1_000, 365 * DAY_MS),
         doc: "how long old versions of keys remain readable (MVCC history)",
-        field: |all| &mut all.retention_ms,
+        field: Some(|all| &mut all.retention_ms),
     },
     Setting {
         name: "silent_after_ms",
@@ -350,7 +354,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(5_000, 365 * DAY_MS),
         doc: "how long a node can be unresponsive before its replicas are rebuilt on other nodes",
-        field: |all| &mut all.silent_after_ms,
+        field: Some(|all| &mut all.silent_after_ms),
     },
     Setting {
         name: "slow_ms",
@@ -358,7 +362,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(0, MINUTE_MS),
         doc: "requests that take longer are recorded in the slow-request log; 0: only traced requests are",
-        field: |all| &mut all.slow_ms,
+        field: Some(|all| &mut all.slow_ms),
     },
     Setting {
         name: "split_bytes",
@@ -366,7 +370,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Bytes,
         allowed: Allowed::ZeroOrBetween(64 << 10, 1024 * GIB),
         doc: "size of a shard's keys and newest values at which the shard is split in two; 0: disabled",
-        field: |all| &mut all.split_bytes,
+        field: Some(|all| &mut all.split_bytes),
     },
     Setting {
         name: "split_per_s",
@@ -375,7 +379,7 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::ZeroOrBetween(10, 1_000_000_000),
         doc: "requests per second at which a shard is split if it also exceeds one node's share of the load; \
              0: disabled",
-        field: |all| &mut all.split_per_s,
+        field: Some(|all| &mut all.split_per_s),
     },
     Setting {
         name: "undo_window_ms",
@@ -384,7 +388,7 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::Between(0, DAY_MS),
         doc: "how long the source replica is kept after a migration, so that the migration can be undone \
              quickly",
-        field: |all| &mut all.undo_window_ms,
+        field: Some(|all| &mut all.undo_window_ms),
     },
     Setting {
         name: "upgrade_settle_ms",
@@ -393,7 +397,7 @@ pub const TABLE: &[Setting] = &[
         allowed: Allowed::Between(0, 365 * DAY_MS),
         doc: "how long all nodes must run a newer release before the upgrade is finalized; until then, \
              rollback is possible",
-        field: |all| &mut all.upgrade_settle_ms,
+        field: Some(|all| &mut all.upgrade_settle_ms),
     },
     Setting {
         name: "value_max_bytes",
@@ -401,7 +405,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Bytes,
         allowed: Allowed::Between(1, VALUE_MAX_BYTES as u64),
         doc: "maximum size of a value",
-        field: |all| &mut all.value_max_bytes,
+        field: Some(|all| &mut all.value_max_bytes),
     },
 ];
 
@@ -411,12 +415,12 @@ pub const TABLE: &[Setting] = &[
 ///
 /// Fails if there is no such setting. The error suggests the closest name.
 pub fn setting(name: &str) -> Result<&'static Setting, ConfigError> {
-    if let Some(found) = TABLE.iter().find(|setting| setting.name == name) {
+    if let Some(found) = added::unordered().find(|setting| setting.name == name) {
         return Ok(found);
     }
     let name: String = name.chars().take(TEXT_MAX_BYTES).collect();
-    let near = TABLE.iter().map(|setting| (edit_distance(setting.name, &name), setting.name));
-    let start = TABLE.iter().find(|setting| !name.is_empty() && setting.name.starts_with(&name));
+    let near = added::unordered().map(|setting| (edit_distance(setting.name, &name), setting.name));
+    let start = added::unordered().find(|setting| !name.is_empty() && setting.name.starts_with(&name));
     let nearest = near.min().filter(|(edits, _)| *edits <= SUGGEST_EDITS_MAX).map(|(_, name)| name);
     Err(ConfigError::Unknown { suggestion: start.map(|setting| setting.name).or(nearest), name })
 }
@@ -444,9 +448,15 @@ impl Setting {
         allowed.then_some(number).ok_or_else(refusal)
     }
 
-    /// Returns the value of this setting in `settings`.
+    /// Returns the value of this setting in `settings`, or its default if it is not in [`TABLE`].
     pub fn get(&self, settings: &Settings) -> u64 {
-        *(self.field)(&mut settings.clone())
+        self.field.map_or(self.default, |field| *field(&mut settings.clone()))
+    }
+
+    fn store(&self, settings: &mut Settings, number: u64) {
+        if let Some(field) = self.field {
+            *field(settings) = number;
+        }
     }
 
     /// Formats a value of this setting for users, such as `5m`. [`parse`](Setting::parse) accepts the result.
@@ -546,7 +556,7 @@ impl Default for Settings {
             redis_keyspace_events: 0,
         };
         for setting in TABLE {
-            *(setting.field)(&mut all) = setting.default;
+            setting.store(&mut all, setting.default);
         }
         all
     }
@@ -559,7 +569,7 @@ impl Settings {
         let (mut all, mut errors) = (Settings::default(), Vec::new());
         for (name, value) in rows {
             match setting(name).and_then(|setting| Ok((setting, setting.parse(value)?))) {
-                Ok((setting, number)) => *(setting.field)(&mut all) = number,
+                Ok((setting, number)) => setting.store(&mut all, number),
                 Err(error) => errors.push(error),
             }
         }

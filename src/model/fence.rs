@@ -264,6 +264,12 @@ impl Fences {
         Ok(next)
     }
 
+    /// Returns the state after a change that is stored in another record, and whose author raises the shards' numbers.
+    #[doc(hidden)]
+    pub fn advanced(&self) -> Fences {
+        Fences { number: self.number + 1, ..self.clone() }
+    }
+
     /// Returns the state after these changes have come into force.
     pub fn with_in_force(&self, done: &[PendingChange]) -> Fences {
         let pending = self.pending.iter().filter(|change| !done.contains(change)).cloned().collect();

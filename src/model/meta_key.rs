@@ -7,17 +7,25 @@
 //! | key | value | since cluster version |
 //! |---|---|---|
 //! | `_/user_incarnations/<name>` | empty: its timestamp distinguishes the user from earlier users of that name | 4 |
+//! | `_/sealed/data_jobs/<id>` | a data job; it is sealed, because it can quote keys and values | 4 |
+//! | `_/cluster/last_data_job` | the ID of the newest data job, in 8 bytes | 4 |
 
 use crate::key::Key;
 use crate::system::{SystemKey, is_name};
 
 const USER_INCARNATIONS: &str = "_/user_incarnations/";
+const DATA_JOBS: &str = "_/sealed/data_jobs/";
+const DATA_JOB_COUNTER: &str = "_/cluster/last_data_job";
 
 /// A key of the cluster metadata that is not a [`SystemKey`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetaKey {
     /// Created and deleted together with the user of this name.
     UserIncarnation(String),
+    /// The data job with this ID.
+    DataJob(u64),
+    /// Changes with the creation of each data job.
+    DataJobCounter,
 }
 
 /// Either kind of key of the cluster metadata.
@@ -30,6 +38,12 @@ impl MetaKey {
     /// Returns `None` for all other keys.
     pub fn parse(key: &Key) -> Option<MetaKey> {
         let name = std::str::from_utf8(key.name()).ok().filter(|_| key.is_system())?;
+        if let Some(id) = name.strip_prefix(DATA_JOBS) {
+            return id.parse().ok().map(MetaKey::DataJob);
+        }
+        if name == DATA_JOB_COUNTER {
+            return Some(MetaKey::DataJobCounter);
+        }
         let user = name.strip_prefix(USER_INCARNATIONS).filter(|user| is_name(user))?;
         Some(MetaKey::UserIncarnation(user.to_owned()))
     }
@@ -37,9 +51,12 @@ impl MetaKey {
 
 impl MetadataKey for MetaKey {
     fn key(&self) -> Key {
-        let MetaKey::UserIncarnation(user) = self;
-        Key::from_name(format!("{USER_INCARNATIONS}{user}").as_bytes())
-            .expect("a system key has a valid length")
+        let name = match self {
+            MetaKey::UserIncarnation(user) => format!("{USER_INCARNATIONS}{user}"),
+            MetaKey::DataJob(id) => format!("{DATA_JOBS}{id:020}"),
+            MetaKey::DataJobCounter => DATA_JOB_COUNTER.to_owned(),
+        };
+        Key::from_name(name.as_bytes()).expect("a system key has a valid length")
     }
 }
 
@@ -55,9 +72,12 @@ mod tests {
 
     #[test]
     fn each_kind_of_key_parses_only_as_itself() {
-        let added = MetaKey::UserIncarnation("ann".to_owned());
-        assert_eq!(SystemKey::parse(&added.key()), None);
-        assert_eq!(MetaKey::parse(&added.key()), Some(added));
+        for added in
+            [MetaKey::UserIncarnation("ann".to_owned()), MetaKey::DataJob(7), MetaKey::DataJobCounter]
+        {
+            assert_eq!(SystemKey::parse(&added.key()), None);
+            assert_eq!(MetaKey::parse(&added.key()), Some(added));
+        }
         assert_eq!(MetaKey::parse(&SystemKey::User("ann".to_owned()).key()), None);
     }
 }

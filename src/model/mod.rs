@@ -16,6 +16,7 @@
 //! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
 //! | crash-safe execution of those decisions | [`job`] |
+//! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
 //! | memory budgets of a node | [`memory`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`], [`capacity`] |
 //! | latency and overload of requests | [`stages`], [`trace_parent`], [`admission`] |
@@ -68,6 +69,8 @@ pub mod access;
 #[doc(hidden)]
 pub mod bulk;
 pub mod backup;
+#[doc(hidden)]
+pub mod data_job;
 pub mod backup_runs;
 pub mod setting_history;
 pub mod ring;

@@ -128,6 +128,11 @@ pub const PROPOSED_TARGETS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const SORTED_RUNS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the cluster runs bulk changes as jobs ([`super::data_job`]), and has the settings of
+/// [`super::config::added`].
+#[doc(hidden)]
+pub const DATA_JOBS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

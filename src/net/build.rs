@@ -36,6 +36,12 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.net.Request.body.outbox")
         .boxed(".nodenomad.net.NodeStatus.region")
         .boxed(".nodenomad.net.ReplicaStatus.memory")
+        .boxed(".nodenomad.trailer.RequestTrailer.body.jobs")
+        .boxed(".nodenomad.trailer.RequestTrailer.body.catalog")
+        .boxed(".nodenomad.trailer.RequestTrailer.body.claim")
+        .boxed(".nodenomad.trailer.ReplyTrailer.jobs")
+        .boxed(".nodenomad.trailer.ReplyTrailer.catalog")
+        .extern_path(".nodenomad.data_job", "::nodenomad_model::data_job::wire")
         .extern_path(".nodenomad.model", "::nodenomad_model::wire")
         .compile_fds(files)
 }

@@ -26,6 +26,10 @@ impl Context {
         Context { node, rng, client: Arc::default() }
     }
 
+    pub fn rng(&self) -> &Rng {
+        &self.rng
+    }
+
     pub fn activity(&self) -> &ClassActivity {
         &self.node.requests.counts.classes
     }

@@ -8,6 +8,7 @@
 //! | `views` | one per materialized view | the meta leader |
 //! | `schemas` | one per schema, which only reports an unfinished change or migration | the meta leader |
 //! | `vertex_removal` | one per graph | the meta leader |
+//! | `data_jobs` | one per unfinished data job; the expiry of ended jobs | the meta leader |
 //! | `backups` | the schedule, the log, and checks of new locations | the meta leader |
 //! | `page_gc` | removal of the pages of deleted collections | every node |
 //! | `class_upkeep` | renewal of TTLs; one task per shard with a size limit | every node; the shard's leader |
@@ -21,6 +22,7 @@ mod context;
 mod views;
 mod schemas;
 mod vertex_removal;
+mod data_jobs;
 mod backups;
 mod page_gc;
 mod class_upkeep;
@@ -41,12 +43,21 @@ pub struct Services {
     pub views: bool,
     pub schemas: bool,
     pub graphs: bool,
+    pub jobs: bool,
     pub backups: Option<OpenRepository>,
 }
 
 impl Services {
     pub fn all(open: OpenRepository) -> Services {
-        Services { outbox: true, upkeep: true, views: true, schemas: true, graphs: true, backups: Some(open) }
+        Services {
+            outbox: true,
+            upkeep: true,
+            views: true,
+            schemas: true,
+            graphs: true,
+            jobs: true,
+            backups: Some(open),
+        }
     }
 }
 
@@ -71,6 +82,10 @@ pub fn start(node: NodeHandle, services: Services, rng: Rng) {
     }
     if services.graphs {
         worker::start(&node, vertex_removal::VertexRemoval(context.clone()), &rng);
+    }
+    if services.jobs {
+        worker::start(&node, data_jobs::DataJobs::new(context.clone()), &rng);
+        worker::start(&node, data_jobs::JobCleanup(context.clone()), &rng);
     }
     if let Some(open) = services.backups {
         let backups = backups::Backups { context, open };

@@ -1,9 +1,11 @@
 //! Reads the cluster settings, and presents each with its default and description.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use nodenomad_client::{Client, Error};
-use nodenomad_model::config::{self, Settings, TABLE};
+use nodenomad_model::config::{self, Settings, added};
 
 use super::metadata;
 
@@ -23,18 +25,19 @@ pub struct SettingView {
     pub shown: String,
 }
 
-/// Fetches the cluster's current settings.
-pub async fn fetch(client: &Client) -> Result<Settings, Error> {
+/// Fetches the names and values of the settings that are not at their defaults.
+pub async fn fetch_stored(client: &Client) -> Result<BTreeMap<String, String>, Error> {
     let rows = metadata::rows(client, SETTINGS_PREFIX).await?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let pairs: Vec<(String, String)> = rows
-        .iter()
-        .map(|row| {
-            (text(metadata::name(row).strip_prefix(SETTINGS_PREFIX).unwrap_or_default()), text(&row.value))
-        })
-        .collect();
+    let name = |row| text(metadata::name(row).strip_prefix(SETTINGS_PREFIX).unwrap_or_default());
+    Ok(rows.iter().map(|row| (name(row), text(&row.value))).collect())
+}
+
+/// Fetches the cluster's current settings.
+pub async fn fetch(client: &Client) -> Result<Settings, Error> {
+    let stored = fetch_stored(client).await?;
     let (settings, errors) =
-        Settings::from_rows(pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        Settings::from_rows(stored.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     for error in errors {
         tracing::warn!(%error, "cannot parse a stored setting; showing its default");
     }
@@ -42,8 +45,9 @@ pub async fn fetch(client: &Client) -> Result<Settings, Error> {
 }
 
 /// All settings, ordered by name.
-pub fn views(settings: &Settings) -> Vec<SettingView> {
-    TABLE.iter().map(|setting| SettingView::new(setting, setting.get(settings))).collect()
+pub fn views(stored: &BTreeMap<String, String>) -> Vec<SettingView> {
+    let value = |setting: &config::Setting| setting.value_of(stored.get(setting.name).map(String::as_str));
+    added::all().into_iter().map(|setting| SettingView::new(setting, value(setting))).collect()
 }
 
 impl SettingView {

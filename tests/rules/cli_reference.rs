@@ -154,8 +154,8 @@ fn settings_page() -> String {
         page += &format!("| `--{name}` | `{variable}` | {help} |\n");
     }
     page += CLUSTER_SETTINGS_HEADER;
-    for setting in config::TABLE {
-        let default = setting.show(setting.get(&Settings::default()));
+    for setting in config::added::all() {
+        let default = setting.show(setting.default);
         page += &format!("| `{}` | {default} | {} | {} |\n", setting.name, allowed(setting), setting.doc);
     }
     page

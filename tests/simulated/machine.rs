@@ -260,9 +260,9 @@ impl Machine {
             .expect("the process is alive, because its startup task succeeded")
             .node = Some(node);
         let services = self.services.borrow().clone();
-        let Services { outbox, upkeep, views, schemas, graphs, backups } = &services;
+        let Services { outbox, upkeep, views, schemas, graphs, jobs, backups } = &services;
         // Without services, the machine's sequence of random numbers stays as it is.
-        if *outbox || *upkeep || *views || *schemas || *graphs || backups.is_some() {
+        if *outbox || *upkeep || *views || *schemas || *graphs || *jobs || backups.is_some() {
             self.start_services(services, self.rng.fork());
         }
         Ok(true)

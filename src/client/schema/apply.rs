@@ -272,7 +272,8 @@ impl Client {
     }
 
     /// Returns the current version of a schema once all writers obey it.
-    pub(super) async fn schema_in_force(
+    #[doc(hidden)]
+    pub async fn schema_in_force(
         &self,
         name: &str,
         progress: OnProgress<'_>,

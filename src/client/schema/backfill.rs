@@ -14,7 +14,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Check, Delete, Operation, Owner, Transaction, operation};
 use nodenomad_schema::{RowRole, StoredSchema};
 
-fn operation_on(key: &Key, change: operation::Change) -> Operation {
+pub(super) fn operation_on(key: &Key, change: operation::Change) -> Operation {
     Operation { key: key.to_bytes(), condition: None, change: Some(change) }
 }
 
@@ -83,7 +83,9 @@ impl Client {
         Ok(())
     }
 
-    pub(super) async fn delete_hidden(&self, keys: Vec<Key>) -> Result<(), Error> {
+    /// Deletes keys of the hidden keyspace.
+    #[doc(hidden)]
+    pub async fn delete_hidden(&self, keys: Vec<Key>) -> Result<(), Error> {
         let mut deletes: Vec<_> =
             keys.iter().map(|key| operation_on(key, operation::Change::Delete(Delete {}))).collect();
         while !deletes.is_empty() {

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::apply::SchemaPlan;
+use super::backfill::operation_on;
 use super::error::SchemaError;
 use super::pages::{OnProgress, PAGE_ROWS, Phase};
 use super::preview::{Checked, MigrateOptions};
@@ -17,7 +18,10 @@ use crate::kv::Client;
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{self, Request};
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::wire::{Operation, Owner, Put, ReadSetEntry, Transaction, operation, read_set_entry};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{
+    Delete, Operation, Owner, Put, ReadSetEntry, Transaction, operation, read_set_entry,
+};
 use nodenomad_schema::StoredSchema;
 
 fn read_of(key: &Key) -> ReadSetEntry {
@@ -32,24 +36,41 @@ fn put(key: &Key, value: Bytes, expires_at_ms: Option<u64>) -> Operation {
     Operation { key: key.to_bytes(), condition: None, change: Some(operation::Change::Put(put)) }
 }
 
-/// The state of one run of a migration.
-struct Run<'a> {
-    stored: StoredSchema,
+/// A migration whose results were checked. The client's own loop, or a data job, commits its pages.
+#[doc(hidden)]
+pub struct MigrationRun<'a> {
+    /// Whether a page of this run has found or written the progress row. If the row is then absent, the migration is
+    /// finished.
+    pub has_started: bool,
+    plan: &'a SchemaPlan,
     migration: &'a Migration,
-    checked: &'a Checked<'a>,
+    checked: Checked<'a>,
+    /// The version that the rows must match.
+    stored: StoredSchema,
     progress_key: Key,
-    /// Counts the rows that the migration has changed, also in earlier runs.
-    effects: &'a Effects,
-    /// Whether the progress row has existed. If it is then absent, the migration is finished.
-    has_started: bool,
-    page_rows: usize,
+    /// The first page ignores the progress of an earlier run.
+    restarts: bool,
+    /// The number of rows that will have changed at the end, including those of earlier runs.
+    total: u64,
 }
 
 /// One transaction of a migration.
-struct Step {
-    transaction: Transaction,
-    read: u64,
-    changed: u64,
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct MigrationPage {
+    pub transaction: Transaction,
+    pub read: u64,
+    pub changed: Vec<Key>,
+    /// The number of rows that earlier pages have changed.
+    pub changed_before: u64,
+}
+
+impl MigrationRun<'_> {
+    /// Returns the operations that delete the progress row and its details.
+    pub fn progress_deletions(&self) -> [Operation; 2] {
+        [self.progress_key.clone(), self.progress_key.successor()]
+            .map(|key| operation_on(&key, operation::Change::Delete(Delete {})))
+    }
 }
 
 impl Client {
@@ -81,46 +102,17 @@ impl Client {
         options: &MigrateOptions<'_>,
         effects: &Effects,
     ) -> Result<u64, SchemaError> {
-        let verbs = [Verb::Config, Verb::Read, Verb::Write];
-        self.plan_bulk(&Request::new(bulk::Operation::Migrate, plan.next.range(), &verbs)).await?;
-        let earlier = self.read_progress(&migration.progress_key(&plan.next), None).await?;
-        if earlier.is_none()
-            && !options.ignore_unfinished
-            && let Some(other) = self.unfinished_migrations(&plan.next).await?.pop()
-        {
-            return Err(self.refusal(other.to_string()).into());
-        }
-        let resume = earlier.as_ref().filter(|_| !options.restart);
-        let checked = self.check_migration(plan, migration, resume, options.progress).await?;
-        checked.preview.report.require_valid_rows()?;
+        let mut run = self.begin_migration(plan, migration, options).await?;
+        let total = run.total;
         let write = async {
-            // Only rows are counted, so any other change is recorded as a doubt.
-            if plan.is_new_version() {
-                self.store_plan(plan).await?;
-                effects.doubt(1);
-            }
-            if options.restart && earlier.is_some() {
-                self.reset_migration(&plan.next, migration).await?;
-                effects.doubt(1);
-            }
-            let stored = self.schema_in_force(&plan.next.record.name, options.progress).await?;
-            let run = Run {
-                progress_key: migration.progress_key(&stored),
-                stored,
-                migration,
-                checked: &checked,
-                effects,
-                has_started: false,
-                page_rows: PAGE_ROWS,
-            };
-            self.migrate_rows(run, options.progress).await?;
+            self.define_migration(&mut run, options.progress, effects).await?;
+            self.migrate_rows(run, options.progress, effects).await?;
             self.finish_migration(plan, migration, options.progress, effects).await
         };
         match write.await {
             Ok(()) => Ok(effects.committed()),
             Err(error) if effects.is_empty() => Err(error),
             Err(error) => {
-                let total = resume.map_or(0, |resume| resume.changed) + checked.preview.changed;
                 let step = match error {
                     SchemaError::Request(error) => error,
                     SchemaError::Rows { ref examples, .. } => {
@@ -130,6 +122,62 @@ impl Client {
                 };
                 Err(effects.error_of(total, step).into())
             }
+        }
+    }
+
+    /// Checks the permissions and all results of a migration. Changes nothing.
+    #[doc(hidden)]
+    pub async fn begin_migration<'a>(
+        &self,
+        plan: &'a SchemaPlan,
+        migration: &'a Migration,
+        options: &MigrateOptions<'_>,
+    ) -> Result<MigrationRun<'a>, SchemaError> {
+        let verbs = [Verb::Config, Verb::Read, Verb::Write];
+        self.plan_bulk(&Request::new(bulk::Operation::Migrate, plan.next.range(), &verbs)).await?;
+        let progress_key = migration.progress_key(&plan.next);
+        let earlier = self.read_progress(&progress_key, None).await?;
+        if earlier.is_none()
+            && !options.ignore_unfinished
+            && let Some(other) = self.unfinished_migrations(&plan.next).await?.pop()
+        {
+            return Err(self.refusal(other.to_string()).into());
+        }
+        let resume = earlier.as_ref().filter(|_| !options.restart);
+        let checked = self.check_migration(plan, migration, resume, options.progress).await?;
+        checked.preview.report.require_valid_rows()?;
+        let total = resume.map_or(0, |resume| resume.changed) + checked.preview.changed;
+        let stored = plan.next.clone();
+        Ok(MigrationRun {
+            has_started: false,
+            plan,
+            migration,
+            checked,
+            stored,
+            progress_key,
+            restarts: options.restart,
+            total,
+        })
+    }
+
+    /// Stores the new version of the schema, if there is one, and waits until all writers obey it.
+    #[doc(hidden)]
+    pub async fn define_migration(
+        &self,
+        run: &mut MigrationRun<'_>,
+        progress: OnProgress<'_>,
+        effects: &Effects,
+    ) -> Result<(), SchemaError> {
+        if run.plan.is_new_version() {
+            self.store_plan(run.plan).await?;
+            // Only rows are counted, so any other change is recorded as a doubt.
+            effects.doubt(1);
+        }
+        run.stored = self.schema_in_force(&run.plan.next.record.name, progress).await?;
+        if run.stored.record.dropped {
+            Err(SchemaError::NotFound(run.stored.record.name.clone()))
+        } else {
+            Ok(())
         }
     }
 
@@ -154,46 +202,76 @@ impl Client {
         finished.map(drop)
     }
 
-    async fn migrate_rows(&self, mut run: Run<'_>, progress: OnProgress<'_>) -> Result<(), SchemaError> {
-        if run.stored.record.dropped {
-            return Err(SchemaError::NotFound(run.stored.record.name));
+    async fn migrate_rows(
+        &self,
+        mut run: MigrationRun<'_>,
+        progress: OnProgress<'_>,
+        effects: &Effects,
+    ) -> Result<(), SchemaError> {
+        // Without the old progress row, a first page with an unknown outcome can be told from no page.
+        if std::mem::take(&mut run.restarts) {
+            self.reset_migration(&run.stored, run.migration).await?;
+            effects.doubt(1);
         }
         let owner = run.stored.owner().filter(|owner| *owner == Owner::Graph);
         let writer = self.with_claim(owner.unwrap_or(Owner::Anyone), 0);
+        let spans = [
+            run.stored.range(),
+            KeyRange::of(&run.progress_key),
+            KeyRange::of(&run.progress_key.successor()),
+        ];
         let mut retry = self.new_retry();
+        let mut page_rows = PAGE_ROWS;
         let mut read = 0;
-        while let Some(step) = self.next_step(&mut run).await? {
-            match run.effects.record(step.changed, writer.forward_commit(step.transaction).await) {
+        loop {
+            let at = self.fresh_snapshot_of(&spans).await?.at();
+            let earlier = self.read_progress(&run.progress_key, Some(at)).await?;
+            if let Some(earlier) = &earlier {
+                run.has_started = true;
+                effects.commit(earlier.changed.saturating_sub(effects.committed()));
+            }
+            let Some(page) = self.page_after(&run, earlier, at, page_rows).await? else { return Ok(()) };
+            match effects.record(page.changed.len() as u64, writer.forward_commit(page.transaction).await) {
                 Ok(_) => {
                     retry = self.new_retry();
-                    run.page_rows = (run.page_rows * 2).min(PAGE_ROWS);
+                    page_rows = (page_rows * 2).min(PAGE_ROWS);
                     run.has_started = true;
-                    read += step.read;
+                    read += page.read;
                     progress(Phase::Migrating, read);
                 }
                 // The progress row shows whether a transaction with an unknown outcome has committed.
                 Err(error @ (Error::Conflict(_) | Error::Unknown(_))) => {
                     retry.attempt().map_err(|_| error)?;
                     retry.back_off(&self.0.rng).await;
-                    run.page_rows = run.page_rows.div_ceil(2);
+                    page_rows = page_rows.div_ceil(2);
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(())
     }
 
-    /// Builds the next transaction of a migration.
-    async fn next_step(&self, run: &mut Run<'_>) -> Result<Option<Step>, SchemaError> {
+    /// Builds the next transaction of a migration from the snapshot at `at`. Returns `None` after the last row.
+    #[doc(hidden)]
+    pub async fn migration_page(
+        &self,
+        run: &MigrationRun<'_>,
+        at: Timestamp,
+        rows: usize,
+    ) -> Result<Option<MigrationPage>, SchemaError> {
+        let earlier = self.read_progress(&run.progress_key, Some(at)).await?;
+        self.page_after(run, earlier.filter(|_| run.has_started || !run.restarts), at, rows).await
+    }
+
+    async fn page_after(
+        &self,
+        run: &MigrationRun<'_>,
+        earlier: Option<Progress>,
+        at: Timestamp,
+        page_rows: usize,
+    ) -> Result<Option<MigrationPage>, SchemaError> {
         let mut remaining = run.stored.range();
-        let spans =
-            [remaining.clone(), KeyRange::of(&run.progress_key), KeyRange::of(&run.progress_key.successor())];
-        let at = self.fresh_snapshot_of(&spans).await?.at();
-        let mut progress = match self.read_progress(&run.progress_key, Some(at)).await? {
-            Some(progress) => {
-                run.has_started = true;
-                progress
-            }
+        let mut progress = match earlier {
+            Some(progress) => progress,
             None if run.has_started => return Ok(None),
             None => {
                 let details = Details { value_word: run.checked.value_word.into(), ..Details::default() };
@@ -201,9 +279,8 @@ impl Client {
             }
         };
         let changed_before = progress.changed;
-        run.effects.commit(changed_before.saturating_sub(run.effects.committed()));
         remaining.start = progress.next.clone();
-        let Some(mut rows) = self.page_at(&mut remaining, at, run.page_rows).await? else { return Ok(None) };
+        let Some(mut rows) = self.page_at(&mut remaining, at, page_rows).await? else { return Ok(None) };
         if let Some(end) = run.checked.groups.end_of(&remaining.start) {
             remaining.end = Some(end.clone());
             while !remaining.is_empty()
@@ -215,6 +292,7 @@ impl Client {
         }
         let mut transaction =
             Transaction { snapshot: at.0, relies_on: vec![read_of(&run.progress_key)], ..Default::default() };
+        let mut changed = Vec::new();
         for row in &rows {
             let failed = |reason| SchemaError::Migration { key: row.key.to_name(), reason };
             let Some(after) = run.checked.rewriter.rewrite(row).map_err(failed)? else { continue };
@@ -225,12 +303,13 @@ impl Client {
             transaction.relies_on.push(read_of(&row.key));
             transaction.then.push(put(&row.key, after, row.expires_at_ms));
             progress.add(row);
+            changed.push(row.key.clone());
         }
         progress.next = remaining.start;
         progress.details.description = run.migration.describe();
         transaction
             .then
             .extend(progress.encode(&run.progress_key).map(|(key, value)| put(&key, value, None)));
-        Ok(Some(Step { transaction, read: rows.len() as u64, changed: progress.changed - changed_before }))
+        Ok(Some(MigrationPage { transaction, read: rows.len() as u64, changed, changed_before }))
     }
 }

@@ -93,6 +93,18 @@ impl Migration {
         Ok(Migration { filter: Some(Term { expr, text: condition.to_owned() }), ..self })
     }
 
+    /// Builds a migration from the arguments of [`Migration::set`], [`Migration::unset`] and [`Migration::filter`].
+    #[doc(hidden)]
+    pub fn from_parts(
+        set: &[String],
+        unset: &[String],
+        filter: Option<&str>,
+    ) -> Result<Migration, SyntaxError> {
+        let migration = unset.iter().fold(Migration::default(), |migration, field| migration.unset(field));
+        let migration = set.iter().try_fold(migration, |migration, text| migration.set(text))?;
+        filter.into_iter().try_fold(migration, Migration::filter)
+    }
+
     /// Returns the key of the progress row, which is the same for equal migrations.
     pub(super) fn progress_key(&self, stored: &StoredSchema) -> Key {
         let text = |term: &Option<Term>| Value::from(term.as_ref().map(|term| term.expr.to_string()));

@@ -85,6 +85,18 @@ impl Snapshot {
         self.client.stored(RangeQuery { options: self.options(), ..RangeQuery::new(range) }, known)
     }
 
+    /// Like [`Snapshot::stored`], for at most `limit` rows.
+    #[doc(hidden)]
+    pub fn first_rows(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        known: Timestamp,
+    ) -> BoxStream<'static, Result<Vec<StoredRow>, Error>> {
+        let limit = Some(limit as u64);
+        self.client.stored(RangeQuery { limit, options: self.options(), ..RangeQuery::new(range) }, known)
+    }
+
     fn options(&self) -> ReadOptions {
         ReadOptions { consistency: Consistency::Linearizable, at: Some(self.at) }
     }

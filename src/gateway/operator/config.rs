@@ -8,7 +8,7 @@ use utoipa::{IntoResponses, ToSchema};
 
 use nodenomad_admin::config::Change;
 use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem};
-use nodenomad_model::config::{self, TABLE};
+use nodenomad_model::config::{self, added};
 use nodenomad_view::settings::{self, SettingView};
 
 use super::admin::{ForCaller, Warned};
@@ -129,20 +129,20 @@ pub async fn list(call: &Call) -> Result<Vec<Setting>, Problem> {
     const FAILED: &str = "cannot read the settings";
     let (values, versions) = match call.client().config().await {
         Ok(reply) => {
-            let stored =
-                reply.settings.iter().filter_map(|it| Some((it.name.as_str(), it.value.as_deref()?)));
-            (config::Settings::from_rows(stored).0, reply.settings)
+            let stored = reply.settings.iter().filter_map(|it| Some((it.name.clone(), it.value.clone()?)));
+            (stored.collect(), reply.settings)
         }
         // During an upgrade, the meta leader may not report versions yet.
         Err(error) if error.cause().is_older_release() => {
-            (settings::fetch(call.client()).await.or_problem(FAILED)?, Vec::new())
+            (settings::fetch_stored(call.client()).await.or_problem(FAILED)?, Vec::new())
         }
         Err(error) => return Err(Problem::from_error(FAILED, &error)),
     };
     let version = |name: &str| versions.iter().find(|it| it.name == name).map_or(0, |it| it.stamp);
-    Ok(TABLE
-        .iter()
-        .map(|setting| Setting::new(setting, setting.get(&values), version(setting.name)))
+    let value = |setting: &config::Setting| setting.value_of(values.get(setting.name).map(String::as_str));
+    Ok(added::all()
+        .into_iter()
+        .map(|setting| Setting::new(setting, value(setting), version(setting.name)))
         .collect())
 }
 

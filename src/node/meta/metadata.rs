@@ -93,7 +93,7 @@ impl MetadataBatch {
     }
 
     /// Adds the condition that a record's timestamp is still `expected`.
-    pub fn check(mut self, key: &SystemKey, expected: Option<Timestamp>) -> MetadataBatch {
+    pub fn check(mut self, key: &impl MetadataKey, expected: Option<Timestamp>) -> MetadataBatch {
         let check = operation::Change::Check(Check {});
         let condition = Some(unchanged(expected));
         self.0.push(Operation { key: key.key().to_bytes(), condition, change: Some(check) });
@@ -153,7 +153,7 @@ impl MetadataStore {
     /// Returns the timestamp of a record if it still equals `known`, which was taken from a view that may be stale.
     pub fn stamp_if_equal(
         &self,
-        key: &SystemKey,
+        key: &impl MetadataKey,
         known: &impl Message,
     ) -> Result<Option<Timestamp>, MetaError> {
         Ok(self.read(key)?.filter(|(stored, _)| *stored == known.encode_to_vec()).map(|(_, stamp)| stamp))

@@ -20,6 +20,7 @@ use nodenomad_model::access::Directory;
 use nodenomad_model::backup::Backups;
 use nodenomad_model::class::Classes;
 use nodenomad_model::config::Settings;
+use nodenomad_model::data_job::DataJobs;
 use nodenomad_model::fence::Fences;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
@@ -51,6 +52,7 @@ pub struct ClusterMetadata {
     pub backups: Backups,
     pub fences: Fences,
     pub schemas: Schemas,
+    pub data_jobs: DataJobs,
     /// `None` if the cluster has no shared secret.
     pub formation: Option<Arc<FormationRecord>>,
 }
@@ -163,17 +165,28 @@ impl ClusterMetadata {
     /// Applies rows to the snapshot. A row that this binary cannot parse is logged and does not affect the
     /// others.
     fn apply_rows(&mut self, rows: &[(Key, Version)]) {
+        let mut has_jobs = false;
         for (key, version) in rows {
             let value = version.value.as_deref();
             if let Err(error) = self.map.set(key, value, version.stamp) {
                 tracing::error!(%error, "cannot parse a record of the cluster metadata");
             }
-            if let Some(MetaKey::UserIncarnation(user)) = MetaKey::parse(key) {
-                let incarnations = Arc::make_mut(&mut self.user_incarnations);
-                match value {
-                    Some(_) => incarnations.insert(user, version.stamp),
-                    None => incarnations.remove(&user),
-                };
+            match MetaKey::parse(key) {
+                Some(MetaKey::UserIncarnation(user)) => {
+                    let incarnations = Arc::make_mut(&mut self.user_incarnations);
+                    match value {
+                        Some(_) => incarnations.insert(user, version.stamp),
+                        None => incarnations.remove(&user),
+                    };
+                }
+                Some(MetaKey::DataJob(job)) => {
+                    has_jobs = true;
+                    if let Err(error) = self.data_jobs.set(job, value) {
+                        tracing::error!(job, %error, "cannot parse the record of a data job");
+                    }
+                }
+                Some(MetaKey::DataJobCounter) => self.data_jobs.set_last_id(value),
+                None => {}
             }
             let Some(system) = SystemKey::parse(key) else { continue };
             if let Err(error) = self.access.set(&system, value) {
@@ -199,6 +212,9 @@ impl ClusterMetadata {
                     Err(error) => tracing::error!(%error, "cannot parse the state of cluster formation"),
                 }
             }
+        }
+        if has_jobs {
+            self.backups.holds.set_undo_holds(self.data_jobs.holds());
         }
     }
 

@@ -12,7 +12,7 @@ use crate::meta::controller::admin::AdminCaller;
 use crate::request_metrics::code_name;
 use nodenomad_model::class::{Class, PREFIX_MAX_BYTES};
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
-use nodenomad_net::transport::Connection;
+use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
     FailureCode, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
@@ -25,6 +25,7 @@ use super::NodeRequestHandler;
 use super::acknowledgment::concerns_all_members;
 use super::failures::HandlerResult;
 use super::permissions::password_change;
+use super::trailer::Trailers;
 
 impl NodeRequestHandler {
     /// Serves an admin request, and audits it if it changes anything. The members get until `deadline` to confirm a
@@ -35,6 +36,7 @@ impl NodeRequestHandler {
         id: u64,
         deadline: Instant,
         mut req: AdminRequest,
+        trailers: &mut Trailers,
     ) -> HandlerResult {
         let caller =
             req.on_behalf_of.as_deref().map_or_else(|| AuditCaller::from_connection(from), AuditCaller::from);
@@ -47,12 +49,24 @@ impl NodeRequestHandler {
             why.user = req.on_behalf_of.as_ref().map(|caller| caller.user.clone()).unwrap_or_default();
             own_permission = Some(why.verb.clone());
         }
-        let audit_entry = describe_change(&req)
+        let job = trailers.claim();
+        job.map_or(Ok(()), |claim| self.check_job_claim(from.peer(), claim))?;
+        let audit_entry = if req.body.is_some() { describe_change(&req) } else { trailers.describe_change() }
             .map(|description| self.audit.begin_request(caller.clone(), description, id));
         let needs_confirmation = audit_entry.is_some() && req.body.as_ref().is_some_and(concerns_all_members);
         let mut result = match password_change(&req) {
             Some((set, current)) => self.change_password(from, set, current).await,
-            None => self.admin(&AdminCaller::from_connection(from), req, deadline).await,
+            None if req.body.is_none() => {
+                let user = match (&req.on_behalf_of, from.peer()) {
+                    (Some(caller), _) => Some(caller.user.as_str()),
+                    (None, Peer::Client(name)) => Some(name.as_str()),
+                    (None, Peer::Node(_) | Peer::Stranger) => None,
+                };
+                self.serve_admin_trailer(trailers, user, deadline).await
+            }
+            None => {
+                self.admin(&AdminCaller { job, ..AdminCaller::from_connection(from) }, req, deadline).await
+            }
         };
         match (audit_entry, &result) {
             (None, _) => {}

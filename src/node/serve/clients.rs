@@ -20,7 +20,7 @@ use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
-use nodenomad_net::trailer::{self, RequestTrailer};
+use nodenomad_net::trailer;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestContext, reply, request};
 use nodenomad_replication::stages::{self, Timeline};
@@ -30,6 +30,7 @@ use super::admission::caller_of;
 use super::diagnostics::Summary;
 use super::failures::{HandlerResult, failure, invalid, not_leader};
 use super::range_move_wait::is_redirect;
+use super::trailer::Trailers;
 
 /// Upper bound on a request's timeout, whatever the client specifies.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -39,13 +40,18 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl NodeRequestHandler {
     /// Serves one client request.
-    pub(super) async fn serve_client(&self, from: &dyn Connection, body: Bytes) -> Reply {
+    pub(super) async fn serve_client(
+        &self,
+        from: &dyn Connection,
+        body: Bytes,
+        trailers: &mut Trailers,
+    ) -> Reply {
         let bytes = body.len();
         let decode = move || {
             let context = RequestContext::decode(&body[..])?;
             Ok((Request::decode(body)?, context))
         };
-        self.admit_and_serve(from, bytes, decode).await
+        self.admit_and_serve(from, bytes, decode, trailers).await
     }
 
     /// Serves a client request if the node has capacity for it. `decode` is called only after the request was
@@ -55,6 +61,7 @@ impl NodeRequestHandler {
         from: &dyn Connection,
         bytes: usize,
         decode: impl FnOnce() -> Result<(Request, RequestContext), prost::DecodeError>,
+        trailers: &mut Trailers,
     ) -> Reply {
         let _permit = match self.limiter.try_acquire(bytes) {
             Ok(permit) => permit,
@@ -91,7 +98,7 @@ impl NodeRequestHandler {
         let (result, timeline) = {
             let deadline = start + timeout;
             let (caller, serve) =
-                (|| caller_of(from, &context), move || self.serve(from, id, deadline, body));
+                (|| caller_of(from, &context), move || self.serve(from, id, deadline, body, trailers));
             let recorded = pin!(stages::record(
                 Timeline::new(start),
                 self.serve_in_turn(gate, caller, deadline, serve).instrument(span.clone())
@@ -159,8 +166,8 @@ impl NodeRequestHandler {
 
     /// Encodes a reply, with the answer to its request's trailer. If too many large responses are already buffered, the reply to a read is replaced
     /// with a refusal.
-    pub(super) fn encode_reply(&self, reply: Reply, requested: RequestTrailer) -> Bytes {
-        let encoded = trailer::encode(&reply, &self.serve_trailer(requested, &reply));
+    pub(super) fn encode_reply(&self, reply: Reply, trailers: Trailers) -> Bytes {
+        let encoded = trailer::encode(&reply, &self.reply_trailer(trailers, &reply));
         // The result of a change must always be delivered.
         if matches!(&reply.body, Some(reply::Body::Outbox(it)) if it.overlay.is_none() && it.dead_letters.is_empty())
         {
@@ -201,6 +208,7 @@ impl NodeRequestHandler {
         id: u64,
         deadline: Instant,
         body: request::Body,
+        trailers: &mut Trailers,
     ) -> HandlerResult {
         // Rare and expensive handlers are boxed, to keep the futures of single-key requests small.
         match body {
@@ -212,7 +220,9 @@ impl NodeRequestHandler {
             request::Body::Map(map) => Box::pin(self.map(map)).await,
             request::Body::Status(status) => self.status(status.cluster).await,
             request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
-            request::Body::Admin(admin) => Box::pin(self.serve_admin(from, id, deadline, admin)).await,
+            request::Body::Admin(admin) => {
+                Box::pin(self.serve_admin(from, id, deadline, admin, trailers)).await
+            }
             request::Body::Outbox(req) => Box::pin(self.serve_outbox(from, id, *req)).await,
             request::Body::Monitor(req) => self.monitor(&req).await,
             request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,

@@ -9,10 +9,12 @@ use futures_util::future::{BoxFuture, pending, ready};
 use prost::Message;
 
 use nodenomad_model::id::NodeId;
+use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
 use nodenomad_net::wire::{Reply, Request, RequestContext};
 
 use super::NodeRequestHandler;
+use super::trailer::Trailers;
 
 /// A stand-in connection that identifies this node as the caller of its own requests.
 struct InProcessConnection(Peer);
@@ -25,9 +27,39 @@ impl NodeRequestHandler {
         request: Request,
         context: RequestContext,
     ) -> Reply {
+        self.serve_own(node, request, context, &mut Trailers::default()).await
+    }
+
+    /// Like [`NodeRequestHandler::serve_in_process`], for a request with a trailer.
+    pub async fn serve_in_process_with_trailer(
+        self: Arc<NodeRequestHandler>,
+        node: NodeId,
+        request: Request,
+        context: RequestContext,
+        trailer: RequestTrailer,
+    ) -> (Reply, ReplyTrailer) {
+        let mut trailers = Trailers::new(trailer);
+        let reply = self.serve_own(node, request, context, &mut trailers).await;
+        let trailer = self.reply_trailer(trailers, &reply);
+        (reply, trailer)
+    }
+
+    async fn serve_own(
+        &self,
+        node: NodeId,
+        request: Request,
+        context: RequestContext,
+        trailers: &mut Trailers,
+    ) -> Reply {
         self.sample_own_origin(&request);
         let bytes = request.encoded_len();
-        self.admit_and_serve(&InProcessConnection(Peer::Node(node)), bytes, || Ok((request, context))).await
+        self.admit_and_serve(
+            &InProcessConnection(Peer::Node(node)),
+            bytes,
+            || Ok((request, context)),
+            trailers,
+        )
+        .await
     }
 }
 

@@ -30,12 +30,14 @@ mod writes;
 mod admission;
 mod scan;
 pub mod function_rows;
+mod data_jobs;
+mod catalog;
+mod trailer;
 mod permissions;
 mod outbox;
 mod origins;
 mod diagnostics;
 mod clients;
-mod trailer;
 mod acknowledgment;
 mod auditing;
 mod gateway_auth;
@@ -100,6 +102,7 @@ use super::slow_log::SlowLog;
 use super::store::MemoryBudget;
 use super::txn::TxnCoordinator;
 use request_limiter::RequestLimiter;
+use trailer::Trailers;
 
 /// The node's request handlers and the components that they need.
 pub struct NodeRequestHandler {
@@ -207,8 +210,9 @@ impl NodeRequestHandler {
         match kind {
             kind::CLIENT_REQUEST => {
                 self.sample_encoded_origin(caller, &body);
-                let trailer = RequestTrailer::decode(&body[..]).unwrap_or_default();
-                self.encode_reply(self.serve_client(from, body).await, trailer)
+                let mut trailers = Trailers::new(RequestTrailer::decode(&body[..]).unwrap_or_default());
+                let reply = self.serve_client(from, body, &mut trailers).await;
+                self.encode_reply(reply, trailers)
             }
             kind::JOIN => encode(&Box::pin(self.join(from, body)).await),
             kind::FORMATION => encode(&Box::pin(self.serve_formation(from, body)).await),

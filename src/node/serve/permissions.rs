@@ -13,12 +13,13 @@
 
 use nodenomad_model::access::{Directory, Permissions, Verb};
 use nodenomad_model::class::{Class, PrefixClass};
+use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::materialized::target_of_progress;
 use nodenomad_model::membership;
 use nodenomad_model::wire::{
-    BackupLog, BackupSchedule, Operation, Owner, Transaction, operation, read_set_entry,
+    BackupLog, BackupSchedule, FenceMark, Operation, Owner, Transaction, operation, read_set_entry,
 };
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
@@ -65,6 +66,9 @@ impl NodeRequestHandler {
             && matches!(claimed_owner(body), Some(Owner::Outbox | Owner::View))
         {
             return Err(forbidden("only a member can write for an outbox or a view"));
+        }
+        if let Some(claim) = fence_mark(body).and_then(|mark| JobClaim::from_mark(mark.since)) {
+            self.check_job_claim(caller, claim)?;
         }
         match caller {
             Peer::Node(_) if self.has_left(caller) => {
@@ -316,12 +320,15 @@ fn check_through_index(
 
 /// Returns the component on whose behalf a write or a commit claims to be made.
 fn claimed_owner(body: &request::Body) -> Option<Owner> {
-    let mark = match body {
-        request::Body::Write(request) => &request.write.as_ref()?.fence,
-        request::Body::Commit(request) => &request.transaction.as_ref()?.fence,
-        _ => return None,
-    };
-    mark.as_ref().map(|mark| mark.owner())
+    fence_mark(body).map(FenceMark::owner)
+}
+
+fn fence_mark(body: &request::Body) -> Option<&FenceMark> {
+    match body {
+        request::Body::Write(request) => request.write.as_ref()?.fence.as_deref(),
+        request::Body::Commit(request) => request.transaction.as_ref()?.fence.as_deref(),
+        _ => None,
+    }
 }
 
 fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {

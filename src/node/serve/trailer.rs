@@ -1,25 +1,78 @@
 //! Serves the requests that arrive in the trailer of a client request ([`nodenomad_net::trailer`]).
 //!
-//! Each is served only with the successful reply to a request that it may accompany. It therefore needs the permission
-//! of that request, and adds nothing to a refusal.
+//! A request for the workers is served only with the successful reply to a request that it may accompany. It therefore
+//! needs the permission of that request, and adds nothing to a refusal. The requests about jobs and the catalog replace
+//! the missing body of an admin request, which an earlier release refuses as unknown.
 
+use tokio::time::Instant;
+
+use nodenomad_model::data_job::JobClaim;
+use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, request_trailer};
-use nodenomad_net::wire::{MonitorReply, Reply, StatusReply, reply};
+use nodenomad_net::wire::{AdminReply, MonitorReply, Reply, StatusReply, reply};
 
 use super::NodeRequestHandler;
+use super::data_jobs::describe_job_request;
+use super::failures::{HandlerResult, invalid};
+
+/// The trailers of one request and of its reply.
+#[derive(Default)]
+pub(super) struct Trailers {
+    request: RequestTrailer,
+    /// Boxed, because every request in progress has this value.
+    reply: Option<Box<ReplyTrailer>>,
+}
+
+impl Trailers {
+    pub fn new(request: RequestTrailer) -> Trailers {
+        Trailers { request, reply: None }
+    }
+
+    /// The job for which an admin request changes a definition.
+    pub fn claim(&self) -> Option<JobClaim> {
+        if let Some(request_trailer::Body::Claim(claim)) = &self.request.body { Some(**claim) } else { None }
+    }
+
+    /// Describes the change that the trailer requests, for the audit log.
+    pub fn describe_change(&self) -> Option<String> {
+        let Some(request_trailer::Body::Jobs(request)) = &self.request.body else { return None };
+        describe_job_request(request)
+    }
+}
 
 impl NodeRequestHandler {
-    /// Returns the trailer of `reply`, which answers the request that carried `trailer`.
-    pub fn serve_trailer(&self, trailer: RequestTrailer, reply: &Reply) -> ReplyTrailer {
-        match (trailer.body, &reply.body) {
+    /// Serves an admin request whose body is in its trailer. `user` is `None` for a member.
+    pub(super) async fn serve_admin_trailer(
+        &self,
+        trailers: &mut Trailers,
+        user: Option<&str>,
+        deadline: Instant,
+    ) -> HandlerResult {
+        let mut reply = Box::<ReplyTrailer>::default();
+        match &trailers.request.body {
+            Some(request_trailer::Body::Jobs(request)) => {
+                reply.jobs = Some(Box::new(self.serve_jobs(request, user, deadline).await?));
+            }
+            Some(request_trailer::Body::Catalog(request)) => {
+                reply.catalog = Some(Box::new(self.serve_catalog(**request, user).await?));
+            }
+            _ => return Err(invalid(UNKNOWN_REQUEST)),
+        }
+        trailers.reply = Some(reply);
+        Ok(reply::Body::Admin(AdminReply::default()))
+    }
+
+    /// Returns the trailer of `reply`.
+    pub(super) fn reply_trailer(&self, trailers: Trailers, reply: &Reply) -> ReplyTrailer {
+        match (trailers.request.body, &reply.body) {
             (
                 Some(request_trailer::Body::Workers(_)),
                 Some(
                     reply::Body::Status(StatusReply { nodes, .. })
                     | reply::Body::Monitor(MonitorReply { nodes, .. }),
                 ),
-            ) => ReplyTrailer { workers: self.reports.workers_of(nodes) },
-            _ => ReplyTrailer::default(),
+            ) => ReplyTrailer { workers: self.reports.workers_of(nodes), ..ReplyTrailer::default() },
+            _ => trailers.reply.map(|reply| *reply).unwrap_or_default(),
         }
     }
 }

@@ -9,14 +9,16 @@ use tokio::time::{Instant, sleep};
 
 use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
 use crate::meta::view::ClusterMetadata;
-use nodenomad_model::fence::prefix_range;
-use nodenomad_model::key::Key;
+use nodenomad_model::data_job::{JobClaim, JobKind, WriteRefusal};
+use nodenomad_model::fence::{is_write, prefix_range};
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{
     FenceMark, Identity, Operation, PendingChange, RaiseFence, Refusal, Step, outcome, step,
 };
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Bug, planted};
+use nodenomad_schema::index::{self, PROGRESS_ID};
 
 use super::TxnCoordinator;
 use super::error::CommitError;
@@ -38,7 +40,12 @@ impl TxnCoordinator {
         operations: [&[Operation]; 2],
         claim: Option<&FenceMark>,
     ) -> Result<Option<Box<FenceMark>>, CommitError> {
-        let (fences, claim) = (&cluster.fences, claim.copied().unwrap_or_default());
+        let (fences, mut claim) = (&cluster.fences, claim.copied().unwrap_or_default());
+        let job = JobClaim::from_mark(claim.since);
+        if job.is_some() {
+            claim.since = 0;
+        }
+        check_jobs(cluster, operations, job)?;
         if claim.since > fences.number() {
             return Err(CommitError::NotDone(OUTDATED_RULES.to_owned()));
         }
@@ -120,10 +127,14 @@ impl TxnCoordinator {
         Ok(())
     }
 
-    /// Raises the number on every shard of a prefix, and returns true if none has an older lock. The walk follows the
-    /// bounds that the shards report, so a stale shard map cannot make it skip a shard.
     async fn raise_prefix(&self, change: &PendingChange, number: u64) -> bool {
         let Ok(range) = prefix_range(&change.prefix) else { return false };
+        self.raise_range(&range, number).await
+    }
+
+    /// Raises the number on every shard of a range, and returns true if none has an older lock. The walk follows the
+    /// bounds that the shards report, so a stale shard map cannot make it skip a shard.
+    pub async fn raise_range(&self, range: &KeyRange, number: u64) -> bool {
         let mut key = range.start.clone();
         loop {
             match self.raise_fence(&key, number).await {
@@ -137,4 +148,37 @@ impl TxnCoordinator {
             }
         }
     }
+}
+
+/// Checks the writer's claim of a data job, and the freezes and reservations of the other jobs.
+fn check_jobs(
+    cluster: &ClusterMetadata,
+    operations: [&[Operation]; 2],
+    claim: Option<JobClaim>,
+) -> Result<(), CommitError> {
+    let refused = |refusal: WriteRefusal| match refusal {
+        WriteRefusal::Revoked(_) => CommitError::Rejected(refusal.to_string()),
+        WriteRefusal::Outdated(_) | WriteRefusal::Frozen(_) => CommitError::NotDone(refusal.to_string()),
+    };
+    let jobs = &cluster.data_jobs;
+    claim.map(|claim| jobs.claimed(claim)).transpose().map_err(refused)?;
+    if jobs.unfinished().next().is_none() {
+        return Ok(());
+    }
+    for operation in operations.into_iter().flatten().filter(|operation| is_write(operation)) {
+        jobs.check_frozen(&operation.key, claim).map_err(refused)?;
+        // A job has taken over the progress rows that the migrations of released clients use.
+        if let (None, Some((prefix, PROGRESS_ID))) = (claim, index::parse_key(&operation.key)) {
+            let rows = Key::FIRST_USER.sibling(prefix);
+            let mut migrations =
+                jobs.unfinished().filter(|job| matches!(job.kind(), Some(JobKind::Migrate(_))));
+            if let Some(job) = migrations.find(|job| job.keys().start == rows) {
+                let id = job.id;
+                return Err(CommitError::Rejected(format!(
+                    "job {id} migrates this schema; see nomad job show {id}"
+                )));
+            }
+        }
+    }
+    Ok(())
 }

@@ -45,13 +45,14 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use nodenomad_model::data_job::is_progress_key;
 use nodenomad_model::evaluate::{self, LockHolder, from_row, to_row};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TxnId, range_of};
-use nodenomad_model::wire::{Span, step};
+use nodenomad_model::wire::{Operation, Span, Transaction, operation, step};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::peers::Peers;
@@ -149,10 +150,7 @@ impl TxnCoordinator {
     async fn try_execute(&self, request: StepRequest) -> Result<step_reply::Body, StepError> {
         match request.body {
             Some(step_request::Body::Fate(query)) => self.handle_status(ShardId(request.shard), query).await,
-            Some(step_request::Body::Step(step)) => {
-                let grows = matches!(step.kind, Some(step::Kind::Prepare(_) | step::Kind::Decide(_)));
-                self.execute_step(ShardId(request.shard), step, grows).await
-            }
+            Some(step_request::Body::Step(step)) => self.execute_step(ShardId(request.shard), step).await,
             Some(step_request::Body::Get(get)) => self.handle_get(ShardId(request.shard), get).await,
             Some(step_request::Body::LeaderTime(span)) => {
                 self.handle_leader_time(ShardId(request.shard), span).await
@@ -197,7 +195,7 @@ impl TxnCoordinator {
     }
 
     /// Reads the newest version of a key as of `at`, unless the key was deleted or expired by then.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &self,
         key: &Key,
         at: Timestamp,
@@ -268,14 +266,15 @@ impl TxnCoordinator {
         &self,
         shard: ShardId,
         step: nodenomad_model::wire::Step,
-        grows: bool,
     ) -> Result<step_reply::Body, StepError> {
         let replica = self.replica(shard)?;
-        if !grows {
+        if !matches!(step.kind, Some(step::Kind::Prepare(_) | step::Kind::Decide(_))) {
             return Ok(step_reply::Body::Outcome(replica.step(step).await?));
         }
-        let space_check = self.deps.disk_space.check_growing(shard);
-        space_check.map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
+        if evaluate::part_of(&step).is_some_and(may_grow) {
+            let space_check = self.deps.disk_space.check_growing(shard);
+            space_check.map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
+        }
         if let Some(conflict) = self.waiting_writers.reject_reader(&step) {
             return Ok(step_reply::Body::Outcome(conflict));
         }
@@ -328,6 +327,15 @@ impl TxnCoordinator {
             OutcomeReply { state: state.into(), committed_at, has_heartbeat, sentences: Vec::new() };
         Ok(step_reply::Body::Fate(response))
     }
+}
+
+/// Whether a full disk refuses a part. A deletion job must be able to free space, so its progress row may use the reserve.
+fn may_grow(part: &Transaction) -> bool {
+    let grows = |operation: &Operation| {
+        matches!(operation.change, Some(operation::Change::Put(_) | operation::Change::Increment(_)))
+            && !is_progress_key(&operation.key)
+    };
+    part.then.iter().chain(&part.otherwise).any(grows)
 }
 
 impl StepError {

@@ -134,6 +134,23 @@ impl TxnCoordinator {
         times.into_iter().try_fold(Timestamp::ZERO, |highest, time| Some(highest.max(time?)))
     }
 
+    /// Returns a timestamp that is at or above every write to `ranges` that was acknowledged before this call, and below
+    /// every write that starts after it. Advances this node's clock to that timestamp.
+    pub async fn seal_timestamp(&self, ranges: &[KeyRange], deadline: Instant) -> Result<Timestamp, String> {
+        let fresh =
+            self.fresh_timestamp(ranges).await.ok_or("too few nodes responded to obtain a timestamp")?;
+        self.deps.clock.merge(fresh).map_err(|ahead| ahead.to_string())?;
+        let at = self.deps.clock.now();
+        let cluster = self.deps.view.current();
+        // A shard that has served a read at a timestamp commits nothing below it afterwards.
+        let firsts = ranges.iter().flat_map(|range| {
+            cluster.map.shards_in(range).map(|shard| shard.range.intersection(range).start)
+        });
+        let firsts: Vec<Key> = firsts.collect();
+        let reads = join_all(firsts.iter().map(|key| self.read(key, at, deadline))).await;
+        reads.into_iter().try_fold(at, |at, read| read.map(|_| at).map_err(|error| error.to_string()))
+    }
+
     /// Makes this node's replies carry a current timestamp, after the shard that holds `key` refused a write as too
     /// old. A client dates its writes with the newest timestamp that it was sent. Only applied writes advance that
     /// timestamp, so without this step the next attempt would be refused too.

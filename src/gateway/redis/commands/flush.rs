@@ -1,20 +1,20 @@
-//! `FLUSHDB` and `FLUSHALL`: a planned deletion ([`nodenomad_model::bulk`]) in concurrent batches.
+//! `FLUSHDB` and `FLUSHALL`: a data job that `nomad job undo` can revert ([`nodenomad_model::data_job`]).
 //!
 //! A flush is not atomic: other clients see the keys disappear gradually, and their concurrent writes may survive. It
-//! skips the rows of graphs and views. The pages of collections are left to the garbage collector, as after `DEL`. Some
-//! may belong to a collection that survives, because it is being created or renamed.
-
-use futures_util::TryStreamExt;
+//! skips the rows of graphs and views. Below cluster version 4, the gateway deletes the keys itself.
 
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use crate::reply::Reply;
-use nodenomad_client::{BatchOperation, Client, Effects, Error, ListedKey, RangeQuery};
+use nodenomad_client::schema::SchemaError;
+use nodenomad_client::{Client, Effects, Error};
 use nodenomad_gateway::memory::Reservation;
 use nodenomad_model::access::Permissions;
-use nodenomad_model::bulk::{self, Action, Catalog, Operation, Request};
-use nodenomad_model::key::{Database, KeyRange};
+use nodenomad_model::bulk::{self, Action, Catalog, Kind, Operation, Request};
+use nodenomad_model::data_job::wire::Range;
+use nodenomad_model::data_job::{JobKind, JobRequest};
+use nodenomad_model::key::KeyRange;
 
-/// A flush waits for its deletes whenever they may take this much memory.
+/// A flush waits for its own deletes whenever they may take this much memory.
 const PENDING_DELETES_MAX_BYTES: usize = 16 << 20;
 
 /// Deletes the keys of a range, which the caller must be allowed to write.
@@ -24,42 +24,46 @@ pub async fn flush(
     catalog: &Catalog,
     memory: &Reservation,
 ) -> Result<Reply, Error> {
-    let plan =
-        match bulk::plan(&Request::new(Operation::Delete, range, &[]), catalog, &Permissions::default()) {
-            Ok(plan) => plan,
-            Err(refusal) => return Ok(Reply::error(format!("ERR nothing was deleted, because {refusal}"))),
-        };
-    let mut parts = Vec::new();
-    for database in (0..Database::COUNT).filter_map(Database::new) {
-        let ranges = plan.with_action(Action::Write).map(|span| span.range.intersection(&database.range()));
-        parts.extend(ranges.filter(|range| !range.is_empty()).map(|range| (database, range)));
-    }
+    let refused =
+        |cause: &dyn std::fmt::Display| Ok(Reply::error(format!("ERR nothing was deleted, because {cause}")));
+    let plan = match bulk::plan(
+        &Request::new(Operation::Delete, range.clone(), &[]),
+        catalog,
+        &Permissions::default(),
+    ) {
+        Ok(plan) => plan,
+        Err(refusal) => return refused(&refusal),
+    };
+    let spans = |is_memory: bool| -> Vec<KeyRange> {
+        let spans = plan.with_action(Action::Write).filter(|span| (span.kind == Kind::Memory) == is_memory);
+        spans.map(|span| span.range.clone()).collect()
+    };
+    let (mut own, on_disk) = (spans(true), spans(false));
     let effects = Effects::default();
-    for (database, range) in parts {
-        let deleted = delete_all(&client.database(database), range, memory).await;
-        effects.commit(effects.record(0, deleted).map_err(|error| effects.error(error))?);
-    }
-    Ok(Reply::OK)
-}
-
-/// Deletes the keys in a range of the client's database, and returns their number.
-async fn delete_all(client: &Client, range: KeyRange, memory: &Reservation) -> Result<u64, Error> {
-    let mut keys = client.keys(RangeQuery::new(range));
-    let mut deletes = client.batcher();
-    let mut pending_bytes = 0;
-    loop {
-        let key = match keys.try_next().await {
-            Ok(Some(ListedKey { key, .. })) => key,
-            Ok(None) => return Ok(deletes.finish().await?.applied),
-            Err(error) => return Err(deletes.abort(error).await),
+    if !client.has_jobs().await? {
+        own.extend(on_disk);
+    } else if client.has_any_key(&on_disk).await? {
+        let request = JobRequest {
+            kind: Some(JobKind::Delete(Range::new(&range))),
+            supersede: true,
+            ..JobRequest::default()
         };
-        pending_bytes += KEY_OVERHEAD_BYTES + WRITE_COPIES * key.len();
-        if let Err(error) = deletes.push(BatchOperation::Delete { key }).await {
-            return Err(deletes.abort(error).await);
-        }
-        if pending_bytes > PENDING_DELETES_MAX_BYTES || memory.try_grow(pending_bytes).is_err() {
-            deletes.flush().await?;
-            pending_bytes = 0;
-        }
+        let id = match client.start_job(&request).await {
+            Ok(started) => started.job.id,
+            Err(Error::Conflict(cause)) => return refused(&cause),
+            Err(error) => return Err(error),
+        };
+        let job = client.wait_for_job(id, true, &|_| {}).await?.job.unwrap_or_default();
+        client.job_result(&job).map_err(|error| match error {
+            SchemaError::Request(error) => error,
+            other => client.refusal(other.to_string()),
+        })?;
+        effects.commit(job.counts().changed);
     }
+    let may_buffer = |keys: usize, key_bytes: usize| {
+        let bytes = keys * KEY_OVERHEAD_BYTES + WRITE_COPIES * key_bytes;
+        bytes <= PENDING_DELETES_MAX_BYTES && memory.try_grow(bytes).is_ok()
+    };
+    client.delete_ranges(&own, &effects, &may_buffer).await.map_err(|error| effects.error(error))?;
+    Ok(Reply::OK)
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::meta::metadata::MetaError;
+use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::id::{PlanId, ShardId};
 use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
@@ -56,18 +57,20 @@ pub struct AdminCaller {
     pub peer: Peer,
     /// The hash of the caller's public key.
     pub key_hash: Option<[u8; 32]>,
+    /// The data job for which the caller changes a definition.
+    pub job: Option<JobClaim>,
 }
 
 impl AdminCaller {
     pub fn from_connection(connection: &dyn Connection) -> AdminCaller {
-        AdminCaller { peer: connection.peer().clone(), key_hash: connection.key_hash() }
+        AdminCaller { peer: connection.peer().clone(), key_hash: connection.key_hash(), job: None }
     }
 }
 
 impl Controller {
     /// Serves a request that this node makes itself.
     pub async fn serve(&self, request: AdminRequest) -> Result<AdminReply, AdminError> {
-        let caller = AdminCaller { peer: Peer::Node(self.reports.node()), key_hash: None };
+        let caller = AdminCaller { peer: Peer::Node(self.reports.node()), key_hash: None, job: None };
         self.serve_for(request, &caller).await
     }
 
@@ -96,7 +99,7 @@ impl Controller {
                 Body::ConfigSet(set) => self.config_set(set, user).await,
                 Body::ConfigGet(_) => self.config_get(),
                 Body::ClassChange(change) => {
-                    Box::pin(self.class_change(change, Some(user).filter(|_| !is_member))).await
+                    Box::pin(self.class_change(change, Some(user).filter(|_| !is_member), caller.job)).await
                 }
                 Body::ClassProgress(progress) => self.class_progress(&progress.prefix),
                 Body::NodeOrder(order) => self.node_order(order, user).await,
@@ -111,14 +114,14 @@ impl Controller {
                 Body::PlanList(_) => self.plan_list(),
                 Body::PlanStop(stop) => self.plan_stop(PlanId(stop.id)).await,
                 Body::View(view) => {
-                    Box::pin(self.view_request(view, Some(user).filter(|_| !is_member))).await
+                    Box::pin(self.view_request(view, Some(user).filter(|_| !is_member), caller.job)).await
                 }
                 Body::MetaGet(get) => self.meta_get(get),
                 Body::MigrationBegin(begin) => self.migration_begin(begin, user).await,
                 Body::MigrationOrder(order) => self.migration_order(order, user).await,
                 Body::MigrationList(_) => self.migration_list(),
                 Body::UpgradeOrder(order) => self.upgrade_order(*order).await,
-                Body::Schema(schema) => Box::pin(self.schemas(schema, user)).await,
+                Body::Schema(schema) => Box::pin(self.schemas(schema, user, caller.job)).await,
                 Body::ScriptLoad(load) => self.script_load(&load.text).await,
                 Body::ScriptFlush(_) => self.script_flush().await,
                 Body::Backup(request_body) => self.backups(request_body, user).await,

@@ -23,6 +23,7 @@ use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Class, ClassError, Classes, PrefixClass, Storage};
+use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{Shard, ShardMap};
@@ -52,6 +53,7 @@ impl Controller {
         &self,
         request: &ClassChange,
         user: Option<&str>,
+        job: Option<JobClaim>,
     ) -> Result<AdminReply, AdminError> {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let change = ProposedChange::new(&cluster, request)?;
@@ -67,8 +69,9 @@ impl Controller {
         }
         let mut reply = change.describe();
         reply.warnings.extend(outlook.new_problems().map(|problem| problem.text.clone()));
+        let batch = self.respect_reservations(MetadataBatch::default(), &change.range, job)?;
         if !request.dry_run {
-            reply.map_version = self.metadata.commit(self.class_batch(&change)?).await?.0;
+            reply.map_version = self.metadata.commit(self.class_batch(batch, &change)?).await?.0;
             let prefix = request.prefix.escape_ascii();
             tracing::info!(%prefix, class = request.class, options = ?request.options, "class changed");
         }
@@ -103,13 +106,17 @@ impl Controller {
         }
     }
 
-    /// Returns the write that commits a change, on the condition that no class has changed since it was validated.
-    fn class_batch(&self, change: &ProposedChange<'_>) -> Result<MetadataBatch, AdminError> {
+    /// Extends `batch` so that it commits a change, on the condition that no class has changed since it was validated.
+    fn class_batch(
+        &self,
+        batch: MetadataBatch,
+        change: &ProposedChange<'_>,
+    ) -> Result<MetadataBatch, AdminError> {
         let version = self.metadata.stamp(&SystemKey::ClassesVersion)?;
         if version.unwrap_or_default() != change.cluster.map.classes().version() {
             return Err(MetaError::Conflict.into());
         }
-        let batch = MetadataBatch::default().put(&SystemKey::ClassesVersion, Bytes::new(), version);
+        let batch = batch.put(&SystemKey::ClassesVersion, Bytes::new(), version);
         let batch = self.guard_available_prefixes(batch, &change.after)?;
         // The class was validated against the schemas and views, and every change of one changes the fence.
         let (fences, fence_stamp) = self.metadata.fences()?;

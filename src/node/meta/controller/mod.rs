@@ -22,6 +22,7 @@
 //! | open a new cluster, and remove members that were replaced | [`formation`] | `formation` |
 //! | change the rules for writes | [`fences`], [`schemas`] | `fence` |
 //! | create and drop materialized views | [`views`] | `materialized`, `fence` |
+//! | plan data jobs, and keep their records | [`data_job_plans`], [`data_jobs`] | `bulk`, `data_job` |
 //! | raise the cluster version | [`upgrade`] | `version` |
 //! | manage users and their roles, certificates, tokens and passwords | [`access`], [`credentials`], [`logins`] | `access` |
 //! | rotate the certificate authority | [`rotation`] | |
@@ -44,6 +45,8 @@ pub mod placement_client;
 pub mod progress;
 pub mod admin;
 pub mod fences;
+pub mod data_job_plans;
+pub mod data_jobs;
 pub mod schemas;
 pub mod tokens;
 pub mod settings;
@@ -92,6 +95,7 @@ use super::reports::leaders::leaders;
 use super::reports::{NodeReports, REPORT_INTERVAL};
 use super::view::{ClusterMetadata, ClusterView};
 use backups::LocationProbes;
+use data_jobs::JobActivities;
 use leadership::LeaderBalancer;
 use placement::RebalanceCache;
 use placement_client::PlacementClient;
@@ -133,6 +137,7 @@ pub struct ControllerState {
     rebalance_cache: RebalanceCache,
     upgrades: UpgradeTracker,
     location_probes: LocationProbes,
+    job_activities: JobActivities,
 }
 
 /// The inputs of one round of the controller.

@@ -9,7 +9,8 @@ use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Evict, Storage};
-use nodenomad_model::fence::{FenceError, Fences};
+use nodenomad_model::data_job::JobClaim;
+use nodenomad_model::fence::{FenceError, Fences, prefix_range};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
@@ -27,12 +28,13 @@ impl Controller {
         &self,
         request: &SchemaRequest,
         user: &str,
+        job: Option<JobClaim>,
     ) -> Result<AdminReply, AdminError> {
         let schemas = match &request.body {
             Some(schema_request::Body::Get(get)) => self.schema_get(get, user)?,
-            Some(schema_request::Body::Apply(apply)) => vec![self.schema_apply(apply, user).await?],
+            Some(schema_request::Body::Apply(apply)) => vec![self.schema_apply(apply, user, job).await?],
             Some(schema_request::Body::Drop(name)) => {
-                self.schema_drop(name, user).await?.into_iter().collect()
+                self.schema_drop(name, user, job).await?.into_iter().collect()
             }
             Some(schema_request::Body::Progress(done)) => {
                 self.schema_progress(done).await?.into_iter().collect()
@@ -50,7 +52,7 @@ impl Controller {
         let is_selected = |stored: &&StoredSchema| {
             (get.name.is_empty() || get.name == stored.record.name)
                 && (get.key.is_empty() || get.key.starts_with(&stored.record.prefix))
-                && is_visible(&cluster, user, stored)
+                && is_visible(&cluster, user, &stored.record)
         };
         let selected: Vec<_> =
             cluster.schemas.iter().filter(is_selected).map(|stored| stored.record.clone()).collect();
@@ -62,7 +64,12 @@ impl Controller {
         Ok([versions, selected].concat())
     }
 
-    async fn schema_apply(&self, apply: &SchemaApply, user: &str) -> Result<SchemaRecord, AdminError> {
+    async fn schema_apply(
+        &self,
+        apply: &SchemaApply,
+        user: &str,
+        job: Option<JobClaim>,
+    ) -> Result<SchemaRecord, AdminError> {
         let cluster = self.view.current();
         if cluster.map.cluster_version() < FENCE_SINCE {
             return Err(AdminError::NotYet("a schema"));
@@ -108,12 +115,18 @@ impl Controller {
             }
         }
         let had_guard = previous.as_ref().is_some_and(|previous| previous.owner().is_some());
+        let batch = self.respect_reservations(batch, &next.range(), job)?;
         self.commit_fenced(batch, &next.record, had_guard, next.owner()).await?;
         tracing::info!(schema = next.record.name, version = next.record.version, "schema changed");
         Ok(next.record)
     }
 
-    async fn schema_drop(&self, name: &str, user: &str) -> Result<Option<SchemaRecord>, AdminError> {
+    async fn schema_drop(
+        &self,
+        name: &str,
+        user: &str,
+        job: Option<JobClaim>,
+    ) -> Result<Option<SchemaRecord>, AdminError> {
         let Some((stored, stamp)) = self.stored_schema(name)? else { return Ok(None) };
         if stored.record.dropped {
             return Ok(Some(stored.record));
@@ -125,6 +138,7 @@ impl Controller {
             record.encode_to_vec(),
             Some(stamp),
         );
+        let batch = self.respect_reservations(batch, &stored.range(), job)?;
         self.commit_fenced(batch, &record, stored.owner().is_some(), None).await?;
         tracing::info!(schema = name, "schema dropped");
         Ok(Some(record))
@@ -188,8 +202,9 @@ fn earlier_versions(current: &SchemaRecord) -> impl Iterator<Item = SystemKey> {
     (first..current.version).map(|version| SystemKey::SchemaVersion(current.name.clone(), version))
 }
 
-fn is_visible(cluster: &ClusterMetadata, user: &str, stored: &StoredSchema) -> bool {
-    let start = stored.range().start;
+/// Whether a user may see the text of a schema.
+pub fn is_visible(cluster: &ClusterMetadata, user: &str, schema: &SchemaRecord) -> bool {
+    let Ok(start) = prefix_range(&schema.prefix).map(|range| range.start) else { return false };
     let is_permitted = cluster.access.user(user).is_some_and(|user| {
         [Verb::Monitor, Verb::Config].into_iter().any(|verb| user.rights.allows(verb))
             || [Verb::Read, Verb::Write]

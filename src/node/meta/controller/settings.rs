@@ -6,9 +6,10 @@
 use prost::Message;
 
 use crate::meta::metadata::MetadataBatch;
-use nodenomad_model::config::{self, ConfigError, TABLE};
+use nodenomad_model::config::{self, ConfigError, added};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_model::wire::{SettingChange, SettingHistory};
 use nodenomad_net::wire::{AdminReply, ConfigReply, ConfigSet, SettingState};
 
@@ -18,13 +19,19 @@ use super::admin::AdminError;
 impl Controller {
     pub(super) fn config_get(&self) -> Result<AdminReply, AdminError> {
         let (history, _) = self.setting_history()?;
-        let settings = TABLE.iter().map(|setting| self.setting_state(setting.name, &history));
+        let settings = added::all().into_iter().map(|setting| self.setting_state(setting.name, &history));
         Ok(config_reply(settings.collect::<Result<_, _>>()?, history.changes))
     }
 
     pub(super) async fn config_set(&self, set: &ConfigSet, user: &str) -> Result<AdminReply, AdminError> {
         let invalid = |error: ConfigError| AdminError::Invalid(error.to_string());
         let setting = config::setting(&set.name).map_err(invalid)?;
+        if setting.is_added() && self.view.current().map.cluster_version() < DATA_JOBS_SINCE {
+            let name = setting.name;
+            return Err(AdminError::Invalid(format!(
+                "{name} needs cluster version {DATA_JOBS_SINCE}; see nomad upgrade"
+            )));
+        }
         let value = (!set.reset).then(|| setting.parse(&set.value)).transpose().map_err(invalid)?;
         let value = value.map(|number| number.to_string());
         let keeps_history = self.keeps_history();

@@ -177,7 +177,13 @@ impl SizerState {
     /// Returns at most one merge, because merges are never urgent.
     fn merge(&mut self, cluster: &ClusterMetadata, sizes: &[ShardSize]) -> Option<SizingAction> {
         let now = Instant::now();
-        let candidates = sizing::shards_to_merge(&cluster.map, &cluster.settings, sizes);
+        let mut candidates = sizing::shards_to_merge(&cluster.map, &cluster.settings, sizes);
+        // A merged shard keeps only the history that both shards have. The end of a hold changes the map's version.
+        let is_held = |shard: ShardId| {
+            let (holds, now_ms) = (&cluster.backups.holds, cluster.map.version().ms());
+            cluster.map.shard(shard).is_some_and(|it| holds.undo_holds(&it.range, now_ms).next().is_some())
+        };
+        candidates.retain(|(left, right)| !is_held(*left) && !is_held(*right));
         self.small.retain(|pair, _| candidates.contains(pair));
         let after = Duration::from_millis(cluster.settings.merge_after_ms);
         let waited = |(left, _): &&(ShardId, ShardId), since: Instant| {

@@ -8,6 +8,7 @@ use prost::Message;
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Evict, Storage};
+use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::fence::{prefix_range, prefixes_overlap};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::materialized::VIEWS_MAX;
@@ -27,10 +28,11 @@ impl Controller {
         &self,
         req: &ViewRequest,
         user: Option<&str>,
+        job: Option<JobClaim>,
     ) -> Result<AdminReply, AdminError> {
         let views = match &req.body {
-            Some(Body::Create(view)) => vec![self.create_view(view).await?],
-            Some(Body::Drop(view)) => vec![self.drop_view(view).await?],
+            Some(Body::Create(view)) => vec![self.create_view(view, job).await?],
+            Some(Body::Drop(view)) => vec![self.drop_view(view, job).await?],
             Some(Body::List(_)) => {
                 self.views()?.into_iter().filter(|view| self.is_visible(view, user)).collect()
             }
@@ -61,7 +63,8 @@ impl Controller {
         rows.map(|row| Ok((ViewRecord::decode(row.value).map_err(damaged)?, row.stamp))).collect()
     }
 
-    fn is_visible(&self, view: &ViewRecord, user: Option<&str>) -> bool {
+    /// Whether a user may see the definition of a view.
+    pub fn is_visible(&self, view: &ViewRecord, user: Option<&str>) -> bool {
         let access = &self.view.current().access;
         let (Some(user), Ok(target)) = (user, prefix_range(view.target.as_bytes())) else { return true };
         !access.is_enforced()
@@ -70,7 +73,7 @@ impl Controller {
                 .is_some_and(|user| user.rights.allows_key(Verb::Read, target.start.as_bytes()))
     }
 
-    async fn create_view(&self, new: &ViewRecord) -> Result<ViewRecord, AdminError> {
+    async fn create_view(&self, new: &ViewRecord, job: Option<JobClaim>) -> Result<ViewRecord, AdminError> {
         // The fence is read first. Every change of a view changes it, so the commit fails if the list is outdated.
         let change = MetadataBatch::default();
         let (change, since) =
@@ -91,6 +94,7 @@ impl Controller {
         let classes = Some(self.view.classes().version()).filter(|version| *version != Timestamp::ZERO);
         let change = change.check_once(&SystemKey::ClassesVersion, classes);
         self.check_new_view(new, &views).map_err(AdminError::Invalid)?;
+        let change = self.respect_reservations(change, &target_of(new)?, job)?;
         let view = ViewRecord { since, dropping: false, ..new.clone() };
         self.metadata
             .commit(change.put(&SystemKey::View(view.name.clone()), view.encode_to_vec(), None))
@@ -132,7 +136,7 @@ impl Controller {
         }
     }
 
-    async fn drop_view(&self, named: &ViewRecord) -> Result<ViewRecord, AdminError> {
+    async fn drop_view(&self, named: &ViewRecord, job: Option<JobClaim>) -> Result<ViewRecord, AdminError> {
         let mut views = self.stored_views()?.into_iter();
         let found = views.find(|(view, _)| view.name == named.name && view.target == named.target);
         let (view, stamp) = found.ok_or_else(|| AdminError::NotFound("there is no such view".to_owned()))?;
@@ -143,10 +147,15 @@ impl Controller {
         let change = MetadataBatch::default();
         let (change, since) =
             self.edit_fences(change, |fences| fences.changed(view.target.as_bytes(), Some(Owner::View)))?;
+        let change = self.respect_reservations(change, &target_of(&view)?, job)?;
         let view = ViewRecord { since, dropping: true, ..view };
         self.metadata
             .commit(change.put(&SystemKey::View(view.name.clone()), view.encode_to_vec(), Some(stamp)))
             .await?;
         Ok(view)
     }
+}
+
+fn target_of(view: &ViewRecord) -> Result<KeyRange, AdminError> {
+    prefix_range(view.target.as_bytes()).map_err(|error| AdminError::Invalid(error.to_string()))
 }

@@ -1,9 +1,9 @@
 //! Computes the garbage collection watermark that a leader puts into its entries, from the retention rules
-//! ([`nodenomad_model::retention`]), the holds of backups, and the change feed requests in progress.
+//! ([`nodenomad_model::retention`]), the holds of backups and jobs, and the change feed requests in progress.
 
 use tokio::sync::watch;
 
-use nodenomad_model::backup::Holds;
+use nodenomad_model::backup::{Holds, ShardHistory};
 use nodenomad_model::config::Settings;
 use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
 use nodenomad_model::time::Timestamp;
@@ -37,6 +37,19 @@ impl HistoryRetention {
         let watermark =
             store.oldest_feed_position().map_or(watermark, |after| watermark.min(after.max(oldest_kept)));
         // The estimates come from samples and can be far off, so only certain sizes may override a hold.
-        self.holds.borrow().limit_watermark(watermark, now_ms, stats.live_max_bytes, stats.history_min_bytes)
+        let (live_bytes, history_bytes) = (stats.live_max_bytes, stats.history_min_bytes);
+        let holds = self.holds.borrow();
+        let undo_limit = store.state(|state| {
+            let shard = ShardHistory {
+                range: state.range.as_ref()?,
+                watermark: state.watermark,
+                live_bytes,
+                history_bytes,
+            };
+            Some(holds.undo_limit(shard, now_ms))
+        });
+        holds
+            .limit_watermark(watermark, now_ms, live_bytes, history_bytes)
+            .min(undo_limit.unwrap_or(Timestamp::MAX))
     }
 }

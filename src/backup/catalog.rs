@@ -1,0 +1,390 @@
+//! The catalog: the definitions that decide what keys mean, and the changes that lead from one catalog to another.
+//!
+//! Restores and undos compare the catalog that belongs to their rows with the current one ([`compare`]), and apply the
+//! difference in two steps around their writes:
+//!
+//! | step | changes | reason |
+//! |---|---|---|
+//! | [`DefinitionChanges::apply_before_rows`] | removals, classes, new versions of schemas | The rules that do not belong to the rows must not refuse or evict them. |
+//! | [`DefinitionChanges::apply_after_rows`] | missing schemas, indexes, available writes, views | These are derived from the rows, or would refuse their writer. |
+//!
+//! Both steps can be repeated after an interruption.
+
+use std::fmt;
+
+use prost::Message;
+
+use super::manifest::StoredView;
+use nodenomad_client::schema::{Impact, OnProgress, SchemaError};
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::class::{PrefixClass, Storage, Writes};
+use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{ClassRecord, SchemaRecord};
+use nodenomad_net::trailer::CatalogRow;
+use nodenomad_net::wire::{ClassChange, ViewRecord};
+use nodenomad_sql::QueryError;
+use nodenomad_sql::views::View;
+
+/// One definition, without its version and its state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Definition {
+    Class(PrefixClass),
+    /// The schema of rows or of a graph.
+    Schema {
+        name: String,
+        prefix: String,
+        text: String,
+    },
+    View(StoredView),
+}
+
+/// The definitions at one time. Classes come first, and views last, from the oldest.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Catalog(pub Vec<Definition>);
+
+/// How the definitions in a range must change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DefinitionChanges {
+    /// The current definitions that go.
+    pub remove: Vec<Definition>,
+    /// The wanted definitions that are missing, or that replace another version of themselves.
+    pub create: Vec<Definition>,
+    /// The wanted definitions that are not created, because they would replace a current one or could remove keys.
+    pub kept_back: Vec<Definition>,
+    /// The wanted definitions that are not created, because they also cover keys outside the range.
+    pub outside: Vec<Definition>,
+}
+
+impl Catalog {
+    /// Reads the definitions that the user may see, as of `at` or now. Returns `None` if the meta leader's release
+    /// cannot tell.
+    pub async fn read(client: &Client, at: Option<Timestamp>) -> Result<Option<Catalog>, Error> {
+        let Some(reply) = client.catalog_rows(at).await? else { return Ok(None) };
+        let mut numbered = Vec::new();
+        for row in &reply.rows {
+            let damaged = Error::Internal(Cause::Senseless { what: "a definition cannot be decoded" });
+            numbered.extend(parse_row(row).ok_or(damaged)?);
+        }
+        // A view can read only older views.
+        numbered.sort_by_key(|(age, _)| *age);
+        Ok(Some(Catalog(numbered.into_iter().map(|(_, definition)| definition).collect())))
+    }
+
+    /// Returns the definitions that cover a key of `range`.
+    pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Definition> {
+        self.0.iter().filter(|it| !it.range().intersection(range).is_empty())
+    }
+}
+
+/// Returns `None` if the row is damaged, and `Some(None)` if it is no definition or is being dropped.
+fn parse_row(row: &CatalogRow) -> Option<Option<(u64, Definition)>> {
+    Some(match SystemKey::parse(&Key::from_internal(row.key.clone()).ok()?) {
+        Some(SystemKey::Class(_)) => {
+            let record = ClassRecord::decode(row.value.clone()).ok()?;
+            Some((0, Definition::Class(PrefixClass::from_record(&record).ok()?)))
+        }
+        Some(SystemKey::Schema(_)) => {
+            let SchemaRecord { name, prefix, text, dropped, .. } =
+                SchemaRecord::decode(row.value.clone()).ok()?;
+            let prefix = String::from_utf8(prefix.to_vec()).ok()?;
+            (!dropped).then_some((0, Definition::Schema { name, prefix, text }))
+        }
+        Some(SystemKey::View(_)) => {
+            let ViewRecord { name, query, source, target, since, dropping } =
+                ViewRecord::decode(row.value.clone()).ok()?;
+            (!dropping).then_some((since, Definition::View(StoredView { name, query, source, target })))
+        }
+        _ => None,
+    })
+}
+
+impl Definition {
+    /// The keys that the definition covers. Those of a view are its rows.
+    pub fn range(&self) -> KeyRange {
+        let prefix = match self {
+            Definition::Class(class) => return class.range.clone(),
+            Definition::Schema { prefix, .. } => prefix,
+            Definition::View(view) => &view.target,
+        };
+        Database::default().with_prefix(prefix.as_bytes()).expect("the cluster has accepted the prefix")
+    }
+
+    fn is_inside(&self, range: &KeyRange) -> bool {
+        self.range().intersection(range) == self.range()
+    }
+
+    /// Whether creating this definition replaces `other` without removing it first.
+    fn is_version_of(&self, other: &Definition) -> bool {
+        match (self, other) {
+            (Definition::Class(one), Definition::Class(other)) => one.prefix == other.prefix,
+            (
+                Definition::Schema { name, prefix, .. },
+                Definition::Schema { name: other_name, prefix: other_prefix, .. },
+            ) => (name, prefix) == (other_name, other_prefix),
+            _ => false,
+        }
+    }
+
+    /// Whether the two cannot exist together.
+    fn excludes(&self, other: &Definition) -> bool {
+        match (self, other) {
+            (Definition::Class(_), _) | (_, Definition::Class(_)) => self.is_version_of(other),
+            (Definition::Schema { name, .. }, Definition::Schema { name: other, .. })
+            | (Definition::View(StoredView { name, .. }), Definition::View(StoredView { name: other, .. }))
+                if name == other =>
+            {
+                true
+            }
+            _ => !self.range().intersection(&other.range()).is_empty(),
+        }
+    }
+
+    fn can_remove_keys(&self) -> bool {
+        matches!(self, Definition::Class(it) if it.class.evicts_from_disk() || it.class.storage == Storage::Memory)
+    }
+}
+
+impl fmt::Display for Definition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Definition::Class(class) => write!(f, "the class of `{}`", class.prefix.escape_ascii()),
+            Definition::Schema { name, .. } => write!(f, "the schema {name}"),
+            Definition::View(view) => write!(f, "the view {}", view.name),
+        }
+    }
+}
+
+/// Returns the changes that give `range` the `wanted` definitions. Without `replaces`, only missing ones are created.
+pub fn compare(wanted: &Catalog, current: &Catalog, range: &KeyRange, replaces: bool) -> DefinitionChanges {
+    let mut changes = DefinitionChanges::default();
+    let is_obsolete = |it: &Definition| replaces && it.is_inside(range) && !wanted.0.contains(it);
+    for definition in wanted.overlapping(range).filter(|it| !current.0.contains(it)) {
+        let is_blocked = current.0.iter().any(|other| definition.excludes(other) && !is_obsolete(other));
+        let list = match definition.is_inside(range) {
+            false => &mut changes.outside,
+            true if is_blocked || definition.can_remove_keys() && !replaces => &mut changes.kept_back,
+            true => &mut changes.create,
+        };
+        list.push(definition.clone());
+    }
+    let is_replaced = |old: &Definition| changes.create.iter().any(|new| new.is_version_of(old));
+    changes.remove = current.0.iter().filter(|it| is_obsolete(it) && !is_replaced(it)).cloned().collect();
+    changes
+}
+
+impl DefinitionChanges {
+    pub fn is_empty(&self) -> bool {
+        self.create.is_empty() && self.remove.is_empty()
+    }
+
+    /// Describes each change, as in "create the schema person".
+    pub fn describe(&self) -> Vec<String> {
+        let removals = self.remove.iter().map(|it| format!("remove {it}"));
+        removals.chain(self.create.iter().map(|it| format!("restore {it}"))).collect()
+    }
+
+    /// Describes the wanted definitions that are not created.
+    pub fn warnings(&self) -> Vec<String> {
+        let kept = self
+            .kept_back
+            .iter()
+            .map(|it| format!("{it} has changed, and is not restored; --replace-definitions restores it"));
+        let outside = self
+            .outside
+            .iter()
+            .map(|it| format!("{it} has changed, and is not restored, because it also covers other keys"));
+        kept.chain(outside).collect()
+    }
+
+    /// Makes the changes that must precede the rows.
+    pub async fn apply_before_rows(
+        &self,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<(), SchemaError> {
+        // The newest view goes first, because it can read the older ones.
+        for definition in self.remove.iter().rev() {
+            match definition {
+                Definition::View(view) => drop_view(client, &view.name).await?,
+                Definition::Schema { name, .. } => drop_schema(client, name).await?,
+                Definition::Class(_) => {}
+            }
+        }
+        // While an inner class is missing, an enclosing one could evict or expire its keys.
+        for class in self.classes().rev().filter(|it| it.class.writes != Writes::Available) {
+            set_class(client, class).await?;
+        }
+        for definition in &self.remove {
+            let Definition::Class(class) = definition else { continue };
+            match client.unset_class(&class.prefix).await {
+                Ok(()) | Err(Error::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        for definition in &self.create {
+            let Definition::Schema { name, text, .. } = definition else { continue };
+            let plan = client.plan_schema(text).await?;
+            if plan.current.is_none() || plan.changes.iter().any(|change| change.impact == Impact::Refused) {
+                // This also finishes a drop that was interrupted.
+                drop_schema(client, name).await?;
+            } else {
+                client.store_plan(&plan).await?;
+                client.schema_in_force(name, progress).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the remaining changes, and finishes the unfinished schemas in `range`. A schema that its rows violate stays
+    /// unverified, and is described in the result.
+    pub async fn apply_after_rows(
+        &self,
+        client: &Client,
+        range: &KeyRange,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<String>, SchemaError> {
+        for definition in &self.create {
+            let Definition::Schema { text, .. } = definition else { continue };
+            client.store_plan(&client.plan_schema(text).await?).await?;
+        }
+        let warnings = finish_schemas(client, range, progress).await?;
+        for class in self.classes().rev().filter(|it| it.class.writes == Writes::Available) {
+            set_class(client, class).await?;
+        }
+        for definition in &self.create {
+            let Definition::View(view) = definition else { continue };
+            if View::list(client).await?.iter().any(|it| it.name == view.name && it.dropping) {
+                drop_view(client, &view.name).await?;
+            }
+            view.create(client).await.map_err(|error| match error {
+                QueryError::Cluster(error) => error,
+                other => client.refusal(format!("cannot create the view {}: {other}", view.name)),
+            })?;
+        }
+        Ok(warnings)
+    }
+
+    fn classes(&self) -> impl DoubleEndedIterator<Item = &PrefixClass> {
+        self.create.iter().filter_map(|it| if let Definition::Class(class) = it { Some(class) } else { None })
+    }
+}
+
+/// Validates the rows and builds the indexes of the unfinished schemas inside `range`. Describes those that stay
+/// unverified.
+pub async fn finish_schemas(
+    client: &Client,
+    range: &KeyRange,
+    progress: OnProgress<'_>,
+) -> Result<Vec<String>, SchemaError> {
+    let mut warnings = Vec::new();
+    for stored in client.schemas().await? {
+        if !stored.has_work_left() || stored.range().intersection(range) != stored.range() {
+            continue;
+        }
+        let name = &stored.record.name;
+        match client.finish_schema(name, progress).await {
+            Ok(_) | Err(SchemaError::NotFound(_)) => {}
+            Err(error @ SchemaError::Rows { .. }) => {
+                warnings.push(format!(
+                    "the schema {name} is unverified, because {error}; see nomad schema check {name}"
+                ));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(warnings)
+}
+
+async fn set_class(client: &Client, class: &PrefixClass) -> Result<(), Error> {
+    let ClassRecord { prefix, class, options } = class.to_record();
+    client
+        .change_class_and_wait(ClassChange { prefix, class, options, ..ClassChange::default() })
+        .await
+        .map(drop)
+}
+
+/// Removes a schema, if it exists.
+pub async fn drop_schema(client: &Client, name: &str) -> Result<(), SchemaError> {
+    match client.drop_schema(name).await {
+        Err(SchemaError::NotFound(_)) => Ok(()),
+        dropped => dropped,
+    }
+}
+
+/// Removes a view and its rows, if it exists.
+pub async fn drop_view(client: &Client, name: &str) -> Result<(), Error> {
+    match View::list(client).await?.iter().find(|view| view.name == name) {
+        Some(view) => view.delete(client).await,
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::class::Class;
+
+    fn class(prefix: &str, options: &[&str]) -> Definition {
+        Definition::Class(
+            PrefixClass::new(prefix.as_bytes(), Class::parse("persistent", options).unwrap()).unwrap(),
+        )
+    }
+
+    fn schema(name: &str, prefix: &str, text: &str) -> Definition {
+        Definition::Schema { name: name.into(), prefix: prefix.into(), text: text.into() }
+    }
+
+    fn view(target: &str) -> Definition {
+        Definition::View(StoredView {
+            name: "v".into(),
+            query: String::new(),
+            source: "/s/".into(),
+            target: target.into(),
+        })
+    }
+
+    fn changes(wanted: &[&Definition], current: &[&Definition], replaces: bool) -> DefinitionChanges {
+        let [wanted, current] =
+            [wanted, current].map(|all| Catalog(all.iter().map(|it| (*it).clone()).collect()));
+        compare(&wanted, &current, &KeyRange::with_prefix(b"/a/").unwrap(), replaces)
+    }
+
+    #[test]
+    fn only_missing_definitions_inside_the_range_are_created() {
+        let [inner, outer, other] = ["/a/b/", "/", "/b/"].map(|prefix| class(prefix, &["ttl=1h"]));
+        let evicting = class("/a/c/", &["max=1MiB", "evict=lru"]);
+        let [old, new] = ["1", "2"].map(|text| schema("p", "/a/p/", text));
+        let found = changes(&[&inner, &outer, &other, &evicting, &old], &[&new, &view("/a/v/")], false);
+        let expected = DefinitionChanges {
+            remove: vec![],
+            create: vec![inner],
+            kept_back: vec![evicting, old],
+            outside: vec![outer],
+        };
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn replacing_makes_the_range_as_it_was() {
+        let [old, new] = ["1", "2"].map(|text| schema("p", "/a/p/", text));
+        let (under_view, elsewhere) = (schema("q", "/a/v/", "1"), class("/b/", &[]));
+        let found = changes(&[&old, &under_view], &[&new, &view("/a/v/"), &elsewhere], true);
+        assert_eq!(
+            found,
+            DefinitionChanges {
+                remove: vec![view("/a/v/")],
+                create: vec![old, under_view],
+                ..Default::default()
+            }
+        );
+    }
+
+    #[test]
+    fn a_name_that_is_in_use_outside_the_range_is_not_taken() {
+        let wanted = schema("p", "/a/p/", "1");
+        let found = changes(&[&wanted], &[&schema("p", "/b/", "1")], true);
+        assert_eq!(found, DefinitionChanges { kept_back: vec![wanted], ..Default::default() });
+    }
+}

@@ -1,0 +1,37 @@
+//! Repairs graphs after a restore.
+//!
+//! A restore writes rows one by one, but an edge consists of several rows. If it mixes rows from two times, an edge can
+//! lack a row or be listed twice.
+
+use nodenomad_client::{Client, Error};
+use nodenomad_graph::{Graph, GraphError};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::wording::counted;
+
+/// Repairs the graphs that have rows in `range`, and describes the problems that remain.
+pub async fn repair_graphs(client: &Client, range: &KeyRange) -> Result<Vec<String>, Error> {
+    let mut warnings = Vec::new();
+    for stored in client.schemas().await? {
+        if stored.schema.graph().is_none()
+            || stored.record.dropped
+            || stored.range().intersection(range).is_empty()
+        {
+            continue;
+        }
+        let prefix = &stored.schema.prefix;
+        let repair = async { Graph::open(client, prefix).await?.snapshot().await?.repair().await };
+        let problem = match repair.await {
+            Ok(report) if report.repaired >= report.problems => continue,
+            Ok(report) => format!(
+                "it has {}",
+                counted(report.problems - report.repaired, "damaged row", "damaged rows")
+            ),
+            // The user may be allowed to write only a part of the graph.
+            Err(GraphError::Client(Error::Forbidden(cause))) => cause.to_string(),
+            Err(GraphError::Client(error)) => return Err(error),
+            Err(error) => error.to_string(),
+        };
+        warnings.push(format!("cannot repair the graph {prefix}: {problem}; see nomad graph check"));
+    }
+    Ok(warnings)
+}

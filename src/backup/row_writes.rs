@@ -1,0 +1,116 @@
+//! Builds a transaction that writes earlier rows verbatim: with their absolute expiry times, and without the default
+//! TTL of their class.
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+
+use super::collections::{CollectionCopy, CollectionHead, pages};
+use nodenomad_client::{Client, Error, Snapshot, StoredRow};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::span_of;
+use nodenomad_model::wire::{Delete, Operation, Put, ReadSetEntry, Transaction, operation, read_set_entry};
+use nodenomad_net::rng::Rng;
+
+/// A key is in the operation, in the read set, and in the receipt of a job.
+const KEY_COPIES: usize = 3;
+
+/// The writes of one transaction, with the keys that they change.
+pub struct RowWrites {
+    pub transaction: Transaction,
+    /// The user keys that are written or deleted.
+    pub keys: Vec<Key>,
+    /// How many of `keys` are deleted.
+    pub deleted: u64,
+    /// The approximate size of the transaction.
+    pub bytes: usize,
+}
+
+impl RowWrites {
+    /// Starts a transaction whose reads were made at `at`.
+    pub fn new(at: Timestamp) -> RowWrites {
+        let transaction = Transaction { snapshot: at.0, ..Transaction::default() };
+        RowWrites { transaction, keys: Vec::new(), deleted: 0, bytes: 0 }
+    }
+
+    /// Makes the commit conflict if the key has changed since the snapshot.
+    pub fn rely_on(&mut self, key: &Key) {
+        self.add_read(read_set_entry::What::Key(key.to_bytes()));
+    }
+
+    /// Makes the commit conflict if a page of a collection at this key has changed. Its head need not change with it.
+    pub fn rely_on_pages(&mut self, owner: &Key) {
+        self.add_read(read_set_entry::What::Span(span_of(&all_pages(owner))));
+    }
+
+    fn add_read(&mut self, what: read_set_entry::What) {
+        self.transaction.relies_on.push(ReadSetEntry { what: Some(what), ..ReadSetEntry::default() });
+    }
+
+    /// Deletes a key.
+    pub fn delete(&mut self, key: Key) {
+        self.add_operation(&key, operation::Change::Delete(Delete {}));
+        self.deleted += 1;
+        self.keys.push(key);
+    }
+
+    /// Writes a row of the snapshot `then`. A collection gets a new generation, and `client` writes all but its last
+    /// pages at once, where no reader sees them.
+    pub async fn restore(
+        &mut self,
+        client: &Client,
+        then: &Snapshot,
+        row: StoredRow,
+        rng: &Rng,
+    ) -> Result<(), Error> {
+        let value = row.value.unwrap_or_default();
+        let Some(head) = CollectionHead::parse(row.kind, &value) else {
+            self.put(&row.key, value, row.kind, row.expires_at_ms);
+            self.keys.push(row.key);
+            return Ok(());
+        };
+        let mut copy = CollectionCopy::new(client, row.key.clone(), rng);
+        if nodenomad_model::collection::may_have_pages(&head.bytes) {
+            let mut old_pages = pages(then, &row.key, head.generation);
+            while let Some((number, page)) = old_pages.try_next().await? {
+                copy.add_page(number, page).await?;
+            }
+        }
+        let last = copy.finish(&head)?;
+        self.put(&row.key, last.head, RowKind::Collection, row.expires_at_ms);
+        last.pages.into_iter().for_each(|(key, page)| self.put(&key, page, RowKind::Page, None));
+        self.keys.push(row.key);
+        Ok(())
+    }
+
+    /// Writes a row that does not count as a changed key.
+    pub fn put(&mut self, key: &Key, value: Bytes, kind: RowKind, expires_at_ms: Option<u64>) {
+        self.bytes += value.len();
+        let put = Put { value, kind: kind.number(), ..Put::default() };
+        let put = match expires_at_ms {
+            // Below cluster version 3, a shard reads only the TTL.
+            Some(expires_at_ms) => {
+                let ttl_ms = expires_at_ms.saturating_sub(Timestamp(self.transaction.snapshot).ms()).max(1);
+                Put { ttl_ms, expires_at_ms, ..put }
+            }
+            None => put.stay_permanent(),
+        };
+        self.add_operation(key, operation::Change::Put(put));
+    }
+
+    fn add_operation(&mut self, key: &Key, change: operation::Change) {
+        self.bytes += KEY_COPIES * key.as_bytes().len();
+        self.transaction.then.push(Operation { key: key.to_bytes(), condition: None, change: Some(change) });
+    }
+}
+
+/// The range that contains the pages of every generation of a collection.
+pub fn all_pages(owner: &Key) -> KeyRange {
+    KeyRange::new(owner.page(0, 0), owner.pages(u64::MAX).end)
+}
+
+/// Returns a row unless it has expired by `now`.
+pub fn unless_expired(row: Option<StoredRow>, now: Timestamp) -> Option<StoredRow> {
+    row.filter(|row| row.expires_at_ms.is_none_or(|end_ms| end_ms > now.ms()))
+}

@@ -1,0 +1,42 @@
+//! The settings that were added after [`super::Settings`] was frozen. They need cluster version 4.
+//!
+//! They are stored like the others. [`crate::map::ShardMap::setting`] returns their values.
+
+use super::{Allowed, DAY_MS, MINUTE_MS, Setting, TABLE, Unit};
+
+/// How long a data job can be undone after its end.
+pub static DATA_UNDO_WINDOW_MS: Setting = Setting {
+    name: "data_undo_window_ms",
+    default: 15 * MINUTE_MS,
+    unit: Unit::Milliseconds,
+    allowed: Allowed::ZeroOrBetween(1_000, DAY_MS),
+    doc: "how long a flush, deletion, drop or schema migration can be undone; 0 disables undo",
+    field: None,
+};
+
+static ADDED: [&Setting; 1] = [&DATA_UNDO_WINDOW_MS];
+
+/// Returns the settings of both tables, ordered by name.
+pub fn all() -> Vec<&'static Setting> {
+    let mut all: Vec<&'static Setting> = unordered().collect();
+    all.sort_by_key(|setting| setting.name);
+    all
+}
+
+pub(super) fn unordered() -> impl Iterator<Item = &'static Setting> {
+    TABLE.iter().chain(ADDED)
+}
+
+impl Setting {
+    /// Whether the setting belongs to this module, and has no field in [`super::Settings`].
+    #[doc(hidden)]
+    pub fn is_added(&self) -> bool {
+        self.field.is_none()
+    }
+
+    /// Returns the value of a setting whose row has this text. A missing or invalid row means the default.
+    #[doc(hidden)]
+    pub fn value_of(&self, stored: Option<&str>) -> u64 {
+        stored.and_then(|text| self.parse(text).ok()).unwrap_or(self.default)
+    }
+}

@@ -1,0 +1,245 @@
+//! Turns the request for a data job into its record ([`nodenomad_model::data_job`]). Nothing is written here.
+//!
+//! The plan checks every permission and every span, so that a refusal changes nothing. Whether the rows allow the job
+//! is found out by its worker, which also precedes the first write.
+
+use nodenomad_model::access::Verb;
+use nodenomad_model::bulk::{self, Action, Catalog, Kind, Operation, Refusal};
+use nodenomad_model::config::added::DATA_UNDO_WINDOW_MS;
+use nodenomad_model::data_job::wire::{ApplySchema, Range};
+use nodenomad_model::data_job::{DataJob, JobKind, JobRequest, grants};
+use nodenomad_model::fence::prefix_range;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::reason::UNKNOWN_REQUEST;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::NodeStatus;
+use nodenomad_schema::{Schema, StoredSchema, TEXT_MAX_BYTES};
+use prost::Message;
+
+use super::Controller;
+use super::admin::AdminError;
+use crate::meta::reports::leaders::leaders;
+use crate::meta::view::ClusterMetadata;
+
+/// Maximum size of the request of a job, in bytes. Every node keeps the records in memory.
+pub const JOB_REQUEST_MAX_BYTES: usize = 2 * TEXT_MAX_BYTES;
+
+/// What a request changes, and which permissions that needs.
+struct Scope {
+    range: KeyRange,
+    verbs: Vec<Verb>,
+    /// `None` if the job treats the whole range alike.
+    operation: Option<Operation>,
+}
+
+impl Controller {
+    /// Returns the record of a new job, without its ID. `user` is `None` for a member.
+    pub fn plan_job(
+        &self,
+        cluster: &ClusterMetadata,
+        request: &JobRequest,
+        user: Option<&str>,
+    ) -> Result<DataJob, AdminError> {
+        let kind = request.kind.as_ref().ok_or_else(|| AdminError::Invalid(UNKNOWN_REQUEST.to_owned()))?;
+        if request.encoded_len() > JOB_REQUEST_MAX_BYTES {
+            return Err(AdminError::Invalid(format!(
+                "the request of a job has at most {JOB_REQUEST_MAX_BYTES} bytes"
+            )));
+        }
+        let Scope { range, verbs, operation } = self.scope_of(cluster, kind)?;
+        let started_at = self.clock.now().max(cluster.map.version()).0;
+        let mut job = DataJob {
+            user: user.unwrap_or_default().to_owned(),
+            request: Some(request.clone()),
+            range: Some(Range::new(&range)),
+            spans: vec![Range::new(&range)],
+            verbs: verbs.iter().map(Verb::to_string).collect(),
+            subject: subject_of(kind),
+            started_at,
+            history_since: started_at,
+            undo_window_ms: cluster.map.setting(&DATA_UNDO_WINDOW_MS),
+            ..DataJob::default()
+        };
+        grants(&cluster.access, user, &job.needs()).map_err(|refusal| refused(user, &refusal))?;
+        if let Some(operation) = operation {
+            divide(cluster, operation, &mut job).map_err(|refusal| refused(user, &refusal))?;
+        }
+        match kind {
+            JobKind::Undo(undo) => self.plan_undo(cluster, undo.job, &mut job)?,
+            JobKind::RestoreBackup(restore) => {
+                job.freezes = restore.freeze;
+                job.give_up_undo("a restore from a backup keeps no history");
+            }
+            JobKind::RestoreHistory(restore) => {
+                job.freezes = restore.freeze;
+                job.history_since = restore.at.min(started_at);
+            }
+            JobKind::DropGraph(_) => job.freezes = true,
+            JobKind::Delete(_) if self.has_full_disk() => {
+                job.give_up_undo("a disk was full, so no history was kept")
+            }
+            _ => {}
+        }
+        if request.no_undo && job.undoes().is_none() {
+            job.give_up_undo("it ran with --no-undo");
+        } else if job.undo_window_ms == 0 {
+            job.give_up_undo("the setting data_undo_window_ms was 0");
+        }
+        job.is_frozen = job.freezes;
+        job.is_acknowledged = request.detach;
+        Ok(job)
+    }
+
+    fn scope_of(&self, cluster: &ClusterMetadata, kind: &JobKind) -> Result<Scope, AdminError> {
+        use Verb::{Config, Read, Write};
+        let scope = |range, verbs: &[Verb], operation| Scope { range, verbs: verbs.to_vec(), operation };
+        let schema = |name: &str| {
+            let found = cluster.schemas.iter().find(|stored| stored.record.name == name);
+            found.ok_or_else(|| AdminError::NotFound(format!("there is no schema named {name}")))
+        };
+        Ok(match kind {
+            JobKind::Delete(range) => scope(parse(Some(range))?, &[Write], Some(Operation::Delete)),
+            JobKind::Migrate(migrate) => {
+                scope(schema(&migrate.name)?.range(), &[Config, Read, Write], Some(Operation::Migrate))
+            }
+            JobKind::ApplySchema(apply) => {
+                let next = next_version(cluster, apply)?;
+                scope(next.range(), if next.has_work_left() { &[Config, Read] } else { &[Config] }, None)
+            }
+            JobKind::DropSchema(name) => scope(schema(name)?.range(), &[Config, Read], None),
+            JobKind::DropGraph(prefix) => {
+                let is_graph =
+                    |it: &&StoredSchema| it.record.prefix == prefix.as_bytes() && it.schema.graph().is_some();
+                let missing =
+                    || AdminError::NotFound(format!("there is no graph at {}", prefix.escape_debug()));
+                scope(
+                    cluster.schemas.iter().find(is_graph).ok_or_else(missing)?.range(),
+                    &[Config, Read, Write],
+                    None,
+                )
+            }
+            JobKind::DropView(name) => {
+                let view = self.views()?.into_iter().find(|view| view.name == *name);
+                let target = view.and_then(|view| prefix_range(view.target.as_bytes()).ok());
+                let target =
+                    target.ok_or_else(|| AdminError::NotFound("there is no such view".to_owned()))?;
+                scope(target, &[Read, Write], None)
+            }
+            JobKind::RestoreHistory(restore) => {
+                let needs_config = restore.freeze || restore.replace_definitions;
+                let verbs: &[Verb] = if needs_config { &[Config, Read, Write] } else { &[Read, Write] };
+                scope(parse(restore.range.as_ref())?, verbs, Some(Operation::Restore))
+            }
+            JobKind::RestoreBackup(restore) => {
+                let verbs: &[Verb] = if restore.freeze { &[Config, Read, Write] } else { &[Write] };
+                scope(parse(restore.range.as_ref())?, verbs, Some(Operation::Restore))
+            }
+            JobKind::Undo(undo) => {
+                let target = find_job(cluster, undo.job)?;
+                // The undo of a restore removes the definitions that the restore has created.
+                let has_defined = target.has_defined && !matches!(target.kind(), Some(JobKind::DropView(_)));
+                let verbs =
+                    target.needs().into_iter().map(|need| need.verb).chain(has_defined.then_some(Config));
+                Scope { range: target.keys(), verbs: verbs.collect(), operation: None }
+            }
+        })
+    }
+
+    fn plan_undo(&self, cluster: &ClusterMetadata, id: u64, job: &mut DataJob) -> Result<(), AdminError> {
+        let mut target = DataJob::clone(find_job(cluster, id)?);
+        self.note_lost_history(cluster, std::slice::from_mut(&mut target));
+        target
+            .check_undo(self.clock.peek().ms())
+            .map_err(|refusal| AdminError::Invalid(refusal.to_string()))?;
+        job.spans = target.spans;
+        job.freezes = target.freezes;
+        job.history_since = target.started_at;
+        // The undo of an earlier job needs these receipts for as long as those of the target.
+        job.undo_window_ms = target.undo_window_ms;
+        "it is an undo; run the original command again instead".clone_into(&mut job.undo_obstacle);
+        Ok(())
+    }
+
+    /// Marks the jobs whose history a shard has discarded, as far as the reports of the nodes show.
+    pub(super) fn note_lost_history(&self, cluster: &ClusterMetadata, jobs: &mut [DataJob]) {
+        let Some(term) = self.metadata.leader_term() else { return };
+        let statuses = self.reports.statuses(term);
+        let leaders = leaders(&statuses);
+        let now_ms = self.clock.peek().ms();
+        for job in jobs.iter_mut().filter(|job| job.check_undo(now_ms).is_ok()) {
+            let spans = job.key_spans();
+            let shards = spans.iter().flat_map(|span| cluster.map.shards_in(span)).map(|shard| shard.id);
+            let is_lost = |shard: &ShardId| {
+                leaders
+                    .get(shard)
+                    .is_some_and(|it| Timestamp(it.status.watermark) > Timestamp(job.started_at))
+            };
+            if let Some(shard) = shards.chain([ShardId::META]).find(is_lost) {
+                job.give_up_undo(&format!("shard {shard} has exceeded the limit of its held history"));
+            }
+        }
+    }
+
+    fn has_full_disk(&self) -> bool {
+        let is_full = |status: &NodeStatus| status.free_bytes < status.reserve_bytes;
+        self.metadata
+            .leader_term()
+            .is_some_and(|term| self.reports.statuses(term).iter().any(|it| is_full(it)))
+    }
+}
+
+pub(super) fn find_job(cluster: &ClusterMetadata, id: u64) -> Result<&DataJob, AdminError> {
+    let found = cluster.data_jobs.get(id).map(|job| &**job);
+    found.ok_or_else(|| AdminError::NotFound(format!("there is no job {id}")))
+}
+
+pub(super) fn refused(user: Option<&str>, refusal: &Refusal) -> AdminError {
+    match refusal {
+        Refusal::Permission(need) => {
+            let name = user.filter(|name| !name.is_empty()).unwrap_or("nobody");
+            AdminError::Forbidden(format!("{name} lacks the permission `{need}`, which the job needs"))
+        }
+        Refusal::Span { .. } => AdminError::Invalid(refusal.to_string()),
+    }
+}
+
+fn subject_of(kind: &JobKind) -> String {
+    match kind {
+        JobKind::Migrate(migrate) => migrate.name.clone(),
+        JobKind::ApplySchema(apply) => {
+            Schema::parse(&apply.text).map(|schema| schema.name).unwrap_or_default()
+        }
+        JobKind::DropSchema(name) | JobKind::DropView(name) => name.clone(),
+        _ => String::new(),
+    }
+}
+
+fn parse(range: Option<&Range>) -> Result<KeyRange, AdminError> {
+    let parsed = range.and_then(|range| range.parse().ok());
+    parsed.ok_or_else(|| AdminError::Invalid("a job needs a range of user keys that is not empty".to_owned()))
+}
+
+fn next_version(cluster: &ClusterMetadata, apply: &ApplySchema) -> Result<StoredSchema, AdminError> {
+    let schema = Schema::parse(&apply.text).map_err(|error| AdminError::Invalid(error.to_string()))?;
+    let previous = cluster.schemas.iter().find(|stored| stored.record.name == schema.name);
+    Ok(StoredSchema::successor(previous, schema, &apply.text, cluster.fences.number() + 1))
+}
+
+/// Narrows the job's spans to those that it changes, and names the others.
+fn divide(cluster: &ClusterMetadata, operation: Operation, job: &mut DataJob) -> Result<(), Refusal> {
+    let catalog = Catalog {
+        classes: cluster.map.classes().clone(),
+        guards: cluster.fences.guards().cloned().collect(),
+    };
+    let plan = bulk::plan(&bulk::Request::new(operation, job.keys(), &[]), &catalog, &Default::default())?;
+    job.spans.clear();
+    for span in &plan.spans {
+        match (span.action, span.kind) {
+            (_, Kind::Memory) => job.memory.push(Range::new(&span.range)),
+            (Action::Skip, _) if operation == Operation::Delete => job.warnings.push(span.skipped()),
+            _ => job.spans.push(Range::new(&span.range)),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,248 @@
+//! Finds out, from a job's receipts and the MVCC history, which keys an undo reverts and to what.
+//!
+//! A receipt's timestamp C is the commit timestamp of its page. A key is *unchanged* if no version or tombstone follows
+//! C, apart from the writes of later jobs that were undone, and of their undos. Equal values prove nothing: a session
+//! that was created and ended since must stay ended.
+
+use std::collections::BTreeMap;
+
+use futures_util::TryStreamExt;
+use prost::Message;
+
+use super::run::{Interruption, JobResult, Run};
+use nodenomad_backup::collections::CollectionHead;
+use nodenomad_backup::row_writes::{all_pages, unless_expired};
+use nodenomad_client::{FoundRow, ReadOptions, Snapshot, StoredRow};
+use nodenomad_model::data_job::wire::Receipt;
+use nodenomad_model::data_job::{DataJob, JobState, receipt_key};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::FailureCode;
+
+/// Number of receipts that are read at a time for their timestamps.
+const FETCHED_RECEIPTS: u64 = 32;
+/// Number of decoded receipts that are kept. The keys of one page were written by a few pages of each other job.
+const CACHED_RECEIPTS: usize = 8;
+
+/// The keys that one page has changed.
+pub(super) struct PageKeys {
+    pub committed_at: Timestamp,
+    /// In ascending order.
+    pub keys: Vec<Key>,
+}
+
+/// What an undo does with some keys of one receipt.
+#[derive(Default)]
+pub(super) struct Reversal {
+    pub reverted: Vec<RevertedKey>,
+    /// The keys that other clients have written since.
+    pub kept: Vec<Key>,
+    /// The first key that is left for another transaction.
+    pub next: Option<Key>,
+}
+
+pub(super) struct RevertedKey {
+    pub key: Key,
+    /// The row from before the job. `None` deletes the key.
+    pub old: Option<StoredRow>,
+    /// The size of the old row and its pages, and that of the current row.
+    pub old_bytes: u64,
+    pub current_bytes: u64,
+    /// Whether the key holds a collection now.
+    pub is_collection: bool,
+}
+
+/// What has happened to one key since the page.
+#[derive(Default)]
+struct KeyHistory {
+    /// The page has changed the key. A deletion also lists keys that another client had just deleted.
+    is_touched: bool,
+    is_overwritten: bool,
+    /// The size of the newest version, or `None` for a tombstone.
+    current_bytes: Option<u64>,
+    /// Each version from the page on, with its generation if it is the head of a collection.
+    heads: Vec<(Timestamp, Option<u64>)>,
+}
+
+/// Reads the receipts of the job that is undone, and of the jobs whose writes do not count.
+pub(super) struct Receipts<'a> {
+    run: &'a Run,
+    target: u64,
+    /// The receipts of the undone jobs and of their undos, by timestamp.
+    reverted: BTreeMap<Timestamp, Vec<Key>>,
+    cache: BTreeMap<Key, Vec<Key>>,
+}
+
+impl<'a> Receipts<'a> {
+    pub async fn open(run: &'a Run, target: &DataJob) -> JobResult<Receipts<'a>> {
+        let cluster = run.node.view.current();
+        let is_reverted = |job: &DataJob| matches!(job.state(), JobState::Undone | JobState::Cancelled);
+        let is_excused = |job: &DataJob| match job.undoes() {
+            Some(id) => {
+                id == target.id
+                    || cluster.data_jobs.get(id).is_some_and(|it| id > target.id && is_reverted(it))
+            }
+            None => is_reverted(job),
+        };
+        let later = cluster
+            .data_jobs
+            .iter()
+            .filter(|job| job.id > target.id && !job.is_cleaned && job.overlaps(&target.keys()));
+        let excused: Vec<u64> = later.filter(|job| is_excused(job)).map(|job| job.id).collect();
+        let mut receipts =
+            Receipts { run, target: target.id, reverted: BTreeMap::new(), cache: BTreeMap::new() };
+        for job in excused {
+            let count = run.read_progress(job, None).await?.map_or(0, |progress| progress.receipts);
+            for (key, stamp) in receipts.stamps(job, count).await? {
+                receipts.reverted.entry(stamp).or_default().push(key);
+            }
+        }
+        Ok(receipts)
+    }
+
+    /// Returns the keys and timestamps of a job's receipts.
+    pub async fn stamps(&self, job: u64, count: u64) -> JobResult<Vec<(Key, Timestamp)>> {
+        let mut stamps = Vec::new();
+        for first in (0..count).step_by(FETCHED_RECEIPTS as usize) {
+            let keys: Vec<Key> =
+                (first..count.min(first + FETCHED_RECEIPTS)).map(|number| receipt_key(job, number)).collect();
+            let found = self.run.member.get_many(&keys, &ReadOptions::default()).await?;
+            stamps.extend(found.into_iter().filter_map(|(key, row)| Some((key, row?.value.stamp))));
+        }
+        Ok(stamps)
+    }
+
+    /// Whether a page of an undone job, or of an undo, has this timestamp.
+    pub fn is_reverted_stamp(&self, stamp: Timestamp) -> bool {
+        self.reverted.contains_key(&stamp)
+    }
+
+    /// Reads one receipt of the job that is undone.
+    pub async fn page(&self, number: u64) -> JobResult<PageKeys> {
+        let missing = || format!("receipt {number} of job {} is missing or damaged", self.target);
+        let page = self.read(&receipt_key(self.target, number)).await?;
+        page.ok_or_else(|| Interruption::refused(FailureCode::FailureInternal, missing()))
+    }
+
+    async fn read(&self, key: &Key) -> JobResult<Option<PageKeys>> {
+        let found = self.run.member.get_many(std::slice::from_ref(key), &ReadOptions::default()).await?;
+        Ok(found.into_values().flatten().next().and_then(|FoundRow { value, .. }| {
+            let keys = Receipt::decode(value.value).ok()?.changed.unwrap_or_default().keys()?;
+            Some(PageKeys { committed_at: value.stamp, keys })
+        }))
+    }
+
+    /// Whether a version belongs to an undone job or to an undo. Another shard can have used the same timestamp, so
+    /// the receipt must list the key.
+    pub async fn is_reverted_write(&mut self, key: &Key, stamp: Timestamp) -> JobResult<bool> {
+        for receipt in self.reverted.get(&stamp).cloned().unwrap_or_default() {
+            if !self.cache.contains_key(&receipt) {
+                let keys = self.read(&receipt).await?.map(|page| page.keys).unwrap_or_default();
+                if self.cache.len() >= CACHED_RECEIPTS {
+                    self.cache.clear();
+                }
+                self.cache.insert(receipt.clone(), keys);
+            }
+            if self.cache[&receipt].binary_search(key).is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Decides about the keys of a page, as of `now`. Stops after the key at which the old rows reach `max_bytes`.
+    pub async fn reverse(
+        &mut self,
+        page: &PageKeys,
+        now: &Snapshot,
+        overwrites: bool,
+        max_bytes: u64,
+    ) -> JobResult<Reversal> {
+        let mut reversal = Reversal::default();
+        let Some((first, last)) = page.keys.first().zip(page.keys.last()) else { return Ok(reversal) };
+        let range = KeyRange::new(first.clone(), all_pages(last).end);
+        let histories = self.histories(page, &range, now.at()).await?;
+        let is_reverted = |n: usize| histories[n].is_touched && (overwrites || !histories[n].is_overwritten);
+        let mut old: Vec<(Option<StoredRow>, u64)> = vec![(None, 0); page.keys.len()];
+        let mut end = page.keys.len();
+        let mut bytes = 0;
+        let mut rows = self.run.client.snapshot(page.committed_at.previous()).stored(range, Timestamp::ZERO);
+        'scan: while let Some(found) = rows.try_next().await? {
+            for row in found {
+                let owner = row.key.owner_of_page().filter(|_| row.kind == RowKind::Page);
+                let key = owner.as_ref().map_or(&row.key, |(owner, _)| owner);
+                let Some(n) = page.keys.binary_search(key).ok().filter(|n| is_reverted(*n)) else { continue };
+                if owner.is_none() && bytes >= max_bytes {
+                    end = n;
+                    break 'scan;
+                }
+                bytes += row.bytes() as u64;
+                old[n].1 += row.bytes() as u64;
+                if owner.is_none() {
+                    old[n].0 = unless_expired(Some(row), now.at());
+                }
+            }
+        }
+        reversal.next = page.keys.get(end).cloned();
+        for (n, (old, old_bytes)) in old.into_iter().enumerate().take(end) {
+            let (key, history) = (page.keys[n].clone(), &histories[n]);
+            if history.is_touched && !is_reverted(n) {
+                reversal.kept.push(key);
+            } else if history.is_touched && (old.is_some() || history.current_bytes.is_some()) {
+                let is_collection = history.heads.last().is_some_and(|(_, generation)| generation.is_some());
+                let current_bytes = history.current_bytes.unwrap_or(0);
+                reversal.reverted.push(RevertedKey { key, old, old_bytes, current_bytes, is_collection });
+            }
+        }
+        Ok(reversal)
+    }
+
+    /// Reads the versions of the page's keys, from the page's own up to `now`.
+    async fn histories(
+        &mut self,
+        page: &PageKeys,
+        range: &KeyRange,
+        now: Timestamp,
+    ) -> JobResult<Vec<KeyHistory>> {
+        let mut histories: Vec<KeyHistory> = page.keys.iter().map(|_| KeyHistory::default()).collect();
+        let mut versions = self.run.client.versions(range.clone(), page.committed_at.previous(), now);
+        while let Some(found) = versions.try_next().await? {
+            for (key, version) in found {
+                if version.kind == RowKind::Page {
+                    let Some((owner, generation)) = key.owner_of_page() else { continue };
+                    let Ok(n) = page.keys.binary_search(&owner) else { continue };
+                    histories[n].is_overwritten |= is_write_to_live_page(&histories[n], generation, &version);
+                } else if let Ok(n) = page.keys.binary_search(&key) {
+                    let is_own = version.stamp == page.committed_at;
+                    let is_foreign = !is_own
+                        && (histories[n].is_overwritten
+                            || !self.is_reverted_write(&key, version.stamp).await?);
+                    histories[n].add(&key, &version, is_own, is_foreign);
+                }
+            }
+        }
+        Ok(histories)
+    }
+}
+
+impl KeyHistory {
+    fn add(&mut self, key: &Key, version: &Version, is_own: bool, is_foreign: bool) {
+        self.is_touched |= is_own;
+        self.is_overwritten |= is_foreign;
+        self.current_bytes = version.value.as_ref().map(|value| (key.as_bytes().len() + value.len()) as u64);
+        // Once the key counts as written, only its newest version matters, however often it was written.
+        if self.is_overwritten {
+            self.heads.clear();
+        }
+        let head = version.value.as_ref().and_then(|value| CollectionHead::parse(version.kind, value));
+        self.heads.push((version.stamp, head.map(|head| head.generation)));
+    }
+}
+
+/// Whether a client has changed a collection without writing its head. The pages that a copy writes before its head,
+/// and the removal of dead pages, do not count.
+fn is_write_to_live_page(history: &KeyHistory, generation: u64, page: &Version) -> bool {
+    let head = history.heads.iter().rfind(|(stamp, _)| *stamp <= page.stamp);
+    head.is_some_and(|(stamp, live)| *stamp != page.stamp && *live == Some(generation))
+}

@@ -35,8 +35,10 @@ pub mod roles;
 pub mod users;
 pub mod tokens;
 pub mod certs;
+pub mod jobs;
 pub mod schemas;
 pub mod views;
+pub mod graphs;
 pub mod backups;
 
 pub use error::{Error, ErrorKind};

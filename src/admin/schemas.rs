@@ -1,12 +1,17 @@
-//! Applies, migrates and removes schemas. The client library does the work. Its errors name rows and conflicting
+//! Applies, migrates and removes schemas. A data job does the work, or below cluster version 4 the client library.
+//! Their errors name rows and conflicting
 //! changes, which each caller presents in its own way, so they are returned unchanged.
 
 use nodenomad_client::schema::{
-    AppliedSchema, ApplyOptions, MigrateOptions, Migration, SchemaError, SchemaPlan, StoredSchema,
+    AppliedSchema, ApplyOptions, Impact, MigrateOptions, Migration, OnProgress, SchemaError, SchemaPlan,
+    StoredSchema,
 };
-use nodenomad_client::{Client, Effects};
+use nodenomad_client::{Client, Effects, Error};
+use nodenomad_model::data_job::JobKind;
+use nodenomad_model::data_job::wire::{ApplySchema, Migrate};
 use nodenomad_view::humanize::counted;
 
+use super::jobs::{self, JobOptions};
 use super::outcome::Outcome;
 
 pub async fn current(client: &Client, name: &str) -> Result<StoredSchema, SchemaError> {
@@ -25,8 +30,29 @@ pub async fn apply(
     client: &Client,
     text: &str,
     options: &ApplyOptions<'_>,
+    job: &JobOptions<'_>,
     effects: &Effects,
 ) -> Result<Outcome<AppliedSchema>, SchemaError> {
+    let plan = client.plan_schema(text).await?;
+    if (plan.is_new_version() || plan.next.has_work_left()) && jobs::is_available(client, job).await? {
+        plan.require_version(options.expected_version)?;
+        require_possible(&plan)?;
+        let request =
+            ApplySchema { text: plan.next.record.text.clone(), expected_version: plan.current_version() };
+        let outcome = match jobs::run(client, JobKind::ApplySchema(request), job, effects).await {
+            Err(error @ SchemaError::Request(Error::Conflict(_))) => {
+                client.plan_schema(text).await?.require_version(Some(plan.current_version()))?;
+                return Err(error);
+            }
+            outcome => outcome?,
+        };
+        let is_new_version = plan.is_new_version();
+        let stored = client.schema(&plan.next.record.name).await.map_err(|error| effects.error(error))?;
+        let applied =
+            AppliedSchema { schema: stored.unwrap_or(plan.next), changes: plan.changes, is_new_version };
+        let Outcome { summary, result, .. } = describe(applied, "is now at");
+        return Ok(outcome.finished(summary, result));
+    }
     let (client, warnings) = client.collecting_warnings();
     let applied = client.apply_schema_counted(text, options, effects).await?;
     Ok(describe(applied, "is now at").warn(warnings.take()))
@@ -46,10 +72,41 @@ pub async fn preview(
 }
 
 /// Removes a schema with its indexes and versions.
-pub async fn remove(client: &Client, name: &str) -> Result<Outcome, SchemaError> {
+pub async fn remove(client: &Client, name: &str, job: &JobOptions<'_>) -> Result<Outcome, SchemaError> {
+    let summary = format!("removed the schema {name}; its rows are unchanged");
+    if jobs::is_available(client, job).await? {
+        return match jobs::run(
+            client,
+            JobKind::DropSchema(name.to_ascii_lowercase()),
+            job,
+            &Effects::default(),
+        )
+        .await
+        {
+            Err(SchemaError::Request(Error::NotFound(_))) => Err(SchemaError::NotFound(name.to_owned())),
+            outcome => Ok(outcome?.finished(summary, ())),
+        };
+    }
     let (client, warnings) = client.collecting_warnings();
     client.drop_schema(name).await?;
-    Ok(Outcome::new(format!("removed the schema {name}; its rows are unchanged"), ()).warn(warnings.take()))
+    Ok(Outcome::new(summary, ()).warn(warnings.take()))
+}
+
+/// Gives up the unfinished migrations of a schema, and their jobs. The rows stay as they are.
+pub async fn abandon(client: &Client, stored: &StoredSchema) -> Result<(), super::Error> {
+    let failed =
+        |error| super::Error::cluster(format!("cannot migrate the schema {}", stored.record.name), error);
+    if client.has_jobs().await.map_err(failed)? {
+        for job in client.jobs().await.map_err(failed)?.into_iter().filter_map(|status| status.job) {
+            if job.is_unfinished()
+                && job.subject == stored.record.name
+                && matches!(job.kind(), Some(JobKind::Migrate(_)))
+            {
+                jobs::forget(client, job.id).await?;
+            }
+        }
+    }
+    client.abandon_migrations(stored).await.map_err(failed)
 }
 
 /// Describes the unfinished migrations of a schema.
@@ -59,20 +116,43 @@ pub async fn unfinished(client: &Client, plan: &SchemaPlan) -> Result<Option<Str
     Ok((!all.is_empty()).then(|| format!("In {}, {}", plan.next.record.name, all.join("; "))))
 }
 
-/// Rewrites the rows of a schema, and returns the number of changed rows. `effects` counts them meanwhile.
+/// Rewrites the rows of a schema, and returns the number of changed rows. `effects` counts them meanwhile. `plan` belongs
+/// to `request.to`, or else to the current version. Without a job, `progress` receives the steps.
+///
+/// Call [`jobs::acknowledge`] once the user has the result of a job.
 pub async fn migrate(
     client: &Client,
     plan: &SchemaPlan,
-    migration: &Migration,
-    options: &MigrateOptions<'_>,
+    request: Migrate,
+    (job, progress): (&JobOptions<'_>, OnProgress<'_>),
     effects: &Effects,
 ) -> Result<Outcome<u64>, SchemaError> {
-    let (client, warnings) = client.collecting_warnings();
-    let changed = client.migrate_with(plan, migration, options, effects).await?;
-    let record = &plan.next.record;
+    let outcome = if jobs::is_available(client, job).await? {
+        require_possible(plan)?;
+        jobs::run(client, JobKind::Migrate(request), job, effects).await?
+    } else {
+        let migration = Migration::from_parts(&request.set, &request.unset, request.filter.as_deref());
+        let migration = migration.map_err(|error| client.refusal(error.to_string()))?;
+        let options = MigrateOptions {
+            restart: request.restart,
+            ignore_unfinished: request.ignore_unfinished,
+            progress,
+        };
+        let (client, warnings) = client.collecting_warnings();
+        client.migrate_with(plan, &migration, &options, effects).await?;
+        Outcome::default().warn(warnings.take())
+    };
+    let (changed, record) = (effects.committed(), &plan.next.record);
     let rows = counted(changed, "row", "rows");
-    let summary = format!("changed {rows}; the schema {} is at version {}", record.name, record.version);
-    Ok(Outcome::new(summary, changed).warn(warnings.take()))
+    Ok(outcome.finished(
+        format!("changed {rows}; the schema {} is at version {}", record.name, record.version),
+        changed,
+    ))
+}
+
+fn require_possible(plan: &SchemaPlan) -> Result<(), SchemaError> {
+    let refused = plan.changes.iter().find(|change| change.impact == Impact::Refused);
+    refused.map_or(Ok(()), |change| Err(SchemaError::Impossible(change.clone())))
 }
 
 fn describe(applied: AppliedSchema, verb: &str) -> Outcome<AppliedSchema> {

@@ -1,11 +1,13 @@
 //! Creates, lists and drops materialized views.
 
-use nodenomad_client::Client;
+use nodenomad_client::{Client, Effects};
+use nodenomad_model::data_job::JobKind;
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::{View, ViewQuery, ViewStatus};
 use nodenomad_view::escape;
 
 use super::error::{Error, ErrorKind, after_change};
+use super::jobs::{self, JobOptions};
 use super::outcome::Outcome;
 
 const LIST: &str = "nomad view ls";
@@ -50,14 +52,17 @@ pub async fn create(
 }
 
 /// Deletes a view and its rows. If the caller stops waiting, the deletion continues.
-pub async fn remove(client: &Client, view: &View) -> Result<Outcome, Error> {
-    let (client, warnings) = client.collecting_warnings();
+pub async fn remove(client: &Client, view: &View, job: &JobOptions<'_>) -> Result<Outcome, Error> {
     let View { name, target, .. } = view;
-    view.delete(&client)
-        .await
-        .map_err(|error| Error::cluster(format!("cannot drop the view {name}"), error))?;
+    let what = format!("cannot drop the view {name}");
     let summary =
         format!("dropped the view {name}, and deleted its rows under {}", escape::cell(target.as_bytes()));
+    if jobs::is_available(client, job).await.map_err(|error| Error::cluster(&what, error))? {
+        let outcome = jobs::run(client, JobKind::DropView(name.clone()), job, &Effects::default()).await;
+        return Ok(outcome.map_err(|error| jobs::failure(&what, error))?.finished(summary, ()));
+    }
+    let (client, warnings) = client.collecting_warnings();
+    view.delete(&client).await.map_err(|error| Error::cluster(what, error))?;
     Ok(Outcome::new(summary, ()).warn(warnings.take()))
 }
 

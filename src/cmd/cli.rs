@@ -23,6 +23,7 @@ use crate::encryption::Encryption;
 use crate::graph::GraphCommand;
 use crate::health::Health;
 use crate::help::{self, Help};
+use crate::job::Job;
 use crate::kv::Kv;
 use crate::lock::Lock;
 use crate::login::Login;
@@ -107,6 +108,8 @@ pub enum Command {
     Txn(Txn),
     #[command(subcommand)]
     Graph(Box<GraphCommand>),
+    #[command(subcommand)]
+    Job(Job),
     Shell(Shell),
     Lock(Lock),
     #[command(subcommand)]
@@ -198,6 +201,7 @@ impl Command {
             Command::Schema(schema) => schema.run(global).await,
             Command::Bench(bench) => bench.run(global).await,
             Command::Shard(shard) => shard.run(global).await,
+            Command::Job(job) => job.run(global).await,
             Command::Migrate(migrate) => migrate.run(global).await,
             Command::Node(node) => node.run(global).await,
             Command::Ring(ring) => ring.run(global).await,

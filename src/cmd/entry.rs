@@ -66,9 +66,11 @@ fn run(tree: Cli) -> CommandResult {
         log::start_for_command(&global.ui(), global.verbose)?;
         tokio::select! {
             biased;
-            _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
-            result = run_boxed(command, &global) => result,
+            _ = tokio::signal::ctrl_c() => {}
+            result = run_boxed(command, &global) => return result,
         }
+        crate::job::follow::pause_interrupted(&global.ui()).await;
+        Ok(Exit::Interrupted)
     })
 }
 

@@ -19,6 +19,7 @@
 pub mod output;
 pub mod input;
 pub mod cluster;
+pub mod job;
 pub mod kv;
 pub mod collections;
 pub mod range;

@@ -22,6 +22,7 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::config;
 use crate::input::key_args::KeyArgs;
+use crate::job::follow::JobArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
@@ -67,8 +68,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 ///
 /// With --from history, keys that were changed or deleted after that time get their
 /// old values back, keys that were created after it are removed, and unchanged keys
-/// are not written. To see how much history the cluster retains, run
-/// nomad config get retention_ms.
+/// are not written. Missing classes, schemas, graphs and views return too. To see
+/// how much history the cluster retains, run nomad config get retention_ms.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Restore {
@@ -98,6 +99,22 @@ pub struct Restore {
     /// Count the keys that would be restored and overwritten, and change nothing
     #[arg(long)]
     dry_run: bool,
+
+    /// Also restore the classes, schemas and views that have changed since, and remove newer ones
+    #[arg(long, conflicts_with = "place")]
+    replace_definitions: bool,
+
+    /// Refuse other writers of the restored keys until the restore ends
+    #[arg(long, conflicts_with = "place")]
+    freeze: bool,
+
+    /// With --from history: return once the job has started; see nomad job
+    #[arg(long, conflicts_with = "place")]
+    detach: bool,
+
+    /// With --from history: keep no history for nomad job undo
+    #[arg(long, conflicts_with = "place")]
+    no_undo: bool,
 
     #[command(flatten)]
     key: KeyFileArgs,
@@ -149,7 +166,13 @@ impl Restore {
                 self.restore_backup(global, &location_args).await
             }
             (None, Some(prefix), Some(at)) => {
-                history::run(global, self.naming.prefix(prefix)?, at, self.dry_run).await
+                let options = history::Options {
+                    dry_run: self.dry_run,
+                    replace_definitions: self.replace_definitions,
+                    freeze: self.freeze,
+                    job: JobArgs { detach: self.detach, no_undo: self.no_undo },
+                };
+                history::run(global, self.naming.prefix(prefix)?, at, options).await
             }
             _ => Err(Failure::usage("--from history needs --prefix and --at")),
         }

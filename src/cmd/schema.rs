@@ -11,14 +11,18 @@ use serde_json::json;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::path_arg::{expand_tilde, path_parser};
+use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
+use nodenomad_admin::jobs::JobOptions;
 use nodenomad_admin::schemas;
 use nodenomad_client::schema::{ApplyOptions, Change, SchemaError, StoredSchema, compare};
 use nodenomad_client::{Client, Effects};
+use nodenomad_model::data_job::JobStatus;
 use nodenomad_view::escape;
 use nodenomad_view::humanize::datetime;
+use nodenomad_view::jobs::JobView;
 use nodenomad_view::schema::{ChangeView, CheckView, SchemaView};
 
 use report::{Steps, counted, failure, read_schema};
@@ -46,6 +50,8 @@ pub enum Schema {
         /// Check the existing rows against the file, but change nothing
         #[arg(long, conflicts_with = "if_version")]
         dry_run: bool,
+        #[command(flatten)]
+        job: JobArgs,
     },
     /// Compare a file with the cluster's schema, or two stored versions
     ///
@@ -84,6 +90,8 @@ pub enum Schema {
     Rm {
         /// Name of the schema
         name: String,
+        #[command(flatten)]
+        job: JobArgs,
     },
 }
 
@@ -91,7 +99,9 @@ impl Schema {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         match self {
-            Schema::Apply { file, if_version, dry_run } => apply(global, &file, if_version, dry_run).await?,
+            Schema::Apply { file, if_version, dry_run, job } => {
+                return apply(global, &file, if_version, (!dry_run).then_some(job)).await;
+            }
             Schema::Diff { subject, old: None, .. } => {
                 let text = read_schema(&expand_tilde(Path::new(&subject)))?;
                 let plan = session::connect(global).await?.plan_schema(&text).await;
@@ -120,16 +130,23 @@ impl Schema {
             Schema::Ls { name } => list(&ui, &session::connect(global).await?, name.as_deref()).await?,
             Schema::Check { name } => return check(global, &name).await,
             Schema::Migrate(rewrite) => return rewrite.run(global).await,
-            Schema::Rm { name } => {
+            Schema::Rm { name, job } => {
                 let client = session::connect(global).await?;
                 let name = versions(&client, &name).await?.swap_remove(0).record.name;
                 if !ui.confirm(&format!("Remove the schema {name} with its indexes and all its versions?"))? {
                     return Ok(Exit::No);
                 }
-                let removed = schemas::remove(&client, &name).await;
-                ui.report(
-                    removed.map_err(|error| failure(&format!("cannot remove the schema {name}"), error))?,
-                );
+                let removed = Follower::new(&ui, &client, job)
+                    .run(async |job| schemas::remove(&client, &name, job).await)
+                    .await;
+                let removed =
+                    removed.map_err(|error| failure(&format!("cannot remove the schema {name}"), error))?;
+                if let Some(shown) = show_detached(&ui, &removed) {
+                    return shown;
+                }
+                ui.note(&removed.summary);
+                ui.warn_all(&removed.warnings);
+                note_undo(&ui, &removed);
             }
         }
         Ok(Exit::Done)
@@ -144,28 +161,37 @@ fn escape_line(line: &str) -> String {
     line.chars().map(escape).collect()
 }
 
+/// Without `job`, this is a dry run.
 async fn apply(
     global: &Global,
     file: &Path,
     expected_version: Option<u64>,
-    dry_run: bool,
-) -> Result<(), Failure> {
+    job: Option<JobArgs>,
+) -> CommandResult {
     let (ui, text) = (global.ui(), read_schema(file)?);
     let (client, steps) = (session::connect(global).await?, Steps::resumable(&ui));
     let options = ApplyOptions { expected_version, progress: Some(&|phase, rows| steps.report(phase, rows)) };
-    let outcome = match dry_run {
-        true => schemas::preview(&client, &text, &options).await,
-        false => schemas::apply(&client, &text, &options, &Effects::default()).await,
+    let outcome = match job {
+        None => schemas::preview(&client, &text, &options).await,
+        Some(job) => {
+            let apply = async |job: &JobOptions<'_>| {
+                schemas::apply(&client, &text, &options, job, &Effects::default()).await
+            };
+            Follower::new(&ui, &client, job).run(apply).await
+        }
     };
     steps.finish();
     let outcome = outcome.map_err(|error| failure("cannot apply the schema", error))?;
+    if let Some(shown) = show_detached(&ui, &outcome) {
+        return shown;
+    }
     let applied = &outcome.result;
     let mut result =
         json!({"changes": change_views(&applied.changes), "new_version": applied.is_new_version});
-    if !dry_run {
+    if job.is_some() {
         result["schema"] = json!(SchemaView::from(&applied.schema));
     }
-    ui.summarize(&outcome, &result, applied.schema.record.version.to_string())
+    ui.summarize(&outcome, &result, applied.schema.record.version.to_string()).map(|()| Exit::Done)
 }
 
 fn change_views(changes: &[Change]) -> Vec<ChangeView> {
@@ -220,9 +246,23 @@ async fn list(ui: &Ui, client: &Client, name: Option<&str>) -> Result<(), Failur
     ui.list(&all, &["NAME", "PREFIX", "KIND", ">VERSION", "STATE", "INDEXES"], row, |view| {
         view.name.clone()
     })?;
+    // The list is useful without these notes.
+    let jobs = if client.has_jobs().await.unwrap_or(false) {
+        client.jobs().await.unwrap_or_default()
+    } else {
+        Vec::new()
+    };
     for (SchemaView { name, state, .. }, unfinished) in all.iter().zip(&migrations) {
+        let is_own = |status: &&JobStatus| {
+            status.job.as_ref().is_some_and(|job| job.is_unfinished() && job.subject == *name)
+        };
+        let job = jobs.iter().find(is_own).map(JobView::from).filter(|job| job.kind.starts_with("schema_"));
         for migration in unfinished {
             ui.note(&format!("{name}: {migration}"));
+        }
+        if let Some(JobView { id, state, .. }) = job {
+            ui.note(&format!("{name}: job {id} is {state}; see nomad job show {id}"));
+            continue;
         }
         let command = match *state {
             "ready" => continue,

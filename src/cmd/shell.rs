@@ -119,6 +119,7 @@ impl ShellSession {
                 _ = interrupt.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
                 done = self.handle_line(line.as_bytes()) => done,
             };
+            crate::job::follow::pause_interrupted(&ui).await;
             match done {
                 Ok(Next::Continue(_)) => {}
                 Ok(Next::Quit) => break,

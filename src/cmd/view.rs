@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
@@ -49,6 +50,8 @@ pub enum View {
     Drop {
         /// The view's name
         name: String,
+        #[command(flatten)]
+        job: JobArgs,
     },
 }
 
@@ -76,10 +79,17 @@ impl View {
             }
             View::Ls => list(&ui, &session::connect(global).await?).await,
             View::Show { name } => show(&ui, &session::connect(global).await?, &name).await,
-            View::Drop { name } => {
+            View::Drop { name, job } => {
                 let client = session::connect(global).await?;
-                let dropped = views::remove(&client, &views::find(&client, &name).await?).await?;
-                ui.summarize(&dropped, &json!({ "dropped": name }), name).map(|()| Exit::Done)
+                let view = views::find(&client, &name).await?;
+                let dropped = Follower::new(&ui, &client, job)
+                    .run(async |job| views::remove(&client, &view, job).await)
+                    .await?;
+                show_detached(&ui, &dropped).unwrap_or_else(|| {
+                    ui.summarize(&dropped, &json!({ "dropped": name }), name)?;
+                    note_undo(&ui, &dropped);
+                    Ok(Exit::Done)
+                })
             }
         }
     }

@@ -18,6 +18,7 @@ pub mod watch;
 pub mod severity;
 mod message;
 pub mod classes;
+pub mod jobs;
 pub mod workers;
 pub mod cluster;
 pub mod migration;

@@ -11,11 +11,14 @@ use super::printing::with_progress;
 use super::vertex::finish_deletion;
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
+use nodenomad_admin::graphs;
+use nodenomad_admin::jobs::JobOptions;
 use nodenomad_graph::{CheckReport, Graph, GraphOptions, Stats};
 use nodenomad_model::wording::counted;
 use nodenomad_tui::escape;
@@ -40,6 +43,9 @@ pub struct Create {
 pub struct DropGraph {
     #[command(flatten)]
     graph: GraphArg,
+
+    #[command(flatten)]
+    job: JobArgs,
 }
 
 /// Count the vertices and edges, and list the vertices with the most edges
@@ -121,16 +127,23 @@ impl DropGraph {
         if !ui.confirm(&format!("Remove the graph {} with all its vertices and edges?", cell(prefix)))? {
             return Ok(Exit::No);
         }
-        let (client, warnings) = client.collecting_warnings();
         let mut progress = Progress::start(&ui, "deleting", Unit::Keys, None);
-        let dropped = Graph::drop_all(&client, prefix, |rows| progress.set_position(rows)).await;
+        let remove = async |job: &JobOptions<'_>| {
+            graphs::remove(&client, prefix, job, |rows| progress.set_position(rows)).await
+        };
+        let dropped = Follower::new(&ui, &client, self.job).run(remove).await;
         progress.finish();
-        warnings.take().iter().for_each(|warning| ui.warn(warning));
-        dropped.or_graph_fail("cannot drop the graph").map_err(|failure| match failure.exit {
-            Exit::No => failure.hint("nomad graph ls"),
-            _ => failure,
-        })?;
-        ui.note(&format!("dropped the graph {}", cell(prefix)));
+        let dropped =
+            dropped.or_graph_fail("cannot drop the graph").map_err(|failure| match failure.exit {
+                Exit::No => failure.hint("nomad graph ls"),
+                _ => failure,
+            })?;
+        if let Some(shown) = show_detached(&ui, &dropped) {
+            return shown;
+        }
+        ui.warn_all(&dropped.warnings);
+        ui.note(&dropped.summary);
+        note_undo(&ui, &dropped);
         ui.after_write().show_json(&json!({ "dropped": true })).map(|()| Exit::Done)
     }
 }

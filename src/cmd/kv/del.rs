@@ -1,4 +1,4 @@
-//! `nomad kv del`: deletes a key.
+//! `nomad kv del`: deletes a key, or all keys with a prefix.
 
 use std::ffi::OsString;
 
@@ -7,18 +7,41 @@ use serde::Serialize;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
+use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::kv::write_state::{ResultKind, SeenArg, report};
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, OrFail};
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::progress::{Progress, Unit};
+use nodenomad_admin::jobs::Deletion;
 use nodenomad_tui::escape::{self, JsonKey};
+use nodenomad_view::humanize::counted;
 
-/// Delete a key
+/// Delete a key, or all keys with a prefix
 ///
 /// The exit code is 0 whether or not the key existed. With -o json, the output says whether the key existed.
+///
+/// With --prefix, the command counts the keys and asks for confirmation. It skips the rows of graphs and views, and
+/// nomad job undo brings the keys back.
 #[derive(Debug, clap::Args)]
 pub struct Del {
     /// Key to delete
-    key: OsString,
+    #[arg(required_unless_present = "prefix", conflicts_with_all = ["prefix", "all", "dry_run", "detach", "no_undo"])]
+    key: Option<OsString>,
+
+    /// Delete all keys that start with P
+    #[arg(long, value_name = "P", conflicts_with = "seen")]
+    prefix: Option<OsString>,
+
+    /// Accept an empty prefix, which deletes the keys of all databases
+    #[arg(long)]
+    all: bool,
+
+    /// Count the keys, and delete nothing
+    #[arg(long)]
+    dry_run: bool,
+
+    #[command(flatten)]
+    job: JobArgs,
 
     #[command(flatten)]
     naming: KeyArgs,
@@ -34,10 +57,19 @@ struct DelOutput {
     existed: bool,
 }
 
+#[derive(Serialize)]
+struct PrefixOutput {
+    dry_run: bool,
+    /// `None` in a dry run, if the user may not read the keys.
+    deleted: Option<u64>,
+    job: Option<u64>,
+}
+
 impl Del {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let key = self.naming.key(&self.key)?;
+        let Some(key) = &self.key else { return self.delete_prefix(global).await };
+        let key = self.naming.key(key)?;
         let client = session::connect(global).await?;
         let seen = self.seen.for_key(&client, &key)?;
         if client.has_available_writes(&key) {
@@ -51,6 +83,57 @@ impl Del {
         if !existed && !ui.is_json() {
             ui.note(&format!("{} was already absent", escape::short(&key, 60)));
         }
+        Ok(Exit::Done)
+    }
+
+    async fn delete_prefix(&self, global: &Global) -> CommandResult {
+        let (ui, prefix) = (global.ui(), self.prefix.clone().unwrap_or_default());
+        if prefix.is_empty() && !self.all {
+            return Err(Failure::usage("the prefix is empty, so all keys would be deleted")
+                .because("an unset shell variable expands to an empty prefix")
+                .hint("add --all to delete the keys of all databases"));
+        }
+        let range = self.naming.prefix(&prefix)?;
+        let place = match prefix.is_empty() {
+            true => "in all databases".to_owned(),
+            false => format!("under {}", escape::short(range.start.name(), 60)),
+        };
+        let client = session::connect(global).await?;
+        let mut progress = Progress::start(&ui, "counting", Unit::Keys, None);
+        let deletion = Deletion::plan(&client, range, |keys| progress.set_position(keys)).await;
+        progress.finish();
+        let deletion = deletion?;
+        ui.warn_all(&deletion.warnings);
+        let keys = deletion.keys.map_or("all keys".to_owned(), |keys| counted(keys, "key", "keys"));
+        if self.dry_run || deletion.keys == Some(0) {
+            let text = if self.dry_run {
+                format!("would delete {keys} {place}")
+            } else {
+                format!("there are no keys {place}")
+            };
+            let output = PrefixOutput { dry_run: self.dry_run, deleted: deletion.keys, job: None };
+            ui.show(&output, || text, || deletion.keys.map(|keys| keys.to_string()).unwrap_or_default())?;
+            return Ok(Exit::Done);
+        }
+        if !ui.confirm(&format!("Delete {keys} {place}?"))? {
+            return Ok(Exit::No);
+        }
+        let mut follower = Follower::new(&ui, &client, self.job);
+        follower.expected = deletion.keys;
+        let outcome = follower
+            .run(async |options| deletion.run(&client, options).await)
+            .await?
+            .except(&deletion.warnings);
+        if let Some(shown) = show_detached(&ui, &outcome) {
+            return shown;
+        }
+        let output = PrefixOutput {
+            dry_run: false,
+            deleted: Some(outcome.result),
+            job: outcome.job.as_ref().map(|job| job.id),
+        };
+        ui.after_write().summarize(&outcome, &output, outcome.result.to_string())?;
+        note_undo(&ui, &outcome);
         Ok(Exit::Done)
     }
 }

@@ -1,22 +1,31 @@
 //! `nomad restore --from history`: restores keys from the cluster's MVCC history.
 
+use std::time::Duration;
+
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::time_arg::{TimeArg, cluster_time};
+use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
-use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
+use crate::output::ui::Ui;
+use nodenomad_admin::jobs::{self, JobOptions};
+use nodenomad_backup::history_restore::{DefinitionPolicy, HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
-use nodenomad_client::Client;
+use nodenomad_client::Effects;
+use nodenomad_model::data_job::JobKind;
+use nodenomad_model::data_job::wire::{Range, RestoreHistory};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_tui::escape;
+use nodenomad_view::jobs::JobView;
 
 /// The result of a restore or of its dry run.
 #[derive(Serialize)]
@@ -29,10 +38,19 @@ struct HistoryRestoreReport {
     removed: u64,
     transactions: u64,
     duration_ms: u64,
+    job: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+pub struct Options {
+    pub dry_run: bool,
+    pub replace_definitions: bool,
+    pub freeze: bool,
+    pub job: JobArgs,
 }
 
 /// Previews the restore, asks for confirmation unless `--yes` was given, and runs it.
-pub async fn run(global: &Global, range: KeyRange, when: TimeArg, dry_run: bool) -> CommandResult {
+pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Options) -> CommandResult {
     let ui = global.ui();
     let client = session::connect(global).await?;
     let now = cluster_time(&client).await?;
@@ -42,10 +60,18 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, dry_run: bool)
             .because(format!("the cluster's time is {}", format::datetime(now.ms())))
             .hint("the same command with --at -3m for three minutes ago"));
     }
-    if dry_run || !global.yes {
-        let (report, outcome) = restore_range(global, &client, range.clone(), at, true).await?;
-        let is_needed = outcome.restored + outcome.removed > 0;
-        if dry_run || !is_needed {
+    let restore = |dry_run| HistoryRestore {
+        client: client.clone(),
+        range: range.clone(),
+        at,
+        dry_run,
+        rng: Rng::system(),
+    };
+    let mut seen = Vec::new();
+    if options.dry_run || !global.yes {
+        let (report, outcome) = run_here(&ui, &restore(true), options).await?;
+        ui.warn_all(&outcome.warnings);
+        if options.dry_run || !has_changes(&outcome) {
             ui.show(&report, || page(&report, &outcome), || report.put_back.to_string())?;
             return Ok(Exit::Done);
         }
@@ -53,68 +79,170 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, dry_run: bool)
         if !ui.confirm("Restore the old values, and remove the keys created since then?")? {
             return Ok(Exit::No);
         }
+        seen = outcome.warnings;
     }
-    let (report, outcome) = restore_range(global, &client, range, at, false).await?;
+    let has_jobs = client.has_jobs().await.or_fail(|| failed(at))?;
+    if !has_jobs && (options.freeze || options.job.detach) {
+        return Err(Failure::usage("--freeze and --detach need cluster version 4").hint("nomad upgrade"));
+    }
+    if has_jobs {
+        return run_as_job(&ui, &restore(false), options, &seen).await;
+    }
+    let (report, mut outcome) = run_here(&ui, &restore(false), options).await?;
+    outcome.warnings.retain(|warning| !seen.contains(warning));
+    ui.warn_all(&outcome.warnings);
     ui.after_write().show(&report, || summary(&report, &outcome), || report.put_back.to_string())?;
     Ok(Exit::Done)
 }
 
-async fn restore_range(
-    global: &Global,
-    client: &Client,
-    range: KeyRange,
-    at: Timestamp,
-    dry_run: bool,
+/// Previews the restore, or runs it in this process.
+async fn run_here(
+    ui: &Ui,
+    restore: &HistoryRestore,
+    options: Options,
 ) -> Result<(HistoryRestoreReport, HistoryRestoreProgress), Failure> {
-    let label = if dry_run { "comparing" } else { "restoring" };
-    let mut progress = Progress::start(&global.ui(), label, Unit::Keys, None);
-    let kind = RunKind::Restore(range.clone());
-    let reporter =
-        (!dry_run).then(|| RunReporter::start(client, Exec::Threads, Rng::system().number(), kind, ""));
-    let restore = HistoryRestore { client: client.clone(), range, at, dry_run, rng: Rng::system() };
+    let label = if restore.dry_run { "comparing" } else { "restoring" };
+    let mut progress = Progress::start(ui, label, Unit::Keys, None);
+    let reporter = (!restore.dry_run).then(|| start_reporter(restore));
+    let policy =
+        if options.replace_definitions { DefinitionPolicy::Replace } else { DefinitionPolicy::Create };
     let mut outcome = HistoryRestoreProgress::default();
-    let result = restore
-        .run(&mut outcome, |done| {
-            progress.set_position(done.keys);
-            reporter.iter().for_each(|reporter| reporter.set_progress(0, None, done.keys));
-        })
-        .await;
-    let duration_ms = progress.finish().as_millis() as u64;
+    let report = |done: &HistoryRestoreProgress| {
+        progress.set_position(done.keys);
+        reporter.iter().for_each(|reporter| reporter.set_progress(0, None, done.keys));
+    };
+    let result = restore.run_with(policy, &mut outcome, report).await;
+    let duration = progress.finish();
     if let Some(reporter) = reporter {
         reporter.finish(result.as_ref().err().map(ToString::to_string)).await;
     }
-    let time = format::datetime(at.ms());
     let is_partial = result.as_ref().is_err_and(|error| error.partial().is_some());
-    result.or_fail(|| format!("cannot restore the keys to their state at {time}")).map_err(|failure| {
-        match is_partial {
-            true => {
-                failure.hint(format!("the same command with --at {at}, which restores the remaining keys"))
-            }
-            false => super::with_class_hint(failure),
-        }
-    })?;
-    let HistoryRestoreProgress { keys, restored: put_back, removed, transactions, .. } = outcome;
-    let report = HistoryRestoreReport {
-        dry_run,
-        ts: at.0,
-        ts_text: at.to_string(),
-        keys,
-        put_back,
-        removed,
-        transactions,
-        duration_ms,
+    result.or_fail(|| failed(restore.at)).map_err(|failure| with_hint(failure, restore.at, is_partial))?;
+    Ok((HistoryRestoreReport::new(restore, &outcome, duration), outcome))
+}
+
+async fn run_as_job(ui: &Ui, restore: &HistoryRestore, options: Options, seen: &[String]) -> CommandResult {
+    let (client, started) = (&restore.client, Instant::now());
+    let Options { replace_definitions, freeze, .. } = options;
+    let request = RestoreHistory {
+        range: Some(Range::new(&restore.range)),
+        at: restore.at.0,
+        replace_definitions,
+        freeze,
     };
-    Ok((report, outcome))
+    let reporter = (!options.job.detach).then(|| start_reporter(restore));
+    let run = async |job: &JobOptions<'_>| {
+        let progress = |view: &JobView| {
+            (job.progress)(view);
+            reporter.iter().for_each(|reporter| reporter.set_progress(0, None, view.done));
+        };
+        jobs::run(
+            client,
+            JobKind::RestoreHistory(request),
+            &JobOptions { progress: &progress, ..*job },
+            &Effects::default(),
+        )
+        .await
+    };
+    let result = Follower::new(ui, client, options.job)
+        .run(run)
+        .await
+        .map_err(|error| jobs::failure(&failed(restore.at), error));
+    if let Some(reporter) = reporter {
+        reporter
+            .finish(result.as_ref().err().and_then(|error| error.cluster_error()).map(ToString::to_string))
+            .await;
+    }
+    let is_partial =
+        result.as_ref().is_err_and(|error| error.cluster_error().is_some_and(|it| it.partial().is_some()));
+    let outcome = result.map_err(|error| with_hint(error.into(), restore.at, is_partial))?.except(seen);
+    if let Some(shown) = show_detached(ui, &outcome) {
+        return shown;
+    }
+    let counts = outcome.result.counts();
+    let done = HistoryRestoreProgress {
+        keys: counts.read,
+        restored: counts.changed - counts.deleted,
+        removed: counts.deleted,
+        transactions: counts.transactions,
+        definitions: outcome
+            .result
+            .has_defined
+            .then(|| "restore definitions".to_owned())
+            .into_iter()
+            .collect(),
+        warnings: outcome.result.warnings.clone(),
+        examples: Vec::new(),
+    };
+    let report = HistoryRestoreReport {
+        job: Some(outcome.result.id),
+        ..HistoryRestoreReport::new(restore, &done, started.elapsed())
+    };
+    ui.warn_all(&outcome.warnings);
+    ui.after_write().show(&report, || summary(&report, &done), || report.put_back.to_string())?;
+    if has_changes(&done) {
+        note_undo(ui, &outcome);
+    }
+    Ok(Exit::Done)
+}
+
+impl HistoryRestoreReport {
+    fn new(
+        restore: &HistoryRestore,
+        done: &HistoryRestoreProgress,
+        duration: Duration,
+    ) -> HistoryRestoreReport {
+        HistoryRestoreReport {
+            dry_run: restore.dry_run,
+            ts: restore.at.0,
+            ts_text: restore.at.to_string(),
+            keys: done.keys,
+            put_back: done.restored,
+            removed: done.removed,
+            transactions: done.transactions,
+            duration_ms: duration.as_millis() as u64,
+            job: None,
+        }
+    }
+}
+
+fn start_reporter(restore: &HistoryRestore) -> RunReporter {
+    RunReporter::start(
+        &restore.client,
+        Exec::Threads,
+        Rng::system().number(),
+        RunKind::Restore(restore.range.clone()),
+        "",
+    )
+}
+
+fn has_changes(outcome: &HistoryRestoreProgress) -> bool {
+    outcome.restored + outcome.removed > 0 || !outcome.definitions.is_empty()
+}
+
+fn failed(at: Timestamp) -> String {
+    format!("cannot restore the keys to their state at {}", format::datetime(at.ms()))
+}
+
+fn with_hint(failure: Failure, at: Timestamp, is_partial: bool) -> Failure {
+    match is_partial {
+        true => failure.hint(format!("the same command with --at {at}, which restores the remaining keys")),
+        false => super::with_class_hint(failure),
+    }
 }
 
 /// Formats the preview of a restore, with the first affected keys.
 fn page(report: &HistoryRestoreReport, outcome: &HistoryRestoreProgress) -> String {
     let (put_back, removed) = (format::count(report.put_back), format::count(report.removed));
     let at = format::datetime(Timestamp(report.ts).ms());
-    if report.put_back + report.removed == 0 {
-        return format!("nothing has changed since {at}");
+    if !has_changes(outcome) {
+        let other = if outcome.warnings.is_empty() { "" } else { " else" };
+        return format!("nothing{other} has changed since {at}");
     }
     let mut text = format!("as of {at}: {put_back} to restore, {removed} to remove");
+    for change in &outcome.definitions {
+        text += &format!("\n  {}", escape::cell(change.as_bytes()));
+    }
     for example in &outcome.examples {
         let what = if example.is_removed { "remove " } else { "restore" };
         text += &format!("\n  {what}  {}", escape::short(&example.key, 60));
@@ -127,7 +255,7 @@ fn page(report: &HistoryRestoreReport, outcome: &HistoryRestoreProgress) -> Stri
 }
 
 fn summary(report: &HistoryRestoreReport, outcome: &HistoryRestoreProgress) -> String {
-    if report.put_back + report.removed == 0 {
+    if !has_changes(outcome) {
         return page(report, outcome);
     }
     let (put_back, removed) = (format::count(report.put_back), format::count(report.removed));

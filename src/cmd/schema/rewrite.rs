@@ -8,14 +8,17 @@ use super::report::{Steps, counted, failure, read_schema};
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::path_arg::path_parser;
+use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
+use nodenomad_admin::jobs::{JobOptions, acknowledge};
 use nodenomad_admin::schemas;
 use nodenomad_client::schema::{
     MigrateOptions, Migration, MigrationPreview, SchemaError, SchemaPlan, SyntaxError,
 };
 use nodenomad_client::{Client, Effects};
+use nodenomad_model::data_job::wire::Migrate;
 use nodenomad_view::escape;
 use nodenomad_view::humanize::count;
 use nodenomad_view::schema::PreviewView;
@@ -30,6 +33,7 @@ const VALUE_COLUMNS: usize = 400;
 ///
 /// All results are validated first, and each row is then changed once.
 /// Ctrl-C pauses the migration, and the same command continues it.
+/// nomad job undo reverts it, except in rows that clients have written since.
 /// Use --where to skip the rows that clients have already written in the new form.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
@@ -57,6 +61,9 @@ pub struct Rewrite {
     /// Give up the unfinished migrations of the schema; their rows stay as they are
     #[arg(long, conflicts_with_all = ["set", "unset", "condition", "to", "dry_run", "restart"])]
     abandon: bool,
+
+    #[command(flatten)]
+    job: JobArgs,
 }
 
 impl Rewrite {
@@ -65,7 +72,7 @@ impl Rewrite {
         let text = self.to.as_deref().map(read_schema).transpose()?;
         let (client, what) =
             (session::connect(global).await?, format!("cannot migrate the schema {}", self.name));
-        let plan = self.plan(&client, text).await.map_err(|error| failure(&what, error))?;
+        let plan = self.plan(&client, text.clone()).await.map_err(|error| failure(&what, error))?;
         if !plan.next.record.name.eq_ignore_ascii_case(&self.name) {
             let other = format!("the file describes the schema {}", plan.next.record.name);
             return Err(Failure::usage(what).because(other).hint("correct the name, or the file's title"));
@@ -94,12 +101,34 @@ impl Rewrite {
         {
             return Ok(Exit::No);
         }
-        let changed = schemas::migrate(&client, &plan, &migration, &options, &Effects::default()).await;
+        let request = Migrate {
+            name: plan.next.record.name.clone(),
+            set: self.set,
+            unset: self.unset,
+            filter: self.condition,
+            to: text,
+            restart: self.restart,
+            ignore_unfinished: others.is_some(),
+        };
+        let mut follower = Follower::new(&ui, &client, self.job);
+        follower.has_confirmed = self.restart || others.is_some();
+        let effects = Effects::default();
+        let migrate = async |job: &JobOptions<'_>| {
+            schemas::migrate(&client, &plan, request, (job, options.progress), &effects).await
+        };
+        let changed = follower.run(migrate).await;
         steps.finish();
         let changed = changed.map_err(failed)?;
-        let result = json!({"changed": changed.result, "version": plan.next.record.version});
-        ui.summarize(&changed, &result, changed.result.to_string())?;
-        Ok(Exit::Done)
+        let shown = show_detached(&ui, &changed).unwrap_or_else(|| {
+            let job = changed.job.as_ref().map(|job| job.id);
+            let result = json!({"changed": changed.result, "version": plan.next.record.version, "job": job});
+            ui.summarize(&changed, &result, changed.result.to_string()).map(|()| Exit::Done)
+        })?;
+        if let Some(job) = changed.job.as_ref().filter(|job| !job.is_unfinished()) {
+            ui.warn_all(acknowledge(&client, job).await.as_slice());
+        }
+        note_undo(&ui, &changed);
+        Ok(shown)
     }
 
     fn migration(&self) -> Result<Migration, Failure> {
@@ -151,7 +180,7 @@ async fn abandon(ui: &Ui, client: &Client, plan: &SchemaPlan, what: &str) -> Com
     {
         return Ok(Exit::No);
     }
-    client.abandon_migrations(&plan.next).await.map_err(|error| failure(what, error.into()))?;
+    schemas::abandon(client, &plan.next).await?;
     ui.note(&format!("the schema {} has no unfinished migration", plan.next.record.name));
     Ok(Exit::Done)
 }

@@ -16,6 +16,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use nodenomad_admin::jobs::{JobOptions, acknowledge, are_schema_jobs};
 use nodenomad_admin::schemas::{self, current};
 use nodenomad_api::extract::read_body;
 use nodenomad_api::{Call, Code, Json, Path, Problem, Query};
@@ -23,6 +24,8 @@ use nodenomad_client::schema::{
     self, ApplyOptions, MigrateOptions, Migration, Phase, SchemaError, StoredSchema, TEXT_MAX_BYTES,
 };
 use nodenomad_client::{Client, Effects, Error};
+use nodenomad_model::data_job::wire::Migrate;
+use nodenomad_view::jobs::JobView;
 use nodenomad_view::schema::{ChangeView, CheckView, PreviewView, SchemaView};
 
 use super::admin::{Warned, missing, no_content, refused};
@@ -215,7 +218,7 @@ async fn put(
         let options = ApplyOptions { expected_version: query.if_version, progress: None };
         match query.dry_run {
             true => schemas::preview(&client, &text, &options).await,
-            false => schemas::apply(&client, &text, &options, &counter).await,
+            false => schemas::apply(&client, &text, &options, &schema_job(), &counter).await,
         }
     };
     let outcome = match query.dry_run {
@@ -250,9 +253,11 @@ async fn delete(
     _: NoBody,
 ) -> Result<Warned<StatusCode>, Problem> {
     let client = call.client().clone();
-    jobs.run_to_end(&call, "cannot remove the schema", async move { schemas::remove(&client, &name).await })
-        .await
-        .map(no_content)
+    jobs.run_to_end(&call, "cannot remove the schema", async move {
+        schemas::remove(&client, &name, &schema_job()).await
+    })
+    .await
+    .map(no_content)
 }
 
 /// Check the rows and indexes of a schema
@@ -276,8 +281,8 @@ async fn post_check(
 
 /// Rewrite the rows of a schema
 ///
-/// All results are validated before the first write. The request's timeout starts after that; the migration then
-/// pauses, and the same request continues it. A request after the end starts a new migration. An error after a write has
+/// All results are validated before the first write. The request's timeout starts after that. The migration continues as a
+/// job, and the same request waits for it again. Once a request has returned its result, the next starts a new migration. An error after a write has
 /// the number of changed rows in `applied`. Needs the `config` permission, and permission to read and write the prefix.
 #[utoipa::path(post, path = "/v1/schemas/{name}/migrate", operation_id = "migrateSchema", tag = "Schemas",
     params(("name" = inline(Name), Path, example = "person")), request_body = RowMigration,
@@ -293,10 +298,7 @@ async fn post_migrate(
     if body.set.is_empty() && body.unset.is_empty() {
         return Err(refused(FAILED, "the migration changes no field", "give `set` or `unset`"));
     }
-    let migration = body.unset.iter().fold(Migration::default(), |migration, field| migration.unset(field));
-    let migration = body.set.iter().try_fold(migration, |migration, text| migration.set(text));
-    let migration =
-        migration.and_then(|all| body.condition.iter().try_fold(all, |all, text| all.filter(text)));
+    let migration = Migration::from_parts(&body.set, &body.unset, body.condition.as_deref());
     let migration = migration.map_err(|error| refused(FAILED, error, "correct the expression"))?;
     let client = call.client();
     let effects = Effects::default();
@@ -321,7 +323,29 @@ async fn post_migrate(
             let result = RowMigrationResult { changed: preview.changed, preview: Some(json!(preview)) };
             return Ok(Warned(Vec::from_iter(others), Json(result)));
         }
-        let outcome = schemas::migrate(client, &plan, &migration, &options, &effects).await?;
+        let request = Migrate {
+            name: plan.next.record.name.clone(),
+            set: body.set.clone(),
+            unset: body.unset.clone(),
+            filter: body.condition.clone(),
+            to: None,
+            restart: body.restart,
+            ignore_unfinished: body.ignore_unfinished,
+        };
+        let is_harmless = |job: &JobView| {
+            body.restart || body.ignore_unfinished || job.kind != "schema_migrate" || job.changed == 0
+        };
+        let job = JobOptions {
+            supersedes: &|jobs| are_schema_jobs(jobs) && jobs.iter().all(is_harmless),
+            progress: &|job| {
+                progress(if job.changed > 0 { Phase::Migrating } else { Phase::Checking }, job.done)
+            },
+            ..JobOptions::default()
+        };
+        let mut outcome = schemas::migrate(client, &plan, request, (&job, &progress), &effects).await?;
+        if let Some(job) = &outcome.job {
+            outcome.warnings.extend(acknowledge(client, job).await);
+        }
         Ok::<_, SchemaError>(Warned(
             outcome.warnings,
             Json(RowMigrationResult { changed: outcome.result, preview: None }),
@@ -340,7 +364,7 @@ async fn post_migrate(
         biased;
         result = migrate => result,
         () = pause => {
-            let paused = unfinished("the migration is paused at the request's timeout");
+            let paused = unfinished("the migration has not finished within the request's timeout");
             return Err(paused.with("applied", effects.committed()));
         }
     };
@@ -351,6 +375,11 @@ async fn post_migrate(
         }
         error => problem(FAILED, error),
     })
+}
+
+/// A change of a schema replaces an earlier change that has halted.
+fn schema_job() -> JobOptions<'static> {
+    JobOptions { supersedes: &are_schema_jobs, ..JobOptions::default() }
 }
 
 async fn describe_current(client: &Client, schemas: &[StoredSchema]) -> Vec<KeySchema> {

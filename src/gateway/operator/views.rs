@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use nodenomad_admin::jobs::JobOptions;
 use nodenomad_admin::views;
 use nodenomad_api::{Call, Code, Json, Path, Problem, Ts};
 use nodenomad_sql::views::{View, ViewQuery, ViewStatus};
@@ -117,7 +118,7 @@ async fn delete(
     _: NoBody,
 ) -> Result<Warned<StatusCode>, Problem> {
     let view = views::find(call.client(), &name).await.for_caller(&call)?;
-    match timeout(call.timeout(), views::remove(call.client(), &view)).await {
+    match timeout(call.timeout(), views::remove(call.client(), &view, &JobOptions::default())).await {
         Ok(removed) => removed.for_caller(&call).map(no_content),
         Err(_) => Err(Problem::new(Code::UnknownOutcome, "the view has not been deleted yet")
             .hint("send the same request again; the status is 404 once the view is gone")),

@@ -1,0 +1,344 @@
+//! Runs bulk changes as data jobs, and lists, pauses, resumes, cancels, undoes and forgets those jobs.
+
+use futures_util::TryStreamExt;
+use nodenomad_client::schema::SchemaError;
+use nodenomad_client::{Client, Effects, RangeQuery};
+use nodenomad_model::access::Verb;
+use nodenomad_model::bulk::{Action, Kind, Operation, Plan, Request};
+use nodenomad_model::data_job::wire::{Range, Undo};
+use nodenomad_model::data_job::{DataJob, JobKind, JobOrder, JobRequest, JobState, JobStatus};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_view::humanize::counted;
+use nodenomad_view::jobs::JobView;
+
+use super::error::{Error, ErrorKind};
+use super::outcome::Outcome;
+
+const LIST: &str = "nomad job ls";
+
+/// How a command runs its job.
+#[derive(Clone, Copy)]
+pub struct JobOptions<'a> {
+    /// Returns once the job exists.
+    pub detach: bool,
+    pub no_undo: bool,
+    /// Decides whether to give up the paused and stopped jobs that reserve the same keys.
+    pub supersedes: &'a (dyn Fn(&[JobView]) -> bool + Sync),
+    /// Receives the job once it exists, and whether an earlier command had started it.
+    pub started: &'a (dyn Fn(&JobView, bool) + Sync),
+    pub progress: &'a (dyn Fn(&JobView) + Sync),
+}
+
+impl Default for JobOptions<'_> {
+    fn default() -> Self {
+        JobOptions {
+            detach: false,
+            no_undo: false,
+            supersedes: &|_| false,
+            started: &|_, _| {},
+            progress: &|_| {},
+        }
+    }
+}
+
+/// Whether all jobs change schemas. Before there were jobs, an unfinished change of a schema blocked no other one.
+pub fn are_schema_jobs(jobs: &[JobView]) -> bool {
+    jobs.iter().all(|job| job.kind.starts_with("schema_"))
+}
+
+/// Whether an operation runs as a job. Fails if the options need one, but the cluster has none.
+pub async fn is_available(
+    client: &Client,
+    options: &JobOptions<'_>,
+) -> Result<bool, nodenomad_client::Error> {
+    match client.has_jobs().await? {
+        false if options.detach => {
+            Err(client.refusal("--detach needs cluster version 4; see nomad upgrade".to_owned()))
+        }
+        has_jobs => Ok(has_jobs),
+    }
+}
+
+/// Starts a job, or attaches to an identical one, and waits for it unless it is detached. The outcome has the job's
+/// warnings. `effects` counts the changed keys meanwhile.
+pub async fn run(
+    client: &Client,
+    kind: JobKind,
+    options: &JobOptions<'_>,
+    effects: &Effects,
+) -> Result<Outcome<DataJob>, SchemaError> {
+    let mut request =
+        JobRequest { kind: Some(kind), no_undo: options.no_undo, detach: options.detach, supersede: false };
+    let blockers: Vec<JobView> =
+        client.plan_job(&request).await?.superseded.iter().map(JobView::from).collect();
+    request.supersede = !blockers.is_empty() && (options.supersedes)(&blockers);
+    let started = client.start_job(&request).await?;
+    let id = started.job.id;
+    let mut status = JobStatus { job: Some(started.job), ..JobStatus::default() };
+    (options.started)(&JobView::from(&status), started.has_attached);
+    let report = |status: &JobStatus| {
+        let Some(job) = &status.job else { return };
+        let counts = job.counts();
+        effects.commit((counts.adopted + counts.changed).saturating_sub(effects.committed()));
+        effects.doubt(u64::from(job.has_defined && effects.is_empty()));
+        (options.progress)(&JobView::from(status));
+    };
+    if !options.detach {
+        status = client.wait_for_job(id, true, &report).await?;
+    }
+    let view = JobView::from(&status);
+    let job = status.job.unwrap_or_default();
+    if !options.detach {
+        client.job_result(&job)?;
+    }
+    let superseded = started
+        .superseded
+        .iter()
+        .map(JobView::from)
+        .map(|it| format!("gave up job {}: {}", it.id, it.description));
+    let summary = format!("job {id} is {}: {}", view.state, view.description);
+    let outcome =
+        Outcome::new(summary, job).warn(superseded).warn(view.warnings.clone()).warn(view.kept_warning());
+    Ok(Outcome { job: Some(Box::new(view)), ..outcome })
+}
+
+/// Records that the user has seen the result of a migration, so that the same command starts a new one.
+pub async fn acknowledge(client: &Client, job: &JobView) -> Option<String> {
+    let failed = client.order_job(job.id, JobOrder::Acknowledge).await.err()?;
+    Some(format!("the same command would only show the result of job {} again: {}", job.id, failed.cause()))
+}
+
+/// What a deletion by prefix would do.
+pub struct Deletion {
+    pub range: KeyRange,
+    /// `None` if the user may not read the keys.
+    pub keys: Option<u64>,
+    /// The graphs and views that stay, and the keys that no undo brings back.
+    pub warnings: Vec<String>,
+    plan: Plan,
+}
+
+impl Deletion {
+    /// Checks the permissions and counts the keys. Changes nothing. `progress` receives the count so far.
+    pub async fn plan(
+        client: &Client,
+        range: KeyRange,
+        mut progress: impl FnMut(u64),
+    ) -> Result<Deletion, Error> {
+        let failed = |error| Error::cluster("cannot delete the keys", error);
+        let plan = client
+            .plan_bulk(&Request::new(Operation::Delete, range.clone(), &[Verb::Write]))
+            .await
+            .map_err(failed)?;
+        let mut warnings: Vec<String> = plan.with_action(Action::Skip).map(|span| span.skipped()).collect();
+        let count = async {
+            let mut total = 0;
+            for span in plan.with_action(Action::Write) {
+                let before = total;
+                let mut keys = client.keys(RangeQuery::new(span.range.clone()));
+                while keys.try_next().await?.is_some() {
+                    total += 1;
+                    progress(total);
+                }
+                if span.kind == Kind::Memory && total > before {
+                    let keys = counted(total - before, "key", "keys");
+                    warnings.push(format!(
+                        "no undo brings back the {keys} of `{}` in the memory tier",
+                        span.prefix.escape_ascii()
+                    ));
+                }
+            }
+            Ok(total)
+        };
+        let keys = match count.await {
+            Err(nodenomad_client::Error::Forbidden(_)) => None,
+            counted => Some(counted.map_err(failed)?),
+        };
+        Ok(Deletion { range, keys, warnings, plan })
+    }
+
+    /// Deletes the keys, and returns their number.
+    pub async fn run(&self, client: &Client, options: &JobOptions<'_>) -> Result<Outcome<u64>, Error> {
+        const FAILED: &str = "cannot delete the keys";
+        let failed = |error| Error::cluster(FAILED, error);
+        let has_jobs = is_available(client, options).await.map_err(failed)?;
+        let spans = self.plan.with_action(Action::Write);
+        let (own, of_job): (Vec<_>, Vec<_>) = spans.partition(|span| !has_jobs || span.kind == Kind::Memory);
+        let effects = Effects::default();
+        let mut outcome = Outcome::default();
+        if !of_job.is_empty() {
+            let kind = JobKind::Delete(Range::new(&self.range));
+            outcome = run(client, kind, options, &effects).await.map_err(|error| failure(FAILED, error))?;
+            effects.doubt(u64::from(options.detach));
+        }
+        let own: Vec<KeyRange> = own.into_iter().map(|span| span.range.clone()).collect();
+        client
+            .delete_ranges(&own, &effects, &|_, _| true)
+            .await
+            .map_err(|error| failed(effects.error(error)))?;
+        let deleted = effects.committed();
+        Ok(outcome.finished(format!("deleted {}", counted(deleted, "key", "keys")), deleted))
+    }
+}
+
+/// Returns the jobs that the user may see, oldest first.
+pub async fn list(client: &Client) -> Result<Vec<JobView>, Error> {
+    let failed = |error| Error::cluster("cannot list the jobs", error);
+    if !client.has_jobs().await.map_err(failed)? {
+        return Ok(Vec::new());
+    }
+    Ok(client.jobs().await.map_err(failed)?.iter().map(JobView::from).collect())
+}
+
+pub async fn find(client: &Client, id: u64) -> Result<JobView, Error> {
+    Ok(JobView::from(&status(client, id).await?))
+}
+
+/// Waits until a job has ended or halted. A deletion that is only watched spares the keys that are written meanwhile.
+pub async fn watch(client: &Client, id: u64, progress: &(dyn Fn(&JobView) + Sync)) -> Result<JobView, Error> {
+    status(client, id).await?;
+    let status = client.wait_for_job(id, false, &|status| progress(&JobView::from(status))).await;
+    Ok(JobView::from(&status.map_err(|error| Error::cluster(format!("cannot follow job {id}"), error))?))
+}
+
+/// Passes the keys that a job has left as they are to `visit`, receipt by receipt.
+pub async fn kept_keys<E: From<Error>>(
+    client: &Client,
+    id: u64,
+    mut visit: impl FnMut(Vec<Key>) -> Result<(), E>,
+) -> Result<(), E> {
+    let job = status(client, id).await?.job.unwrap_or_default();
+    let counts = job.counts();
+    let failed = || format!("cannot list the keys of job {id}");
+    if counts.kept > 0 && counts.receipts == 0 {
+        return Err(Error::new(ErrorKind::Refused, failed()).because("the job has kept no receipts").into());
+    }
+    for receipt in (0..counts.receipts).filter(|_| counts.kept > 0) {
+        visit(client.kept_keys(id, receipt).await.map_err(|error| Error::cluster(failed(), error))?)?;
+    }
+    Ok(())
+}
+
+/// Halts a job, and returns when no page of it can commit any more.
+pub async fn pause(client: &Client, id: u64) -> Result<Outcome<JobView>, Error> {
+    let job = halt(client, id, JobOrder::Pause, "pause").await?;
+    Ok(Outcome::new(
+        format!("job {id} is {}, with {}; nomad job resume {id} continues it", job.state, job.progress()),
+        job,
+    ))
+}
+
+/// Continues a paused or stopped job.
+pub async fn resume(client: &Client, id: u64) -> Result<Outcome<JobView>, Error> {
+    let job = JobView::from(&order(client, id, JobOrder::Resume, "resume").await?);
+    Ok(Outcome::new(format!("resumed job {id}; nomad job watch {id} follows it"), job))
+}
+
+/// Keeps a job's changes, and releases its keys and its history.
+pub async fn forget(client: &Client, id: u64) -> Result<Outcome<JobView>, Error> {
+    let job = halt(client, id, JobOrder::Forget, "forget").await?;
+    Ok(Outcome::new(format!("forgot job {id}; its changes stay, and cannot be undone"), job))
+}
+
+/// Which jobs a reversal accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reversal {
+    /// A complete job.
+    Undo,
+    /// An unfinished job.
+    Cancel,
+}
+
+/// Reverts the changes of a job with a new job, which is the result. With `overwrite`, that includes the keys that other
+/// clients have written since.
+pub async fn revert(
+    client: &Client,
+    id: u64,
+    reversal: Reversal,
+    overwrite: bool,
+    options: &JobOptions<'_>,
+) -> Result<Outcome<JobView>, Error> {
+    let (verb, past) = match reversal {
+        Reversal::Undo => ("undo", "undid"),
+        Reversal::Cancel => ("cancel", "cancelled"),
+    };
+    let what = format!("cannot {verb} job {id}");
+    let target = status(client, id).await?.job.unwrap_or_default();
+    let refused =
+        |because: &str, hint: String| Err(Error::new(ErrorKind::Refused, &what).because(because).hint(hint));
+    match (reversal, target.state()) {
+        (Reversal::Undo, JobState::Running | JobState::Paused | JobState::Stopped) => {
+            return refused(
+                "the job is unfinished",
+                format!("nomad job cancel {id}, which undoes the finished part"),
+            );
+        }
+        (Reversal::Cancel, JobState::Done) => {
+            return refused("the job is complete", format!("nomad job undo {id}"));
+        }
+        _ => {}
+    }
+    if let Err(refusal) = target.check_undo(0) {
+        let hint = match target.is_unfinished() {
+            true => format!("nomad job forget {id}, which ends the job and keeps its changes"),
+            false => format!("nomad job show {id}, or nomad restore --help"),
+        };
+        return refused(&refusal.to_string(), hint);
+    }
+    let outcome = run(client, JobKind::Undo(Undo { job: id, overwrite }), options, &Effects::default()).await;
+    let outcome = outcome.map_err(|error| match error {
+        SchemaError::Rows { rows, examples } => Error::new(ErrorKind::Refused, &what)
+            .because(format!(
+                "{} would break a schema: {}",
+                counted(rows, "row", "rows"),
+                examples.join("; ")
+            ))
+            .hint("correct or delete these rows; --overwrite reverts those that the job has changed"),
+        other => failure(&what, other),
+    })?;
+    let job = outcome.job.as_deref().cloned().unwrap_or_default();
+    Ok(outcome
+        .finished(format!("{past} job {id}, and reverted {}", counted(job.changed, "key", "keys")), job))
+}
+
+/// Converts the error of [`run`].
+pub fn failure(what: &str, error: SchemaError) -> Error {
+    match error {
+        SchemaError::Request(error) if error.partial().is_some() => Error::cluster(what, error).hint(LIST),
+        SchemaError::Request(error) => Error::cluster(what, error),
+        other => Error::new(ErrorKind::Refused, what).because(other),
+    }
+}
+
+async fn status(client: &Client, id: u64) -> Result<JobStatus, Error> {
+    client.job(id).await.map_err(|error| request_error(id, "read", error))
+}
+
+async fn order(client: &Client, id: u64, order: JobOrder, verb: &str) -> Result<JobStatus, Error> {
+    client.order_job(id, order).await.map_err(|error| request_error(id, verb, error))
+}
+
+async fn halt(client: &Client, id: u64, halting: JobOrder, verb: &str) -> Result<JobView, Error> {
+    let status = order(client, id, halting, verb).await?;
+    if !status.job.as_ref().is_some_and(DataJob::is_active) {
+        return Ok(JobView::from(&status));
+    }
+    match client.wait_for_job(id, false, &|_| {}).await {
+        Ok(halted) => Ok(JobView::from(&halted)),
+        // A user with only `operate` can pause a job, but not read it.
+        Err(_) if status.is_redacted => Ok(JobView::from(&status)),
+        Err(error) => Err(Error::cluster(format!("job {id} has not halted yet"), error)
+            .hint(format!("nomad job watch {id}"))),
+    }
+}
+
+fn request_error(id: u64, verb: &str, error: nodenomad_client::Error) -> Error {
+    let what = format!("cannot {verb} job {id}");
+    match error {
+        nodenomad_client::Error::NotFound(_) => Error::missing(format!("job {id}"), LIST),
+        nodenomad_client::Error::Invalid(cause) if !cause.is_older_release() => {
+            Error::new(ErrorKind::Refused, what).because(cause).hint(format!("nomad job show {id}"))
+        }
+        error => Error::cluster(what, error),
+    }
+}

@@ -1,7 +1,7 @@
 //! Every bulk and admin operation, on a cluster that holds every kind of state, compared with a model.
 //!
 //! The cases come from two tables: the kinds of state ([`kinds::KINDS`]), and the operations (`OPERATIONS` in [`keys`],
-//! [`definitions`], [`classes`], [`backups`] and [`shards`]). An operation is aimed at each kind in these ways:
+//! [`definitions`], [`classes`], [`backups`], [`jobs`] and [`shards`]). An operation is aimed at each kind in these ways:
 //!
 //! | case | requirement |
 //! |---|---|
@@ -32,6 +32,7 @@ mod keys;
 mod definitions;
 mod classes;
 mod backups;
+mod jobs;
 mod shards;
 mod pending;
 
@@ -112,6 +113,11 @@ fn backups_and_restores_match_the_model() {
 }
 
 #[test]
+fn jobs_and_their_reversals_match_the_model() {
+    check(jobs::OPERATIONS);
+}
+
+#[test]
 fn shard_changes_keep_the_state() {
     check(shards::OPERATIONS);
 }
@@ -137,6 +143,7 @@ fn every_pending_case_exists() {
         definitions::OPERATIONS,
         classes::OPERATIONS,
         backups::OPERATIONS,
+        jobs::OPERATIONS,
         shards::OPERATIONS,
     ];
     let names: Vec<String> =

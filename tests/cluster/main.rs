@@ -13,6 +13,7 @@ mod classes;
 mod client_cache;
 mod clocks;
 mod combinations;
+mod data_jobs;
 mod data_types;
 mod disk;
 mod expelled;

@@ -260,11 +260,15 @@ impl Machine {
             .expect("the process is alive, because its startup task succeeded")
             .node = Some(node);
         let services = self.services.borrow().clone();
-        let Services { outbox, upkeep, views, schemas, graphs, jobs, backups } = &services;
+        let Services { outbox, upkeep, views, schemas, graphs, jobs: _, backups } = &services;
         // Without services, the machine's sequence of random numbers stays as it is.
-        if *outbox || *upkeep || *views || *schemas || *graphs || *jobs || backups.is_some() {
-            self.start_services(services, self.rng.fork());
+        if *outbox || *upkeep || *views || *schemas || *graphs || backups.is_some() {
+            self.start_services(Services { jobs: false, ..services }, self.rng.fork());
         }
+        // Any node can become the meta leader, and a flush waits for that node's worker.
+        let seed =
+            self.address.bytes().fold(self.starts(), |seed, byte| seed.wrapping_mul(131) ^ u64::from(byte));
+        self.start_services(Services { jobs: true, ..Services::default() }, Rng::from_seed(seed));
         Ok(true)
     }
 

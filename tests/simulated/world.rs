@@ -56,7 +56,7 @@ pub struct World {
     pub supports: Cell<VersionRange>,
     /// The label of the region and zone of new machines.
     pub zone: RefCell<String>,
-    /// The background services of the nodes on new machines. By default, they run none.
+    /// The background services of the nodes on new machines. By default, they run only data jobs.
     pub services: RefCell<Services>,
     /// The labels of new machines.
     pub labels: RefCell<Vec<String>>,

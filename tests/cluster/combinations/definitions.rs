@@ -14,21 +14,89 @@ use super::operation::{Call, Operation, USUAL, Writes};
 use super::reply::Reply;
 use super::state::{self, Schema, State, Verdict, refuse_if};
 
-const MORE_INDEXES: &str = r#""email": {"type": "string", "x-unique": true}, "n": {"type": "integer"},
+pub const MORE_INDEXES: &str = r#""email": {"type": "string", "x-unique": true}, "n": {"type": "integer"},
     "city": {"type": "string", "x-index": true}"#;
 const UNIQUE_CITY: &str = r#""city": {"type": "string", "x-unique": true}"#;
-const RENAMED: &str = r#""mail": {"type": "string"}, "n": {"type": "integer"}"#;
+pub const RENAMED: &str = r#""mail": {"type": "string"}, "n": {"type": "integer"}"#;
 /// How the key of a vertex ends.
 const VERTEX_END: &str = r"\x00\x01";
 
-pub const OPERATIONS: &[Operation] = &[
-    Operation {
-        name: "schema apply",
-        needs: &[Config, Read],
-        run: |call| Box::pin(apply(call, MORE_INDEXES)),
-        model: |state, call| define_indexes(state, call.prefix, MORE_INDEXES),
-        ..USUAL
+pub const SCHEMA_APPLY: Operation = Operation {
+    name: "schema apply",
+    needs: &[Config, Read],
+    run: |call| Box::pin(apply(call, MORE_INDEXES)),
+    model: |state, call| define_indexes(state, call.prefix, MORE_INDEXES),
+    ..USUAL
+};
+
+pub const SCHEMA_MIGRATE: Operation = Operation {
+    name: "schema migrate",
+    targets: Kind::has_schema,
+    needs: &[Config, Read, Write],
+    // A row that is migrated twice gets another value.
+    run: |call| Box::pin(migrate(call, None, Migration::default().set("n = n + 100").unwrap())),
+    model: |state, call| {
+        rewrite(state, call.prefix, |row| row["n"] = json!(row["n"].as_u64().unwrap() + 100))
     },
+    ..USUAL
+};
+
+pub const SCHEMA_MIGRATE_TO: Operation = Operation {
+    name: "schema migrate --to",
+    targets: Kind::has_schema,
+    needs: &[Config, Read, Write],
+    run: |call| {
+        Box::pin(migrate(
+            call,
+            Some(RENAMED),
+            Migration::default().set("mail = email").unwrap().unset("email"),
+        ))
+    },
+    model: |state, call| {
+        refuse_if(state.is_in_graph(0, call.prefix))?;
+        state.schemas.insert(call.prefix.to_owned(), Schema::ready(&schema(call.prefix, RENAMED)));
+        rewrite(state, call.prefix, |row| {
+            let email = row.remove("email").unwrap();
+            row.insert("mail".to_owned(), email);
+        })
+    },
+    ..USUAL
+};
+
+pub const SCHEMA_RM: Operation = Operation {
+    name: "schema rm",
+    targets: Kind::has_schema,
+    needs: &[Config, Read],
+    run: |call| Box::pin(async { Ok(call.client.drop_schema(&name_of(call.prefix)).await?) }),
+    model: |state, call| refuse_if(state.schemas.remove(call.prefix).is_none()),
+    ..USUAL
+};
+
+pub const GRAPH_DROP: Operation = Operation {
+    name: "graph drop",
+    needs: &[Config, Read, Write],
+    run: |call| Box::pin(async { Ok(Graph::drop_all(&call.client, call.prefix, |_| ()).await?) }),
+    model: |state, call| {
+        state.remove_under(call.prefix);
+        refuse_if(!state.schemas.remove(call.prefix).is_some_and(|schema| schema.is_graph()))
+    },
+    ..USUAL
+};
+
+pub const VIEW_DROP: Operation = Operation {
+    name: "view drop",
+    targets: Kind::is_view,
+    needs: &[Read, Write],
+    run: |call| Box::pin(drop_view(call)),
+    model: |state, call| {
+        state.remove_under(call.prefix);
+        refuse_if(state.views.remove(call.prefix).is_none())
+    },
+    ..USUAL
+};
+
+pub const OPERATIONS: &[Operation] = &[
+    SCHEMA_APPLY,
     Operation {
         name: "schema apply with duplicates",
         targets: |kind| kind.has_schema() || kind.boundary().is_some(),
@@ -37,46 +105,9 @@ pub const OPERATIONS: &[Operation] = &[
         model: |_, _| refuse_if(true),
         ..USUAL
     },
-    Operation {
-        name: "schema migrate",
-        targets: Kind::has_schema,
-        needs: &[Config, Read, Write],
-        // A row that is migrated twice gets another value.
-        run: |call| Box::pin(migrate(call, None, Migration::default().set("n = n + 100").unwrap())),
-        model: |state, call| {
-            rewrite(state, call.prefix, |row| row["n"] = json!(row["n"].as_u64().unwrap() + 100))
-        },
-        ..USUAL
-    },
-    Operation {
-        name: "schema migrate --to",
-        targets: Kind::has_schema,
-        needs: &[Config, Read, Write],
-        run: |call| {
-            Box::pin(migrate(
-                call,
-                Some(RENAMED),
-                Migration::default().set("mail = email").unwrap().unset("email"),
-            ))
-        },
-        model: |state, call| {
-            refuse_if(state.is_in_graph(0, call.prefix))?;
-            state.schemas.insert(call.prefix.to_owned(), Schema::ready(&schema(call.prefix, RENAMED)));
-            rewrite(state, call.prefix, |row| {
-                let email = row.remove("email").unwrap();
-                row.insert("mail".to_owned(), email);
-            })
-        },
-        ..USUAL
-    },
-    Operation {
-        name: "schema rm",
-        targets: Kind::has_schema,
-        needs: &[Config, Read],
-        run: |call| Box::pin(async { Ok(call.client.drop_schema(&name_of(call.prefix)).await?) }),
-        model: |state, call| refuse_if(state.schemas.remove(call.prefix).is_none()),
-        ..USUAL
-    },
+    SCHEMA_MIGRATE,
+    SCHEMA_MIGRATE_TO,
+    SCHEMA_RM,
     Operation {
         name: "graph create",
         needs: &[Config, Read],
@@ -92,16 +123,7 @@ pub const OPERATIONS: &[Operation] = &[
         },
         ..USUAL
     },
-    Operation {
-        name: "graph drop",
-        needs: &[Config, Read, Write],
-        run: |call| Box::pin(async { Ok(Graph::drop_all(&call.client, call.prefix, |_| ()).await?) }),
-        model: |state, call| {
-            state.remove_under(call.prefix);
-            refuse_if(!state.schemas.remove(call.prefix).is_some_and(|schema| schema.is_graph()))
-        },
-        ..USUAL
-    },
+    GRAPH_DROP,
     Operation {
         name: "view create from",
         needs: &[Read, Write],
@@ -118,17 +140,7 @@ pub const OPERATIONS: &[Operation] = &[
         model: |state, call| define_view(state, KINDS[0].prefix, call.prefix.to_owned()),
         ..USUAL
     },
-    Operation {
-        name: "view drop",
-        targets: Kind::is_view,
-        needs: &[Read, Write],
-        run: |call| Box::pin(drop_view(call)),
-        model: |state, call| {
-            state.remove_under(call.prefix);
-            refuse_if(state.views.remove(call.prefix).is_none())
-        },
-        ..USUAL
-    },
+    VIEW_DROP,
 ];
 
 async fn apply(call: &Call<'_>, properties: &str) -> Reply {

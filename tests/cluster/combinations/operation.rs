@@ -67,7 +67,7 @@ pub struct Call<'a> {
     pub prefix: &'static str,
     /// Whether an earlier run was interrupted.
     pub is_repeated: bool,
-    is_interrupted: bool,
+    pub is_interrupted: bool,
 }
 
 /// Refuses every request after a number of writes, like a node after the user's role was revoked.

@@ -1,0 +1,144 @@
+//! Which keys a deletion removes, and when ended jobs expire.
+
+use std::cell::Cell;
+
+use futures_util::future::join;
+use nodenomad_client::Error;
+use nodenomad_model::data_job::{JobState, RECORDS_PER_USER_MAX, UNDOABLE_PER_USER_MAX};
+use nodenomad_simulation::for_seeds;
+
+use super::*;
+
+#[test]
+fn a_second_deletion_queues_and_deletes_what_the_first_has_passed() {
+    for_seeds("a_second_deletion_queues_and_deletes_what_the_first_has_passed", [1], |world| async move {
+        let client = start(&world, 3).await;
+        fill(&client).await;
+        let first = begin(&client, deletion("p")).await;
+        until_first_change(&world, first).await;
+        client.put(b"p00", row(0)).await.unwrap();
+        assert!(client.job(first).await.unwrap().job.unwrap().is_active());
+        let second = run(&client, deletion("p")).await.unwrap();
+        assert_eq!((second.id, second.counts().changed), (first + 1, 1));
+        assert_eq!(numbers(&client).await, BTreeMap::new());
+    });
+}
+
+#[test]
+fn an_abandoned_deletion_spares_new_data() {
+    for_seeds("an_abandoned_deletion_spares_new_data", [1, 2], |world| async move {
+        let client = start(&world, 3).await;
+        let gateways = RedisGateways::new(&world);
+        fill(&client).await;
+        redis(&gateways, &["HSET pa a BIG b BIG c 1", "HSET pb a BIG b BIG c 1"]).await;
+        let job = paused(&world, &client, deletion("p")).await;
+        sleep(Duration::from_secs(1)).await;
+        client.put(b"p50", row(0)).await.unwrap();
+        client.put(b"p99", row(0)).await.unwrap();
+        redis(&gateways, &["HSET pa c 2"]).await;
+
+        client.order_job(job.id, JobOrder::Resume).await.unwrap();
+        let job = settled(&client, job.id).await;
+        assert_eq!(numbers(&client).await, BTreeMap::from([("p50".to_owned(), 0), ("p99".to_owned(), 0)]));
+        assert_eq!(
+            redis(&gateways, &["HLEN pa", "HLEN pb"]).await,
+            [RespReply::Integer(3), RespReply::Integer(0)]
+        );
+        let mut kept = Vec::new();
+        for receipt in 0..job.counts().receipts {
+            kept.extend(client.kept_keys(job.id, receipt).await.unwrap());
+        }
+        assert_eq!(kept, ["p50", "p99", "pa"].map(|name| keys(name).start));
+    });
+}
+
+#[test]
+fn a_caller_that_gives_up_can_load_its_keys_again() {
+    for_seeds("a_caller_that_gives_up_can_load_its_keys_again", [1], |world| async move {
+        let client = start(&world, 3).await;
+        fill(&client).await;
+        let id = begin(&client, deletion("p")).await;
+        let stall = async {
+            until_first_change(&world, id).await;
+            (0..3).for_each(|n| world.machine(n).pause());
+        };
+        let (waited, ()) = join(client.wait_for_job(id, true, &|_| {}), stall).await;
+        assert!(matches!(waited, Err(Error::Unknown(_))), "{waited:?}");
+
+        (0..3).for_each(|n| world.machine(n).resume());
+        fill(&client.with_timeout(LIMIT)).await;
+        assert_eq!(settled(&client, id).await.state(), JobState::Done);
+        assert_eq!(numbers(&client).await, expected(|n| n));
+    });
+}
+
+#[test]
+fn a_flush_resets_a_counter_that_is_written_all_the_time() {
+    for_seeds("a_flush_resets_a_counter_that_is_written_all_the_time", [1, 2], |world| async move {
+        let client = start(&world, 3).await;
+        fill(&client).await;
+        client.put(b"p45-counter", "1000000").await.unwrap();
+        let is_flushed = Cell::new(false);
+        let count = async {
+            while !is_flushed.get() {
+                client.incr(b"p45-counter", 1).await.unwrap();
+            }
+        };
+        let flush = async {
+            assert_eq!(
+                redis(&RedisGateways::new(&world), &["FLUSHDB"]).await,
+                [RespReply::Status("OK".into())]
+            );
+            is_flushed.set(true);
+        };
+        join(count, flush).await;
+        assert!(client.incr(b"p45-counter", 1).await.unwrap() < 1_000_000);
+    });
+}
+
+#[test]
+fn a_deletion_works_on_a_full_disk_and_holds_no_history() {
+    for_seeds("a_deletion_works_on_a_full_disk_and_holds_no_history", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill(&client).await;
+        world.machine(0).disk.borrow().leave_free(32 << 20);
+        let is_full = || async { matches!(client.put(b"other", "1").await, Err(Error::Full(_))) };
+        world.until("the disk is full", LIMIT, is_full).await;
+
+        let job = run(&client, deletion("p")).await.unwrap();
+        assert_eq!((job.counts().changed, job.counts().receipts), (ROWS, 0));
+        assert_eq!(numbers(&client).await, BTreeMap::new());
+        let refused = explain(run(&client, undo_of(job.id)).await.unwrap_err());
+        assert!(refused.contains("a disk was full"), "{refused}");
+        assert!(world.machine(0).node().view.current().data_jobs.holds().is_empty());
+    });
+}
+
+#[test]
+fn ended_jobs_expire_by_number_and_by_time() {
+    for_seeds("ended_jobs_expire_by_number_and_by_time", [1], |world| async move {
+        let client = start(&world, 1).await;
+        let gateways = RedisGateways::new(&world);
+        world.configure(&client, "data_undo_window_ms", "2m").await;
+        redis(&gateways, &["FLUSHDB"]).await;
+        assert_eq!(client.jobs().await.unwrap(), [], "an empty database needs no job");
+        let flushes = RECORDS_PER_USER_MAX + 2;
+        for _ in 0..flushes {
+            redis(&gateways, &["SET a 1", "FLUSHDB"]).await;
+        }
+        sleep(Duration::from_secs(5)).await;
+        let jobs = || async {
+            client.jobs().await.unwrap().into_iter().map(|it| it.job.unwrap()).collect::<Vec<_>>()
+        };
+        let listed = jobs().await;
+        assert_eq!((listed.len(), listed[0].id), (RECORDS_PER_USER_MAX, 3));
+        assert_eq!(listed.iter().filter(|job| job.undo_obstacle.is_empty()).count(), UNDOABLE_PER_USER_MAX);
+        assert_eq!(listed[0].undo_obstacle, "64 later jobs have ended");
+
+        sleep(Duration::from_secs(125)).await;
+        assert!(jobs().await.iter().all(|job| job.is_cleaned));
+        assert!(matches!(client.kept_keys(flushes as u64, 0).await, Err(Error::NotFound(_))));
+        let refused = explain(run(&client, undo_of(flushes as u64)).await.unwrap_err());
+        assert!(refused.contains("its undo window has ended"), "{refused}");
+    });
+}

@@ -1,0 +1,171 @@
+//! Each page applies once, and none follows a pause or the end.
+
+use futures_util::future::join;
+use nodenomad_client::schema::{Migration, Phase};
+use nodenomad_model::data_job::JobState;
+use nodenomad_net::wire::{ShardSplit, admin_request};
+use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::indexes::{Comparison, compare_indexes};
+use tokio::sync::Notify;
+
+use super::*;
+
+async fn assert_indexed(client: &Client) {
+    let found = compare_indexes(client, "person").await.unwrap();
+    assert!(matches!(found, Comparison::Equal(entries) if entries as u64 == ROWS), "{found:?}");
+}
+
+#[test]
+fn a_migration_changes_each_row_once_despite_faults() {
+    for_seeds("a_migration_changes_each_row_once_despite_faults", 1..=4, |world| async move {
+        let client = start(&world, 3).await.with_timeout(LIMIT);
+        fill_with_schema(&client).await;
+        // The fault points lose the replies of commits.
+        arm(Armed::generate(world.rng.fork()).with_knob(Knob::BatchOperations, 1));
+        let id = begin(&client, migration("n = n * 100")).await;
+        let leader = world.machine(until_first_change(&world, id).await);
+        let at = keys("p45").start;
+        let shard = client.map().route(&at).unwrap().shard.0;
+        let split = client.admin(admin_request::Body::ShardSplit(ShardSplit { shard, at: at.to_bytes() }));
+        // The suspended worker continues its page after the next leader has taken over.
+        let suspend = async {
+            sleep(world.random_duration_ms(0, 30)).await;
+            leader.pause();
+            assert!(leader.node().view.current().data_jobs.get(id).unwrap().is_active());
+            sleep(world.random_duration_ms(2_000, 6_000)).await;
+            leader.resume();
+        };
+        _ = join(split, suspend).await;
+        let job = settled(&client, id).await;
+        assert_eq!((job.state(), job.counts().changed), (JobState::Done, ROWS), "{job:?}");
+        assert_eq!(numbers(&client).await, expected(|n| n * 100));
+        assert_indexed(&client).await;
+
+        let undo = begin(&client, undo_of(id)).await;
+        let leader = world.machine(until_first_change(&world, undo).await);
+        leader.cut_power();
+        sleep(Duration::from_secs(3)).await;
+        leader.start().await;
+        let counts = settled(&client, undo).await.counts();
+        assert_eq!((counts.changed, counts.kept), (ROWS, 0));
+        assert_eq!(numbers(&client).await, expected(|n| n));
+        assert_indexed(&client).await;
+    });
+}
+
+#[test]
+fn no_page_follows_a_pause() {
+    for_seeds("no_page_follows_a_pause", 1..=8, |world| async move {
+        let client = start(&world, 3).await.with_timeout(LIMIT);
+        fill(&client).await;
+        // A deletion has no claim, so only its progress row can stop a page.
+        let id = begin(&client, deletion("p")).await;
+        let worker = until_first_change(&world, id).await;
+        sleep(world.random_duration_ms(0, 20)).await;
+        world.machine(worker).pause();
+        client.order_job(id, JobOrder::Pause).await.unwrap();
+        let job = settled(&client, id).await;
+        let left = numbers(&client).await;
+        assert_eq!((job.state(), job.counts().changed), (JobState::Paused, ROWS - left.len() as u64));
+
+        world.machine(worker).resume();
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(numbers(&client).await, left);
+        run(&client, undo_of(id)).await.unwrap();
+        assert_eq!(numbers(&client).await, expected(|n| n));
+        assert_eq!(settled(&client, id).await.state(), JobState::Cancelled);
+    });
+}
+
+#[test]
+fn a_former_leader_cannot_restart_a_cleaned_job() {
+    for_seeds("a_former_leader_cannot_restart_a_cleaned_job", 1..=6, |world| async move {
+        let client = start(&world, 3).await.with_timeout(LIMIT);
+        fill(&client).await;
+        let worker = world.machine(world.wait_for_leader(ShardId::META).await);
+        let suspend = async {
+            while worker.node().view.current().data_jobs.get(1).is_none() {
+                sleep(Duration::from_millis(1)).await;
+            }
+            sleep(Duration::from_millis(2 * world.seed)).await;
+            worker.pause();
+        };
+        let (id, ()) = join(begin(&client, deletion("p")), suspend).await;
+        // The new leader has not seen the caller, and so deletes only the rows from before the request.
+        assert_eq!(settled(&client, id).await.state(), JobState::Done);
+        client.order_job(id, JobOrder::Forget).await.unwrap();
+        let is_cleaned = || async { client.job(id).await.unwrap().job.unwrap().is_cleaned };
+        world.until("the progress row is deleted", LIMIT, is_cleaned).await;
+        fill(&client).await;
+
+        worker.resume();
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(numbers(&client).await, expected(|n| n));
+    });
+}
+
+#[test]
+fn an_identical_migration_attaches_until_its_result_is_acknowledged() {
+    for_seeds("an_identical_migration_attaches_until_its_result_is_acknowledged", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        let id = paused(&world, &client, migration("n = n * 100")).await.id;
+        for _ in 0..2 {
+            let again = client.start_job(&migration("n = n * 100")).await.unwrap();
+            assert_eq!((again.job.id, again.has_attached), (id, true));
+            assert_eq!(settled(&client, id).await.state(), JobState::Done);
+        }
+        assert_eq!(numbers(&client).await, expected(|n| n * 100));
+
+        client.order_job(id, JobOrder::Acknowledge).await.unwrap();
+        assert_eq!(run(&client, migration("n = n * 100")).await.unwrap().id, id + 1);
+        assert_eq!(numbers(&client).await, expected(|n| n * 10_000));
+    });
+}
+
+#[test]
+fn a_job_and_a_released_client_continue_each_others_migration() {
+    for_seeds("a_job_and_a_released_client_continue_each_others_migration", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        let plan = client.plan_schema(PERSON).await.unwrap();
+        let rewrite = Migration::default().set("n = n * 100").unwrap();
+        let has_written = Notify::new();
+        let progress = |phase, _| _ = (phase == Phase::Migrating).then(|| has_written.notify_one());
+        tokio::select! {
+            biased;
+            () = has_written.notified() => {}
+            _ = client.migrate(&plan, &rewrite, &progress) => panic!("the migration has several pages"),
+        }
+
+        let job = paused(&world, &client, migration("n = n * 100")).await;
+        assert_eq!(job.counts().adopted, PAGE_ROWS as u64);
+        let refused = explain(client.migrate(&plan, &rewrite, &|_, _| {}).await.unwrap_err());
+        assert!(refused.contains(&format!("job {} migrates this schema", job.id)), "{refused}");
+
+        client.order_job(job.id, JobOrder::Forget).await.unwrap();
+        assert_eq!(client.migrate(&plan, &rewrite, &|_, _| {}).await.unwrap(), ROWS);
+        assert_eq!(numbers(&client).await, expected(|n| n * 100));
+    });
+}
+
+#[test]
+fn the_check_predicts_unique_conflicts() {
+    for_seeds("the_check_predicts_unique_conflicts", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        let Some(JobKind::Migrate(all)) = migration("n = 59").kind else { unreachable!() };
+        let first = request(JobKind::Migrate(Migrate { filter: Some("n = 1".into()), ..all }));
+        assert!(matches!(run(&client, first).await, Err(SchemaError::Rows { rows: 1, .. })));
+        assert_eq!(settled(&client, 1).await.state(), JobState::Failed);
+
+        // Each row takes the value of the next row, or of the previous one.
+        for (assignment, change) in [("n = n + 1", (|n| n + 1) as fn(u64) -> u64), ("n = n - 1", |n| n - 1)] {
+            let id = run(&client, migration(assignment)).await.unwrap().id;
+            assert_eq!(numbers(&client).await, expected(change));
+            run(&client, undo_of(id)).await.unwrap();
+            assert_eq!(numbers(&client).await, expected(|n| n));
+            assert_indexed(&client).await;
+        }
+    });
+}

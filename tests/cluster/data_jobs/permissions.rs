@@ -1,0 +1,108 @@
+//! Who may start, see and control a job.
+
+use nodenomad_client::Error;
+use nodenomad_model::data_job::{JobClaim, JobState};
+use nodenomad_model::system::SystemKey;
+use nodenomad_net::wire::{MetaGet, admin_request};
+use nodenomad_simulation::for_seeds;
+
+use super::reservations::frozen;
+use super::*;
+use crate::query::restricted_client;
+
+const ALL: &[(&str, &str)] = &[("read", ""), ("write", ""), ("config", ""), ("monitor", "")];
+
+#[track_caller]
+fn assert_forbidden<T: std::fmt::Debug>(result: Result<T, Error>) {
+    assert!(matches!(result, Err(Error::Forbidden(_))), "{result:?}");
+}
+
+#[test]
+fn other_users_see_and_control_a_job_according_to_their_permissions() {
+    for_seeds("other_users_see_and_control_a_job_according_to_their_permissions", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        let owner = restricted_client(&world, "owner", ALL).await;
+        let monitor = restricted_client(&world, "watcher", &[("monitor", "")]).await;
+        let operator = restricted_client(&world, "oncall", &[("operate", ""), ("monitor", "")]).await;
+        let writer = restricted_client(&world, "app", &[("read", "p"), ("write", "p")]).await;
+        assert_forbidden(writer.start_job(&migration("n = n + 7654321")).await);
+        assert_forbidden(writer.start_job(&deletion("")).await);
+        let id = paused(&world, &owner, migration("n = n + 7654321")).await.id;
+
+        assert!(format!("{:?}", owner.jobs().await).contains("7654321"));
+        let listed = monitor.jobs().await.unwrap();
+        let meta = monitor.admin(admin_request::Body::MetaGet(MetaGet::default())).await.unwrap();
+        assert!(listed.len() == 1 && !format!("{listed:?} {meta:?}").contains("7654321"), "{listed:?}");
+        assert_eq!(writer.jobs().await.unwrap(), []);
+        assert_forbidden(writer.job(id).await);
+        assert_forbidden(monitor.kept_keys(id, 0).await);
+        for user in [&monitor, &operator, &writer] {
+            assert_forbidden(user.order_job(id, JobOrder::Resume).await);
+            assert_forbidden(user.order_job(id, JobOrder::Forget).await);
+            assert_forbidden(user.start_job(&undo_of(id)).await);
+        }
+        assert_forbidden(monitor.order_job(id, JobOrder::Pause).await);
+        operator.order_job(id, JobOrder::Pause).await.unwrap();
+        let superseding = writer.start_job(&JobRequest { supersede: true, ..deletion("p") }).await;
+        assert!(matches!(superseding, Err(Error::Conflict(_))), "{superseding:?}");
+    });
+}
+
+#[test]
+fn a_job_stops_when_its_user_loses_a_permission() {
+    for_seeds("a_job_stops_when_its_user_loses_a_permission", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill(&client).await;
+        let admin = restricted_client(&world, "boss", ALL).await;
+        let writer = restricted_client(&world, "app", &[("write", "p")]).await;
+        let id = begin(&writer, deletion("p")).await;
+        until_first_change(&world, id).await;
+        world.machine(0).node().requests.metadata.remove(&SystemKey::User("app".into())).await.unwrap();
+
+        let job = settled(&admin, id).await;
+        assert_eq!(
+            (job.state(), job.counts().changed),
+            (JobState::Stopped, ROWS - numbers(&admin).await.len() as u64)
+        );
+        let error = explain(admin.job_result(&job).unwrap_err());
+        assert!(error.contains("app no longer has") && !error.contains("nothing was changed"), "{error}");
+        let is_reported = || async {
+            admin
+                .status_with_workers()
+                .await
+                .unwrap()
+                .1
+                .iter()
+                .any(|it| it.kind == "job" && !it.detail.is_empty())
+        };
+        world.until("the status shows the job", LIMIT, is_reported).await;
+
+        run(&admin, undo_of(id)).await.unwrap();
+        assert_eq!(numbers(&admin).await, expected(|n| n));
+    });
+}
+
+#[test]
+fn only_the_user_of_a_restore_can_claim_it_and_only_within_its_spans() {
+    for_seeds("only_the_user_of_a_restore_can_claim_it_and_only_within_its_spans", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill(&client).await;
+        let ann = restricted_client(&world, "ann", ALL).await;
+        let bob = restricted_client(&world, "bob", ALL).await;
+        let own = frozen(&world, &ann, "a").await.claim();
+        let other = frozen(&world, &bob, "b").await.claim();
+        let of_cluster = paused(&world, &ann, deletion("p")).await.claim();
+        for claim in [other, of_cluster, JobClaim { generation: 0, ..of_cluster }] {
+            assert_forbidden(ann.for_job(claim).put(b"b1", "1").await);
+            assert_forbidden(ann.for_job(claim).set_class(b"b", "persistent", &[]).await);
+        }
+        assert!(matches!(ann.order_job(other.job, JobOrder::Finish).await, Err(Error::Invalid(_))));
+
+        let restorer = ann.for_job(own).with_timeout(Duration::from_secs(1));
+        restorer.put(b"a1", "1").await.unwrap();
+        assert!(matches!(restorer.put(b"b1", "1").await, Err(Error::TimedOut(_))));
+        assert!(restorer.set_class(b"b", "persistent", &[]).await.is_err());
+        assert!(ann.refresh().await.unwrap().classes().is_empty());
+    });
+}

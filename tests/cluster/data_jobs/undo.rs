@@ -1,0 +1,220 @@
+//! What an undo reverts, what it keeps, and when it is refused.
+
+use nodenomad_client::{Error, PutOptions};
+use nodenomad_graph::{Graph, GraphOptions, Vertex};
+use nodenomad_model::data_job::JobState;
+use nodenomad_model::data_job::wire::{ApplySchema, RestoreHistory};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{Resolve, step};
+use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::resharder::Resharder;
+use nodenomad_simulation::wire_client::{WireClient, execute_step, prepare};
+
+use super::*;
+
+fn overwriting(job: u64) -> JobRequest {
+    request(JobKind::Undo(Undo { job, overwrite: true }))
+}
+
+fn restore(prefix: &str, at: Timestamp) -> JobRequest {
+    let range = Some(Range::new(&keys(prefix)));
+    request(JobKind::RestoreHistory(RestoreHistory { range, at: at.0, ..RestoreHistory::default() }))
+}
+
+fn bulk(text: &str) -> RespReply {
+    RespReply::Bulk(Some(text.to_owned().into()))
+}
+
+/// Asserts that an undo is refused for this reason, and changes no row.
+async fn assert_refused(client: &Client, job: u64, reason: &str) {
+    let rows = || async { client.range(RangeQuery::new(keys(""))).try_collect::<Vec<_>>().await.unwrap() };
+    let before = rows().await;
+    let error = run(client, undo_of(job)).await.unwrap_err();
+    assert!(!matches!(error, SchemaError::Request(Error::Unknown(_))), "{error:?}");
+    let refusal = explain(error);
+    assert!(refusal.contains(reason), "{refusal}");
+    assert_eq!(rows().await, before);
+}
+
+#[test]
+fn undo_keeps_later_writes() {
+    for_seeds("undo_keeps_later_writes", [1, 2], |world| async move {
+        let client = start(&world, 3).await;
+        fill_with_schema(&client).await;
+        let first = run(&client, migration("n = n * 100")).await.unwrap().id;
+        let second = run(&client, migration("n = n * 100")).await.unwrap().id;
+        client.put(b"p07", row(999)).await.unwrap();
+        for id in [second, first] {
+            let counts = run(&client, undo_of(id)).await.unwrap().counts();
+            assert_eq!(
+                (counts.changed, counts.kept_examples),
+                (ROWS - 1, vec![keys("p07").start.to_bytes()])
+            );
+            assert_eq!(settled(&client, id).await.state(), JobState::Undone);
+        }
+        let mut rows = expected(|n| if n == 8 { 999 } else { n });
+        assert_eq!(numbers(&client).await, rows);
+
+        // A session that was created and ended since the flush stays ended, although the key is absent as before.
+        let flush = run(&client, deletion("p")).await.unwrap().id;
+        client.put(b"p40", row(0)).await.unwrap();
+        client.delete(b"p40").await.unwrap();
+        assert_eq!(run(&client, undo_of(flush)).await.unwrap().counts().kept, 1);
+        rows.remove("p40");
+        assert_eq!(numbers(&client).await, rows);
+
+        let flush = run(&client, deletion("p")).await.unwrap().id;
+        client.put(b"p41", row(0)).await.unwrap();
+        assert_eq!(run(&client, overwriting(flush)).await.unwrap().counts().kept, 0);
+        assert_eq!(numbers(&client).await, rows);
+    });
+}
+
+#[test]
+fn the_undo_of_a_restore_keeps_a_collection_whose_page_was_written() {
+    for_seeds("the_undo_of_a_restore_keeps_a_collection_whose_page_was_written", [1], |world| async move {
+        let client = start(&world, 1).await;
+        let gateways = RedisGateways::new(&world);
+        redis(&gateways, &["HSET h1 a BIG b BIG c 1", "HSET h2 a BIG b BIG c 1"]).await;
+        let before = client.fresh_snapshot().await.unwrap().at();
+        redis(&gateways, &["HSET h1 c 2", "HSET h2 c 2", "SET h3 new"]).await;
+        let job = run(&client, restore("h", before)).await.unwrap();
+        assert_eq!((job.counts().changed, job.counts().transactions), (3, 1));
+        let read = ["HGET h1 c", "HGET h2 c", "GET h3"];
+        assert_eq!(redis(&gateways, &read).await, [bulk("1"), bulk("1"), RespReply::Bulk(None)]);
+
+        redis(&gateways, &["HSET h1 c 3"]).await;
+        assert_eq!(run(&client, undo_of(job.id)).await.unwrap().counts().kept, 1);
+        assert_eq!(redis(&gateways, &read).await, [bulk("3"), bulk("2"), bulk("new")]);
+    });
+}
+
+#[test]
+fn undo_touches_only_the_keys_of_its_receipts() {
+    for_seeds("undo_touches_only_the_keys_of_its_receipts", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill(&client).await;
+        let job = run(&client, deletion("p")).await.unwrap();
+        let now = client.fresh_snapshot().await.unwrap().at();
+        let versions =
+            client.versions(keys("p00"), Timestamp(job.started_at), now).try_concat().await.unwrap();
+        // Another transaction commits a key among those of the first page, at exactly that page's timestamp.
+        let identity = WireClient::new(&world, "other").identity(now.0);
+        prepare(&world, identity, "p01x", "q").await;
+        let resolve = Resolve { committed_at: versions[0].1.stamp.0, ..Resolve::default() };
+        execute_step(&world, "p01x", identity, step::Kind::Resolve(resolve)).await;
+
+        let counts = run(&client, undo_of(job.id)).await.unwrap().counts();
+        assert_eq!((counts.changed, counts.kept), (ROWS, 0));
+        assert_eq!(client.get(b"p01x").await.unwrap().unwrap().stamp, versions[0].1.stamp);
+    });
+}
+
+#[test]
+fn a_deleted_key_regains_its_expiry_time_unless_that_has_passed() {
+    for_seeds("a_deleted_key_regains_its_expiry_time_unless_that_has_passed", [1], |world| async move {
+        let client = start(&world, 1).await;
+        for (key, seconds) in [("a1", 5), ("a2", 500)] {
+            let options = PutOptions { ttl: Some(Duration::from_secs(seconds)), condition: None };
+            client.put_with(key.as_bytes(), "1", &options).await.unwrap();
+        }
+        client.put(b"a3", "1").await.unwrap();
+        client.set_class(b"a", "persistent", &["ttl=1h"]).await.unwrap();
+        let expiry = async |key: &[u8]| client.get(key).await.unwrap().map(|it| it.expires_at_ms);
+        let before = expiry(b"a2").await;
+        let id = run(&client, deletion("a")).await.unwrap().id;
+        sleep(Duration::from_secs(10)).await;
+        run(&client, undo_of(id)).await.unwrap();
+        assert_eq!(
+            [expiry(b"a1").await, expiry(b"a2").await, expiry(b"a3").await],
+            [None, before, Some(None)]
+        );
+    });
+}
+
+#[test]
+fn the_undo_window_outlasts_the_retention_period() {
+    for_seeds("the_undo_window_outlasts_the_retention_period", [1], |world| async move {
+        let resharder = Resharder::new(&world).await;
+        let client = resharder.client.clone();
+        let gateways = RedisGateways::new(&world);
+        (0..world.count()).for_each(|n| world.machine(n).start_upkeep(world.rng.fork()));
+        world.configure(&client, "retention_ms", "1s").await;
+        redis(&gateways, &["HSET held a BIG b BIG c 1", "HSET lost a BIG b BIG c 1"]).await;
+        let without_undo = run(&client, JobRequest { no_undo: true, ..deletion("lost") }).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let id = run(&client, deletion("held")).await.unwrap().id;
+        for _ in 0..3 {
+            resharder.migrate_one().await;
+            sleep(Duration::from_secs(40)).await;
+            client.put(b"hello", "1").await.unwrap();
+        }
+        let now = client.fresh_snapshot().await.unwrap();
+        assert_eq!(now.pages(keys("held")).await.unwrap(), [], "the pages were collected");
+        let old = client.snapshot(Timestamp(without_undo.started_at)).get(b"hello").await;
+        assert!(matches!(old, Err(Error::TooOld(_))), "{old:?}");
+
+        run(&client, undo_of(id)).await.unwrap();
+        assert_eq!(
+            redis(&gateways, &["HLEN held", "HSTRLEN held b"]).await,
+            [RespReply::Integer(3), RespReply::Integer(20_000)]
+        );
+        assert_refused(&client, without_undo.id, "it ran with --no-undo").await;
+    });
+}
+
+#[test]
+fn an_undo_that_would_break_a_rule_changes_nothing() {
+    for_seeds("an_undo_that_would_break_a_rule_changes_nothing", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        let flush = run(&client, deletion("p")).await.unwrap().id;
+        client.put(b"pnew", row(3)).await.unwrap();
+        assert_refused(&client, flush, "p02: its old `n` now belongs to pnew").await;
+        client.delete(b"pnew").await.unwrap();
+        client.set_class(b"p1", "persistent", &["ttl=1h"]).await.unwrap();
+        assert_refused(&client, flush, "the class of `p1` has changed since").await;
+        client.unset_class(b"p1").await.unwrap();
+        run(&client, undo_of(flush)).await.unwrap();
+        assert_eq!(numbers(&client).await, expected(|n| n));
+
+        // The old version requires a field that a row from after the migration lacks.
+        let strict = PERSON.replace(r#""properties""#, r#""required": ["n"], "properties""#);
+        client.apply_schema(&strict).await.unwrap();
+        let relax = request(JobKind::ApplySchema(ApplySchema { text: PERSON.into(), expected_version: 2 }));
+        let relax = run(&client, relax).await.unwrap().id;
+        client.put(b"p05", "{}").await.unwrap();
+        assert_refused(&client, relax, "p05: ").await;
+        client.put(b"p05", row(6)).await.unwrap();
+        run(&client, undo_of(relax)).await.unwrap();
+        let schema = client.schema("person").await.unwrap().unwrap();
+        assert_eq!((schema.state(), schema.record.version, &schema.record.text), ("ready", 4, &strict));
+
+        client.set_class(b"c", "persistent", &["max=64KiB", "evict=lru"]).await.unwrap();
+        client.put(b"c1", "x".repeat(40_000)).await.unwrap();
+        let flush = run(&client, deletion("c")).await.unwrap().id;
+        client.put(b"c2", "x".repeat(40_000)).await.unwrap();
+        assert_refused(&client, flush, "keys would be evicted").await;
+
+        let graph = Graph::create(&client, "/g/", &GraphOptions::default()).await.unwrap();
+        graph.put_vertices(&[Vertex::new("a")]).await.unwrap();
+        let drop = run(&client, request(JobKind::DropGraph("/g/".into()))).await.unwrap().id;
+        client.put(b"/g/mine", "1").await.unwrap();
+        assert_refused(&client, drop, "its prefix now has other keys, such as /g/mine").await;
+    });
+}
+
+#[test]
+fn an_undo_of_large_values_takes_several_transactions_for_one_page() {
+    for_seeds("an_undo_of_large_values_takes_several_transactions_for_one_page", [1], |world| async move {
+        let client = start(&world, 1).await;
+        let value = "x".repeat(2 << 20);
+        for key in ["a1", "a2", "a3"] {
+            client.put(key.as_bytes(), value.clone()).await.unwrap();
+        }
+        let job = run(&client, deletion("a")).await.unwrap();
+        let undo = run(&client, undo_of(job.id)).await.unwrap().counts();
+        assert_eq!((job.counts().receipts, undo.transactions, undo.changed), (1, 2, 3));
+        assert!(client.get(b"a3").await.unwrap().unwrap().value == value);
+    });
+}

@@ -151,6 +151,29 @@ $ schema migrate person --set b=a+1
 = 0 200
 ? kv?key=x/1 "b":2
 
+$ job pause 2
+> POST /jobs/2/pause
+= 1 409
+
+$ job resume 2
+> POST /jobs/2/resume
+= 1 409
+
+$ job cancel 2
+> POST /jobs/2/cancel
+= 1 409
+
+$ job undo 2 --detach
+> POST /jobs/2/undo
+= 0 202
+? jobs/2 "state":"undone"
+? kv?key=x/1 not "b"
+
+$ job forget 1
+> POST /jobs/1/forget
+= 0 200
+? jobs/1 "can_undo":false
+
 $ schema check person
 > POST /schemas/person/check
 = 0 200

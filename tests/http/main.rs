@@ -13,6 +13,7 @@ mod graph;
 mod graphql;
 mod grpc;
 mod idempotency;
+mod jobs;
 mod keys;
 #[cfg(target_os = "linux")]
 mod limits;

@@ -33,6 +33,7 @@ mod health;
 mod config;
 mod schemas;
 mod views;
+mod jobs;
 mod plans;
 mod migration_status;
 mod action;
@@ -67,6 +68,7 @@ use state::OperatorState;
 
 pub use admin::Warned;
 pub use cursor::VERSIONS_MAX;
+pub use jobs::KEPT_KEYS_MAX;
 pub use monitor::{ENDED_MIGRATIONS_MAX, RECENT_MS};
 pub use schemas::SCHEMA_JOBS_MAX;
 pub use state::PASSWORD_HASHES_MAX;
@@ -79,6 +81,7 @@ pub fn rest() -> OpenApiRouter {
         .merge(history::routes())
         .merge(schemas::routes())
         .merge(views::routes())
+        .merge(jobs::routes())
         .merge(outbox::routes())
         .layer(Extension(Arc::<OperatorState>::default()))
 }

@@ -20,7 +20,7 @@ use nodenomad_model::system::is_name;
 const ID_MAX_DIGITS: usize = 18;
 /// The number of audit log entries that a node returns at most.
 pub const AUDIT_LINES_MAX: u32 = 1000;
-/// The longest time that a request can wait for a migration.
+/// The longest time that a request can wait for a migration or a job.
 pub const WAIT_MAX_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 

@@ -18,6 +18,7 @@ use nodenomad_admin::migrations::Control;
 use nodenomad_model::id::{MigrationId, ShardId};
 use nodenomad_net::trailer::WorkerStatus;
 use nodenomad_net::wire::{MapReply, MonitorReply, MonitorRequest};
+use nodenomad_view::jobs::JobView;
 
 use super::history::MetricsHistory;
 use super::keys::{self, KeyAction};
@@ -60,7 +61,7 @@ pub enum Event {
     /// A mouse event, with the clickable areas of the current frame.
     Mouse(MouseEvent, ClickableAreas),
     Size(u16, u16),
-    Response(Box<MonitorReply>, Vec<WorkerStatus>),
+    Response(Box<MonitorReply>, Vec<WorkerStatus>, Vec<JobView>),
     /// A poll failed, with this error message.
     Failed(String),
     /// The result of an admin request, as a message for the user.
@@ -161,8 +162,8 @@ impl App {
                 self.size = Rect::new(0, 0, width, height);
                 None
             }
-            Event::Response(response, workers) => {
-                self.apply_response(*response, &workers);
+            Event::Response(response, workers, jobs) => {
+                self.apply_response(*response, &workers, jobs);
                 None
             }
             Event::Failed(why) => {
@@ -177,13 +178,14 @@ impl App {
         }
     }
 
-    fn apply_response(&mut self, mut response: MonitorReply, workers: &[WorkerStatus]) {
+    fn apply_response(&mut self, mut response: MonitorReply, workers: &[WorkerStatus], jobs: Vec<JobView>) {
         if let Some(map) = response.map.take() {
             self.map = map;
         }
         self.pin_selection();
         self.history.record(&response);
-        self.live = Some(Arc::new(ViewModel::new(&self.map, &response).with_workers(workers)));
+        self.live =
+            Some(Arc::new(ViewModel::new(&self.map, &response).with_workers(workers).with_jobs(jobs)));
         (self.last_response_at, self.poll_error) = (Some(self.now), None);
     }
 

@@ -6,27 +6,31 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use nodenomad_client::{Client, Error};
-use nodenomad_net::trailer::WorkerStatus;
-use nodenomad_net::wire::{MonitorReply, MonitorRequest};
+use nodenomad_client::Client;
+use nodenomad_model::version::DATA_JOBS_SINCE;
+use nodenomad_net::wire::{MapReply, MonitorRequest};
+use nodenomad_view::jobs::JobView;
 
 use super::app::Event;
 
-type Polled = (MonitorReply, Vec<WorkerStatus>);
+/// How long the list of jobs can delay the rest of a response.
+const JOBS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Poller {
     client: Client,
     interval: Duration,
     due: Instant,
-    in_flight: Option<BoxFuture<'static, Result<Polled, Error>>>,
+    in_flight: Option<BoxFuture<'static, Event>>,
+    /// Whether the cluster runs data jobs. A response has the cluster version only if the shard map has changed.
+    has_jobs: bool,
 }
 
 impl Poller {
     /// Creates a poller that polls immediately, and then once per `interval`.
     pub fn new(client: Client, interval: Duration) -> Poller {
-        Poller { client, interval, due: Instant::now(), in_flight: None }
+        Poller { client, interval, due: Instant::now(), in_flight: None, has_jobs: false }
     }
 
     /// Returns the next response or error. `request` is sent unless a poll is already in progress. This
@@ -35,14 +39,32 @@ impl Poller {
         if self.in_flight.is_none() {
             tokio::time::sleep_until(self.due).await;
             self.due = Instant::now() + self.interval;
-            let client = self.client.clone();
-            self.in_flight = Some(Box::pin(async move { client.monitor_with_workers(request).await }));
+            self.in_flight = Some(Box::pin(poll(self.client.clone(), request, self.has_jobs)));
         }
-        let response = self.in_flight.as_mut().expect("the request was started above").await;
+        let event = self.in_flight.as_mut().expect("the request was started above").await;
         self.in_flight = None;
-        match response {
-            Ok((response, workers)) => Event::Response(Box::new(response), workers),
-            Err(error) => Event::Failed(error.to_string()),
+        if let Event::Response(response, ..) = &event {
+            self.has_jobs = response.map.as_ref().map_or(self.has_jobs, runs_jobs);
         }
+        event
     }
+}
+
+async fn poll(client: Client, request: MonitorRequest, had_jobs: bool) -> Event {
+    let (response, workers) = match client.monitor_with_workers(request).await {
+        Ok(polled) => polled,
+        Err(error) => return Event::Failed(error.to_string()),
+    };
+    let mut jobs = Vec::new();
+    // The monitor is useful without the jobs, so an error only hides them.
+    if response.map.as_ref().map_or(had_jobs, runs_jobs)
+        && let Ok(Ok(statuses)) = timeout(JOBS_TIMEOUT, client.jobs()).await
+    {
+        jobs = statuses.iter().map(JobView::from).collect();
+    }
+    Event::Response(Box::new(response), workers, jobs)
+}
+
+fn runs_jobs(map: &MapReply) -> bool {
+    map.cluster_version >= DATA_JOBS_SINCE.0
 }

@@ -19,6 +19,7 @@ use super::keys::{self, KeyAction};
 use super::tabs::Screen;
 use super::theme::TerminalCapabilities;
 use nodenomad_net::wire::{MapReply, MonitorReply, ReplicaStatus};
+use nodenomad_view::jobs::JobView;
 
 const SIZES: [(u16, u16); 6] = [(160, 50), (100, 30), (80, 24), (60, 15), (20, 3), (1, 1)];
 const STANDARD_SIZES: [(u16, u16); 2] = [(80, 24), (100, 30)];
@@ -31,7 +32,8 @@ fn app(allows_changes: bool) -> App {
 }
 
 fn deliver(app: &mut App, (map, response): (MapReply, MonitorReply), now: Instant) {
-    app.update(Event::Response(Box::new(MonitorReply { map: Some(map), ..response }), Vec::new()), now);
+    let response = Box::new(MonitorReply { map: Some(map), ..response });
+    app.update(Event::Response(response, Vec::new(), Vec::new()), now);
 }
 
 fn populated_app(allows_changes: bool) -> App {
@@ -176,6 +178,33 @@ async fn a_paused_migration_suggests_resuming() {
     for frame in standard_frames(fixtures::busy(), "4j") {
         assert!(frame.contains("try nomad migrate resume m41; nomad migrate cancel m41"), "{frame}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_overview_shows_unfinished_jobs_with_their_progress() {
+    let job = |id, state| JobView { id, state, description: "undo job 1".to_owned(), ..JobView::default() };
+    let jobs = vec![
+        JobView { ended_at_ms: Some(1), ..job(2, "done") },
+        JobView { changed: 7, ..job(3, "stopped") },
+        job(4, "paused"),
+        JobView { phase: Some("undoing"), done: 250, total: Some(1000), ..job(5, "running") },
+    ];
+    let (map, response) = fixtures::busy();
+    let response = Box::new(MonitorReply { map: Some(map), ..response });
+    let mut app = app(false);
+    app.update(Event::Response(response, Vec::new(), jobs), Instant::now());
+    for frame in STANDARD_SIZES.map(|size| frame(&app, size)) {
+        for text in [
+            "Jobs, 3 unfinished",
+            "▶ 5    running  ███░░░░░░░░░ undoing 250 of 1,000  undo job 1",
+            "▲ 3    stopped  7 changed  undo job 1",
+            "Migrations, 3 in progress",
+            "● n5",
+        ] {
+            assert!(frame.contains(text), "{text}\n{frame}");
+        }
+    }
+    assert!(frame(&app, (60, 15)).contains("undoing 250 of 1,000"));
 }
 
 #[tokio::test(start_paused = true)]

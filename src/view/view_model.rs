@@ -18,6 +18,7 @@ use super::classes;
 use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
+use super::jobs::JobView;
 use super::migration::MigrationView;
 use super::severity::Severity;
 use super::workers;
@@ -55,6 +56,8 @@ pub struct ViewModel {
     /// Migrations in progress, followed by the most recent ones.
     pub migrations: Vec<MigrationView>,
     pub plans: Vec<PlanRecord>,
+    /// The unfinished data jobs, running ones first. Only [`ViewModel::with_jobs`] adds them.
+    pub jobs: Vec<JobView>,
     /// The replication factor of user shards.
     pub replicas: u64,
 }
@@ -134,6 +137,7 @@ impl ViewModel {
             shards,
             migrations,
             plans: response.plans.clone(),
+            jobs: Vec::new(),
             replicas: response.replicas,
         }
     }
@@ -154,6 +158,13 @@ impl ViewModel {
             Some(HealthMessage::new(Topic::Worker(worker.kind.clone(), which), Severity::Warning, text, hint))
         }));
         self.messages.sort_by_key(|message| std::cmp::Reverse(message.state));
+        self
+    }
+
+    /// Adds the unfinished ones of these data jobs.
+    pub fn with_jobs(mut self, jobs: Vec<JobView>) -> ViewModel {
+        self.jobs = jobs.into_iter().filter(JobView::is_unfinished).collect();
+        self.jobs.sort_by_key(|job| job.state != "running");
         self
     }
 

@@ -95,6 +95,7 @@ impl WorkerView {
         };
         let hint = match self.kind.as_str() {
             "view" => "nomad view ls".to_owned(),
+            "job" if !self.subject.is_empty() => format!("nomad job show {}", self.subject),
             "outbox lane" => "nomad outbox ls".to_owned(),
             "schema" | "schema migration" => {
                 "nomad schema ls; if the command was interrupted, repeat it".to_owned()
@@ -108,6 +109,18 @@ impl WorkerView {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stopped_job_suggests_showing_it() {
+        let status = WorkerStatus {
+            kind: "job".to_owned(),
+            subject: "7".to_owned(),
+            state: WorkerState::WorkerStopped.into(),
+            ..WorkerStatus::default()
+        };
+        let warning = views(&[status], |_| true)[0].warning();
+        assert_eq!(warning, Some(("job 7 has stopped".to_owned(), "nomad job show 7".to_owned())));
+    }
 
     #[test]
     fn only_lasting_problems_of_nodes_that_are_up_give_warnings() {

@@ -1,4 +1,4 @@
-//! The overview screen: health, request rates, latencies, migrations and nodes.
+//! The overview screen: health, request rates, latencies, migrations, data jobs and nodes.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -17,12 +17,15 @@ use nodenomad_model::job::migration::Stage;
 use nodenomad_model::latency::FINE;
 use nodenomad_model::state::{MigrationState, NodeCondition};
 use nodenomad_model::wording::counted;
+use nodenomad_view::jobs::JobView;
 
 /// Minimum size for the full layout.
 const WIDTH_FULL: u16 = 76;
 const HEIGHT_FULL: u16 = 18;
 /// Minimum number of free lines for a chart below the latency table.
 const GRAPH_LINES: u16 = 8;
+/// Width of a job's progress bar, in cells.
+const JOB_BAR_CELLS: usize = 12;
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let panes: [fn(&App, &ViewModel, &mut Buffer, Rect); 5] = [health, rates, latencies, migrations, nodes];
@@ -34,9 +37,16 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     }
     let node_lines = (model.nodes.len() as u16).div_ceil(columns(area.width)) + 2;
     let node_lines = node_lines.clamp(4, area.height / 3);
-    let [above, middle, below] =
-        Layout::vertical([Constraint::Fill(1), Constraint::Fill(1), Constraint::Length(node_lines)])
-            .areas(area);
+    let job_lines =
+        if model.jobs.is_empty() { 0 } else { (model.jobs.len() as u16 + 2).min(area.height / 5) };
+    let [above, middle, between, below] = Layout::vertical([
+        Constraint::Fill(1),
+        Constraint::Fill(1),
+        Constraint::Length(job_lines),
+        Constraint::Length(node_lines),
+    ])
+    .areas(area);
+    jobs(model, buffer, between);
     let halves = Layout::horizontal([Constraint::Percentage(45), Constraint::Percentage(55)]);
     let ([first, second], [third, fourth]) = (halves.areas(above), halves.areas(middle));
     for (pane, area) in panes.into_iter().zip([first, second, third, fourth, below]) {
@@ -62,6 +72,9 @@ fn list(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     }
     for migration in model.in_progress().take(lines / 4) {
         writer.line(migration_line(migration, usize::from(area.width)));
+    }
+    for job in model.jobs.iter().take(lines / 4) {
+        writer.line(job_line(job));
     }
     for node in &model.nodes {
         writer.line(node_line(node));
@@ -188,6 +201,27 @@ pub fn route(migration: &MigrationView) -> String {
         NodeId(migration.source),
         NodeId(migration.target)
     )
+}
+
+fn jobs(model: &ViewModel, buffer: &mut Buffer, area: Rect) {
+    let inside = pane(buffer, area, &format!("Jobs, {} unfinished: nomad job ls", model.jobs.len()));
+    let mut writer = LineWriter::new(buffer, inside);
+    for job in &model.jobs {
+        writer.line(job_line(job));
+    }
+}
+
+/// One line for a job. It has a bar only if the job knows how many keys to expect.
+fn job_line(job: &JobView) -> Line<'static> {
+    let is_halted = matches!(job.state, "paused" | "stopped");
+    let state = if is_halted || job.error.is_some() { Severity::Warning } else { Severity::Busy };
+    let bar = job.total.map(|total| bar(job.done, total, JOB_BAR_CELLS) + " ");
+    Line::from(vec![
+        styled(format!("{} {:<4} {:<8} ", state.symbol(), job.id, job.state), state.style()),
+        styled(bar.unwrap_or_default(), Severity::Busy.style()),
+        plain(job.progress()),
+        muted(format!("  {}", job.description)),
+    ])
 }
 
 /// The number of columns in the node pane.

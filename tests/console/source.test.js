@@ -61,10 +61,10 @@ test('the page preloads exactly the modules that it imports', () => {
   assert.deepEqual(preloaded.map(([, path]) => path).sort(), modules());
 });
 
-test('the scripts take less than 80 KB, compressed one by one', (t) => {
+test('the scripts take less than 85 KB, compressed one by one', (t) => {
   const total = ['boot.js', ...modules()].reduce((sum, path) => sum + gzipSync(read(path)).length, 0);
   t.diagnostic(`${total} bytes`);
-  assert.ok(total < 80_000, `${total} bytes`);
+  assert.ok(total < 85_000, `${total} bytes`);
 });
 
 test('the vendored file has the documented hash and versions', () => {

@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import { assertAccessible, assertSound, launch, open, settled, THEMES, visit, WIDTHS } from './browser.js';
 import { Mock } from './mock.js';
-import { HOSTILE_KEY, keyPath, SAMPLE_KEY, SCENARIOS, SCREENS } from './scenarios.js';
+import { HOSTILE, HOSTILE_KEY, keyPath, SAMPLE_KEY, SCENARIOS, SCREENS } from './scenarios.js';
 
 const browser = await launch();
 after(() => browser.close());
@@ -53,6 +53,36 @@ test('hostile text stays text on every screen', async (t) => {
     assert.equal(await page.locator('img').count(), 0);
     await assertSound(page, screen);
   }
+});
+
+test('jobs show their progress, keep hostile text as text, and offer their actions', async (t) => {
+  const job = { description: HOSTILE, user: HOSTILE, started_at_ms: 0, done: 0, changed: 3, kept: 0, settled: true };
+  const running = { state: 'running', settled: false, phase: 'migrating', done: 250, total: 1000 };
+  const jobs = [
+    { ...job, id: 1, state: 'done', ended_at_ms: 1, actions: ['undo', 'forget'] },
+    { ...job, id: 2, state: 'stopped', ended_at_ms: null, error: HOSTILE, actions: ['resume', 'cancel', 'forget'] },
+    { ...job, id: 3, ...running, ended_at_ms: null, actions: ['pause', 'cancel', 'forget'] },
+  ];
+  const { page, mock } = await start(t, 'healthy', '#/jobs', ({ scenario: { replies } }) => {
+    replies['v1/jobs'] = { status: 200, body: { jobs } };
+    replies['v1/jobs/1'] = { status: 200, body: jobs[0] };
+    replies['v1/jobs/1/undo'] = { status: 202, body: { summary: 'job 4 is queued' } };
+    replies['v1/jobs/3/pause'] = { status: 200, body: { summary: 'job 3 is paused' } };
+  });
+  await page.getByText('Migrating 250 of 1,000').waitFor();
+  assert.match(await page.locator('main').innerText(), /<img src=x onerror=alert\(1\)>.*\\x00\\u\{202e\}/);
+  assert.equal(await page.locator('img').count(), 0);
+  for (const width of WIDTHS) {
+    await page.setViewportSize({ width, height: 800 });
+    await assertSound(page, `jobs at ${width} px`);
+  }
+  await assertAccessible(page, 'jobs');
+  await page.getByRole('button', { name: 'Pause job 3' }).click();
+  await page.locator('.notice').getByText('job 3 is paused').waitFor();
+  await page.getByRole('button', { name: 'Undo job 1' }).click();
+  assert.ok(!mock.requests.includes('POST v1/jobs/1/undo'), 'an undo asks first');
+  await page.locator('dialog').getByRole('button', { name: 'Undo job' }).click();
+  await page.locator('.notice').getByText('job 4 is queued').waitFor();
 });
 
 test('the first data is rendered within 300 ms, without a request', async (t) => {

@@ -9,6 +9,7 @@ import { clearNotices, Notices, notify } from './notices.js';
 import { frozen } from './resource.js';
 import { link, route } from './route.js';
 import { Access } from './screens/access.js';
+import { Jobs } from './screens/jobs.js';
 import { Keys } from './screens/keys.js';
 import { Load } from './screens/load.js';
 import { Login } from './screens/login.js';
@@ -101,6 +102,7 @@ function Screen({ screen }) {
       <${Failure} error=${new Error(`cannot show this screen: ${error}`)} /></div>`;
   if (screen === 'keys') return html`<${Keys} />`;
   if (screen === 'query') return html`<${Query} />`;
+  if (screen === 'jobs') return html`<${Jobs} />`;
   if (screen === 'access') return html`<${Access} />`;
   if (!can('monitor')) {
     return html`${heading}<${Missing} permission="monitor" consequence="This screen is unavailable." />

@@ -8,11 +8,11 @@ import { link, replaceQuery, route } from './route.js';
 import { Choice } from './widgets.js';
 
 /** The screens, in the order of their number keys. */
-export const SCREENS = ['overview', 'load', 'migrations', 'shards', 'keys', 'access', 'query'];
+export const SCREENS = ['overview', 'load', 'migrations', 'shards', 'keys', 'access', 'query', 'jobs'];
 
 /** @type {[string[], string][]} */
 const KEYS = [
-  [['1', '7'], 'Choose a screen'],
+  [['1', '8'], 'Choose a screen'],
   [['j', 'k', '↓', '↑'], 'Select a row'],
   [['Enter'], 'Open the selected row'],
   [['Esc'], 'Leave a field, or go back'],
@@ -39,7 +39,7 @@ export function Preferences() {
         <table aria-label="Shortcuts">
           <tbody>
             ${KEYS.map(([keys, effect]) => {
-              const caps = keys.map((key) => html`${key === '7' && '– '}<kbd>${key}</kbd>`);
+              const caps = keys.map((key) => html`${key === '8' && '– '}<kbd>${key}</kbd>`);
               return html`<tr><td>${caps}</td><td class="wrap">${effect}</td></tr>`;
             })}
           </tbody>

@@ -5,8 +5,8 @@ use std::path::Path;
 use assert_cmd::Command;
 use serde_json::Value;
 
-const STEPS: [&str; 10] =
-    ["start", "load", "read", "fail over", "restart", "join", "cancel", "undo", "drain", "verify"];
+const STEPS: [&str; 11] =
+    ["start", "load", "read", "delete", "fail over", "restart", "join", "cancel", "undo", "drain", "verify"];
 
 /// Returns the names of the entries of a directory.
 fn file_names(dir: &Path) -> Vec<String> {
@@ -25,6 +25,7 @@ fn the_demo_completes_and_leaves_no_files() {
     let rows: Value = serde_json::from_slice(&output.stdout).expect(&stderr);
     let steps: Vec<&str> = rows.as_array().unwrap().iter().map(|row| row["step"].as_str().unwrap()).collect();
     assert_eq!(steps, STEPS, "{stderr}");
-    assert!(rows[9]["result"].as_str().unwrap().ends_with("9 replicas equal"), "{rows}");
+    assert_eq!(rows[3]["result"], "10,000 keys deleted, 10,000 restored by an undo");
+    assert!(rows[10]["result"].as_str().unwrap().ends_with("9 replicas equal"), "{rows}");
     assert_eq!((file_names(home.path()), file_names(temporary.path())), (vec![], vec![]), "{stderr}");
 }

@@ -9,6 +9,7 @@
 //! | start | a new three-node cluster, with three replicas of each shard |
 //! | load | 100,000 keys, each durable on a majority |
 //! | read | point reads and a range scan |
+//! | delete | 10,000 keys are deleted by prefix, and the deletion is undone |
 //! | fail over | how long writes pause when a shard's leader is killed with SIGKILL |
 //! | restart | the killed node restarts and catches up |
 //! | join | a fourth node joins during writes, and shards migrate to it |
@@ -26,6 +27,7 @@ pub mod ledger;
 pub mod writers;
 pub mod load;
 pub mod read;
+pub mod deletion;
 pub mod failover;
 pub mod rebalance;
 pub mod rollback;

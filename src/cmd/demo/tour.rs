@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::cluster::global::Global;
 use crate::demo::cluster::DemoCluster;
+use crate::demo::deletion::{PREFIX, delete_and_undo};
 use crate::demo::failover::fail_over;
 use crate::demo::ledger::{KEYS, Ledger, VALUE_BYTES};
 use crate::demo::load::load;
@@ -98,6 +99,15 @@ impl Tour<'_> {
             .for_each(|(key, at)| ui.note(&format!("  {key} = {VALUE_BYTES} B, after {}", ms(*at))));
         let (count, median, p99) = (format::count(READS), ms(reads.median), ms(reads.p99));
         self.finish("read", format!("{count} linearizable gets: p50 {median}, p99 {p99}"), reads.took);
+
+        let started = self.step(&format!("Deleting keys by mistake (nomad kv del --prefix {PREFIX})"));
+        let (deleted, restored) = delete_and_undo(ui, &client).await?;
+        let result = format!(
+            "{} keys deleted, {} restored by an undo",
+            format::count(deleted),
+            format::count(restored)
+        );
+        self.finish("delete", result, started.elapsed());
 
         let started = self.step("Killing the leader of a shard (SIGKILL) while clients write");
         let kill = fail_over(ui, cluster, &client, &ledger).await?;

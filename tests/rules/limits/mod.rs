@@ -25,6 +25,7 @@ mod outbox;
 mod schemas;
 mod shards;
 mod migrations;
+mod jobs;
 mod backups;
 mod history;
 mod graphs;
@@ -94,6 +95,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Shards", shards::rows()),
         ("Memory tier", memory_tier::rows()),
         ("Migrations", migrations::rows()),
+        ("Jobs", jobs::rows()),
         ("Backups", backups::rows()),
         ("History of load, events and settings", history::rows()),
         ("Graphs", graphs::rows()),

@@ -7,7 +7,7 @@ use super::{NO_TEST, Row, ms};
 pub fn rows() -> Vec<Row> {
     vec![
         (
-            "`wait_ms` of a request for a migration",
+            "`wait_ms` of a request for a migration or a job",
             ms(WAIT_MAX_MS),
             "status 400",
             "http::operator::wrong_requests_get_exact_statuses",

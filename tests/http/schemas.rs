@@ -87,7 +87,8 @@ async fn a_schema_applies_to_every_protocol_and_user() {
     succeeds(&cluster, "schema migrate person --abandon");
     std::fs::write(&file, required).unwrap();
     let migrate = format!("schema migrate person --to {} --set age=coalesce(age,0) -o json", file.display());
-    assert_eq!(succeeds(&cluster, &migrate).json(), json!({"changed": 2, "version": 2}));
+    let migrated = succeeds(&cluster, &migrate).json();
+    assert_eq!(migrated, json!({"changed": 2, "version": 2, "job": migrated["job"].as_u64().unwrap()}));
     assert_eq!(succeeds(&cluster, "schema diff person 1 -o json").json()[0]["change"], "becomes required");
     assert_eq!(
         succeeds(&cluster, "schema check person").text(),

@@ -30,8 +30,9 @@ macro_rules! planned_pages {
 }
 
 planned_pages! {
-    access available_writes backup classes consistency console data_types encryption files graphs memory_tier
-    placement queries redis schemas slow_requests testing troubleshooting tuning tutorial upgrading views watching
+    access available_writes backup classes consistency console data_types encryption files graphs jobs
+    memory_tier placement queries redis schemas slow_requests testing troubleshooting tuning tutorial upgrading
+    views watching
 }
 
 const SHARED_CLUSTER_PAGES: [&str; 2] = ["README.md", "docs/moving-shards.md"];

@@ -269,7 +269,7 @@ impl Client {
         Err(Error::Invalid(Cause::Failure { node, code: FailureCode::FailureNotYet, message }))
     }
 
-    async fn map_of_meta_leader(&self) -> Result<(NodeId, MapReply), Error> {
+    pub(super) async fn map_of_meta_leader(&self) -> Result<(NodeId, MapReply), Error> {
         let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
         let response = self.0.call_meta_leader(RetryKind::Read, request).await?;
         match response.body {

@@ -28,6 +28,7 @@
 //! A transaction without writes is not validated and never conflicts. It has the guarantees of a fresh
 //! snapshot ([`Client::fresh_snapshot`]), which includes every write that was acknowledged before the
 //! snapshot was requested. See `docs/consistency.md` for how writes to different shards are ordered.
+//! [`Txn::strict`] makes such a transaction strictly serializable too.
 //!
 //! Retries are limited ([`TRIES_MAX`]) and use exponential backoff. A conflict error names the conflicting
 //! key. If the outcome cannot be determined, the error is [`Error::Unknown`] and contains the transaction's
@@ -38,8 +39,10 @@ mod draft;
 mod commit;
 mod snapshot;
 mod branches;
+mod strict;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -90,6 +93,7 @@ struct TxnState {
     snapshot_expired: Mutex<Option<Error>>,
     name: Mutex<Option<TransactionName>>,
     committed_at: OnceLock<Timestamp>,
+    is_strict: AtomicBool,
 }
 
 /// Counts the attempts of one transaction, and backs off between them.
@@ -145,6 +149,7 @@ impl Client {
             snapshot_expired: Mutex::default(),
             name: Mutex::default(),
             committed_at: OnceLock::new(),
+            is_strict: AtomicBool::new(false),
         }))
     }
 }
@@ -324,8 +329,20 @@ impl Txn {
         Ok(sum)
     }
 
-    /// Commits the transaction and returns its commit timestamp. A read-only transaction sends no request,
-    /// and returns the timestamp of its snapshot.
+    /// Makes the transaction strictly serializable even if it writes nothing. Call this at any time before the commit.
+    ///
+    /// The commit then validates the read set, in one round of requests and without locks. It fails with
+    /// [`Error::Conflict`] if a key has been written or has expired since the snapshot, even one that only
+    /// [`Txn::exists`] has read. Below cluster version 4 it fails with [`Error::Invalid`].
+    ///
+    /// Reads through [`Txn::snapshot`] are not validated. A [`Draft`] does not record this call, so repeat it after
+    /// [`Client::resume`].
+    pub fn strict(&self) {
+        self.0.is_strict.store(true, Ordering::Relaxed);
+    }
+
+    /// Commits the transaction and returns its commit timestamp. A read-only transaction returns the timestamp
+    /// of its snapshot, and sends no request unless it is [strict](Txn::strict).
     ///
     /// # Errors
     /// [`Error::Conflict`] names the key that another client has changed. Nothing was changed; start a new
@@ -399,7 +416,7 @@ impl Txn {
     async fn finish(&self) -> Result<Option<Timestamp>, Error> {
         let Some(draft) = self.0.draft.lock().take() else { return Ok(None) };
         let at = match draft.is_read_only() {
-            true => draft.at,
+            true => self.finish_read_only(&draft).await?,
             false => {
                 let record_name = |sealed: &FinalizedTxn| {
                     *self.0.name.lock() = Some(sealed.name());
@@ -410,6 +427,14 @@ impl Txn {
         };
         let _ = self.0.committed_at.set(at); // This runs once, because the draft can be taken only once.
         Ok(Some(at))
+    }
+
+    async fn finish_read_only(&self, draft: &Draft) -> Result<Timestamp, Error> {
+        if self.0.is_strict.load(Ordering::Relaxed) {
+            // Boxed, so that the other transactions don't each carry this large future.
+            Box::pin(self.0.client.validate_reads(draft)).await?;
+        }
+        Ok(draft.at)
     }
 
     fn database(&self) -> Database {

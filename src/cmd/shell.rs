@@ -224,7 +224,7 @@ impl ShellSession {
             if steps.is_empty() {
                 return Ok(Exit::Done);
             }
-            let result = steps::transact(&self.ui, &self.client, &steps).await?;
+            let result = steps::transact(&self.ui, &self.client, &steps, false).await?;
             report::show(&self.ui, &self.client, &result).await?;
             return Ok(if result.condition_failed() { Exit::No } else { Exit::Done });
         };

@@ -31,7 +31,7 @@ use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::access::directory::key_id;
 use nodenomad_model::class::Classes;
-use nodenomad_model::config::Settings;
+use nodenomad_model::config::{Setting, Settings};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::memory::Budgets;
@@ -198,6 +198,11 @@ impl Host {
     /// The settings in this node's copy of the cluster metadata.
     pub fn settings(&self) -> Settings {
         self.0.node.requests.view.current().settings.clone()
+    }
+
+    /// The value of any setting, also of one that [`Settings`] lacks.
+    pub fn setting(&self, setting: &Setting) -> u64 {
+        self.0.node.requests.view.current().map.setting(setting)
     }
 
     pub fn cluster_version(&self) -> ClusterVersion {

@@ -133,6 +133,10 @@ pub const SORTED_RUNS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const DATA_JOBS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the commit of a read set without operations validates it.
+#[doc(hidden)]
+pub const STRICT_READS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

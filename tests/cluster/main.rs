@@ -54,6 +54,7 @@ mod slow_requests;
 mod sole_voter;
 mod split;
 mod storage;
+mod strict_reads;
 mod transactions;
 mod undo;
 mod upgrade;

@@ -163,12 +163,13 @@ impl Draft {
 
 impl Txn {
     /// The first half of a commit, for a caller that must pass on the transaction's ID before it can take effect. Ends
-    /// the transaction and sends nothing. Returns `None` if it is read-only, and therefore complete.
+    /// the transaction and writes nothing. Returns `None` if it is read-only, and therefore complete.
     #[doc(hidden)]
     pub async fn finalize(&self) -> Result<Option<FinalizedTxn>, Error> {
         let draft = self.0.draft.lock().take().ok_or(Error::Invalid(Cause::TransactionEnded))?;
         if draft.is_read_only() {
-            let _ = self.0.committed_at.set(draft.at); // The draft can be taken only once.
+            let at = self.finish_read_only(&draft).await?;
+            let _ = self.0.committed_at.set(at); // The draft can be taken only once.
             return Ok(None);
         }
         let (cluster, transaction) = (&self.0.client.0, draft.to_wire());

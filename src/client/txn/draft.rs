@@ -106,6 +106,11 @@ impl Draft {
         self.changes.is_empty()
     }
 
+    /// A key of the read set, or the start of one of its ranges.
+    pub(super) fn first_read(&self) -> Option<&Key> {
+        self.read_keys.keys().next().or_else(|| self.spans.keys().next().map(|(start, _)| start))
+    }
+
     pub(super) fn change(&self, key: &Key) -> Option<&Change> {
         self.changes.get(key)
     }

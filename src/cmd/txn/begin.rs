@@ -24,6 +24,11 @@ pub struct SnapshotOptions {
     /// 2026-01-31T12:00:00Z, or -3m for three minutes ago
     #[arg(long, value_name = "TS", allow_hyphen_values = true, value_parser = TimeArg::parse)]
     at: Option<TimeArg>,
+
+    /// Validate the reads even if nothing is written, so that the transaction is strictly serializable. It can then
+    /// conflict
+    #[arg(long, conflicts_with = "at")]
+    pub strict: bool,
 }
 
 /// The argument that names a transaction.
@@ -84,7 +89,8 @@ impl Begin {
             }
         };
         let cluster_id = client.map().cluster_id.clone();
-        let stored = StoredTxn::open(cluster_id, self.snapshot.is_read_only(), &Draft::at(ts));
+        let mut stored = StoredTxn::open(cluster_id, self.snapshot.is_read_only(), &Draft::at(ts));
+        stored.strict = self.snapshot.strict;
         let transaction = TxnStore::for_user()?.begin(&stored)?;
         let name = || transaction.clone();
         global.ui().show(&TxnOutput { transaction: name(), ts, ts_text: AsText(ts) }, name, name)?;

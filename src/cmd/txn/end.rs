@@ -74,8 +74,14 @@ async fn commit(global: &Global, txn: &mut LockedTxn) -> Result<Timestamp, Failu
         }
     };
     if draft.is_read_only() {
-        // All reads came from one snapshot, so there is nothing to validate.
-        return Ok(draft.snapshot().unwrap_or_default());
+        let reader = client.resume(draft);
+        if txn.stored.strict {
+            reader.strict();
+        }
+        return reader.commit().await.map_err(commit_failure).map_err(|failure| match failure.exit {
+            Exit::Conflict => failure.hint(RESTART_HINT),
+            _ => failure,
+        });
     }
     let committed = client.commit(&draft, |sealed| txn.save_committing(sealed).map_err(CommitFailure)).await;
     match committed {

@@ -77,7 +77,7 @@ impl Run {
         let client = session::connect(global).await?;
         let result = match self.snapshot.at(&ui, &client).await? {
             Some(at) => steps::read_at(&client, &steps, at).await?,
-            None => steps::transact(&ui, &client, &steps).await?,
+            None => steps::transact(&ui, &client, &steps, self.snapshot.strict).await?,
         };
         report::show(&ui, &client, &result).await?;
         Ok(if result.condition_failed() { Exit::No } else { Exit::Done })

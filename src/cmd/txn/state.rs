@@ -54,6 +54,9 @@ pub struct StoredTxn {
     form: u32,
     cluster_id: String,
     pub read_only: bool,
+    /// Whether the commit validates the read set even if nothing was written.
+    #[serde(default)]
+    pub strict: bool,
     pub stage: TxnStage,
     /// The transaction as serialized by the client library, in base64.
     transaction: String,
@@ -89,6 +92,7 @@ impl StoredTxn {
             form: FORMAT_VERSION,
             cluster_id,
             read_only,
+            strict: false,
             stage: TxnStage::Open,
             transaction,
             failed_writes: BTreeSet::new(),

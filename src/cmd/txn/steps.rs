@@ -132,7 +132,12 @@ fn with_excerpt(source: Source, position: SourcePosition, failure: Failure) -> F
 }
 
 /// Executes a script as its own transaction, and retries it on conflicts.
-pub async fn transact(ui: &Ui, client: &Client, steps: &[Step]) -> Result<ScriptResult, Failure> {
+pub async fn transact(
+    ui: &Ui,
+    client: &Client,
+    steps: &[Step],
+    is_strict: bool,
+) -> Result<ScriptResult, Failure> {
     let (mut attempts, guard) = (0, CommitGuard::new(ui));
     let mut keys = Vec::new();
     collect_read_keys(steps, &mut keys)?;
@@ -140,6 +145,9 @@ pub async fn transact(ui: &Ui, client: &Client, steps: &[Step]) -> Result<Script
     let done = client.txn(|txn| {
         attempts += 1;
         guard.track(&txn);
+        if is_strict {
+            txn.strict();
+        }
         async move {
             if !keys.is_empty() {
                 txn.snapshot_of(keys).await?;

@@ -14,7 +14,18 @@ pub static DATA_UNDO_WINDOW_MS: Setting = Setting {
     field: None,
 };
 
-static ADDED: [&Setting; 1] = [&DATA_UNDO_WINDOW_MS];
+/// Whether the Redis gateway validates every transaction that spans shards and writes nothing.
+pub static STRICT_READS: Setting = Setting {
+    name: "strict_reads",
+    default: 0,
+    unit: Unit::Count,
+    allowed: Allowed::OneOf(&[0, 1]),
+    doc: "1: all Redis reads across shards are strictly serializable, also in EXEC, scripts and pipelines; \
+          0: only MGET and EXISTS",
+    field: None,
+};
+
+static ADDED: [&Setting; 2] = [&DATA_UNDO_WINDOW_MS, &STRICT_READS];
 
 /// Returns the settings of both tables, ordered by name.
 pub fn all() -> Vec<&'static Setting> {

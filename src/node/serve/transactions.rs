@@ -16,7 +16,7 @@ use nodenomad_model::evaluate::{LockHolder, check_operations};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, TxnId, range_of};
-use nodenomad_model::version::TRANSACTIONS_SINCE;
+use nodenomad_model::version::{STRICT_READS_SINCE, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{
     Locked, Operation, Outcome, Transaction, Write, operation, outcome, read_set_entry,
 };
@@ -55,6 +55,10 @@ impl NodeRequestHandler {
         self.check_version()?;
         let txn = request.transaction.as_mut();
         let txn = txn.ok_or_else(|| invalid("the commit request has no transaction"))?;
+        let has_operations = !(txn.conditions.is_empty() && txn.then.is_empty() && txn.otherwise.is_empty());
+        if !has_operations && !txn.relies_on.is_empty() {
+            return Box::pin(self.validate_reads(txn, deadline)).await;
+        }
         let identity = request.identity.as_ref();
         let identity = identity.ok_or_else(|| invalid("the commit request has no client identity"))?;
         let seen = Timestamp(identity.first_seen.max(txn.snapshot));
@@ -75,6 +79,15 @@ impl NodeRequestHandler {
             return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
         }
         Ok(reply::Body::Commit(outcome))
+    }
+
+    /// Serves the commit of a strict read-only transaction.
+    async fn validate_reads(&self, txn: &mut Transaction, deadline: Instant) -> HandlerResult {
+        self.require_version("strict reads", STRICT_READS_SINCE)?;
+        self.check_transaction(txn)?;
+        exclude_hidden_keys_from_ranges(txn);
+        let outcome = self.transactions.validate(txn, deadline).await;
+        Ok(reply::Body::Commit(outcome.map_err(commit_failure)?))
     }
 
     pub(super) async fn outcome(&self, request: OutcomeRequest) -> HandlerResult {

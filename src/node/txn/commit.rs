@@ -71,7 +71,7 @@ impl TxnCoordinator {
             txn.relies_on.iter_mut().for_each(|dependency| dependency.there = false);
         }
         let Some(primary) = primary_key(&txn).transpose()? else {
-            // A read-only transaction has read a consistent snapshot, so there is nothing to decide.
+            // An empty transaction has nothing to decide.
             return Ok(applied(txn.snapshot, wire::Applied::default()));
         };
         let kib = txn.encoded_len().div_ceil(1024).max(1) as u32;

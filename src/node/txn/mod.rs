@@ -4,7 +4,8 @@
 //! clients (`commit`). It splits a transaction into parts by shard (`parts`) and sends each step to the
 //! leader of that shard (`route`). A request that encounters a lock looks up the status of the lock's
 //! transaction, and leaders periodically resolve old locks (`lock_resolver`). Leaders also keep readers from
-//! starving writers (`waiting_writers`). `trace` explains the state of a transaction to operators.
+//! starving writers (`waiting_writers`). `validation` checks the read set of a strict read-only transaction.
+//! `trace` explains the state of a transaction to operators.
 //! [`nodenomad_model::txn`] describes the steps and why the protocol is safe under every crash.
 //!
 //! ## Invariants and what guards each
@@ -28,6 +29,7 @@ mod error;
 mod fence;
 mod indexing;
 mod commit;
+mod validation;
 mod trace;
 
 pub use commit::{COMMIT_TIMEOUT, IN_PROGRESS_MAX_KIB};
@@ -268,6 +270,10 @@ impl TxnCoordinator {
         step: nodenomad_model::wire::Step,
     ) -> Result<step_reply::Body, StepError> {
         let replica = self.replica(shard)?;
+        if let (None, Some(step::Kind::Prepare(prepare))) = (&step.identity, &step.kind) {
+            let outcome = Box::pin(self.validate_part(&replica, prepare)).await?;
+            return Ok(step_reply::Body::Outcome(outcome));
+        }
         if !matches!(step.kind, Some(step::Kind::Prepare(_) | step::Kind::Decide(_))) {
             return Ok(step_reply::Body::Outcome(replica.step(step).await?));
         }

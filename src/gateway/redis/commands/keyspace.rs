@@ -249,6 +249,10 @@ impl Keyspace {
         self.database
     }
 
+    pub fn ranges(&self) -> &[KeyRange] {
+        &self.ranges
+    }
+
     pub fn rng(&self) -> &Rng {
         &self.rng
     }

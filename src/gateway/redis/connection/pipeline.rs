@@ -19,6 +19,7 @@ use crate::connection::session::{Response, Session};
 use crate::reply::Reply;
 use crate::txn::batch::may_be_job_specific;
 use crate::txn::job::JobOutcome;
+use crate::txn::strict_reads;
 use nodenomad_client::Error;
 use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
 use nodenomad_model::key::Database;
@@ -100,8 +101,9 @@ impl Session {
     }
 
     async fn execute_in_transaction(&self, batch: &Batch) -> Option<Vec<Reply>> {
+        let only_gets = batch.commands.iter().all(|(command, _)| *command == Command::Get);
         // The batch does not wait for memory, because single commands may need none.
-        let result = if batch.commands.iter().all(|(command, _)| *command == Command::Get) {
+        let result = if only_gets && !self.needs_validation(batch) {
             let names = Vec::from_iter(batch.commands.iter().map(|(_, args)| &args[1]));
             let client = self.cluster(ReadPurpose::ForCaller);
             Box::pin(fast_path::get_all(&names, self.database, &client, &self.memory)).await.map(Some)
@@ -120,6 +122,14 @@ impl Session {
                 Some(vec![to_error_reply(&error); batch.commands.len()])
             }
             Err(_) => None,
+        }
+    }
+
+    /// Whether a batch of reads must run as a job, which validates them.
+    fn needs_validation(&self, batch: &Batch) -> bool {
+        strict_reads::is_enabled_for_all(&self.gateway.host) && {
+            let ranges = self.job(batch.commands.clone()).ranges();
+            strict_reads::spans_shards(&self.cluster(ReadPurpose::ForCaller).map(), &ranges)
         }
     }
 }

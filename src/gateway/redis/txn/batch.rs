@@ -14,6 +14,7 @@ use crate::commands::page_cache::PageCache;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::small_reads::SmallReads;
 use crate::txn::speculation::{BatchPlan, BatchReport, QueueHistory};
+use crate::txn::strict_reads;
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
@@ -45,6 +46,8 @@ pub(super) struct Executed {
     post_commit: PostCommit,
     report: BatchReport,
     is_speculative: bool,
+    /// The jobs have written nothing, and the commit validates their reads.
+    is_strict_read: bool,
 }
 
 /// How data classes treat a job. Only jobs of the same kind can share a transaction.
@@ -72,17 +75,48 @@ impl BatchRunner {
         BatchRunner { host, rng, waiters, pages, small_reads }
     }
 
-    /// Tries a job once, in its own transaction.
+    /// Tries a job in its own transaction. Only a strict read is retried after a conflict.
     pub async fn try_alone(&self, job: &Job) -> Result<JobOutcome, Error> {
         let jobs = std::slice::from_ref(job);
         match self.small_reads.attempt(job, &client_for(jobs), &self.rng).await? {
             Some(reply) => Ok(JobOutcome::Done(vec![Some(reply)])),
             None => {
                 let executed = self.execute(jobs, client_for(jobs).begin(), None).await?;
-                executed.txn.commit().await?;
-                Ok(single_outcome(self.after_commit(executed, None)))
+                match executed.txn.commit().await {
+                    Ok(_) => return Ok(single_outcome(self.after_commit(executed, None))),
+                    Err(Error::Conflict(_)) if executed.is_strict_read => {}
+                    Err(error) => return Err(error),
+                }
+                drop(executed);
+                Box::pin(self.retry_strict_read(job)).await
             }
         }
+    }
+
+    /// Validates a read for the second time. Keys that have changed again may never be still for long enough, so the
+    /// last attempt locks them.
+    async fn retry_strict_read(&self, job: &Job) -> Result<JobOutcome, Error> {
+        let jobs = std::slice::from_ref(job);
+        let client = client_for(jobs);
+        let executed = self.execute(jobs, client.begin(), None).await?;
+        let conflict = match executed.txn.commit().await {
+            Ok(_) => return Ok(single_outcome(self.after_commit(executed, None))),
+            Err(error) if executed.is_strict_read && matches!(error, Error::Conflict(_)) => error,
+            Err(error) => return Err(error),
+        };
+        drop(executed);
+        let Some(keys) = strict_reads::keys_to_lock(job) else { return Err(conflict) };
+        let at = match client.lock_for_snapshot(&keys).await {
+            // The job may name a key that it does not read and cannot lock.
+            Err(error) if may_be_job_specific(&error) => return Err(conflict),
+            locked => locked?,
+        };
+        let executed = self.execute(jobs, client.resume(Draft::at(at)), None).await?;
+        // With these values, a script may have written.
+        if !executed.is_strict_read {
+            executed.txn.commit().await?;
+        }
+        Ok(single_outcome(self.after_commit(executed, None)))
     }
 
     /// Executes a job in its own transaction, and retries it on conflicts.
@@ -137,6 +171,7 @@ impl BatchRunner {
     async fn execute(&self, jobs: &[Job], txn: Txn, plan: Option<&BatchPlan>) -> Result<Executed, Error> {
         let mut ranges: Vec<_> = jobs.iter().flat_map(Job::ranges).collect();
         ranges.dedup();
+        let map = txn.client().map();
         let mut keyspace =
             Keyspace::new(txn.clone(), jobs[0].database, ranges, self.rng.fork()).with_cache(&self.pages);
         if jobs.len() > 1 || plan.is_some_and(|plan| plan.speculates || plan.reads_ahead) {
@@ -161,13 +196,27 @@ impl BatchRunner {
         }
         let report = plan.map(|plan| report(jobs, &keyspace, plan)).unwrap_or_default();
         let is_speculative = plan.is_some_and(|plan| plan.speculates);
-        Ok(Executed { txn, outcomes, post_commit: keyspace.finish().await?, report, is_speculative })
+        let is_strict_read = keyspace.is_unchanged()
+            && jobs.iter().any(|job| strict_reads::applies_to(job, &self.host))
+            // The reads may have revealed that the shard has split.
+            && (strict_reads::spans_shards(&map, keyspace.ranges()) || txn.client().map().version != map.version);
+        if is_strict_read {
+            txn.strict();
+        }
+        Ok(Executed {
+            txn,
+            outcomes,
+            post_commit: keyspace.finish().await?,
+            report,
+            is_speculative,
+            is_strict_read,
+        })
     }
 
     /// Publishes keyspace events, updates the caches, wakes blocked clients, and starts garbage-collecting the pages
     /// of overwritten collections.
     pub(super) fn after_commit(&self, executed: Executed, history: Option<&QueueHistory>) -> Outcomes {
-        let Executed { txn, outcomes, post_commit, report, is_speculative: _ } = executed;
+        let Executed { txn, outcomes, post_commit, report, .. } = executed;
         let client = txn.client().clone();
         let PostCommit { garbage: garbage_list, ready_keys, page_writes, journal } = post_commit;
         journal.iter().for_each(|journal| journal.publish());

@@ -108,7 +108,7 @@ impl ContentionQueues {
     pub fn try_execute(self: &Arc<ContentionQueues>, job: Job) -> BoxFuture<'_, Result<JobOutcome, Error>> {
         Box::pin(async move {
             job.memory.try_grow(job.overhead_bytes())?;
-            // A job that only reads never conflicts, and has no commit to share.
+            // A job that only reads has no commit to share.
             let keys: Vec<Key> = match job.may_write() {
                 true => job.keys().filter_map(|name| job.database.key(name).ok()).collect(),
                 false => Vec::new(),

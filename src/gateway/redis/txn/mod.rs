@@ -3,6 +3,7 @@
 pub mod round;
 pub mod job;
 pub(crate) mod small_reads;
+pub(crate) mod strict_reads;
 pub mod speculation;
 pub mod remote_waiters;
 pub mod wait_queue;

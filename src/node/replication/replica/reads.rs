@@ -47,6 +47,7 @@ use tokio::time::Instant;
 use crate::raft::group::{ConfirmError, ConfirmedLeadership};
 use crate::stages::{self, Timeline};
 use nodenomad_model::evaluate::{LockHolder, ShardState};
+use nodenomad_model::feed::VersionQuery;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
@@ -211,6 +212,44 @@ impl Replica {
         self.check_history(Some(at))?;
         self.check_covers(range)?;
         Ok(page?)
+    }
+
+    /// Waits until this replica has applied every entry that was committed before the call, and checks that it owns
+    /// `ranges`. Returns a time that is past those entries, and past every expiry that a reader has seen.
+    pub async fn prepare_validation(&self, ranges: &[KeyRange]) -> Result<Timestamp, ReadError> {
+        self.prepare(ReadRequest { consistency: Consistency::Linearizable, at: None, seen: Timestamp::ZERO })
+            .await?;
+        ranges.iter().try_for_each(|range| self.check_covers(range))?;
+        Ok(self.clock.now())
+    }
+
+    /// Returns a key of `range` that has a version or a tombstone above `since`. Ignores locks.
+    pub async fn changed_since(&self, range: &KeyRange, since: Timestamp) -> Result<Option<Key>, ReadError> {
+        let changed = if *range == KeyRange::of(&range.start) {
+            let newest = self.store.get_async(&range.start, None).await?;
+            newest.filter(|newest| newest.stamp > since).map(|_| range.start.clone())
+        } else {
+            self.first_version_after(range, since).await?
+        };
+        self.check_history(Some(since))?;
+        self.check_covers(range)?;
+        Ok(changed)
+    }
+
+    async fn first_version_after(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+    ) -> Result<Option<Key>, ReadError> {
+        let mut query =
+            VersionQuery { range: range.clone(), start_stamp: Timestamp::ZERO, after, upto: Timestamp::MAX };
+        loop {
+            let page = self.versions(query.clone()).await?;
+            match page.next {
+                Some(next) if page.versions.is_empty() => (query.range.start, query.start_stamp) = next,
+                _ => return Ok(page.versions.first().map(|(key, _)| key.clone())),
+            }
+        }
     }
 
     async fn read_key(&self, key: &Key, request: ReadRequest) -> Result<Option<Version>, ReadError> {

@@ -24,7 +24,7 @@ use nodenomad_net::rng::Rng;
 const BATCH_PAGES: usize = 4_096;
 const BATCH_BYTES: usize = 4 << 20;
 /// A copy must finish before the garbage collector could mistake its pages for orphans.
-const COPY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const GENERATION_BYTES: usize = 8;
 
 /// The head row of a collection.

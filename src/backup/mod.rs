@@ -18,6 +18,7 @@
 //! | turning the data of a cluster that has lost its quorum into a backup | [`recovery`] |
 //! | what restores share with the undo of a data job | [`catalog`], [`row_writes`], [`size_limit`], [`graphs`] |
 //! | restoring keys from the cluster's own MVCC history | [`history_restore`] |
+//! | complete exports as JSON lines, and their import | [`export`] |
 //!
 //! A backup lists every key that existed, and either contains its value or refers to a chunk that does. Each
 //! backup can therefore be restored on its own, and a reader detects missing data. The cluster need not
@@ -57,4 +58,5 @@ pub mod schemas;
 pub mod preview;
 pub mod presplit;
 pub mod history_restore;
+pub mod export;
 pub mod fuzzing;

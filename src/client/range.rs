@@ -156,6 +156,12 @@ impl Client {
         )
     }
 
+    /// Like [`Client::range`], but also returns the heads of collections, which count towards the limit.
+    #[doc(hidden)]
+    pub fn range_with_heads(&self, query: RangeQuery) -> BoxStream<'static, Result<StoredRow, Error>> {
+        self.scan(query, Projection::rows(net::Rows::Keys, Timestamp::ZERO)).boxed()
+    }
+
     /// Like [`Client::range`], but the rows have empty values.
     #[doc(hidden)]
     pub fn range_without_values(&self, query: RangeQuery) -> RangeStream {

@@ -2,7 +2,8 @@
 
 use std::ffi::OsString;
 
-use futures_util::StreamExt;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
@@ -11,8 +12,13 @@ use crate::input::read_args::ReadArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
+use nodenomad_backup::export::{Export, ExportOptions};
 use nodenomad_client::{RangeQuery, Row};
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::wording::counted;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
 use nodenomad_tui::escape::{self, JsonRow};
 
 /// Print a range of keys and values in key order
@@ -20,6 +26,8 @@ use nodenomad_tui::escape::{self, JsonRow};
 /// Prints from START (inclusive) to END (exclusive), or to the last key if END is omitted. Rows are printed
 /// as they arrive: as escaped text on a terminal, and as JSON lines on a pipe. With -o raw, each row is the
 /// unescaped key, a tab, the value and a newline.
+///
+/// Only the plain values of database 0 are printed. To export everything, pass --complete.
 #[derive(Debug, clap::Args)]
 pub struct Range {
     /// First key (inclusive)
@@ -41,6 +49,11 @@ pub struct Range {
     #[arg(long)]
     reverse: bool,
 
+    /// Export one snapshot with all databases, collections and definitions, as JSON lines that `nomad kv batch`
+    /// imports; --prefix selects a part of database 0
+    #[arg(long, conflicts_with_all = ["start", "end", "limit", "reverse", "consistency"])]
+    complete: bool,
+
     #[command(flatten)]
     naming: KeyArgs,
 
@@ -50,16 +63,29 @@ pub struct Range {
 
 impl Range {
     pub async fn run(self, global: &Global) -> CommandResult {
+        if self.complete {
+            return Box::pin(self.export(global)).await;
+        }
         let ui = global.ui();
         let range = self.range()?;
         let client = session::connect(global).await?;
         let (limit, reverse, options) =
             (self.limit, self.reverse, self.reading.options(&ui, &client, &range).await?);
-        let mut rows = client.range(RangeQuery { range: range.clone(), limit, reverse, options });
+        let query = RangeQuery { range: range.clone(), limit, reverse, options };
+        // `None` stands for a collection. Collections would use up a limit, so they are not counted with one.
+        let mut rows = match limit {
+            Some(_) => client.range(query).map_ok(Some).boxed(),
+            None => client
+                .range_with_heads(query)
+                .map_ok(|row| (row.kind == RowKind::Value).then(|| Row::from(row)))
+                .boxed(),
+        };
+        let mut collections: u64 = 0;
         let mut printer = RowPrinter::new(&ui);
         while let Some(row) = rows.next().await {
             match row.or_fail(|| "cannot read the range".to_owned()) {
-                Ok(row) => printer.row(&row)?,
+                Ok(Some(row)) => printer.row(&row)?,
+                Ok(None) => collections += 1,
                 Err(failure) => {
                     printer.flush()?;
                     return Err(failure);
@@ -67,10 +93,39 @@ impl Range {
             }
         }
         printer.end()?;
+        if collections > 0 {
+            let omitted =
+                counted(collections, "key holds a collection and was", "keys hold collections and were");
+            ui.warn(&format!("{omitted} omitted; nomad range --complete exports collections too"));
+        }
         if options.at.is_some() {
             session::warn_of_memory_prefixes(&ui, &client, &range, "snapshots");
         }
         Ok(Exit::Done)
+    }
+
+    async fn export(&self, global: &Global) -> CommandResult {
+        let ui = global.ui();
+        if ui.format().is_some_and(|format| format != Format::Jsonl) {
+            return Err(
+                Failure::usage("--complete prints only JSON lines").hint("nomad range --complete -o jsonl")
+            );
+        }
+        let prefix = match &self.prefix {
+            Some(prefix) if !prefix.is_empty() => self.naming.key(prefix)?,
+            _ => Bytes::new(),
+        };
+        let range = self.range()?;
+        let client = session::connect(global).await?;
+        let at = self.reading.options(&ui, &client, &range).await?.at;
+        let options = ExportOptions { prefix, at, exec: Exec::Threads, rng: Rng::system() };
+        let mut export =
+            Export::start(&client, options).await.or_fail(|| "cannot start the export".to_owned())?;
+        export.warnings.iter().for_each(|warning| ui.warn(warning));
+        session::warn_of_memory_prefixes(&ui, &client, &range, "exports");
+        let printed = print_export(&mut export, ui.out()).await;
+        export.close().await;
+        printed.map(|()| Exit::Done)
     }
 
     fn range(&self) -> Result<KeyRange, Failure> {
@@ -79,6 +134,14 @@ impl Range {
             None => self.naming.range(self.start.as_ref(), self.end.as_ref()),
         }
     }
+}
+
+async fn print_export(export: &mut Export, mut out: StdoutWriter) -> Result<(), Failure> {
+    while let Some(line) = export.next_line().await.or_fail(|| "cannot finish the export".to_owned())? {
+        out.write(line.as_bytes())?;
+        out.write(b"\n")?;
+    }
+    out.flush()
 }
 
 /// Writes rows as they arrive.

@@ -35,6 +35,7 @@ mod backups;
 mod jobs;
 mod shards;
 mod pending;
+mod export;
 
 use nodenomad_client::fault::{Bug, plant};
 

@@ -15,6 +15,7 @@ mod cli_backup;
 mod cli_cluster;
 mod cli_console;
 mod cli_demo;
+mod cli_export;
 mod cli_login;
 mod cli_mistakes;
 mod cli_migrate;

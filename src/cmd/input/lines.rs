@@ -49,6 +49,11 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         }
     }
 
+    /// Replaces [`LINE_MAX_BYTES`] for the further lines.
+    pub fn set_max_bytes(&mut self, max_bytes: usize) {
+        self.max_bytes = max_bytes;
+    }
+
     /// The number of the last line read, starting at 1.
     pub fn number(&self) -> u64 {
         self.number

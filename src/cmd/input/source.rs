@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -36,6 +37,16 @@ pub fn open(path: &Path) -> Result<Box<dyn AsyncBufRead + Unpin>, Failure> {
     // On macOS, `/dev/stdin` keeps the position of the previous pass. A pipe cannot seek, and has only one pass.
     _ = file.rewind();
     Ok(Box::new(BufReader::with_capacity(READ_BYTES, PlainFile(file))))
+}
+
+/// Opens a regular file for another pass, after the previous one has reached its end. The file can be stdin.
+pub fn reopen(path: &Path) -> Result<Box<dyn AsyncBufRead + Unpin>, Failure> {
+    if is_stdin(path) {
+        // A duplicate shares the position.
+        let duplicate = io::stdin().as_fd().try_clone_to_owned();
+        duplicate.and_then(|fd| File::from(fd).rewind()).or_fail(|| "cannot read stdin again".to_owned())?;
+    }
+    open(path)
 }
 
 /// Returns the size of the input, if it is a regular file.

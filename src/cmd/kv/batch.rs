@@ -1,7 +1,7 @@
 //! `nomad kv batch`: bulk import from JSON, CSV or TSV.
 //!
 //! Changes are collected into groups, and several groups are written concurrently (`writer`). A group is not
-//! a transaction.
+//! a transaction. The output of `nomad range --complete` takes another path (`export`).
 //!
 //! Guarantees: an error names the failed line and the lines that were written. An exit code that means
 //! "nothing changed" is used only if nothing changed. Only a few groups are held in memory at a time.
@@ -10,6 +10,7 @@ mod writer;
 mod record;
 mod table;
 mod input;
+mod export;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,12 +25,14 @@ use tokio::time::Instant;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::input::lines::Lines;
 use crate::input::path_arg::path_parser;
 use crate::input::source::{file_size, is_stdin, open};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
+use crate::output::ui::Ui;
 use nodenomad_client::{BatchOperation, Cause, Client, Error};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
@@ -59,6 +62,9 @@ const LINGER: Duration = Duration::from_secs(1);
 /// their expiry time, and expired rows are skipped. `key_b64` and `value_b64` hold
 /// bytes that are not text. The format, delimiter and encoding are detected.
 ///
+/// An export from `nomad range --complete` is imported with its databases,
+/// collections and definitions. A truncated or edited export is an error.
+///
 /// Changes to the same key are applied in input order. The batch is not a
 /// transaction. A file is parsed completely before the first write; stdin is not.
 /// If a line fails, the error names it and lists the lines that were written. If
@@ -87,10 +93,14 @@ impl Batch {
         let ui = global.ui();
         let client = session::connect(global).await?;
         let total = file_size(if is_stdin(&self.file) { "/dev/stdin".as_ref() } else { &self.file });
+        let mut lines = Lines::new(open(&self.file)?);
+        if export::is_export(&mut lines).await? {
+            return Box::pin(export::import(&ui, &client, lines, &self.file, total)).await?.show(&ui);
+        }
         let is_checked = total.is_some() && !is_stdin(&self.file);
         if is_checked {
             let warn = |text: &str| ui.warn(text);
-            let mut input = Input::open(open(&self.file)?, &self.table, &warn).await?;
+            let mut input = Input::open(lines, &self.table, &warn).await?;
             let mut progress = Progress::start(&ui, "checking", Unit::Bytes, total);
             while input.next(&warn).await?.is_some() {
                 progress.set_position(input.bytes());
@@ -98,28 +108,34 @@ impl Batch {
                 consume_budget().await;
             }
             progress.finish();
+            lines = Lines::new(open(&self.file)?);
         }
         let warn = |text: &str| {
             if !is_checked {
                 ui.warn(text);
             }
         };
-        let mut input = Input::open(open(&self.file)?, &self.table, &warn).await?;
+        let mut input = Input::open(lines, &self.table, &warn).await?;
         let mut progress = Progress::start(&ui, "writing", Unit::Bytes, total);
         let time = Arc::new(ClusterTime::default());
         let mut writer = BatchWriter::new(|changes| write(client.clone(), time.clone(), changes));
         let read = feed(&mut input, &mut writer, &warn, |bytes| progress.set_position(bytes)).await;
         let total = writer.finish(read).await?;
         let duration_ms = progress.finish().as_millis() as u64;
-        let summary = Summary { operations: total.operations, expired: total.expired, duration_ms };
+        Summary { operations: total.operations, expired: total.expired, duration_ms }.show(&ui)
+    }
+}
+
+impl Summary {
+    fn show(&self, ui: &Ui) -> CommandResult {
         match ui.is_json() {
-            true => ui.after_write().show_json(&summary)?,
+            true => ui.after_write().show_json(self)?,
             false => {
                 let (operations, took) = (
-                    counted(total.operations, "operation", "operations"),
-                    format::format_duration(duration_ms),
+                    counted(self.operations, "operation", "operations"),
+                    format::format_duration(self.duration_ms),
                 );
-                let skipped = match total.expired {
+                let skipped = match self.expired {
                     0 => String::new(),
                     expired => format!(
                         "; {} skipped",

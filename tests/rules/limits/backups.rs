@@ -1,6 +1,6 @@
 //! Limits on backups, restores and history.
 
-use nodenomad::backup::{create, history_restore, location};
+use nodenomad::backup::{create, export, history_restore, location};
 use nodenomad::model::{backup, retention};
 use nodenomad::node::meta::controller::backups;
 use nodenomad::node::store;
@@ -92,6 +92,12 @@ pub fn rows() -> Vec<Row> {
             "consecutive restarts of a backup at a later timestamp without progress",
             create::RESTARTS_WITHOUT_PROGRESS_MAX.to_string(),
             "the backup fails",
+            NO_TEST,
+        ),
+        (
+            "length of a line of a complete export",
+            bytes(export::LINE_MAX_BYTES),
+            "the export or the import fails",
             NO_TEST,
         ),
     ]

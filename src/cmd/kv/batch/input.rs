@@ -69,8 +69,11 @@ pub enum Input<R> {
 
 impl<R: AsyncBufRead + Unpin> Input<R> {
     /// Reads up to the first record.
-    pub async fn open(source: R, options: &TableOptions, warn: &dyn Fn(&str)) -> Result<Input<R>, Failure> {
-        let mut lines = Lines::new(source);
+    pub async fn open(
+        mut lines: Lines<R>,
+        options: &TableOptions,
+        warn: &dyn Fn(&str),
+    ) -> Result<Input<R>, Failure> {
         while lines.number() < options.skip && lines.next().await?.is_some() {}
         match detect::detect(&mut lines, options, options.delimiter, warn).await? {
             Format::Document(()) => Ok(Input::Json(Box::new(JsonValues::new(lines)))),

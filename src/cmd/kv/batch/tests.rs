@@ -38,7 +38,8 @@ fn recording(
 async fn run(text: String, fail_at: Option<usize>) -> (Result<u64, Failure>, Vec<usize>) {
     let sent = Sent::default();
     let mut writer = BatchWriter::new(recording(&sent, fail_at));
-    let mut input = Input::open(text.as_bytes(), &TableOptions::default(), &|_| {}).await.unwrap();
+    let mut input =
+        Input::open(Lines::new(text.as_bytes()), &TableOptions::default(), &|_| {}).await.unwrap();
     let fed = feed(&mut input, &mut writer, &|_| {}, |_| {}).await;
     let result = writer.finish(fed).await;
     let sizes = sent.lock().iter().map(Vec::len).collect();
@@ -158,7 +159,8 @@ fn json_records_are_parsed_and_invalid_ones_rejected() {
 async fn changes_from_an_open_pipe_are_written_after_a_second() {
     let (sent, (mut pipe, source)) = (Sent::default(), tokio::io::duplex(1024));
     pipe.write_all(puts(2).as_bytes()).await.unwrap();
-    let mut input = Input::open(BufReader::new(source), &TableOptions::default(), &|_| {}).await.unwrap();
+    let mut input =
+        Input::open(Lines::new(BufReader::new(source)), &TableOptions::default(), &|_| {}).await.unwrap();
     let mut writer = BatchWriter::new(recording(&sent, None));
     let fed = tokio::time::timeout(2 * LINGER, feed(&mut input, &mut writer, &|_| {}, |_| {})).await;
     assert!(fed.is_err(), "the pipe is still open");
@@ -171,7 +173,7 @@ async fn read_with(bytes: &[u8], options: &TableOptions) -> Result<Vec<String>, 
     let warn = |text: &str| warnings.lock().push(text.to_owned());
     let render = |failure: Failure| failure.render(str::to_owned);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let mut input = Input::open(bytes, options, &warn).await.map_err(render)?;
+    let mut input = Input::open(Lines::new(bytes), options, &warn).await.map_err(render)?;
     while let Some((change, position)) = input.next(&warn).await.map_err(render)? {
         assert_eq!(position.number, changes.len() as u64 + 1);
         changes.push(match change.operation {

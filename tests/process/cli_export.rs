@@ -1,0 +1,46 @@
+//! `nomad range --complete`, and its import with `nomad kv batch`.
+
+use std::fs::{self, File};
+
+use crate::support::Cluster;
+use crate::support::commands::{fails, run_with_input, succeeds};
+
+#[test]
+fn a_complete_export_is_imported_and_a_truncated_one_is_recognized() {
+    let source = &Cluster::single();
+    for command in
+        ["kv put /a 1 --ttl 1h", "map put /m f v", "set add /s a", "class set /t/ persistent ttl=1h"]
+    {
+        succeeds(source, command);
+    }
+    let plain = succeeds(source, "range -o jsonl");
+    assert!(plain.lines().len() == 1 && plain.err.contains("2 keys hold collections"), "{plain:?}");
+    fails(source, "range --complete -o raw", 2);
+    assert_eq!(run_with_input(source, "range --complete /a /b", b"").code, 2);
+    assert_eq!(succeeds(source, "range --complete --prefix /m").lines().len(), 3);
+    let export = succeeds(source, "range --complete -o jsonl");
+    let lines: Vec<&str> = export.text().lines().collect();
+    assert_eq!(lines.len(), 6, "{export:?}");
+
+    let target = &Cluster::single();
+    let path = target.dir().join("export.jsonl");
+    let import = format!("kv batch {}", path.display());
+    let truncated = lines[..4].join("\n");
+    let edited = export.text().replace(r#""member":"a""#, r#""member":"b""#);
+    for (text, cause) in [(&truncated, "truncated"), (&edited, "edited")] {
+        fs::write(&path, text).unwrap();
+        assert!(fails(target, &import, 2).err.contains(cause));
+        let redirected = target.command(&["kv", "batch"]).stdin(File::open(&path).unwrap()).output().unwrap();
+        assert_eq!(redirected.status.code(), Some(2), "{redirected:?}");
+    }
+    assert_eq!(succeeds(target, "range --complete").lines().len(), 2, "nothing was changed");
+
+    let piped = run_with_input(target, "kv batch", truncated.as_bytes());
+    assert!(piped.code == 6 && piped.err.contains("2 keys were written"), "{piped:?}");
+
+    fs::write(&path, &export.out).unwrap();
+    assert_eq!(succeeds(target, &format!("{import} -o json")).json()["operations"], 3);
+    let redirected = target.command(&["kv", "batch"]).stdin(File::open(&path).unwrap()).output().unwrap();
+    assert!(redirected.status.success(), "{redirected:?}");
+    assert_eq!(succeeds(target, "range --complete").lines()[1..5], export.lines()[1..5]);
+}

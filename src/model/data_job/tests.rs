@@ -171,7 +171,7 @@ fn a_job_holds_only_its_own_shards_and_gives_way_to_backups() {
         live_bytes: 0,
         history_bytes: HELD_MAX_BYTES,
     };
-    let is_held = |holds: &Holds, shard, now_ms| holds.undo_limit(shard, now_ms) < since;
+    let is_held = |holds: &Holds, shard: ShardHistory, now_ms| holds.undo_limit(shard, now_ms) < since;
     assert!(is_held(&backups.holds, shard, NOW.ms()));
     assert!(is_held(&backups.holds, ShardHistory { range: &KeyRange::system(), ..shard }, NOW.ms()));
     assert!(!is_held(&backups.holds, ShardHistory { range: &other, ..shard }, NOW.ms()));

@@ -22,6 +22,8 @@ pub struct JobOptions<'a> {
     /// Returns once the job exists.
     pub detach: bool,
     pub no_undo: bool,
+    /// The number of keys that the job will pass, if the caller has counted them.
+    pub expected_keys: Option<u64>,
     /// Decides whether to give up the paused and stopped jobs that reserve the same keys.
     pub supersedes: &'a (dyn Fn(&[JobView]) -> bool + Sync),
     /// Receives the job once it exists, and whether an earlier command had started it.
@@ -34,6 +36,7 @@ impl Default for JobOptions<'_> {
         JobOptions {
             detach: false,
             no_undo: false,
+            expected_keys: None,
             supersedes: &|_| false,
             started: &|_, _| {},
             progress: &|_| {},
@@ -67,8 +70,13 @@ pub async fn run(
     options: &JobOptions<'_>,
     effects: &Effects,
 ) -> Result<Outcome<DataJob>, SchemaError> {
-    let mut request =
-        JobRequest { kind: Some(kind), no_undo: options.no_undo, detach: options.detach, supersede: false };
+    let mut request = JobRequest {
+        kind: Some(kind),
+        no_undo: options.no_undo,
+        detach: options.detach,
+        supersede: false,
+        expected_keys: options.expected_keys.unwrap_or(0),
+    };
     let blockers: Vec<JobView> =
         client.plan_job(&request).await?.superseded.iter().map(JobView::from).collect();
     request.supersede = !blockers.is_empty() && (options.supersedes)(&blockers);
@@ -151,7 +159,12 @@ impl Deletion {
             Ok(total)
         };
         let keys = match count.await {
-            Err(nodenomad_client::Error::Forbidden(_)) => None,
+            // The caller deletes the keys of the memory tier itself, and must list them for that.
+            Err(nodenomad_client::Error::Forbidden(_))
+                if plan.with_action(Action::Write).all(|span| span.kind != Kind::Memory) =>
+            {
+                None
+            }
             counted => Some(counted.map_err(failed)?),
         };
         Ok(Deletion { range, keys, warnings, plan })
@@ -168,7 +181,8 @@ impl Deletion {
         let mut outcome = Outcome::default();
         if !of_job.is_empty() {
             let kind = JobKind::Delete(Range::new(&self.range));
-            outcome = run(client, kind, options, &effects).await.map_err(|error| failure(FAILED, error))?;
+            let options = JobOptions { expected_keys: self.keys, ..*options };
+            outcome = run(client, kind, &options, &effects).await.map_err(|error| failure(FAILED, error))?;
             effects.doubt(u64::from(options.detach));
         }
         let own: Vec<KeyRange> = own.into_iter().map(|span| span.range.clone()).collect();

@@ -109,11 +109,11 @@ pub struct Restore {
     freeze: bool,
 
     /// With --from history: return once the job has started; see nomad job
-    #[arg(long, conflicts_with = "place")]
+    #[arg(long, conflicts_with_all = ["place", "dry_run"])]
     detach: bool,
 
     /// With --from history: keep no history for nomad job undo
-    #[arg(long, conflicts_with = "place")]
+    #[arg(long, conflicts_with_all = ["place", "dry_run"])]
     no_undo: bool,
 
     #[command(flatten)]

@@ -48,7 +48,7 @@ pub enum Schema {
         #[arg(long, value_name = "N")]
         if_version: Option<u64>,
         /// Check the existing rows against the file, but change nothing
-        #[arg(long, conflicts_with = "if_version")]
+        #[arg(long, conflicts_with_all = ["if_version", "detach", "no_undo"])]
         dry_run: bool,
         #[command(flatten)]
         job: JobArgs,

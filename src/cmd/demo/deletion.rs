@@ -18,8 +18,7 @@ pub const PREFIX: &str = "/demo/03";
 pub async fn delete_and_undo(ui: &Ui, client: &Client) -> Result<(u64, u64), Failure> {
     let range = KeyRange::with_prefix(PREFIX.as_bytes()).expect("the prefix is short enough");
     let deletion = Deletion::plan(client, range, |_| {}).await?;
-    let mut follower = Follower::new(ui, client, JobArgs::default());
-    follower.expected = deletion.keys;
+    let follower = Follower::new(ui, client, JobArgs::default());
     let deleted = follower.run(async |options| deletion.run(client, options).await).await?;
     let id = deleted.job.as_ref().map(|job| job.id);
     let id = id.ok_or_else(|| Failure::new(Exit::Bug, "the deletion did not run as a job"))?;

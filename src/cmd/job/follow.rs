@@ -36,8 +36,6 @@ pub struct Follower<'a> {
     ui: &'a Ui,
     client: &'a Client,
     args: JobArgs,
-    /// The number of keys that the command expects its job to pass, if the job does not know.
-    pub expected: Option<u64>,
     /// The user has already agreed to give up unfinished changes of the schema.
     pub has_confirmed: bool,
     bar: Mutex<Option<(&'static str, Progress)>>,
@@ -45,7 +43,7 @@ pub struct Follower<'a> {
 
 impl<'a> Follower<'a> {
     pub fn new(ui: &'a Ui, client: &'a Client, args: JobArgs) -> Follower<'a> {
-        Follower { ui, client, args, expected: None, has_confirmed: false, bar: Mutex::default() }
+        Follower { ui, client, args, has_confirmed: false, bar: Mutex::default() }
     }
 
     /// Runs an operation with the options that report to the terminal.
@@ -53,6 +51,7 @@ impl<'a> Follower<'a> {
         let options = JobOptions {
             detach: self.args.detach,
             no_undo: self.args.no_undo,
+            expected_keys: None,
             supersedes: &|jobs| self.confirm_superseding(jobs),
             started: &|job, has_attached| self.start(job, has_attached),
             progress: &|job| self.show(job),
@@ -87,7 +86,7 @@ impl<'a> Follower<'a> {
         let mut bar = self.bar.lock();
         bar.take_if(|(shown, _)| Some(*shown) != job.phase);
         let Some(phase) = job.phase else { return };
-        let start = || (phase, Progress::start(self.ui, phase, Unit::Keys, job.total.or(self.expected)));
+        let start = || (phase, Progress::start(self.ui, phase, Unit::Keys, job.total));
         bar.get_or_insert_with(start).1.set_position(job.done);
     }
 }

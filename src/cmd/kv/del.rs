@@ -37,7 +37,7 @@ pub struct Del {
     all: bool,
 
     /// Count the keys, and delete nothing
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["detach", "no_undo"])]
     dry_run: bool,
 
     #[command(flatten)]
@@ -118,9 +118,7 @@ impl Del {
         if !ui.confirm(&format!("Delete {keys} {place}?"))? {
             return Ok(Exit::No);
         }
-        let mut follower = Follower::new(&ui, &client, self.job);
-        follower.expected = deletion.keys;
-        let outcome = follower
+        let outcome = Follower::new(&ui, &client, self.job)
             .run(async |options| deletion.run(&client, options).await)
             .await?
             .except(&deletion.warnings);

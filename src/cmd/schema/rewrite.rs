@@ -53,13 +53,13 @@ pub struct Rewrite {
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     to: Option<PathBuf>,
     /// Show the first five changes and validate all results, but change nothing
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["detach", "no_undo"])]
     dry_run: bool,
     /// Start at the first row, even if this migration was interrupted
     #[arg(long)]
     restart: bool,
     /// Give up the unfinished migrations of the schema; their rows stay as they are
-    #[arg(long, conflicts_with_all = ["set", "unset", "condition", "to", "dry_run", "restart"])]
+    #[arg(long, conflicts_with_all = ["set", "unset", "condition", "to", "dry_run", "restart", "detach", "no_undo"])]
     abandon: bool,
 
     #[command(flatten)]

@@ -436,6 +436,8 @@ impl Controller {
                 retry_cause = format!("it waits for job {}, which cannot advance", earlier.id);
             }
             job.progress = progress.or(job.progress);
+            let done = if job.is_active() { done } else { job.counts().read };
+            let total = total.max(job.request.as_ref().map_or(0, |request| request.expected_keys));
             let undone_by = cluster.data_jobs.undo_of(job.id).map_or(0, |undo| undo.id);
             let may_read = may_read(cluster, &job, user);
             let is_own = user.is_some_and(|user| job.owner() == Some(user));

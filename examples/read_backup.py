@@ -35,6 +35,7 @@ decompress = find_decompressor()
 FORMAT_VERSION = 1
 KINDS = ["value", "collection", "page"]
 FIRST_DATABASE = 16
+DATABASES = range(FIRST_DATABASE, FIRST_DATABASE + 16)
 
 
 class Row(NamedTuple):
@@ -185,7 +186,8 @@ def main(folder: Path, backup: str = "") -> None:
         print(f"warning: backup {manifest['id']} may be missing keys; see docs/upgrading.md", file=sys.stderr)
     changed = {} if backup or manifest.get("recovered") else read_log(chunks.parent / "log", int(manifest["at"]))
     for row in changed.values():
-        if row.value is not None:
+        # The other rows of the log are changes of the catalog.
+        if row.value is not None and row.key[0] in DATABASES:
             print(format_row(row))
     for part in manifest["parts"]:
         rows = 0

@@ -12,17 +12,21 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use prost::Message;
 
+use super::catalog_rows::CatalogRows;
 use super::manifest::StoredView;
 use nodenomad_client::schema::{Impact, OnProgress, SchemaError};
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::class::{PrefixClass, Storage, Writes};
+use nodenomad_model::class::{Conflict, PrefixClass, Storage, Writes};
+use nodenomad_model::data_job::DataJob;
+use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::{Database, Key, KeyRange};
+use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{ClassRecord, SchemaRecord};
-use nodenomad_net::trailer::CatalogRow;
 use nodenomad_net::wire::{ClassChange, ViewRecord};
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::View;
@@ -62,14 +66,38 @@ impl Catalog {
     /// cannot tell.
     pub async fn read(client: &Client, at: Option<Timestamp>) -> Result<Option<Catalog>, Error> {
         let Some(reply) = client.catalog_rows(at).await? else { return Ok(None) };
-        let mut numbered = Vec::new();
-        for row in &reply.rows {
-            let damaged = Error::Internal(Cause::Senseless { what: "a definition cannot be decoded" });
-            numbered.extend(parse_row(row).ok_or(damaged)?);
+        let mut rows = CatalogRows::default();
+        for row in reply.rows {
+            rows.rows.insert(Key::from_internal(row.key)?, row.value);
         }
+        match Catalog::from_rows(&rows) {
+            (catalog, 0) => Ok(Some(catalog)),
+            _ => Err(Error::Internal(Cause::Senseless { what: "a definition cannot be decoded" })),
+        }
+    }
+
+    /// Returns the definitions in `rows`, and the number of rows that cannot be decoded.
+    pub fn from_rows(rows: &CatalogRows) -> (Catalog, usize) {
+        let parsed: Vec<_> = rows.rows.iter().map(|(key, value)| parse_row(key, value)).collect();
+        let damaged = parsed.iter().filter(|it| it.is_none()).count();
+        let mut numbered: Vec<_> = parsed.into_iter().flatten().flatten().collect();
         // A view can read only older views.
         numbered.sort_by_key(|(age, _)| *age);
-        Ok(Some(Catalog(numbered.into_iter().map(|(_, definition)| definition).collect())))
+        (Catalog(numbered.into_iter().map(|(_, definition)| definition).collect()), damaged)
+    }
+
+    /// Returns the classes, the enclosing ones first.
+    pub fn classes(&self) -> impl Iterator<Item = &PrefixClass> {
+        self.0.iter().filter_map(Definition::as_class)
+    }
+
+    /// Returns the names of the merge functions that the classes use.
+    pub fn merge_functions(&self) -> Vec<String> {
+        let names = self.classes().filter_map(|it| match &it.class.conflict {
+            Conflict::Merge(name) => Some(name.clone()),
+            _ => None,
+        });
+        names.collect()
     }
 
     /// Returns the definitions that cover a key of `range`.
@@ -78,22 +106,47 @@ impl Catalog {
     }
 }
 
+impl CatalogRows {
+    /// Keeps only the definitions and the jobs that concern a key of `range`.
+    pub fn limit_to(&mut self, range: &KeyRange) {
+        self.rows.retain(|key, value| {
+            let keys = match parse_row(key, value).flatten() {
+                Some((_, definition)) => Some(definition.range()),
+                None => parse_job(key, value).map(|job| job.keys()),
+            };
+            keys.is_some_and(|keys| !keys.intersection(range).is_empty())
+        });
+    }
+
+    /// Returns the data jobs that were unfinished. Each has only its ID, its keys and its start time.
+    pub fn unfinished_jobs(&self) -> Vec<DataJob> {
+        self.rows.iter().filter_map(|(key, value)| parse_job(key, value)).collect()
+    }
+}
+
+fn parse_job(key: &Key, value: &Bytes) -> Option<DataJob> {
+    let MetaKey::DataJob(_) = MetaKey::parse(key)? else { return None };
+    DataJob::decode(value.clone()).ok()
+}
+
 /// Returns `None` if the row is damaged, and `Some(None)` if it is no definition or is being dropped.
-fn parse_row(row: &CatalogRow) -> Option<Option<(u64, Definition)>> {
-    Some(match SystemKey::parse(&Key::from_internal(row.key.clone()).ok()?) {
+fn parse_row(key: &Key, value: &Bytes) -> Option<Option<(u64, Definition)>> {
+    Some(match SystemKey::parse(key) {
         Some(SystemKey::Class(_)) => {
-            let record = ClassRecord::decode(row.value.clone()).ok()?;
+            let record = ClassRecord::decode(value.clone()).ok()?;
             Some((0, Definition::Class(PrefixClass::from_record(&record).ok()?)))
         }
         Some(SystemKey::Schema(_)) => {
             let SchemaRecord { name, prefix, text, dropped, .. } =
-                SchemaRecord::decode(row.value.clone()).ok()?;
+                SchemaRecord::decode(value.clone()).ok()?;
+            prefix_range(&prefix).ok()?;
             let prefix = String::from_utf8(prefix.to_vec()).ok()?;
             (!dropped).then_some((0, Definition::Schema { name, prefix, text }))
         }
         Some(SystemKey::View(_)) => {
             let ViewRecord { name, query, source, target, since, dropping } =
-                ViewRecord::decode(row.value.clone()).ok()?;
+                ViewRecord::decode(value.clone()).ok()?;
+            prefix_range(target.as_bytes()).ok()?;
             (!dropping).then_some((since, Definition::View(StoredView { name, query, source, target })))
         }
         _ => None,
@@ -109,6 +162,10 @@ impl Definition {
             Definition::View(view) => &view.target,
         };
         Database::default().with_prefix(prefix.as_bytes()).expect("the cluster has accepted the prefix")
+    }
+
+    pub fn as_class(&self) -> Option<&PrefixClass> {
+        if let Definition::Class(class) = self { Some(class) } else { None }
     }
 
     fn is_inside(&self, range: &KeyRange) -> bool {
@@ -267,7 +324,7 @@ impl DefinitionChanges {
     }
 
     fn classes(&self) -> impl DoubleEndedIterator<Item = &PrefixClass> {
-        self.create.iter().filter_map(|it| if let Definition::Class(class) = it { Some(class) } else { None })
+        self.create.iter().filter_map(Definition::as_class)
     }
 }
 

@@ -47,6 +47,8 @@ use futures_util::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::catalog::Catalog;
+use super::catalog_rows::{CatalogRows, read_functions};
 use super::chunk::ChunkWriter;
 use super::classes::{StoredClasses, divide};
 use super::error::{BackupError, Damage};
@@ -60,9 +62,12 @@ use nodenomad_client::{Client, Error, Snapshot, StoredRow};
 use nodenomad_model::checksum::Checksum;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{CHECKSUMS_SINCE, FENCE_SINCE, HIDDEN_KEYSPACE_SINCE, RELIABLE_SCANS_SINCE};
+use nodenomad_model::version::{
+    CHECKSUMS_SINCE, DATA_JOBS_SINCE, FENCE_SINCE, HIDDEN_KEYSPACE_SINCE, RELIABLE_SCANS_SINCE,
+};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
+use nodenomad_node::serve::function_rows::merge_function_key;
 
 /// The number of ranges that are read concurrently. Each may hold one chunk in memory.
 pub const CONCURRENT_RANGES: usize = 4;
@@ -113,6 +118,8 @@ struct RunningBackup {
     classes: StoredClasses,
     /// The cluster version guarantees that every node computes checksums.
     verifies: bool,
+    /// The cluster version guarantees that every node serves the catalog.
+    has_catalog: bool,
     schemas: Vec<String>,
     views: Vec<StoredView>,
     functions: StoredFunctions,
@@ -186,6 +193,7 @@ impl BackupJob {
             reliable_scan,
             classes: StoredClasses(map.classes().clone()),
             verifies: version.is_some_and(|version| version >= CHECKSUMS_SINCE),
+            has_catalog: version >= Some(DATA_JOBS_SINCE),
             schemas,
             views,
             functions,
@@ -205,8 +213,19 @@ impl BackupJob {
             let work = running.plan(bounds.clone(), &known, &boundaries, std::mem::take(&mut merge_small));
             running.written.lock().clear();
             let mut done = Vec::new();
-            match running.copy_all(work, at, &known, &mut done, &mut report).await {
-                Ok(()) => return self.complete(running.build_manifest(at, done, true)).await,
+            // The catalog comes first, because its history may not outlast the scan.
+            let copied = match running.read_catalog(at).await {
+                Ok(catalog) => {
+                    running.copy_all(work, at, &known, &mut done, &mut report).await.map(|()| catalog)
+                }
+                Err(error) => Err(BackupError::Cluster(error)),
+            };
+            match copied {
+                Ok(catalog) => {
+                    return self
+                        .complete(Manifest { catalog, ..running.build_manifest(at, done, true) })
+                        .await;
+                }
                 Err(BackupError::Cluster(error @ Error::TooOld(_))) => {
                     let done = running.with_written(&done);
                     restarts = if done.is_empty() { restarts + 1 } else { 0 };
@@ -298,6 +317,33 @@ async fn copy_range(
 }
 
 impl RunningBackup {
+    /// A partial backup gets only the definitions of its keys, and the merge functions of its classes.
+    async fn read_catalog(&self, at: Timestamp) -> Result<Option<CatalogRows>, Error> {
+        if !self.has_catalog {
+            return Ok(None);
+        }
+        let client = &self.job.client;
+        let mut catalog = CatalogRows::read(client, at).await?;
+        let Some((start, end)) = self.prefix.as_ref().map(KeyPrefix::bounds) else {
+            let mut functions = read_functions(client, at).await?;
+            catalog.rows.append(&mut functions);
+            return Ok(Some(catalog));
+        };
+        catalog.limit_to(&KeyRange::new(start, Some(end)));
+        let names = Catalog::from_rows(&catalog).0.merge_functions();
+        if !names.is_empty() {
+            let mut functions = match read_functions(client, at).await {
+                // A partial backup needs only the permission for its own keys.
+                Err(Error::Forbidden(_)) => BTreeMap::new(),
+                functions => functions?,
+            };
+            catalog
+                .rows
+                .extend(names.iter().filter_map(|name| functions.remove_entry(&merge_function_key(name))));
+        }
+        Ok(Some(catalog))
+    }
+
     /// Plans the ranges so that none of them has both included and excluded keys.
     fn plan(
         &self,
@@ -371,6 +417,7 @@ impl RunningBackup {
             schemas: self.schemas.clone(),
             views: self.views.clone(),
             functions: self.functions.clone(),
+            catalog: None,
             program: env!("CARGO_PKG_VERSION").to_owned(),
             written_bytes: self.progress.lock().written_bytes,
             parts,

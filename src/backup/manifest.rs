@@ -25,6 +25,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::catalog_rows::CatalogRows;
 use super::classes::StoredClasses;
 use super::functions::StoredFunctions;
 use super::prefix::KeyPrefix;
@@ -81,6 +82,9 @@ pub struct Manifest {
     /// The Redis function libraries when the backup began. A partial backup has none.
     #[serde(default, skip_serializing_if = "StoredFunctions::is_empty")]
     pub functions: StoredFunctions,
+    /// The catalog as of `at`, from cluster version 4 on. Earlier releases read the three fields above, and `classes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog: Option<CatalogRows>,
     pub parts: Vec<BackupPart>,
 }
 
@@ -288,6 +292,7 @@ mod tests {
             schemas: Vec::new(),
             views: Vec::new(),
             functions: StoredFunctions(Bytes::from_static(b"\x01\xff")),
+            catalog: None,
             parts: vec![part(&first, &middle, u64::MAX), part(&middle, &last, u64::MAX)],
         }
     }
@@ -319,6 +324,14 @@ mod tests {
         assert_eq!(without.to_json(), old.as_bytes());
         assert_eq!(Manifest::from_json(old.as_bytes()), Ok(without));
         assert_eq!(Manifest::from_json(text.replace("Af8=", "?").as_bytes()), Err(ManifestError::Damaged));
+    }
+
+    #[test]
+    fn manifest_keeps_the_rows_of_its_catalog() {
+        let mut catalog = CatalogRows::default();
+        catalog.rows.insert(Key::from_name(b"_/classes/\xff").unwrap(), Bytes::from_static(b"\0\xff"));
+        let with = Manifest { catalog: Some(catalog), ..manifest() };
+        assert_eq!(Manifest::from_json(&with.to_json()), Ok(with));
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! | partial backups | [`prefix`]; [`repository`] keeps them apart from full backups |
 //! | data classes, and the keys that they exclude | [`classes`] |
 //! | Redis function libraries | [`functions`] |
+//! | the definitions in backups and in the log | [`catalog_rows`] |
 //! | layout of a backup location | [`head`], [`repository`]; `format.md` explains how to read it without this program |
 //! | creating, verifying and pruning backups | [`plan`], [`history_hold`], [`create`]; [`rows`], [`check`]; [`retention`] |
 //! | reporting the progress of backups and restores to the cluster | [`run_report`] |
@@ -32,7 +33,9 @@ pub mod chunk;
 pub mod prefix;
 pub mod classes;
 pub mod functions;
+pub mod catalog_rows;
 pub mod manifest;
+pub mod catalog;
 pub mod error;
 pub mod head;
 pub mod repository;
@@ -51,7 +54,6 @@ mod resume;
 pub mod row_writes;
 pub mod size_limit;
 pub mod views;
-pub mod catalog;
 pub mod graphs;
 pub mod restore;
 pub mod schemas;

@@ -19,6 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::catalog_rows::CatalogRows;
 use super::chunk::ChunkWriter;
 use super::classes::StoredClasses;
 use super::error::BackupError;
@@ -37,7 +38,8 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnId;
 use nodenomad_net::exec::Exec;
 use nodenomad_node::salvage::{OfflineNode, SalvageError, SalvagedReplica};
-use nodenomad_node::serve::function_rows::catalog_key;
+use nodenomad_node::serve::catalog::recovered_value;
+use nodenomad_node::serve::function_rows::{catalog_key, source_ranges};
 use nodenomad_node::store::{ScanPage, StoreError};
 
 /// The approximate size of the keys and values in one chunk.
@@ -55,6 +57,8 @@ pub struct RecoveryPlan {
     survivors: Vec<SalvagedReplica>,
     schemas: Vec<String>,
     classes: StoredClasses,
+    /// The rows of the catalog in the cluster metadata.
+    catalog: CatalogRows,
     /// The writes of committed transactions that were not yet applied.
     unapplied: BTreeMap<Key, Option<Version>>,
 }
@@ -98,7 +102,7 @@ impl RecoveryPlan {
                 }
             }
         }
-        let (schemas, classes) = surviving_metadata(&all);
+        let (schemas, classes, catalog) = surviving_metadata(&all);
         let mut survivors = most_up_to_date(all);
         let mut ranges = assign_ranges(&survivors);
         for recovered in ranges.iter_mut().filter(|recovered| recovered.source.is_none()) {
@@ -118,7 +122,7 @@ impl RecoveryPlan {
         let cluster = nodes.first().map_or(String::new(), |node| node.member.cluster_id.clone());
         let survivors: Vec<SalvagedReplica> = survivors.into_iter().map(|(_, survivor)| survivor).collect();
         let (unapplied, undecided) = resolve_locks(&survivors);
-        RecoveryPlan { cluster, ranges, unusable, undecided, survivors, unapplied, schemas, classes }
+        RecoveryPlan { cluster, ranges, unusable, undecided, survivors, unapplied, schemas, classes, catalog }
     }
 
     /// Writes the recovered data as a backup.
@@ -140,6 +144,10 @@ impl RecoveryPlan {
         }
         let written_bytes =
             parts.iter().flat_map(|part: &BackupPart| &part.tiles).map(|chunk| chunk.bytes).sum();
+        let mut catalog = self.catalog.clone();
+        for range in source_ranges() {
+            self.surviving_functions(range).iter().for_each(|row| catalog.apply(row));
+        }
         let manifest = Manifest {
             form: FORMAT_VERSION,
             id: repository.new_id(now_ms),
@@ -158,7 +166,8 @@ impl RecoveryPlan {
             written_bytes,
             schemas: self.schemas.clone(),
             views: Vec::new(),
-            functions: self.surviving_functions(),
+            functions: StoredFunctions(catalog.rows.get(&catalog_key()).cloned().unwrap_or_default()),
+            catalog: Some(catalog),
             parts,
         };
         assert_eq!(manifest.check(), Ok(()), "the ranges cover all keys");
@@ -166,14 +175,18 @@ impl RecoveryPlan {
         Ok(manifest)
     }
 
-    /// The Redis function libraries. The keys matter more, so libraries that cannot be read are left out.
-    fn surviving_functions(&self) -> StoredFunctions {
-        let range = KeyRange::of(&catalog_key());
+    /// The rows of the functions in `range`. The keys matter more, so rows that cannot be read are left out.
+    fn surviving_functions(&self, range: KeyRange) -> Vec<StoredRow> {
         let claims = self.survivors.iter().filter(|survivor| covers(survivor, &range));
         let chosen = claims.max_by_key(|survivor| (!survivor.is_frozen, survivor.newest));
-        let rows = chosen.and_then(|survivor| survivor.rows(&range).ok()).map(|page| page.rows);
-        let catalog = self.with_unapplied(rows.unwrap_or_default(), &range).pop().and_then(|row| row.value);
-        StoredFunctions(catalog.unwrap_or_default())
+        let mut remaining = range.clone();
+        let mut rows = Vec::new();
+        while let Some(Ok(page)) = chosen.map(|survivor| survivor.rows(&remaining)) {
+            rows.extend(page.rows);
+            let Some(next) = page.next else { break };
+            remaining.start = next;
+        }
+        self.with_unapplied(rows, &range)
     }
 
     async fn write_range(
@@ -234,9 +247,10 @@ fn unreadable(source: &RecoverySource, error: &StoreError) -> BackupError {
     BackupError::NotFound(format!("{} on {} cannot be read: {error}", source.shard, source.node))
 }
 
-/// The texts of the schemas, and the classes, in the newest surviving metadata. The keys matter more, so records that
-/// cannot be read are left out.
-fn surviving_metadata(all: &[SalvagedReplica]) -> (Vec<String>, StoredClasses) {
+/// The texts of the schemas, the classes and the catalog in the newest surviving metadata. The keys matter more, so
+/// records that cannot be read are left out.
+fn surviving_metadata(all: &[SalvagedReplica]) -> (Vec<String>, StoredClasses, CatalogRows) {
+    let mut catalog = CatalogRows::default();
     let mut schemas = Schemas::default();
     let mut map = ShardMap::default();
     let mut remaining = KeyRange::system();
@@ -245,6 +259,9 @@ fn surviving_metadata(all: &[SalvagedReplica]) -> (Vec<String>, StoredClasses) {
     while let Some(Ok(page)) = newest.map(|meta| meta.rows(&remaining)) {
         for (key, version) in &page.rows {
             _ = map.set(key, version.value.as_deref(), version.stamp);
+            if let Some(value) = version.value.clone().and_then(|value| recovered_value(key, value)) {
+                catalog.rows.insert(key.clone(), value);
+            }
             if let Some(SystemKey::Schema(name)) = SystemKey::parse(key) {
                 _ = schemas.set(&name, version.value.as_deref());
             }
@@ -253,7 +270,7 @@ fn surviving_metadata(all: &[SalvagedReplica]) -> (Vec<String>, StoredClasses) {
         remaining.start = next;
     }
     let live = schemas.iter().filter(|stored| !stored.record.dropped);
-    (live.map(|stored| stored.record.text.clone()).collect(), StoredClasses(map.classes().clone()))
+    (live.map(|stored| stored.record.text.clone()).collect(), StoredClasses(map.classes().clone()), catalog)
 }
 
 /// For each shard, the IDs of its surviving replicas and the replica with the most up-to-date log.

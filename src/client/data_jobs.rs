@@ -182,10 +182,25 @@ impl Client {
     /// Returns the definitions that the user may see, as of `at` or now. Returns `None` if the release of the meta leader
     /// has no catalog.
     pub async fn catalog_rows(&self, at: Option<Timestamp>) -> Result<Option<CatalogReply>, Error> {
-        let request = CatalogRequest { at: at.unwrap_or_default().0 };
-        match self.trailer_request(RetryKind::Read, request_trailer::Body::Catalog(Box::new(request))).await {
-            Err(error) if error.cause().is_older_release() => Ok(None),
-            reply => Ok(reply?.1.catalog.map(|catalog| *catalog)),
+        self.read_catalog(CatalogRequest { at: at.unwrap_or_default().0, ..CatalogRequest::default() }).await
+    }
+
+    /// Like [`Client::catalog_rows`], with all fields of the request. The result has the rows of all pages.
+    pub async fn read_catalog(&self, mut request: CatalogRequest) -> Result<Option<CatalogReply>, Error> {
+        let mut rows = Vec::new();
+        loop {
+            let body = request_trailer::Body::Catalog(Box::new(request.clone()));
+            let page = match self.trailer_request(RetryKind::Read, body).await {
+                Err(error) if error.cause().is_older_release() => None,
+                reply => reply?.1.catalog,
+            };
+            let Some(mut page) = page.map(|page| *page) else { return Ok(None) };
+            rows.append(&mut page.rows);
+            if page.next.is_empty() {
+                return Ok(Some(CatalogReply { rows, ..page }));
+            }
+            request =
+                CatalogRequest { at: page.at, start: page.next, start_stamp: page.next_stamp, ..request };
         }
     }
 

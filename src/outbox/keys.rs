@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::fault::{Bug, planted};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_node::serve::function_rows::merge_function_key;
 
 const FLOORS: u8 = 0x30;
 const PROGRESS: u8 = 0x31;
@@ -56,7 +57,7 @@ pub fn letter(number: u64) -> Key {
 }
 
 pub fn function(name: &str) -> Key {
-    hidden(FUNCTIONS, &[name.as_bytes()])
+    merge_function_key(name)
 }
 
 /// The range from `first` to `last`, including the pages of a collection at `last`.

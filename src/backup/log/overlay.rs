@@ -15,9 +15,10 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 
 use super::point::RestorePoint;
+use crate::catalog_rows::{CatalogRows, is_in_catalog};
 use crate::chunk::ChunkWriter;
 use crate::error::BackupError;
-use crate::manifest::{BackupPart, ChunkRef};
+use crate::manifest::{BackupPart, ChunkRef, Manifest};
 use crate::repository::Repository;
 use crate::rows::PartRows;
 use nodenomad_client::StoredRow;
@@ -40,6 +41,8 @@ pub struct LogOverlay {
     sort_buffer_bytes: usize,
     /// Each run is sorted by key.
     runs: Vec<Vec<RunBlock>>,
+    /// The rows of the catalog, which stay in memory.
+    definitions: NewestVersions,
 }
 
 /// Consecutive rows of a sorted run.
@@ -83,18 +86,25 @@ fn keep_newer(newest: &mut NewestVersions, row: StoredRow) -> Option<StoredRow> 
 }
 
 impl LogOverlay {
-    /// Whether no change has been added.
+    /// Whether no change of a user key has been added.
     pub fn is_empty(&self) -> bool {
         self.runs.iter().all(Vec::is_empty)
     }
 
     /// Creates an overlay without changes.
     pub fn new(scratch: Repository, exec: Exec, sort_buffer_bytes: usize) -> LogOverlay {
-        LogOverlay { scratch, exec, sort_buffer_bytes, runs: Vec::new() }
+        LogOverlay { scratch, exec, sort_buffer_bytes, runs: Vec::new(), definitions: NewestVersions::new() }
     }
 
-    /// Loads the logged changes to `keys` up to `point`. Calls `report` with the number of changes read so
-    /// far.
+    /// Returns the catalog of a backup with the logged changes applied, unless the backup has none.
+    pub fn catalog(&self, manifest: &Manifest) -> Option<CatalogRows> {
+        let mut catalog = manifest.catalog.clone()?;
+        self.definitions.values().for_each(|row| catalog.apply(row));
+        Some(catalog)
+    }
+
+    /// Loads the logged changes to `keys` and to the catalog up to `point`. Calls `report` with the number of
+    /// changes read so far.
     pub async fn read(
         &mut self,
         repository: &Repository,
@@ -103,16 +113,21 @@ impl LogOverlay {
         mut report: impl FnMut(u64),
     ) -> Result<(), BackupError> {
         let is_relevant = |row: &StoredRow| {
-            row.stamp > point.manifest.at && row.stamp <= point.at && keys.contains(&row.key)
+            let is_selected = keys.contains(&row.key) || is_in_catalog(&row.key);
+            is_selected && row.stamp > point.manifest.at && row.stamp <= point.at
         };
         let (mut newest, mut bytes, mut changes) = (NewestVersions::new(), 0, 0);
         let mut files = point.read(repository, self.exec);
         while let Some(rows) = files.try_next().await? {
             changes += rows.len() as u64;
             for row in rows.into_iter().filter(is_relevant) {
-                bytes += memory_bytes(&row);
                 // Copy the value, because a slice would keep its whole decompressed block in memory.
                 let row = StoredRow { value: row.value.as_deref().map(Bytes::copy_from_slice), ..row };
+                if is_in_catalog(&row.key) {
+                    keep_newer(&mut self.definitions, row);
+                    continue;
+                }
+                bytes += memory_bytes(&row);
                 bytes -= keep_newer(&mut newest, row).as_ref().map_or(0, memory_bytes);
             }
             if bytes >= self.sort_buffer_bytes {

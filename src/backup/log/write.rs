@@ -9,6 +9,9 @@
 //! The log skips the keys that the newest backup excludes ([`crate::classes`]), but only while the cluster's classes are
 //! those of that backup. After a change, the writer logs all keys on disk and creates a new backup. Otherwise a backup
 //! that has a key could be followed by a log that lacks its changes.
+//!
+//! From cluster version 4 on, each segment also has the changes of the catalog ([`crate::catalog_rows`]). They apply only
+//! to a backup that has a catalog, so the writer creates a backup if the newest one has none.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -19,6 +22,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::segment::{LogFile, LogStore, SPAN_MAX_MS, contiguous_segments};
+use crate::catalog_rows::read_versions;
 use crate::classes::divide;
 use crate::create::BackupJob;
 use crate::error::BackupError;
@@ -136,6 +140,16 @@ impl LogWriter {
         }
     }
 
+    /// Whether a new backup would have a catalog, but this one has none.
+    async fn lacks_catalog(&self, backup: Option<&ManifestRef>) -> Result<bool, BackupError> {
+        let Some(backup) = backup else { return Ok(false) };
+        let has_none = match self.log.repository.read_manifest(backup).await {
+            Err(BackupError::Damaged { .. }) => false,
+            manifest => manifest?.catalog.is_none(),
+        };
+        Ok(has_none && self.client.has_jobs().await?)
+    }
+
     async fn back_up(&self) -> Result<RestorableWindow, BackupError> {
         let (client, repository) = (self.client.clone(), self.log.repository.clone());
         let job =
@@ -192,6 +206,7 @@ impl LogWriter {
         out: &mpsc::Sender<(LogFile, Vec<StoredRow>)>,
     ) -> Result<Infallible, BackupError> {
         let (mut ends_at, mut read_at) = (Instant::now(), Instant::now());
+        let mut has_catalog = self.client.has_jobs().await?;
         loop {
             let file = LogFile {
                 after: upto,
@@ -216,6 +231,15 @@ impl LogWriter {
                     ends_at = started + SEGMENT_INTERVAL;
                     break;
                 }
+            }
+            // Checked after `upto` was chosen, so that no segment that follows a backup with a catalog lacks its changes.
+            if !has_catalog && self.client.has_jobs().await? {
+                has_catalog = true;
+                classes.changed.notify_one();
+            }
+            if has_catalog {
+                let mut versions = read_versions(&self.client, file.after, upto).await?;
+                open.rows.append(&mut versions);
             }
             open.flush(Some(upto)).await;
         }
@@ -314,8 +338,10 @@ impl LogWriter {
             }
         }
         window.lock().since = since.unwrap_or(Timestamp::ZERO);
+        let lacks_catalog = self.lacks_catalog(backups.last()).await?;
         if since.is_none()
             || has_new_classes
+            || lacks_catalog
             || backups.last().is_some_and(|newest| newest.at_ms() + BASE_BACKUP_AGE_MAX_MS < upto.ms())
         {
             let new = self.back_up().await?;

@@ -1,74 +1,163 @@
-//! Serves the catalog: the definitions as of a timestamp, as far as the user may see them.
+//! Serves the catalog: the definitions as of a timestamp, or their versions between two timestamps, as far as the user
+//! may see them.
 //!
-//! Definitions are MVCC rows of the meta shard, so their history lasts as long as that of any other key.
+//! Definitions are MVCC rows of the meta shard, so their history lasts as long as that of any other key. A backup also
+//! gets the ID, the keys and the start time of each unfinished data job.
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::NodeRequestHandler;
-use super::failures::failure;
+use super::failures::{forbidden, invalid};
+use super::reads::{PAGE_MAX_BYTES, PAGE_MAX_ROWS};
+use crate::change_feed::ChangeFeedServer;
+use crate::meta::controller::data_jobs::may_read;
 use crate::meta::controller::schemas::is_visible;
 use crate::meta::view::ClusterMetadata;
+use crate::replica::{PageRequest, ReadRequest};
+use nodenomad_model::access::Verb;
+use nodenomad_model::bulk::needs;
+use nodenomad_model::data_job::{DataJob, grants};
+use nodenomad_model::feed::{VersionPage, VersionQuery};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::meta_key::MetaKey;
+use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::SchemaRecord;
 use nodenomad_net::trailer::{CatalogReply, CatalogRequest, CatalogRow};
-use nodenomad_net::wire::{self, Failure, FailureCode, ViewRecord, reply};
+use nodenomad_net::wire::{Consistency, Failure, ViewRecord};
 
-/// The system keys that hold definitions.
-const PREFIXES: [&str; 3] = ["_/classes/", "_/schema/", "_/views/"];
+/// The system keys that hold definitions, in key order.
+const DEFINITIONS: &[&str] = &["_/classes/", "_/schema/", "_/views/"];
+/// The system keys that a backup stores, in key order.
+const BACKED_UP: &[&str] = &["_/classes/", "_/schema/", "_/sealed/data_jobs/", "_/views/"];
+/// A response ends once its rows have this many bytes.
+const REPLY_BYTES: usize = 4 << 20;
+
+/// The sender of a request.
+struct Reader<'a> {
+    cluster: &'a ClusterMetadata,
+    /// `None` for a member.
+    user: Option<&'a str>,
+}
+
+impl Reader<'_> {
+    /// Whether the sender has a permission, for all keys if it takes any.
+    fn has(&self, verb: Verb) -> bool {
+        grants(&self.cluster.access, self.user, &needs(&[verb], &KeyRange::user())).is_ok()
+    }
+}
 
 impl NodeRequestHandler {
     /// `user` is `None` for a member.
     pub(super) async fn serve_catalog(
         &self,
-        request: CatalogRequest,
+        request: &CatalogRequest,
         user: Option<&str>,
     ) -> Result<CatalogReply, Failure> {
         self.confirm_meta_leader().await?;
-        let at = if request.at == 0 { self.clock.now().0 } else { request.at };
+        let upto = if request.at == 0 { self.clock.now() } else { Timestamp(request.at) };
+        let after = Timestamp(request.after);
         let cluster = self.view.current();
-        let mut rows = Vec::new();
-        for prefix in PREFIXES {
-            let range = KeyRange::with_prefix(prefix.as_bytes()).expect("the prefix is a valid key");
-            let found = self.metadata_rows(&range, at).await?.into_iter();
-            let visible = found.filter(|row| self.may_see(&cluster, user, row));
-            rows.extend(visible.map(|row| CatalogRow { key: row.key, value: row.value }));
+        let reader = Reader { cluster: &cluster, user };
+        // A deleted row no longer shows which keys it concerned.
+        if request.after != 0 && !reader.has(Verb::Read) {
+            return Err(forbidden(format!("{} may not read all keys", user.unwrap_or_default())));
         }
-        Ok(CatalogReply { at, rows })
+        let first = match request.start.is_empty() {
+            true => Key::FIRST,
+            false => Key::from_internal(request.start.clone()).map_err(invalid)?,
+        };
+        let prefixes = if request.for_backup { BACKED_UP } else { DEFINITIONS };
+        let mut reply = CatalogReply { at: upto.0, ..CatalogReply::default() };
+        let mut bytes = 0;
+        for prefix in prefixes {
+            let all = KeyRange::with_prefix(prefix.as_bytes()).expect("the prefix is a valid key");
+            let resumed = (first.clone(), Timestamp(request.start_stamp));
+            let mut next = Some(resumed.max((all.start.clone(), Timestamp::ZERO)));
+            while let Some((start, start_stamp)) = next.take_if(|(start, _)| all.contains(start)) {
+                if bytes >= REPLY_BYTES {
+                    return Ok(CatalogReply { next: start.to_bytes(), next_stamp: start_stamp.0, ..reply });
+                }
+                let range = KeyRange::new(start, all.end.clone());
+                let page = self.metadata_page(VersionQuery { range, start_stamp, after, upto }).await?;
+                for (key, version) in page.versions {
+                    let row = self.visible_row(&reader, &key, version);
+                    let Some(row) = row.filter(|row| request.after != 0 || !row.is_deleted) else { continue };
+                    bytes += row.encoded_len();
+                    reply.rows.push(row);
+                }
+                next = page.next;
+            }
+        }
+        Ok(reply)
     }
 
-    async fn metadata_rows(&self, range: &KeyRange, at: u64) -> Result<Vec<wire::Row>, Failure> {
-        let mut start: Bytes = range.start.to_bytes();
-        let mut rows = Vec::new();
-        while !start.is_empty() {
-            let options = Some(wire::ReadOptions { at, ..wire::ReadOptions::default() });
-            let request = wire::Range {
-                shard: ShardId::META.0,
-                start,
-                end: range.end_to_wire(),
-                options,
-                ..wire::Range::default()
-            };
-            let reply::Body::Range(page) = self.range(request).await? else {
-                return Err(failure(FailureCode::FailureInternal, "a scan has returned no rows"));
-            };
-            rows.extend(page.rows);
-            start = page.next;
+    /// Reads versions, or the rows as of `upto` if `after` is zero.
+    async fn metadata_page(&self, query: VersionQuery) -> Result<VersionPage, Failure> {
+        let meta = self.shard(ShardId::META.0)?;
+        if query.after != Timestamp::ZERO {
+            let feeds = ChangeFeedServer { transactions: &self.transactions, clock: &self.clock };
+            return feeds.versions(&meta, query).await.map_err(|error| self.read_failure(error));
         }
-        Ok(rows)
+        let at = Some(query.upto);
+        let request = ReadRequest { consistency: Consistency::Linearizable, at, seen: Timestamp::ZERO };
+        let page = PageRequest {
+            range: query.range,
+            limit: PAGE_MAX_ROWS,
+            max_bytes: PAGE_MAX_BYTES,
+            reverse: false,
+        };
+        let (page, _) = meta.range(page, request).await.map_err(|error| self.read_failure(error))?;
+        Ok(VersionPage { versions: page.rows, next: page.next.map(|key| (key, Timestamp::ZERO)) })
     }
 
-    fn may_see(&self, cluster: &ClusterMetadata, user: Option<&str>, row: &wire::Row) -> bool {
-        match Key::from_internal(row.key.clone()).ok().as_ref().and_then(SystemKey::parse) {
+    fn visible_row(&self, reader: &Reader<'_>, key: &Key, version: Version) -> Option<CatalogRow> {
+        let Reader { cluster, user } = *reader;
+        let value = match (SystemKey::parse(key), version.value) {
             // Every client gets the classes with the shard map.
-            Some(SystemKey::Class(_)) => true,
-            Some(SystemKey::Schema(_)) => SchemaRecord::decode(row.value.clone())
-                .is_ok_and(|record| user.is_none_or(|user| is_visible(cluster, user, &record))),
-            Some(SystemKey::View(_)) => ViewRecord::decode(row.value.clone())
-                .is_ok_and(|view| self.controller.is_visible(&view, user)),
-            _ => false,
-        }
+            (Some(SystemKey::Class(_)), value) => value,
+            (Some(SystemKey::Schema(_)), value) => value.filter(|value| {
+                SchemaRecord::decode(value.clone())
+                    .is_ok_and(|record| user.is_none_or(|user| is_visible(cluster, user, &record)))
+            }),
+            (Some(SystemKey::View(_)), value) => value.filter(|value| {
+                ViewRecord::decode(value.clone()).is_ok_and(|view| self.controller.is_visible(&view, user))
+            }),
+            (None, value) if is_job(key) => value
+                .and_then(unfinished_job)
+                .filter(|job| may_read(cluster, job, user))
+                .map(|job| Bytes::from(job.encode_to_vec())),
+            _ => return None,
+        };
+        let is_deleted = value.is_none();
+        Some(CatalogRow {
+            key: key.to_bytes(),
+            value: value.unwrap_or_default(),
+            stamp: version.stamp.0,
+            is_deleted,
+        })
     }
+}
+
+/// Returns what a backup that is recovered from a node's files stores of a row of the cluster metadata.
+pub fn recovered_value(key: &Key, value: Bytes) -> Option<Bytes> {
+    match SystemKey::parse(key) {
+        Some(SystemKey::Class(_) | SystemKey::Schema(_) | SystemKey::View(_)) => Some(value),
+        None if is_job(key) => unfinished_job(value).map(|job| Bytes::from(job.encode_to_vec())),
+        _ => None,
+    }
+}
+
+fn is_job(key: &Key) -> bool {
+    matches!(MetaKey::parse(key), Some(MetaKey::DataJob(_)))
+}
+
+/// Omits the request and the errors, which can quote values.
+fn unfinished_job(record: Bytes) -> Option<DataJob> {
+    let DataJob { id, range, started_at, .. } =
+        DataJob::decode(record).ok().filter(DataJob::is_unfinished)?;
+    Some(DataJob { id, range, started_at, ..DataJob::default() })
 }

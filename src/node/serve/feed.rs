@@ -19,6 +19,7 @@ use nodenomad_net::wire::{
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, forbidden, invalid};
+use super::function_rows::is_source_range;
 
 /// Maximum number of pending watch requests per node.
 pub const WATCHERS_MAX: usize = 8 * 1024;
@@ -47,8 +48,12 @@ impl NodeRequestHandler {
 
     pub(super) async fn versions(&self, request: VersionsRequest) -> HandlerResult {
         self.check_version()?;
+        let range = match is_source_range(&request.start, &request.end) {
+            true => range_of(Span { start: request.start, end: request.end }).map_err(invalid)?,
+            false => user_range(request.start, request.end)?,
+        };
         let query = VersionQuery {
-            range: user_range(request.start, request.end)?,
+            range,
             start_stamp: Timestamp(request.start_stamp),
             after: Timestamp(request.after),
             upto: Timestamp(request.upto),

@@ -1,18 +1,20 @@
-//! The two rows of the hidden keyspace that hold the Redis gateway's function libraries.
+//! The rows of the hidden keyspace that hold the Redis gateway's function libraries, and the merge functions.
 //!
-//! One row holds the *catalog*: all libraries, in a format that the Redis gateway defines. The other holds the digest
-//! of the catalog, so that one small linearizable read shows whether a cached catalog is current. One transaction
-//! writes both rows.
+//! The libraries have two rows. One holds the *catalog*: all libraries, in a format that the Redis gateway defines. The
+//! other holds the digest of the catalog, so that one small linearizable read shows whether a cached catalog is current.
+//! One transaction writes both rows.
 //!
 //! A backup reads the rows and a restore writes them, so users have permissions for them. A function can reach all
 //! keys of its caller, so a change needs the permission to read and write all keys, and to change the configuration.
+//!
+//! Each merge function has a row with its Lua source. A backup reads these rows too, but only the outbox writes them.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::audit::{AuditCaller, AuditOutcome};
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::wire::outcome;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{CommitRequest, FailureCode, reply};
@@ -22,6 +24,7 @@ use super::failures::HandlerResult;
 
 const DIGEST_ROW: [u8; 2] = [0x48, 0x00];
 const CATALOG_ROW: [u8; 2] = [0x48, 0x01];
+const MERGE_TABLE: u8 = 0x35;
 
 pub fn digest_key() -> Key {
     Key::FIRST_HIDDEN.sibling(&DIGEST_ROW)
@@ -29,6 +32,27 @@ pub fn digest_key() -> Key {
 
 pub fn catalog_key() -> Key {
     Key::FIRST_HIDDEN.sibling(&CATALOG_ROW)
+}
+
+pub fn merge_function_key(name: &str) -> Key {
+    Key::FIRST_HIDDEN.sibling(&[&[MERGE_TABLE][..], name.as_bytes()].concat())
+}
+
+/// The inverse of [`merge_function_key`].
+pub fn merge_function_name(key: &Key) -> Option<&str> {
+    std::str::from_utf8(key.name().strip_prefix(&[MERGE_TABLE])?).ok().filter(|_| key.is_hidden())
+}
+
+/// The rows with the code of the merge functions, and of the libraries.
+pub fn source_ranges() -> [KeyRange; 2] {
+    let end = Key::FIRST_HIDDEN.sibling(&[MERGE_TABLE + 1]);
+    [KeyRange::new(merge_function_key(""), Some(end)), KeyRange::of(&catalog_key())]
+}
+
+/// Whether a range, given in its wire form, lies inside one of the [`source_ranges`].
+pub(super) fn is_source_range(start: &[u8], end: &[u8]) -> bool {
+    let encloses = |range: &KeyRange| range.contains_stored(start) && end <= &range.end_to_wire()[..];
+    Key::is_hidden_bytes(start) && start < end && source_ranges().iter().any(encloses)
 }
 
 /// The digest of a catalog. Both are empty if there are no libraries.

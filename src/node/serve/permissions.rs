@@ -9,7 +9,7 @@
 //!
 //! No user has a permission for hidden keys, even while permissions are not enforced. Index entries are an exception:
 //! reading them is like reading all rows of their schema, and deleting them is a change of the configuration. So
-//! are the rows of Redis functions ([`super::function_rows`]).
+//! are the rows of functions ([`super::function_rows`]).
 
 use nodenomad_model::access::{Directory, Permissions, Verb};
 use nodenomad_model::class::{Class, PrefixClass};
@@ -31,7 +31,7 @@ use nodenomad_schema::index;
 
 use super::NodeRequestHandler;
 use super::failures::{failure, forbidden, invalid};
-use super::function_rows::is_function_row;
+use super::function_rows::{is_function_row, is_source_range};
 
 /// A permission that a request requires. Keys are in their stored form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,6 +201,11 @@ pub fn required_permissions(body: &request::Body, check: &mut PermissionCheck<'_
             if is_function_row(key) && matches!(body, Body::Get(_) | Body::Fresh(_) | Body::Commit(_)) =>
         {
             function_permissions(verb, check)
+        }
+        RequiredPermission::Range(Verb::Read, start, end)
+            if is_source_range(start, end) && matches!(body, Body::Range(_) | Body::Versions(_)) =>
+        {
+            function_permissions(Verb::Read, check)
         }
         _ => check_through_index(permission, check),
     };

@@ -1,7 +1,7 @@
 //! Serves clients' point reads and range scans.
 //!
-//! A response holds at most one page plus one row, and never contains secret system records. A scan never
-//! returns hidden rows. Authorization happens before these handlers run.
+//! A response holds at most one page plus one row, and never contains secret system records. A scan returns no
+//! hidden rows except index entries and the code of functions. Authorization happens before these handlers run.
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -19,6 +19,7 @@ use nodenomad_schema::index::described_rows;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, forbidden, invalid};
+use super::function_rows::is_source_range;
 
 /// Maximum number of rows in one page.
 pub const PAGE_MAX_ROWS: usize = 4096;
@@ -138,11 +139,11 @@ impl NodeRequestHandler {
     pub(super) async fn range(&self, req: wire::Range) -> HandlerResult {
         let which = req.which();
         let range = range_of(Span { start: req.start, end: req.end }).map_err(invalid)?;
-        let is_index = range
-            .end
-            .as_ref()
-            .is_some_and(|end| described_rows(range.start.as_bytes(), end.as_bytes()).is_some());
-        if range.start.is_hidden() && !is_index {
+        let is_exposed = range.end.as_ref().map(Key::as_bytes).is_some_and(|end| {
+            described_rows(range.start.as_bytes(), end).is_some()
+                || is_source_range(range.start.as_bytes(), end)
+        });
+        if range.start.is_hidden() && !is_exposed {
             return Ok(reply::Body::Range(wire::RangeReply::default()));
         }
         if range.end.is_none() && !range.start.is_known_to_version_1() {
@@ -152,7 +153,7 @@ impl NodeRequestHandler {
         let max_rows = knob(Knob::ReplyRows, PAGE_MAX_ROWS);
         let max_bytes = if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES };
         let page = PageRequest {
-            range: if is_index { range } else { range.within_keyspace().without_hidden() },
+            range: if is_exposed { range } else { range.within_keyspace().without_hidden() },
             limit: match req.limit as usize {
                 _ if fault(Point::SmallPage) => SMALL_PAGE_ROWS,
                 0 => max_rows,

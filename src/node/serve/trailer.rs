@@ -54,7 +54,7 @@ impl NodeRequestHandler {
                 reply.jobs = Some(Box::new(self.serve_jobs(request, user, deadline).await?));
             }
             Some(request_trailer::Body::Catalog(request)) => {
-                reply.catalog = Some(Box::new(self.serve_catalog(**request, user).await?));
+                reply.catalog = Some(Box::new(self.serve_catalog(request, user).await?));
             }
             _ => return Err(invalid(UNKNOWN_REQUEST)),
         }

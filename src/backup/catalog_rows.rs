@@ -1,0 +1,113 @@
+//! The catalog in a backup: the rows of the cluster metadata that hold definitions, and the hidden rows of functions.
+//!
+//! A manifest has these rows as of its timestamp, from cluster version 4 on. The log has their later versions beside
+//! those of the user keys, and earlier releases skip them there. The rows stay encoded, so a record keeps the fields
+//! that this release does not know. [`super::catalog`] interprets them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use serde::{Deserialize, Serialize};
+
+use nodenomad_client::{Cause, Client, Error, StoredRow};
+use nodenomad_model::key::Key;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::trailer::{CatalogReply, CatalogRequest, CatalogRow};
+use nodenomad_node::serve::function_rows::source_ranges;
+
+/// The rows of the catalog at one time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogRows {
+    #[serde(with = "encoded")]
+    pub rows: BTreeMap<Key, Bytes>,
+}
+
+impl CatalogRows {
+    /// Reads the rows in the cluster metadata that the user may see.
+    pub async fn read(client: &Client, at: Timestamp) -> Result<CatalogRows, Error> {
+        let reply = read_metadata(client, Timestamp::ZERO, at).await?;
+        let mut catalog = CatalogRows::default();
+        for row in reply.rows {
+            catalog.apply(&to_stored_row(row)?);
+        }
+        Ok(catalog)
+    }
+
+    /// Applies a later version of a row.
+    pub fn apply(&mut self, row: &StoredRow) {
+        match &row.value {
+            Some(value) => self.rows.insert(row.key.clone(), value.clone()),
+            None => self.rows.remove(&row.key),
+        };
+    }
+}
+
+/// Whether a row of the log belongs to the catalog.
+pub fn is_in_catalog(key: &Key) -> bool {
+    key.database().is_none()
+}
+
+/// Reads the rows of the functions. Needs the permission to read all keys.
+pub async fn read_functions(client: &Client, at: Timestamp) -> Result<BTreeMap<Key, Bytes>, Error> {
+    let mut rows = BTreeMap::new();
+    for range in source_ranges() {
+        let found: Vec<StoredRow> = client.snapshot(at).stored(range, Timestamp::ZERO).try_concat().await?;
+        rows.extend(found.into_iter().filter_map(|row| Some((row.key, row.value?))));
+    }
+    Ok(rows)
+}
+
+/// Reads the versions of all rows of the catalog after `after` and up to `upto`.
+pub async fn read_versions(
+    client: &Client,
+    after: Timestamp,
+    upto: Timestamp,
+) -> Result<Vec<StoredRow>, Error> {
+    let reply = read_metadata(client, after, upto).await?;
+    let mut rows = reply.rows.into_iter().map(to_stored_row).collect::<Result<Vec<_>, Error>>()?;
+    for range in source_ranges() {
+        for (key, version) in client.versions(range, after, upto).try_concat().await? {
+            rows.push(plain_row(key, version.value, version.stamp));
+        }
+    }
+    Ok(rows)
+}
+
+async fn read_metadata(client: &Client, after: Timestamp, at: Timestamp) -> Result<CatalogReply, Error> {
+    let request = CatalogRequest { at: at.0, after: after.0, for_backup: true, ..CatalogRequest::default() };
+    let what = "a meta leader at cluster version 4 has no catalog";
+    client.read_catalog(request).await?.ok_or(Error::Internal(Cause::Senseless { what }))
+}
+
+fn to_stored_row(row: CatalogRow) -> Result<StoredRow, Error> {
+    let value = (!row.is_deleted).then_some(row.value);
+    Ok(plain_row(Key::from_internal(row.key)?, value, Timestamp(row.stamp)))
+}
+
+fn plain_row(key: Key, value: Option<Bytes>, stamp: Timestamp) -> StoredRow {
+    StoredRow { key, value, stamp, expires_at_ms: None, kind: RowKind::Value }
+}
+
+/// Serializes rows as an object whose names and values are in base64.
+mod encoded {
+    use super::{BTreeMap, Bytes, Key};
+    use base64::Engine as _;
+    use base64::prelude::BASE64_STANDARD;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error as _};
+
+    pub fn serialize<S: Serializer>(rows: &BTreeMap<Key, Bytes>, serializer: S) -> Result<S::Ok, S::Error> {
+        let encode = |bytes: &[u8]| BASE64_STANDARD.encode(bytes);
+        serializer.collect_map(rows.iter().map(|(key, value)| (encode(key.as_bytes()), encode(&value[..]))))
+    }
+
+    pub fn deserialize<'d, D: Deserializer<'d>>(deserializer: D) -> Result<BTreeMap<Key, Bytes>, D::Error> {
+        let decode = |text: String| BASE64_STANDARD.decode(text).map(Bytes::from).map_err(D::Error::custom);
+        let mut rows = BTreeMap::new();
+        for (key, value) in BTreeMap::<String, String>::deserialize(deserializer)? {
+            rows.insert(Key::from_internal(decode(key)?).map_err(D::Error::custom)?, decode(value)?);
+        }
+        Ok(rows)
+    }
+}

@@ -249,6 +249,7 @@ impl Client {
                     .await?
                     .require_valid_rows()?;
                 done.verified_since = record.since;
+                done.built_at = self.seen().0;
             } else if !stored.is_complete() {
                 done.built = record.indexes.iter().map(|index| index.id).collect();
                 done.built_at = match self.backfill(&stored, progress).await {

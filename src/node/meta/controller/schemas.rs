@@ -147,6 +147,11 @@ impl Controller {
     /// Records finished work. A dropped schema is deleted once it has no entries left.
     async fn schema_progress(&self, progress: &SchemaProgress) -> Result<Option<SchemaRecord>, AdminError> {
         let Some((stored, stamp)) = self.stored_schema(&progress.name)? else { return Ok(None) };
+        // The record must be newer than the rows that it vouches for, or a restore to a time between them would pair a
+        // verified schema with invalid rows.
+        self.clock
+            .merge(Timestamp(progress.built_at))
+            .map_err(|ahead| AdminError::Busy(ahead.to_string()))?;
         let (key, record) = (SystemKey::Schema(progress.name.clone()), stored.advanced(progress));
         if record.dropped && record.garbage.is_empty() {
             let batch = MetadataBatch::default().delete(&key, stamp);

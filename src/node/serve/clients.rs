@@ -339,12 +339,16 @@ impl NodeRequestHandler {
         request: wire::AdminRequest,
         deadline: Instant,
     ) -> HandlerResult {
+        let mut warning = None;
         if let Some(wire::admin_request::Body::ClassChange(change)) = &request.body {
             self.check_consumers(change, deadline).await?;
+            warning = self.missing_merge_function(change, deadline).await;
         }
         self.confirm_meta_leader().await?;
         let response = self.controller.serve_for(request, caller).await;
-        response.map(reply::Body::Admin).map_err(|error| self.admin_failure(error))
+        let mut response = response.map_err(|error| self.admin_failure(error))?;
+        response.sentences.extend(warning);
+        Ok(reply::Body::Admin(response))
     }
 
     /// Confirms with a quorum that this node still leads the meta shard. A response from the metadata is then

@@ -5,7 +5,9 @@ use tokio::time::{Instant, timeout};
 use crate::audit::{AuditCaller, AuditOutcome};
 use crate::request_metrics::code_name;
 use nodenomad_model::access::Verb;
+use nodenomad_model::class::{Class, Conflict};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::outbox_request::Body;
@@ -13,6 +15,7 @@ use nodenomad_net::wire::{ClassChange, Failure, FailureCode, OutboxRequest, repl
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, forbidden, invalid};
+use super::function_rows::merge_function_key;
 use super::permissions::{RequiredPermission, is_permitted};
 
 impl NodeRequestHandler {
@@ -71,6 +74,31 @@ impl NodeRequestHandler {
             )),
             Ok(false) | Err(_) => Ok(()),
         }
+    }
+
+    /// Returns a warning if a class names a merge function that does not exist. The caller may lack the permission to
+    /// find that out.
+    pub(super) async fn missing_merge_function(
+        &self,
+        change: &ClassChange,
+        deadline: Instant,
+    ) -> Option<String> {
+        self.metadata.leader_term()?;
+        let Conflict::Merge(name) = Class::parse(&change.class, &change.options).ok()?.conflict else {
+            return None;
+        };
+        // The function's shard may be unavailable, and the change itself needs most of the time.
+        let limit = deadline.saturating_duration_since(Instant::now()) / 8;
+        let key = merge_function_key(&name);
+        let found =
+            timeout(limit, self.transactions.read(&key, Timestamp::ZERO, deadline)).await.ok()?.ok()?;
+        found.is_none().then(|| {
+            format!(
+                "the merge function {name} does not exist, so conflicting puts under `{}` cannot be merged; store it with \
+                 nomad outbox merge put {name} FILE",
+                change.prefix.escape_ascii()
+            )
+        })
     }
 
     /// Whether a user has a permission for a key now. The outbox asks when it delivers a write, which can be long

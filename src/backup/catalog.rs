@@ -17,9 +17,9 @@ use prost::Message;
 
 use super::catalog_rows::CatalogRows;
 use super::manifest::StoredView;
-use nodenomad_client::schema::{Impact, OnProgress, SchemaError};
+use nodenomad_client::schema::{Impact, OnProgress, Schema, SchemaError};
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::class::{Conflict, PrefixClass, Storage, Writes};
+use nodenomad_model::class::{Classes, Conflict, PrefixClass, Storage, Writes};
 use nodenomad_model::data_job::DataJob;
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::{Database, Key, KeyRange};
@@ -74,6 +74,33 @@ impl Catalog {
             (catalog, 0) => Ok(Some(catalog)),
             _ => Err(Error::Internal(Cause::Senseless { what: "a definition cannot be decoded" })),
         }
+    }
+
+    /// Like [`Catalog::read`] for the present, with a meta leader of any release.
+    pub async fn current(client: &Client) -> Result<Catalog, Error> {
+        if let Some(catalog) = Catalog::read(client, None).await? {
+            return Ok(catalog);
+        }
+        let mut texts = Vec::new();
+        for stored in client.schemas().await? {
+            texts.extend((!stored.record.dropped).then_some(stored.record.text));
+        }
+        let views = StoredView::list(client, false).await?;
+        Ok(Catalog::from_lists(client.newest_map().await?.classes(), &texts, &views).0)
+    }
+
+    /// Like [`Catalog::from_rows`], for the fields of a manifest without a catalog.
+    pub fn from_lists(classes: &Classes, schemas: &[String], views: &[StoredView]) -> (Catalog, usize) {
+        let classes = classes.iter().map(|class| Some(Definition::Class(PrefixClass::clone(class))));
+        let schemas = schemas.iter().map(|text| {
+            let Schema { name, prefix, .. } = Schema::parse(text).ok()?;
+            prefix_range(prefix.as_bytes()).ok()?;
+            Some(Definition::Schema { name, prefix, text: text.clone() })
+        });
+        let views = views.iter().map(|view| view.rows().map(|_| Definition::View(view.clone())));
+        let parsed: Vec<Option<Definition>> = classes.chain(schemas).chain(views).collect();
+        let damaged = parsed.iter().filter(|it| it.is_none()).count();
+        (Catalog(parsed.into_iter().flatten().collect()), damaged)
     }
 
     /// Returns the definitions in `rows`, and the number of rows that cannot be decoded.
@@ -156,19 +183,23 @@ fn parse_row(key: &Key, value: &Bytes) -> Option<Option<(u64, Definition)>> {
 impl Definition {
     /// The keys that the definition covers. Those of a view are its rows.
     pub fn range(&self) -> KeyRange {
-        let prefix = match self {
-            Definition::Class(class) => return class.range.clone(),
-            Definition::Schema { prefix, .. } => prefix,
-            Definition::View(view) => &view.target,
-        };
-        Database::default().with_prefix(prefix.as_bytes()).expect("the cluster has accepted the prefix")
+        Database::default().with_prefix(self.prefix()).expect("the cluster has accepted the prefix")
+    }
+
+    /// The prefix of [`Definition::range`].
+    pub fn prefix(&self) -> &[u8] {
+        match self {
+            Definition::Class(class) => &class.prefix[..],
+            Definition::Schema { prefix, .. } => prefix.as_bytes(),
+            Definition::View(view) => view.target.as_bytes(),
+        }
     }
 
     pub fn as_class(&self) -> Option<&PrefixClass> {
         if let Definition::Class(class) = self { Some(class) } else { None }
     }
 
-    fn is_inside(&self, range: &KeyRange) -> bool {
+    pub fn is_inside(&self, range: &KeyRange) -> bool {
         self.range().intersection(range) == self.range()
     }
 
@@ -198,7 +229,7 @@ impl Definition {
         }
     }
 
-    fn can_remove_keys(&self) -> bool {
+    pub fn can_remove_keys(&self) -> bool {
         matches!(self, Definition::Class(it) if it.class.evicts_from_disk() || it.class.storage == Storage::Memory)
     }
 }
@@ -354,12 +385,15 @@ pub async fn finish_schemas(
     Ok(warnings)
 }
 
-async fn set_class(client: &Client, class: &PrefixClass) -> Result<(), Error> {
+/// Gives a prefix its class, and waits until that is in force.
+pub async fn set_class(client: &Client, class: &PrefixClass) -> Result<(), Error> {
+    client.change_class_and_wait(class_change(class)).await.map(drop)
+}
+
+/// Returns the request that sets a class.
+pub fn class_change(class: &PrefixClass) -> ClassChange {
     let ClassRecord { prefix, class, options } = class.to_record();
-    client
-        .change_class_and_wait(ClassChange { prefix, class, options, ..ClassChange::default() })
-        .await
-        .map(drop)
+    ClassChange { prefix, class, options, ..ClassChange::default() }
 }
 
 /// Removes a schema, if it exists.

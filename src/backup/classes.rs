@@ -3,9 +3,8 @@
 //! A backup must cover all keys, so a range with `backup=no` is a part without rows. The manifest's classes say which
 //! empty parts are excluded.
 //!
-//! A restore writes the keys first and the classes last. In the other order, a default TTL would be added to keys that
-//! had none, and a size limit could refuse or evict them. A class that does neither comes first instead if the cluster
-//! has an enclosing class that would.
+//! A restore sets the missing classes before the keys, so that the keys are placed correctly and shielded from an
+//! enclosing class. A class with a size limit or available writes could refuse or evict the keys, and follows them.
 //!
 //! ## Invariants and what guards each
 //!

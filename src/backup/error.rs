@@ -5,6 +5,7 @@ use super::location::LocationError;
 use super::manifest::{BackupPart, ManifestError};
 use nodenomad_client as client;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wording::counted;
 use nodenomad_net::error_chain;
 
 /// The file that marks a backup location.
@@ -69,6 +70,9 @@ pub enum BackupError {
         "verification failed for the keys from `{start}` on: the scan's {scanned} rows do not match the checksum of the {expected} rows in the shards"
     )]
     Mismatch { start: String, scanned: u64, expected: u64 },
+    /// A frozen target differs from what the restore has written, which is a bug or damage in the cluster.
+    #[error("verification failed: the cluster lacks {} of the backup, such as {example}", counted(*rows, "row", "rows"))]
+    Unverified { rows: u64, example: String },
 }
 
 /// How a file is damaged.
@@ -88,7 +92,7 @@ pub enum Damage {
     Rows { found: u64, expected: u64 },
 }
 
-fn format_time(at: Timestamp) -> impl std::fmt::Display {
+pub(crate) fn format_time(at: Timestamp) -> impl std::fmt::Display {
     /// The end of the year 9999. RFC 3339 cannot represent later times, and a file name can contain any
     /// number.
     const LAST_MS: u64 = 253_402_300_799_999;

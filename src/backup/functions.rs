@@ -1,8 +1,8 @@
 //! Redis function libraries in backups. The manifest of a full backup stores their catalog, as the cluster had it when
 //! the backup began.
 //!
-//! Only the Redis gateway can parse a catalog, so a restore cannot merge two of them. It never replaces libraries that
-//! the cluster already has.
+//! Only the Redis gateway can parse a catalog, so a restore cannot merge two of them. It keeps the libraries that the
+//! cluster already has, or replaces all of them.
 //!
 //! ## Invariants and what guards each
 //!
@@ -62,6 +62,16 @@ impl StoredFunctions {
                 }
             }
             Ok(RestoredFunctions::Applied)
+        };
+        client.txn(work).await
+    }
+
+    /// Stores the libraries in place of those that the cluster has.
+    pub async fn replace(&self, client: &Client) -> Result<(), Error> {
+        let work = |txn: Txn| async move {
+            rows(self.0.clone())
+                .into_iter()
+                .try_for_each(|(key, value)| txn.write(key, value, RowKind::Value, None))
         };
         client.txn(work).await
     }

@@ -15,11 +15,12 @@
 //! | creating, verifying and pruning backups | [`plan`], [`history_hold`], [`create`]; [`rows`], [`check`]; [`retention`] |
 //! | reporting the progress of backups and restores to the cluster | [`run_report`] |
 //! | the log of all changes between backups | [`log`] |
-//! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`schemas`], [`views`], `resume`; the dry run is [`preview`] |
+//! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`views`], `resume`; the dry run is [`preview`] |
 //! | turning the data of a cluster that has lost its quorum into a backup | [`recovery`] |
 //! | what restores share with the undo of a data job | [`catalog`], [`row_writes`], [`size_limit`], [`graphs`] |
 //! | restoring keys from the cluster's own MVCC history | [`history_restore`] |
 //! | complete exports as JSON lines, and their import | [`export`] |
+//! | planted bugs for tests | [`fault`] |
 //!
 //! A backup lists every key that existed, and either contains its value or refers to a chunk that does. Each
 //! backup can therefore be restored on its own, and a reader detects missing data. The cluster need not
@@ -27,6 +28,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod fault;
 pub mod location;
 pub mod encryption;
 pub mod chunk;
@@ -35,6 +37,7 @@ pub mod classes;
 pub mod functions;
 pub mod catalog_rows;
 pub mod manifest;
+pub mod views;
 pub mod catalog;
 pub mod error;
 pub mod head;
@@ -53,10 +56,8 @@ pub mod collections;
 mod resume;
 pub mod row_writes;
 pub mod size_limit;
-pub mod views;
 pub mod graphs;
 pub mod restore;
-pub mod schemas;
 pub mod preview;
 pub mod presplit;
 pub mod history_restore;

@@ -2,8 +2,8 @@
 //! prefix, which can be replaced with another prefix.
 //!
 //! The restore uses ordinary writes, so replication to a quorum, disk space checks and automatic shard splits
-//! all apply. Rows get new timestamps. A key keeps its expiry time, so keys that were to expire together still
-//! do, and an expired key is not restored.
+//! all apply. Rows get new timestamps, and are otherwise verbatim: a key keeps its expiry time, and gets no TTL from
+//! its class. An expired key is not restored.
 //!
 //! Collections get new generations ([`super::collections`]). One salt per run determines them, so each row
 //! can be written independently of the part that contains it. A head that refers to pages is written after
@@ -11,9 +11,28 @@
 //!
 //! The restore overwrites no key unless `overwrite` is set, and never removes keys. It is not atomic: a
 //! concurrent reader sees only some of the keys, but each with its final value. After an interruption, a
-//! second run with `overwrite` writes the missing keys.
+//! second run with `overwrite` writes the missing keys and creates the missing definitions.
+//!
+//! | module | content |
+//! |---|---|
+//! | `span_rows` | reading the backup ahead of the writes or after them, to compare it with the cluster |
+//! | `translation`, `functions`, `definitions` | which definitions return, and under which names |
+//! | `plan` | the checks before the first write |
+//! | `lease` | the data job that reserves or freezes the target |
+//! | `steps` | the order of the steps, and the verification |
+//!
+//! ## Invariants and what guards each
+//!
+//! - After a restore, the indexes equal the data and unique fields are enforced: guarded by
+//!   `cluster::schema::faults::indexes_equal_the_data_despite_faults`.
 
+mod span_rows;
+mod translation;
+mod functions;
+mod definitions;
 mod plan;
+mod lease;
+mod steps;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,23 +44,24 @@ use parking_lot::Mutex;
 
 use super::collections::CollectionHead;
 use super::error::BackupError;
+use super::fault::{Bug, take_planted};
 use super::history_hold::send_backup_request;
 use super::log::overlay::LogOverlay;
 use super::manifest::{BackupPart, Manifest};
 use super::repository::Repository;
 use super::resume::already_restored;
 use super::rows::PartRows;
-use nodenomad_client::{BatchOperation, Batcher, Client, Effects, Error, RangeQuery, StoredRow, Txn};
-use nodenomad_model::class::{Classes, PrefixClass};
+use nodenomad_client::schema::{Phase, SchemaError};
+use nodenomad_client::{Batcher, Client, Effects, Error, RangeQuery, StoredRow, Txn};
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::txn::span_of;
 use nodenomad_model::version::RESTORE_RECORD_SINCE;
-use nodenomad_model::wire::{ClassRecord, Owner};
 use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::wire::{ClassChange, backup_request};
-pub use plan::RestorePlan;
+use nodenomad_net::wire::backup_request;
+pub use plan::{Freeze, RestoreOptions, RestorePlan};
+pub use steps::RestoreOutcome;
 
 /// The number of parts that are restored concurrently.
 const CONCURRENT_PARTS: usize = 4;
@@ -82,13 +102,30 @@ pub struct RestoreProgress {
     pub unchanged: u64,
 }
 
-/// The state that the concurrent parts of one restore share.
+/// What a running restore is doing.
+#[derive(Clone, Copy, Debug)]
+pub enum RestoreStep {
+    Writing(RestoreProgress),
+    /// It has compared this many bytes of the backup with the cluster.
+    Verifying(u64),
+    /// A step of a schema has processed this many rows.
+    Deriving(Phase, u64),
+}
+
+/// A backup with its logged changes.
+#[derive(Clone, Copy)]
+struct Source<'s> {
+    manifest: &'s Manifest,
+    changes: &'s LogOverlay,
+}
+
+/// The state that the steps and the concurrent parts of one restore share.
 struct RestoreRun<'r> {
-    manifest: &'r Manifest,
-    changes: &'r LogOverlay,
+    source: Source<'r>,
     plan: &'r RestorePlan,
-    count: &'r (dyn Fn(RestoreProgress) + Sync),
-    effects: &'r Effects,
+    progress: Mutex<RestoreProgress>,
+    report: &'r (dyn Fn(RestoreStep) + Send + Sync),
+    effects: Effects,
     /// Set after a failure. The other parts then end early.
     has_failed: AtomicBool,
 }
@@ -108,6 +145,17 @@ impl RestoreProgress {
         self.expired += u64::from(has_expired);
         self.rows += u64::from(!has_expired && row.kind != RowKind::Page);
         !has_expired
+    }
+}
+
+impl RestoreRun<'_> {
+    fn count(&self, more: RestoreProgress) {
+        let mut all = self.progress.lock();
+        all.rows += more.rows;
+        all.bytes += more.bytes;
+        all.expired += more.expired;
+        all.unchanged += more.unchanged;
+        (self.report)(RestoreStep::Writing(*all));
     }
 }
 
@@ -153,6 +201,32 @@ impl KeyMapping {
             _ => Ok(key),
         }
     }
+
+    /// Maps a selected row to its form in the cluster. `salt` changes the generation of a collection.
+    fn map_row(&self, row: StoredRow, salt: u64) -> Result<StoredRow, Error> {
+        match row.kind {
+            RowKind::Page => {
+                let page_id = row.key.owner_of_page().zip(row.key.page_number());
+                // A page row without a valid page key belongs to no collection.
+                let Some(((owner, generation), number)) = page_id else { return Ok(row) };
+                let key = self.map_key(owner)?.page(generation ^ salt, number);
+                Ok(StoredRow { key, ..row })
+            }
+            RowKind::Value | RowKind::Collection => {
+                let key = self.map_key(row.key)?;
+                let head = row.value.as_ref().and_then(|value| CollectionHead::parse(row.kind, value));
+                let value =
+                    head.map(|head| head.encode_with_generation(head.generation ^ salt)).or(row.value);
+                Ok(StoredRow { key, value, ..row })
+            }
+        }
+    }
+
+    /// Whether a selected row is restored into one of these ranges of the cluster.
+    fn maps_into(&self, row: &StoredRow, ranges: &[KeyRange]) -> bool {
+        !ranges.is_empty()
+            && self.map_key(row.key.clone()).is_ok_and(|key| ranges.iter().any(|range| range.contains(&key)))
+    }
 }
 
 impl RestoreJob {
@@ -174,53 +248,10 @@ impl RestoreJob {
         }
     }
 
-    /// Restores the selected keys of a backup, with the logged `changes` applied.
-    pub async fn run(
-        &self,
-        manifest: &Manifest,
-        changes: &LogOverlay,
-        report: impl FnMut(&RestoreProgress) + Send,
-    ) -> Result<RestoreProgress, BackupError> {
-        self.check_target_empty().await?;
-        let plan = self.plan(manifest, changes).await?;
-        self.run_planned(&plan, manifest, changes, report).await
-    }
-
-    /// Like [`RestoreJob::run`], after [`RestoreJob::check_target_empty`] and [`RestoreJob::plan`] have passed.
-    pub async fn run_planned(
-        &self,
-        plan: &RestorePlan,
-        manifest: &Manifest,
-        changes: &LogOverlay,
-        report: impl FnMut(&RestoreProgress) + Send,
-    ) -> Result<RestoreProgress, BackupError> {
-        let progress = Mutex::new((RestoreProgress::default(), report));
-        let count = |more: RestoreProgress| {
-            let (all, report) = &mut *progress.lock();
-            *all = RestoreProgress {
-                rows: all.rows + more.rows,
-                bytes: all.bytes + more.bytes,
-                expired: all.expired + more.expired,
-                unchanged: all.unchanged + more.unchanged,
-            };
-            report(all);
-        };
-        let effects = Effects::default();
-        let has_failed = AtomicBool::new(false);
-        let run = RestoreRun { manifest, changes, plan, count: &count, effects: &effects, has_failed };
-        self.write_all(&run).await.map_err(|error| match error {
-            BackupError::Cluster(error) => effects.error(error).into(),
-            error => error,
-        })?;
-        Ok(progress.lock().0)
-    }
-
     async fn write_all(&self, run: &RestoreRun<'_>) -> Result<(), BackupError> {
-        for class in &run.plan.early_classes {
-            run.effects.record(1, self.client.change_class_and_wait(class_change(class)).await)?;
-        }
+        let manifest = run.source.manifest;
         // The log can have some changes of excluded keys, but never all.
-        let parts = self.mapping.parts(&run.manifest.parts)?.filter(|part| !run.manifest.excludes(part));
+        let parts = self.mapping.parts(&manifest.parts)?.filter(|part| !manifest.excludes(part));
         let work = parts.map(|part| self.restore_part(run, part).boxed());
         let mut heads = Vec::new();
         let mut results = stream::iter(work).buffered(CONCURRENT_PARTS);
@@ -234,7 +265,7 @@ impl RestoreJob {
                         .is_none_or(|end| end <= written.end)
                 };
                 let complete: Vec<StoredRow> = heads.extract_if(.., |head| is_done(head)).collect();
-                self.write_collections(complete, run.effects).await?;
+                self.write_collections(complete, &run.effects).await?;
             }
             Ok::<_, BackupError>(())
         };
@@ -244,48 +275,7 @@ impl RestoreJob {
             while results.next().await.is_some() {}
             return Err(error);
         }
-        Ok(self.write_collections(heads, run.effects).await?)
-    }
-
-    /// The backup's classes for the selected prefixes that `current` lacks, under their new names, inner ones first.
-    fn missing_classes(&self, manifest: &Manifest, current: &Classes) -> Vec<PrefixClass> {
-        let renamed = manifest.classes.0.iter().filter_map(|owner| {
-            let prefix = match &self.mapping {
-                KeyMapping::All => owner.prefix.to_vec(),
-                KeyMapping::Prefix { from, to } => [&to[..], owner.prefix.strip_prefix(&from[..])?].concat(),
-            };
-            PrefixClass::new(&prefix, owner.class.clone()).ok()
-        });
-        let mut missing: Vec<_> = renamed.filter(|it| current.get(&it.prefix).is_none()).collect();
-        missing.reverse();
-        missing
-    }
-
-    /// Sets the backup's classes for the selected prefixes, under their new names, unless the cluster has a class for
-    /// that prefix. Call this after [`RestoreJob::run`]. Returns each such class, with the reason if it was not set.
-    ///
-    /// Longer prefixes come first, and a class is not set if one inside it is missing. The enclosing class could
-    /// otherwise evict or expire the keys that were just restored.
-    pub async fn restore_classes(&self, manifest: &Manifest) -> Vec<(PrefixClass, Result<(), String>)> {
-        let mut outcomes: Vec<(PrefixClass, Result<(), String>)> = Vec::new();
-        for class in self.missing_classes(manifest, &self.client.classes()) {
-            let missing =
-                outcomes.iter().find(|(inner, set)| set.is_err() && inner.prefix.starts_with(&class.prefix));
-            let outcome = match (self.overwrite, missing) {
-                // The prefix may hold other keys, which the class could expire or evict.
-                (true, _) => Err("a restore that overwrites keys does not change classes".to_owned()),
-                (false, Some((inner, _))) => Err(format!(
-                    "it would also apply to `{}`, whose own class must be set first",
-                    inner.prefix.escape_ascii()
-                )),
-                (false, None) => {
-                    let set = self.client.change_class_and_wait(class_change(&class)).await;
-                    set.map(drop).map_err(|error| error.cause().to_string())
-                }
-            };
-            outcomes.push((class, outcome));
-        }
-        outcomes
+        Ok(self.write_collections(heads, &run.effects).await?)
     }
 
     /// Fails if the target range contains keys, unless `overwrite` is set.
@@ -310,8 +300,8 @@ impl RestoreJob {
             return Ok(written);
         }
         // Only the graph library and a restore may write the rows of a graph.
-        let writer = self.client.with_claim(Owner::Graph, 0);
-        let mut values = ValueWriter { client: &writer, effects: run.effects, batcher: None };
+        let writer = self.client.with_graph_claim();
+        let mut values = ValueWriter { client: &writer, effects: &run.effects, batcher: None };
         let result = self.write_rows(run, part, &mut values, &mut written.heads).await;
         let finished = values.finish().await;
         result?;
@@ -326,56 +316,65 @@ impl RestoreJob {
         values: &mut ValueWriter<'_>,
         heads: &mut Vec<StoredRow>,
     ) -> Result<(), BackupError> {
-        let stored = PartRows::open(&self.repository, &run.manifest.cluster, part).await?;
-        let mut rows = run.changes.merge_with(part, stored);
-        let (selected, view_rows) = (self.mapping.range()?, &run.plan.skipped);
+        let stored = PartRows::open(&self.repository, &run.source.manifest.cluster, part).await?;
+        let mut rows = run.source.changes.merge_with(part, stored);
+        let selected = self.mapping.range()?;
         while !run.has_failed.load(Ordering::Relaxed)
             && let Some(mut found) = rows.next().await?
         {
-            found.retain(|row| selected.contains(&row.key));
-            let is_in_view = |key: Key| view_rows.iter().any(|rows| rows.contains(&key));
-            found.retain(|row| {
-                view_rows.is_empty() || !self.mapping.map_key(row.key.clone()).is_ok_and(is_in_view)
-            });
-            let unchanged = self.unchanged(&found).await?;
             let now_ms = self.client.seen().ms();
-            let (mut collections, mut progress) = (Vec::new(), RestoreProgress::default());
+            let mut progress = RestoreProgress::default();
+            found.retain(|row| {
+                selected.contains(&row.key)
+                    && !self.mapping.maps_into(row, &run.plan.skipped)
+                    && progress.count(row, now_ms)
+            });
+            found.retain(|row| !self.mapping.maps_into(row, &run.plan.unchanged));
+            let unchanged = self.unchanged(run.plan, &found).await?;
+            found.retain(|row| !unchanged.contains(&row.key));
+            progress.unchanged =
+                progress.rows - found.iter().filter(|row| row.kind != RowKind::Page).count() as u64;
+            if !found.is_empty() && take_planted(Bug::BatchDropped) {
+                found.clear();
+            }
+            let mut collections = Vec::new();
             for row in found {
-                if !progress.count(&row, now_ms) {
-                    continue;
-                }
                 match row.kind {
-                    _ if unchanged.contains(&row.key) => progress.unchanged += 1,
                     RowKind::Value => values.put(self.mapping.map_key(row.key.clone())?, row).await?,
                     RowKind::Collection if row.value.as_ref().is_some_and(may_have_pages) => heads.push(row),
                     RowKind::Collection | RowKind::Page => collections.push(row),
                 }
             }
-            self.write_collections(collections, run.effects).await?;
-            (run.count)(progress);
+            self.write_collections(collections, &run.effects).await?;
+            run.count(progress);
         }
         Ok(())
     }
 
-    /// The keys of the rows that need not be written.
-    async fn unchanged(&self, rows: &[StoredRow]) -> Result<BTreeSet<Key>, Error> {
-        if !self.overwrite {
+    /// The backup's keys of the rows that need not be written.
+    async fn unchanged(&self, plan: &RestorePlan, rows: &[StoredRow]) -> Result<BTreeSet<Key>, Error> {
+        if !self.overwrite || !plan.may_read {
             return Ok(BTreeSet::new());
         }
-        let keys = rows.iter().filter(|row| row.kind != RowKind::Page);
-        let targets = keys.map(|row| Ok((self.mapping.map_key(row.key.clone())?, row)));
-        match already_restored(&self.client, &targets.collect::<Result<Vec<_>, Error>>()?).await {
-            // A user who may only write can still restore.
-            Err(Error::Forbidden(_)) => Ok(BTreeSet::new()),
-            outcome => outcome,
+        let mut keys = Vec::new();
+        let mut expected = Vec::new();
+        for row in rows {
+            if row.kind != RowKind::Page {
+                keys.push(row.key.clone());
+                expected.push(self.mapping.map_row(row.clone(), self.salt)?);
+            }
         }
+        let restored = already_restored(&self.client, &expected).await?;
+        let pairs = keys.into_iter().zip(expected);
+        Ok(pairs.filter(|(_, row)| restored.contains(&row.key)).map(|(key, _)| key).collect())
     }
 
     /// Writes heads and pages with their new generations.
     async fn write_collections(&self, rows: Vec<StoredRow>, effects: &Effects) -> Result<(), Error> {
-        let now_ms = self.client.seen().ms();
-        let mut remaining =
-            rows.into_iter().map(|row| self.with_new_generation(row)).collect::<Result<VecDeque<_>, _>>()?;
+        let mut remaining = rows
+            .into_iter()
+            .map(|row| self.mapping.map_row(row, self.salt))
+            .collect::<Result<VecDeque<_>, _>>()?;
         while !remaining.is_empty() {
             let (mut batch, mut bytes) = (Vec::new(), 0);
             while let Some(row) = remaining.pop_front_if(|row| {
@@ -385,36 +384,22 @@ impl RestoreJob {
                 bytes += row.bytes();
                 batch.push(row);
             }
-            let batch = &batch;
-            let write = |txn: Txn| async move {
-                batch.iter().cloned().try_for_each(|row| {
-                    let ttl = row.expires_at_ms.map(|end_ms| remaining_ttl(end_ms, now_ms));
-                    txn.write(row.key, row.value.unwrap_or_default(), row.kind, ttl)
-                })
-            };
-            effects.record(batch.len() as u64, self.client.txn::<_, Error, _>(write).await)?;
+            let write = |txn: Txn| write_verbatim(txn, batch.clone());
+            effects.record(batch.len() as u64, self.client.txn(write).await)?;
         }
         Ok(())
     }
+}
 
-    fn with_new_generation(&self, row: StoredRow) -> Result<StoredRow, Error> {
-        match row.kind {
-            RowKind::Page => {
-                let page_id = row.key.owner_of_page().zip(row.key.page_number());
-                // A page row without a valid page key belongs to no collection.
-                let Some(((owner, generation), number)) = page_id else { return Ok(row) };
-                let key = self.mapping.map_key(owner)?.page(generation ^ self.salt, number);
-                Ok(StoredRow { key, ..row })
-            }
-            RowKind::Value | RowKind::Collection => {
-                let key = self.mapping.map_key(row.key)?;
-                let head = row.value.as_ref().and_then(|value| CollectionHead::parse(row.kind, value));
-                let value =
-                    head.map(|head| head.encode_with_generation(head.generation ^ self.salt)).or(row.value);
-                Ok(StoredRow { key, value, ..row })
-            }
+async fn write_verbatim(txn: Txn, rows: Vec<StoredRow>) -> Result<(), Error> {
+    for row in rows {
+        let value = row.value.unwrap_or_default();
+        match row.expires_at_ms {
+            Some(end_ms) => txn.write_until(row.key, value, row.kind, end_ms).await?,
+            None => txn.update_permanent(row.key, value, row.kind)?,
         }
     }
+    Ok(())
 }
 
 /// Writes plain values in batches, one database at a time.
@@ -436,7 +421,7 @@ impl ValueWriter<'_> {
         let value = row.value.unwrap_or_default();
         match row.expires_at_ms {
             Some(end_ms) => batcher.put_until(key.name(), value, end_ms).await,
-            None => batcher.push(BatchOperation::Put { key: key.to_name(), value, ttl: None }).await,
+            None => batcher.put_permanent(key.name(), value).await,
         }
     }
 
@@ -448,11 +433,10 @@ impl ValueWriter<'_> {
     }
 }
 
-fn class_change(class: &PrefixClass) -> ClassChange {
-    let ClassRecord { prefix, class, options } = class.to_record();
-    ClassChange { prefix, class, options, ..ClassChange::default() }
-}
-
-fn remaining_ttl(end_ms: u64, now_ms: u64) -> std::time::Duration {
-    std::time::Duration::from_millis(end_ms.saturating_sub(now_ms).max(1))
+/// Converts the error of a step that changes a definition.
+fn request_error(client: &Client, error: SchemaError) -> Error {
+    match error {
+        SchemaError::Request(error) => error,
+        other => client.refusal(other.to_string()),
+    }
 }

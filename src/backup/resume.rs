@@ -1,11 +1,11 @@
-//! Resumes an interrupted restore by comparing the backup with the keys that the cluster already holds.
+//! Compares the rows of a backup with those that the cluster holds, to resume an interrupted restore and to verify one.
 //!
 //! The comparison needs no checkpoint, so it works from any machine and with a read-only backup location, and a key
 //! that was changed between the two runs is still overwritten. It reads one page of the cluster at a time.
 //!
-//! Collections with pages are always written again: their pages follow the head, possibly in other parts of the backup.
+//! Collections with pages are always written again: each run gives their pages other keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::TryStreamExt;
 
@@ -13,11 +13,10 @@ use super::collections::CollectionHead;
 use nodenomad_client::{Client, Error, StoredRow};
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 
-/// For collections, and below cluster version 3, a restore moves the expiry time by the latency of its write.
-const EXPIRY_TOLERANCE_MS: u64 = 2_000;
+/// Below cluster version 3, a restore moves the expiry time by the latency of its write.
+pub(super) const EXPIRY_TOLERANCE_MS: u64 = 2_000;
 
 /// Whether two expiry times are the same, apart from the shift that a restore causes.
 pub(super) fn same_expiry(one_ms: Option<u64>, other_ms: Option<u64>) -> bool {
@@ -27,43 +26,46 @@ pub(super) fn same_expiry(one_ms: Option<u64>, other_ms: Option<u64>) -> bool {
     }
 }
 
-/// The backup's keys of the rows that the cluster already holds. `rows` pairs each row with its key in the cluster,
-/// in ascending order.
-pub(super) async fn already_restored(
-    client: &Client,
-    rows: &[(Key, &StoredRow)],
-) -> Result<BTreeSet<Key>, Error> {
+/// Returns the keys of those `rows` that the cluster holds. The rows have their keys and generations in the cluster.
+pub(super) async fn already_restored(client: &Client, rows: &[StoredRow]) -> Result<BTreeSet<Key>, Error> {
+    let expected: BTreeMap<&Key, &StoredRow> = rows.iter().map(|row| (&row.key, row)).collect();
     let mut restored = BTreeSet::new();
-    let Some(((first, _), (last, _))) = rows.first().zip(rows.last()) else { return Ok(restored) };
-    let range = KeyRange::new(first.clone(), Some(last.successor()));
-    let mut pages = client.fresh_snapshot().await?.stored(range, Timestamp::ZERO);
+    let Some((first, last)) = expected.values().next().zip(expected.values().next_back()) else {
+        return Ok(restored);
+    };
+    let mut remaining = KeyRange::new(first.key.clone(), Some(last.key.successor()));
     loop {
-        let page = match pages.try_next().await {
-            Ok(Some(page)) => page,
-            // If the snapshot has expired, the remaining rows are written, which is always correct.
-            Ok(None) | Err(Error::TooOld(_)) => return Ok(restored),
-            Err(error) => return Err(error),
-        };
-        for existing in page {
-            if let Ok(n) = rows.binary_search_by(|(target, _)| target.cmp(&existing.key))
-                && is_restored(rows[n].1, &existing)
-            {
-                restored.insert(rows[n].1.key.clone());
+        let start = remaining.start.clone();
+        let snapshot = client.fresh_snapshot_of(std::slice::from_ref(&remaining)).await?;
+        let mut pages = snapshot.stored(remaining.clone(), Timestamp::ZERO);
+        loop {
+            let page = match pages.try_next().await {
+                Ok(Some(page)) => page,
+                Ok(None) => return Ok(restored),
+                // The cluster can have many other keys between those of the rows.
+                Err(Error::TooOld(_)) if remaining.start > start => break,
+                Err(error) => return Err(error),
+            };
+            if let Some(last) = page.last() {
+                remaining.start = last.key.successor();
+            }
+            for existing in page {
+                if expected.get(&existing.key).is_some_and(|row| is_restored(row, &existing)) {
+                    restored.insert(existing.key);
+                }
             }
         }
     }
 }
 
-fn is_restored(backed_up: &StoredRow, existing: &StoredRow) -> bool {
-    // Each restore gives collections a new generation.
-    let content = |row: &StoredRow| match (row.kind, row.value.as_ref()?) {
-        (RowKind::Value, value) => Some(value.clone()),
-        (RowKind::Collection, head) if !may_have_pages(head) => {
-            Some(CollectionHead::parse(row.kind, head)?.bytes)
-        }
-        _ => None,
+fn is_restored(expected: &StoredRow, existing: &StoredRow) -> bool {
+    // The generation of a collection matters only if it has pages.
+    let content = |row: &StoredRow| {
+        let value = row.value.clone()?;
+        let head = CollectionHead::parse(row.kind, &value).filter(|_| !may_have_pages(&value));
+        Some(head.map_or(value, |head| head.bytes))
     };
-    backed_up.kind == existing.kind
-        && same_expiry(backed_up.expires_at_ms, existing.expires_at_ms)
-        && content(backed_up).is_some_and(|backed_up| Some(backed_up) == content(existing))
+    expected.kind == existing.kind
+        && same_expiry(expected.expires_at_ms, existing.expires_at_ms)
+        && content(expected) == content(existing)
 }

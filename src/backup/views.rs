@@ -1,4 +1,4 @@
-//! Materialized views in backups. A manifest stores their definitions, and a restore rebuilds them from the data.
+//! Materialized views in backups. The catalog has their definitions, and a restore rebuilds them from the data.
 //!
 //! A view's rows are ordinary keys, so a backup contains them. They are of no use without the view's hidden state, and
 //! a restore skips them if it recreates the view. It never writes the target of a view that the cluster already has,
@@ -9,8 +9,7 @@
 //! - After a restore, a view equals its query and counts no row twice: guarded by
 //!   `cluster::views::a_restore_rebuilds_views`.
 
-use super::log::overlay::LogOverlay;
-use super::manifest::{Manifest, StoredView};
+use super::manifest::StoredView;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_sql::QueryError;
@@ -48,15 +47,4 @@ impl StoredView {
         let query = ViewQuery::parse(&self.query).map_err(|error| QueryError::Refused(error.to_string()))?;
         View::create(client, &self.name, &query, &self.target).await.map(drop)
     }
-}
-
-/// Returns the views to create after a restore of the keys `from` into the keys `to`, oldest first. With other key
-/// names, the queries would be wrong. With logged changes, a view may have been dropped since the backup, and its
-/// target may hold the user's own keys.
-pub fn rebuilt<'m>(
-    manifest: &'m Manifest,
-    changes: &LogOverlay,
-    (from, to): (&KeyRange, &KeyRange),
-) -> Vec<&'m StoredView> {
-    manifest.views.iter().filter(|view| from == to && changes.is_empty() && view.is_within(from)).collect()
 }

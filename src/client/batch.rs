@@ -157,6 +157,16 @@ impl Batcher {
         self.push_checked(operation).await
     }
 
+    /// Like [`Batcher::push`], for a value that does not expire, even if its class has a TTL.
+    #[doc(hidden)]
+    pub async fn put_permanent(&mut self, key: &[u8], value: Bytes) -> Result<(), Error> {
+        let mut operation = kv::put(self.client.1, key, value, None)?;
+        if let Some(operation::Change::Put(put)) = &mut operation.change {
+            *put = std::mem::take(put).stay_permanent();
+        }
+        self.push_checked(operation).await
+    }
+
     async fn push_checked(&mut self, operation: Operation) -> Result<(), Error> {
         if self.failed.is_some() {
             return self.drain().await;

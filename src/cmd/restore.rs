@@ -1,10 +1,6 @@
 //! `nomad restore`: restores keys from a backup or from the cluster's MVCC history.
 
-mod classes;
-mod functions;
 pub mod history;
-mod schemas;
-mod views;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -12,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -28,6 +25,7 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
+use crate::schema::report::Steps;
 use nodenomad_backup::check;
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::location::Location;
@@ -37,7 +35,9 @@ use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::presplit;
 use nodenomad_backup::preview::RestorePreview;
 use nodenomad_backup::repository::Repository;
-use nodenomad_backup::restore::{KeyMapping, RestoreJob, RestoreProgress};
+use nodenomad_backup::restore::{
+    Freeze, KeyMapping, RestoreJob, RestoreOptions, RestoreOutcome, RestorePlan, RestoreProgress, RestoreStep,
+};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::{Client, Snapshot};
 use nodenomad_model::reason::Reason;
@@ -63,6 +63,10 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 ///
 /// If the location has a backup log (see nomad backup log), the restore continues
 /// to the end of the log, or to exactly the time given by --at.
+///
+/// The missing classes, schemas, graphs, views and functions of that time return
+/// too. Without --overwrite, other writers of the keys are refused until the
+/// restore has verified all rows.
 ///
 /// With --prefix, a partial backup that has all those keys is used if it is newer.
 ///
@@ -101,12 +105,16 @@ pub struct Restore {
     dry_run: bool,
 
     /// Also restore the classes, schemas and views that have changed since, and remove newer ones
-    #[arg(long, conflicts_with = "place")]
+    #[arg(long)]
     replace_definitions: bool,
 
     /// Refuse other writers of the restored keys until the restore ends
-    #[arg(long, conflicts_with = "place")]
+    #[arg(long)]
     freeze: bool,
+
+    /// Let other clients write the restored keys, even without --overwrite
+    #[arg(long, conflicts_with = "freeze")]
+    online: bool,
 
     /// With --from history: return once the job has started; see nomad job
     #[arg(long, conflicts_with_all = ["place", "dry_run"])]
@@ -151,6 +159,9 @@ struct RestoreReport {
     duration_ms: u64,
     /// The base backup lacks the mark [`Manifest::reliable_scan`].
     may_lack_keys: bool,
+    /// A second pass has found every restored row in the cluster.
+    verified: bool,
+    job: Option<u64>,
 }
 
 impl Restore {
@@ -201,29 +212,21 @@ impl Restore {
         }
         warn_if_unreliable(&global.ui(), manifest);
         note_excluded(&global.ui(), manifest);
-        let ((restored, existing), duration_ms) = match self.dry_run {
-            true => (
-                preview(global, &repository, &point, &mapping, self.overwrite)
-                    .await
-                    .or_backup_failure(context)?,
-                0,
-            ),
-            false => {
-                let (client, warnings) = connect_for_restore(global).await?.collecting_warnings();
-                let written = self.write_keys(global, client, repository, &point, mapping.clone()).await;
-                warnings.take().iter().for_each(|warning| global.ui().warn(warning));
-                let (restored, duration_ms) = written?;
-                ((restored, None), duration_ms)
-            }
+        let begin = Instant::now();
+        let (outcome, existing) = if self.dry_run {
+            let counted = self.preview(global, &repository, &point, &mapping).await;
+            let (progress, existing) = counted.or_backup_failure(context)?;
+            (RestoreOutcome { progress, ..RestoreOutcome::default() }, existing)
+        } else {
+            let (client, warnings) = connect_for_restore(global).await?.collecting_warnings();
+            let salt = Rng::system().number();
+            let job = RestoreJob { client, repository, mapping, overwrite: self.overwrite, salt };
+            let written = self.write_keys(global, &job, &point).await;
+            global.ui().warn_all(&warnings.take());
+            let Some(outcome) = written? else { return Ok(Exit::No) };
+            (outcome, None)
         };
-        if let KeyMapping::Prefix { from, .. } = &mapping
-            && restored == RestoreProgress::default()
-            && !self.dry_run
-        {
-            return Err(Failure::new(Exit::No, "nothing was restored")
-                .because(format!("no key in the backup starts with {}", escape::short(from, 60)))
-                .hint("--prefix with the literal start of the keys; * is not a wildcard"));
-        }
+        let restored = outcome.progress;
         let report = RestoreReport {
             dry_run: self.dry_run,
             backup: manifest.id.clone(),
@@ -236,8 +239,10 @@ impl Restore {
             expired: restored.expired,
             unchanged: restored.unchanged,
             existing,
-            duration_ms,
+            duration_ms: if self.dry_run { 0 } else { begin.elapsed().as_millis() as u64 },
             may_lack_keys: !manifest.reliable_scan,
+            verified: outcome.is_verified,
+            job: outcome.job,
         };
         let ui = if self.dry_run { global.ui() } else { global.ui().after_write() };
         ui.show(&report, || report.page(), || report.keys.to_string())?;
@@ -257,20 +262,27 @@ impl Restore {
         Ok(KeyMapping::Prefix { to: to.unwrap_or_else(|| Bytes::clone(&from)), from })
     }
 
+    fn options(&self) -> RestoreOptions {
+        let freeze = match (self.freeze, self.online) {
+            (true, _) => Freeze::Always,
+            (false, true) => Freeze::Never,
+            (false, false) => Freeze::IfEmpty,
+        };
+        RestoreOptions { replace_definitions: self.replace_definitions, freeze }
+    }
+
+    /// Returns `None` if the user declines the changes of definitions.
     async fn write_keys(
         &self,
         global: &Global,
-        client: Client,
-        repository: Repository,
+        job: &RestoreJob,
         point: &RestorePoint,
-        mapping: KeyMapping,
-    ) -> Result<(RestoreProgress, u64), Failure> {
+    ) -> Result<Option<RestoreOutcome>, Failure> {
+        let ui = global.ui();
         // Expiry is decided by the cluster's clock, so fetch a current timestamp.
-        let seen = client.fresh_snapshot().await;
+        let seen = job.client.fresh_snapshot().await;
         OrFail::or_fail(seen, || "cannot read the cluster's time".to_owned())?;
-        let overwrite = self.overwrite;
-        let job = RestoreJob { client, repository, mapping, overwrite, salt: Rng::system().number() };
-        let (manifest, begin) = (&point.manifest, Instant::now());
+        let manifest = &point.manifest;
         let context = || format!("cannot restore the backup {}", manifest.id);
         // Check this first, because reading the log can take long.
         job.check_target_empty().await.or_backup_failure(context)?;
@@ -278,47 +290,148 @@ impl Restore {
         let changes = read_log(global, &job.repository, point, &job.mapping, &scratch)
             .await
             .or_backup_failure(context)?;
+        let on_wait =
+            |id: u64| ui.note(&format!("waiting for job {id}, an earlier restore of these keys, to end"));
+        OrFail::or_fail(job.wait_for_earlier_restores(on_wait).await, context)?;
         // Other clients may have written to the target while the log was read.
         job.check_target_empty().await.or_backup_failure(context)?;
-        let plan = job.plan(manifest, &changes).await.or_backup_failure(context).map_err(with_class_hint)?;
-        classes::describe_plan(&global.ui(), &job, &plan);
+        let plan = job.plan(manifest, &changes, self.options()).await;
+        let plan = plan.or_backup_failure(context).map_err(with_class_hint)?;
+        describe_plan(&ui, &plan, "will");
+        if self.replace_definitions
+            && !plan.describe().is_empty()
+            && !ui.confirm("Change these definitions?")?
+        {
+            return Ok(None);
+        }
         if !job.record_origin(manifest).await.or_backup_failure(context)? {
-            global.ui().note(
+            ui.note(
                 "the cluster cannot record this restore, so a watch that resumes from an earlier timestamp is not refused",
             );
         }
         // With `--overwrite`, the existing keys already have suitable shards.
-        match overwrite {
-            true => global.ui().note("overwriting existing keys; keys that the backup does not contain stay"),
-            false => presplit_target(&global.ui(), &job, manifest).await.or_backup_failure(context)?,
+        match job.overwrite {
+            true => ui.note("overwriting existing keys; keys that the backup does not contain stay"),
+            false => presplit_target(&ui, job, manifest).await.or_backup_failure(context)?,
         }
-        // With a log, the total is unknown, because the size of its changes is not recorded.
-        let total = max_restore_bytes(manifest, &job.mapping).or_backup_failure(context)?;
-        let total = point.segments.is_empty().then_some(total);
-        let mut progress = Progress::start(&global.ui(), "restoring", Unit::Bytes, total);
-        let kind = RunKind::Restore(OrFail::or_fail(job.mapping.target(), context)?);
-        let location = job.repository.location.name();
-        let reporter = RunReporter::start(&job.client, Exec::Threads, Rng::system().number(), kind, location);
-        let restored = job
-            .run_planned(&plan, manifest, &changes, |done| {
-                reporter.set_progress(done.bytes, total, done.rows);
-                progress.set_position(done.bytes);
-            })
-            .await;
-        progress.finish();
-        let duration_ms = begin.elapsed().as_millis() as u64;
-        reporter.finish(restored.as_ref().err().map(BackupError::reason)).await;
+        let restored = run_with_progress(&ui, job, point, (&plan, &changes)).await;
+        let has_own_hint =
+            matches!(restored, Err(BackupError::NotEmpty { .. } | BackupError::Unverified { .. }));
         // Even if no key was written, the restore may have been recorded, and shards may have been split.
-        let restored = restored.or_backup_failure(context).map_err(|failure| {
-            failure.after_changes().hint("the same command with --overwrite, which resumes the restore")
+        let outcome = restored.or_backup_failure(context).map_err(|failure| match has_own_hint {
+            true => failure,
+            false => {
+                failure.after_changes().hint("the same command with --overwrite, which resumes the restore")
+            }
         })?;
-        classes::restore(&global.ui(), &job, manifest).await;
-        // Schemas and views do not depend on the functions, so they are restored even if the functions are not.
-        let functions = functions::restore(&global.ui(), &job, manifest).await;
-        schemas::restore(&global.ui(), &job, manifest).await?;
-        views::restore(&global.ui(), &job, manifest, &changes).await?;
-        functions?;
-        Ok((restored, duration_ms))
+        ui.warn_all(&outcome.warnings);
+        match &job.mapping {
+            KeyMapping::Prefix { from, .. } if outcome.progress == RestoreProgress::default() => {
+                Err(nothing_restored(from, &plan))
+            }
+            _ => Ok(Some(outcome)),
+        }
+    }
+
+    /// Counts the keys that a restore would write and, if the cluster can be read, those that exist there.
+    async fn preview(
+        &self,
+        global: &Global,
+        repository: &Repository,
+        point: &RestorePoint,
+        mapping: &KeyMapping,
+    ) -> Result<(RestoreProgress, Option<u64>), BackupError> {
+        let ui = global.ui();
+        let target = readable_target(global, mapping).await.inspect_err(|failure| {
+            ui.note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
+        });
+        let (client, target) = target.ok().unzip();
+        let now_ms = target.as_ref().map_or_else(now_ms, |snapshot| snapshot.at().ms());
+        let scratch = ScratchDir::new();
+        let changes = read_log(global, repository, point, mapping, &scratch).await?;
+        if let Some(client) = client {
+            let (repository, mapping) = (repository.clone(), mapping.clone());
+            let job = RestoreJob { client, repository, mapping, overwrite: self.overwrite, salt: 0 };
+            let plan = job.plan(&point.manifest, &changes, self.options()).await;
+            match plan.or_backup_failure(|| "the restore would fail".to_owned()).map_err(with_class_hint) {
+                Ok(plan) => describe_plan(&ui, &plan, "would"),
+                Err(failure) => {
+                    let text = format!("{}; try: {}", failure.one_line(), failure.hint);
+                    ui.warn(&escape::cell(text.as_bytes()));
+                }
+            }
+        }
+        let total = point.segments.is_empty().then_some(max_restore_bytes(&point.manifest, mapping)?);
+        let mut progress = Progress::start(&ui, "counting", Unit::Bytes, total);
+        let preview = RestorePreview { repository, mapping, target, now_ms };
+        let counted = preview.run(&point.manifest, &changes, |done| progress.set_position(done.bytes)).await;
+        progress.finish();
+        counted
+    }
+}
+
+/// Lists the changes of definitions, each after `auxiliary`, and the warnings.
+fn describe_plan(ui: &Ui, plan: &RestorePlan, auxiliary: &str) {
+    for change in plan.describe() {
+        ui.note(&format!("{auxiliary} {}", escape::value(change.as_bytes())));
+    }
+    ui.warn_all(&plan.warnings);
+}
+
+/// Runs a restore, shows its progress, and reports it to the cluster.
+async fn run_with_progress(
+    ui: &Ui,
+    job: &RestoreJob,
+    point: &RestorePoint,
+    (plan, changes): (&RestorePlan, &LogOverlay),
+) -> Result<RestoreOutcome, BackupError> {
+    // With a log, the total is unknown, because the size of its changes is not recorded.
+    let total = point.segments.is_empty().then_some(max_restore_bytes(&point.manifest, &job.mapping)?);
+    let kind = RunKind::Restore(job.mapping.target()?);
+    let location = job.repository.location.name();
+    let reporter = RunReporter::start(&job.client, Exec::Threads, Rng::system().number(), kind, location);
+    let bar: Mutex<Option<(&'static str, Progress)>> = Mutex::default();
+    let show = |label: &'static str, bytes: u64| {
+        let mut bar = bar.lock();
+        bar.take_if(|(shown, _)| *shown != label);
+        bar.get_or_insert_with(|| (label, Progress::start(ui, label, Unit::Bytes, total)))
+            .1
+            .set_position(bytes);
+    };
+    let steps = Steps::new(ui);
+    let report = |step: RestoreStep| match step {
+        RestoreStep::Writing(done) => {
+            reporter.set_progress(done.bytes, total, done.rows);
+            show("restoring", done.bytes);
+        }
+        RestoreStep::Verifying(bytes) => show("verifying", bytes),
+        RestoreStep::Deriving(phase, rows) => {
+            *bar.lock() = None;
+            steps.report(phase, rows);
+        }
+    };
+    let restored = job.run_planned(plan, &point.manifest, changes, &report).await;
+    *bar.lock() = None;
+    steps.finish();
+    reporter.finish(restored.as_ref().err().map(BackupError::reason)).await;
+    restored
+}
+
+/// Explains why a restore of the prefix `from` has found no key to write.
+fn nothing_restored(from: &[u8], plan: &RestorePlan) -> Failure {
+    let failure = Failure::new(Exit::No, "nothing was restored");
+    if plan.displaced > 0 {
+        failure
+            .because("a view now has the prefix of the keys")
+            .hint("--as to restore them under another prefix, or --replace-definitions to drop the view")
+    } else if plan.has_view {
+        failure
+            .because("the prefix holds a view, which follows its source")
+            .hint("a restore of the view's source")
+    } else {
+        failure
+            .because(format!("no key in the backup starts with {}", escape::short(from, 60)))
+            .hint("--prefix with the literal start of the keys; * is not a wildcard")
     }
 }
 
@@ -351,38 +464,6 @@ fn limit_to_backup(ui: &Ui, mapping: KeyMapping, manifest: &Manifest) -> Result<
     };
     ui.note(&partial);
     Ok(mapping)
-}
-
-/// Counts the keys that a restore would write and, if the cluster can be read, those that exist there.
-async fn preview(
-    global: &Global,
-    repository: &Repository,
-    point: &RestorePoint,
-    mapping: &KeyMapping,
-    overwrite: bool,
-) -> Result<(RestoreProgress, Option<u64>), BackupError> {
-    let target = readable_target(global, mapping).await.inspect_err(|failure| {
-        global
-            .ui()
-            .note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
-    });
-    let (client, target) = target.ok().unzip();
-    let now_ms = target.as_ref().map_or_else(now_ms, |snapshot| snapshot.at().ms());
-    let scratch = ScratchDir::new();
-    let changes = read_log(global, repository, point, mapping, &scratch).await?;
-    if let Some(client) = client {
-        let (repository, mapping) = (repository.clone(), mapping.clone());
-        let job = RestoreJob { client, repository, mapping, overwrite, salt: 0 };
-        if let Err(error) = job.plan(&point.manifest, &changes).await {
-            global.ui().warn(&format!("the restore would fail: {}", escape::cell(error.reason().as_bytes())));
-        }
-    }
-    let total = point.segments.is_empty().then_some(max_restore_bytes(&point.manifest, mapping)?);
-    let mut progress = Progress::start(&global.ui(), "counting", Unit::Bytes, total);
-    let preview = RestorePreview { repository, mapping, target, now_ms };
-    let counted = preview.run(&point.manifest, &changes, |done| progress.set_position(done.bytes)).await;
-    progress.finish();
-    counted
 }
 
 /// A client and a snapshot of the cluster, if the user is allowed to read the keys that a restore would write.

@@ -253,6 +253,15 @@ impl Run {
     /// Checks and records the writes of an operation that began at `began_ms` and reported no timestamps. Point reads
     /// supply the timestamps and exact expiry times.
     async fn confirm_writes(&mut self, began_ms: u64, writes: Vec<(String, Option<Entry>)>) {
+        self.confirm(began_ms, writes, true).await;
+    }
+
+    /// Like [`Run::confirm_writes`], for the verbatim writes of a restore.
+    async fn confirm_restored(&mut self, began_ms: u64, writes: Vec<(String, Option<Entry>)>) {
+        self.confirm(began_ms, writes, false).await;
+    }
+
+    async fn confirm(&mut self, began_ms: u64, writes: Vec<(String, Option<Entry>)>, gets_class_ttl: bool) {
         let began = Timestamp::from_ms(began_ms - CLOCK_ERROR_MS).max(self.reference.latest());
         let window = (began, self.client.fresh_snapshot().await.unwrap().at());
         let keys: Vec<_> = writes.iter().map(|(name, _)| key(name)).collect();
@@ -268,8 +277,11 @@ impl Run {
             };
             let (stamp, expires_at_ms) = (found.value.stamp, found.value.expires_at_ms);
             // A key that was written without an expiry time gets the TTL of its class.
-            let default_ms =
-                self.classes.ttl_ms(&name, None).filter(|_| stamp > began).map(|ttl_ms| stamp.ms() + ttl_ms);
+            let default_ms = self
+                .classes
+                .ttl_ms(&name, None)
+                .filter(|_| gets_class_ttl && stamp > began)
+                .map(|ttl_ms| stamp.ms() + ttl_ms);
             let entry = Entry { expires_at_ms: entry.expires_at_ms.or(default_ms), ..entry };
             let error_ms = expires_at_ms.unwrap_or(0).abs_diff(entry.expires_at_ms.unwrap_or(0));
             assert!(error_ms <= EXPIRY_ERROR_MS, "model: {name} expires at {expires_at_ms:?}: {entry:?}");

@@ -403,7 +403,6 @@ fn a_restore_rebuilds_views() {
         view.delete(&client).await.unwrap();
         client.delete(b"h/1").await.unwrap();
         restore.run(&manifest, &none, |_| ()).await.unwrap();
-        manifest.views[0].create(&client).await.unwrap();
         assert_sum_is_5().await;
     });
 }

@@ -1,47 +1,66 @@
-//! The checks before the first write of a restore: permissions, and whether the target's classes keep the keys.
+//! The checks before the first write of a restore: permissions, and whether the target's definitions accept the keys.
 //!
-//! The backup is read in advance only for the key ranges whose class has a size limit, is in memory, or has available
-//! writes.
+//! The backup is read in advance only for the key ranges that have a size limit, the memory tier, available writes, or a
+//! schema or view that the backup does not have there.
 
-use super::{KeyMapping, RestoreJob, class_change};
+use super::definitions::{DefinitionOptions, DefinitionPlan};
+use super::span_rows::SpanRows;
+use super::{RestoreJob, Source};
+use crate::catalog::{Definition, DefinitionChanges};
 use crate::cursor::RowCursor;
 use crate::error::BackupError;
-use crate::functions::StoredFunctions;
-use crate::log::overlay::{LogOverlay, MergedRows};
-use crate::manifest::{BackupPart, Manifest, StoredView};
-use crate::rows::PartRows;
+use crate::log::overlay::LogOverlay;
+use crate::manifest::Manifest;
 use crate::size_limit::{LimitedClass, counted_bytes, limited_classes};
-use crate::views;
+use nodenomad_client::schema::{Schema, Violation};
 use nodenomad_client::{Error, StoredRow};
 use nodenomad_model::access::{Permissions, Verb};
-use nodenomad_model::bulk::{self, Action, Kind, Operation, Request, Span};
-use nodenomad_model::class::{Class, Classes, PrefixClass, Storage, Writes};
+use nodenomad_model::bulk::{self, Action, Kind, Operation, Request};
+use nodenomad_model::class::Writes;
+use nodenomad_model::data_job::wire::{Range, RestoreBackup};
+use nodenomad_model::data_job::{JobKind, JobRequest};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::ClassChange;
+use nodenomad_model::wording::counted;
+
+/// What a restore does beyond writing the keys and creating the missing definitions.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RestoreOptions {
+    /// Makes the definitions inside the target as they were.
+    pub replace_definitions: bool,
+    pub freeze: Freeze,
+}
+
+/// Whether other writers of the target are refused during the restore.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Freeze {
+    /// If the target must be empty, and the cluster version and the user's permissions allow it.
+    #[default]
+    IfEmpty,
+    Always,
+    Never,
+}
 
 /// What a restore that has passed its checks will do.
 #[derive(Debug)]
 pub struct RestorePlan {
-    /// The backup's classes that are set before any key is written, because they shield the keys from the class of an
-    /// enclosing prefix.
-    pub early_classes: Vec<PrefixClass>,
-    /// The cluster's classes while the keys are written.
-    pub classes: Classes,
-    /// The rows of views, which are not written.
+    pub warnings: Vec<String>,
+    /// The number of keys that are not restored, because a view now has their prefix.
+    pub displaced: u64,
+    /// Whether the target has the rows of a view, which the cluster maintains.
+    pub has_view: bool,
+    pub(super) definitions: DefinitionPlan,
+    /// The ranges whose rows are neither written nor counted.
     pub(super) skipped: Vec<KeyRange>,
-}
-
-/// Reads the unexpired rows of a backup that belong in one range of the cluster.
-struct SpanRows<'r> {
-    job: &'r RestoreJob,
-    cluster: &'r str,
-    changes: &'r LogOverlay,
-    /// The range under the backup's names.
-    selected: Option<KeyRange>,
-    parts: std::vec::IntoIter<&'r BackupPart>,
-    rows: Option<MergedRows<'r>>,
+    /// The ranges with available writes. They already have the backup's rows.
+    pub(super) unchanged: Vec<KeyRange>,
+    /// `None` below cluster version 4.
+    pub(super) job: Option<JobRequest>,
+    pub(super) freezes: bool,
+    pub(super) may_read: bool,
+    pub(super) may_configure: bool,
 }
 
 /// The rows of the cluster that a merge join has not passed yet.
@@ -51,91 +70,153 @@ struct ExistingRows {
     replaced: Option<Key>,
 }
 
-/// Whether a class stores every write as it is, and keeps it.
-fn keeps_keys(class: &Class) -> bool {
-    class.storage != Storage::Memory
-        && class.max_bytes.is_none()
-        && class.ttl_ms.is_none()
-        && class.writes == Writes::Ordered
+impl RestorePlan {
+    /// Describes each change other than that of a key, as in "restore the schema person".
+    pub fn describe(&self) -> Vec<String> {
+        self.definitions.describe()
+    }
 }
 
 impl RestoreJob {
     /// Checks that the restore can complete, apart from [`RestoreJob::check_target_empty`]. Changes nothing.
-    pub async fn plan(&self, manifest: &Manifest, changes: &LogOverlay) -> Result<RestorePlan, BackupError> {
-        let (from, to) = (self.mapping.range()?, self.mapping.target()?);
-        let rebuilt = views::rebuilt(manifest, changes, (&from, &to));
-        let mut verbs = vec![Verb::Write];
-        verbs.extend((!rebuilt.is_empty()).then_some(Verb::Read));
-        self.client.require_permissions(&verbs, &to).await?;
-        if self.creates_functions(manifest).await? || self.creates_schemas(manifest).await? {
-            self.client.require_permissions(&[Verb::Config], &to).await?;
+    pub async fn plan(
+        &self,
+        manifest: &Manifest,
+        changes: &LogOverlay,
+        options: RestoreOptions,
+    ) -> Result<RestorePlan, BackupError> {
+        let source = Source { manifest, changes };
+        let target = self.mapping.target()?;
+        self.client.require_permissions(&[Verb::Write], &target).await?;
+        let may_read = self.is_allowed(Verb::Read, &target).await?;
+        let may_configure = self.is_allowed(Verb::Config, &target).await?;
+        let has_jobs = self.client.has_jobs().await?;
+        let freezes = match options.freeze {
+            Freeze::IfEmpty => has_jobs && may_read && may_configure && !self.overwrite,
+            Freeze::Always if !has_jobs => {
+                return Err(self.client.refusal("a freeze needs cluster version 4".to_owned()).into());
+            }
+            Freeze::Always => true,
+            Freeze::Never => false,
+        };
+        let restore = RestoreBackup { range: Some(Range::new(&target)), freeze: freezes };
+        let request = JobRequest { kind: Some(JobKind::RestoreBackup(restore)), ..JobRequest::default() };
+        if has_jobs && let Some(other) = self.client.plan_job(&request).await?.superseded.pop() {
+            let id = other.job.unwrap_or_default().id;
+            let message = format!("job {id} is unfinished, and reserves these keys; see nomad job show {id}");
+            return Err(self.client.refusal(message).into());
         }
-        let mut catalog = self.client.catalog().await?;
-        let early_classes = self.early_classes(manifest, &catalog.classes).await?;
-        early_classes.iter().for_each(|class| catalog.classes.insert(class.clone()));
-        let request = Request::new(Operation::Restore, to.clone(), &verbs);
-        let plan = bulk::plan(&request, &catalog, &Permissions::from_rules(&request.needs));
-        let plan = plan.map_err(|refusal| self.client.bulk_refusal(&refusal))?;
+        let replaces = options.replace_definitions;
+        let mut warnings = Vec::new();
+        let definition_options = DefinitionOptions { replaces, may_configure, may_read };
+        let definitions = self.plan_definitions(source, definition_options, &mut warnings).await?;
+        self.client.require_permissions(needed_verbs(&definitions, replaces), &target).await?;
+        let mut plan = RestorePlan {
+            warnings,
+            displaced: 0,
+            has_view: false,
+            skipped: definitions.skipped.clone(),
+            definitions,
+            unchanged: Vec::new(),
+            job: has_jobs.then_some(request),
+            freezes,
+            may_read,
+            may_configure,
+        };
+        self.check_spans(source, &mut plan).await?;
+        for (range, schema) in plan.definitions.foreign_schemas() {
+            self.check_schema(&schema, &plan.skipped, self.span_rows(source, &range)?).await?;
+        }
+        self.count_displaced(source, &mut plan).await?;
+        Ok(plan)
+    }
+
+    async fn is_allowed(&self, verb: Verb, range: &KeyRange) -> Result<bool, Error> {
+        match self.client.require_permissions(&[verb], range).await {
+            Err(Error::Forbidden(_)) => Ok(false),
+            allowed => allowed.map(|()| true),
+        }
+    }
+
+    /// Checks the rows against the classes, graphs and views that apply while they are written.
+    async fn check_spans(&self, source: Source<'_>, plan: &mut RestorePlan) -> Result<(), BackupError> {
+        let target = self.mapping.target()?;
+        let catalog = after_early_changes(self.client.catalog().await?, &plan.definitions.changes);
+        let request = Request::new(Operation::Restore, target.clone(), &[]);
+        let spans = bulk::plan(&request, &catalog, &Permissions::default());
         // Renamed keys that are not the rows of a graph would damage one.
-        let is_foreign = from != to && !self.selects_graph(manifest);
-        let is_guarded =
-            |span: &&Span| span.action == Action::Compare || is_foreign && span.kind == Kind::Graph;
-        for span in plan.spans.iter().filter(is_guarded) {
-            self.check_span(span, self.span_rows(manifest, changes, &span.range)?).await?;
+        let is_foreign = self.mapping.range()? != target && !plan.definitions.selects_graph;
+        for span in spans.map_err(|refusal| self.client.bulk_refusal(&refusal))?.spans {
+            let is_skipped = plan.skipped.iter().any(|range| range.intersection(&span.range) == span.range);
+            let is_refused = match span.kind {
+                _ if span.action == Action::Skip => {
+                    plan.has_view = true;
+                    plan.skipped.push(span.range.clone());
+                    false
+                }
+                Kind::Available if plan.may_read => {
+                    plan.unchanged.push(span.range.clone());
+                    !is_skipped && self.differs(source, &span.range).await?
+                }
+                Kind::Available | Kind::Memory => !is_skipped && self.has_rows(source, &span.range).await?,
+                Kind::Graph => is_foreign && self.has_rows(source, &span.range).await?,
+                Kind::Plain | Kind::View => false,
+            };
+            if is_refused {
+                return Err(self.client.bulk_refusal(&span.refusal()).into());
+            }
         }
-        for mut limited in limited_classes(&catalog.classes, &to) {
+        for mut limited in limited_classes(&catalog.classes, &target) {
             for span in std::mem::take(&mut limited.spans) {
-                self.measure(&span, self.span_rows(manifest, changes, &span)?, &mut limited).await?;
+                self.measure(&span, self.span_rows(source, &span)?, &mut limited).await?;
             }
             limited.check(&self.client)?;
         }
-        let skipped = plan.with_action(Action::Skip).map(|span| span.range.clone());
-        let skipped = skipped.chain(rebuilt.into_iter().filter_map(StoredView::rows)).collect();
-        Ok(RestorePlan { early_classes, classes: catalog.classes, skipped })
+        Ok(())
     }
 
-    async fn creates_functions(&self, manifest: &Manifest) -> Result<bool, Error> {
-        if manifest.functions.is_empty() || self.mapping != KeyMapping::All {
-            return Ok(false);
+    /// Refuses the first row that a schema would reject. Unique fields are not checked.
+    async fn check_schema(
+        &self,
+        schema: &Schema,
+        skipped: &[KeyRange],
+        mut rows: SpanRows<'_>,
+    ) -> Result<(), BackupError> {
+        while let Some(found) = rows.next().await? {
+            for row in found {
+                if row.kind == RowKind::Page || self.mapping.maps_into(&row, skipped) {
+                    continue;
+                }
+                let key = self.mapping.map_key(row.key)?;
+                let checked = match row.kind {
+                    RowKind::Value => schema.validate_row(key.name(), &row.value.unwrap_or_default()),
+                    _ => {
+                        let problem = "must be a JSON object, not a Redis collection".to_owned();
+                        Err(Violation { path: String::new(), problem })
+                    }
+                };
+                if let Err(Violation { path, problem }) = checked {
+                    let message = reason::violation(&schema.name, key.name(), &path, &problem);
+                    return Err(self.client.refusal(message).into());
+                }
+            }
         }
-        match StoredFunctions::read(&self.client).await {
-            // A cluster version without functions refuses the read. The keys can be restored nevertheless.
-            Err(Error::Invalid(_)) => Ok(false),
-            stored => Ok(stored?.is_empty()),
-        }
+        Ok(())
     }
 
-    async fn early_classes(&self, manifest: &Manifest, current: &Classes) -> Result<Vec<PrefixClass>, Error> {
-        let mut early = Vec::new();
-        for class in self.missing_classes(manifest, current) {
-            let is_exposed = current.enclosing(&class.range).is_some_and(|outer| !keeps_keys(&outer.class));
-            if self.overwrite || !is_exposed || !keeps_keys(&class.class) {
-                continue;
+    /// Counts the keys under each view that the backup does not have, and warns of them.
+    async fn count_displaced(&self, source: Source<'_>, plan: &mut RestorePlan) -> Result<(), BackupError> {
+        for view in &plan.definitions.foreign {
+            let Definition::View(_) = view else { continue };
+            let mut rows = self.span_rows(source, &view.range())?;
+            let mut keys = 0;
+            while let Some(found) = rows.next().await? {
+                keys += found.iter().filter(|row| row.kind != RowKind::Page).count() as u64;
             }
-            match self
-                .client
-                .change_class_and_wait(ClassChange { dry_run: true, ..class_change(&class) })
-                .await
-            {
-                Ok(_) => early.push(class),
-                // The keys are then checked against the enclosing class.
-                Err(Error::Forbidden(_) | Error::Invalid(_)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(early)
-    }
-
-    /// Refuses any row for the memory tier or a graph, and collections for a prefix with available writes.
-    async fn check_span(&self, span: &Span, mut rows: SpanRows<'_>) -> Result<(), BackupError> {
-        while let Some(mut found) = rows.next().await? {
-            if span.kind == Kind::Available {
-                found.retain(|row| row.kind == RowKind::Collection);
-                let unchanged = self.unchanged(&found).await?;
-                found.retain(|row| !unchanged.contains(&row.key));
-            }
-            if !found.is_empty() {
-                return Err(self.client.bulk_refusal(&span.refusal()).into());
+            if keys > 0 {
+                plan.displaced += keys;
+                let keys = counted(keys, "key", "keys");
+                plan.warnings.push(format!("{keys} cannot be restored, because {view} now has that prefix"));
             }
         }
         Ok(())
@@ -165,58 +246,34 @@ impl RestoreJob {
         }
         Ok(existing.count_before(None, limited).await?)
     }
+}
 
-    fn span_rows<'r>(
-        &'r self,
-        manifest: &'r Manifest,
-        changes: &'r LogOverlay,
-        span: &KeyRange,
-    ) -> Result<SpanRows<'r>, Error> {
-        let selected = self.mapping.source_of(span)?;
-        let is_selected = |part: &&BackupPart| {
-            selected.as_ref().is_some_and(|keys| !part.range().intersection(keys).is_empty())
-                && !manifest.excludes(part)
-        };
-        let parts = manifest.parts.iter().filter(is_selected).collect::<Vec<_>>().into_iter();
-        Ok(SpanRows { job: self, cluster: &manifest.cluster, changes, selected, parts, rows: None })
+/// The permissions that the changes need beyond `write`. A missing class needs none, because it can stay missing.
+fn needed_verbs(definitions: &DefinitionPlan, replaces: bool) -> &'static [Verb] {
+    let created = &definitions.changes.create;
+    let creates_schema = created.iter().any(|it| matches!(it, Definition::Schema { .. }));
+    if replaces || creates_schema || definitions.functions.libraries.is_some() {
+        &[Verb::Config, Verb::Read]
+    } else if created.iter().any(|it| matches!(it, Definition::View(_))) {
+        &[Verb::Read]
+    } else {
+        &[]
     }
 }
 
-impl KeyMapping {
-    /// Returns the backup's keys that are restored into `span`, unless the span is outside the target.
-    fn source_of(&self, span: &KeyRange) -> Result<Option<KeyRange>, Error> {
-        let (source, target) = (self.range()?, self.target()?);
-        let span = span.intersection(&target);
-        let KeyMapping::Prefix { from, to } = self else { return Ok(Some(span)) };
-        if span.is_empty() {
-            return Ok(None);
-        }
-        let unmap = |key: &Key| key.sibling(&[&from[..], &key.name()[to.len()..]].concat());
-        // Every key of the target has its prefix, but its end does not.
-        let end = if span.end == target.end { source.end } else { span.end.as_ref().map(unmap) };
-        Ok(Some(KeyRange::new(unmap(&span.start), end)))
-    }
-}
-
-impl SpanRows<'_> {
-    /// Returns the next rows, which may be none, or `None` at the end.
-    async fn next(&mut self) -> Result<Option<Vec<StoredRow>>, BackupError> {
-        loop {
-            if let Some(rows) = &mut self.rows
-                && let Some(mut found) = rows.next().await?
-            {
-                let now_ms = self.job.client.seen().ms();
-                found.retain(|row| {
-                    self.selected.as_ref().is_some_and(|keys| keys.contains(&row.key))
-                        && row.expires_at_ms.is_none_or(|end_ms| end_ms > now_ms)
-                });
-                return Ok(Some(found));
-            }
-            let Some(part) = self.parts.next() else { return Ok(None) };
-            let rows = PartRows::open(&self.job.repository, self.cluster, part).await?;
-            self.rows = Some(self.changes.merge_with(part, rows));
+/// Returns the classes and guards as [`DefinitionChanges::apply_before_rows`] leaves them.
+fn after_early_changes(mut catalog: bulk::Catalog, changes: &DefinitionChanges) -> bulk::Catalog {
+    for definition in &changes.remove {
+        match definition {
+            Definition::Class(class) => catalog.classes.remove(&class.prefix),
+            _ => catalog.guards.retain(|guard| guard.prefix[..] != *definition.prefix()),
         }
     }
+    let created = changes.create.iter().filter_map(Definition::as_class);
+    for class in created.filter(|it| it.class.writes != Writes::Available) {
+        catalog.classes.insert(class.clone());
+    }
+    catalog
 }
 
 impl ExistingRows {

@@ -72,6 +72,10 @@ impl<T> OrBackupFailure<T> for Result<T, BackupError> {
                 Exit::Damaged,
                 "nomad doctor, then run the backup again; report this as a bug. Earlier backups are unaffected",
             ),
+            BackupError::Unverified { .. } => (
+                Exit::Damaged,
+                "nomad doctor, then the same command with --overwrite, which writes those rows; report this as a bug",
+            ),
             BackupError::HistoryPruned(_) => (
                 Exit::Unreachable,
                 "run the command again to resume the backup; if it fails again, increase retention_ms",

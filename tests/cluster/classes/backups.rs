@@ -12,7 +12,7 @@ use nodenomad_backup::log::segment::LogStore;
 use nodenomad_backup::log::write::LogWriter;
 use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::Repository;
-use nodenomad_backup::restore::{KeyMapping, RestoreJob};
+use nodenomad_backup::restore::{KeyMapping, RestoreJob, RestoreOptions};
 use nodenomad_model::backup::LOG_KEEP_MIN_MS;
 use nodenomad_model::class::{Class, Classes, PrefixClass};
 use nodenomad_model::time::Timestamp;
@@ -57,10 +57,8 @@ async fn restore(
         overwrite: false,
         salt: 7,
     };
-    job.run(&point.manifest, &changes, |_| ()).await.unwrap();
-    for (class, outcome) in job.restore_classes(&point.manifest).await {
-        assert_eq!(outcome, Ok(()), "{class:?}");
-    }
+    let outcome = job.run_with(&point.manifest, &changes, RestoreOptions::default(), &|_| ()).await.unwrap();
+    assert_eq!(outcome.warnings, [""; 0]);
     let query = RangeQuery::new(KeyRange::with_prefix(to.as_bytes()).unwrap());
     let rows: Vec<_> = client.range(query).try_collect().await.unwrap();
     let rows =
@@ -112,7 +110,8 @@ fn a_restore_sets_inner_classes_first() {
             PrefixClass::new(prefix.as_bytes(), Class::parse("persistent", options).unwrap()).unwrap()
         };
         let evicting = ["max=64KiB", "evict=lru"];
-        // One node cannot hold five replicas.
+        // As in a backup of an earlier release. One node cannot hold five replicas.
+        manifest.catalog = None;
         manifest.classes.0 = Classes::from_iter([
             class("a/", &evicting),
             class("a/keep/", &["copies=5"]),
@@ -126,14 +125,16 @@ fn a_restore_sets_inner_classes_first() {
             overwrite: false,
             salt: 7,
         };
-        let outcomes = job.restore_classes(&manifest).await;
-        let outcomes: Vec<_> = outcomes
-            .iter()
-            .map(|(class, set)| (class.prefix.escape_ascii().to_string(), set.is_ok()))
-            .collect();
-        let expected = [("b/keep/", true), ("b/", true), ("a/keep/", false), ("a/", false)];
-        assert_eq!(outcomes, expected.map(|(prefix, is_set)| (prefix.to_owned(), is_set)));
-        assert_eq!(client.newest_map().await.unwrap().classes().of(&key("a/keep/1")), &Class::PERSISTENT);
+        let no_changes = crate::backup::overlay(SORT_BUFFER_BYTES);
+        let outcome = job.run_with(&manifest, &no_changes, RestoreOptions::default(), &|_| ()).await.unwrap();
+        let [inner, outer] = &outcome.warnings[..] else { panic!("{outcome:?}") };
+        assert!(
+            inner.contains("class set \"a/keep/\"") && outer.contains("must be set first"),
+            "{outcome:?}"
+        );
+        let classes = client.newest_map().await.unwrap().classes().clone();
+        assert_eq!(Vec::from_iter(classes.iter().map(|it| it.prefix.clone())), ["b/", "b/keep/"]);
+        assert_eq!(classes.of(&key("a/keep/1")), &Class::PERSISTENT);
     });
 }
 
@@ -187,7 +188,6 @@ impl Fixture {
             Err(BackupError::Cluster(error)) => return Err(reason(Err(error))),
             restored => restored.unwrap(),
         };
-        job.restore_classes(&self.manifest).await;
         sleep(10 * SECOND).await;
         Ok(restored.rows)
     }
@@ -220,7 +220,7 @@ fn a_restore_that_would_lose_keys_is_refused() {
         client.set_class(b"memory/", "ephemeral", &[]).await.unwrap();
         for (from, to, overwrite, why) in [
             ("loose/", "lru/a/", false, "keys would be evicted"),
-            ("big/", "lru/a/", true, "keys would be evicted"),
+            ("loose/", "lru/a/", true, "keys would be evicted"),
             ("loose/", "full/", false, "writes would be refused"),
             ("small/", "memory/a/", false, "storage=memory"),
         ] {

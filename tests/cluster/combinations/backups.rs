@@ -14,12 +14,11 @@ use nodenomad_backup::log::segment::LogStore;
 use nodenomad_backup::log::write::LogWriter;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob};
-use nodenomad_backup::schemas::RestoredSchema;
-use nodenomad_backup::views;
 use nodenomad_client::Client;
 use nodenomad_graph::Graph;
 use nodenomad_model::access::Verb::{Config, Read, Write};
 use nodenomad_model::backup::LOG_KEEP_MIN_MS;
+use nodenomad_model::data_job::JobOrder;
 use nodenomad_model::key::Database;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_net::identity::Secrets;
@@ -36,7 +35,7 @@ use super::keys::end_available_writes;
 use super::kinds::{KINDS, Kind};
 use super::operation::{Call, Operation, USUAL, Writes};
 use super::reply::{Failure, Reply};
-use super::state::{Entry, State, Verdict, refuse_if};
+use super::state::{State, Verdict, refuse_if};
 
 /// The prefix that a restore copies into other kinds. Some of its keys have a TTL.
 const COPIED: &str = KINDS[1].prefix;
@@ -48,7 +47,7 @@ const OVERWRITE: Operation = Operation {
     needs: &[Write],
     // Without `read`, a restore does not notice views, or keys that it need not write.
     helps: &[Read],
-    prepare: Some(|cluster| Box::pin(save_and_change(cluster, |_| true))),
+    prepare: Some(|cluster| Box::pin(save_and_change(cluster))),
     run: |call| Box::pin(restore(call, (call.prefix, call.prefix.to_owned()), true)),
     model: |state, call| write_saved(state, call, (call.prefix, call.prefix)),
     ..USUAL
@@ -98,11 +97,11 @@ pub const OPERATIONS: &[Operation] = &[
         targets: Kind::is_whole,
         needs: &[Read, Write],
         helps: &[],
-        // Graphs and available writes have their own cases.
+        // Available writes would make the restore fail.
         prepare: Some(|cluster| {
             Box::pin(async {
                 end_available_writes(cluster).await;
-                save_and_change(cluster, |kind| !kind.is_graph()).await;
+                save_and_change(cluster).await;
             })
         }),
         ..OVERWRITE
@@ -177,15 +176,15 @@ async fn save(cluster: &mut Cluster) {
     cluster.saved = Some(Saved { state, repository, point });
 }
 
-async fn change(cluster: &Cluster, is_changed: fn(&Kind) -> bool) {
-    for kind in KINDS.iter().filter(|kind| is_changed(kind)) {
+async fn change(cluster: &Cluster) {
+    for kind in KINDS {
         cluster.run_steps(kind, kind.changes).await;
     }
 }
 
-async fn save_and_change(cluster: &mut Cluster, is_changed: fn(&Kind) -> bool) {
+async fn save_and_change(cluster: &mut Cluster) {
     save(cluster).await;
-    change(cluster, is_changed).await;
+    change(cluster).await;
 }
 
 async fn save_and_drop(cluster: &mut Cluster) {
@@ -208,7 +207,7 @@ async fn log_changes(cluster: &mut Cluster) {
         LogWriter { client: admin.clone(), log: LogStore::new(&repository, &id), exec: EXEC, keep_ms };
     let changes = async {
         sleep(LOG_DELAY).await;
-        change(cluster, |_| true).await;
+        change(cluster).await;
         sleep(LOG_DELAY).await;
     };
     tokio::select! {
@@ -239,10 +238,9 @@ async fn restore(call: &Call<'_>, (from, to): (&'static str, String), overwrite:
         "" => KeyMapping::All,
         _ => KeyMapping::Prefix { from: from.into(), to: to.into() },
     };
-    let (from, to) = (mapping.range()?, mapping.target()?);
     let scratch = Repository::scratch(location(), Secrets::Simulated(rng.fork()));
     let mut changes = LogOverlay::new(scratch, EXEC, SORT_BUFFER_BYTES);
-    changes.read(repository, point, &from, |_| ()).await?;
+    changes.read(repository, point, &mapping.range()?, |_| ()).await?;
     client.fresh_snapshot().await?;
     let job = RestoreJob {
         client: client.clone(),
@@ -251,29 +249,22 @@ async fn restore(call: &Call<'_>, (from, to): (&'static str, String), overwrite:
         overwrite,
         salt: rng.number(),
     };
-    if job.run(manifest, &changes, |_| ()).await?.rows == 0 {
-        return Err(client.refusal("nothing was restored".to_owned()).into());
+    let restored = job.run(manifest, &changes, |_| ()).await;
+    // An interrupted restore cannot end its own job, and waiting for its lease would slow down every case.
+    let admin = &call.cluster.admin;
+    for unfinished in admin.jobs().await.unwrap().into_iter().filter_map(|status| status.job) {
+        if unfinished.is_active() {
+            admin.order_job(unfinished.id, JobOrder::Forget).await.unwrap();
+            admin.wait_for_job(unfinished.id, false, &|_| {}).await.unwrap();
+        }
     }
-    let definitions = async {
-        job.restore_classes(manifest).await;
-        if job.mapping == KeyMapping::All {
-            manifest.functions.restore(client).await?;
-        }
-        for restored in job.restore_schemas(manifest, &|_, _| {}).await {
-            if let RestoredSchema::Failed(_, error) = restored {
-                return Err(error.into());
-            }
-        }
-        for view in views::rebuilt(manifest, &changes, (&from, &to)) {
-            view.create(client).await?;
-        }
-        Ok(())
-    };
-    definitions.await.map_err(Failure::after_changes)
+    match restored?.rows {
+        0 => Err(client.refusal("nothing was restored".to_owned()).into()),
+        _ => Ok(()),
+    }
 }
 
-/// Writes the keys of the backup, and keeps other keys and existing definitions. As the manual says, keys without a TTL
-/// get that of their class, unless the cluster already holds them.
+/// Writes the keys of the backup verbatim, and keeps other keys and existing definitions.
 fn write_saved(state: &mut State, call: &Call<'_>, (from, to): (&str, &str)) -> Verdict {
     let (saved, mut restored) = (&saved(call).state, 0);
     for ((database, key), entry) in &saved.keys {
@@ -287,11 +278,16 @@ fn write_saved(state: &mut State, call: &Call<'_>, (from, to): (&str, &str)) -> 
         restored += 1;
         if state.keys.get(&(database, target.clone())) != Some(entry) {
             refuse_if(state.is_in_memory(database, &target) || state.is_available(database, &target))?;
-            let default = state.class_of(database, &target).ttl_ms.map(|ms| call.cluster.world.now_ms() + ms);
-            let expires_at_ms = entry.expires_at_ms.or(default);
-            state.keys.insert((database, target), Entry { expires_at_ms, ..entry.clone() });
+            state.keys.insert((database, target), entry.clone());
         }
     }
+    // The fixture's graph keeps its edges, so its only newer rows list them in another order. The repair removes those.
+    state.keys.retain(|name, _| {
+        from != to
+            || !name.1.starts_with(to)
+            || !saved.is_in_graph(name.0, &name.1)
+            || saved.keys.contains_key(name)
+    });
     refuse_if(restored == 0)
 }
 

@@ -12,29 +12,6 @@ pub struct Pending {
 
 pub const PENDING: &[Pending] = &[
     Pending {
-        cases: &["restore --overwrite / a graph / normal"],
-        symptoms: &["graph /o/ is \"inconsistent\""],
-        reason: "a restore does not repair a graph, so an ordered edge that changed after the backup is listed twice",
-    },
-    Pending {
-        cases: &[
-            "restore --overwrite / available writes / normal",
-            "restore --as / available writes / normal",
-        ],
-        symptoms: &["must be refused"],
-        reason: "under writes=available, a restore from a backup writes plain values, but one from history is refused",
-    },
-    Pending {
-        cases: &["restore into a new cluster / everything / interrupted"],
-        symptoms: &["class /"],
-        reason: "a restore is resumed with --overwrite, which only prints the commands that set the missing classes",
-    },
-    Pending {
-        cases: &["restore of the log into a new cluster / everything / normal"],
-        symptoms: &["functions is", "view /n/ is absent"],
-        reason: "the backup log has no definitions, so the functions are those of the last backup, and views are lost",
-    },
-    Pending {
         cases: &["restore --from history / keys from before a default TTL / normal"],
         symptoms: &["key 0:/k/"],
         reason: "a permanent key returns from history with the default TTL of its class",

@@ -24,13 +24,6 @@ impl Failure {
         Failure { text: format!("{error}{cause}"), is_refusal }
     }
 
-    /// The failure of a later step of a command, which the command line reports as a partial change.
-    pub fn after_changes(self) -> Failure {
-        let text =
-            PHRASES_OF_NO_CHANGE.iter().fold(self.text, |text, phrase| text.replace(phrase, "stopped"));
-        Failure { text, is_refusal: false }
-    }
-
     pub fn says_unchanged(&self) -> bool {
         self.is_refusal || PHRASES_OF_NO_CHANGE.iter().any(|phrase| self.text.contains(phrase))
     }

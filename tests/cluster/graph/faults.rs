@@ -157,9 +157,7 @@ fn edges_stay_whole_under_faults_and_restores() {
         let restore = RestoreJob { client: client.clone(), repository, mapping, overwrite: false, salt: 1 };
         let changes = LogOverlay::new(Repository::scratch(location(), secrets()), EXEC, SORT_BUFFER_BYTES);
         restore.run(&manifest, &changes, |_| ()).await.unwrap();
-        let schemas = restore.restore_schemas(&manifest, &|_, _| {}).await;
-        let copy =
-            Graph::open(&client, "/copy/").await.unwrap_or_else(|error| panic!("{error}: {schemas:?}"));
+        let copy = Graph::open(&client, "/copy/").await.unwrap();
         assert_eq!(verify(&copy.snapshot().await.unwrap()).await.unwrap(), expected);
         copy.put_edge(&Edge::new(STABLE[1], "ordered", STABLE[0])).await.unwrap();
         assert_consistent(&copy).await;

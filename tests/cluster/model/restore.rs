@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nodenomad_backup::catalog_rows::CatalogRows;
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::location::Location;
 use nodenomad_backup::log::overlay::{LogOverlay, SORT_BUFFER_BYTES};
+use nodenomad_backup::manifest::Manifest;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob};
 use nodenomad_backup::rows::PartRows;
@@ -48,6 +50,8 @@ impl Run {
         let entries = entries.filter(|(name, _)| self.classes.is_backed_up(name));
         let expected = entries.map(|(name, entry)| (name, entry.as_string().cloned(), entry.expires_at_ms));
         assert_eq!(found, Vec::from_iter(expected), "model: the backup at {}", record.at);
+        // The model's restores change only keys. The combination test covers the definitions.
+        let record = Manifest { catalog: Some(CatalogRows::default()), ..record };
         self.backups.push((record, self.classes.clone()));
     }
 
@@ -84,7 +88,7 @@ impl Run {
         let filled =
             fill.run(&record, &LogOverlay::new(scratch, EXEC, SORT_BUFFER_BYTES), |_| ()).await.unwrap();
         assert_eq!(filled.rows, writes.len() as u64, "model: the number of restored keys");
-        self.confirm_writes(began_ms, writes).await;
+        self.confirm_restored(began_ms, writes).await;
     }
 
     /// Rolls a range back to a time that the cluster remembers.
@@ -100,6 +104,6 @@ impl Run {
             HistoryRestore { client: self.client.clone(), range, at, dry_run: false, rng: self.rng.fork() };
         let outcome = undo.run(&mut HistoryRestoreProgress::default(), |_| ()).await;
         outcome.unwrap_or_else(|error| panic!("model: history restore to {at}: {error:?}"));
-        self.confirm_writes(began_ms, writes.into_iter().collect()).await;
+        self.confirm_restored(began_ms, writes.into_iter().collect()).await;
     }
 }

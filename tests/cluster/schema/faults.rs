@@ -11,7 +11,6 @@ use nodenomad_backup::location::Location;
 use nodenomad_backup::log::overlay::{LogOverlay, SORT_BUFFER_BYTES};
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob};
-use nodenomad_backup::schemas::RestoredSchema;
 use nodenomad_client::schema::SchemaError;
 use nodenomad_client::{Client, Error, Expected, PutOptions, Txn};
 use nodenomad_model::id::ShardId;
@@ -197,11 +196,7 @@ async fn back_up_and_restore(world: &World, client: &Client) {
         };
         let no_log = LogOverlay::new(Repository::scratch(location(), secrets()), EXEC, SORT_BUFFER_BYTES);
         job.run(&manifest, &no_log, |_| ()).await.unwrap();
-        let restored = job.restore_schemas(&manifest, &|_, _| {}).await;
-        assert!(
-            matches!(&restored[..], [RestoredSchema::Applied(stored)] if stored.record.name == name),
-            "{restored:?}"
-        );
+        assert_eq!(client.schema(name).await.unwrap().map(|stored| stored.state()), Some("ready"));
         assert!(assert_indexes_equal_rows(client, name).await.unwrap() > 10);
         assert!(
             client.put(new_key, row("kept", 2)).await.is_err()

@@ -1,0 +1,258 @@
+//! Compares the definitions of the restored time with the cluster's ([`crate::catalog`]), and applies the difference.
+//!
+//! A restore from a backup adds two rules to those of [`compare`]:
+//!
+//! - A missing class that can remove keys is created if its prefix has no keys except those of the backup.
+//! - A missing class that could refuse or evict the rows, or that the cluster refuses, follows the rows. If it cannot be
+//!   set then, the user gets the command that sets it.
+
+use std::collections::BTreeMap;
+
+use super::functions::{FunctionChanges, FunctionScope};
+use super::translation::{Translation, has_same_rules, is_graph};
+use super::{KeyMapping, RestoreJob, Source, request_error};
+use crate::catalog::{Catalog, Definition, DefinitionChanges, class_change, compare, set_class};
+use crate::error::{BackupError, format_time};
+use nodenomad_client::schema::{OnProgress, Schema};
+use nodenomad_client::{Client, Error};
+use nodenomad_model::class::{Classes, PrefixClass, Storage, Writes};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wording::counted;
+use nodenomad_net::wire::ClassChange;
+use nodenomad_node::serve::function_rows::catalog_key;
+
+/// What the user has asked for, and is allowed to do.
+#[derive(Clone, Copy)]
+pub(super) struct DefinitionOptions {
+    pub replaces: bool,
+    pub may_configure: bool,
+    pub may_read: bool,
+}
+
+/// The changes of definitions, and what the definitions mean for the rows.
+#[derive(Debug)]
+pub(super) struct DefinitionPlan {
+    /// Without the `late_classes`.
+    pub changes: DefinitionChanges,
+    /// The classes that follow the rows, the inner ones first.
+    late_classes: Vec<PrefixClass>,
+    pub functions: FunctionChanges,
+    /// The rows of the views that are rebuilt, and the keys that were in the memory tier.
+    pub skipped: Vec<KeyRange>,
+    /// The schemas and views that stay, but that the restored keys did not have.
+    pub foreign: Vec<Definition>,
+    /// Whether some of the selected keys belong to a graph in the backup.
+    pub selects_graph: bool,
+}
+
+impl RestoreJob {
+    pub(super) async fn plan_definitions(
+        &self,
+        source: Source<'_>,
+        options: DefinitionOptions,
+        warnings: &mut Vec<String>,
+    ) -> Result<DefinitionPlan, BackupError> {
+        let DefinitionOptions { replaces, may_configure, may_read } = options;
+        let selected = self.mapping.range()?;
+        let target = self.mapping.target()?;
+        let manifest = source.manifest;
+        let rows = source.changes.catalog(manifest);
+        let is_current = rows.is_some() || source.changes.is_empty();
+        if !is_current {
+            warnings.push(format!(
+                "this log has no definitions, so those of its backup from {} are restored",
+                format_time(manifest.at)
+            ));
+        }
+        let (mut saved, damaged) = match &rows {
+            Some(rows) => Catalog::from_rows(rows),
+            None => Catalog::from_lists(&manifest.classes.0, &manifest.schemas, &manifest.views),
+        };
+        saved = Catalog(saved.overlapping(&selected).cloned().collect());
+        if damaged > 0 {
+            warnings.push(format!(
+                "cannot decode {} of the backup",
+                counted(damaged, "definition", "definitions")
+            ));
+        }
+        for job in rows.iter().flat_map(|rows| rows.unfinished_jobs()) {
+            if !job.keys().intersection(&selected).is_empty() {
+                warnings.push(format!(
+                    "job {} was unfinished at the restored time, and is not resumed; it had started at {}",
+                    job.id,
+                    format_time(Timestamp(job.started_at))
+                ));
+            }
+        }
+
+        let current = Catalog::current(&self.client).await?;
+        let staying =
+            Catalog(current.0.iter().filter(|it| !(replaces && it.is_inside(&target))).cloned().collect());
+        let is_kept = |it: &Definition| selected == target && current.0.contains(it);
+        let has_enclosing = saved.0.iter().any(|it| !it.is_inside(&selected) && !is_kept(it));
+        // A mistyped prefix must not get definitions, and neither must keys that never had them.
+        let narrows = has_enclosing
+            && may_configure
+            && may_read
+            && self.has_rows(source, &target).await?
+            && (replaces || !self.has_other_keys(source, &target).await?);
+        let (from, to) = match &self.mapping {
+            KeyMapping::All => (&b""[..], &b""[..]),
+            KeyMapping::Prefix { from, to } => (&from[..], &to[..]),
+        };
+        let translation = Translation { from, to, current: &current, staying: &staying, narrows, is_current };
+        let wanted = translation.apply(&saved, warnings);
+        let mut changes = compare(&wanted, &current, &target, replaces);
+        let classes: Classes = current.classes().cloned().collect();
+        if !replaces {
+            self.protect_other_keys(source, (&wanted, &classes), &mut changes).await?;
+        }
+        warnings.extend(changes.warnings());
+        let late_classes = self.take_late_classes(&mut changes, &classes, may_configure).await?;
+
+        let only = (self.mapping != KeyMapping::All).then(|| wanted.merge_functions());
+        let libraries = || BTreeMap::from([(catalog_key(), manifest.functions.0.clone())]);
+        let function_rows = rows.map_or_else(libraries, |rows| rows.rows);
+        let scope = FunctionScope { only, replaces, may_configure };
+        let functions = FunctionChanges::plan(&self.client, &function_rows, scope, warnings).await?;
+
+        let rebuilt =
+            changes.create.iter().filter(|it| matches!(it, Definition::View(_))).map(Definition::range);
+        // The log skips the memory tier, and so lacks the deletions of a prefix that has moved there.
+        let wanted_classes: Classes = wanted.classes().cloned().collect();
+        let in_memory =
+            wanted_classes.spans().iter().filter(|span| span.owner.class.storage == Storage::Memory);
+        let skipped = rebuilt.chain(in_memory.map(|span| span.range.clone())).collect();
+        let is_foreign = |it: &&Definition| match it {
+            Definition::Class(_) => false,
+            Definition::Schema { .. } => !saved.0.iter().any(|own| has_same_rules(own, it)),
+            Definition::View(_) => selected != target || !saved.0.contains(it),
+        };
+        let foreign = staying.overlapping(&target).filter(is_foreign).cloned().collect();
+        let selects_graph = saved.0.iter().any(is_graph);
+        Ok(DefinitionPlan { changes, late_classes, functions, skipped, foreign, selects_graph })
+    }
+
+    /// Decides for each missing class that could remove keys whether it is created.
+    async fn protect_other_keys(
+        &self,
+        source: Source<'_>,
+        (wanted, classes): (&Catalog, &Classes),
+        changes: &mut DefinitionChanges,
+    ) -> Result<(), BackupError> {
+        for definition in &wanted.0 {
+            let Some(class) = definition.as_class().filter(|it| classes.get(&it.prefix).is_none()) else {
+                continue;
+            };
+            // Keys are lost when they leave the memory tier.
+            let is_in_memory =
+                classes.enclosing(&class.range).is_some_and(|it| it.class.storage == Storage::Memory);
+            if definition.can_remove_keys() || is_in_memory {
+                changes.create.retain(|it| it != definition);
+                changes.kept_back.retain(|it| it != definition);
+                match self.has_other_keys(source, &class.range).await? {
+                    true => changes.kept_back.push(definition.clone()),
+                    false => changes.create.push(definition.clone()),
+                }
+            }
+        }
+        changes.create.sort_by_cached_key(|it| wanted.0.iter().position(|other| other == it));
+        Ok(())
+    }
+
+    /// Removes the missing classes that follow the rows from `changes`, and returns them.
+    async fn take_late_classes(
+        &self,
+        changes: &mut DefinitionChanges,
+        current: &Classes,
+        may_configure: bool,
+    ) -> Result<Vec<PrefixClass>, Error> {
+        let created = changes.create.iter().rev().filter_map(Definition::as_class);
+        let missing: Vec<PrefixClass> =
+            created.filter(|it| current.get(&it.prefix).is_none()).cloned().collect();
+        let mut late: Vec<PrefixClass> = Vec::new();
+        for owner in missing {
+            if !may_configure
+                || owner.class.disk_limit().is_some()
+                || owner.class.writes == Writes::Available
+                // Until an inner class is set, this one would apply to its keys.
+                || late.iter().any(|inner| inner.prefix.starts_with(&owner.prefix))
+                || !accepts(&self.client, &owner).await?
+            {
+                late.push(owner);
+            }
+        }
+        changes.create.retain(|it| it.as_class().is_none_or(|class| !late.contains(class)));
+        Ok(late)
+    }
+}
+
+async fn accepts(client: &Client, class: &PrefixClass) -> Result<bool, Error> {
+    match client.change_class_and_wait(ClassChange { dry_run: true, ..class_change(class) }).await {
+        Ok(_) => Ok(true),
+        Err(Error::Forbidden(_) | Error::Invalid(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+impl DefinitionPlan {
+    /// Describes each change, as in "restore the schema person".
+    pub fn describe(&self) -> Vec<String> {
+        let late = self.late_classes.iter().map(|it| format!("restore {}", Definition::Class(it.clone())));
+        self.changes.describe().into_iter().chain(late).chain(self.functions.describe()).collect()
+    }
+
+    /// The schemas that stay, and that the restored rows were not written under.
+    pub fn foreign_schemas(&self) -> Vec<(KeyRange, Schema)> {
+        let parse = |definition: &Definition| {
+            let Definition::Schema { text, .. } = definition else { return None };
+            Some((definition.range(), Schema::parse(text).ok()?))
+        };
+        self.foreign.iter().filter_map(parse).collect()
+    }
+
+    /// Makes the changes that precede the rows, and returns the warnings.
+    pub async fn apply_before_rows(
+        &self,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<String>, Error> {
+        let warnings = self.functions.apply(client).await?;
+        self.changes
+            .apply_before_rows(client, progress)
+            .await
+            .map_err(|error| request_error(client, error))?;
+        Ok(warnings)
+    }
+
+    /// Sets the classes that follow the rows, and describes those that are not set. The keys are complete, so such a
+    /// class does not fail the restore.
+    pub async fn set_late_classes(&self, client: &Client) -> Result<Vec<String>, Error> {
+        let mut refused: Vec<&PrefixClass> = Vec::new();
+        let mut warnings = Vec::new();
+        for owner in &self.late_classes {
+            let inner = refused.iter().find(|inner| inner.prefix.starts_with(&owner.prefix)).copied();
+            let reason = match inner {
+                Some(inner) => {
+                    format!(
+                        "it would also apply to `{}`, whose own class must be set first",
+                        inner.prefix.escape_ascii()
+                    )
+                }
+                None => match set_class(client, owner).await {
+                    Ok(()) => continue,
+                    Err(Error::Forbidden(cause) | Error::Invalid(cause)) => cause.to_string(),
+                    Err(error) => return Err(error),
+                },
+            };
+            refused.push(owner);
+            let prefix = owner.prefix.escape_ascii().to_string();
+            warnings.push(format!(
+                "the class of `{prefix}` was not restored: {reason}; to set it, run nomad class set \"{prefix}\" {}",
+                owner.class
+            ));
+        }
+        Ok(warnings)
+    }
+}

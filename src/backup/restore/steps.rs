@@ -1,0 +1,237 @@
+//! The steps of a restore that has passed its checks.
+//!
+//! ```text
+//! start the job -> define -> write -> verify -> set late classes, build indexes, create views -> end the job -> repair graphs
+//! ```
+//!
+//! The verification reads the backup a second time, and compares each row with the cluster's. A difference in a frozen
+//! target fails the restore. Without a freeze, another client may have caused it, so it is a warning.
+
+use std::sync::atomic::AtomicBool;
+
+use parking_lot::Mutex;
+
+use super::lease::Lease;
+use super::plan::{RestoreOptions, RestorePlan};
+use super::{RestoreJob, RestoreProgress, RestoreRun, RestoreStep, Source, request_error};
+use crate::catalog::{Definition, drop_view};
+use crate::error::BackupError;
+use crate::graphs::repair_graphs;
+use crate::log::overlay::LogOverlay;
+use crate::manifest::Manifest;
+use nodenomad_client::schema::Phase;
+use nodenomad_client::{Effects, Error, StoredRow};
+use nodenomad_model::access::Verb;
+use nodenomad_model::data_job::JobRequest;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::wording::counted;
+
+/// The result of a complete restore.
+#[derive(Clone, Debug, Default)]
+pub struct RestoreOutcome {
+    pub progress: RestoreProgress,
+    pub warnings: Vec<String>,
+    /// Whether a second pass has found every row in the cluster.
+    pub is_verified: bool,
+    /// `None` below cluster version 4.
+    pub job: Option<u64>,
+}
+
+/// The rows that the cluster lacks.
+#[derive(Default)]
+struct Differences {
+    rows: u64,
+    /// The name of the first key.
+    example: Option<String>,
+}
+
+impl RestoreJob {
+    /// Restores the selected keys of a backup, with the logged `changes` applied, and their missing definitions.
+    pub async fn run(
+        &self,
+        manifest: &Manifest,
+        changes: &LogOverlay,
+        report: impl FnMut(&RestoreProgress) + Send,
+    ) -> Result<RestoreProgress, BackupError> {
+        let report = Mutex::new(report);
+        let on_step = |step: RestoreStep| {
+            if let RestoreStep::Writing(progress) = step {
+                let report = &mut *report.lock();
+                report(&progress);
+            }
+        };
+        Ok(self.run_with(manifest, changes, RestoreOptions::default(), &on_step).await?.progress)
+    }
+
+    /// Like [`RestoreJob::run`], with options. The outcome includes the warnings of the plan.
+    pub async fn run_with(
+        &self,
+        manifest: &Manifest,
+        changes: &LogOverlay,
+        options: RestoreOptions,
+        report: &(dyn Fn(RestoreStep) + Send + Sync),
+    ) -> Result<RestoreOutcome, BackupError> {
+        self.check_target_empty().await?;
+        self.wait_for_earlier_restores(|_| ()).await?;
+        let plan = self.plan(manifest, changes, options).await?;
+        let outcome = self.run_planned(&plan, manifest, changes, report).await?;
+        Ok(RestoreOutcome { warnings: [plan.warnings, outcome.warnings].concat(), ..outcome })
+    }
+
+    /// Runs a restore after [`RestoreJob::check_target_empty`] and [`RestoreJob::plan`] have passed.
+    pub async fn run_planned(
+        &self,
+        plan: &RestorePlan,
+        manifest: &Manifest,
+        changes: &LogOverlay,
+        report: &(dyn Fn(RestoreStep) + Send + Sync),
+    ) -> Result<RestoreOutcome, BackupError> {
+        let run = RestoreRun {
+            source: Source { manifest, changes },
+            plan,
+            progress: Mutex::default(),
+            report,
+            effects: Effects::default(),
+            has_failed: AtomicBool::new(false),
+        };
+        // Boxed, so that the futures of callers do not each carry all steps.
+        Box::pin(self.all_steps(&run)).await.map_err(|error| match error {
+            BackupError::Cluster(error) => BackupError::Cluster(run.effects.error(error)),
+            error => error,
+        })
+    }
+
+    async fn all_steps(&self, run: &RestoreRun<'_>) -> Result<RestoreOutcome, BackupError> {
+        let mut outcome = match &run.plan.job {
+            Some(request) => Box::pin(self.restore_as_job(run, request)).await?,
+            None => Box::pin(self.restore_target(run, None)).await?,
+        };
+        // The graph library cannot write for a job.
+        let target = self.mapping.target()?;
+        let unrepaired = match repair_graphs(&self.client, &target).await {
+            Err(Error::TooOld(_)) => {
+                vec!["a graph is too large to be checked within retention_ms".to_owned()]
+            }
+            unrepaired => unrepaired?,
+        };
+        if !unrepaired.is_empty() {
+            // A warning suits a user who may write only a part of a graph, but not one who has lost the permission.
+            run.effects.doubt(1);
+            self.client.require_permissions(&[Verb::Write], &target).await?;
+        }
+        outcome.warnings.extend(unrepaired);
+        Ok(outcome)
+    }
+
+    async fn restore_as_job(
+        &self,
+        run: &RestoreRun<'_>,
+        request: &JobRequest,
+    ) -> Result<RestoreOutcome, BackupError> {
+        // The worker of a view deletes its rows, which a freeze would refuse. The newest view can read the older ones.
+        for definition in run.plan.definitions.changes.remove.iter().rev() {
+            if let Definition::View(view) = definition {
+                run.effects.doubt(1);
+                drop_view(&self.client, &view.name).await?;
+            }
+        }
+        let lease = Lease::acquire(&self.client, request).await?;
+        let claimed = RestoreJob { client: self.client.for_job(lease.claim), ..self.clone() };
+        let work = async {
+            lease.wait_until_ready().await?;
+            if run.plan.freezes {
+                self.check_target_empty().await?;
+            }
+            claimed.restore_target(run, Some(&lease)).await
+        };
+        let result: Result<RestoreOutcome, BackupError> = tokio::select! {
+            biased;
+            result = work => result,
+            revoked = lease.keep(&run.progress) => Err(BackupError::Cluster(revoked)),
+        };
+        let keys = run.progress.lock().rows;
+        match &result {
+            Ok(_) => lease.finish(keys).await?,
+            Err(error) => lease.abandon(keys, error.reason()).await,
+        }
+        Ok(RestoreOutcome { job: Some(lease.claim.job), ..result? })
+    }
+
+    async fn restore_target(
+        &self,
+        run: &RestoreRun<'_>,
+        lease: Option<&Lease>,
+    ) -> Result<RestoreOutcome, BackupError> {
+        let client = &self.client;
+        let plan = run.plan;
+        let definitions = &plan.definitions;
+        let on_phase = |phase: Phase, rows: u64| (run.report)(RestoreStep::Deriving(phase, rows));
+        if !plan.describe().is_empty() {
+            run.effects.doubt(1);
+        }
+        let mut warnings = definitions.apply_before_rows(client, &on_phase).await?;
+        self.write_all(run).await?;
+        let doubt = self.verify(run, lease).await?;
+        let is_verified = doubt.is_none();
+        warnings.extend(doubt);
+        warnings.extend(definitions.set_late_classes(client).await?);
+        // Without changes, this finishes the schemas of an interrupted restore.
+        if !definitions.changes.is_empty() || plan.may_configure && plan.may_read {
+            run.effects.doubt(1);
+            let derived =
+                definitions.changes.apply_after_rows(client, &self.mapping.target()?, &on_phase).await;
+            warnings.extend(derived.map_err(|error| request_error(client, error))?);
+        }
+        let progress = *run.progress.lock();
+        Ok(RestoreOutcome { progress, warnings, is_verified, job: None })
+    }
+
+    /// Returns a warning unless the cluster has every row.
+    async fn verify(
+        &self,
+        run: &RestoreRun<'_>,
+        lease: Option<&Lease>,
+    ) -> Result<Option<String>, BackupError> {
+        if !run.plan.may_read {
+            return Ok(Some(
+                "the restore is unverified, because that needs the permission `read`".to_owned(),
+            ));
+        }
+        let Differences { rows, example: Some(example) } = self.differences(run).await? else {
+            return Ok(None);
+        };
+        if let Some(lease) = lease.filter(|_| run.plan.freezes) {
+            // Other clients can write once the lease is lost.
+            lease.confirm().await?;
+            return Err(BackupError::Unverified { rows, example });
+        }
+        Ok(Some(format!(
+            "{} from the backup, such as {example}; other clients could write during the restore",
+            counted(rows, "row differs", "rows differ")
+        )))
+    }
+
+    async fn differences(&self, run: &RestoreRun<'_>) -> Result<Differences, BackupError> {
+        let unwritten = [&run.plan.skipped[..], &run.plan.unchanged[..]].concat();
+        let mut rows = self.span_rows(run.source, &self.mapping.target()?)?;
+        let mut differences = Differences::default();
+        let mut bytes = 0;
+        while let Some(mut found) = rows.next().await? {
+            found.retain(|row| !self.mapping.maps_into(row, &unwritten));
+            bytes += found.iter().map(StoredRow::bytes).sum::<usize>() as u64;
+            let expected = found.into_iter().map(|row| self.mapping.map_row(row, self.salt));
+            let expected = expected.collect::<Result<Vec<StoredRow>, Error>>()?;
+            let missing = self.missing(expected).await?;
+            differences.rows += missing.len() as u64;
+            differences.example = differences.example.or_else(|| missing.first().map(name_of));
+            (run.report)(RestoreStep::Verifying(bytes));
+        }
+        Ok(differences)
+    }
+}
+
+/// The name of a row's key, or of its collection.
+fn name_of(row: &StoredRow) -> String {
+    let owner = row.key.owner_of_page().filter(|_| row.kind == RowKind::Page);
+    owner.as_ref().map_or(&row.key, |(owner, _)| owner).name().escape_ascii().to_string()
+}

@@ -136,6 +136,7 @@ impl Catalog {
 impl CatalogRows {
     /// Keeps only the definitions and the jobs that concern a key of `range`.
     pub fn limit_to(&mut self, range: &KeyRange) {
+        self.has_users = false;
         self.rows.retain(|key, value| {
             let keys = match parse_row(key, value).flatten() {
                 Some((_, definition)) => Some(definition.range()),

@@ -1,4 +1,5 @@
-//! The catalog in a backup: the rows of the cluster metadata that hold definitions, and the hidden rows of functions.
+//! The catalog in a backup: the rows of the cluster metadata that hold definitions, users, roles and settings, and the
+//! hidden rows of functions.
 //!
 //! A manifest has these rows as of its timestamp, from cluster version 4 on. The log has their later versions beside
 //! those of the user keys, and earlier releases skip them there. The rows stay encoded, so a record keeps the fields
@@ -22,13 +23,21 @@ use nodenomad_node::serve::function_rows::source_ranges;
 pub struct CatalogRows {
     #[serde(with = "encoded")]
     pub rows: BTreeMap<Key, Bytes>,
+    /// Whether the rows include all users, roles and settings.
+    #[serde(default)]
+    pub has_users: bool,
 }
 
 impl CatalogRows {
-    /// Reads the rows in the cluster metadata that the user may see.
-    pub async fn read(client: &Client, at: Timestamp) -> Result<CatalogRows, Error> {
-        let reply = read_metadata(client, Timestamp::ZERO, at).await?;
-        let mut catalog = CatalogRows::default();
+    /// Reads the rows in the cluster metadata that the user may see. Only an `encrypted_location` can get the hashes of
+    /// passwords and tokens.
+    pub async fn read(
+        client: &Client,
+        at: Timestamp,
+        encrypted_location: Option<&str>,
+    ) -> Result<CatalogRows, Error> {
+        let reply = read_metadata(client, (Timestamp::ZERO, at), encrypted_location).await?;
+        let mut catalog = CatalogRows { rows: BTreeMap::new(), has_users: reply.has_users };
         for row in reply.rows {
             catalog.apply(&to_stored_row(row)?);
         }
@@ -62,10 +71,10 @@ pub async fn read_functions(client: &Client, at: Timestamp) -> Result<BTreeMap<K
 /// Reads the versions of all rows of the catalog after `after` and up to `upto`.
 pub async fn read_versions(
     client: &Client,
-    after: Timestamp,
-    upto: Timestamp,
+    (after, upto): (Timestamp, Timestamp),
+    encrypted_location: Option<&str>,
 ) -> Result<Vec<StoredRow>, Error> {
-    let reply = read_metadata(client, after, upto).await?;
+    let reply = read_metadata(client, (after, upto), encrypted_location).await?;
     let mut rows = reply.rows.into_iter().map(to_stored_row).collect::<Result<Vec<_>, Error>>()?;
     for range in source_ranges() {
         for (key, version) in client.versions(range, after, upto).try_concat().await? {
@@ -75,8 +84,18 @@ pub async fn read_versions(
     Ok(rows)
 }
 
-async fn read_metadata(client: &Client, after: Timestamp, at: Timestamp) -> Result<CatalogReply, Error> {
-    let request = CatalogRequest { at: at.0, after: after.0, for_backup: true, ..CatalogRequest::default() };
+async fn read_metadata(
+    client: &Client,
+    (after, at): (Timestamp, Timestamp),
+    encrypted_location: Option<&str>,
+) -> Result<CatalogReply, Error> {
+    let request = CatalogRequest {
+        at: at.0,
+        after: after.0,
+        for_backup: true,
+        encrypted_location: encrypted_location.unwrap_or_default().to_owned(),
+        ..CatalogRequest::default()
+    };
     let what = "a meta leader at cluster version 4 has no catalog";
     client.read_catalog(request).await?.ok_or(Error::Internal(Cause::Senseless { what }))
 }

@@ -323,7 +323,8 @@ impl RunningBackup {
             return Ok(None);
         }
         let client = &self.job.client;
-        let mut catalog = CatalogRows::read(client, at).await?;
+        let encrypted_location = self.job.repository.encrypted_location().filter(|_| self.prefix.is_none());
+        let mut catalog = CatalogRows::read(client, at, encrypted_location).await?;
         let Some((start, end)) = self.prefix.as_ref().map(KeyPrefix::bounds) else {
             let mut functions = read_functions(client, at).await?;
             catalog.rows.append(&mut functions);

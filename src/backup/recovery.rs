@@ -250,12 +250,12 @@ fn unreadable(source: &RecoverySource, error: &StoreError) -> BackupError {
 /// The texts of the schemas, the classes and the catalog in the newest surviving metadata. The keys matter more, so
 /// records that cannot be read are left out.
 fn surviving_metadata(all: &[SalvagedReplica]) -> (Vec<String>, StoredClasses, CatalogRows) {
-    let mut catalog = CatalogRows::default();
     let mut schemas = Schemas::default();
     let mut map = ShardMap::default();
     let mut remaining = KeyRange::system();
     let replicas = all.iter().filter(|survivor| survivor.shard == ShardId::META);
     let newest = replicas.max_by_key(|survivor| (survivor.last.term, survivor.last.index));
+    let mut catalog = CatalogRows { rows: BTreeMap::new(), has_users: newest.is_some() };
     while let Some(Ok(page)) = newest.map(|meta| meta.rows(&remaining)) {
         for (key, version) in &page.rows {
             _ = map.set(key, version.value.as_deref(), version.stamp);

@@ -201,6 +201,11 @@ impl Repository {
         self.key.is_some()
     }
 
+    /// The name of the location, if it is encrypted.
+    pub fn encrypted_location(&self) -> Option<&str> {
+        self.is_encrypted().then(|| self.location.name())
+    }
+
     /// Lists the manifests in all states, oldest first. With `cluster`, lists only those of that cluster.
     pub async fn list(&self, cluster: Option<&str>) -> Result<Vec<ManifestRef>, BackupError> {
         let clusters = match cluster {

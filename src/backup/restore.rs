@@ -17,6 +17,7 @@
 //! |---|---|
 //! | `span_rows` | reading the backup ahead of the writes or after them, to compare it with the cluster |
 //! | `translation`, `functions`, `definitions` | which definitions return, and under which names |
+//! | `accounts` | users, roles and settings |
 //! | `plan` | the checks before the first write |
 //! | `lease` | the data job that reserves or freezes the target |
 //! | `steps` | the order of the steps, and the verification |
@@ -30,6 +31,7 @@ mod span_rows;
 mod translation;
 mod functions;
 mod definitions;
+mod accounts;
 mod plan;
 mod lease;
 mod steps;

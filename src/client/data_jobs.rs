@@ -23,8 +23,10 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::DATA_JOBS_SINCE;
-use nodenomad_model::wire::Owner;
-use nodenomad_net::trailer::{CatalogReply, CatalogRequest, ReplyTrailer, RequestTrailer, request_trailer};
+use nodenomad_model::wire::{CredentialRecord, Owner};
+use nodenomad_net::trailer::{
+    CatalogReply, CatalogRequest, ReplyTrailer, RequestTrailer, RestoredCredentials, request_trailer,
+};
 use nodenomad_net::wire::{AdminRequest, FailureCode, request};
 
 /// A job that a request has created, found or planned.
@@ -171,6 +173,12 @@ impl Client {
     pub fn for_job(&self, claim: JobClaim) -> Client {
         let trailer = RequestTrailer { body: Some(request_trailer::Body::Claim(Box::new(claim))) };
         Client(Arc::new(self.0.with_trailer(trailer)), self.1).with_claim(Owner::Graph, claim.mark())
+    }
+
+    /// Returns a clone of this client that adds a user together with these credentials. Needs cluster version 4.
+    pub fn with_restored_credentials(&self, credentials: Vec<CredentialRecord>) -> Client {
+        let body = request_trailer::Body::Credentials(Box::new(RestoredCredentials { credentials }));
+        Client(Arc::new(self.0.with_trailer(RequestTrailer { body: Some(body) })), self.1)
     }
 
     /// Returns a clone of this client that can write the rows of graphs, and keeps the claim of its job.

@@ -116,6 +116,10 @@ pub struct Restore {
     #[arg(long, conflicts_with = "freeze")]
     online: bool,
 
+    /// Also restore these, separated by commas
+    #[arg(long, value_name = "WHAT", value_delimiter = ',', conflicts_with = "from")]
+    with: Vec<RestoreExtra>,
+
     /// With --from history: return once the job has started; see nomad job
     #[arg(long, conflicts_with_all = ["place", "dry_run"])]
     detach: bool,
@@ -136,6 +140,15 @@ pub struct Restore {
 pub enum RestoreSource {
     /// The old versions of keys that the cluster retains
     History,
+}
+
+/// A part of a backup that is restored only on request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum RestoreExtra {
+    /// The missing users and roles, with passwords and tokens if the backup has them
+    Users,
+    /// The settings that differed from their defaults
+    Settings,
 }
 
 /// The result of a restore or of its dry run.
@@ -268,7 +281,12 @@ impl Restore {
             (false, true) => Freeze::Never,
             (false, false) => Freeze::IfEmpty,
         };
-        RestoreOptions { replace_definitions: self.replace_definitions, freeze }
+        RestoreOptions {
+            replace_definitions: self.replace_definitions,
+            freeze,
+            users: self.with.contains(&RestoreExtra::Users),
+            settings: self.with.contains(&RestoreExtra::Settings),
+        }
     }
 
     /// Returns `None` if the user declines the changes of definitions.

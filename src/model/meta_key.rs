@@ -9,6 +9,7 @@
 //! | `_/user_incarnations/<name>` | empty: its timestamp distinguishes the user from earlier users of that name | 4 |
 //! | `_/sealed/data_jobs/<id>` | a data job; it is sealed, because it can quote keys and values | 4 |
 //! | `_/cluster/last_data_job` | the ID of the newest data job, in 8 bytes | 4 |
+//! | `_/backups/schedule_hashes`, `_/backups/log_hashes` | the location of the schedule or log, if its user had the permission `access` | 4 |
 
 use crate::key::Key;
 use crate::system::{SystemKey, is_name};
@@ -16,6 +17,8 @@ use crate::system::{SystemKey, is_name};
 const USER_INCARNATIONS: &str = "_/user_incarnations/";
 const DATA_JOBS: &str = "_/sealed/data_jobs/";
 const DATA_JOB_COUNTER: &str = "_/cluster/last_data_job";
+const SCHEDULE_HASHES: &str = "_/backups/schedule_hashes";
+const LOG_HASHES: &str = "_/backups/log_hashes";
 
 /// A key of the cluster metadata that is not a [`SystemKey`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +29,10 @@ pub enum MetaKey {
     DataJob(u64),
     /// Changes with the creation of each data job.
     DataJobCounter,
+    /// Allows scheduled backups to have the hashes of passwords and tokens.
+    ScheduleHashes,
+    /// Allows the same for the backup log.
+    LogHashes,
 }
 
 /// Either kind of key of the cluster metadata.
@@ -41,8 +48,11 @@ impl MetaKey {
         if let Some(id) = name.strip_prefix(DATA_JOBS) {
             return id.parse().ok().map(MetaKey::DataJob);
         }
-        if name == DATA_JOB_COUNTER {
-            return Some(MetaKey::DataJobCounter);
+        match name {
+            DATA_JOB_COUNTER => return Some(MetaKey::DataJobCounter),
+            SCHEDULE_HASHES => return Some(MetaKey::ScheduleHashes),
+            LOG_HASHES => return Some(MetaKey::LogHashes),
+            _ => {}
         }
         let user = name.strip_prefix(USER_INCARNATIONS).filter(|user| is_name(user))?;
         Some(MetaKey::UserIncarnation(user.to_owned()))
@@ -55,6 +65,8 @@ impl MetadataKey for MetaKey {
             MetaKey::UserIncarnation(user) => format!("{USER_INCARNATIONS}{user}"),
             MetaKey::DataJob(id) => format!("{DATA_JOBS}{id:020}"),
             MetaKey::DataJobCounter => DATA_JOB_COUNTER.to_owned(),
+            MetaKey::ScheduleHashes => SCHEDULE_HASHES.to_owned(),
+            MetaKey::LogHashes => LOG_HASHES.to_owned(),
         };
         Key::from_name(name.as_bytes()).expect("a system key has a valid length")
     }
@@ -72,9 +84,13 @@ mod tests {
 
     #[test]
     fn each_kind_of_key_parses_only_as_itself() {
-        for added in
-            [MetaKey::UserIncarnation("ann".to_owned()), MetaKey::DataJob(7), MetaKey::DataJobCounter]
-        {
+        for added in [
+            MetaKey::UserIncarnation("ann".to_owned()),
+            MetaKey::DataJob(7),
+            MetaKey::DataJobCounter,
+            MetaKey::ScheduleHashes,
+            MetaKey::LogHashes,
+        ] {
             assert_eq!(SystemKey::parse(&added.key()), None);
             assert_eq!(MetaKey::parse(&added.key()), Some(added));
         }

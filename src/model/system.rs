@@ -346,8 +346,8 @@ impl Listing {
     }
 }
 
-/// Returns true for secret records that must never leave the replicas of the meta shard: not through reads,
-/// scans, logs, dumps or backups.
+/// Returns true for secret records that no read, scan, log or dump returns. Only the hashes of passwords
+/// and tokens can enter a backup, if it is encrypted.
 pub fn is_sealed(key: &Key) -> bool {
     key.is_system() && key.name().starts_with(SEALED.as_bytes())
 }

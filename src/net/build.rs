@@ -39,6 +39,7 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.trailer.RequestTrailer.body.jobs")
         .boxed(".nodenomad.trailer.RequestTrailer.body.catalog")
         .boxed(".nodenomad.trailer.RequestTrailer.body.claim")
+        .boxed(".nodenomad.trailer.RequestTrailer.body.credentials")
         .boxed(".nodenomad.trailer.ReplyTrailer.jobs")
         .boxed(".nodenomad.trailer.ReplyTrailer.catalog")
         .extern_path(".nodenomad.data_job", "::nodenomad_model::data_job::wire")

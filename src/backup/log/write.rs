@@ -238,7 +238,9 @@ impl LogWriter {
                 classes.changed.notify_one();
             }
             if has_catalog {
-                let mut versions = read_versions(&self.client, file.after, upto).await?;
+                let encrypted_location = self.log.repository.encrypted_location();
+                let mut versions =
+                    read_versions(&self.client, (file.after, upto), encrypted_location).await?;
                 open.rows.append(&mut versions);
             }
             open.flush(Some(upto)).await;

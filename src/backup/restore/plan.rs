@@ -3,6 +3,7 @@
 //! The backup is read in advance only for the key ranges that have a size limit, the memory tier, available writes, or a
 //! schema or view that the backup does not have there.
 
+use super::accounts::AccountChanges;
 use super::definitions::{DefinitionOptions, DefinitionPlan};
 use super::span_rows::SpanRows;
 use super::{RestoreJob, Source};
@@ -31,6 +32,10 @@ pub struct RestoreOptions {
     /// Makes the definitions inside the target as they were.
     pub replace_definitions: bool,
     pub freeze: Freeze,
+    /// Adds the missing users and roles.
+    pub users: bool,
+    /// Applies the settings of the backup.
+    pub settings: bool,
 }
 
 /// Whether other writers of the target are refused during the restore.
@@ -52,6 +57,7 @@ pub struct RestorePlan {
     /// Whether the target has the rows of a view, which the cluster maintains.
     pub has_view: bool,
     pub(super) definitions: DefinitionPlan,
+    pub(super) accounts: AccountChanges,
     /// The ranges whose rows are neither written nor counted.
     pub(super) skipped: Vec<KeyRange>,
     /// The ranges with available writes. They already have the backup's rows.
@@ -73,7 +79,7 @@ struct ExistingRows {
 impl RestorePlan {
     /// Describes each change other than that of a key, as in "restore the schema person".
     pub fn describe(&self) -> Vec<String> {
-        self.definitions.describe()
+        [self.definitions.describe(), self.accounts.describe()].concat()
     }
 }
 
@@ -108,6 +114,7 @@ impl RestoreJob {
         }
         let replaces = options.replace_definitions;
         let mut warnings = Vec::new();
+        let accounts = self.plan_accounts(source, options, has_jobs, &mut warnings).await?;
         let definition_options = DefinitionOptions { replaces, may_configure, may_read };
         let definitions = self.plan_definitions(source, definition_options, &mut warnings).await?;
         self.client.require_permissions(needed_verbs(&definitions, replaces), &target).await?;
@@ -117,6 +124,7 @@ impl RestoreJob {
             has_view: false,
             skipped: definitions.skipped.clone(),
             definitions,
+            accounts,
             unchanged: Vec::new(),
             job: has_jobs.then_some(request),
             freezes,
@@ -129,6 +137,32 @@ impl RestoreJob {
         }
         self.count_displaced(source, &mut plan).await?;
         Ok(plan)
+    }
+
+    async fn plan_accounts(
+        &self,
+        source: Source<'_>,
+        options: RestoreOptions,
+        has_jobs: bool,
+        warnings: &mut Vec<String>,
+    ) -> Result<AccountChanges, Error> {
+        let mut accounts = AccountChanges::default();
+        if !options.users && !options.settings {
+            return Ok(accounts);
+        }
+        let Some(saved) = source.changes.catalog(source.manifest).filter(|rows| rows.has_users) else {
+            let message = "the backup has no users and settings: it is partial, or was made below cluster version 4 or \
+                           without the permission `monitor`";
+            return Err(self.client.refusal(message.to_owned()));
+        };
+        if options.settings {
+            self.client.require_permissions(&[Verb::Config], &KeyRange::user()).await?;
+            accounts.plan_settings(&saved, has_jobs, warnings);
+        }
+        if options.users {
+            accounts.plan_users(&self.client, &saved, has_jobs, warnings).await?;
+        }
+        Ok(accounts)
     }
 
     async fn is_allowed(&self, verb: Verb, range: &KeyRange) -> Result<bool, Error> {

@@ -1,8 +1,10 @@
 //! The steps of a restore that has passed its checks.
 //!
-//! ```text
-//! start the job -> define -> write -> verify -> set late classes, build indexes, create views -> end the job -> repair graphs
-//! ```
+//! 1. Start the job, and wait for its freeze.
+//! 2. Apply the settings, the functions and the definitions that precede the rows.
+//! 3. Write the rows, and verify them.
+//! 4. Set the remaining classes, build the indexes and create the views.
+//! 5. End the job, repair the graphs and add the users.
 //!
 //! The verification reads the backup a second time, and compares each row with the cluster's. A difference in a frozen
 //! target fails the restore. Without a freeze, another client may have caused it, so it is a warning.
@@ -120,6 +122,8 @@ impl RestoreJob {
             self.client.require_permissions(&[Verb::Write], &target).await?;
         }
         outcome.warnings.extend(unrepaired);
+        // Last, so that no restored application finds only a part of its keys.
+        run.plan.accounts.apply_users(&self.client).await?;
         Ok(outcome)
     }
 
@@ -169,6 +173,8 @@ impl RestoreJob {
         if !plan.describe().is_empty() {
             run.effects.doubt(1);
         }
+        // The rows may need a setting such as `value_max_bytes`.
+        plan.accounts.apply_settings(client).await?;
         let mut warnings = definitions.apply_before_rows(client, &on_phase).await?;
         self.write_all(run).await?;
         let doubt = self.verify(run, lease).await?;

@@ -186,7 +186,7 @@ impl ClusterMetadata {
                     }
                 }
                 Some(MetaKey::DataJobCounter) => self.data_jobs.set_last_id(value),
-                None => {}
+                Some(MetaKey::ScheduleHashes | MetaKey::LogHashes) | None => {}
             }
             let Some(system) = SystemKey::parse(key) else { continue };
             if let Err(error) = self.access.set(&system, value) {

@@ -65,7 +65,12 @@ impl NodeRequestHandler {
                 self.serve_admin_trailer(trailers, user, deadline).await
             }
             None => {
-                self.admin(&AdminCaller { job, ..AdminCaller::from_connection(from) }, req, deadline).await
+                let caller = AdminCaller {
+                    job,
+                    restored: trailers.credentials(),
+                    ..AdminCaller::from_connection(from)
+                };
+                self.admin(&caller, req, deadline).await
             }
         };
         match (audit_entry, &result) {

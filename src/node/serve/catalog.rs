@@ -2,7 +2,16 @@
 //! may see them.
 //!
 //! Definitions are MVCC rows of the meta shard, so their history lasts as long as that of any other key. A backup also
-//! gets the ID, the keys and the start time of each unfinished data job.
+//! gets these rows:
+//!
+//! | rows | condition |
+//! |---|---|
+//! | the ID, the keys and the start time of each unfinished data job | the permission to read its keys |
+//! | users, roles and settings | `monitor`, as for a read of these keys |
+//! | passwords and tokens, with their hashes | `access`, and an encrypted backup location |
+//!
+//! A version that the sender may not see is returned as a deletion. A log without hashes therefore still revokes the
+//! credentials of the backup that it follows.
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,14 +34,23 @@ use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::SchemaRecord;
+use nodenomad_model::wire::{CredentialKind, CredentialRecord, SchemaRecord};
 use nodenomad_net::trailer::{CatalogReply, CatalogRequest, CatalogRow};
 use nodenomad_net::wire::{Consistency, Failure, ViewRecord};
 
 /// The system keys that hold definitions, in key order.
 const DEFINITIONS: &[&str] = &["_/classes/", "_/schema/", "_/views/"];
 /// The system keys that a backup stores, in key order.
-const BACKED_UP: &[&str] = &["_/classes/", "_/schema/", "_/sealed/data_jobs/", "_/views/"];
+const BACKED_UP: &[&str] = &[
+    "_/classes/",
+    "_/cluster/config/",
+    "_/roles/",
+    "_/schema/",
+    "_/sealed/credentials/",
+    "_/sealed/data_jobs/",
+    "_/users/",
+    "_/views/",
+];
 /// A response ends once its rows have this many bytes.
 const REPLY_BYTES: usize = 4 << 20;
 
@@ -41,6 +59,8 @@ struct Reader<'a> {
     cluster: &'a ClusterMetadata,
     /// `None` for a member.
     user: Option<&'a str>,
+    sees_users: bool,
+    sees_hashes: bool,
 }
 
 impl Reader<'_> {
@@ -61,7 +81,14 @@ impl NodeRequestHandler {
         let upto = if request.at == 0 { self.clock.now() } else { Timestamp(request.at) };
         let after = Timestamp(request.after);
         let cluster = self.view.current();
-        let reader = Reader { cluster: &cluster, user };
+        let mut reader = Reader { cluster: &cluster, user, sees_users: false, sees_hashes: false };
+        reader.sees_users = request.for_backup && reader.has(Verb::Monitor);
+        reader.sees_hashes = reader.sees_users
+            && !request.encrypted_location.is_empty()
+            && match user {
+                Some(_) => reader.has(Verb::Access),
+                None => self.controller.may_copy_hashes(&request.encrypted_location),
+            };
         // A deleted row no longer shows which keys it concerned.
         if request.after != 0 && !reader.has(Verb::Read) {
             return Err(forbidden(format!("{} may not read all keys", user.unwrap_or_default())));
@@ -71,7 +98,7 @@ impl NodeRequestHandler {
             false => Key::from_internal(request.start.clone()).map_err(invalid)?,
         };
         let prefixes = if request.for_backup { BACKED_UP } else { DEFINITIONS };
-        let mut reply = CatalogReply { at: upto.0, ..CatalogReply::default() };
+        let mut reply = CatalogReply { at: upto.0, has_users: reader.sees_users, ..CatalogReply::default() };
         let mut bytes = 0;
         for prefix in prefixes {
             let all = KeyRange::with_prefix(prefix.as_bytes()).expect("the prefix is a valid key");
@@ -115,7 +142,7 @@ impl NodeRequestHandler {
     }
 
     fn visible_row(&self, reader: &Reader<'_>, key: &Key, version: Version) -> Option<CatalogRow> {
-        let Reader { cluster, user } = *reader;
+        let Reader { cluster, user, sees_users, sees_hashes } = *reader;
         let value = match (SystemKey::parse(key), version.value) {
             // Every client gets the classes with the shard map.
             (Some(SystemKey::Class(_)), value) => value,
@@ -126,6 +153,14 @@ impl NodeRequestHandler {
             (Some(SystemKey::View(_)), value) => value.filter(|value| {
                 ViewRecord::decode(value.clone()).is_ok_and(|view| self.controller.is_visible(&view, user))
             }),
+            (Some(SystemKey::Config(_) | SystemKey::Role(_) | SystemKey::User(_)), value) if sees_users => {
+                value
+            }
+            (Some(SystemKey::Credential(_)), value)
+                if reader.has(Verb::Access) && value.as_ref().is_none_or(is_password_or_token) =>
+            {
+                value.filter(|_| sees_hashes)
+            }
             (None, value) if is_job(key) => value
                 .and_then(unfinished_job)
                 .filter(|job| may_read(cluster, job, user))
@@ -146,9 +181,16 @@ impl NodeRequestHandler {
 pub fn recovered_value(key: &Key, value: Bytes) -> Option<Bytes> {
     match SystemKey::parse(key) {
         Some(SystemKey::Class(_) | SystemKey::Schema(_) | SystemKey::View(_)) => Some(value),
+        Some(SystemKey::Config(_) | SystemKey::Role(_) | SystemKey::User(_)) => Some(value),
         None if is_job(key) => unfinished_job(value).map(|job| Bytes::from(job.encode_to_vec())),
         _ => None,
     }
+}
+
+fn is_password_or_token(record: &Bytes) -> bool {
+    CredentialRecord::decode(record.clone()).is_ok_and(|it| {
+        matches!(it.kind(), CredentialKind::CredentialPassword | CredentialKind::CredentialToken)
+    })
 }
 
 fn is_job(key: &Key) -> bool {

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
+use nodenomad_model::wire::CredentialRecord;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, request_trailer};
 use nodenomad_net::wire::{AdminReply, MonitorReply, Reply, StatusReply, reply};
 
@@ -31,6 +32,14 @@ impl Trailers {
     /// The job for which an admin request changes a definition.
     pub fn claim(&self) -> Option<JobClaim> {
         if let Some(request_trailer::Body::Claim(claim)) = &self.request.body { Some(**claim) } else { None }
+    }
+
+    /// The credentials that accompany a new user.
+    pub fn credentials(&self) -> Vec<CredentialRecord> {
+        let Some(request_trailer::Body::Credentials(restored)) = &self.request.body else {
+            return Vec::new();
+        };
+        restored.credentials.clone()
     }
 
     /// Describes the change that the trailer requests, for the audit log.

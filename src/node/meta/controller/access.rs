@@ -8,7 +8,7 @@
 use prost::Message;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
-use nodenomad_model::access::directory::{CredentialOwner, redact};
+use nodenomad_model::access::directory::{CredentialOwner, password_id, redact};
 use nodenomad_model::access::{
     ADMIN, AccessError, Directory, ROLES_OF_USER_MAX, Verb, check_name, check_role,
 };
@@ -16,10 +16,11 @@ use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::system::SystemKey;
+use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, RATE_LIMITS_SINCE, USER_INCARNATIONS_SINCE};
-use nodenomad_model::wire::{AccessRecord, UserRecord};
+use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord, UserRecord};
+use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     AccessEnforce, AccessReply, AccessRequest, AccessWhy, AdminReply, RolePut, UserAdd, UserGrant,
@@ -100,7 +101,7 @@ impl Controller {
             Body::List(_) => Ok(self.access_list()),
             Body::Why(why) => self.access_why(why, caller),
             Body::Enforce(enforce) => self.enforce(*enforce, caller).await,
-            Body::UserAdd(add) => self.user_add(add).await,
+            Body::UserAdd(add) => self.user_add(add, &caller.restored).await,
             Body::UserRemove(remove) => self.user_remove(&remove.name).await,
             Body::UserGrant(grant) => self.user_grant(grant).await,
             Body::RolePut(put) => self.role_put(put).await,
@@ -223,7 +224,12 @@ impl Controller {
         }
     }
 
-    async fn user_add(&self, add: &UserAdd) -> Result<AccessReply, AdminError> {
+    /// The user and its `restored` credentials are added together, so that a restore can be repeated.
+    async fn user_add(
+        &self,
+        add: &UserAdd,
+        restored: &[CredentialRecord],
+    ) -> Result<AccessReply, AdminError> {
         check_name(&add.name)?;
         let edit = self.edit()?;
         if edit.before.user(&add.name).is_some() {
@@ -239,6 +245,10 @@ impl Controller {
         let mut edit = edit.put(&SystemKey::User(add.name.clone()), &record)?;
         if edit.map.cluster_version() >= USER_INCARNATIONS_SINCE {
             edit.change = edit.change.put(&MetaKey::UserIncarnation(add.name.clone()), "", None);
+        }
+        for credential in restored {
+            check_restored_credential(&edit.after, &add.name, credential)?;
+            edit = edit.put(&SystemKey::Credential(credential.id.clone()), credential)?;
         }
         edit.commit_grant().await?;
         Ok(AccessReply { users: vec![record], ..AccessReply::default() })
@@ -301,6 +311,32 @@ impl Controller {
         edit.delete(&SystemKey::Role(name.to_owned()))?.commit_revocation().await?;
         Ok(AccessReply::default())
     }
+}
+
+/// Accepts only a password or a token of `user`. A certificate would belong to the authority of another cluster.
+fn check_restored_credential(
+    access: &Directory,
+    user: &str,
+    credential: &CredentialRecord,
+) -> Result<(), AdminError> {
+    let id = &credential.id;
+    let is_well_formed = match credential.kind() {
+        CredentialKind::CredentialToken => is_name(id) && id.bytes().all(|it| it.is_ascii_hexdigit()),
+        CredentialKind::CredentialPassword => {
+            *id == password_id(user) && PasswordHash::parse(&credential.password).is_some()
+        }
+        CredentialKind::CredentialKey | CredentialKind::CredentialUnspecified => false,
+    };
+    if !is_well_formed || credential.user != user || credential.node != 0 {
+        return Err(AdminError::Invalid(format!(
+            "only a password or a token of {user} can be restored with that user"
+        )));
+    }
+    if access.credential(id).is_some() {
+        return Err(AdminError::Conflict(format!("credential {id} already exists")));
+    }
+    // A restore omits the credentials that have expired, so all of them count.
+    Ok(access.check_credential_limit(CredentialOwner::User(user), 0).map(drop)?)
 }
 
 /// Returns the IDs of all credentials of a user or node.

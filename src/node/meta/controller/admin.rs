@@ -13,7 +13,7 @@ use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::token::redact;
 use nodenomad_model::version::OPERATION_HISTORY_SINCE;
-use nodenomad_model::wire::{Attribution, TokenRecord};
+use nodenomad_model::wire::{Attribution, CredentialRecord, TokenRecord};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, AdminReply, AdminRequest, admin_request::Body};
 
@@ -59,18 +59,30 @@ pub struct AdminCaller {
     pub key_hash: Option<[u8; 32]>,
     /// The data job for which the caller changes a definition.
     pub job: Option<JobClaim>,
+    /// The credentials of a user that the caller restores from a backup.
+    pub restored: Vec<CredentialRecord>,
 }
 
 impl AdminCaller {
     pub fn from_connection(connection: &dyn Connection) -> AdminCaller {
-        AdminCaller { peer: connection.peer().clone(), key_hash: connection.key_hash(), job: None }
+        AdminCaller {
+            peer: connection.peer().clone(),
+            key_hash: connection.key_hash(),
+            job: None,
+            restored: Vec::new(),
+        }
     }
 }
 
 impl Controller {
     /// Serves a request that this node makes itself.
     pub async fn serve(&self, request: AdminRequest) -> Result<AdminReply, AdminError> {
-        let caller = AdminCaller { peer: Peer::Node(self.reports.node()), key_hash: None, job: None };
+        let caller = AdminCaller {
+            peer: Peer::Node(self.reports.node()),
+            key_hash: None,
+            job: None,
+            restored: Vec::new(),
+        };
         self.serve_for(request, &caller).await
     }
 

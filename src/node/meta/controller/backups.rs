@@ -10,14 +10,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::meta::metadata::MetadataBatch;
+use nodenomad_model::access::Verb;
 use nodenomad_model::backup::{
     HOLD_MAX_MS, HOLDS_MAX, INTERVAL_MAX_MS, INTERVAL_MIN_MS, LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS,
 };
+use nodenomad_model::bulk::needs;
+use nodenomad_model::data_job::grants;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{Listing, SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::range_of;
-use nodenomad_model::version::RESTORE_RECORD_SINCE;
+use nodenomad_model::version::{DATA_JOBS_SINCE, RESTORE_RECORD_SINCE};
 use nodenomad_model::wire::{
     BackupDone, BackupLog, BackupRun, BackupRuns, BackupSchedule, HoldRecord, RestoreRecord, Span,
 };
@@ -110,8 +115,8 @@ impl Controller {
             None => return Err(AdminError::Invalid(UNKNOWN_REQUEST.to_owned())),
             Some(Body::Hold(hold)) => self.history_hold(hold).await?,
             Some(Body::Done(done)) => self.backup_done(done).await?,
-            Some(Body::Schedule(schedule)) => self.backup_schedule(schedule).await?,
-            Some(Body::Log(log)) => self.backup_log(log).await?,
+            Some(Body::Schedule(schedule)) => self.backup_schedule(schedule, user).await?,
+            Some(Body::Log(log)) => self.backup_log(log, user).await?,
             Some(Body::Logged(logged)) => self.backup_logged(logged).await?,
             Some(Body::Restoring(keys)) => self.record_restore(keys).await?,
             Some(Body::Run(report)) => self.record_run(report, user).await?,
@@ -209,7 +214,34 @@ impl Controller {
         Ok(self.metadata.write(&key, &record, read_at).await?)
     }
 
-    async fn backup_schedule(&self, schedule: &BackupSchedule) -> Result<(), AdminError> {
+    /// Whether a user with the permission `access` has set the schedule or the log of this location.
+    pub fn may_copy_hashes(&self, location: &str) -> bool {
+        let cluster = self.view.current();
+        let scheduled = cluster.backups.schedule.as_ref().is_some_and(|it| it.place == location);
+        let logged = cluster.backups.log.as_ref().is_some_and(|it| it.place == location);
+        let is_allowed = |key: &MetaKey| {
+            self.metadata
+                .read(key)
+                .ok()
+                .flatten()
+                .is_some_and(|(allowed, _)| allowed[..] == *location.as_bytes())
+        };
+        scheduled && is_allowed(&MetaKey::ScheduleHashes) || logged && is_allowed(&MetaKey::LogHashes)
+    }
+
+    /// Starts the batch that sets a schedule or a log, with the record that [`Controller::may_copy_hashes`] reads.
+    fn hash_consent(&self, key: &MetaKey, location: &str, user: &str) -> Result<MetadataBatch, AdminError> {
+        let cluster = self.view.current();
+        let user = Some(user).filter(|name| !name.is_empty());
+        let has_access = grants(&cluster.access, user, &needs(&[Verb::Access], &KeyRange::user())).is_ok();
+        let batch = MetadataBatch::default();
+        Ok(match has_access && cluster.map.cluster_version() >= DATA_JOBS_SINCE {
+            true => batch.put(key, location.to_owned(), self.metadata.stamp(key)?),
+            false => self.metadata.delete_if_present(batch, key)?,
+        })
+    }
+
+    async fn backup_schedule(&self, schedule: &BackupSchedule, user: &str) -> Result<(), AdminError> {
         check_text_lengths([&schedule.place, &schedule.keep])?;
         let key = SystemKey::BackupSchedule;
         if schedule.place.is_empty() {
@@ -222,10 +254,11 @@ impl Controller {
         }
         let read_at = self.metadata.stamp(&key)?;
         self.state.location_probes.check(&schedule.place).await?;
-        Ok(self.metadata.write(&key, schedule, read_at).await?)
+        let batch = self.hash_consent(&MetaKey::ScheduleHashes, &schedule.place, user)?;
+        Ok(self.metadata.commit(batch.put(&key, schedule.encode_to_vec(), read_at)).await.map(drop)?)
     }
 
-    async fn backup_log(&self, request: &BackupLog) -> Result<(), AdminError> {
+    async fn backup_log(&self, request: &BackupLog, user: &str) -> Result<(), AdminError> {
         check_text_lengths([&request.place])?;
         let key = SystemKey::BackupLog;
         if request.place.is_empty() {
@@ -243,7 +276,8 @@ impl Controller {
             BackupLog { place: request.place.clone(), upto: self.clock.now().0, ..BackupLog::default() };
         let log = before.filter(|before| before.place == request.place).unwrap_or(new);
         let log = BackupLog { keep_ms: request.keep_ms, ..log };
-        Ok(self.metadata.write(&key, &log, read_at).await?)
+        let batch = self.hash_consent(&MetaKey::LogHashes, &log.place, user)?;
+        Ok(self.metadata.commit(batch.put(&key, log.encode_to_vec(), read_at)).await.map(drop)?)
     }
 
     async fn backup_logged(&self, report: &BackupLog) -> Result<(), AdminError> {

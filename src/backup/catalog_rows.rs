@@ -4,6 +4,15 @@
 //! A manifest has these rows as of its timestamp, from cluster version 4 on. The log has their later versions beside
 //! those of the user keys, and earlier releases skip them there. The rows stay encoded, so a record keeps the fields
 //! that this release does not know. [`super::catalog`] interprets them.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A restore from the log has the definitions of the restored time: guarded by
+//!   `cluster::combinations::backups::the_log_restores_the_fixture_at_any_time`.
+//! - A schema that is verified at a timestamp accepts the rows of that timestamp: guarded by
+//!   `cluster::backup::log::definitions_match_their_rows_at_every_timestamp`.
+//! - Only encrypted backups have the hashes of passwords and tokens: guarded by
+//!   `cluster::backup::accounts::hashes_enter_only_encrypted_backups_of_users_with_access`.
 
 use std::collections::BTreeMap;
 

@@ -26,6 +26,8 @@
 //!
 //! - After a restore, the indexes equal the data and unique fields are enforced: guarded by
 //!   `cluster::schema::faults::indexes_equal_the_data_despite_faults`.
+//! - A row that was not written fails the restore of a frozen target: guarded by
+//!   `cluster::backup::restores::verification_finds_a_dropped_batch`.
 
 mod span_rows;
 mod translation;

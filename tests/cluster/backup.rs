@@ -2,6 +2,8 @@
 //! recorded.
 
 mod log;
+mod restores;
+mod accounts;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -7,11 +7,15 @@ use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::log::segment::LogStore;
 use nodenomad_backup::log::write::LogWriter;
+use nodenomad_backup::restore::RestoreOptions;
+use nodenomad_client::schema::Migration;
 use nodenomad_model::backup::{LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS, LOG_LATE_MS};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::wire::BackupLog;
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::wire::{BackupLog, SchemaRecord};
 use nodenomad_node::disk::sim::DiskOp;
 use nodenomad_services::{OpenRepository, Services};
+use prost::Message;
 use tokio::time::timeout;
 
 use super::*;
@@ -163,6 +167,72 @@ fn restore_to_any_time_matches_the_recorded_history() {
             let sorted_bytes = if n % 5 == 0 { 5_000 } else { SORT_BUFFER_BYTES };
             written.assert_matches_at(at, rows_at(&repository, at, sorted_bytes).await.unwrap());
         }
+    });
+}
+
+#[test]
+fn definitions_match_their_rows_at_every_timestamp() {
+    for_seeds("definitions_match_their_rows_at_every_timestamp", [1], |world| async move {
+        let person = |field: &str| {
+            format!(
+                r#"{{"title": "person", "x-prefix": "p/", "required": ["{field}"], "properties": {{"{field}": {{"type": "string"}}}}}}"#
+            )
+        };
+        world.bootstrap().await;
+        let token = world.token().await;
+        for ahead_ms in [200, -200] {
+            world.join_with_clock(&token, ahead_ms).await;
+        }
+        let client = world.client("app").await;
+        world.wait_until_replicated(&client).await;
+        client.apply_schema(&person("email")).await.unwrap();
+        for n in 0..6 {
+            client.put(format!("p/{n}").as_bytes(), r#"{"email": "e"}"#).await.unwrap();
+        }
+        let (repository, _disk) = repository().await;
+        let since = start_log(&world, &client, &repository).await;
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::BatchOperations, 2));
+        let plan = client.plan_schema(&person("mail")).await.unwrap();
+        let rename = Migration::default().set("mail = email").unwrap().unset("email");
+        client.migrate(&plan, &rename, &|_, _| {}).await.unwrap();
+        disarm();
+        let end = Timestamp(wait_until_logged(&world, &client).await.upto);
+
+        // The state changes only at the timestamps of the logged rows.
+        let logged = restore_point(&repository, end)
+            .await
+            .unwrap()
+            .read(&repository, EXEC)
+            .try_concat()
+            .await
+            .unwrap();
+        let mut times: Vec<Timestamp> = logged.iter().map(|row| row.stamp).filter(|at| *at > since).collect();
+        times.push(since);
+        times.sort();
+        times.dedup();
+        let mut versions = Vec::new();
+        for (n, at) in times.into_iter().enumerate() {
+            let point = restore_point(&repository, at).await.unwrap();
+            let mut changes = overlay(SORT_BUFFER_BYTES);
+            changes.read(&repository, &point, &KeyRange::user(), |_| ()).await.unwrap();
+            let catalog = changes.catalog(&point.manifest).unwrap();
+            let record =
+                SchemaRecord::decode(catalog.rows[&SystemKey::Schema("person".to_owned()).key()].clone())
+                    .unwrap();
+            let job = RestoreJob {
+                client: client.clone(),
+                repository: repository.clone(),
+                mapping: KeyMapping::Prefix { from: "p/".into(), to: format!("copy/{n}/").into() },
+                overwrite: false,
+                salt: 1,
+            };
+            let outcome =
+                job.run_with(&point.manifest, &changes, RestoreOptions::default(), &|_| ()).await.unwrap();
+            assert!(record.unverified || outcome.warnings.is_empty(), "at {at}: {outcome:?}");
+            versions.push((record.version, record.unverified));
+        }
+        versions.dedup();
+        assert_eq!(versions, [(1, false), (2, true), (2, false)]);
     });
 }
 

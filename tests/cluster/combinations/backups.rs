@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nodenomad_backup::catalog::drop_view;
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
@@ -20,19 +21,20 @@ use nodenomad_model::access::Verb::{Config, Read, Write};
 use nodenomad_model::backup::LOG_KEEP_MIN_MS;
 use nodenomad_model::data_job::JobOrder;
 use nodenomad_model::key::Database;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::wire::backup_request;
 use nodenomad_node::disk::sim::SimDisk;
-use nodenomad_simulation::World;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resp::split_args;
+use nodenomad_simulation::{World, for_seeds};
 use nodenomad_sql::views::View;
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, Saved};
 use super::keys::end_available_writes;
-use super::kinds::{KINDS, Kind};
+use super::kinds::{KINDS, Kind, Step, WHOLE};
 use super::operation::{Call, Operation, USUAL, Writes};
 use super::reply::{Failure, Reply};
 use super::state::{State, Verdict, refuse_if};
@@ -197,8 +199,8 @@ async fn save_and_drop(cluster: &mut Cluster) {
     }
 }
 
-/// Changes every kind while the backup log runs, and saves the end of the log.
-async fn log_changes(cluster: &mut Cluster) {
+/// Makes `changes` while the backup log runs, and returns its repository.
+async fn with_log(cluster: &Cluster, changes: impl Future<Output = ()>) -> Repository {
     let (admin, repository) = (&cluster.admin, new_repository(&cluster.world).await);
     let (id, keep_ms) = (admin.map().cluster_id.clone(), LOG_KEEP_MIN_MS);
     let log = BackupLog { place: repository.location.name().to_owned(), keep_ms, ..BackupLog::default() };
@@ -207,7 +209,7 @@ async fn log_changes(cluster: &mut Cluster) {
         LogWriter { client: admin.clone(), log: LogStore::new(&repository, &id), exec: EXEC, keep_ms };
     let changes = async {
         sleep(LOG_DELAY).await;
-        change(cluster).await;
+        changes.await;
         sleep(LOG_DELAY).await;
     };
     tokio::select! {
@@ -215,10 +217,80 @@ async fn log_changes(cluster: &mut Cluster) {
         () = changes => {}
         failed = writer.run() => panic!("{failed:?}"),
     }
-    let newest = repository.list_complete(&id).await.unwrap().pop().unwrap();
-    let manifest = repository.read_manifest(&newest).await.unwrap();
-    let point = RestorePoint::resolve(&repository, manifest, None).await.unwrap();
+    repository
+}
+
+/// Selects a time in the log, or its end.
+async fn logged_point(repository: &Repository, id: &str, at: Option<Timestamp>) -> RestorePoint {
+    for entry in repository.list_complete(id).await.unwrap().iter().rev() {
+        let manifest = repository.read_manifest(entry).await.unwrap();
+        if at.is_none_or(|at| manifest.at <= at) {
+            return RestorePoint::resolve(repository, manifest, at).await.unwrap();
+        }
+    }
+    panic!("no backup is as old as {at:?}");
+}
+
+/// Changes every kind while the backup log runs, and saves the end of the log.
+async fn log_changes(cluster: &mut Cluster) {
+    let repository = with_log(cluster, change(cluster)).await;
+    let point = logged_point(&repository, &cluster.admin.map().cluster_id, None).await;
     cluster.saved = Some(Saved { state: cluster.settled_state().await, repository, point });
+}
+
+/// The number of changes of [`change_definition`].
+const DEFINITION_CHANGES: usize = 5;
+
+async fn change_definition(cluster: &Cluster, number: usize) {
+    let admin = &cluster.admin;
+    let unique = r#""email": {"type": "string", "x-unique": true}"#;
+    match number {
+        0 => cluster.run_steps(&KINDS[0], &[Step::Schema(unique)]).await,
+        1 => cluster.run_steps(&KINDS[1], &[Step::Class("persistent ttl=10h")]).await,
+        2 => cluster.run_steps(&Kind { prefix: "/q/", ..WHOLE }, &[Step::View("/a/")]).await,
+        3 => drop_view(admin, "n").await.unwrap(),
+        _ => admin.drop_schema("l").await.unwrap(),
+    }
+}
+
+#[test]
+fn the_log_restores_the_fixture_at_any_time() {
+    const TIMES: usize = 10;
+    for_seeds("the_log_restores_the_fixture_at_any_time", [1], |world| async move {
+        let mut cluster = Cluster::with_fixture(world).await;
+        let mut states = Vec::new();
+        // The changes come in a random order, and the last times are two changes apart.
+        let changes = async {
+            let mut pending = Vec::from_iter(0..KINDS.len() + DEFINITION_CHANGES);
+            while !pending.is_empty() {
+                let number = pending.swap_remove(cluster.world.rng.between(0, pending.len() as u64) as usize);
+                match KINDS.get(number) {
+                    Some(kind) => cluster.run_steps(kind, kind.changes).await,
+                    None => change_definition(&cluster, number - KINDS.len()).await,
+                }
+                sleep(cluster.world.random_duration_ms(0, 1000)).await;
+                if pending.len() < 2 * TIMES && pending.len().is_multiple_of(2) {
+                    let state = cluster.settled_state().await;
+                    states.push((cluster.admin.fresh_snapshot().await.unwrap().at(), state));
+                }
+            }
+        };
+        let repository = with_log(&cluster, changes).await;
+        let id = cluster.admin.map().cluster_id.clone();
+        assert_eq!(states.len(), TIMES);
+        for (at, state) in states {
+            let point = logged_point(&repository, &id, Some(at)).await;
+            cluster.saved = Some(Saved { state, repository: repository.clone(), point });
+            replace(&mut cluster).await;
+            let mut call = Call::new(&cluster, &WHOLE);
+            call.client = cluster.admin.clone();
+            restore(&call, ("", String::new()), false).await.unwrap();
+            let mut goal = State::default();
+            assert!((INTO_NEW_CLUSTER.model)(&mut goal, &call).is_ok());
+            assert_eq!(cluster.settled_state().await.differences(&goal.with_derived()), [""; 0], "at {at}");
+        }
+        cluster.world.end();
+    });
 }
 
 /// Replaces the cluster with an empty one.

@@ -1,0 +1,249 @@
+//! The job of a restore, its verification, and the definitions that it brings back.
+
+use nodenomad_backup::fault;
+use nodenomad_backup::restore::{Freeze, RestoreOptions, RestoreOutcome, RestoreStep};
+use nodenomad_model::data_job::{JobState, RESTORE_LEASE_MS};
+use nodenomad_net::wire::MergeFunction;
+use nodenomad_net::wire::outbox_request::Body;
+use nodenomad_sql::views::{View, ViewQuery};
+use tokio::sync::Notify;
+
+use super::*;
+
+const CART: &str =
+    r#"{"title": "cart", "x-prefix": "/cart/", "properties": {"n": {"type": "integer", "x-index": true}}}"#;
+const STRICT_CART: &str =
+    r#"{"title": "cart", "x-prefix": "/cart/", "required": ["m"], "properties": {"m": {"type": "integer"}}}"#;
+
+/// A backup, and a client that restores it.
+#[derive(Clone)]
+pub(super) struct Saved {
+    pub client: Client,
+    pub repository: Repository,
+    pub manifest: Manifest,
+}
+
+impl Saved {
+    pub async fn new(client: &Client, repository: &Repository) -> Saved {
+        let job = BackupJob {
+            client: client.clone(),
+            repository: repository.clone(),
+            exec: EXEC,
+            full: true,
+            manual: true,
+            bytes_per_s: None,
+        };
+        let manifest = job.run(|_| ()).await.unwrap();
+        Saved { client: job.client, repository: job.repository, manifest }
+    }
+
+    /// Prepares a restore of the prefix `from` into the empty prefix `to`.
+    pub fn job(&self, from: &'static str, to: &'static str) -> RestoreJob {
+        RestoreJob {
+            client: self.client.clone(),
+            repository: self.repository.clone(),
+            mapping: KeyMapping::Prefix { from: from.into(), to: to.into() },
+            overwrite: false,
+            salt: self.client.seen().0,
+        }
+    }
+
+    pub async fn run(&self, job: RestoreJob, options: RestoreOptions) -> Result<RestoreOutcome, BackupError> {
+        job.run_with(&self.manifest, &overlay(SORT_BUFFER_BYTES), options, &|_| ()).await
+    }
+
+    async fn restore(&self, from: &'static str, to: &'static str) -> Result<RestoreOutcome, BackupError> {
+        self.run(self.job(from, to), RestoreOptions::default()).await
+    }
+
+    async fn overwrite(&self, from: &'static str, to: &'static str) -> RestoreOutcome {
+        self.run(RestoreJob { overwrite: true, ..self.job(from, to) }, RestoreOptions::default())
+            .await
+            .unwrap()
+    }
+}
+
+async fn save(client: &Client) -> Saved {
+    Saved::new(client, &repository().await.0).await
+}
+
+async fn job_states(client: &Client) -> Vec<JobState> {
+    client.jobs().await.unwrap().into_iter().map(|status| status.job.unwrap().state()).collect()
+}
+
+async fn class_of(client: &Client, prefix: &str) -> Option<String> {
+    client.newest_map().await.unwrap().classes().get(prefix.as_bytes()).map(|it| it.class.to_string())
+}
+
+#[test]
+fn verification_finds_a_dropped_batch() {
+    for_seeds("verification_finds_a_dropped_batch", [1], |world| async move {
+        let client = world.start_single_node().await;
+        put_all(&client, (0..20).map(|n| format!("a/{n:02}"))).await;
+        let saved = save(&client).await;
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::RestoreRows, 5));
+
+        fault::plant(fault::Bug::BatchDropped);
+        let frozen = saved.restore("a/", "b/").await;
+        assert!(
+            matches!(&frozen, Err(BackupError::Unverified { rows: 5, example }) if example == "b/00"),
+            "{frozen:?}"
+        );
+        let resumed = saved.overwrite("a/", "b/").await;
+        assert_eq!((resumed.is_verified, resumed.progress.rows, resumed.progress.unchanged), (true, 20, 15));
+        assert_eq!(job_states(&client).await, [JobState::Forgotten, JobState::Done]);
+
+        // Without a freeze, another client could have deleted the keys.
+        fault::plant(fault::Bug::BatchDropped);
+        let options = RestoreOptions { freeze: Freeze::Never, ..RestoreOptions::default() };
+        let online = saved.run(saved.job("a/", "c/"), options).await.unwrap();
+        assert!(!online.is_verified && online.warnings[0].starts_with("5 rows differ"), "{online:?}");
+        disarm();
+    });
+}
+
+#[test]
+fn an_abandoned_restore_keeps_its_freeze_until_its_lease_ends() {
+    for_seeds("an_abandoned_restore_keeps_its_freeze_until_its_lease_ends", [1], |world| async move {
+        let client = world.start_single_node().await;
+        put_all(&client, (0..20).map(|n| format!("a/{n:02}"))).await;
+        let saved = save(&client).await;
+        let job = saved.job("a/", "b/");
+        let no_changes = overlay(SORT_BUFFER_BYTES);
+        let is_writing = Notify::new();
+        let report = |_: RestoreStep| is_writing.notify_one();
+        tokio::select! {
+            biased;
+            () = is_writing.notified() => {}
+            ended = job.run_with(&saved.manifest, &no_changes, RestoreOptions::default(), &report) => panic!("{ended:?}"),
+        }
+        let abandoned = Instant::now();
+        assert!(client.with_timeout(Duration::from_secs(2)).put(b"b/other", "v").await.is_err());
+        client.put(b"c/other", "v").await.unwrap();
+
+        let resumed = saved.overwrite("a/", "b/").await;
+        assert!(resumed.is_verified && resumed.progress.rows == 20, "{resumed:?}");
+        assert!(abandoned.elapsed() > Duration::from_millis(RESTORE_LEASE_MS / 2));
+        assert_eq!(job_states(&client).await, [JobState::Forgotten, JobState::Done]);
+        assert!(client.get(b"b/other").await.unwrap().is_none());
+        client.put(b"b/other", "v").await.unwrap();
+    });
+}
+
+#[test]
+fn a_restore_narrows_enclosing_definitions() {
+    for_seeds("a_restore_narrows_enclosing_definitions", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.apply_schema(CART).await.unwrap();
+        client.put(b"/cart/eu/1", r#"{"n": 1}"#).await.unwrap();
+        client.set_class(b"/cart/", "persistent", &["ttl=1h"]).await.unwrap();
+        let saved = save(&client).await;
+
+        assert_eq!(saved.restore("/cart/eu/", "/copy/").await.unwrap().warnings, [""; 0]);
+        assert_eq!(class_of(&client, "/copy/").await, class_of(&client, "/cart/").await);
+        let schema = client.schema_of(b"/copy/1").await.unwrap().unwrap();
+        assert_eq!((schema.record.name.as_str(), schema.state()), ("cart-2", "ready"));
+        assert_eq!(client.get(b"/copy/1").await.unwrap().unwrap().expires_at_ms, None, "the row is verbatim");
+
+        // Neither a mistyped prefix nor other keys get the definitions.
+        assert_eq!(saved.restore("/cart/e*", "/typo/").await.unwrap().progress.rows, 0);
+        client.put(b"/mixed/other", "v").await.unwrap();
+        assert_eq!(saved.overwrite("/cart/eu/", "/mixed/").await.warnings.len(), 2);
+        for prefix in ["/typo/", "/mixed/"] {
+            assert_eq!(class_of(&client, prefix).await, None);
+            assert!(client.schema_of(prefix.as_bytes()).await.unwrap().is_none());
+        }
+    });
+}
+
+#[test]
+fn changed_definitions_return_only_on_request() {
+    for_seeds("changed_definitions_return_only_on_request", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.apply_schema(CART).await.unwrap();
+        client.put(b"/cart/1", r#"{"n": 1}"#).await.unwrap();
+        client.set_class(b"/cart/", "persistent", &["ttl=1h"]).await.unwrap();
+        let class = class_of(&client, "/cart/").await;
+        let saved = save(&client).await;
+        client.delete(b"/cart/1").await.unwrap();
+        client.drop_schema("cart").await.unwrap();
+        client.apply_schema(STRICT_CART).await.unwrap();
+        client.set_class(b"/cart/", "persistent", &["ttl=2h"]).await.unwrap();
+        client.set_class(b"/cart/new/", "persistent", &[]).await.unwrap();
+
+        let refused = saved.restore("/cart/", "/cart/").await;
+        assert!(
+            matches!(&refused, Err(BackupError::Cluster(it)) if it.schema_violation().is_some()),
+            "{refused:?}"
+        );
+        assert!(job_states(&client).await.is_empty(), "the refusal precedes the job");
+
+        let options = RestoreOptions { replace_definitions: true, ..RestoreOptions::default() };
+        let replaced = saved.run(saved.job("/cart/", "/cart/"), options).await.unwrap();
+        assert!(replaced.is_verified && replaced.warnings.is_empty(), "{replaced:?}");
+        assert_eq!((class_of(&client, "/cart/").await, class_of(&client, "/cart/new/").await), (class, None));
+        let schema = client.schema("cart").await.unwrap().unwrap();
+        assert!(schema.state() == "ready" && schema.schema.indexes.len() == 1, "{schema:?}");
+    });
+}
+
+#[test]
+fn an_evicting_class_does_not_return_over_other_keys() {
+    for_seeds("an_evicting_class_does_not_return_over_other_keys", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.put(b"/lru/1", "v").await.unwrap();
+        client.set_class(b"/lru/", "persistent", &["max=64KiB", "evict=lru"]).await.unwrap();
+        let saved = save(&client).await;
+        client.unset_class(b"/lru/").await.unwrap();
+        client.put(b"/lru/2", "v").await.unwrap();
+
+        assert!(saved.overwrite("/lru/", "/lru/").await.warnings[0].contains("--replace-definitions"));
+        assert_eq!(class_of(&client, "/lru/").await, None);
+        client.delete(b"/lru/2").await.unwrap();
+        assert_eq!(saved.overwrite("/lru/", "/lru/").await.warnings, [""; 0]);
+        assert!(class_of(&client, "/lru/").await.is_some());
+    });
+}
+
+#[test]
+fn keys_under_a_newer_view_are_reported() {
+    for_seeds("keys_under_a_newer_view_are_reported", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.put(b"/v/mine", "1").await.unwrap();
+        let saved = save(&client).await;
+        client.delete(b"/v/mine").await.unwrap();
+        let query = ViewQuery::parse("SELECT count(*) AS n FROM '/s/'").unwrap();
+        View::create(&client, "v", &query, "/v/").await.unwrap();
+
+        let outcome = saved.overwrite("/v/", "/v/").await;
+        assert_eq!(outcome.progress.rows, 0);
+        assert_eq!(outcome.warnings, ["1 key cannot be restored, because the view v now has that prefix"]);
+    });
+}
+
+#[test]
+fn a_merge_function_returns_with_its_class() {
+    for_seeds("a_merge_function_returns_with_its_class", [1], |world| async move {
+        world.services.borrow_mut().outbox = true;
+        let (client, warnings) = world.start_single_node().await.collecting_warnings();
+        let store = async |source: &str| {
+            let function = MergeFunction { name: "sum".to_owned(), source: source.to_owned(), version: 0 };
+            client.outbox(None, Body::FunctionSet(function)).await.unwrap();
+        };
+        client.put(b"/j/1", "1").await.unwrap();
+        client.set_class(b"/j/", "persistent", &["writes=available", "conflict=merge:sum"]).await.unwrap();
+        assert!(warnings.take()[0].starts_with("the merge function sum does not exist"));
+        store("return late").await;
+        let saved = save(&client).await;
+        store("").await;
+        client.unset_class(b"/j/").await.unwrap();
+        client.delete(b"/j/1").await.unwrap();
+
+        assert_eq!(saved.restore("/j/", "/j/").await.unwrap().warnings, [""; 0]);
+        let stored = client.outbox(None, Body::FunctionGet("sum".to_owned())).await.unwrap().function;
+        assert_eq!(stored.unwrap().source, "return late");
+        assert_eq!(warnings.take(), [""; 0]);
+        // Available writes do not prevent a restore that changes none of their keys.
+        assert_eq!(saved.overwrite("/j/", "/j/").await.progress.unchanged, 1);
+    });
+}

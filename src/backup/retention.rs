@@ -256,6 +256,7 @@ mod tests {
             schemas: Vec::new(),
             views: Vec::new(),
             functions: Default::default(),
+            catalog: Default::default(),
             parts: Vec::new(),
         };
         let manifests = [(9, true), (8, false), (6, false), (5, false), (0, false)].map(manifest);

@@ -32,7 +32,13 @@ const PERSON: &str =
 /// Starts a cluster with small pages. The rows of [`fill`] are in two shards, and the progress rows in a third.
 async fn start(world: &World, nodes: usize) -> Client {
     arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::BatchOperations, PAGE_ROWS));
-    let client = world.start_cluster_split_at(nodes, vec![b"p30".to_vec(), b"q".to_vec()]).await;
+    let split_at = vec![b"p30".to_vec(), b"q".to_vec()];
+    let client = if nodes == 1 {
+        world.bootstrap_split_at(split_at).await;
+        world.client("alone").await
+    } else {
+        world.start_cluster_split_at(nodes, split_at).await
+    };
     world.configure(&client, "balance_leaders", "0").await;
     client
 }

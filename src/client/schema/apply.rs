@@ -201,9 +201,10 @@ impl Client {
         let (text, expected) = (&plan.next.record.text, plan.current_version());
         let apply = SchemaApply { text: text.clone(), expected_version: expected };
         match self.schema_request(schema_request::Body::Apply(apply)).await {
-            Err(Error::Conflict(_)) => {
-                let now = self.plan_schema(text).await?;
-                Err(SchemaError::Conflict { expected, found: now.current_version(), changes: now.changes })
+            Err(error @ Error::Conflict(_)) => {
+                self.plan_schema(text).await?.require_version(Some(expected))?;
+                // A job has reserved the keys.
+                Err(error.into())
             }
             stored => Ok(stored.map(drop)?),
         }

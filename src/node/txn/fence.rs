@@ -14,7 +14,7 @@ use nodenomad_model::fence::{is_write, prefix_range};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{
-    FenceMark, Identity, Operation, PendingChange, RaiseFence, Refusal, Step, outcome, step,
+    FenceMark, Identity, Operation, Owner, PendingChange, RaiseFence, Refusal, Step, outcome, step,
 };
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Bug, planted};
@@ -45,7 +45,10 @@ impl TxnCoordinator {
         if job.is_some() {
             claim.since = 0;
         }
-        check_jobs(cluster, operations, job)?;
+        // A job that has frozen a range may be waiting for a view in it to be dropped.
+        if claim.owner() != Owner::View {
+            check_jobs(cluster, operations, job)?;
+        }
         if claim.since > fences.number() {
             return Err(CommitError::NotDone(OUTDATED_RULES.to_owned()));
         }

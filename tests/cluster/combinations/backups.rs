@@ -20,7 +20,7 @@ use nodenomad_graph::Graph;
 use nodenomad_model::access::Verb::{Config, Read, Write};
 use nodenomad_model::backup::LOG_KEEP_MIN_MS;
 use nodenomad_model::data_job::JobOrder;
-use nodenomad_model::key::Database;
+use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_net::identity::Secrets;
@@ -75,7 +75,7 @@ const INTO_NEW_CLUSTER: Operation = Operation {
     ..USUAL
 };
 
-const FROM_HISTORY: Operation = Operation {
+pub const FROM_HISTORY: Operation = Operation {
     name: "restore --from history",
     needs: &[Read, Write],
     prepare: OVERWRITE.prepare,
@@ -137,8 +137,6 @@ pub const OPERATIONS: &[Operation] = &[
         prepare: Some(|cluster| {
             Box::pin(async {
                 end_available_writes(cluster).await;
-                // Default TTLs have their own case.
-                cluster.admin.unset_class(b"/k/").await.unwrap();
                 save(cluster).await;
                 cluster.redis(0, split_args("FLUSHALL")).await;
             })
@@ -148,6 +146,7 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         name: "restore --from history after a drop",
         targets: |kind| kind.is_graph() || kind.is_view(),
+        helps: &[Config],
         prepare: Some(|cluster| Box::pin(save_and_drop(cluster))),
         ..FROM_HISTORY
     },
@@ -363,11 +362,19 @@ fn write_saved(state: &mut State, call: &Call<'_>, (from, to): (&str, &str)) -> 
     refuse_if(restored == 0)
 }
 
-/// Runs `nomad restore --from history --prefix PREFIX`.
+/// The keys and the time of `nomad restore --from history --prefix PREFIX`.
+pub fn history_target(call: &Call<'_>) -> (KeyRange, Timestamp) {
+    let range = match call.prefix {
+        "" => KeyRange::user(),
+        prefix => Database::default().with_prefix(prefix.as_bytes()).unwrap(),
+    };
+    (range, saved(call).point.at)
+}
+
+/// Restores from history in the client, as the Rust library does.
 async fn restore_history(call: &Call<'_>) -> Reply {
-    let (client, range) =
-        (call.client.clone(), Database::default().with_prefix(call.prefix.as_bytes()).unwrap());
-    let (at, rng) = (saved(call).point.at, call.cluster.world.rng.fork());
+    let (range, at) = history_target(call);
+    let (client, rng) = (call.client.clone(), call.cluster.world.rng.fork());
     let restore = HistoryRestore { client, range, at, dry_run: false, rng };
     Ok(restore.run(&mut HistoryRestoreProgress::default(), |_| ()).await?)
 }

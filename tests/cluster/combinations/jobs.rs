@@ -2,10 +2,11 @@
 //! leave the whole state as it was.
 
 use nodenomad_model::access::Verb::Write;
-use nodenomad_model::data_job::wire::{ApplySchema, Migrate, Range};
+use nodenomad_model::data_job::wire::{ApplySchema, Migrate, Range, RestoreHistory};
 use nodenomad_model::data_job::{JobKind, JobOrder, JobRequest};
 use nodenomad_model::key::{Database, KeyRange};
 
+use super::backups::{FROM_HISTORY, history_target};
 use super::definitions::{
     GRAPH_DROP, MORE_INDEXES, RENAMED, SCHEMA_APPLY, SCHEMA_MIGRATE, SCHEMA_MIGRATE_TO, SCHEMA_RM, VIEW_DROP,
 };
@@ -73,6 +74,7 @@ pub const OPERATIONS: &[Operation] = [
     with_reversals!("schema rm", Operation { writes: Writes::Once, ..SCHEMA_RM }, drop_schema),
     with_reversals!("graph drop", GRAPH_DROP, drop_graph),
     with_reversals!("view drop", Operation { writes: Writes::Once, ..VIEW_DROP }, drop_view),
+    with_reversals!("restore --from history", FROM_HISTORY, restore),
 ]
 .as_flattened();
 
@@ -146,4 +148,13 @@ fn drop_graph(call: &Call<'_>) -> JobKind {
 
 fn drop_view(call: &Call<'_>) -> JobKind {
     JobKind::DropView(name_of(call.prefix))
+}
+
+fn restore(call: &Call<'_>) -> JobKind {
+    let (range, at) = history_target(call);
+    JobKind::RestoreHistory(RestoreHistory {
+        range: Some(Range::new(&range)),
+        at: at.0,
+        ..RestoreHistory::default()
+    })
 }

@@ -10,26 +10,7 @@ pub struct Pending {
     pub reason: &'static str,
 }
 
-pub const PENDING: &[Pending] = &[
-    Pending {
-        cases: &["restore --from history / keys from before a default TTL / normal"],
-        symptoms: &["key 0:/k/"],
-        reason: "a permanent key returns from history with the default TTL of its class",
-    },
-    Pending {
-        cases: &["restore --from history after FLUSHALL / everything / normal"],
-        symptoms: &["key 3:"],
-        reason: "a restore from history covers only database 0",
-    },
-    Pending {
-        cases: &[
-            "restore --from history after a drop / a graph / normal",
-            "restore --from history after a drop / a view / normal",
-        ],
-        symptoms: &["schema /o/ is absent", "view /n/ is absent"],
-        reason: "a restore from history brings back the rows of a dropped graph or view, but not its definition",
-    },
-];
+pub const PENDING: &[Pending] = &[];
 
 impl Pending {
     pub fn explains(&self, problem: &Problem) -> bool {

@@ -29,9 +29,10 @@ fn a_migration_changes_each_row_once_despite_faults() {
         let split = client.admin(admin_request::Body::ShardSplit(ShardSplit { shard, at: at.to_bytes() }));
         // The suspended worker continues its page after the next leader has taken over.
         let suspend = async {
-            sleep(world.random_duration_ms(0, 30)).await;
+            sleep(world.random_duration_ms(0, 5)).await;
             leader.pause();
-            assert!(leader.node().view.current().data_jobs.get(id).unwrap().is_active());
+            let job = leader.node().view.current().data_jobs.get(id).unwrap().clone();
+            assert!(job.is_active(), "{job:?}");
             sleep(world.random_duration_ms(2_000, 6_000)).await;
             leader.resume();
         };

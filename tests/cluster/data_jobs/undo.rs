@@ -9,6 +9,7 @@ use nodenomad_model::wire::{Resolve, step};
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::wire_client::{WireClient, execute_step, prepare};
+use nodenomad_sql::views::{View, ViewQuery};
 
 use super::*;
 
@@ -135,6 +136,7 @@ fn a_deleted_key_regains_its_expiry_time_unless_that_has_passed() {
 #[test]
 fn the_undo_window_outlasts_the_retention_period() {
     for_seeds("the_undo_window_outlasts_the_retention_period", [1], |world| async move {
+        world.start_cluster(4).await;
         let resharder = Resharder::new(&world).await;
         let client = resharder.client.clone();
         let gateways = RedisGateways::new(&world);
@@ -188,7 +190,10 @@ fn an_undo_that_would_break_a_rule_changes_nothing() {
         client.put(b"p05", row(6)).await.unwrap();
         run(&client, undo_of(relax)).await.unwrap();
         let schema = client.schema("person").await.unwrap().unwrap();
-        assert_eq!((schema.state(), schema.record.version, &schema.record.text), ("ready", 4, &strict));
+        assert_eq!(
+            (schema.state(), schema.record.version, schema.record.text.trim_end()),
+            ("ready", 4, &*strict)
+        );
 
         client.set_class(b"c", "persistent", &["max=64KiB", "evict=lru"]).await.unwrap();
         client.put(b"c1", "x".repeat(40_000)).await.unwrap();
@@ -207,6 +212,7 @@ fn an_undo_that_would_break_a_rule_changes_nothing() {
 #[test]
 fn an_undo_of_large_values_takes_several_transactions_for_one_page() {
     for_seeds("an_undo_of_large_values_takes_several_transactions_for_one_page", [1], |world| async move {
+        world.segment_bytes.set(32 << 20);
         let client = start(&world, 1).await;
         let value = "x".repeat(2 << 20);
         for key in ["a1", "a2", "a3"] {
@@ -216,5 +222,26 @@ fn an_undo_of_large_values_takes_several_transactions_for_one_page() {
         let undo = run(&client, undo_of(job.id)).await.unwrap().counts();
         assert_eq!((job.counts().receipts, undo.transactions, undo.changed), (1, 2, 3));
         assert!(client.get(b"a3").await.unwrap().unwrap().value == value);
+    });
+}
+
+#[test]
+fn a_frozen_restore_and_its_undo_drop_and_create_a_view() {
+    for_seeds("a_frozen_restore_and_its_undo_drop_and_create_a_view", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill(&client).await;
+        let at = client.fresh_snapshot().await.unwrap().at();
+        let query = ViewQuery::parse("SELECT count(*) AS n FROM 'p'").unwrap();
+        View::create(&client, "v", &query, "v/").await.unwrap();
+        let has_rows =
+            || async { client.range(RangeQuery::new(keys("v/"))).try_next().await.unwrap().is_some() };
+        world.until("the view is built", LIMIT, has_rows).await;
+
+        let range = Some(Range::new(&KeyRange::user()));
+        let restore = RestoreHistory { range, at: at.0, replace_definitions: true, freeze: true };
+        let id = run(&client, request(JobKind::RestoreHistory(restore))).await.unwrap().id;
+        assert!(View::list(&client).await.unwrap().is_empty() && !has_rows().await);
+        run(&client, undo_of(id)).await.unwrap();
+        world.until("the view is built again", LIMIT, has_rows).await;
     });
 }

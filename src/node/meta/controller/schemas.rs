@@ -9,7 +9,7 @@ use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Evict, Storage};
-use nodenomad_model::data_job::JobClaim;
+use nodenomad_model::data_job::{JobClaim, JobKind};
 use nodenomad_model::fence::{FenceError, Fences, prefix_range};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_name};
@@ -96,6 +96,12 @@ impl Controller {
         let mut next =
             StoredSchema::successor(previous.as_ref(), schema, &apply.text, cluster.fences.number() + 1);
         (next.record.author, next.record.at_ms) = (user.to_owned(), self.clock.wall_ms());
+        let kind = job.and_then(|claim| cluster.data_jobs.get(claim.job)?.kind());
+        if let (Some(previous), Some(JobKind::Undo(_) | JobKind::RestoreHistory(_))) = (&previous, kind) {
+            // The fields of a reverted version were not removed by a user, so they can be declared again.
+            let same = self.last_version_with(&previous.record, &apply.text)?;
+            next.record.removed = same.map_or(next.record.removed, |record| record.removed);
+        }
         if next.has_work_left() {
             check_read_permission(&cluster, user, &next)?;
         }
@@ -119,6 +125,19 @@ impl Controller {
         self.commit_fenced(batch, &next.record, had_guard, next.owner()).await?;
         tracing::info!(schema = next.record.name, version = next.record.version, "schema changed");
         Ok(next.record)
+    }
+
+    fn last_version_with(
+        &self,
+        current: &SchemaRecord,
+        text: &str,
+    ) -> Result<Option<SchemaRecord>, AdminError> {
+        for key in earlier_versions(current).rev() {
+            if let Some((record, _)) = self.read_schema(&key)?.filter(|(record, _)| record.text == text) {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
     }
 
     async fn schema_drop(
@@ -202,7 +221,7 @@ impl Controller {
 }
 
 /// Returns the keys of the stored versions before `current`, oldest first.
-fn earlier_versions(current: &SchemaRecord) -> impl Iterator<Item = SystemKey> {
+fn earlier_versions(current: &SchemaRecord) -> impl DoubleEndedIterator<Item = SystemKey> {
     let first = current.version.saturating_sub(VERSIONS_KEPT) + 1;
     (first..current.version).map(|version| SystemKey::SchemaVersion(current.name.clone(), version))
 }

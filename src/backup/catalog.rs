@@ -6,7 +6,7 @@
 //! | step | changes | reason |
 //! |---|---|---|
 //! | [`DefinitionChanges::apply_before_rows`] | removals, classes, new versions of schemas | The rules that do not belong to the rows must not refuse or evict them. |
-//! | [`DefinitionChanges::apply_after_rows`] | missing schemas, indexes, available writes, views | These are derived from the rows, or would refuse their writer. |
+//! | [`DefinitionChanges::apply_after_rows`] | missing schemas, indexes, views, and classes with a `max` or available writes | These are derived from the rows, or would refuse their writer. |
 //!
 //! Both steps can be repeated after an interruption.
 
@@ -231,7 +231,7 @@ impl Definition {
     }
 
     pub fn can_remove_keys(&self) -> bool {
-        matches!(self, Definition::Class(it) if it.class.evicts_from_disk() || it.class.storage == Storage::Memory)
+        self.as_class().is_some_and(can_remove_keys)
     }
 }
 
@@ -301,10 +301,7 @@ impl DefinitionChanges {
                 Definition::Class(_) => {}
             }
         }
-        // While an inner class is missing, an enclosing one could evict or expire its keys.
-        for class in self.classes().rev().filter(|it| it.class.writes != Writes::Available) {
-            set_class(client, class).await?;
-        }
+        self.set_early_classes(client).await?;
         for definition in &self.remove {
             let Definition::Class(class) = definition else { continue };
             match client.unset_class(&class.prefix).await {
@@ -339,8 +336,16 @@ impl DefinitionChanges {
             client.store_plan(&client.plan_schema(text).await?).await?;
         }
         let warnings = finish_schemas(client, range, progress).await?;
-        for class in self.classes().rev().filter(|it| it.class.writes == Writes::Available) {
-            set_class(client, class).await?;
+        for class in self.classes().rev() {
+            if client
+                .newest_map()
+                .await?
+                .classes()
+                .get(&class.prefix)
+                .is_none_or(|own| own.class != class.class)
+            {
+                set_class(client, class).await?;
+            }
         }
         for definition in &self.create {
             let Definition::View(view) = definition else { continue };
@@ -353,6 +358,27 @@ impl DefinitionChanges {
             })?;
         }
         Ok(warnings)
+    }
+
+    /// Sets the classes that can precede the rows. The inner ones come first, because an enclosing class could evict or
+    /// expire their keys meanwhile.
+    async fn set_early_classes(&self, client: &Client) -> Result<(), Error> {
+        if self.classes().next().is_none() {
+            return Ok(());
+        }
+        let (current, has_jobs) = (client.newest_map().await?.classes().clone(), client.has_jobs().await?);
+        for class in self.classes().rev().filter(|it| it.class.writes != Writes::Available) {
+            let is_unprotected = current.enclosing(&class.range).is_some_and(|it| can_remove_keys(it));
+            let is_late = current.get(&class.prefix).is_none()
+                && !is_unprotected
+                && self
+                    .classes()
+                    .any(|it| it.prefix.starts_with(&class.prefix) && hinders_rows(it, has_jobs));
+            if !is_late {
+                set_class(client, class).await?;
+            }
+        }
+        Ok(())
     }
 
     fn classes(&self) -> impl DoubleEndedIterator<Item = &PrefixClass> {
@@ -384,6 +410,17 @@ pub async fn finish_schemas(
         }
     }
     Ok(warnings)
+}
+
+fn can_remove_keys(owner: &PrefixClass) -> bool {
+    owner.class.evicts_from_disk() || owner.class.storage == Storage::Memory
+}
+
+/// Whether a class could refuse, evict or change restored rows. A node of a cluster without jobs may give a permanent key
+/// the default TTL.
+pub fn hinders_rows(owner: &PrefixClass, has_jobs: bool) -> bool {
+    let class = &owner.class;
+    class.writes == Writes::Available || class.disk_limit().is_some() || !has_jobs && class.ttl_ms.is_some()
 }
 
 /// Gives a prefix its class, and waits until that is in force.

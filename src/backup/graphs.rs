@@ -5,10 +5,11 @@
 
 use nodenomad_client::{Client, Error};
 use nodenomad_graph::{Graph, GraphError};
+use nodenomad_model::access::Verb;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::wording::counted;
 
-/// Repairs the graphs that have rows in `range`, and describes the problems that remain.
+/// Repairs the graphs that have rows in `range`, and describes the repairs and the problems that remain.
 pub async fn repair_graphs(client: &Client, range: &KeyRange) -> Result<Vec<String>, Error> {
     let mut warnings = Vec::new();
     for stored in client.schemas().await? {
@@ -19,15 +20,29 @@ pub async fn repair_graphs(client: &Client, range: &KeyRange) -> Result<Vec<Stri
             continue;
         }
         let prefix = &stored.schema.prefix;
-        let repair = async { Graph::open(client, prefix).await?.snapshot().await?.repair().await };
+        let repair = async {
+            // The client of a job is a member, whose requests no node refuses.
+            client.require_permissions(&[Verb::Read, Verb::Write], &stored.range()).await?;
+            Graph::open(client, prefix).await?.snapshot().await?.repair().await
+        };
         let problem = match repair.await {
-            Ok(report) if report.repaired >= report.problems => continue,
+            Ok(report) if report.problems == 0 => continue,
+            Ok(report) if report.repaired >= report.problems => {
+                let rows = counted(report.repaired, "row", "rows");
+                warnings.push(format!(
+                    "repaired {rows} of the graph {prefix}, whose edges can differ from the restored time"
+                ));
+                continue;
+            }
             Ok(report) => format!(
                 "it has {}",
                 counted(report.problems - report.repaired, "damaged row", "damaged rows")
             ),
             // The user may be allowed to write only a part of the graph.
             Err(GraphError::Client(Error::Forbidden(cause))) => cause.to_string(),
+            Err(GraphError::Client(Error::TooOld(_))) => {
+                "the check takes longer than retention_ms".to_owned()
+            }
             Err(GraphError::Client(error)) => return Err(error),
             Err(error) => error.to_string(),
         };

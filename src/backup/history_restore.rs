@@ -156,6 +156,8 @@ impl HistoryRestore {
             self.write_pages(&plan, &effects, done, &mut report).await?;
             if !self.dry_run {
                 done.warnings.extend(self.finish_definitions(&plan, &|_, _| {}).await?);
+            }
+            if !self.dry_run && done.restored + done.removed > 0 {
                 done.warnings.extend(repair_graphs(&self.client, &self.keys()).await?);
             }
             Ok(())
@@ -268,6 +270,18 @@ impl HistoryRestore {
                     .iter()
                     .map(|it| format!("{it} is not restored, because that needs the permission `config`")),
             );
+        }
+        // The client of a job is a member, so no node would refuse a view of keys that the user may not read.
+        for definition in plan.definitions.create.clone() {
+            let Definition::View(view) = &definition else { continue };
+            let source = KeyRange::with_prefix(view.source.as_bytes())?;
+            match self.client.require_permissions(&[Verb::Read], &source).await {
+                Err(Error::Forbidden(cause)) => {
+                    plan.warnings.push(format!("{definition} is not restored: {cause}"));
+                    plan.definitions.create.retain(|it| *it != definition);
+                }
+                allowed => allowed?,
+            }
         }
         let is_view = |it: &&Definition| matches!(it, Definition::View(_));
         plan.cleared = plan.definitions.create.iter().filter(is_view).map(Definition::range).collect();

@@ -8,14 +8,18 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::TryStreamExt;
+
 use super::functions::{FunctionChanges, FunctionScope};
 use super::translation::{Translation, has_same_rules, is_graph};
 use super::{KeyMapping, RestoreJob, Source, request_error};
-use crate::catalog::{Catalog, Definition, DefinitionChanges, class_change, compare, set_class};
+use crate::catalog::{
+    Catalog, Definition, DefinitionChanges, class_change, compare, hinders_rows, set_class,
+};
 use crate::error::{BackupError, format_time};
 use nodenomad_client::schema::{OnProgress, Schema};
-use nodenomad_client::{Client, Error};
-use nodenomad_model::class::{Classes, PrefixClass, Storage, Writes};
+use nodenomad_client::{Client, Error, RangeQuery};
+use nodenomad_model::class::{Classes, PrefixClass, Storage};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
@@ -104,6 +108,9 @@ impl RestoreJob {
         let translation = Translation { from, to, current: &current, staying: &staying, narrows, is_current };
         let wanted = translation.apply(&saved, warnings);
         let mut changes = compare(&wanted, &current, &target, replaces);
+        if self.overwrite && may_read {
+            self.omit_occupied_views(&mut changes, warnings).await?;
+        }
         let classes: Classes = current.classes().cloned().collect();
         if !replaces {
             self.protect_other_keys(source, (&wanted, &classes), &mut changes).await?;
@@ -132,6 +139,26 @@ impl RestoreJob {
         let foreign = staying.overlapping(&target).filter(is_foreign).cloned().collect();
         let selects_graph = saved.0.iter().any(is_graph);
         Ok(DefinitionPlan { changes, late_classes, functions, skipped, foreign, selects_graph })
+    }
+
+    /// A view can only be created on an empty prefix.
+    async fn omit_occupied_views(
+        &self,
+        changes: &mut DefinitionChanges,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), Error> {
+        let is_view = |it: &Definition| matches!(it, Definition::View(_));
+        for view in changes.create.clone().into_iter().filter(is_view) {
+            let is_emptied = changes.remove.iter().any(|it| is_view(it) && it.prefix() == view.prefix());
+            let first = RangeQuery { limit: Some(1), ..RangeQuery::new(view.range()) };
+            if !is_emptied && self.client.keys(first).try_next().await?.is_some() {
+                warnings.push(format!(
+                    "{view} is not restored, because its prefix has keys; its rows return as ordinary keys"
+                ));
+                changes.create.retain(|it| *it != view);
+            }
+        }
+        Ok(())
     }
 
     /// Decides for each missing class that could remove keys whether it is created.
@@ -171,11 +198,11 @@ impl RestoreJob {
         let created = changes.create.iter().rev().filter_map(Definition::as_class);
         let missing: Vec<PrefixClass> =
             created.filter(|it| current.get(&it.prefix).is_none()).cloned().collect();
+        let has_jobs = self.client.has_jobs().await?;
         let mut late: Vec<PrefixClass> = Vec::new();
         for owner in missing {
             if !may_configure
-                || owner.class.disk_limit().is_some()
-                || owner.class.writes == Writes::Available
+                || hinders_rows(&owner, has_jobs)
                 // Until an inner class is set, this one would apply to its keys.
                 || late.iter().any(|inner| inner.prefix.starts_with(&owner.prefix))
                 || !accepts(&self.client, &owner).await?

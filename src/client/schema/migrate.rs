@@ -6,7 +6,6 @@
 use bytes::Bytes;
 
 use super::apply::SchemaPlan;
-use super::backfill::operation_on;
 use super::error::SchemaError;
 use super::pages::{OnProgress, PAGE_ROWS, Phase};
 use super::preview::{Checked, MigrateOptions};
@@ -20,7 +19,7 @@ use nodenomad_model::bulk::{self, Request};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{
-    Delete, Operation, Owner, Put, ReadSetEntry, Transaction, operation, read_set_entry,
+    Operation, Owner, Put, ReadSetEntry, Transaction, operation, read_set_entry,
 };
 use nodenomad_schema::StoredSchema;
 
@@ -63,14 +62,6 @@ pub struct MigrationPage {
     pub changed: Vec<Key>,
     /// The number of rows that earlier pages have changed.
     pub changed_before: u64,
-}
-
-impl MigrationRun<'_> {
-    /// Returns the operations that delete the progress row and its details.
-    pub fn progress_deletions(&self) -> [Operation; 2] {
-        [self.progress_key.clone(), self.progress_key.successor()]
-            .map(|key| operation_on(&key, operation::Change::Delete(Delete {})))
-    }
 }
 
 impl Client {

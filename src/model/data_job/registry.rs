@@ -170,6 +170,11 @@ impl DataJobs {
     pub fn cleanups(&self) -> Vec<(u64, &Arc<DataJob>, Cleanup)> {
         // An undo reads the receipts of its own job, and those of the later jobs that were undone.
         let needed_from = self.unfinished().filter_map(|job| job.undoes()).min().unwrap_or(u64::MAX);
+        let is_needed = |job: &DataJob| {
+            let is_reversal =
+                job.undoes().is_some() || matches!(job.state(), JobState::Undone | JobState::Cancelled);
+            self.undo_of(job.id).is_some() || job.id > needed_from && is_reversal
+        };
         let mut per_user = BTreeMap::<&str, usize>::new();
         let mut steps = Vec::new();
         for (position, job) in self.iter().rev().filter(|job| !job.is_unfinished()).enumerate() {
@@ -181,7 +186,7 @@ impl DataJobs {
             let ended_ms = Timestamp(job.ended_at).ms();
             let (due_ms, step) = match job.is_cleaned {
                 true => (if is_surplus { 0 } else { ended_ms + LISTED_MS }, Cleanup::DeleteRecord),
-                false if job.id >= needed_from => continue,
+                false if is_needed(job) => continue,
                 false if job.undo_window_ms > 0 && (is_surplus || rank >= UNDOABLE_PER_USER_MAX) => {
                     (0, Cleanup::EndWindow(format!("{UNDOABLE_PER_USER_MAX} later jobs have ended")))
                 }

@@ -11,7 +11,7 @@ use super::run::{JobResult, Run};
 use super::sweep::{Page, PageRequest, Sweep, remaining_span, sweep};
 use nodenomad_backup::catalog::{drop_schema, drop_view};
 use nodenomad_backup::row_writes::{RowWrites, all_pages};
-use nodenomad_client::{Snapshot, StoredRow};
+use nodenomad_client::{Snapshot, StoredRow, TRIES_MAX};
 use nodenomad_graph::Graph;
 use nodenomad_model::data_job::{JobPhase, JobProgress};
 use nodenomad_model::key::{Key, KeyRange};
@@ -26,10 +26,12 @@ struct Deletion<'a> {
     spans: Vec<KeyRange>,
     /// If set, only the rows of the graph with this prefix are deleted.
     graph: Option<&'a str>,
+    /// The end of the caller's lease at the last attempt, or 0.
+    deadline_ms: u64,
 }
 
 pub(super) async fn keys(run: &Run) -> JobResult<()> {
-    sweep(run, &mut Deletion { run, spans: run.job.key_spans(), graph: None }).await.map(drop)
+    sweep(run, &mut Deletion { run, spans: run.job.key_spans(), graph: None, deadline_ms: 0 }).await.map(drop)
 }
 
 /// The graph stops existing first, so that no reader sees a part of it.
@@ -38,7 +40,9 @@ pub(super) async fn graph(run: &Run, prefix: &str) -> JobResult<()> {
     if let Some(stored) = schemas.iter().find(|stored| stored.record.prefix == prefix.as_bytes()) {
         drop_schema(&run.client, &stored.record.name).await?;
     }
-    sweep(run, &mut Deletion { run, spans: run.job.key_spans(), graph: Some(prefix) }).await.map(drop)
+    sweep(run, &mut Deletion { run, spans: run.job.key_spans(), graph: Some(prefix), deadline_ms: 0 })
+        .await
+        .map(drop)
 }
 
 /// The view's maintainer deletes its rows.
@@ -54,7 +58,11 @@ impl Sweep for Deletion<'_> {
         let mut page = Page::new(RowWrites::new(request.now.at()));
         let (seen_at, lease_ms) =
             self.run.activity(|activity| (activity.caller_seen_at, activity.caller_waits_until_ms()));
-        let is_awaited = request.failures == 0 && self.run.node.clock.peek().ms() < lease_ms;
+        let now_ms = self.run.node.clock.peek().ms();
+        // A page that keeps failing, or is too slow for the lease, must advance without it.
+        let may_retry = request.failures == 0 || request.failures < TRIES_MAX && now_ms < self.deadline_ms;
+        let is_awaited = may_retry && now_ms < lease_ms;
+        self.deadline_ms = if is_awaited { lease_ms } else { 0 };
         let spares_after = match self.graph {
             None if is_awaited => {
                 page.deadline_ms = lease_ms;

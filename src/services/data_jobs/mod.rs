@@ -101,9 +101,12 @@ impl Worker for DataJobs {
 impl DataJobs {
     async fn work(&self, run: &Run) -> JobResult<()> {
         let job = &run.job;
-        // A flush must not wait for long migrations, and the worker of a restore from a backup only watches its client.
-        let _turn =
-            if job.is_deletion() || job.is_client_driven() { None } else { self.turns.acquire().await.ok() };
+        // Neither a flush nor a freeze may wait for long migrations. The worker of a restore from a backup only watches.
+        let _turn = if job.is_deletion() || job.freezes || job.is_client_driven() {
+            None
+        } else {
+            self.turns.acquire().await.ok()
+        };
         if job.is_frozen {
             run.raise_fence().await?;
         }

@@ -72,6 +72,8 @@ pub(super) struct Receipts<'a> {
     /// The receipts of the undone jobs and of their undos, by timestamp.
     reverted: BTreeMap<Timestamp, Vec<Key>>,
     cache: BTreeMap<Key, Vec<Key>>,
+    /// The number of keys whose history is read at a time. It shrinks if their old rows are large.
+    keys_max: usize,
 }
 
 impl<'a> Receipts<'a> {
@@ -90,8 +92,13 @@ impl<'a> Receipts<'a> {
             .iter()
             .filter(|job| job.id > target.id && !job.is_cleaned && job.overlaps(&target.keys()));
         let excused: Vec<u64> = later.filter(|job| is_excused(job)).map(|job| job.id).collect();
-        let mut receipts =
-            Receipts { run, target: target.id, reverted: BTreeMap::new(), cache: BTreeMap::new() };
+        let mut receipts = Receipts {
+            run,
+            target: target.id,
+            reverted: BTreeMap::new(),
+            cache: BTreeMap::new(),
+            keys_max: usize::MAX,
+        };
         for job in excused {
             let count = run.read_progress(job, None).await?.map_or(0, |progress| progress.receipts);
             for (key, stamp) in receipts.stamps(job, count).await? {
@@ -160,8 +167,13 @@ impl<'a> Receipts<'a> {
         max_bytes: u64,
     ) -> JobResult<Reversal> {
         let mut reversal = Reversal::default();
-        let Some((first, last)) = page.keys.first().zip(page.keys.last()) else { return Ok(reversal) };
-        let range = KeyRange::new(first.clone(), all_pages(last).end);
+        let Some(first) = page.keys.first() else { return Ok(reversal) };
+        // The job holds no history between its spans.
+        let span = self.run.job.key_spans().into_iter().find(|span| span.contains(first));
+        let count = page.keys.partition_point(|key| span.as_ref().is_none_or(|it| it.contains(key)));
+        let (keys, rest) = page.keys.split_at(count.min(self.keys_max));
+        let page = &PageKeys { committed_at: page.committed_at, keys: keys.to_vec() };
+        let range = KeyRange::new(first.clone(), all_pages(&keys[keys.len() - 1]).end);
         let histories = self.histories(page, &range, now.at()).await?;
         let is_reverted = |n: usize| histories[n].is_touched && (overwrites || !histories[n].is_overwritten);
         let mut old: Vec<(Option<StoredRow>, u64)> = vec![(None, 0); page.keys.len()];
@@ -184,7 +196,8 @@ impl<'a> Receipts<'a> {
                 }
             }
         }
-        reversal.next = page.keys.get(end).cloned();
+        reversal.next = keys.get(end).or(rest.first()).cloned();
+        self.keys_max = if end < keys.len() { 2 * end.max(1) } else { self.keys_max.saturating_mul(2) };
         for (n, (old, old_bytes)) in old.into_iter().enumerate().take(end) {
             let (key, history) = (page.keys[n].clone(), &histories[n]);
             if history.is_touched && !is_reverted(n) {

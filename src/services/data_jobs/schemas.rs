@@ -67,10 +67,21 @@ pub(super) async fn migrate(run: &Run, request: &Migrate) -> JobResult<()> {
         client.define_migration(&mut migration, &report, &Effects::default()).await?;
         sweep(run, &mut Rewrite { run, migration }).await?;
     }
-    Ok(client.finish_schema(&request.name, &report).await.map(drop)?)
+    // The released progress row outlives the verification. If the job is given up before, a new one rewrites no row again.
+    let finished = client.finish_schema(&request.name, &report).await;
+    if matches!(finished, Ok(_) | Err(SchemaError::Rows { .. })) {
+        reset_released_progress(run, request).await?;
+    }
+    Ok(finished.map(drop)?)
 }
 
-pub(super) fn parse(request: &Migrate) -> JobResult<Migration> {
+/// Makes the next run of a migration start at the first row.
+pub(super) async fn reset_released_progress(run: &Run, request: &Migrate) -> JobResult<()> {
+    let Some(stored) = run.client.schema(&request.name).await? else { return Ok(()) };
+    Ok(run.client.reset_migration(&stored, &parse(request)?).await?)
+}
+
+fn parse(request: &Migrate) -> JobResult<Migration> {
     let parsed = Migration::from_parts(&request.set, &request.unset, request.filter.as_deref());
     parsed.map_err(|error| Interruption::refused(FailureCode::FailureInvalid, error.to_string()))
 }
@@ -83,8 +94,6 @@ impl Sweep for Rewrite<'_> {
         self.migration.has_started = progress.pages > 0;
         let mut writes = RowWrites::new(at);
         let Some(page) = self.run.client.migration_page(&self.migration, at, request.rows).await? else {
-            // From here on, the job's own progress row shows that no row is left.
-            writes.transaction.then.extend(self.migration.progress_deletions());
             progress.is_swept = true;
             return Ok(Page::new(writes));
         };

@@ -42,6 +42,12 @@ pub(super) async fn revert(run: &Run, request: Undo) -> JobResult<()> {
         let message = format!("job {} cannot be undone: {}", target.id, target.undo_obstacle);
         return Err(Interruption::refused(FailureCode::FailureInvalid, message));
     }
+    // The next run could neither start at the first row nor continue after the reverted ones.
+    if target.is_unfinished() && target.counts().adopted > 0 && target.counts().changed > 0 {
+        let message =
+            format!("job {} continues an earlier run of its migration; resume or forget it", target.id);
+        return Err(Interruption::refused(FailureCode::FailureInvalid, message));
+    }
     let report = |phase, done| run.report_phase(phase, done);
     let progress = run.progress().await?;
     run.activity(|activity| activity.total = target.counts().changed);
@@ -70,10 +76,12 @@ pub(super) async fn revert(run: &Run, request: Undo) -> JobResult<()> {
         }
         _ => {}
     }
-    if let Some(JobKind::Migrate(migrate)) = target.kind().filter(|_| !target.counts().is_swept)
-        && let Some(stored) = run.client.schema(&migrate.name).await?
+    // Without a page of this job, the released progress row can only be that of an earlier run.
+    if let Some(JobKind::Migrate(migrate)) = target.kind().filter(|_| target.is_unfinished())
+        && target.counts().pages > 0
+        && target.counts().adopted == 0
     {
-        run.client.reset_migration(&stored, &schemas::parse(migrate)?).await?;
+        schemas::reset_released_progress(run, migrate).await?;
     }
     Ok(())
 }

@@ -142,3 +142,14 @@ fn ended_jobs_expire_by_number_and_by_time() {
         assert!(refused.contains("its undo window has ended"), "{refused}");
     });
 }
+
+#[test]
+fn concurrent_deletions_all_succeed() {
+    for_seeds("concurrent_deletions_all_succeed", [1], |world| async move {
+        let client = start(&world, 3).await;
+        fill(&client).await;
+        let deletions = (0..30).map(|n| run(&client, deletion(&name(n))));
+        futures_util::future::try_join_all(deletions).await.unwrap();
+        assert_eq!(numbers(&client).await.len() as u64, ROWS - 30);
+    });
+}

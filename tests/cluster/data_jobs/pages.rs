@@ -144,10 +144,43 @@ fn a_job_and_a_released_client_continue_each_others_migration() {
         let refused = explain(client.migrate(&plan, &rewrite, &|_, _| {}).await.unwrap_err());
         assert!(refused.contains(&format!("job {} migrates this schema", job.id)), "{refused}");
 
+        let refused = explain(run(&client, undo_of(job.id)).await.unwrap_err());
+        assert!(refused.contains("continues an earlier run"), "{refused}");
+
         client.order_job(job.id, JobOrder::Forget).await.unwrap();
         assert_eq!(client.migrate(&plan, &rewrite, &|_, _| {}).await.unwrap(), ROWS);
         assert_eq!(numbers(&client).await, expected(|n| n * 100));
     });
+}
+
+#[test]
+fn a_migration_that_was_given_up_after_its_last_page_rewrites_nothing_again() {
+    for_seeds(
+        "a_migration_that_was_given_up_after_its_last_page_rewrites_nothing_again",
+        [1],
+        |world| async move {
+            let client = start(&world, 1).await;
+            fill_with_schema(&client).await;
+            let to = Some(PERSON.replace(
+                r#""properties": {"#,
+                r#""properties": {"m": {"type": "integer", "x-index": true}, "#,
+            ));
+            let set = vec!["n = n * 100".into(), "m = 1".into()];
+            let migrate =
+                request(JobKind::Migrate(Migrate { name: "person".into(), set, to, ..Migrate::default() }));
+            let id = begin(&client, migrate.clone()).await;
+            let controller = &world.machine(0).node().requests.controller;
+            while !controller.with_job_activity(id, |it| it.progress.as_ref().is_some_and(|it| it.is_swept)) {
+                sleep(Duration::from_millis(1)).await;
+            }
+            let forget = OrderJob { id, order: JobOrder::Forget.into(), ..OrderJob::default() };
+            controller.order_job(&forget, None).await.unwrap();
+            assert_eq!(settled(&client, id).await.state(), JobState::Forgotten);
+
+            assert_eq!(run(&client, migrate).await.unwrap().counts().changed, 0);
+            assert_eq!(numbers(&client).await, expected(|n| n * 100));
+        },
+    );
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! Who may start, see and control a job.
 
 use nodenomad_client::Error;
+use nodenomad_model::data_job::wire::RestoreHistory;
 use nodenomad_model::data_job::{JobClaim, JobState};
 use nodenomad_model::system::SystemKey;
 use nodenomad_net::wire::{MetaGet, admin_request};
 use nodenomad_simulation::for_seeds;
+use nodenomad_sql::views::{View, ViewQuery};
 
 use super::reservations::frozen;
 use super::*;
@@ -104,5 +106,27 @@ fn only_the_user_of_a_restore_can_claim_it_and_only_within_its_spans() {
         assert!(matches!(restorer.put(b"b1", "1").await, Err(Error::TimedOut(_))));
         assert!(restorer.set_class(b"b", "persistent", &[]).await.is_err());
         assert!(ann.refresh().await.unwrap().classes().is_empty());
+    });
+}
+
+#[test]
+fn a_restore_creates_no_view_of_keys_that_its_user_cannot_read() {
+    for_seeds("a_restore_creates_no_view_of_keys_that_its_user_cannot_read", [1], |world| async move {
+        let client = start(&world, 1).await;
+        let query = ViewQuery::parse("SELECT count(*) AS n FROM 'p'").unwrap();
+        let view = View::create(&client, "v", &query, "v/").await.unwrap();
+        let at = client.fresh_snapshot().await.unwrap().at().0;
+        view.delete(&client).await.unwrap();
+        let admin = restricted_client(&world, "boss", ALL).await;
+        let user = restricted_client(&world, "app", &[("config", ""), ("read", "v/"), ("write", "v/")]).await;
+        let restore =
+            RestoreHistory { range: Some(Range::new(&keys("v/"))), at, ..RestoreHistory::default() };
+        let restore = request(JobKind::RestoreHistory(restore));
+
+        let warnings = run(&user, restore.clone()).await.unwrap().warnings;
+        assert!(warnings.iter().any(|it| it.starts_with("the view v is not restored")), "{warnings:?}");
+        assert!(View::list(&admin).await.unwrap().is_empty());
+        run(&admin, restore).await.unwrap();
+        assert_eq!(View::list(&admin).await.unwrap().len(), 1);
     });
 }

@@ -245,3 +245,22 @@ fn a_frozen_restore_and_its_undo_drop_and_create_a_view() {
         world.until("the view is built again", LIMIT, has_rows).await;
     });
 }
+
+#[test]
+fn a_class_with_a_max_returns_after_its_rows() {
+    for_seeds("a_class_with_a_max_returns_after_its_rows", [1], |world| async move {
+        let client = start(&world, 1).await;
+        world.machine(0).start_upkeep(world.rng.fork());
+        client.set_class(b"p", "persistent", &["max=64KiB"]).await.unwrap();
+        fill(&client).await;
+        let at = client.fresh_snapshot().await.unwrap().at();
+        client.unset_class(b"p").await.unwrap();
+        for n in 0..ROWS {
+            client.put(name(n).as_bytes(), "x".repeat(10_000)).await.unwrap();
+        }
+        sleep(Duration::from_secs(30)).await;
+        run(&client, restore("p", at)).await.unwrap();
+        assert_eq!(numbers(&client).await, expected(|n| n));
+        assert!(client.newest_map().await.unwrap().classes().get(b"p").is_some());
+    });
+}

@@ -73,6 +73,7 @@ impl Controller {
         user: Option<&str>,
         sealed_at: Timestamp,
     ) -> Result<JobsReply, AdminError> {
+        let _turn = self.state.job_starts.lock().await;
         self.retry_conflicts(|| self.try_start_job(start, user, sealed_at)).await
     }
 

@@ -138,6 +138,8 @@ pub struct ControllerState {
     upgrades: UpgradeTracker,
     location_probes: LocationProbes,
     job_activities: JobActivities,
+    /// Jobs start one at a time, because concurrent starts would conflict on their counter.
+    job_starts: tokio::sync::Mutex<()>,
 }
 
 /// The inputs of one round of the controller.

@@ -18,9 +18,7 @@ use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{self, Request};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{
-    Operation, Owner, Put, ReadSetEntry, Transaction, operation, read_set_entry,
-};
+use nodenomad_model::wire::{Operation, Owner, Put, ReadSetEntry, Transaction, operation, read_set_entry};
 use nodenomad_schema::StoredSchema;
 
 fn read_of(key: &Key) -> ReadSetEntry {

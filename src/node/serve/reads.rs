@@ -150,12 +150,12 @@ impl NodeRequestHandler {
             // A client that supports the additional databases always specifies the end of the range.
             return Ok(reply::Body::Range(wire::RangeReply::default()));
         }
-        let max_rows = knob(Knob::ReplyRows, PAGE_MAX_ROWS);
+        let max_rows =
+            if fault(Point::SmallPage) { SMALL_PAGE_ROWS } else { knob(Knob::ReplyRows, PAGE_MAX_ROWS) };
         let max_bytes = if which == wire::Rows::All { COPY_PAGE_BYTES } else { PAGE_MAX_BYTES };
         let page = PageRequest {
             range: if is_exposed { range } else { range.within_keyspace().without_hidden() },
             limit: match req.limit as usize {
-                _ if fault(Point::SmallPage) => SMALL_PAGE_ROWS,
                 0 => max_rows,
                 limit => limit.min(max_rows),
             },

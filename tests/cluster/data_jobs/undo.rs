@@ -6,6 +6,7 @@ use nodenomad_model::data_job::JobState;
 use nodenomad_model::data_job::wire::{ApplySchema, RestoreHistory};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Resolve, step};
+use nodenomad_services::Services;
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::wire_client::{WireClient, execute_step, prepare};
@@ -229,6 +230,7 @@ fn an_undo_of_large_values_takes_several_transactions_for_one_page() {
 fn a_frozen_restore_and_its_undo_drop_and_create_a_view() {
     for_seeds("a_frozen_restore_and_its_undo_drop_and_create_a_view", [1], |world| async move {
         let client = start(&world, 1).await;
+        world.machine(0).start_services(Services { views: true, ..Services::default() }, world.rng.fork());
         fill(&client).await;
         let at = client.fresh_snapshot().await.unwrap().at();
         let query = ViewQuery::parse("SELECT count(*) AS n FROM 'p'").unwrap();

@@ -106,7 +106,12 @@ impl Progress {
         let label = if self.total.is_some() { LabelPosition::Beside } else { LabelPosition::Alone };
         let bar = ProgressBar::with_draw_target(self.total, target).with_style(style(label));
         let bar = bar.with_finish(ProgressFinish::AndClear);
-        bar.with_prefix(self.label.clone()).with_position(self.done).with_elapsed(self.started.elapsed())
+        let bar =
+            bar.with_prefix(self.label.clone()).with_position(self.done).with_elapsed(self.started.elapsed());
+        // Otherwise the rate would count the progress so far as if it had taken no time.
+        bar.tick();
+        bar.reset_eta();
+        bar
     }
 }
 

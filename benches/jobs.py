@@ -153,7 +153,10 @@ def memory(load: Load, keys: int, nomad: str, stack: contextlib.ExitStack) -> Fi
     cluster.run("config", "set", "memtable_bytes", "16MiB")
     cluster.kill_and_restart(stack, 0)
     status = Path(f"/proc/{cluster.pids[0]}/status")
-    operations = {"deletion": lambda: cluster.run("kv", "del", "--prefix", "bench/", "--yes"), "undo": lambda: undo_last(cluster)}
+    operations: dict[str, Callable[[], object]] = {
+        "deletion": lambda: cluster.run("kv", "del", "--prefix", "bench/", "--yes"),
+        "undo": lambda: undo_last(cluster),
+    }
     figures: Figures = {}
     for name, operation in operations.items():
         with repeating(lambda: int(status.read_text().split("RssAnon:")[1].split()[0]) / 1024, 0.02) as samples:

@@ -103,7 +103,7 @@ fn undo_touches_only_the_keys_of_its_receipts() {
         // Another transaction commits a key among those of the first page, at exactly that page's timestamp.
         let identity = WireClient::new(&world, "other").identity(now.0);
         prepare(&world, identity, "p01x", "q").await;
-        let resolve = Resolve { committed_at: versions[0].1.stamp.0, ..Resolve::default() };
+        let resolve = Resolve { committed_at: versions[0].1.stamp.0 };
         execute_step(&world, "p01x", identity, step::Kind::Resolve(resolve)).await;
 
         let counts = run(&client, undo_of(job.id)).await.unwrap().counts();

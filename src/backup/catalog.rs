@@ -11,6 +11,7 @@
 //! Both steps can be repeated after an interruption.
 
 use std::fmt;
+use std::slice::from_ref;
 
 use bytes::Bytes;
 use prost::Message;
@@ -374,7 +375,10 @@ impl DefinitionChanges {
                 && self
                     .classes()
                     .any(|it| it.prefix.starts_with(&class.prefix) && hinders_rows(it, has_jobs));
-            if !is_late {
+            // Once the prefix has keys, a repeated run would not create a class that evicts.
+            if !is_late
+                || class.class.evicts_from_disk() && !client.has_any_key(from_ref(&class.range)).await?
+            {
                 set_class(client, class).await?;
             }
         }

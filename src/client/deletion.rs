@@ -62,12 +62,8 @@ impl Client {
     /// Whether any of the ranges has a key.
     pub async fn has_any_key(&self, ranges: &[KeyRange]) -> Result<bool, Error> {
         for range in ranges {
-            if self
-                .keys(RangeQuery { limit: Some(1), ..RangeQuery::new(range.clone()) })
-                .try_next()
-                .await?
-                .is_some()
-            {
+            // A node counts the pages of collections toward a limit, so a limit of one would take a request for each.
+            if self.keys(RangeQuery::new(range.clone())).try_next().await?.is_some() {
                 return Ok(true);
             }
         }

@@ -5,6 +5,7 @@ use nodenomad_model::data_job::wire::RestoreHistory;
 use nodenomad_model::data_job::{JobClaim, JobState};
 use nodenomad_model::system::SystemKey;
 use nodenomad_net::wire::{MetaGet, admin_request};
+use nodenomad_services::Services;
 use nodenomad_simulation::for_seeds;
 use nodenomad_sql::views::{View, ViewQuery};
 
@@ -113,6 +114,7 @@ fn only_the_user_of_a_restore_can_claim_it_and_only_within_its_spans() {
 fn a_restore_creates_no_view_of_keys_that_its_user_cannot_read() {
     for_seeds("a_restore_creates_no_view_of_keys_that_its_user_cannot_read", [1], |world| async move {
         let client = start(&world, 1).await;
+        world.machine(0).start_services(Services { views: true, ..Services::default() }, world.rng.fork());
         let query = ViewQuery::parse("SELECT count(*) AS n FROM 'p'").unwrap();
         let view = View::create(&client, "v", &query, "v/").await.unwrap();
         let at = client.fresh_snapshot().await.unwrap().at().0;

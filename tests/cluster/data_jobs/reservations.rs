@@ -103,6 +103,39 @@ fn a_freeze_binds_a_lagging_node() {
 }
 
 #[test]
+fn a_freeze_stops_an_eviction_in_progress() {
+    for_seeds("a_freeze_stops_an_eviction_in_progress", 1..=4, |world| async move {
+        let client = start(&world, 3).await;
+        for n in 0..200 {
+            client.put(format!("p9{n:03}").as_bytes(), "x".repeat(1000)).await.unwrap();
+        }
+        client.set_class(b"p9", "persistent", &["max=64KiB", "evict=lru"]).await.unwrap();
+        let has_shard = || async {
+            client.refresh().await.unwrap().route(&keys("p9").start).unwrap().range == keys("p9")
+        };
+        world.until("the class has its own shard", LIMIT, has_shard).await;
+        world.wait_until_replicated(&client).await;
+        world.transfer_leader(client.map().route(&keys("p9").start).unwrap().shard, 1).await;
+        world.transfer_leader(ShardId::META, 0).await;
+        let count = || async {
+            client.keys(RangeQuery::new(keys("p9"))).try_collect::<Vec<_>>().await.unwrap().len()
+        };
+
+        let evict = async {
+            sleep(world.random_duration_ms(0, 20)).await;
+            world.machine(1).start_upkeep(world.rng.fork());
+        };
+        let (job, ()) = tokio::join!(biased; frozen(&world, &client, "p"), evict);
+        let before = count().await;
+        sleep(Duration::from_secs(20)).await;
+        assert!(before > 66 && count().await == before, "{before} keys at the freeze");
+
+        client.order_job(job.id, JobOrder::Finish).await.unwrap();
+        world.until("the eviction continues", LIMIT, || async { count().await <= 66 }).await;
+    });
+}
+
+#[test]
 fn a_silent_client_loses_its_claim() {
     for_seeds("a_silent_client_loses_its_claim", [1], |world| async move {
         let client = start(&world, 1).await;

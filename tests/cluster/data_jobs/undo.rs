@@ -1,7 +1,9 @@
 //! What an undo reverts, what it keeps, and when it is refused.
 
+use bytes::Bytes;
 use nodenomad_client::{Error, PutOptions};
 use nodenomad_graph::{Graph, GraphOptions, Vertex};
+use nodenomad_model::backup::HELD_MAX_BYTES;
 use nodenomad_model::data_job::JobState;
 use nodenomad_model::data_job::wire::{ApplySchema, RestoreHistory};
 use nodenomad_model::time::Timestamp;
@@ -163,6 +165,33 @@ fn the_undo_window_outlasts_the_retention_period() {
             [RespReply::Integer(3), RespReply::Integer(20_000)]
         );
         assert_refused(&client, without_undo.id, "it ran with --no-undo").await;
+    });
+}
+
+#[test]
+#[ignore = "writes more than a gigabyte; .ci/search runs it"]
+fn the_undo_window_ends_at_the_bound_of_held_history() {
+    for_seeds("the_undo_window_ends_at_the_bound_of_held_history", [1], |world| async move {
+        world.segment_bytes.set(32 << 20);
+        let client = start(&world, 1).await.with_timeout(LIMIT);
+        world.configure(&client, "retention_ms", "1s").await;
+        world.configure(&client, "split_bytes", "0").await;
+        fill(&client).await;
+        let id = run(&client, deletion("p")).await.unwrap().id;
+        let value = Bytes::from(vec![0; 2 << 20]);
+        let obstacle = async |bytes: u64| {
+            for _ in 0..bytes / value.len() as u64 {
+                client.put(b"a", value.clone()).await.unwrap();
+            }
+            sleep(Duration::from_secs(90)).await;
+            client.job(id).await.unwrap().job.unwrap().undo_obstacle
+        };
+        assert_eq!(obstacle(HELD_MAX_BYTES / 10 * 9).await, "");
+        assert!(obstacle(HELD_MAX_BYTES / 5).await.contains("history"));
+        client.delete(b"a").await.unwrap();
+        let refusal = explain(run(&client, undo_of(id)).await.unwrap_err());
+        assert!(refusal.contains("history"), "{refusal}");
+        assert_eq!(numbers(&client).await.len(), 0);
     });
 }
 

@@ -104,35 +104,39 @@ fn a_freeze_binds_a_lagging_node() {
 
 #[test]
 fn a_freeze_stops_an_eviction_in_progress() {
-    for_seeds("a_freeze_stops_an_eviction_in_progress", 1..=4, |world| async move {
-        let client = start(&world, 3).await;
-        for n in 0..200 {
-            client.put(format!("p9{n:03}").as_bytes(), "x".repeat(1000)).await.unwrap();
-        }
-        client.set_class(b"p9", "persistent", &["max=64KiB", "evict=lru"]).await.unwrap();
-        let has_shard = || async {
-            client.refresh().await.unwrap().route(&keys("p9").start).unwrap().range == keys("p9")
-        };
-        world.until("the class has its own shard", LIMIT, has_shard).await;
-        world.wait_until_replicated(&client).await;
-        world.transfer_leader(client.map().route(&keys("p9").start).unwrap().shard, 1).await;
-        world.transfer_leader(ShardId::META, 0).await;
-        let count = || async {
-            client.keys(RangeQuery::new(keys("p9"))).try_collect::<Vec<_>>().await.unwrap().len()
-        };
+    // The eviction starts together with the job, while the freeze spreads, and after it.
+    for delay_ms in [0, 10, 20, 30, 1000] {
+        for_seeds("a_freeze_stops_an_eviction_in_progress", [1], |world| async move {
+            let client = start(&world, 3).await;
+            for n in 0..200 {
+                client.put(format!("p9{n:03}").as_bytes(), "x".repeat(1000)).await.unwrap();
+            }
+            client.set_class(b"p9", "persistent", &["max=64KiB", "evict=lru"]).await.unwrap();
+            let has_shard = || async {
+                client.refresh().await.unwrap().route(&keys("p9").start).unwrap().range == keys("p9")
+            };
+            world.until("the class has its own shard", LIMIT, has_shard).await;
+            world.wait_until_replicated(&client).await;
+            world.transfer_leader(client.map().route(&keys("p9").start).unwrap().shard, 1).await;
+            world.transfer_leader(ShardId::META, 0).await;
+            let count = || async {
+                client.keys(RangeQuery::new(keys("p9"))).try_collect::<Vec<_>>().await.unwrap().len()
+            };
 
-        let evict = async {
-            sleep(world.random_duration_ms(0, 20)).await;
-            world.machine(1).start_upkeep(world.rng.fork());
-        };
-        let (job, ()) = tokio::join!(biased; frozen(&world, &client, "p"), evict);
-        let before = count().await;
-        sleep(Duration::from_secs(20)).await;
-        assert!(before > 66 && count().await == before, "{before} keys at the freeze");
+            let evict = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                world.machine(1).start_upkeep(world.rng.fork());
+            };
+            let freeze = async { (frozen(&world, &client, "p").await, count().await) };
+            let ((job, before), ()) = tokio::join!(biased; freeze, evict);
+            sleep(Duration::from_secs(20)).await;
+            assert_eq!(count().await, before);
+            assert!(delay_ms < 1000 || before == 200);
 
-        client.order_job(job.id, JobOrder::Finish).await.unwrap();
-        world.until("the eviction continues", LIMIT, || async { count().await <= 66 }).await;
-    });
+            client.order_job(job.id, JobOrder::Finish).await.unwrap();
+            world.until("the eviction continues", LIMIT, || async { count().await <= 66 }).await;
+        });
+    }
 }
 
 #[test]

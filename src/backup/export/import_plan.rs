@@ -2,15 +2,13 @@
 //!
 //! An import only adds definitions. Those that the cluster already has stay, so a repeated import plans the rest.
 
-use futures_util::TryStreamExt;
-
 use super::definitions::{current_catalog, merge_function, require_version};
 use super::record::Record;
 use crate::catalog::{Catalog, Definition, DefinitionChanges, compare};
 use crate::functions::StoredFunctions;
 use crate::graphs::repair_graphs;
 use nodenomad_client::schema::SchemaError;
-use nodenomad_client::{Client, Effects, Error, RangeQuery};
+use nodenomad_client::{Client, Effects, Error};
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Operation, Plan, Request};
 use nodenomad_model::key::KeyRange;
@@ -88,7 +86,7 @@ impl ImportPlan {
             let needs_empty_prefix = is_removing_class || matches!(definition, Definition::View(_));
             if !is_removing_class && !missing.create.contains(definition) {
                 self.skip(&definition.to_string(), "it conflicts with a definition in the cluster");
-            } else if needs_empty_prefix && has_keys(client, definition.range()).await? {
+            } else if needs_empty_prefix && client.has_any_key(&[definition.range()]).await? {
                 self.skip(&definition.to_string(), "its prefix already has keys");
             } else {
                 self.changes.create.push(definition.clone());
@@ -136,11 +134,6 @@ impl ImportPlan {
 
 fn has_class(catalog: &Catalog, prefix: &[u8]) -> bool {
     catalog.0.iter().any(|it| matches!(it, Definition::Class(class) if class.prefix[..] == *prefix))
-}
-
-async fn has_keys(client: &Client, range: KeyRange) -> Result<bool, Error> {
-    let first = RangeQuery { limit: Some(1), ..RangeQuery::new(range) };
-    Ok(client.keys(first).try_next().await?.is_some())
 }
 
 fn cluster_error(client: &Client, error: SchemaError) -> Error {

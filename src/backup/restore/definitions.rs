@@ -8,8 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::TryStreamExt;
-
 use super::functions::{FunctionChanges, FunctionScope};
 use super::translation::{Translation, has_same_rules, is_graph};
 use super::{KeyMapping, RestoreJob, Source, request_error};
@@ -18,7 +16,7 @@ use crate::catalog::{
 };
 use crate::error::{BackupError, format_time};
 use nodenomad_client::schema::{OnProgress, Schema};
-use nodenomad_client::{Client, Error, RangeQuery};
+use nodenomad_client::{Client, Error};
 use nodenomad_model::class::{Classes, PrefixClass, Storage};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
@@ -150,8 +148,7 @@ impl RestoreJob {
         let is_view = |it: &Definition| matches!(it, Definition::View(_));
         for view in changes.create.clone().into_iter().filter(is_view) {
             let is_emptied = changes.remove.iter().any(|it| is_view(it) && it.prefix() == view.prefix());
-            let first = RangeQuery { limit: Some(1), ..RangeQuery::new(view.range()) };
-            if !is_emptied && self.client.keys(first).try_next().await?.is_some() {
+            if !is_emptied && self.client.has_any_key(&[view.range()]).await? {
                 warnings.push(format!(
                     "{view} is not restored, because its prefix has keys; its rows return as ordinary keys"
                 ));

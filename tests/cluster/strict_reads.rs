@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt;
 use nodenomad_client::{Cause, Client, Error, PutOptions, RangeQuery, Txn};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
@@ -132,6 +133,41 @@ async fn read_with_redis(connection: &mut RespConnection, commands: &str) -> Val
         other => panic!("{commands}: {other:?}"),
     };
     values.iter().map(value).collect()
+}
+
+#[test]
+fn a_read_in_the_future_waits_and_leaves_the_clock_alone() {
+    for_seeds("a_read_in_the_future_waits_and_leaves_the_clock_alone", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        let clock = world.machine(0).node().requests.clock.clone();
+        for is_scan in [false, true] {
+            client.put(b"a", "old").await.unwrap();
+            let at = Timestamp::from_ms(clock.agreed().ms() + 400);
+            let snapshot = client.snapshot(at);
+            let read = async {
+                match is_scan {
+                    true => {
+                        snapshot
+                            .range(RangeQuery::new(KeyRange::user()))
+                            .try_next()
+                            .await
+                            .unwrap()
+                            .unwrap()
+                            .value
+                    }
+                    false => snapshot.get(b"a").await.unwrap().unwrap().value,
+                }
+            };
+            let write = async {
+                sleep(Duration::from_millis(100)).await;
+                world.client("writer").await.put(b"a", "new").await.unwrap()
+            };
+            let (value, written) = tokio::join!(biased; read, write);
+            assert!(written < at && clock.agreed() >= at, "scan: {is_scan}");
+            assert_eq!(value, "new");
+        }
+    });
 }
 
 #[test]

@@ -94,6 +94,7 @@ impl NodeRequestHandler {
         }
         let (operation, start) = (operation(&body), Instant::now());
         self.wait_for_split_child(shard, timeout).await;
+        self.wait_for_read_time(&body).await;
         let (summary, gate) = (Summary::of(id, shard, bytes, &body), self.gate(&body));
         let (result, timeline) = {
             let deadline = start + timeout;
@@ -227,7 +228,7 @@ impl NodeRequestHandler {
             request::Body::Monitor(req) => self.monitor(&req).await,
             request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,
             request::Body::Fresh(req) => Box::pin(self.snapshot_time(req)).await,
-            request::Body::Commit(commit) => self.commit_audited(from, id, deadline, commit).await,
+            request::Body::Commit(commit) => Box::pin(self.commit_audited(from, id, deadline, commit)).await,
             request::Body::Outcome(req) => Box::pin(self.outcome(req)).await,
             request::Body::Changes(req) => Box::pin(self.watch(from, id, req)).await,
             request::Body::Versions(req) => Box::pin(self.versions(req)).await,

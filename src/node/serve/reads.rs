@@ -3,6 +3,8 @@
 //! A response holds at most one page plus one row, and never contains secret system records. A scan returns no
 //! hidden rows except index entries and the code of functions. Authorization happens before these handlers run.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 
@@ -10,11 +12,11 @@ use crate::replica::{PageRequest, ReadError, ReadRequest};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::system::{SystemKey, is_sealed};
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
 use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::Span;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
-use nodenomad_net::wire::{self, Failure, reply};
+use nodenomad_net::wire::{self, Failure, reply, request};
 use nodenomad_schema::index::described_rows;
 
 use super::NodeRequestHandler;
@@ -32,8 +34,22 @@ pub const PAGE_MAX_BYTES: usize = 1 << 20;
 const COPY_PAGE_BYTES: usize = 128 << 10;
 /// Maximum number of keys of one request that are read concurrently.
 const PARALLEL_READS_MAX: usize = 64;
+/// How far a read may advance the clock without waiting. The snapshot of a transaction comes from the fastest of
+/// several clocks, which normally differ by less than this.
+const READ_LEAD_MAX_MS: u64 = 10;
 
 impl NodeRequestHandler {
+    /// Delays a read at a future timestamp until that time has come. Serving it at once would advance the leader's
+    /// clock, and its next writes would be ordered after later writes to other shards.
+    pub(super) async fn wait_for_read_time(&self, body: &request::Body) {
+        let Some(at) = read_timestamp(body) else { return };
+        let lead_ms = at.ms().saturating_sub(self.clock.agreed().ms());
+        // A timestamp beyond the bound is refused.
+        if lead_ms <= CLOCK_BOUND_MS && at.ms() > self.clock.peek().ms() + READ_LEAD_MAX_MS {
+            tokio::time::sleep(Duration::from_millis(lead_ms)).await;
+        }
+    }
+
     /// Reads the first key, and as many of the additional keys as fit in a page.
     pub(super) async fn get(&self, get: wire::Get) -> HandlerResult {
         if let Some(replica) = self.memory_replica(get.shard)
@@ -222,6 +238,19 @@ impl NodeRequestHandler {
             digest: Bytes::copy_from_slice(&page.checksum.digest.to_be_bytes()),
             next: page.next.map(|key| key.to_bytes()).unwrap_or_default(),
         }))
+    }
+}
+
+/// Returns the timestamp at which a request reads rows, if it names one.
+fn read_timestamp(body: &request::Body) -> Option<Timestamp> {
+    match body {
+        request::Body::Get(get) => read_request(get.options).at,
+        request::Body::Range(range) => read_request(range.options).at,
+        request::Body::Scan(scan) => read_request(scan.options).at,
+        request::Body::Checksum(checksum) => Some(Timestamp(checksum.at)),
+        request::Body::Versions(versions) => Some(Timestamp(versions.upto)),
+        request::Body::Changes(changes) => Some(Timestamp(changes.settle)),
+        _ => None,
     }
 }
 

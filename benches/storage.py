@@ -313,6 +313,7 @@ def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
         "share of the sustained rate": result["ops_per_s"] / sustained_rate,
         "`busy` responses": cluster.metric(busy) - busy_before,
         "failed puts": result["errors"],
+        "of those, with the reason `overloaded`": result["overloaded"],
         "puts with an unknown outcome": result["unknown"],
         "puts that no client was free to send": result["not_begun"],
         "longest time without a watched commit, s": max(gaps),

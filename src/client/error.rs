@@ -436,7 +436,7 @@ impl Cause {
         match self {
             Cause::Failure { message, .. } => recognize(message),
             Cause::ValueTooLong { .. } => Some(Reason::ValueTooLarge),
-            Cause::Call { source: CallError::Busy, .. } => Some(Reason::Overloaded),
+            Cause::Call { source: CallError::Busy, .. } | Cause::WindowFull => Some(Reason::Overloaded),
             Cause::Connect { source, .. } => match &**source {
                 ConnectError::Refused { reason, .. } => recognize(reason),
                 _ => None,

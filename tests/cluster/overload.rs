@@ -170,9 +170,12 @@ fn requests_that_the_client_holds_back_fail_as_overloaded() {
         }));
         let (_, errors) = tokio::join!(biased; open_loop(&client, 3000, 10 * SECOND), probes);
         let errors = Vec::from_iter(errors.into_iter().flatten());
-        assert!(errors.iter().all(|error| !matches!(error, Error::Unreachable(_))), "{errors:?}");
-        let overloaded = errors.iter().filter(|error| error.reason() == Some(Reason::Overloaded)).count();
-        assert!(overloaded >= 50, "{errors:?}");
+        let failed = Vec::from_iter(errors.iter().filter(|error| !matches!(error, Error::Unknown(_))));
+        assert!(failed.len() >= 50, "{errors:?}");
+        for error in failed {
+            let is_overloaded = error.reason() == Some(Reason::Overloaded);
+            assert!(is_overloaded && matches!(error, Error::TimedOut(_)), "{error:?}");
+        }
     });
 }
 

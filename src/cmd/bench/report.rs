@@ -80,6 +80,8 @@ pub struct OperationResults {
     /// Number of completed operations.
     pub ops: u64,
     pub errors: u64,
+    /// The part of `errors` that has the reason `overloaded`. Redis errors have no reason.
+    pub overloaded: u64,
     pub unknown: u64,
     pub ops_per_s: f64,
     pub latency_us: Latency,
@@ -181,6 +183,10 @@ impl BenchReport {
         if let Some(after_s) = self.longest_after_s {
             lines.push(format!("the slowest operation started {after_s:.1} s into the measurement"));
         }
+        if self.total.overloaded > 0 {
+            let operations = counted(self.total.overloaded, "operation", "operations");
+            lines.push(format!("{operations} failed because the cluster was overloaded"));
+        }
         // Up to one operation per client can be pending at the end of any run.
         if let Some(late) = self.not_begun.filter(|late| *late > self.setting.clients) {
             lines.push(format!(
@@ -226,8 +232,17 @@ impl OperationResults {
             max: count.latency_us.max(),
         };
         let ops_per_s = if seconds > 0.0 { rounded(ops as f64 / seconds) } else { 0.0 };
-        let (errors, unknown) = (count.errors, count.unknown);
-        OperationResults { ops, errors, unknown, ops_per_s, latency_us, condition_failed: None, tried: None }
+        let OpStats { errors, overloaded, unknown, .. } = *count;
+        OperationResults {
+            ops,
+            errors,
+            overloaded,
+            unknown,
+            ops_per_s,
+            latency_us,
+            condition_failed: None,
+            tried: None,
+        }
     }
 
     fn row(&self, name: &str) -> Vec<String> {

@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 
 use crate::bench::workload::OpKind;
 use crate::output::exit::Exit;
-use nodenomad_client::{self as client, ErrorOutcome};
+use nodenomad_client::{self as client, ErrorOutcome, Reason};
 
 /// Number of significant digits in a recorded latency.
 const DIGITS: u8 = 3;
@@ -23,6 +23,8 @@ pub enum OpOutcome {
     /// The operation completed, but its condition did not hold and nothing changed.
     ConditionFailed,
     Failed(OperationError),
+    /// The operation failed, because the cluster had more load than it could serve.
+    Overloaded(OperationError),
     Unknown(OperationError),
 }
 
@@ -39,6 +41,8 @@ pub struct OpStats {
     pub done: u64,
     pub condition_failed: u64,
     pub errors: u64,
+    /// The part of `errors` that is due to overload.
+    pub overloaded: u64,
     pub unknown: u64,
     /// Latencies of completed operations, in microseconds.
     pub latency_us: Histogram<u32>,
@@ -65,7 +69,7 @@ impl Default for OpStats {
     fn default() -> OpStats {
         let latency_us = Histogram::new(DIGITS).expect("DIGITS is a valid precision");
         let slowest = SlowestOp::default();
-        OpStats { done: 0, condition_failed: 0, errors: 0, unknown: 0, latency_us, slowest }
+        OpStats { done: 0, condition_failed: 0, errors: 0, overloaded: 0, unknown: 0, latency_us, slowest }
     }
 }
 
@@ -80,6 +84,7 @@ impl OpStats {
         self.done += other.done;
         self.condition_failed += other.condition_failed;
         self.errors += other.errors;
+        self.overloaded += other.overloaded;
         self.unknown += other.unknown;
         self.latency_us.add(&other.latency_us).expect("an auto-resizing histogram accepts any value");
         self.slowest = self.slowest.max(other.slowest);
@@ -104,6 +109,11 @@ impl Tally {
             }
             OpOutcome::Failed(error) => {
                 count.errors += 1;
+                error
+            }
+            OpOutcome::Overloaded(error) => {
+                count.errors += 1;
+                count.overloaded += 1;
                 error
             }
             OpOutcome::Unknown(error) => {
@@ -150,6 +160,9 @@ impl OpOutcome {
         let operation_error = OperationError { exit, because };
         match error.outcome() {
             ErrorOutcome::Unknown => OpOutcome::Unknown(operation_error),
+            ErrorOutcome::Failed if error.reason() == Some(Reason::Overloaded) => {
+                OpOutcome::Overloaded(operation_error)
+            }
             ErrorOutcome::Failed => OpOutcome::Failed(operation_error),
         }
     }
@@ -179,11 +192,14 @@ mod tests {
         other.record(OpKind::Put, OpOutcome::Done, ms(40), ms(4));
         other.record(OpKind::Put, OpOutcome::Failed(failure()), ms(9_000), ms(9_000));
         other.record(OpKind::Put, OpOutcome::Unknown(failure()), ms(9_000), ms(9_000));
+        let held_back = client::Error::TimedOut(client::Cause::WindowFull);
+        other.record(OpKind::Put, OpOutcome::from_error(&held_back), ms(9_000), ms(9_000));
         one.merge(other);
         let counts: Vec<_> = one.counts().map(|(kind, count)| (kind, count.completed())).collect();
         assert_eq!(counts, [(OpKind::Put, 2), (OpKind::Cas, 1)]);
         let total = one.total();
-        assert_eq!((total.done, total.condition_failed, total.errors, total.unknown), (2, 1, 1, 1));
+        assert_eq!((total.done, total.condition_failed, total.errors, total.unknown), (2, 1, 2, 1));
+        assert_eq!(total.overloaded, 1);
         assert_eq!((total.latency_us.len(), total.latency_us.max() / 100), (3, 40));
         assert_eq!(total.slowest, SlowestOp { took: ms(4), after: ms(40) });
         assert_eq!(one.first_error().unwrap().because, ["gone"]);

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
 use serde::Serialize;
 
-use nodenomad_client::{self as client, Client, RangeQuery};
+use nodenomad_client::{self as client, Client};
 use nodenomad_model::class::{Class, ClassError, Evict, PrefixClass, Storage};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::version::CLASSES_SINCE;
@@ -108,8 +107,7 @@ pub async fn change(
     let effective = ClassView::new(classes.find(&range.start).map(|owner| &**owner));
     // The user may not be allowed to read the range, and its shard may have no quorum.
     let reader = client.with_timeout(KEY_PROBE_TIMEOUT);
-    let query = RangeQuery { limit: Some(1), ..RangeQuery::new(range.clone()) };
-    let has_keys = !matches!(reader.keys(query).try_next().await, Ok(None));
+    let has_keys = !matches!(reader.first_key(range.clone()).await, Ok(None));
 
     let reply = client.change_class_and_wait(ClassChange { discard, dry_run, ..request.clone() }).await;
     let reply = reply.map_err(|error| {

@@ -56,7 +56,7 @@ use super::repository::Repository;
 use super::resume::already_restored;
 use super::rows::PartRows;
 use nodenomad_client::schema::{Phase, SchemaError};
-use nodenomad_client::{Batcher, Client, Effects, Error, RangeQuery, StoredRow, Txn};
+use nodenomad_client::{Batcher, Client, Effects, Error, StoredRow, Txn};
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -287,8 +287,7 @@ impl RestoreJob {
         if self.overwrite {
             return Ok(());
         }
-        let query = RangeQuery { limit: Some(1), ..RangeQuery::new(self.mapping.target()?) };
-        match self.client.keys(query).try_next().await? {
+        match self.client.first_key(self.mapping.target()?).await? {
             None => Ok(()),
             Some(found) => Err(BackupError::NotEmpty { example: found.key.escape_ascii().to_string() }),
         }

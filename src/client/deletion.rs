@@ -10,7 +10,7 @@ use super::batch::BatchOperation;
 use super::effects::Effects;
 use super::error::Error;
 use super::kv::Client;
-use super::range::RangeQuery;
+use super::range::{ListedKey, RangeQuery};
 use nodenomad_model::key::{Database, KeyRange};
 
 /// Decides whether a deletion may go on without waiting for its pending deletes, whose keys have this number and size.
@@ -62,11 +62,16 @@ impl Client {
     /// Whether any of the ranges has a key.
     pub async fn has_any_key(&self, ranges: &[KeyRange]) -> Result<bool, Error> {
         for range in ranges {
-            // A node counts the pages of collections toward a limit, so a limit of one would take a request for each.
-            if self.keys(RangeQuery::new(range.clone())).try_next().await?.is_some() {
+            if self.first_key(range.clone()).await?.is_some() {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Returns the first key of a range, if it has one.
+    pub async fn first_key(&self, range: KeyRange) -> Result<Option<ListedKey>, Error> {
+        // A node counts the pages of collections toward a limit, so a limit of one would take a request for each.
+        self.keys(RangeQuery::new(range)).try_next().await
     }
 }

@@ -3,13 +3,11 @@
 
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
 use super::error::{Cause, Error};
 use super::kv::{Client, unexpected_response};
 use super::map::Route;
-use super::range::RangeQuery;
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
 use nodenomad_model::access::Verb;
@@ -90,8 +88,7 @@ impl Client {
     ) -> Result<bool, Error> {
         let affected = Affected::by(change, before, |class| class.storage == Storage::Memory);
         for entering in affected.entering.into_iter().filter(|_| !change.discard) {
-            let first = RangeQuery { limit: Some(1), ..RangeQuery::new(entering.clone()) };
-            match self.keys(first).try_next().await {
+            match self.first_key(entering.clone()).await {
                 Ok(Some(_)) => return Err(self.has_keys(change)),
                 // If the shards find keys, the previous class is set again, which then needs this permission.
                 Err(Error::Forbidden(_)) if before.of(&entering.start).evicts_from_disk() => {

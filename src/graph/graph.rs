@@ -87,7 +87,7 @@ impl Graph {
             return Err(GraphError::Invalid(format!("{prefix} already belongs to a graph or a schema")));
         }
         for reverse in [false, true] {
-            let query = RangeQuery { limit: Some(1), reverse, ..RangeQuery::new(layout.all()) };
+            let query = RangeQuery { reverse, ..RangeQuery::new(layout.all()) };
             let Some(found) = client.keys(query).try_next().await? else { break };
             return Err(GraphError::Invalid(match layout.parse(&found.key) {
                 Some(RowKey::Dropped) => {

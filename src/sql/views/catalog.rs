@@ -83,8 +83,7 @@ pub(super) fn decode_progress(row: Option<FoundRow>) -> Result<ViewProgress, Que
 
 /// Fails unless the target has no keys.
 pub(super) async fn check_empty(client: &Client, target: &str) -> Result<(), QueryError> {
-    let first = RangeQuery { limit: Some(1), ..RangeQuery::new(with_prefix(target.as_bytes())) };
-    match client.keys(first).try_next().await? {
+    match client.first_key(with_prefix(target.as_bytes())).await? {
         Some(row) => Err(QueryError::Refused(format!(
             "the target prefix already has the key {}",
             row.key.escape_ascii()

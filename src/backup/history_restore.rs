@@ -12,8 +12,6 @@
 //! From cluster version 4 on, a data job performs the steps, and holds the history. [`HistoryRestore::run`] performs
 //! them in the caller's process, and fails if the old snapshot expires before it finishes.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::sleep;
 
@@ -32,6 +30,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::rng::Rng;
 
@@ -43,8 +42,8 @@ pub const CHANGES_MAX_BYTES: usize = 8 << 20;
 pub const EXAMPLES_MAX: usize = 10;
 /// A page without changes ends after this many keys, so that the progress advances.
 const UNCHANGED_KEYS_MAX: u64 = 50_000;
-/// The range of the random delay before a conflicting page is retried, in milliseconds.
-const RETRY_DELAY_MS: (u64, u64) = (20, 200);
+/// The delays before a conflicting page is retried.
+const BACKOFF: Backoff = Backoff::from_ms(40, 200);
 
 /// The key range and target time of a restore from history.
 pub struct HistoryRestore {
@@ -177,6 +176,7 @@ impl HistoryRestore {
     ) -> Result<(), Error> {
         let mut remaining = self.keys();
         let mut tries = 0;
+        let mut backoff = BACKOFF;
         loop {
             let now = self.client.fresh_snapshot_of(std::slice::from_ref(&remaining)).await?;
             let HistoryPage { writes, compared, next, examples } =
@@ -188,8 +188,7 @@ impl HistoryRestore {
                 {
                     Err(Error::Conflict(_)) if tries < TRIES_MAX => {
                         tries += 1;
-                        sleep(Duration::from_millis(self.rng.between(RETRY_DELAY_MS.0, RETRY_DELAY_MS.1)))
-                            .await;
+                        sleep(backoff.half_jitter(&self.rng)).await;
                         continue;
                     }
                     committed => committed.map(drop)?,
@@ -205,6 +204,7 @@ impl HistoryRestore {
             let Some(next) = next else { return Ok(()) };
             remaining.start = next;
             tries = 0;
+            backoff = BACKOFF;
         }
     }
 

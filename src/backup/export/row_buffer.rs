@@ -1,7 +1,5 @@
 //! Writes rows verbatim, in their order and in transactions of bounded size.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::sleep;
 
@@ -9,14 +7,15 @@ use crate::row_writes::RowWrites;
 use nodenomad_client::{Client, Effects, Error, TRIES_MAX};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::rng::Rng;
 
 /// A transaction ends once it has this many rows, or this many bytes.
 const BATCH_ROWS: usize = 4_096;
 const BATCH_BYTES: usize = 4 << 20;
-/// The range of the random delay before a conflicting transaction is retried, in milliseconds.
-const RETRY_DELAY_MS: (u64, u64) = (20, 200);
+/// The delays before a conflicting transaction is retried.
+const BACKOFF: Backoff = Backoff::from_ms(40, 200);
 
 pub struct RowBuffer {
     client: Client,
@@ -71,6 +70,7 @@ impl RowBuffer {
         let range = [KeyRange::new(first.owner(), Some(last.owner().successor()))];
         let keys = rows.iter().filter(|row| row.kind != RowKind::Page).count() as u64;
         let mut tries = 0;
+        let mut backoff = BACKOFF;
         loop {
             // The coordinator reads the old values of indexed keys at this snapshot.
             let mut writes = RowWrites::new(self.client.fresh_snapshot_of(&range).await?.at());
@@ -84,7 +84,7 @@ impl RowBuffer {
                 Err(Error::Conflict(_)) if tries < TRIES_MAX => tries += 1,
                 committed => return committed.map(drop),
             }
-            sleep(Duration::from_millis(self.rng.between(RETRY_DELAY_MS.0, RETRY_DELAY_MS.1))).await;
+            sleep(backoff.half_jitter(&self.rng)).await;
         }
     }
 }

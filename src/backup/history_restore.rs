@@ -271,11 +271,9 @@ impl HistoryRestore {
                     .map(|it| format!("{it} is not restored, because that needs the permission `config`")),
             );
         }
-        // The client of a job is a member, so no node would refuse a view of keys that the user may not read.
         for definition in plan.definitions.create.clone() {
             let Definition::View(view) = &definition else { continue };
-            let source = KeyRange::with_prefix(view.source.as_bytes())?;
-            match self.client.require_permissions(&[Verb::Read], &source).await {
+            match view.require_readable_source(&self.client).await {
                 Err(Error::Forbidden(cause)) => {
                     plan.warnings.push(format!("{definition} is not restored: {cause}"));
                     plan.definitions.create.retain(|it| *it != definition);

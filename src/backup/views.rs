@@ -11,6 +11,7 @@
 
 use super::manifest::StoredView;
 use nodenomad_client::{Client, Error};
+use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::{View, ViewQuery};
@@ -40,6 +41,13 @@ impl StoredView {
         [&self.source, &self.target]
             .into_iter()
             .all(|it| range(it).is_ok_and(|own| own.intersection(keys) == own))
+    }
+
+    /// Fails with [`Error::Forbidden`] unless the user may read the view's source. A job must check this before its first
+    /// write, because its client is a member, which no node would refuse the view.
+    pub async fn require_readable_source(&self, client: &Client) -> Result<(), Error> {
+        let source = KeyRange::with_prefix(self.source.as_bytes()).unwrap_or_else(|_| KeyRange::user());
+        client.require_permissions(&[Verb::Read], &source).await
     }
 
     /// Creates the view, unless the same view exists. The cluster builds its rows in the background.

@@ -11,11 +11,8 @@ use super::undo_check::{check_definitions, check_history, check_prefix_is_free, 
 use nodenomad_backup::catalog::{Definition, DefinitionChanges, compare};
 use nodenomad_backup::graphs::repair_graphs;
 use nodenomad_backup::row_writes::RowWrites;
-use nodenomad_model::access::Verb;
-use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::wire::Undo;
-use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobProgress, grants};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobProgress};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::FailureCode;
@@ -101,11 +98,7 @@ async fn definition_changes(run: &Run, target: &DataJob) -> JobResult<Definition
     }
     for definition in &changes.create {
         let Definition::View(view) = definition else { continue };
-        let source = KeyRange::with_prefix(view.source.as_bytes()).unwrap_or_else(|_| KeyRange::user());
-        let granted =
-            grants(&run.node.view.current().access, run.job.owner(), &needs(&[Verb::Read], &source));
-        granted
-            .map_err(|refusal| Interruption::refused(FailureCode::FailureForbidden, refusal.to_string()))?;
+        view.require_readable_source(&run.client).await?;
     }
     Ok(changes)
 }

@@ -367,22 +367,51 @@ impl DefinitionChanges {
         if self.classes().next().is_none() {
             return Ok(());
         }
-        let (current, has_jobs) = (client.newest_map().await?.classes().clone(), client.has_jobs().await?);
-        for class in self.classes().rev().filter(|it| it.class.writes != Writes::Available) {
-            let is_unprotected = current.enclosing(&class.range).is_some_and(|it| can_remove_keys(it));
-            let is_late = current.get(&class.prefix).is_none()
-                && !is_unprotected
-                && self
-                    .classes()
-                    .any(|it| it.prefix.starts_with(&class.prefix) && hinders_rows(it, has_jobs));
-            // Once the prefix has keys, a repeated run would not create a class that evicts.
-            if !is_late
-                || class.class.evicts_from_disk() && !client.has_any_key(from_ref(&class.range)).await?
-            {
+        let (mut current, has_jobs) =
+            (client.newest_map().await?.classes().clone(), client.has_jobs().await?);
+        // Once the prefix has keys, a repeated run would not create a class that evicts, so that class cannot wait.
+        for class in self.late_classes(&current, &[], has_jobs) {
+            if class.class.evicts_from_disk() && !client.has_any_key(from_ref(&class.range)).await? {
+                current.insert(class);
+            }
+        }
+        let late = self.late_classes(&current, &[], has_jobs);
+        for class in self.classes().rev() {
+            if class.class.writes != Writes::Available && !late.contains(class) {
                 set_class(client, class).await?;
             }
         }
         Ok(())
+    }
+
+    /// Returns the missing classes that must follow the rows, the inner ones first: those that would hinder the rows, and
+    /// those that are `refused`. A class that encloses one of them waits too, because it would apply to that one's keys.
+    ///
+    /// A class that protects its keys from an enclosing one precedes the rows even if it hinders them.
+    pub fn late_classes(
+        &self,
+        current: &Classes,
+        refused: &[PrefixClass],
+        has_jobs: bool,
+    ) -> Vec<PrefixClass> {
+        let mut staying = current.clone();
+        for removed in self.remove.iter().filter_map(Definition::as_class) {
+            staying.remove(&removed.prefix);
+        }
+        let missing = self.missing_classes(current);
+        let is_late = |owner: &&PrefixClass| {
+            let is_inside = |inner: &PrefixClass| inner.prefix.starts_with(&owner.prefix);
+            let protects = staying.enclosing(&owner.range).is_some_and(|it| can_remove_keys(it));
+            owner.class.writes == Writes::Available
+                || refused.iter().any(is_inside)
+                || !protects && missing.iter().any(|it| is_inside(it) && hinders_rows(it, has_jobs))
+        };
+        missing.iter().filter(is_late).cloned().collect()
+    }
+
+    /// Returns the wanted classes whose prefix has none yet, the inner ones first.
+    pub fn missing_classes(&self, current: &Classes) -> Vec<PrefixClass> {
+        self.classes().rev().filter(|it| current.get(&it.prefix).is_none()).cloned().collect()
     }
 
     fn classes(&self) -> impl DoubleEndedIterator<Item = &PrefixClass> {
@@ -422,7 +451,7 @@ fn can_remove_keys(owner: &PrefixClass) -> bool {
 
 /// Whether a class could refuse, evict or change restored rows. A node of a cluster without jobs may give a permanent key
 /// the default TTL.
-pub fn hinders_rows(owner: &PrefixClass, has_jobs: bool) -> bool {
+fn hinders_rows(owner: &PrefixClass, has_jobs: bool) -> bool {
     let class = &owner.class;
     class.writes == Writes::Available || class.disk_limit().is_some() || !has_jobs && class.ttl_ms.is_some()
 }
@@ -512,6 +541,27 @@ mod tests {
                 ..Default::default()
             }
         );
+    }
+
+    #[test]
+    fn a_class_follows_the_rows_unless_it_protects_them() {
+        let evicting = class("/a/", &["max=64KiB", "evict=lru"]);
+        let limited = class("/a/b/c/", &["max=1GiB"]);
+        let available = class("/a/b/d/", &["writes=available"]);
+        let [outer, other] = ["/a/b/", "/a/e/"].map(|prefix| class(prefix, &["ttl=1h"]));
+        let late = |current: &[&Definition], refused: &[&Definition], replaces: bool| -> Vec<Bytes> {
+            let found = changes(&[&outer, &limited, &available, &other], current, replaces);
+            let [current, refused]: [Vec<PrefixClass>; 2] =
+                [current, refused].map(|all| all.iter().filter_map(|it| it.as_class()).cloned().collect());
+            let late = found.late_classes(&Classes::from_iter(current), &refused, true);
+            late.into_iter().map(|it| it.prefix).collect()
+        };
+        let all_but_other = ["/a/b/d/", "/a/b/c/", "/a/b/"];
+        assert_eq!(late(&[], &[], false), all_but_other);
+        assert_eq!(late(&[&limited, &available], &[&other], false), ["/a/e/"]);
+        assert_eq!(late(&[&evicting], &[], false), ["/a/b/d/"]);
+        assert_eq!(late(&[&evicting], &[&limited], false), all_but_other);
+        assert_eq!(late(&[&evicting], &[], true), all_but_other, "the evicting class is removed first");
     }
 
     #[test]

@@ -3,17 +3,15 @@
 //! A restore from a backup adds two rules to those of [`compare`]:
 //!
 //! - A missing class that can remove keys is created if its prefix has no keys except those of the backup.
-//! - A missing class that could refuse or evict the rows, or that the cluster refuses, follows the rows. If it cannot be
-//!   set then, the user gets the command that sets it.
+//! - A missing class that the cluster refuses also follows the rows ([`DefinitionChanges::late_classes`]). If a class
+//!   cannot be set then, the user gets the command that sets it.
 
 use std::collections::BTreeMap;
 
 use super::functions::{FunctionChanges, FunctionScope};
 use super::translation::{Translation, has_same_rules, is_graph};
 use super::{KeyMapping, RestoreJob, Source, request_error};
-use crate::catalog::{
-    Catalog, Definition, DefinitionChanges, class_change, compare, hinders_rows, set_class,
-};
+use crate::catalog::{Catalog, Definition, DefinitionChanges, class_change, compare, set_class};
 use crate::error::{BackupError, format_time};
 use nodenomad_client::schema::{OnProgress, Schema};
 use nodenomad_client::{Client, Error};
@@ -192,21 +190,16 @@ impl RestoreJob {
         current: &Classes,
         may_configure: bool,
     ) -> Result<Vec<PrefixClass>, Error> {
-        let created = changes.create.iter().rev().filter_map(Definition::as_class);
-        let missing: Vec<PrefixClass> =
-            created.filter(|it| current.get(&it.prefix).is_none()).cloned().collect();
         let has_jobs = self.client.has_jobs().await?;
-        let mut late: Vec<PrefixClass> = Vec::new();
-        for owner in missing {
-            if !may_configure
-                || hinders_rows(&owner, has_jobs)
-                // Until an inner class is set, this one would apply to its keys.
-                || late.iter().any(|inner| inner.prefix.starts_with(&owner.prefix))
-                || !accepts(&self.client, &owner).await?
-            {
-                late.push(owner);
+        // The dry run of a class that is late in any case could warn of a merge function that is not restored yet.
+        let hindering = changes.late_classes(current, &[], has_jobs);
+        let mut refused = Vec::new();
+        for owner in changes.missing_classes(current) {
+            if !(hindering.contains(&owner) || may_configure && accepts(&self.client, &owner).await?) {
+                refused.push(owner);
             }
         }
+        let late = changes.late_classes(current, &refused, has_jobs);
         changes.create.retain(|it| it.as_class().is_none_or(|class| !late.contains(class)));
         Ok(late)
     }

@@ -211,6 +211,19 @@ fn a_restore_shields_its_keys_from_an_enclosing_class() {
 }
 
 #[test]
+fn a_class_with_a_limit_also_shields_restored_keys() {
+    for_seeds("a_class_with_a_limit_also_shields_restored_keys", [1], |world| async move {
+        let mut fixture = Fixture::new(&world).await;
+        let client = fixture.client.clone();
+        client.set_class(b"big/", "persistent", &["max=1MiB"]).await.unwrap();
+        fixture.manifest = back_up(&client, &fixture.repository).await;
+        client.set_class(b"lru/", "persistent", EVICTING).await.unwrap();
+        assert_eq!(fixture.restore("big/", "lru/copy/", false).await, Ok(100));
+        assert_eq!(count_keys(&client, "lru/copy/").await, 100);
+    });
+}
+
+#[test]
 fn a_restore_that_would_lose_keys_is_refused() {
     for_seeds("a_restore_that_would_lose_keys_is_refused", [1], |world| async move {
         let fixture = Fixture::new(&world).await;

@@ -61,6 +61,11 @@ pub enum Reason {
     NeedsTransaction,
     /// The write must be sent to the memory tier. The client library does so by itself.
     NeedsMemoryWrite,
+    /// An unfinished job reserves the keys against other jobs and changes of definitions.
+    Reserved {
+        /// The ID of that job.
+        job: u64,
+    },
 }
 
 impl Reason {
@@ -82,6 +87,7 @@ impl Reason {
             Reason::CertificateRevoked => "certificate_revoked",
             Reason::NeedsTransaction => "needs_transaction",
             Reason::NeedsMemoryWrite => "needs_memory_write",
+            Reason::Reserved { .. } => "reserved",
         }
     }
 
@@ -152,6 +158,8 @@ pub const NEEDS_TRANSACTION: &str =
 /// Refuses a write to the log of a memory shard.
 pub const LOGGED_WRITE_REFUSED: &str =
     "the key is in the memory tier, which this client cannot write to; upgrade the client";
+/// Takes the ID of a job, its state and the remedy.
+pub const RESERVED: &str = "job {} is {}, and reserves these keys; {}";
 /// Takes the file, the ID of the key and the cause. It is a problem in a node's report, so it has no [`Reason`].
 pub const KEY_FILE_PROBLEM: &str =
     "its key file would not unlock it at the next start: {} must provide key {}, but {}";
@@ -199,6 +207,11 @@ pub fn recognize(message: &str) -> Option<Reason> {
     // This template starts with an argument, which would match any other message that ends with a user's text.
     if MEMORY_TIER_LACKS.iter().any(|feature| message.starts_with(feature)) && fits(MEMORY_TIER, message) {
         return Some(Reason::MemoryTier);
+    }
+    if fits(RESERVED, message) {
+        return Some(Reason::Reserved {
+            job: message.strip_prefix("job ")?.split_once(" is ")?.0.parse().ok()?,
+        });
     }
     TEMPLATES.into_iter().find(|(template, _)| fits(template, message)).map(|(_, reason)| reason)
 }
@@ -335,6 +348,11 @@ mod tests {
                 "the key is in the memory tier, which this client cannot write to; upgrade the client",
                 "needs_memory_write",
             ),
+            (
+                fill(RESERVED, &[&7, &"paused", &"resume it"]),
+                "job 7 is paused, and reserves these keys; resume it",
+                "reserved",
+            ),
         ]
     }
 
@@ -385,6 +403,7 @@ mod tests {
             assert_eq!(name_of(&fill(MEMORY_TIER, &[&"watches", &text])), Some("memory_tier"));
             assert_eq!(name_of(&format!("there is no setting {text}")), None);
             assert_eq!(name_of(&format!("the prefix `{text}` holds a graph")), None);
+            assert_eq!(name_of(&format!("job 1 cannot be undone: {text}")), None);
             let too_large = at_key(&"a text is too large to evaluate", key);
             assert_eq!(name_of(&too_large), None);
             assert_eq!(without_key(&too_large), Some("a text is too large to evaluate"));

@@ -109,7 +109,8 @@ impl RestoreJob {
         let request = JobRequest { kind: Some(JobKind::RestoreBackup(restore)), ..JobRequest::default() };
         if has_jobs && let Some(other) = self.client.plan_job(&request).await?.superseded.pop() {
             let id = other.job.unwrap_or_default().id;
-            let message = format!("job {id} is unfinished, and reserves these keys; see nomad job show {id}");
+            let message =
+                reason::fill(reason::RESERVED, &[&id, &"unfinished", &"resume, cancel or forget it"]);
             return Err(self.client.refusal(message).into());
         }
         let replaces = options.replace_definitions;

@@ -68,7 +68,12 @@ impl Failure {
             client::Error::Invalid(cause) if cause.is_older_release() => failure.caused_by(cause),
             _ => failure.caused_by(error),
         };
-        hint_for(error).into_iter().fold(failure, Failure::hint)
+        match error.reason() {
+            Some(Reason::Reserved { job }) if failure.exit.guarantees_no_change() => {
+                failure.hint(format!("nomad job show {job}"))
+            }
+            _ => hint_for(error).into_iter().fold(failure, Failure::hint),
+        }
     }
 
     /// The reader of stdout closed the pipe. The command ends successfully and prints no error.
@@ -377,6 +382,14 @@ mod tests {
         let accepted = refusal(client::Error::Unknown, reason::ACCEPTED[0].to_owned());
         assert_eq!(accepted.reason(), Some(Reason::Accepted { copies: 1 }));
         assert_eq!(effects.error(accepted).reason(), None, "the rest of the batch was not accepted");
+    }
+
+    #[test]
+    fn a_reservation_gets_the_hint_to_show_its_job() {
+        let message = reason::fill(reason::RESERVED, &[&7, &"paused", &"resume it"]);
+        for kind in [client::Error::Conflict, client::Error::TimedOut, client::Error::Invalid] {
+            assert_eq!(Failure::from_client("no", &refusal(kind, message.clone())).hint, "nomad job show 7");
+        }
     }
 
     #[test]

@@ -220,8 +220,13 @@ impl Problem {
         self
     }
 
-    /// Replaces the reason.
+    /// Replaces the reason, and the hint if the reason has its own.
     pub fn with_reason(mut self, reason: Option<Reason>) -> Problem {
+        if let Some(Reason::Reserved { job }) = &reason
+            && !self.is_outcome_unknown()
+        {
+            self.hint = format!("nomad job show {job}");
+        }
         self.reason = reason;
         self
     }

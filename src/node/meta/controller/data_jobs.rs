@@ -22,6 +22,7 @@ use nodenomad_model::data_job::{
 };
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::meta_key::MetaKey;
+use nodenomad_model::reason;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::DATA_JOBS_SINCE;
@@ -374,7 +375,7 @@ impl Controller {
         } else {
             "resume it, cancel it, or end it with nomad job forget"
         };
-        let message = format!("job {id} is {state}, and reserves these keys; {remedy} {id}");
+        let message = reason::fill(reason::RESERVED, &[&id, &state, &format!("{remedy} {id}")]);
         if is_brief { AdminError::Busy(message) } else { AdminError::Conflict(message) }
     }
 

@@ -70,17 +70,17 @@ pub async fn run(
     options: &JobOptions<'_>,
     effects: &Effects,
 ) -> Result<Outcome<DataJob>, SchemaError> {
-    let mut request = JobRequest {
+    let request = JobRequest {
         kind: Some(kind),
         no_undo: options.no_undo,
         detach: options.detach,
         supersede: false,
         expected_keys: options.expected_keys.unwrap_or(0),
     };
-    let blockers: Vec<JobView> =
-        client.plan_job(&request).await?.superseded.iter().map(JobView::from).collect();
-    request.supersede = !blockers.is_empty() && (options.supersedes)(&blockers);
-    let started = client.start_job(&request).await?;
+    let supersedes = |blockers: &[JobStatus]| {
+        (options.supersedes)(&blockers.iter().map(JobView::from).collect::<Vec<_>>())
+    };
+    let started = client.start_or_supersede(request, &supersedes).await?;
     let id = started.job.id;
     let mut status = JobStatus { job: Some(started.job), ..JobStatus::default() };
     (options.started)(&JobView::from(&status), started.has_attached);

@@ -21,6 +21,7 @@ use nodenomad_model::data_job::{
 };
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
+use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_model::wire::{CredentialRecord, Owner};
@@ -63,6 +64,25 @@ impl Client {
     /// Creates a job, or resumes an identical one.
     pub async fn start_job(&self, request: &JobRequest) -> Result<StartedJob, Error> {
         self.send_start(request, false).await
+    }
+
+    /// Like [`Client::start_job`]. If paused or stopped jobs reserve the keys, `supersedes` decides whether to give them up.
+    pub async fn start_or_supersede(
+        &self,
+        request: JobRequest,
+        supersedes: &(dyn Fn(&[JobStatus]) -> bool + Sync),
+    ) -> Result<StartedJob, Error> {
+        let started = self.start_job(&request).await;
+        let Err(Error::Conflict(cause)) = &started else { return started };
+        if !matches!(cause.reason(), Some(Reason::Reserved { .. })) {
+            return started;
+        }
+        let blockers = self.plan_job(&request).await?.superseded;
+        let supersede = !blockers.is_empty();
+        if supersede && !supersedes(&blockers) {
+            return started;
+        }
+        self.start_job(&JobRequest { supersede, ..request }).await
     }
 
     async fn send_start(&self, request: &JobRequest, dry_run: bool) -> Result<StartedJob, Error> {

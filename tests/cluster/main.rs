@@ -27,6 +27,7 @@ mod growth;
 mod handover;
 mod hidden_keyspace;
 mod idle;
+mod job_commands;
 mod jobs;
 mod key_counts;
 mod large_collections;

@@ -1,0 +1,38 @@
+//! What commands need from data jobs: replacing a halted job, a total for the progress bar, and releasing a restore.
+
+use std::time::Duration;
+
+use nodenomad_client::{BatchOperation, Client};
+use nodenomad_model::data_job::JobState;
+use nodenomad_model::reason::Reason;
+use nodenomad_net::fault::{Armed, Knob, arm};
+use nodenomad_simulation::{World, for_seeds};
+
+use crate::data_jobs::{deletion, pause_after_first_change, settled};
+
+const KEYS: u64 = 60;
+
+/// Starts a node on which a deletion of all keys takes several pages.
+async fn start(world: &World) -> Client {
+    arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::BatchOperations, 4));
+    let client = world.start_single_node().await;
+    let put = |n: u64| BatchOperation::Put { key: format!("p{n:02}").into(), value: "v".into(), ttl: None };
+    client.batch((0..KEYS).map(put).collect()).await.unwrap();
+    client
+}
+
+#[test]
+fn a_paused_job_is_replaced_only_after_a_confirmation() {
+    for_seeds("a_paused_job_is_replaced_only_after_a_confirmation", [1], |world| async move {
+        let client = start(&world).await;
+        let first = client.start_or_supersede(deletion("p"), &|_| unreachable!()).await.unwrap().job.id;
+        pause_after_first_change(&world, first).await;
+        assert_eq!(settled(&client, first).await.state(), JobState::Paused);
+
+        let declined = client.start_or_supersede(deletion("p"), &|_| false).await.unwrap_err();
+        assert_eq!(declined.reason(), Some(Reason::Reserved { job: first }));
+        let second = client.start_or_supersede(deletion("p"), &|blockers| blockers.len() == 1).await.unwrap();
+        assert_eq!(settled(&client, second.job.id).await.state(), JobState::Done);
+        assert_eq!(settled(&client, first).await.state(), JobState::Forgotten);
+    });
+}

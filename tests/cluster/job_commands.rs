@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use nodenomad_client::{BatchOperation, Client};
 use nodenomad_model::data_job::JobState;
+use nodenomad_model::id::ShardId;
 use nodenomad_model::reason::Reason;
 use nodenomad_net::fault::{Armed, Knob, arm};
 use nodenomad_simulation::{World, for_seeds};
@@ -34,5 +35,28 @@ fn a_paused_job_is_replaced_only_after_a_confirmation() {
         let second = client.start_or_supersede(deletion("p"), &|blockers| blockers.len() == 1).await.unwrap();
         assert_eq!(settled(&client, second.job.id).await.state(), JobState::Done);
         assert_eq!(settled(&client, first).await.state(), JobState::Forgotten);
+    });
+}
+
+#[test]
+fn a_flush_takes_its_total_from_the_shard_statistics() {
+    for_seeds("a_flush_takes_its_total_from_the_shard_statistics", [1], |world| async move {
+        let client = start(&world).await;
+        let node = world.machine(0).node();
+        let total = |id| node.requests.controller.with_job_activity(id, |activity| activity.total);
+        let is_reported = || async {
+            let status = client.status().await.unwrap();
+            let mut replicas = status.nodes.iter().flat_map(|node| &node.replicas);
+            replicas.any(|replica| replica.shard != ShardId::META.0 && replica.keys >= KEYS)
+        };
+        world.until("the keys are reported", Duration::from_secs(60), is_reported).await;
+
+        // A paused job keeps its activity.
+        for (prefix, has_total) in [("p", false), ("", true)] {
+            let id = client.start_or_supersede(deletion(prefix), &|_| true).await.unwrap().job.id;
+            pause_after_first_change(&world, id).await;
+            assert_eq!(settled(&client, id).await.state(), JobState::Paused);
+            assert_eq!(total(id) >= KEYS / 2, has_total, "{}", total(id));
+        }
     });
 }

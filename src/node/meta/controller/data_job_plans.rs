@@ -3,6 +3,8 @@
 //! The plan checks every permission and every span, so that a refusal changes nothing. Whether the rows allow the job
 //! is found out by its worker, which also precedes the first write.
 
+use std::collections::BTreeSet;
+
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{self, Action, Catalog, Kind, Operation, Refusal};
 use nodenomad_model::config::added::DATA_UNDO_WINDOW_MS;
@@ -179,6 +181,21 @@ impl Controller {
                 job.give_up_undo(&format!("shard {shard} has exceeded the limit of its held history"));
             }
         }
+    }
+
+    /// Estimates the keys of a flush or of a graph from the reports of their shards, which can also hold other keys.
+    /// Returns 0 for other jobs: they count their keys, or their user may not know of the neighboring ones.
+    pub(super) fn estimate_keys(&self, cluster: &ClusterMetadata, job: &DataJob) -> u64 {
+        let is_counted = job.request.as_ref().is_some_and(|request| request.expected_keys > 0);
+        let is_flush = job.is_deletion() && job.keys().start.name().is_empty();
+        let needs_estimate = !is_counted && (is_flush || matches!(job.kind(), Some(JobKind::DropGraph(_))));
+        let Some(term) = self.metadata.leader_term().filter(|_| needs_estimate) else { return 0 };
+        let statuses = self.reports.last(term);
+        let leaders = leaders(&statuses);
+        let spans = job.key_spans();
+        let shards: BTreeSet<ShardId> =
+            spans.iter().flat_map(|span| cluster.map.shards_in(span)).map(|shard| shard.id).collect();
+        shards.iter().filter_map(|shard| leaders.get(shard)).map(|leader| leader.status.keys).sum()
     }
 
     fn has_full_disk(&self) -> bool {

@@ -129,8 +129,9 @@ impl Controller {
         let batch = self.creation_batch(&cluster, &job, &superseded)?;
         // The caller counts as waiting from the start, because its first poll would come too late for a short job.
         let caller_seen_at = if request.detach { Timestamp::ZERO } else { self.clock.now() };
+        let total = self.estimate_keys(&cluster, &job);
         self.with_job_activity(job.id, |activity| {
-            *activity = JobActivity { caller_seen_at, ..JobActivity::default() }
+            *activity = JobActivity { caller_seen_at, total, ..JobActivity::default() }
         });
         self.metadata.commit(batch).await?;
         Ok(JobsReply { superseded: self.describe(&cluster, superseded, user), ..reply(job, false) })

@@ -55,6 +55,7 @@ use super::manifest::{BackupPart, Manifest};
 use super::repository::Repository;
 use super::resume::already_restored;
 use super::rows::PartRows;
+pub use lease::Lease;
 use nodenomad_client::schema::{Phase, SchemaError};
 use nodenomad_client::{Batcher, Client, Effects, Error, StoredRow, Txn};
 use nodenomad_model::collection::may_have_pages;
@@ -129,6 +130,7 @@ struct RestoreRun<'r> {
     plan: &'r RestorePlan,
     progress: Mutex<RestoreProgress>,
     report: &'r (dyn Fn(RestoreStep) + Send + Sync),
+    on_lease: &'r (dyn Fn(&Lease) + Sync),
     effects: Effects,
     /// Set after a failure. The other parts then end early.
     has_failed: AtomicBool,

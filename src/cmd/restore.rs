@@ -19,7 +19,7 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::config;
 use crate::input::key_args::KeyArgs;
-use crate::job::follow::JobArgs;
+use crate::job::follow::{JobArgs, release_if_interrupted};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
@@ -36,7 +36,8 @@ use nodenomad_backup::presplit;
 use nodenomad_backup::preview::RestorePreview;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{
-    Freeze, KeyMapping, RestoreJob, RestoreOptions, RestoreOutcome, RestorePlan, RestoreProgress, RestoreStep,
+    Freeze, KeyMapping, Lease, RestoreJob, RestoreOptions, RestoreOutcome, RestorePlan, RestoreProgress,
+    RestoreStep,
 };
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::{Client, Snapshot};
@@ -428,7 +429,9 @@ async fn run_with_progress(
             steps.report(phase, rows);
         }
     };
-    let restored = job.run_planned(plan, &point.manifest, changes, &report).await;
+    let on_lease = |lease: &Lease| release_if_interrupted(Some(lease.clone()));
+    let restored = job.run_planned(plan, &point.manifest, changes, &report, &on_lease).await;
+    release_if_interrupted(None);
     *bar.lock() = None;
     steps.finish();
     reporter.finish(restored.as_ref().err().map(BackupError::reason)).await;

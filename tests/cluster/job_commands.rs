@@ -2,13 +2,19 @@
 
 use std::time::Duration;
 
+use nodenomad_backup::create::BackupJob;
+use nodenomad_backup::log::overlay::SORT_BUFFER_BYTES;
+use nodenomad_backup::restore::{KeyMapping, Lease, RestoreJob, RestoreOptions};
 use nodenomad_client::{BatchOperation, Client};
 use nodenomad_model::data_job::JobState;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::reason::Reason;
 use nodenomad_net::fault::{Armed, Knob, arm};
+use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::{World, for_seeds};
+use tokio::sync::mpsc;
 
+use crate::backup::{overlay, repository};
 use crate::data_jobs::{deletion, pause_after_first_change, settled};
 
 const KEYS: u64 = 60;
@@ -58,5 +64,46 @@ fn a_flush_takes_its_total_from_the_shard_statistics() {
             assert_eq!(settled(&client, id).await.state(), JobState::Paused);
             assert_eq!(total(id) >= KEYS / 2, has_total, "{}", total(id));
         }
+    });
+}
+
+#[test]
+fn an_interrupted_restore_can_release_its_freeze_at_once() {
+    for_seeds("an_interrupted_restore_can_release_its_freeze_at_once", [1], |world| async move {
+        let client = start(&world).await;
+        let backup = BackupJob {
+            client: client.clone(),
+            repository: repository().await.0,
+            exec: EXEC,
+            full: true,
+            manual: true,
+            bytes_per_s: None,
+        };
+        let manifest = backup.run(|_| ()).await.unwrap();
+        let mapping = KeyMapping::Prefix { from: "p".into(), to: "q".into() };
+        let job = RestoreJob {
+            client: client.clone(),
+            repository: backup.repository,
+            mapping,
+            overwrite: false,
+            salt: 1,
+        };
+        let no_changes = overlay(SORT_BUFFER_BYTES);
+        let plan = job.plan(&manifest, &no_changes, RestoreOptions::default()).await.unwrap();
+        let (sender, mut leases) = mpsc::channel(1);
+        let on_lease = |lease: &Lease| assert!(sender.try_send(lease.clone()).is_ok());
+        let lease = tokio::select! {
+            biased;
+            lease = leases.recv() => lease.unwrap(),
+            ended = job.run_planned(&plan, &manifest, &no_changes, &|_| (), &on_lease) => panic!("{ended:?}"),
+        };
+        let writer = client.with_timeout(Duration::from_secs(2));
+        assert!(writer.put(b"q-other", "v").await.is_err());
+
+        lease.release().await.unwrap();
+        writer.put(b"q-other", "v").await.unwrap();
+        let ended = settled(&client, lease.claim.job).await;
+        assert_eq!(ended.state(), JobState::Forgotten);
+        assert!(ended.error.unwrap().message.contains("interrupted"));
     });
 }

@@ -19,7 +19,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_millis(RESTORE_LEASE_MS * 3 / 2);
 /// The time for reporting a failure, whose cause may be that the cluster is unreachable.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Lease {
+/// The job of a running restore. Dropping it does not end the job.
+#[derive(Clone)]
+pub struct Lease {
     client: Client,
     pub claim: JobClaim,
 }
@@ -94,6 +96,13 @@ impl Lease {
     pub async fn abandon(&self, keys: u64, failure: String) {
         let order = OrderJob { failure, ..self.order(JobOrder::Finish, keys) };
         let _ = self.client.with_timeout(ABANDON_TIMEOUT).send_job_order(order).await;
+    }
+
+    /// Ends the job of a restore whose future was dropped, so that its target does not wait for the lease to expire.
+    pub async fn release(&self) -> Result<(), Error> {
+        let keys = self.client.job(self.claim.job).await?.done;
+        let failure = "its command was interrupted, so the restore is incomplete".to_owned();
+        self.client.send_job_order(OrderJob { failure, ..self.order(JobOrder::Finish, keys) }).await.map(drop)
     }
 
     fn order(&self, order: JobOrder, done: u64) -> OrderJob {

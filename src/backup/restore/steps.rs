@@ -76,23 +76,26 @@ impl RestoreJob {
         self.check_target_empty().await?;
         self.wait_for_earlier_restores(|_| ()).await?;
         let plan = self.plan(manifest, changes, options).await?;
-        let outcome = self.run_planned(&plan, manifest, changes, report).await?;
+        let outcome = self.run_planned(&plan, manifest, changes, report, &|_| {}).await?;
         Ok(RestoreOutcome { warnings: [plan.warnings, outcome.warnings].concat(), ..outcome })
     }
 
-    /// Runs a restore after [`RestoreJob::check_target_empty`] and [`RestoreJob::plan`] have passed.
+    /// Runs a restore after [`RestoreJob::check_target_empty`] and [`RestoreJob::plan`] have passed. A caller that may drop
+    /// the future keeps the argument of `on_lease`, for [`Lease::release`].
     pub async fn run_planned(
         &self,
         plan: &RestorePlan,
         manifest: &Manifest,
         changes: &LogOverlay,
         report: &(dyn Fn(RestoreStep) + Send + Sync),
+        on_lease: &(dyn Fn(&Lease) + Sync),
     ) -> Result<RestoreOutcome, BackupError> {
         let run = RestoreRun {
             source: Source { manifest, changes },
             plan,
             progress: Mutex::default(),
             report,
+            on_lease,
             effects: Effects::default(),
             has_failed: AtomicBool::new(false),
         };
@@ -140,6 +143,7 @@ impl RestoreJob {
             }
         }
         let lease = Lease::acquire(&self.client, request).await?;
+        (run.on_lease)(&lease);
         let claimed = RestoreJob { client: self.client.for_job(lease.claim), ..self.clone() };
         let work = async {
             lease.wait_until_ready().await?;

@@ -10,14 +10,17 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use nodenomad_admin::Outcome;
 use nodenomad_admin::jobs::{self, JobOptions};
+use nodenomad_backup::restore::Lease;
 use nodenomad_client::Client;
 use nodenomad_view::jobs::JobView;
 
-/// How long an interrupted command tries to pause its job.
+/// How long an interrupted command tries to pause or end its job.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The job that the current command waits for. Ctrl-C drops the command, so the job is paused from outside.
 static AWAITED: Mutex<Option<(Client, u64)>> = Mutex::new(None);
+/// The same for a restore from a backup, which cannot pause.
+static LEASE: Mutex<Option<Lease>> = Mutex::new(None);
 
 /// The options of a command that runs as a job.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -91,8 +94,19 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// Pauses the job of a command that Ctrl-C has ended.
+/// Sets the lease that Ctrl-C releases.
+pub fn release_if_interrupted(lease: Option<Lease>) {
+    *LEASE.lock() = lease;
+}
+
+/// Pauses the job of a command that Ctrl-C has ended. The job of a restore from a backup ends instead.
 pub async fn pause_interrupted(ui: &Ui) {
+    let lease = LEASE.lock().take();
+    if let Some(lease) = lease {
+        ui.note("interrupted; the same command with --overwrite resumes the restore");
+        // After a failure, the lease expires.
+        let _ = tokio::time::timeout(PAUSE_TIMEOUT, lease.release()).await;
+    }
     let Some((client, id)) = AWAITED.lock().take() else { return };
     match tokio::time::timeout(PAUSE_TIMEOUT, jobs::pause(&client, id)).await {
         Ok(Ok(paused)) => {

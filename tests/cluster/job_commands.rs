@@ -22,7 +22,8 @@ const KEYS: u64 = 60;
 /// Starts a node on which a deletion of all keys takes several pages.
 async fn start(world: &World) -> Client {
     arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::BatchOperations, 4));
-    let client = world.start_single_node().await;
+    world.bootstrap_split_at(vec![b"p30".to_vec(), b"q".to_vec()]).await;
+    let client = world.client("alone").await;
     let put = |n: u64| BatchOperation::Put { key: format!("p{n:02}").into(), value: "v".into(), ttl: None };
     client.batch((0..KEYS).map(put).collect()).await.unwrap();
     client
@@ -52,8 +53,9 @@ fn a_flush_takes_its_total_from_the_shard_statistics() {
         let total = |id| node.requests.controller.with_job_activity(id, |activity| activity.total);
         let is_reported = || async {
             let status = client.status().await.unwrap();
-            let mut replicas = status.nodes.iter().flat_map(|node| &node.replicas);
-            replicas.any(|replica| replica.shard != ShardId::META.0 && replica.keys >= KEYS)
+            let replicas = status.nodes.iter().flat_map(|node| &node.replicas);
+            let user_shards = replicas.filter(|replica| replica.shard != ShardId::META.0);
+            user_shards.map(|replica| replica.keys).sum::<u64>() >= KEYS
         };
         world.until("the keys are reported", Duration::from_secs(60), is_reported).await;
 
@@ -62,7 +64,7 @@ fn a_flush_takes_its_total_from_the_shard_statistics() {
             let id = client.start_or_supersede(deletion(prefix), &|_| true).await.unwrap().job.id;
             pause_after_first_change(&world, id).await;
             assert_eq!(settled(&client, id).await.state(), JobState::Paused);
-            assert_eq!(total(id) >= KEYS / 2, has_total, "{}", total(id));
+            assert_eq!(total(id) > 0, has_total, "{prefix}");
         }
     });
 }

@@ -65,7 +65,7 @@ impl NodeRequestHandler {
         else {
             return Ok(Timestamp::ZERO);
         };
-        // Only a permitted request may read from the shards. The job's own plan must follow the timestamp, so it is separate.
+        // Only a permitted request may read from the shards. The stored plan must follow the timestamp.
         let planned = self.controller.plan_job(&self.view.current(), request, user);
         let spans = planned.map_err(|error| self.admin_failure(error))?.key_spans();
         let at = self.transactions.seal_timestamp(&spans, deadline).await;

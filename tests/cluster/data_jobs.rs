@@ -1,5 +1,6 @@
 //! Data jobs in a simulated cluster: pages under faults, deletions, undo, reservations and permissions.
 
+mod default_ttl;
 mod deletions;
 mod pages;
 mod permissions;

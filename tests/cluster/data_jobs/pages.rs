@@ -80,6 +80,40 @@ fn no_page_follows_a_pause() {
 }
 
 #[test]
+fn a_pause_waits_for_the_outcome_of_a_prepared_page() {
+    // The page's coordinator returns before its lock counts as abandoned, and after that.
+    for delay_ms in [100, 8_000] {
+        for_seeds("a_pause_waits_for_the_outcome_of_a_prepared_page", [1], |world| async move {
+            let client = start(&world, 3).await.with_timeout(LIMIT);
+            fill(&client).await;
+            // Node 1 decides the first page, and learns late that node 0 has locked the progress row.
+            world.transfer_all_leaders(&client, 0).await;
+            world.transfer_leader(ShardId(1), 1).await;
+            world.net.set_region(&world.machine(0).address, "east");
+            world.net.set_region(&world.machine(1).address, "west");
+            world.net.set_region_round_trip(Duration::from_millis(40));
+            let id = begin(&client, JobRequest { detach: true, ..deletion("p") }).await;
+            while !world.replica(0, ShardId(3)).unwrap().store.has_locks() {
+                sleep(Duration::from_millis(1)).await;
+            }
+            world.machine(1).pause();
+            let pause = async {
+                client.order_job(id, JobOrder::Pause).await.unwrap();
+                settled(&client, id).await
+            };
+            let resume = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                world.machine(1).resume();
+            };
+            let (job, ()) = join(pause, resume).await;
+            sleep(Duration::from_secs(10)).await;
+            let deleted = ROWS - numbers(&client).await.len() as u64;
+            assert_eq!((job.state(), job.counts().changed), (JobState::Paused, deleted));
+        });
+    }
+}
+
+#[test]
 fn a_former_leader_cannot_restart_a_cleaned_job() {
     for_seeds("a_former_leader_cannot_restart_a_cleaned_job", 1..=6, |world| async move {
         let client = start(&world, 3).await.with_timeout(LIMIT);
@@ -122,6 +156,29 @@ fn an_identical_migration_attaches_until_its_result_is_acknowledged() {
         client.order_job(id, JobOrder::Acknowledge).await.unwrap();
         assert_eq!(run(&client, migration("n = n * 100")).await.unwrap().id, id + 1);
         assert_eq!(numbers(&client).await, expected(|n| n * 10_000));
+    });
+}
+
+#[test]
+fn a_migration_runs_again_after_a_detach_an_order_or_a_restart() {
+    for_seeds("a_migration_runs_again_after_a_detach_an_order_or_a_restart", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        let add = || migration("n = n + 100");
+        // Runs a new job to its end, and does not acknowledge the result.
+        let finish = async |request: JobRequest| {
+            let started = client.start_job(&request).await.unwrap();
+            assert!(!started.has_attached, "{started:?}");
+            settled(&client, started.job.id).await.id
+        };
+        finish(JobRequest { detach: true, ..add() }).await;
+        client.order_job(finish(add()).await, JobOrder::Forget).await.unwrap();
+        run(&client, undo_of(finish(add()).await)).await.unwrap();
+        run(&client, undo_of(paused(&world, &client, add()).await.id)).await.unwrap();
+        finish(add()).await;
+        let Some(JobKind::Migrate(migrate)) = add().kind else { unreachable!() };
+        finish(request(JobKind::Migrate(Migrate { restart: true, ..migrate }))).await;
+        assert_eq!(numbers(&client).await, expected(|n| n + 400));
     });
 }
 

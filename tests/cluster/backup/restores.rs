@@ -1,8 +1,11 @@
 //! The job of a restore, its verification, and the definitions that it brings back.
 
+use futures_util::future::join;
 use nodenomad_backup::fault;
+use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::restore::{Freeze, RestoreOptions, RestoreOutcome, RestoreStep};
 use nodenomad_model::data_job::{JobState, RESTORE_LEASE_MS};
+use nodenomad_model::id::ShardId;
 use nodenomad_net::wire::MergeFunction;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_sql::views::{View, ViewQuery};
@@ -131,6 +134,41 @@ fn an_abandoned_restore_keeps_its_freeze_until_its_lease_ends() {
 }
 
 #[test]
+fn a_restore_through_a_lagging_leader_gets_no_default_ttl() {
+    for_seeds("a_restore_through_a_lagging_leader_gets_no_default_ttl", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        put_all(&client, (0..5).map(|n| format!("a/{n}"))).await;
+        client.set_class(b"b/", "persistent", &["ttl=1h"]).await.unwrap();
+        let saved = save(&client).await;
+        world.transfer_all_leaders(&client, 2).await;
+        world.transfer_leader(ShardId::META, 0).await;
+        let no_changes = overlay(SORT_BUFFER_BYTES);
+        // A freeze would wait until the meta leader reaches the lagging node.
+        let options = RestoreOptions { freeze: Freeze::Never, ..RestoreOptions::default() };
+        for (id, to, lag_ms) in [(1, "b/1/", 0), (2, "b/2/", 10), (3, "b/3/", 300)] {
+            let job = saved.job("a/", to);
+            let plan = job.plan(&saved.manifest, &no_changes, options).await.unwrap();
+            world.partition(2, 0, true);
+            let heal = async {
+                let record = |n: usize| world.machine(n).node().view.current().data_jobs.get(id).cloned();
+                while record(0).is_none_or(|it| !it.is_ready) {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                sleep(Duration::from_millis(lag_ms)).await;
+                assert!(record(2).is_none());
+                world.partition(2, 0, false);
+            };
+            let (outcome, ()) =
+                join(job.run_planned(&plan, &saved.manifest, &no_changes, &|_| ()), heal).await;
+            assert!(outcome.unwrap().is_verified);
+        }
+        let query = RangeQuery::new(KeyRange::with_prefix(b"b/").unwrap());
+        let rows: Vec<_> = client.range(query).try_collect().await.unwrap();
+        assert!(rows.len() == 15 && rows.iter().all(|row| row.expires_at_ms.is_none()), "{rows:?}");
+    });
+}
+
+#[test]
 fn a_restore_narrows_enclosing_definitions() {
     for_seeds("a_restore_narrows_enclosing_definitions", [1], |world| async move {
         let client = world.start_single_node().await;
@@ -154,6 +192,37 @@ fn a_restore_narrows_enclosing_definitions() {
             assert!(client.schema_of(prefix.as_bytes()).await.unwrap().is_none());
         }
     });
+}
+
+/// A node of release 0.3.0 gives the default TTL to every put without a TTL. No simulated node does that, so the test
+/// checks the order of the class and the rows.
+#[test]
+fn a_default_ttl_follows_the_rows_below_version_4() {
+    for (highest, is_late) in [(ClusterVersion(3), true), (SUPPORTED.highest, false)] {
+        for_seeds("a_default_ttl_follows_the_rows_below_version_4", [1], |world| async move {
+            world.supports.set(VersionRange { highest, ..SUPPORTED });
+            let client = world.start_single_node().await;
+            client.put(b"a/1", "v").await.unwrap();
+            client.set_class(b"a/", "persistent", &["ttl=1h"]).await.unwrap();
+            let at = client.fresh_snapshot().await.unwrap().at();
+            let assert_order = async |prefix: &str| {
+                assert!(class_of(&client, prefix).await.is_some(), "{prefix}");
+                let row = client.get(format!("{prefix}1").as_bytes()).await.unwrap().unwrap();
+                let defined_at = client.newest_map().await.unwrap().classes().version();
+                assert_eq!(defined_at > row.stamp, is_late, "{prefix} at {highest:?}");
+            };
+            save(&client).await.restore("a/", "b/").await.unwrap();
+            assert_order("b/").await;
+
+            client.unset_class(b"a/").await.unwrap();
+            client.delete(b"a/1").await.unwrap();
+            let range = KeyRange::with_prefix(b"a/").unwrap();
+            let history =
+                HistoryRestore { client: client.clone(), range, at, dry_run: false, rng: world.rng.fork() };
+            history.run(&mut HistoryRestoreProgress::default(), |_| ()).await.unwrap();
+            assert_order("a/").await;
+        });
+    }
 }
 
 #[test]
@@ -218,6 +287,30 @@ fn keys_under_a_newer_view_are_reported() {
         let outcome = saved.overwrite("/v/", "/v/").await;
         assert_eq!(outcome.progress.rows, 0);
         assert_eq!(outcome.warnings, ["1 key cannot be restored, because the view v now has that prefix"]);
+    });
+}
+
+#[test]
+fn a_view_does_not_return_over_other_keys() {
+    for_seeds("a_view_does_not_return_over_other_keys", [1], |world| async move {
+        world.services.borrow_mut().views = true;
+        let client = world.start_single_node().await;
+        client.put(b"/a/s/1", "{}").await.unwrap();
+        let query = ViewQuery::parse("SELECT count(*) AS n FROM '/a/s/'").unwrap();
+        let view = View::create(&client, "v", &query, "/a/v/").await.unwrap();
+        view.wait_for(&client, None).await.unwrap();
+        let saved = save(&client).await;
+        view.delete(&client).await.unwrap();
+        client.put(b"/a/v/mine", "1").await.unwrap();
+
+        let outcome = saved.overwrite("/a/", "/a/").await;
+        assert_eq!(
+            outcome.warnings,
+            ["the view v is not restored, because its prefix has keys; its rows return as ordinary keys"]
+        );
+        assert_eq!((outcome.progress.rows, outcome.progress.unchanged), (2, 1));
+        assert!(View::list(&client).await.unwrap().is_empty());
+        assert!(client.get(b"/a/v/mine").await.unwrap().is_some());
     });
 }
 

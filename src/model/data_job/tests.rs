@@ -139,6 +139,22 @@ fn surplus_jobs_lose_their_windows_unless_an_undo_needs_them() {
 }
 
 #[test]
+fn a_paused_undo_delays_only_the_cleanup_of_the_receipts_that_it_reads() {
+    let undo = |id, target| job(id, "/a/", JobKind::Undo(Undo { job: target, overwrite: false }));
+    let undone = |id| DataJob { state: JobState::Undone.into(), ..done(deletion(id, "/a/")) };
+    let jobs = registry([
+        undone(1),
+        done(deletion(2, "/a/")),
+        undone(3),
+        done(undo(4, 3)),
+        DataJob { state: JobState::Paused.into(), ..undo(5, 2) },
+        done(deletion(6, "/b/")),
+    ]);
+    let cleaned: Vec<u64> = jobs.cleanups().iter().map(|(_, job, _)| job.id).collect();
+    assert_eq!(cleaned, [6, 1]);
+}
+
+#[test]
 fn a_redacted_job_quotes_nothing() {
     let error = JobError {
         message: "secret".into(),

@@ -6,6 +6,7 @@ use futures_util::future::join;
 use nodenomad_client::Error;
 use nodenomad_model::data_job::{JobState, RECORDS_PER_USER_MAX, UNDOABLE_PER_USER_MAX};
 use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::wire_client::{WireClient, decide, prepare};
 
 use super::*;
 
@@ -93,6 +94,27 @@ fn a_flush_resets_a_counter_that_is_written_all_the_time() {
         };
         join(count, flush).await;
         assert!(client.incr(b"p45-counter", 1).await.unwrap() < 1_000_000);
+    });
+}
+
+#[test]
+fn an_awaited_deletion_spares_no_key_after_a_conflict() {
+    for_seeds("an_awaited_deletion_spares_no_key_after_a_conflict", [1], |world| async move {
+        let client = start(&world, 1).await;
+        let written_at = client.put(b"p1", "old").await.unwrap();
+        let identity = WireClient::new(&world, "other").identity(written_at.0);
+        let locked_at = prepare(&world, identity, "p1", "q").await;
+        // The lock fails the page, and then becomes a write that is newer than the caller's last request.
+        let write = async {
+            let node = world.machine(0).node();
+            let has_failed =
+                || node.requests.controller.with_job_activity(1, |it| !it.retry_cause.is_empty());
+            world.until("the page has failed", LIMIT, || async { has_failed() }).await;
+            decide(&world, identity, "q", &["p1"], locked_at).await;
+        };
+        let (job, ()) = join(run(&client, deletion("p")), write).await;
+        assert_eq!(job.unwrap().counts().kept, 0);
+        assert_eq!(client.get(b"p1").await.unwrap(), None);
     });
 }
 

@@ -1,6 +1,7 @@
 //! Who may start, see and control a job.
 
 use nodenomad_client::Error;
+use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
 use nodenomad_model::data_job::wire::RestoreHistory;
 use nodenomad_model::data_job::{JobClaim, JobState};
 use nodenomad_model::system::SystemKey;
@@ -130,5 +131,28 @@ fn a_restore_creates_no_view_of_keys_that_its_user_cannot_read() {
         assert!(View::list(&admin).await.unwrap().is_empty());
         run(&admin, restore).await.unwrap();
         assert_eq!(View::list(&admin).await.unwrap().len(), 1);
+    });
+}
+
+#[test]
+fn a_restore_repairs_a_graph_only_if_its_user_can_write_all_of_it() {
+    for_seeds("a_restore_repairs_a_graph_only_if_its_user_can_write_all_of_it", [1], |world| async move {
+        start(&world, 1).await;
+        let admin = restricted_client(&world, "boss", ALL).await;
+        let user =
+            restricted_client(&world, "app", &[("monitor", ""), ("read", "/g/Va"), ("write", "/g/Va")]).await;
+        let graph = Graph::create(&admin, "/g/", &GraphOptions::default()).await.unwrap();
+        graph.put_vertices(&["a", "b"].map(Vertex::new)).await.unwrap();
+        let at = admin.fresh_snapshot().await.unwrap().at();
+        graph.put_edge(&Edge::new("a", "knows", "b")).await.unwrap();
+
+        // Each restore removes the edge's row at the vertex `a`, and leaves its row at `b`.
+        for (client, warning, problems) in
+            [(&admin, "repaired 1 row of the graph /g/", 0), (&user, "cannot repair the graph /g/", 1)]
+        {
+            let warnings = run(client, undo::restore("/g/Va", at)).await.unwrap().warnings;
+            assert!(matches!(&warnings[..], [only] if only.starts_with(warning)), "{warnings:?}");
+            assert_eq!(graph.snapshot().await.unwrap().check().await.unwrap().problems, problems);
+        }
     });
 }

@@ -2,7 +2,7 @@
 
 use nodenomad_client::Error;
 use nodenomad_model::data_job::JobState;
-use nodenomad_model::data_job::wire::{ApplySchema, RestoreBackup};
+use nodenomad_model::data_job::wire::{ApplySchema, RestoreBackup, RestoreHistory};
 use nodenomad_model::wire::Transaction;
 use nodenomad_net::wire::{CommitRequest, FailureCode, reply, request as client_request};
 use nodenomad_simulation::for_seeds;
@@ -137,6 +137,42 @@ fn a_freeze_stops_an_eviction_in_progress() {
             world.until("the eviction continues", LIMIT, || async { count().await <= 66 }).await;
         });
     }
+}
+
+#[test]
+fn a_freeze_does_not_wait_for_long_jobs() {
+    for_seeds("a_freeze_does_not_wait_for_long_jobs", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let at = client.fresh_snapshot().await.unwrap().at().0;
+        for (prefix, count) in [("a", 400), ("b", 400), ("c", 400), ("d", 400), ("e", 1), ("f", 1)] {
+            let put = |n: u64| BatchOperation::Put {
+                key: format!("{prefix}{n}").into(),
+                value: "v".into(),
+                ttl: None,
+            };
+            client.batch((0..count).map(put).collect()).await.unwrap();
+        }
+        arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::HistoryRestoreKeys, 1));
+        let restore = |prefix: &str, freeze: bool| {
+            let range = Some(Range::new(&keys(prefix)));
+            request(JobKind::RestoreHistory(RestoreHistory {
+                range,
+                at,
+                freeze,
+                ..RestoreHistory::default()
+            }))
+        };
+        // Four jobs run at a time, so the fifth waits although it has only one key.
+        for prefix in ["a", "b", "c", "d"] {
+            until_first_change(&world, begin(&client, restore(prefix, false)).await).await;
+        }
+        begin(&client, restore("e", false)).await;
+
+        run(&client, restore("f", true)).await.unwrap();
+        let jobs = client.jobs().await.unwrap();
+        let is_active: Vec<bool> = jobs.into_iter().map(|it| it.job.unwrap().is_active()).collect();
+        assert_eq!(is_active, [true, true, true, true, true, false]);
+    });
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn overwriting(job: u64) -> JobRequest {
     request(JobKind::Undo(Undo { job, overwrite: true }))
 }
 
-fn restore(prefix: &str, at: Timestamp) -> JobRequest {
+pub fn restore(prefix: &str, at: Timestamp) -> JobRequest {
     let range = Some(Range::new(&keys(prefix)));
     request(JobKind::RestoreHistory(RestoreHistory { range, at: at.0, ..RestoreHistory::default() }))
 }
@@ -165,6 +165,28 @@ fn the_undo_window_outlasts_the_retention_period() {
             [RespReply::Integer(3), RespReply::Integer(20_000)]
         );
         assert_refused(&client, without_undo.id, "it ran with --no-undo").await;
+    });
+}
+
+#[test]
+fn an_undo_needs_no_history_of_a_skipped_shard() {
+    for_seeds("an_undo_needs_no_history_of_a_skipped_shard", [1], |world| async move {
+        world.bootstrap_split_at(vec![b"/p/g/".to_vec(), b"/p/g0".to_vec()]).await;
+        let client = world.client("alone").await;
+        world.configure(&client, "retention_ms", "1s").await;
+        let graph = Graph::create(&client, "/p/g/", &GraphOptions::default()).await.unwrap();
+        client.put(b"/p/a", "1").await.unwrap();
+        client.put(b"/p/z", "1").await.unwrap();
+        let job = run(&client, deletion("/p/")).await.unwrap();
+        assert_eq!((job.counts().changed, job.counts().receipts), (2, 1));
+        let has_expired = || async {
+            graph.put_vertex(&Vertex::new("a")).await.unwrap();
+            matches!(client.snapshot(Timestamp(job.ended_at)).get(b"/p/g/C").await, Err(Error::TooOld(_)))
+        };
+        world.until("the graph's shard has discarded its history", LIMIT, has_expired).await;
+
+        assert_eq!(run(&client, undo_of(job.id)).await.unwrap().counts().changed, 2);
+        assert!(client.get(b"/p/a").await.unwrap().is_some() && client.get(b"/p/z").await.unwrap().is_some());
     });
 }
 

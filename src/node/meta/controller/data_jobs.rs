@@ -22,6 +22,7 @@ use nodenomad_model::data_job::{
 };
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::meta_key::MetaKey;
+use nodenomad_model::reason;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::DATA_JOBS_SINCE;
@@ -128,8 +129,9 @@ impl Controller {
         let batch = self.creation_batch(&cluster, &job, &superseded)?;
         // The caller counts as waiting from the start, because its first poll would come too late for a short job.
         let caller_seen_at = if request.detach { Timestamp::ZERO } else { self.clock.now() };
+        let total = self.estimate_keys(&cluster, &job);
         self.with_job_activity(job.id, |activity| {
-            *activity = JobActivity { caller_seen_at, ..JobActivity::default() }
+            *activity = JobActivity { caller_seen_at, total, ..JobActivity::default() }
         });
         self.metadata.commit(batch).await?;
         Ok(JobsReply { superseded: self.describe(&cluster, superseded, user), ..reply(job, false) })
@@ -374,7 +376,7 @@ impl Controller {
         } else {
             "resume it, cancel it, or end it with nomad job forget"
         };
-        let message = format!("job {id} is {state}, and reserves these keys; {remedy} {id}");
+        let message = reason::fill(reason::RESERVED, &[&id, &state, &format!("{remedy} {id}")]);
         if is_brief { AdminError::Busy(message) } else { AdminError::Conflict(message) }
     }
 

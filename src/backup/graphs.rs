@@ -6,24 +6,25 @@
 use nodenomad_client::{Client, Error};
 use nodenomad_graph::{Graph, GraphError};
 use nodenomad_model::access::Verb;
+use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::wire::Owner;
 use nodenomad_model::wording::counted;
 
 /// Repairs the graphs that have rows in `range`, and describes the repairs and the problems that remain.
 pub async fn repair_graphs(client: &Client, range: &KeyRange) -> Result<Vec<String>, Error> {
     let mut warnings = Vec::new();
-    for stored in client.schemas().await? {
-        if stored.schema.graph().is_none()
-            || stored.record.dropped
-            || stored.range().intersection(range).is_empty()
-        {
+    // The list of schemas would lack a graph of which the user is allowed to write only a part.
+    for guard in client.catalog().await?.guards {
+        let Ok(keys) = prefix_range(&guard.prefix) else { continue };
+        if guard.owner() != Owner::Graph || keys.intersection(range).is_empty() {
             continue;
         }
-        let prefix = &stored.schema.prefix;
+        let prefix = String::from_utf8_lossy(&guard.prefix);
         let repair = async {
             // The client of a job is a member, whose requests no node refuses.
-            client.require_permissions(&[Verb::Read, Verb::Write], &stored.range()).await?;
-            Graph::open(client, prefix).await?.snapshot().await?.repair().await
+            client.require_permissions(&[Verb::Read, Verb::Write], &keys).await?;
+            Graph::open(client, &prefix).await?.snapshot().await?.repair().await
         };
         let problem = match repair.await {
             Ok(report) if report.problems == 0 => continue,

@@ -22,6 +22,7 @@ use super::graphs::repair_graphs;
 use super::resume::same_expiry;
 use super::row_writes::{RowWrites, all_pages, unless_expired};
 use super::size_limit::{limited_classes, live_rows};
+use super::views::hidden_views;
 use nodenomad_client::schema::{OnProgress, SchemaError};
 use nodenomad_client::{Client, Effects, Error, Snapshot, StoredRow, TRIES_MAX};
 use nodenomad_model::access::Verb;
@@ -236,6 +237,10 @@ impl HistoryRestore {
             self.plan_definitions(&mut plan, (&then, &now), policy).await?;
         } else {
             plan.view_rows = spans.with_action(Action::Skip).map(|span| span.range.clone()).collect();
+        }
+        for span in hidden_views(&self.client, &spans).await? {
+            plan.warnings.push(span.skipped());
+            plan.view_rows.push(span.range);
         }
         // Snapshots skip the memory tier, so no key differs there.
         for span in spans.spans.iter().filter(|span| span.kind == Kind::Available) {

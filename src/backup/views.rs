@@ -12,6 +12,8 @@
 use super::manifest::StoredView;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::access::Verb;
+use nodenomad_model::bulk::{Kind, Plan, Span};
+use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::{View, ViewQuery};
@@ -55,4 +57,18 @@ impl StoredView {
         let query = ViewQuery::parse(&self.query).map_err(|error| QueryError::Refused(error.to_string()))?;
         View::create(client, &self.name, &query, &self.target).await.map(drop)
     }
+}
+
+/// Returns the spans of the views whose definitions the user is not allowed to see. A restore cannot tell whether its
+/// keys were the rows of such a view, so it must report that it skips them.
+pub async fn hidden_views(client: &Client, plan: &Plan) -> Result<Vec<Span>, Error> {
+    let mut hidden = Vec::new();
+    for span in &plan.spans {
+        let (Kind::View, Ok(target)) = (span.kind, prefix_range(&span.prefix)) else { continue };
+        match client.require_permissions(&[Verb::Read], &target).await {
+            Err(Error::Forbidden(_)) => hidden.push(span.clone()),
+            allowed => allowed?,
+        }
+    }
+    Ok(hidden)
 }

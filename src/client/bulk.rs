@@ -1,17 +1,19 @@
 //! Gathers the catalog and the caller's permissions for [`nodenomad_model::bulk::plan`].
 //!
-//! All requests are reads that need no permission. The catalog lists the graphs and views whose keys the caller is
-//! allowed to read.
+//! All requests are reads that need no permission. The catalog lists the graphs and views in which the caller is
+//! allowed to read or write some key, even if their definitions are hidden from the caller.
 
-use futures_util::future::{try_join, try_join_all, try_join3};
+use futures_util::future::{try_join, try_join_all};
 
 use super::error::{Cause, Error};
 use super::fault::{Bug, planted};
 use super::kv::Client;
 use nodenomad_model::access::{Permissions, Rule, Verb};
 use nodenomad_model::bulk::{self, Catalog, Plan, Refusal, Request};
+use nodenomad_model::fence::Fences;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{Guard, Owner};
 use nodenomad_net::wire::{
     AccessRequest, AccessWhy, FailureCode, ViewList, ViewRequest, access_request, admin_request, view_request,
@@ -38,11 +40,7 @@ impl Client {
     /// Returns the current classes, graphs and views.
     #[doc(hidden)]
     pub async fn catalog(&self) -> Result<Catalog, Error> {
-        let (map, schemas, mut guards) =
-            try_join3(self.newest_map(), self.schemas(), self.view_guards()).await?;
-        let graphs = schemas.into_iter().filter(|it| it.schema.graph().is_some() && !it.record.dropped);
-        let owner = Owner::Graph.into();
-        guards.extend(graphs.map(|it| Guard { prefix: it.record.prefix, owner, since: it.record.since }));
+        let (map, guards) = try_join(self.newest_map(), self.guards()).await?;
         Ok(Catalog { classes: map.classes().clone(), guards })
     }
 
@@ -64,6 +62,24 @@ impl Client {
     fn denial(&self, message: String) -> Error {
         let node = self.0.nearest_member().unwrap_or(NodeId(0));
         Error::Forbidden(Cause::Failure { node, code: FailureCode::FailureForbidden, message })
+    }
+
+    async fn guards(&self) -> Result<Vec<Guard>, Error> {
+        let Some(catalog) = self.catalog_rows(None).await? else { return self.guards_of_definitions().await };
+        let key = SystemKey::Fence.key();
+        let record = catalog.rows.iter().find(|row| row.key == key.as_bytes());
+        let fences = Fences::decode(record.map(|row| &row.value[..]))
+            .map_err(|_| Error::Internal(Cause::Senseless { what: "the guards cannot be decoded" }))?;
+        Ok(fences.guards().cloned().collect())
+    }
+
+    /// A meta leader of release 0.3.0 reports no guards, only the definitions that the caller is allowed to see.
+    async fn guards_of_definitions(&self) -> Result<Vec<Guard>, Error> {
+        let (schemas, mut guards) = try_join(self.schemas(), self.view_guards()).await?;
+        let graphs = schemas.into_iter().filter(|it| it.schema.graph().is_some() && !it.record.dropped);
+        let owner = Owner::Graph.into();
+        guards.extend(graphs.map(|it| Guard { prefix: it.record.prefix, owner, since: it.record.since }));
+        Ok(guards)
     }
 
     async fn view_guards(&self) -> Result<Vec<Guard>, Error> {

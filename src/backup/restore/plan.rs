@@ -13,6 +13,7 @@ use crate::error::BackupError;
 use crate::log::overlay::LogOverlay;
 use crate::manifest::Manifest;
 use crate::size_limit::{LimitedClass, counted_bytes, limited_classes};
+use crate::views::hidden_views;
 use nodenomad_client::schema::{Schema, Violation};
 use nodenomad_client::{Error, StoredRow};
 use nodenomad_model::access::{Permissions, Verb};
@@ -178,10 +179,13 @@ impl RestoreJob {
         let target = self.mapping.target()?;
         let catalog = after_early_changes(self.client.catalog().await?, &plan.definitions.changes);
         let request = Request::new(Operation::Restore, target.clone(), &[]);
-        let spans = bulk::plan(&request, &catalog, &Permissions::default());
+        let spans = bulk::plan(&request, &catalog, &Permissions::default())
+            .map_err(|refusal| self.client.bulk_refusal(&refusal))?;
+        let hidden = hidden_views(&self.client, &spans).await?;
+        plan.warnings.extend(hidden.iter().map(bulk::Span::skipped));
         // Renamed keys that are not the rows of a graph would damage one.
         let is_foreign = self.mapping.range()? != target && !plan.definitions.selects_graph;
-        for span in spans.map_err(|refusal| self.client.bulk_refusal(&refusal))?.spans {
+        for span in spans.spans {
             let is_skipped = plan.skipped.iter().any(|range| range.intersection(&span.range) == span.range);
             let is_refused = match span.kind {
                 _ if span.action == Action::Skip => {

@@ -12,6 +12,9 @@
 //!
 //! A version that the sender may not see is returned as a deletion. A log without hashes therefore still revokes the
 //! credentials of the backup that it follows.
+//!
+//! Any other request also gets the guards of the graphs and views in which the user is allowed to read or write some key.
+//! Such a user may not see the definition, but a bulk operation must know what its keys are.
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,22 +27,23 @@ use crate::meta::controller::data_jobs::may_read;
 use crate::meta::controller::schemas::is_visible;
 use crate::meta::view::ClusterMetadata;
 use crate::replica::{PageRequest, ReadRequest};
-use nodenomad_model::access::Verb;
+use nodenomad_model::access::{Directory, Rule, Verb};
 use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::{DataJob, grants};
 use nodenomad_model::feed::{VersionPage, VersionQuery};
+use nodenomad_model::fence::prefixes_overlap;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{CredentialKind, CredentialRecord, SchemaRecord};
+use nodenomad_model::wire::{CredentialKind, CredentialRecord, FenceRecord, Owner, SchemaRecord};
 use nodenomad_net::trailer::{CatalogReply, CatalogRequest, CatalogRow};
 use nodenomad_net::wire::{Consistency, Failure, ViewRecord};
 
 /// The system keys that hold definitions, in key order.
-const DEFINITIONS: &[&str] = &["_/classes/", "_/schema/", "_/views/"];
+const DEFINITIONS: &[&str] = &["_/classes/", "_/fence", "_/schema/", "_/views/"];
 /// The system keys that a backup stores, in key order.
 const BACKED_UP: &[&str] = &[
     "_/classes/",
@@ -146,6 +150,9 @@ impl NodeRequestHandler {
         let value = match (SystemKey::parse(key), version.value) {
             // Every client gets the classes with the shard map.
             (Some(SystemKey::Class(_)), value) => value,
+            (Some(SystemKey::Fence), value) => {
+                value.and_then(|record| visible_guards(&cluster.access, user, record))
+            }
             (Some(SystemKey::Schema(_)), value) => value.filter(|value| {
                 SchemaRecord::decode(value.clone())
                     .is_ok_and(|record| user.is_none_or(|user| is_visible(cluster, user, &record)))
@@ -185,6 +192,20 @@ pub fn recovered_value(key: &Key, value: Bytes) -> Option<Bytes> {
         None if is_job(key) => unfinished_job(value).map(|job| Bytes::from(job.encode_to_vec())),
         _ => None,
     }
+}
+
+/// Reduces the record of the fence to the guards of the graphs and views that overlap a user's keys.
+fn visible_guards(access: &Directory, user: Option<&str>, record: Bytes) -> Option<Bytes> {
+    let mut guards = FenceRecord::decode(record).ok()?.guards;
+    guards.retain(|guard| matches!(guard.owner(), Owner::Graph | Owner::View));
+    if let Some(name) = user.filter(|_| access.is_enforced()) {
+        let roles = &access.user(name)?.record.roles;
+        let rules: Vec<Rule> = roles.iter().filter_map(|role| access.rules(role)).flatten().collect();
+        guards.retain(|guard| {
+            rules.iter().any(|rule| rule.verb.takes_keys() && prefixes_overlap(&rule.prefix, &guard.prefix))
+        });
+    }
+    Some(Bytes::from(FenceRecord { guards, ..FenceRecord::default() }.encode_to_vec()))
 }
 
 fn is_password_or_token(record: &Bytes) -> bool {

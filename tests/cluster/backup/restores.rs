@@ -1,9 +1,12 @@
 //! The job of a restore, its verification, and the definitions that it brings back.
 
 use futures_util::future::join;
+use nodenomad_backup::export::{Export, ExportOptions, Import, ImportError, ImportOptions};
 use nodenomad_backup::fault;
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::restore::{Freeze, RestoreOptions, RestoreOutcome, RestoreStep};
+use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
+use nodenomad_model::access::Verb;
 use nodenomad_model::data_job::{JobState, RESTORE_LEASE_MS};
 use nodenomad_model::id::ShardId;
 use nodenomad_net::wire::MergeFunction;
@@ -12,6 +15,7 @@ use nodenomad_sql::views::{View, ViewQuery};
 use tokio::sync::Notify;
 
 use super::*;
+use crate::query::restricted_client;
 
 const CART: &str =
     r#"{"title": "cart", "x-prefix": "/cart/", "properties": {"n": {"type": "integer", "x-index": true}}}"#;
@@ -68,6 +72,39 @@ impl Saved {
 
 async fn save(client: &Client) -> Saved {
     Saved::new(client, &repository().await.0).await
+}
+
+/// Restores a prefix from history in this process, and returns the warnings.
+async fn restore_history(world: &World, client: &Client, prefix: &str, at: Timestamp) -> Vec<String> {
+    let range = KeyRange::with_prefix(prefix.as_bytes()).unwrap();
+    let history = HistoryRestore { client: client.clone(), range, at, dry_run: false, rng: world.rng.fork() };
+    let mut done = HistoryRestoreProgress::default();
+    history.run(&mut done, |_| ()).await.unwrap();
+    done.warnings
+}
+
+/// Exports a prefix and imports it again. Returns the warnings of the import.
+async fn reimport(world: &World, client: &Client, prefix: &'static str) -> Result<Vec<String>, ImportError> {
+    let options = ExportOptions { prefix: prefix.into(), at: None, exec: EXEC, rng: world.rng.fork() };
+    let mut export = Export::start(client, options).await.unwrap();
+    let mut lines = Vec::new();
+    while let Some(line) = export.next_line().await.unwrap() {
+        lines.push(line);
+    }
+    export.close().await;
+    let mut import = Import::new(client, ImportOptions { dry_run: false, rng: world.rng.fork() });
+    for line in lines {
+        import.push(line.as_bytes()).await?;
+    }
+    import.finish().await?;
+    Ok(import.report().warnings)
+}
+
+/// Starts a node. Returns an administrator, and a user who is allowed only to read and write `prefix`.
+async fn start_with_user(world: &World, prefix: &'static str) -> (Client, Client) {
+    world.start_single_node().await;
+    let admin = restricted_client(world, "boss", &Verb::ALL.map(|verb| (verb.name(), ""))).await;
+    (admin, restricted_client(world, "app", &[("read", prefix), ("write", prefix)]).await)
 }
 
 async fn job_states(client: &Client) -> Vec<JobState> {
@@ -216,10 +253,7 @@ fn a_default_ttl_follows_the_rows_below_version_4() {
 
             client.unset_class(b"a/").await.unwrap();
             client.delete(b"a/1").await.unwrap();
-            let range = KeyRange::with_prefix(b"a/").unwrap();
-            let history =
-                HistoryRestore { client: client.clone(), range, at, dry_run: false, rng: world.rng.fork() };
-            history.run(&mut HistoryRestoreProgress::default(), |_| ()).await.unwrap();
+            restore_history(&world, &client, "a/", at).await;
             assert_order("a/").await;
         });
     }
@@ -287,6 +321,52 @@ fn keys_under_a_newer_view_are_reported() {
         let outcome = saved.overwrite("/v/", "/v/").await;
         assert_eq!(outcome.progress.rows, 0);
         assert_eq!(outcome.warnings, ["1 key cannot be restored, because the view v now has that prefix"]);
+    });
+}
+
+#[test]
+fn a_restore_notices_a_graph_whose_schema_is_hidden() {
+    for_seeds("a_restore_notices_a_graph_whose_schema_is_hidden", [1], |world| async move {
+        let (admin, user) = start_with_user(&world, "/g/Va").await;
+        Graph::create(&admin, "/h/", &GraphOptions::default()).await.unwrap();
+        let graph = Graph::create(&admin, "/g/", &GraphOptions::default()).await.unwrap();
+        graph.put_vertices(&["a", "b"].map(Vertex::new)).await.unwrap();
+        admin.put(b"/plain/1", "v").await.unwrap();
+        let at = admin.fresh_snapshot().await.unwrap().at();
+        graph.put_edge(&Edge::new("a", "knows", "b")).await.unwrap();
+        let saved = Saved { client: user.clone(), ..save(&admin).await };
+        assert!(user.schemas().await.unwrap().is_empty());
+        let guards = user.catalog().await.unwrap().guards;
+        assert!(matches!(&guards[..], [only] if only.prefix == "/g/"), "{guards:?}");
+
+        let import = reimport(&world, &user, "/g/Va").await;
+        assert!(format!("{:?}", import.unwrap_err()).contains("holds a graph"));
+        let renamed = saved.restore("/plain/", "/g/Va/").await;
+        assert!(format!("{:?}", renamed.unwrap_err()).contains("holds a graph"));
+
+        // The first restore removes the edge's row at the vertex `a`, and the second brings it back.
+        let from_history = restore_history(&world, &user, "/g/Va", at).await;
+        let from_backup = saved.overwrite("/g/Va", "/g/Va").await.warnings;
+        for warnings in [from_history, from_backup] {
+            assert!(warnings.iter().any(|it| it.starts_with("cannot repair the graph /g/")), "{warnings:?}");
+        }
+    });
+}
+
+#[test]
+fn a_restore_skips_a_view_whose_definition_is_hidden() {
+    for_seeds("a_restore_skips_a_view_whose_definition_is_hidden", [1], |world| async move {
+        let (admin, user) = start_with_user(&world, "/v/mine").await;
+        admin.put(b"/v/mine", "1").await.unwrap();
+        let at = admin.fresh_snapshot().await.unwrap().at();
+        let saved = Saved { client: user.clone(), ..save(&admin).await };
+        admin.delete(b"/v/mine").await.unwrap();
+        let query = ViewQuery::parse("SELECT count(*) AS n FROM '/s/'").unwrap();
+        View::create(&admin, "v", &query, "/v/").await.unwrap();
+
+        let expected = ["the prefix `/v/` holds a materialized view, whose rows were skipped"];
+        assert_eq!(restore_history(&world, &user, "/v/mine", at).await, expected);
+        assert_eq!(saved.overwrite("/v/mine", "/v/mine").await.warnings, expected);
     });
 }
 

@@ -139,8 +139,7 @@ fn a_restore_repairs_a_graph_only_if_its_user_can_write_all_of_it() {
     for_seeds("a_restore_repairs_a_graph_only_if_its_user_can_write_all_of_it", [1], |world| async move {
         start(&world, 1).await;
         let admin = restricted_client(&world, "boss", ALL).await;
-        let user =
-            restricted_client(&world, "app", &[("monitor", ""), ("read", "/g/Va"), ("write", "/g/Va")]).await;
+        let user = restricted_client(&world, "app", &[("read", "/g/Va"), ("write", "/g/Va")]).await;
         let graph = Graph::create(&admin, "/g/", &GraphOptions::default()).await.unwrap();
         graph.put_vertices(&["a", "b"].map(Vertex::new)).await.unwrap();
         let at = admin.fresh_snapshot().await.unwrap().at();

@@ -10,6 +10,7 @@
 //!
 //! Both steps can be repeated after an interruption.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::slice::from_ref;
 
@@ -302,7 +303,9 @@ impl DefinitionChanges {
                 Definition::Class(_) => {}
             }
         }
-        self.set_early_classes(client).await?;
+        for class in self.early_classes(client).await? {
+            set_class(client, &class).await?;
+        }
         for definition in &self.remove {
             let Definition::Class(class) = definition else { continue };
             match client.unset_class(&class.prefix).await {
@@ -361,11 +364,45 @@ impl DefinitionChanges {
         Ok(warnings)
     }
 
-    /// Sets the classes that can precede the rows. The inner ones come first, because an enclosing class could evict or
+    /// Names the classes in `range` that have a default TTL while the rows are written, unless all nodes are known to keep
+    /// a permanent row permanent. A node of release 0.3.0 gives that TTL to every put without one.
+    pub async fn default_ttl_warning(
+        &self,
+        client: &Client,
+        range: &KeyRange,
+    ) -> Result<Option<String>, Error> {
+        if client.has_jobs().await? {
+            return Ok(None);
+        }
+        let mut classes = client.newest_map().await?.classes().clone();
+        for removed in self.remove.iter().filter_map(Definition::as_class) {
+            classes.remove(&removed.prefix);
+        }
+        for class in self.early_classes(client).await? {
+            classes.insert(class);
+        }
+        let mut prefixes = BTreeSet::new();
+        for span in classes.spans_in(range) {
+            let class = &span.owner.class;
+            // No restore writes to the memory tier, or to keys with available writes.
+            if class.ttl_ms.is_some() && class.storage != Storage::Memory && class.writes != Writes::Available
+            {
+                prefixes.insert(format!("`{}`", span.owner.prefix.escape_ascii()));
+            }
+        }
+        let list = Vec::from_iter(prefixes).join(", ");
+        Ok((!list.is_empty()).then(|| {
+            format!(
+                "permanent keys under {list} get the TTL of their class if a node still runs release 0.3.0"
+            )
+        }))
+    }
+
+    /// Returns the classes that can precede the rows. The inner ones come first, because an enclosing class could evict or
     /// expire their keys meanwhile.
-    async fn set_early_classes(&self, client: &Client) -> Result<(), Error> {
+    async fn early_classes(&self, client: &Client) -> Result<Vec<PrefixClass>, Error> {
         if self.classes().next().is_none() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let (mut current, has_jobs) =
             (client.newest_map().await?.classes().clone(), client.has_jobs().await?);
@@ -376,12 +413,8 @@ impl DefinitionChanges {
             }
         }
         let late = self.late_classes(&current, &[], has_jobs);
-        for class in self.classes().rev() {
-            if class.class.writes != Writes::Available && !late.contains(class) {
-                set_class(client, class).await?;
-            }
-        }
-        Ok(())
+        let is_early = |it: &&PrefixClass| it.class.writes != Writes::Available && !late.contains(*it);
+        Ok(self.classes().rev().filter(is_early).cloned().collect())
     }
 
     /// Returns the missing classes that must follow the rows, the inner ones first: those that would hinder the rows, and

@@ -256,6 +256,7 @@ impl HistoryRestore {
         if policy != DefinitionPolicy::Replace {
             self.check_sizes().await?;
         }
+        plan.warnings.extend(plan.definitions.default_ttl_warning(&self.client, &range).await?);
         Ok(plan)
     }
 

@@ -18,7 +18,7 @@ pub struct ImportPlan {
     pub spans: Plan,
     /// The keys of the schemas and graphs that both the export and the cluster have.
     pub shared_schemas: Vec<KeyRange>,
-    /// Describes the definitions that are not imported.
+    /// Describes the definitions that are not imported, and the default TTLs that could apply.
     pub warnings: Vec<String>,
     range: KeyRange,
     has_definitions: bool,
@@ -68,6 +68,7 @@ impl ImportPlan {
             }
         }
         plan.add_catalog(client, &wanted).await?;
+        plan.warnings.extend(plan.changes.default_ttl_warning(client, &plan.range).await?);
         Ok(plan)
     }
 

@@ -120,6 +120,7 @@ impl RestoreJob {
         let definition_options = DefinitionOptions { replaces, may_configure, may_read };
         let definitions = self.plan_definitions(source, definition_options, &mut warnings).await?;
         self.client.require_permissions(needed_verbs(&definitions, replaces), &target).await?;
+        warnings.extend(definitions.changes.default_ttl_warning(&self.client, &target).await?);
         let mut plan = RestorePlan {
             warnings,
             displaced: 0,

@@ -260,6 +260,30 @@ fn a_default_ttl_follows_the_rows_below_version_4() {
 }
 
 #[test]
+fn an_existing_default_ttl_causes_a_warning_below_version_4() {
+    const WARNING: &str =
+        "permanent keys under `a/` get the TTL of their class if a node still runs release 0.3.0";
+    for (highest, is_warned) in [(ClusterVersion(3), true), (SUPPORTED.highest, false)] {
+        for_seeds("an_existing_default_ttl_causes_a_warning_below_version_4", [1], |world| async move {
+            world.supports.set(VersionRange { highest, ..SUPPORTED });
+            let client = world.start_single_node().await;
+            client.put(b"a/1", "v").await.unwrap();
+            client.set_class(b"a/", "persistent", &["ttl=1h"]).await.unwrap();
+            let at = client.fresh_snapshot().await.unwrap().at();
+            let saved = save(&client).await;
+            client.delete(b"a/1").await.unwrap();
+
+            let expected = Vec::from_iter(is_warned.then_some(WARNING));
+            assert_eq!(restore_history(&world, &client, "a/", at).await, expected);
+            assert_eq!(saved.overwrite("a/", "a/").await.warnings, expected);
+            assert_eq!(reimport(&world, &client, "a/").await.unwrap(), expected);
+            let copy = saved.restore("a/", "b/").await.unwrap();
+            assert_eq!(copy.warnings, [""; 0], "a missing class does not apply to the rows");
+        });
+    }
+}
+
+#[test]
 fn changed_definitions_return_only_on_request() {
     for_seeds("changed_definitions_return_only_on_request", [1], |world| async move {
         let client = world.start_single_node().await;

@@ -36,11 +36,14 @@ pub(super) async fn import(
     file: &Path,
     size: Option<u64>,
 ) -> Result<Summary, Failure> {
+    let mut seen = Vec::new();
     if size.is_some() {
         let mut check = Import::new(client, ImportOptions { dry_run: true, rng: Rng::system() });
         let mut progress = Progress::start(ui, "checking", Unit::Bytes, size);
         feed(&mut check, lines, &mut progress).await?;
         progress.finish();
+        seen = check.report().warnings;
+        seen.iter().for_each(|warning| ui.warn(warning));
         lines = Lines::new(reopen(file)?);
     }
     let mut import = Import::new(client, ImportOptions { dry_run: false, rng: Rng::system() });
@@ -48,7 +51,7 @@ pub(super) async fn import(
     let fed = feed(&mut import, lines, &mut progress).await;
     let duration_ms = progress.finish().as_millis() as u64;
     let report = import.report();
-    report.warnings.iter().for_each(|warning| ui.warn(warning));
+    report.warnings.iter().filter(|warning| !seen.contains(*warning)).for_each(|warning| ui.warn(warning));
     match fed {
         Ok(()) => Ok(Summary { operations: report.keys, expired: report.expired, duration_ms }),
         Err(failure) if import.has_changes() => Err(failure

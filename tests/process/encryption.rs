@@ -123,8 +123,11 @@ fn wrong_key_changes_nothing_and_offline_commands_take_the_key() {
     let before = (digests(&dir), digests(&log));
     let error = refused_start(&cluster, &format!("{wal_dir} --encryption-key-file {wrong}"), 4);
     assert!(error.contains(&key_id(1)) && error.contains(&key_id(2)), "{error}");
-    for source in ["", "--encryption-key-command false", "--encryption-key-file /nonexistent"] {
-        let error = refused_start(&cluster, &format!("{wal_dir} {source}"), 4);
+    // A service manager restarts the node after code 3, but not after code 4.
+    for (source, code) in
+        [("", 4), ("--encryption-key-command false", 3), ("--encryption-key-file /nonexistent", 3)]
+    {
+        let error = refused_start(&cluster, &format!("{wal_dir} {source}"), code);
         assert!(error.contains(&key_id(1)), "{error}");
     }
     for command in [format!("debug shard {data}"), format!("recover plan --data {data}")] {

@@ -14,6 +14,7 @@ pub mod detect;
 mod terminal_mode;
 pub mod secret_file;
 pub mod secret_input;
+pub mod shell_command;
 pub mod unlock_keys;
 pub mod keypress;
 pub mod signals;

@@ -1,18 +1,18 @@
 //! Reads the unlock keys of an encrypted data directory from a file, a command or the environment.
 //!
 //! Each source yields one key per line. Guarantees: no error quotes a key, and input that is not a key, such
-//! as a message that a command prints, is rejected and never used as one.
+//! as a message that a command prints, is rejected and never used as one. A source that is unavailable has
+//! another exit code than a wrong key, so that a service manager can retry only the former.
 
-use std::io::{self, Read};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt};
 use zeroize::Zeroizing;
 
 use crate::input::path_arg::path_parser;
+use crate::input::shell_command::{self, CommandOptions};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use nodenomad_model::{reason, text};
@@ -72,22 +72,31 @@ impl KeySource {
         disable_core_dumps();
         let (name, bytes) = match self {
             KeySource::File(path) => (path.display().to_string(), read_file(path)),
-            KeySource::Command(command) => {
-                ("the key command".to_owned(), run(command, COMMAND_TIMEOUT).await)
-            }
+            KeySource::Command(command) => ("the key command".to_owned(), run(command).await),
             KeySource::Variable => {
                 let value = std::env::var_os(KEY_VARIABLE).unwrap_or_default();
                 (KEY_VARIABLE.to_owned(), Ok(value.into_encoded_bytes()))
             }
         };
-        let failed = |why: String| {
-            Failure::new(Exit::Forbidden, format!("cannot get the encryption key from {name}"))
+        let failed = |is_temporary: bool, why: String| {
+            let (exit, hint) = match is_temporary {
+                true => (Exit::Unreachable, "retry when the key's source is available"),
+                false => (Exit::Forbidden, "fix the key's source and retry"),
+            };
+            Failure::new(exit, format!("cannot get the encryption key from {name}"))
                 .because(why)
-                .hint("fix the key's source and retry; nomad encryption --help describes the sources")
+                .hint(format!("{hint}; nomad encryption --help describes the sources"))
         };
-        let bytes = Zeroizing::new(bytes.map_err(|error| failed(error.to_string()))?);
-        parse(&bytes).map_err(failed)
+        let bytes = Zeroizing::new(bytes.map_err(|error| failed(is_unavailable(&error), error.to_string()))?);
+        // A pipeline succeeds without output if its first program fails, and an agent may not have filled a file yet.
+        let is_pending = bytes.trim_ascii().is_empty() && *self != KeySource::Variable;
+        parse(&bytes).map_err(|why| failed(is_pending, why))
     }
+}
+
+/// Whether a source may work later without a change to the node, as when a key service or a mount starts after it.
+fn is_unavailable(error: &io::Error) -> bool {
+    !matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::IsADirectory | ErrorKind::FileTooLarge)
 }
 
 /// Returns why a key file would not unlock a directory that needs the key with the ID `needed`. Blocks.
@@ -117,7 +126,8 @@ fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let file = std::fs::File::open(path)?;
     // The group may have access, because Kubernetes mounts secrets that way.
     if file.metadata()?.permissions().mode() & 0o006 != 0 {
-        return Err(io::Error::other("every user of this machine can access the file; run chmod o-rw on it"));
+        let text = "every user of this machine can access the file; run chmod o-rw on it";
+        return Err(io::Error::new(ErrorKind::PermissionDenied, text));
     }
     let mut bytes = Vec::new();
     file.take(SOURCE_MAX_BYTES + 1).read_to_end(&mut bytes)?;
@@ -125,27 +135,19 @@ fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the command's standard output. Its standard error becomes part of the error if it fails.
-async fn run(command: &str, timeout: Duration) -> io::Result<Vec<u8>> {
-    let mut shell = tokio::process::Command::new("/bin/sh");
-    shell.arg("-c").arg(command).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = shell.kill_on_drop(true).spawn()?;
-    let (out, err) = (read_pipe(child.stdout.take()), read_pipe(child.stderr.take()));
-    let finished = tokio::time::timeout(timeout, async { tokio::try_join!(out, err, child.wait()) }).await;
-    let late =
-        |_| io::Error::other(format!("it did not finish within {}", humantime::format_duration(timeout)));
-    let (out, err, status) = finished.map_err(late)??;
-    match status.success() {
-        true => Ok(out),
-        false => {
-            Err(io::Error::other(format!("it failed ({status}): {}", String::from_utf8_lossy(&err).trim())))
-        }
+async fn run(command: &str) -> io::Result<Vec<u8>> {
+    // The command may prompt for a passphrase.
+    let options = CommandOptions {
+        timeout: COMMAND_TIMEOUT,
+        stdout_max_bytes: SOURCE_MAX_BYTES,
+        kills_children: false,
+    };
+    let output = shell_command::run(command, options).await?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("it failed ({}): {}", output.status, stderr.trim())));
     }
-}
-
-async fn read_pipe(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    pipe.expect("the stream is piped").take(SOURCE_MAX_BYTES + 1).read_to_end(&mut bytes).await?;
-    Ok(bytes)
+    Ok(output.stdout)
 }
 
 fn parse(bytes: &[u8]) -> Result<Vec<WrappingKey>, String> {
@@ -191,12 +193,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn command_must_succeed_in_time() {
-        assert_eq!(run("echo out; echo err >&2", COMMAND_TIMEOUT).await.unwrap(), b"out\n");
-        let error =
-            run("echo SECRET; echo denied >&2; exit 3", COMMAND_TIMEOUT).await.unwrap_err().to_string();
+    async fn failed_command_is_reported_without_its_output() {
+        assert_eq!(run("echo out; echo err >&2").await.unwrap(), b"out\n");
+        let error = run("echo SECRET; echo denied >&2; exit 3").await.unwrap_err().to_string();
         assert!(error.contains("denied") && !error.contains("SECRET"), "{error}");
-        let error = run("exec sleep 60", Duration::from_millis(1)).await.unwrap_err();
-        assert!(error.to_string().contains("did not finish"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn only_an_unavailable_source_is_a_temporary_failure() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = |name: &str, text: &str, mode: u32| {
+            let path = folder.path().join(name);
+            std::fs::write(&path, text).unwrap();
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+            KeySource::File(path)
+        };
+        let command = |text: &str| KeySource::Command(text.to_owned());
+        for (source, exit) in [
+            (command("false"), Exit::Unreachable),
+            (command("false | cat"), Exit::Unreachable),
+            (KeySource::File(folder.path().join("missing")), Exit::Unreachable),
+            (file("empty", "\n", 0o600), Exit::Unreachable),
+            (command("echo password"), Exit::Forbidden),
+            (command("yes"), Exit::Forbidden),
+            (file("short", "abab", 0o600), Exit::Forbidden),
+            (file("public", &"ab".repeat(32), 0o644), Exit::Forbidden),
+        ] {
+            assert_eq!(source.read().await.unwrap_err().exit, exit, "{source:?}");
+        }
     }
 }

@@ -33,7 +33,7 @@ pub fn rows() -> Vec<Row> {
             "duration of an encryption key command",
             duration(unlock_keys::COMMAND_TIMEOUT),
             "the command is killed, and the start or the rotation fails",
-            "cmd::input::unlock_keys::command_must_succeed_in_time",
+            "cmd::input::shell_command::duration_and_output_are_bounded",
         ),
         (
             "size of a context file",

@@ -177,6 +177,7 @@ async fn open_log(deps: &mut NodeDeps, stopper: &Stopper) -> Result<Wal, NodeErr
     deps.wal.sole = sole.iter().map(|(_, replica)| GroupId(replica.0)).collect();
     deps.wal.known = listed.iter().chain(&sole).map(|(_, replica)| GroupId(replica.0)).collect();
     deps.wal.reached = log_reached(&*deps.disk).map_err(WalError::from)?;
+    deps.wal.data_disk = deps.disk.log_disk().map(|_| deps.disk.clone());
     // The log watches the free space of the disk that it is given.
     let disk = deps.disk.log_disk().unwrap_or_else(|| deps.disk.clone());
     let (exec, options) = (deps.exec, deps.wal.clone());

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::commands::{eventually, succeeds};
 use crate::support::{Cluster, LOAD_LOCK, incompressible};
 use nodenomad::client::{Client, Error};
 use nodenomad::node::wal::BALLAST_PIECES;
@@ -72,9 +73,9 @@ impl FillerFile {
     }
 }
 
-/// Returns the number of ballast files in a node's directory.
+/// Returns the number of ballast files in a directory.
 fn ballast_pieces(dir: &Path) -> u64 {
-    let names = std::fs::read_dir(dir.join("wal")).unwrap().map(|entry| entry.unwrap().file_name());
+    let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
     names.filter(|name| name.to_string_lossy().starts_with("ballast-")).count() as u64
 }
 
@@ -165,7 +166,7 @@ async fn a_full_node_in_a_cluster_reads_deletes_and_restarts() {
 async fn a_node_starts_with_no_free_space() {
     let _load_guard = LOAD_LOCK.lock().await;
     let mut cluster = Cluster::new(1);
-    let dir = cluster.nodes[0].dir.clone();
+    let (dir, log) = (cluster.nodes[0].dir.clone(), cluster.nodes[0].dir.join("wal"));
     let Some(_small_fs) = SmallFs::mount(&dir) else { return };
     // Disable splits, so that one shard holds all keys.
     cluster.start_all_with_settings("", &[("split_bytes", "0"), ("split_per_s", "0")]);
@@ -175,7 +176,7 @@ async fn a_node_starts_with_no_free_space() {
         client.put(key(n).as_bytes(), incompressible(n, VALUE_BYTES)).await.unwrap();
     }
     let begin = Instant::now();
-    while ballast_pieces(&dir) < BALLAST_PIECES {
+    while ballast_pieces(&log) < BALLAST_PIECES {
         assert!(begin.elapsed() < TIMEOUT, "{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -186,7 +187,7 @@ async fn a_node_starts_with_no_free_space() {
         filler.fill_disk();
         cluster.nodes[0].restart();
         // The first restart finds space in the log's preallocated segments.
-        assert!(round == 0 || ballast_pieces(&dir) < BALLAST_PIECES, "the restart must release some ballast");
+        assert!(round == 0 || ballast_pieces(&log) < BALLAST_PIECES, "the restart must release some ballast");
         verify(&client, 20, round).await;
         assert_write_refused(&cluster, &client, 20).await;
         assert!(client.delete(key(round).as_bytes()).await.unwrap());
@@ -198,9 +199,28 @@ async fn a_node_starts_with_no_free_space() {
     verify(&client, 20, 2).await;
     std::fs::remove_file(&filler.0).unwrap();
     let begin = Instant::now();
-    while client.put(key(20).as_bytes(), "1").await.is_err() || ballast_pieces(&dir) < BALLAST_PIECES {
+    while client.put(key(20).as_bytes(), "1").await.is_err() || ballast_pieces(&log) < BALLAST_PIECES {
         assert!(begin.elapsed() < TIMEOUT, "{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.wait_for_equal_digests(&client, TIMEOUT).await;
+}
+
+#[tokio::test]
+async fn a_node_with_a_separate_log_starts_on_a_full_data_disk() {
+    let _load_guard = LOAD_LOCK.lock().await;
+    let mut cluster = Cluster::new(1);
+    let dir = cluster.nodes[0].dir.clone();
+    let Some(_small_fs) = SmallFs::mount(&dir) else { return };
+    cluster.nodes[0].env = vec![("NODENOMAD_WAL_DIR", cluster.dir().join("log").display().to_string())];
+    cluster.restart_all_with(&["--bootstrap"]);
+    succeeds(&cluster, "kv put kept 1");
+    eventually(|| ballast_pieces(&dir) == BALLAST_PIECES);
+    assert_eq!(cluster.nodes[0].terminate(), Some(0));
+    for _ in 0..2 {
+        FillerFile(dir.join("foreign")).fill_disk();
+        cluster.nodes[0].restart();
+        assert_eq!(succeeds(&cluster, "kv get kept").text(), "1");
+        cluster.nodes[0].kill();
+    }
 }

@@ -4,7 +4,8 @@
 //! The ballast consists of a few zero-filled files, each the size of a small segment. If there is no space
 //! for a new segment at startup, one ballast file is renamed to become the segment. Renaming frees no space
 //! that another process could take first. A second ballast file is removed to make space for the other files
-//! written at startup (a repaired shard file, `member.json`, `node.json`).
+//! written at startup (a repaired shard file, `member.json`, `node.json`). If the log has its own disk, those
+//! files are on the other one, so the data directory has a ballast too.
 //!
 //! Guarantees: with a complete ballast and no free space, the node can start [`STARTS_WITHOUT_SPACE`] times,
 //! or more often if the log's oldest segments can be compacted. Used files are recreated once there is space
@@ -38,7 +39,7 @@ pub const PREFIX: &str = "ballast-";
 /// Name of a ballast file that is still being written.
 const UNFINISHED: &str = "ballast-new";
 
-/// The ballast files of one log. Safe to share between threads.
+/// The ballast files in one directory. Safe to share between threads.
 pub struct Ballast {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -124,6 +125,9 @@ impl Ballast {
 impl Wal {
     /// Creates one missing ballast file if there is space, and returns whether it did. This call blocks.
     pub fn replenish_ballast(&self) -> io::Result<bool> {
-        self.shared.ballast.replenish()
+        if self.shared.ballast.replenish()? {
+            return Ok(true);
+        }
+        self.shared.data_ballast.as_ref().map_or(Ok(false), Ballast::replenish)
     }
 }

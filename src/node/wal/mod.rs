@@ -298,6 +298,8 @@ pub(crate) struct WalShared {
     /// The damage detected during recovery and since then.
     damage: Mutex<Vec<WalDamage>>,
     ballast: Arc<Ballast>,
+    /// See [`WalOptions::data_disk`].
+    data_ballast: Option<Ballast>,
     headroom: Headroom,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -385,10 +387,15 @@ impl Wal {
         }
         recovered.groups.cache_max_bytes = options.cache_bytes;
         let ballast = Arc::new(Ballast::open(disk.clone(), dir, options.segment_bytes)?);
+        let data_ballast = options
+            .data_disk
+            .map(|data| Ballast::open(data, Path::new(""), options.segment_bytes))
+            .transpose()?;
         let headroom = Headroom::new(options.segment_bytes, ballast.piece_bytes(), disk.free_bytes()?);
         let shared = Arc::new(WalShared {
             damage: Mutex::new(recovered.damage),
             ballast: ballast.clone(),
+            data_ballast,
             headroom,
             disk,
             dir: dir.to_owned(),
@@ -422,6 +429,9 @@ impl Wal {
         committer.roll(0)?;
         committer.spares.finish_startup();
         shared.ballast.free_space_for_startup()?;
+        if let Some(data_ballast) = &shared.data_ballast {
+            data_ballast.free_space_for_startup()?;
+        }
         let (queue, _stopped) = exec.consumer("wal", QUEUE_MAX, move |jobs| committer.commit(jobs));
         Ok(Wal { shared, queue })
     }

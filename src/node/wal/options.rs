@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use nodenomad_machine::disk::Disk;
 use nodenomad_machine::versions::VersionTracker;
 
 use super::GroupId;
@@ -42,6 +43,8 @@ pub struct WalOptions {
     /// A position that the log is known to have reached ([`super::ends_before`]). If the whole log is lost, the new one
     /// starts after it, so that it is never taken for an older copy.
     pub reached: u64,
+    /// The node's data directory, if the log has its own disk. It then gets a ballast too.
+    pub data_disk: Option<Arc<dyn Disk>>,
     /// Called once when the log has failed.
     pub on_failure: Option<FailureHook>,
     /// The cluster version, which determines the format version of each new segment.
@@ -64,6 +67,7 @@ impl Default for WalOptions {
             known: Vec::new(),
             sole: Vec::new(),
             reached: 0,
+            data_disk: None,
             on_failure: None,
             versions: VersionTracker::default(),
         }

@@ -72,6 +72,27 @@ fn log_opens_with_no_free_space() {
 }
 
 #[test]
+fn separate_data_disk_has_its_own_ballast() {
+    simulate(async {
+        let (log, data) = (SimDisk::new(), SimDisk::new());
+        let start = || {
+            let exec = Exec::Inline { delay: Duration::from_micros(100), gate: None };
+            let data_disk = Some(encrypted::mount(&data));
+            let options = WalOptions { segment_bytes: LARGE, data_disk, ..options() };
+            Wal::open(encrypted::mount(&log), Path::new("wal"), exec, options).unwrap()
+        };
+        assert_eq!(fill_ballast(&start()), 12);
+        for _ in 0..STARTS_WITHOUT_SPACE {
+            data.leave_free(0);
+            assert_eq!(fill_ballast(&start()), 0, "the ballast must not take the space back");
+            assert_eq!(data.free_bytes().unwrap(), SMALL);
+        }
+        data.set_capacity(1 << 40);
+        assert_eq!(fill_ballast(&start()) as u64, STARTS_WITHOUT_SPACE);
+    });
+}
+
+#[test]
 fn free_space_is_used_before_the_ballast() {
     simulate(async {
         let disk = SimDisk::new();

@@ -245,6 +245,19 @@ fn bootstrapping_at_the_address_of_a_known_cluster_needs_confirmation() {
 }
 
 #[test]
+fn doctor_checks_the_open_file_limit_that_a_node_would_have() {
+    let home = home();
+    let finding = |limits: &str| {
+        let mut shell = Command::new("/bin/sh");
+        shell.env_clear().env("HOME", home.path()).arg("-c").arg(format!("{limits} && exec \"$0\" doctor"));
+        let (_, stdout, stderr) = execute(shell.arg(crate::support::NOMAD));
+        stdout.lines().find(|line| line.contains("the open file limit")).expect(&stderr).to_owned()
+    };
+    assert!(finding("ulimit -n 256").contains("is 256; a node needs"));
+    assert_eq!(finding("ulimit -n 256 && ulimit -S -n 128"), finding("ulimit -n 256"));
+}
+
+#[test]
 fn a_closed_output_pipe_is_not_an_error() {
     let home = home();
     let (reader, writer) = std::io::pipe().expect("a pipe");

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use nodenomad_node::process::usage;
+use nodenomad_node::process::raise_open_file_limit;
 use nodenomad_tui::humanize;
 use nodenomad_tui::theme::Severity;
 
@@ -33,14 +33,17 @@ pub async fn check(data: Option<&Path>) -> Vec<Finding> {
 }
 
 fn files() -> Option<Finding> {
-    let limit = usage().max_fds?;
+    // A node raises its soft limit in the same way, so only the result matters.
+    let limit = raise_open_file_limit()?;
     Some(match limit < FILES_MIN {
         true => {
             let text = format!("the open file limit is {limit}; a node needs at least {FILES_MIN}");
             Finding::new(
                 Severity::Warning,
                 text,
-                format!("ulimit -n {FILES_MIN} in the shell that starts the node"),
+                format!(
+                    "raise the hard limit: ulimit -n {FILES_MIN} as root, or LimitNOFILE= in the systemd unit"
+                ),
             )
         }
         false => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::input::path_arg::path_parser;
 use crate::input::unlock_keys::UnlockKeyArgs;
 use crate::output::exit::Exit;
-use crate::output::failure::Failure;
+use crate::output::failure::{Failure, READ_ONLY_HINT};
 use nodenomad_node::disk::encrypted::WrappingKey;
 use nodenomad_node::disk::{Disk, is_newer_format, is_out_of_space};
 use nodenomad_node::storage::{self, StorageError};
@@ -75,6 +75,7 @@ pub fn refusal(what: String, error: &StorageError) -> Failure {
                 (Exit::Unreachable, "free some disk space and retry; no data is lost")
             }
             ErrorKind::PermissionDenied => (Exit::Forbidden, "rerun as a user with access to the directory"),
+            ErrorKind::ReadOnlyFilesystem => (Exit::Usage, READ_ONLY_HINT),
             ErrorKind::ResourceBusy => (Exit::Usage, "give each node its own --wal-dir"),
             ErrorKind::InvalidData => (Exit::Damaged, "keep the directory, and rejoin with an empty one"),
             _ => (Exit::Usage, "check that the path is a directory on a working disk"),

@@ -18,6 +18,9 @@ const LOGIN_HINT: &str =
     "nomad login, if your certificate has expired or was revoked; or ask an administrator for a new one";
 const UPGRADE_HINT: &str = "nomad upgrade shows what each node supports; install this release on all of them";
 
+/// The hint for a write to a read-only file system. The systemd unit makes all other paths read-only for a node.
+pub const READ_ONLY_HINT: &str = "use a writable file system; under systemd, add the directory to ReadWritePaths= (systemctl edit nodenomad)";
+
 /// The result of a command.
 pub type CommandResult = Result<Exit, Failure>;
 
@@ -56,6 +59,7 @@ impl Failure {
             io::ErrorKind::PermissionDenied => Failure::new(Exit::Forbidden, what)
                 .caused_by(error)
                 .hint("rerun as a user with access to the file, or use another path (see `nomad --help`)"),
+            io::ErrorKind::ReadOnlyFilesystem => Failure::usage(what).caused_by(error).hint(READ_ONLY_HINT),
             _ => Failure::usage(what).caused_by(error).hint("check that the path exists and is accessible"),
         }
     }

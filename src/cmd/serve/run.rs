@@ -17,7 +17,7 @@ use crate::cluster::session;
 use crate::encryption::{serve_rotations, watch_key_file};
 use crate::input::signals::Signals;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, Failure, OrFail, READ_ONLY_HINT};
 use crate::output::log;
 use crate::output::ui::Ui;
 use crate::private_file;
@@ -403,6 +403,9 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
     if has_io_cause(error, is_newer_format) {
         return (Exit::Usage, NEWER);
     }
+    if has_io_cause(error, |error| error.kind() == io::ErrorKind::ReadOnlyFilesystem) {
+        return (Exit::Usage, READ_ONLY_HINT);
+    }
     match error {
         StartError::NotInitialised { .. } => {
             (Exit::Usage, "rerun with --bootstrap, or with --join and --token")
@@ -414,7 +417,10 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
             io::ErrorKind::PermissionDenied => {
                 (Exit::Forbidden, "rerun as a user with access to the directory")
             }
-            _ => (Exit::Usage, "stop the other process that uses the directory, or use another --data"),
+            io::ErrorKind::ResourceBusy => {
+                (Exit::Usage, "stop the other process that uses the directory, or use another --data")
+            }
+            _ => (Exit::Usage, "check that --data is a directory on a working disk"),
         },
         StartError::Storage(_) => (Exit::Usage, RETRY),
         StartError::Token(_) => {
@@ -490,6 +496,24 @@ mod tests {
         let (exit, hint) = classify(&failed(io::ErrorKind::StorageFull));
         assert!(exit == Exit::Unreachable && hint.contains("disk space"), "{hint}");
         assert_eq!(classify(&failed(io::ErrorKind::InvalidData)).0, Exit::Damaged);
+    }
+
+    #[test]
+    fn read_only_directory_gets_a_hint_for_systemd() {
+        let config = Serve { data: Some("/d".into()), ..Serve::default() }.resolve().unwrap();
+        let read_only = || io::Error::from_raw_os_error(libc::EROFS);
+        let directory = |source| StartError::Directory { dir: "/d".into(), source };
+        let log = storage::StorageError::LogDir { dir: "/w".into(), source: read_only() };
+        for failure in [
+            Failure::from_io("cannot create the directory".to_owned(), &read_only()),
+            start_failure(&config, &directory(read_only())),
+            start_failure(&config, &StartError::Storage(log)),
+        ] {
+            assert!(failure.exit == Exit::Usage && failure.hint.contains("ReadWritePaths"), "{failure:?}");
+        }
+        let blames_a_process =
+            |kind: io::ErrorKind| classify(&directory(kind.into())).1.contains("other process");
+        assert!(blames_a_process(io::ErrorKind::ResourceBusy) && !blames_a_process(io::ErrorKind::Other));
     }
 
     #[test]

@@ -48,7 +48,8 @@ pub fn refusal(what: String, error: &StorageError) -> Failure {
         StorageError::NotEncrypted { .. } => (
             Exit::Usage,
             "start this node without a key; to encrypt its data, join a new node with a key and an empty \
-             directory, and then run nomad node remove on this one",
+             directory, and then run nomad node remove on this one; if it has never joined a cluster, empty its \
+             directory instead",
         ),
         StorageError::LogDirNeeded { .. } => (Exit::Usage, "rerun with --wal-dir DIR"),
         StorageError::LogMissing { .. } => (

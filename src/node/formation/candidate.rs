@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::disk::Disk;
 use crate::enrollment::{self, InitError, Initialised};
-use crate::member::{Bootstrap, FoundingTerms, read_file, write_file};
+use crate::member::{Bootstrap, FORMATION_FILE, FoundingTerms, read_file, write_file};
 use crate::wall_clock::WallClock;
 use nodenomad_model::formation::decision::{self, Decision, Founding, JoinTarget, Origin, Probe};
 use nodenomad_model::formation::reason::WaitReason;
@@ -36,7 +36,6 @@ use super::exchange::{self, PeerClient};
 use super::options::{FormationDeps, FormationOptions};
 use super::progress::Progress;
 
-const FILE: &str = "formation.json";
 /// The directories that hold data. Quarantined replicas stay in `replicas`.
 const DATA_DIRS: [&str; 3] = ["wal", "replicas", "sole"];
 /// How long a promise binds its sender.
@@ -170,7 +169,7 @@ fn check_cluster(options: &FormationOptions, found: &str) -> Result<(), Formatio
 }
 
 fn load_state(deps: &CandidateDeps) -> Result<State, InitError> {
-    let stored: Stored = match read_file(&*deps.disk, Path::new(FILE))? {
+    let stored: Stored = match read_file(&*deps.disk, Path::new(FORMATION_FILE))? {
         Some(bytes) => serde_json::from_slice(&bytes)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
         None => save(
@@ -190,7 +189,7 @@ fn load_state(deps: &CandidateDeps) -> Result<State, InitError> {
 
 fn save(disk: &dyn Disk, stored: Stored) -> io::Result<Stored> {
     let bytes = serde_json::to_vec_pretty(&stored).expect("the formation state serializes to JSON");
-    write_file(disk, Path::new(FILE), &bytes).map(|()| stored)
+    write_file(disk, Path::new(FORMATION_FILE), &bytes).map(|()| stored)
 }
 
 /// The result of acting on a decision: the initialized directory, or the reason to wait.

@@ -38,6 +38,8 @@ const FORMAT_VERSION: u32 = 2;
 const INDIRECT_FILE: &str = "membership";
 /// The file whose presence selects format version 2.
 pub(crate) const STORAGE_FILE: &str = "storage.json";
+/// The file with the state of a node that is waiting to join or found a cluster.
+pub const FORMATION_FILE: &str = "formation.json";
 /// Maximum size of a file that [`read_file`] reads, in bytes.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 

@@ -82,10 +82,7 @@ impl Storage {
             (None, None) => {}
         }
         if let (None, Some(unlock)) = (&encryption, keys.first()) {
-            let own_files = ["keys.json", "keys.new", member::STORAGE_FILE, "storage.new"];
-            if let Some(found) = log_dir::first_entry(&*stored, &own_files)? {
-                return Err(StorageError::NotEncrypted { found });
-            }
+            clear_for_encryption(&*stored)?;
             Encryption::create(&*stored, unlock, secrets)?;
             layout.encrypted = true;
             layout.save(&*stored)?;
@@ -134,6 +131,22 @@ pub fn open_read_only(
 pub fn read_key_file(data_dir: &Path) -> io::Result<Option<KeyFile>> {
     let stored = OverlayDisk(data_dir.to_owned());
     Layout::load(&stored)?.encrypted.then(|| KeyFile::load(&stored)).transpose()
+}
+
+/// Checks that the directory holds no data, and removes what a node leaves that has only waited for a cluster. Those
+/// files would be read as encrypted ones. A node that has sent a join request also has its private key here.
+fn clear_for_encryption(stored: &dyn Disk) -> Result<(), StorageError> {
+    let own_files = ["keys.json", "keys.new", member::STORAGE_FILE, "storage.new"];
+    let leftovers = [member::FORMATION_FILE, "formation.new", "http-address", "http-address.new"];
+    if let Some(found) = log_dir::first_entry(stored, &[own_files, leftovers].concat())? {
+        return Err(StorageError::NotEncrypted { found });
+    }
+    for path in leftovers.map(Path::new) {
+        if stored.exists(path)? {
+            stored.remove(path)?;
+        }
+    }
+    Ok(stored.sync_dir(Path::new(""))?)
 }
 
 fn load_layout(stored: &dyn Disk) -> io::Result<Layout> {

@@ -105,6 +105,28 @@ fn existing_directory_cannot_be_encrypted() {
 }
 
 #[test]
+fn directory_of_a_node_that_has_only_waited_can_be_encrypted() {
+    let waited = || {
+        let data = SimDisk::new();
+        for name in [member::FORMATION_FILE, "http-address"] {
+            write_file(&data, Path::new(name), b"plain").unwrap();
+        }
+        data
+    };
+    for steps in 0..20 {
+        let data = waited();
+        data.stop_after(steps);
+        drop(open(&data, None, &[key(1)]));
+        let storage = open(&data.power_cut(&Rng::from_seed(u64::from(steps))), None, &[key(1)]).unwrap();
+        assert!(storage.encryption.is_some());
+        assert_eq!(read_file(&*storage.disk, Path::new(member::FORMATION_FILE)).unwrap(), None);
+    }
+    let joining = waited();
+    write_file(&joining, Path::new("joining.bin"), b"a private key").unwrap();
+    assert!(matches!(refusal(&joining, None, &[key(1)]), StorageError::NotEncrypted { .. }));
+}
+
+#[test]
 fn member_file_has_a_format_that_older_releases_refuse() {
     let member_file = |data: &SimDisk| read_file(data, Path::new(member::FILE)).unwrap().unwrap();
     for data in [create(None, &[key(1)]), create(Some(&SimDisk::new()), &[])] {

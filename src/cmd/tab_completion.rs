@@ -1,4 +1,4 @@
-//! Dynamic tab completion of commands, options, and the IDs that currently exist in the cluster.
+//! Dynamic tab completion of commands, options, settings, and the IDs that currently exist in the cluster.
 //!
 //! The shell's script ([`crate::completions`]) runs this program with [`VARIABLE`] set and with the arguments
 //! typed so far. An argument of an ID type is completed from the cluster that those arguments select.
@@ -20,6 +20,7 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::completions::VARIABLE;
 use nodenomad_client::Client;
+use nodenomad_model::config;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 
 /// How long to wait for the cluster.
@@ -40,9 +41,9 @@ fn parse_global(typed_args: &Vec<OsString>) -> Option<Global> {
     Some(Global { timeout: Some(TIMEOUT), ..global })
 }
 
-/// Attaches completion candidates to every argument that is an ID or a context name.
+/// Attaches completion candidates to every argument that is an ID, or the name of a context or a setting.
 fn with_candidates(command: clap::Command, global: &Option<Global>) -> clap::Command {
-    let is_context = command.get_name() == "context";
+    let parent = command.get_name().to_owned();
     let command = command.mut_args(|arg| {
         let found = match arg.get_value_parser().type_id() {
             id if id == TypeId::of::<ShardId>() => cluster_candidates(global, shards),
@@ -53,9 +54,17 @@ fn with_candidates(command: clap::Command, global: &Option<Global>) -> clap::Com
         };
         arg.add(found)
     });
-    command.mut_subcommands(|subcommand| match is_context && matches!(subcommand.get_name(), "use" | "rm") {
-        true => subcommand.mut_arg("name", |name| name.add(ArgValueCandidates::new(contexts))),
-        false => with_candidates(subcommand, global),
+    command.mut_subcommands(|subcommand| {
+        let names: fn() -> Vec<CompletionCandidate> = match (parent.as_str(), subcommand.get_name()) {
+            ("context", "use" | "rm") => contexts,
+            ("config", _) => settings,
+            _ => return with_candidates(subcommand, global),
+        };
+        // `mut_arg` would move the argument behind the other positional ones.
+        subcommand.mut_args(|arg| match arg.get_id() == "name" {
+            true => arg.add(ArgValueCandidates::new(names)),
+            false => arg,
+        })
     })
 }
 
@@ -109,6 +118,10 @@ fn contexts() -> Vec<CompletionCandidate> {
     names.into_iter().map(CompletionCandidate::new).collect()
 }
 
+fn settings() -> Vec<CompletionCandidate> {
+    config::added::all().into_iter().map(|setting| candidate(setting.name, setting.doc.to_owned())).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,6 +132,20 @@ mod tests {
         let typed = parse_global(&typed_args("nomad migrate -c prod --shard ")).unwrap();
         assert_eq!((typed.context.as_deref(), typed.timeout), (Some("prod"), Some(TIMEOUT)));
         assert!(parse_global(&typed_args("nomad kv get -e 1.2.3.4:5 --nonsense")).is_some());
+    }
+
+    #[test]
+    fn names_of_settings_are_completed() {
+        let complete = |line: &str| {
+            let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let (mut tree, last) = (with_candidates(cli::command(), &None), args.len() - 1);
+            let found = clap_complete::engine::complete(&mut tree, args, last, None).unwrap();
+            found.iter().any(|one| one.get_value() == "silent_after_ms")
+        };
+        for command in ["get", "set", "reset", "history"] {
+            assert!(complete(&format!("nomad config {command} sil")), "{command}");
+        }
+        assert!(!complete("nomad config set replicas sil"));
     }
 
     #[test]

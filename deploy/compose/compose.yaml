@@ -26,7 +26,7 @@ x-node: &node
 x-environment: &environment
   NODENOMAD_PEERS: n1:7300,n2:7300,n3:7300
   NODENOMAD_SECRET_FILE: /run/secrets/cluster
-  NODENOMAD_REDIS: 0.0.0.0:7379
+  NODENOMAD_REDIS: "[::]:7379"
 
 services:
   n1:

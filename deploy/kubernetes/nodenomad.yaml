@@ -176,10 +176,10 @@ spec:
             - name: NODENOMAD_DATA
               value: /data
             - name: NODENOMAD_LISTEN
-              value: 0.0.0.0:7300
+              value: "[::]:7300"
             # Patches identify a port by its number alone, so TCP cannot share 7300 with UDP.
             - name: NODENOMAD_HTTP
-              value: 0.0.0.0:7301
+              value: "[::]:7301"
             - name: NODENOMAD_HTTP_HOST
               value: nodenomad,nodenomad.$(POD_NAMESPACE),nodenomad.$(POD_NAMESPACE).svc,nodenomad.$(POD_NAMESPACE).svc.cluster.local
             # The gateways stay open until the Service has stopped sending clients to this pod.

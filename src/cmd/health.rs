@@ -4,7 +4,7 @@
 //! no context and no credentials.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -101,11 +101,8 @@ impl Health {
             (None, None, None, None) => LISTEN_DEFAULT.to_string(),
         };
         match address.parse::<SocketAddr>() {
-            Ok(wildcard) if wildcard.ip().is_unspecified() => {
-                let loopback: IpAddr =
-                    if wildcard.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
-                Ok(SocketAddr::new(loopback, wildcard.port()).to_string())
-            }
+            // A listener on `[::]` also accepts IPv4, and a container may lack `::1`.
+            Ok(wildcard) if wildcard.ip().is_unspecified() => Ok(format!("127.0.0.1:{}", wildcard.port())),
             _ if is_endpoint(&address) => Ok(address),
             _ => Err(Failure::new(Exit::No, invalid_endpoint_message(&address)).hint("--http HOST:PORT")),
         }
@@ -146,9 +143,9 @@ mod tests {
             Health { live: false, data, http }.address(http_variable, data_variable)
         };
         assert_eq!(address(text("db:1"), None, text("0.0.0.0:3"), dir()).unwrap(), "db:1");
-        assert_eq!(address(None, dir(), text("0.0.0.0:3"), None).unwrap(), "[::1]:2");
+        assert_eq!(address(None, dir(), text("0.0.0.0:3"), None).unwrap(), "127.0.0.1:2");
         assert_eq!(address(None, None, text("0.0.0.0:3"), dir()).unwrap(), "127.0.0.1:3");
-        assert_eq!(address(None, None, text("0.0.0.0:0"), dir()).unwrap(), "[::1]:2");
+        assert_eq!(address(None, None, text("0.0.0.0:0"), dir()).unwrap(), "127.0.0.1:2");
         assert_eq!(address(None, None, None, None).unwrap(), "127.0.0.1:7300");
         assert_eq!(address(text("db"), None, None, None).unwrap_err().exit, Exit::No);
         assert_eq!(address(None, Some(folder.path().join("none")), None, None).unwrap_err().exit, Exit::No);

@@ -7,18 +7,20 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::sleep;
 
 use super::transport::source_network;
 
 /// How long the listener waits after an accept error.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The number of connections that can wait to be accepted, as with `TcpListener::bind`.
+const BACKLOG: u32 = 128;
 
 /// Limits on the number of open connections.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +53,15 @@ impl Listener {
 
     /// Binds a listener whose connections count against limits that other listeners share.
     pub async fn bind_sharing(address: SocketAddr, limiter: Arc<ConnectionLimiter>) -> io::Result<Listener> {
-        Ok(Listener { tcp: TcpListener::bind(address).await?, limiter })
+        if address.ip() != Ipv6Addr::UNSPECIFIED {
+            return Ok(Listener { tcp: TcpListener::bind(address).await?, limiter });
+        }
+        let socket = TcpSocket::new_v6()?;
+        // Like the UDP socket, `[::]` also accepts IPv4, whatever the system's default is.
+        let _ = socket2::SockRef::from(&socket).set_only_v6(false);
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        Ok(Listener { tcp: socket.listen(BACKLOG)?, limiter })
     }
 
     /// Returns the local address of the listener.

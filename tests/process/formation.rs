@@ -1,9 +1,9 @@
 //! Automatic cluster formation with real processes, QUIC and certificates. `tests/cluster/formation` has the failures.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::support::commands::{eventually, succeeds};
-use crate::support::{Cluster, NOMAD};
+use crate::support::{Cluster, NOMAD, free_port};
 
 #[tokio::test]
 async fn three_nodes_form_a_cluster_and_replace_a_wiped_disk() {
@@ -41,4 +41,20 @@ async fn three_nodes_form_a_cluster_and_replace_a_wiped_disk() {
     client.put(b"later", "2").await.unwrap();
     let founders = cluster.nodes.iter().filter(|node| node.log().contains("founding a new, empty cluster"));
     assert_eq!(founders.count(), 1);
+}
+
+#[test]
+fn node_takes_its_port_from_the_list() {
+    let (home, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
+    let secret = Command::new(NOMAD).args(["token", "secret"]).output().unwrap();
+    std::fs::write(home.path().join("secret"), secret.stdout).unwrap();
+    let line = format!("serve --data n1 --peers {address} --secret-file secret --single-node --no-context");
+    let mut serve = Command::new(NOMAD);
+    serve.args(line.split(' ')).current_dir(home.path()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut node = serve.spawn().unwrap();
+    let recorded = || std::fs::read_to_string(home.path().join("n1/http-address")).ok();
+    eventually(|| recorded().is_some() || node.try_wait().unwrap().is_some());
+    node.kill().unwrap();
+    node.wait().unwrap();
+    assert_eq!(recorded(), Some(format!("{address}\n")));
 }

@@ -125,11 +125,10 @@ mod tests {
         );
         assert!(check(&Serve { new_cluster: true, ..serve.clone() }).is_ok());
         assert!(check(&Serve { listen: "127.0.0.1:7301".parse().ok(), ..serve.clone() }).is_ok());
-        let everywhere = "0.0.0.0:7300".parse().ok();
-        let named = |name: &str| Serve { listen: everywhere, advertise: Some(name.into()), ..serve.clone() };
+        let everywhere = Serve { listen: "0.0.0.0:7300".parse().ok(), ..serve.clone() };
+        let named = |name: &str| Serve { advertise: Some(name.into()), ..everywhere.clone() };
         assert!(check(&named("127.0.0.1:7300")).is_err() && check(&named("db:7300")).is_ok());
-        let config =
-            ServeConfig { listen: everywhere.unwrap(), advertise: None, ..serve.clone().resolve().unwrap() };
+        let config = everywhere.resolve().unwrap();
         assert!(is_reachable_at(&config, "127.0.0.1:7300"));
         assert!(!is_reachable_at(&config, "127.0.0.1:7301") && !is_reachable_at(&config, "192.0.2.1:7300"));
         // An existing node does not create a new cluster.

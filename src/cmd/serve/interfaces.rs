@@ -2,7 +2,7 @@
 //! excluding loopback and link-local addresses.
 //!
 //! It only queries the operating system and sends no packets. It does not know the network topology, so it
-//! cannot choose among several addresses.
+//! only recognizes the bridges of container engines and hypervisors by their names.
 
 use std::ffi::CStr;
 use std::io;
@@ -15,27 +15,43 @@ pub struct Interface {
     pub name: String,
 }
 
-/// Returns the addresses that a node could advertise if it listens on the wildcard address `listen`.
-pub fn reachable(listen: IpAddr) -> io::Result<Vec<Interface>> {
-    Ok(candidates(listen, running()?))
+/// The address families that a node can advertise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Families {
+    Ipv4Only,
+    Ipv4First,
+    Ipv6First,
 }
 
-fn candidates(listen: IpAddr, interfaces: Vec<Interface>) -> Vec<Interface> {
+/// Returns the best addresses to advertise for a node that listens on all of `interfaces`.
+pub fn reachable(families: Families, interfaces: &[Interface]) -> Vec<Interface> {
     let is_routable = |address: IpAddr| match address {
         IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+        IpAddr::V6(_) if families == Families::Ipv4Only => false,
         IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
     };
     let mut routable: Vec<Interface> =
-        interfaces.into_iter().filter(|interface| is_routable(interface.address)).collect();
+        interfaces.iter().filter(|interface| is_routable(interface.address)).cloned().collect();
     routable.sort();
     routable.dedup_by(|interface, other| interface.address == other.address);
-    // A socket on the IPv6 wildcard address also accepts IPv4.
-    let (v4, v6): (Vec<_>, Vec<_>) = routable.into_iter().partition(|interface| interface.address.is_ipv4());
-    if listen.is_ipv4() || v6.is_empty() { v4 } else { v6 }
+    let rank = |interface: &Interface| {
+        (is_local_bridge(&interface.name), interface.address.is_ipv6() != (families == Families::Ipv6First))
+    };
+    let best = routable.iter().map(rank).min();
+    routable.retain(|interface| Some(rank(interface)) == best);
+    routable
+}
+
+/// Whether the interface connects only the containers or virtual machines on this machine.
+fn is_local_bridge(name: &str) -> bool {
+    // Docker names its further networks after their IDs. Other names with this prefix can be real networks.
+    let is_docker_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    ["docker", "podman", "cni", "virbr", "lxcbr", "lxdbr"].iter().any(|prefix| name.starts_with(prefix))
+        || name.strip_prefix("br-").is_some_and(is_docker_id)
 }
 
 /// All addresses of interfaces that are up and connected.
-fn running() -> io::Result<Vec<Interface>> {
+pub fn running() -> io::Result<Vec<Interface>> {
     let mut first = std::ptr::null_mut();
     // SAFETY: `getifaddrs` stores a list in `first`. The list is freed below and not used afterwards.
     if unsafe { libc::getifaddrs(&mut first) } != 0 {
@@ -100,11 +116,21 @@ mod tests {
             ("eth0", "2001:db8::5"),
             ("eth1", "169.254.3.4"),
         ]);
-        let found = |listen: &str| candidates(listen.parse().unwrap(), all.clone());
-        assert_eq!(found("0.0.0.0"), interfaces(&[("eth0", "10.0.0.5")]));
-        assert_eq!(found("::"), interfaces(&[("eth0", "2001:db8::5")]));
+        assert_eq!(reachable(Families::Ipv4Only, &all), interfaces(&[("eth0", "10.0.0.5")]));
+        assert_eq!(reachable(Families::Ipv6First, &all), interfaces(&[("eth0", "2001:db8::5")]));
         let old = interfaces(&[("lo", "::1"), ("eth0", "10.0.0.5"), ("eth0.7", "10.0.0.5")]);
-        assert_eq!(candidates("::".parse().unwrap(), old), interfaces(&[("eth0", "10.0.0.5")]));
+        assert_eq!(reachable(Families::Ipv6First, &old), interfaces(&[("eth0", "10.0.0.5")]));
+    }
+
+    #[test]
+    fn local_bridges_are_the_last_choice() {
+        let all = interfaces(&[
+            ("br-lan", "10.0.0.5"),
+            ("docker0", "172.17.0.1"),
+            ("br-0123456789ab", "172.18.0.1"),
+        ]);
+        assert_eq!(reachable(Families::Ipv4Only, &all), all[..1]);
+        assert_eq!(reachable(Families::Ipv4Only, &all[1..]), all[1..]);
     }
 
     #[test]

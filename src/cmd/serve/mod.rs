@@ -14,6 +14,7 @@ mod settings_file;
 pub mod interfaces;
 pub mod peers;
 pub mod options;
+mod addresses;
 mod contexts;
 mod backups;
 pub mod systemd;

@@ -5,8 +5,9 @@
 //! `--new-cluster`, a one-time confirmation that exists only as a flag. An unknown key in the file is an
 //! error. This module does not touch the data directory.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
@@ -17,7 +18,6 @@ use crate::input::path_arg::{expand_tilde, path_parser};
 use crate::input::unlock_keys::{KeySource, UnlockKeyArgs};
 use crate::output::failure::Failure;
 use crate::output::log::LogFormat;
-use crate::serve::interfaces::Interface;
 use crate::serve::peers::{LAN, PeerConfig};
 use crate::serve::settings_file;
 use nodenomad_http::HttpOptions;
@@ -103,10 +103,11 @@ pub struct Serve {
     #[arg(long, env = "NODENOMAD_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
 
-    /// UDP address for nodes and clients; port 0 picks a free port and reuses it on restart [default:
-    /// 127.0.0.1:7300, or 0.0.0.0:7300 if --peers is `lan` or names another machine]
-    #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_LISTEN", hide_env_values = true, value_parser = parse_listen_address)]
-    pub listen: Option<SocketAddr>,
+    /// UDP address for nodes and clients; :PORT means all IPv4 and IPv6 addresses; port 0 picks a free port and
+    /// reuses it on restart [default: 127.0.0.1:7300, or all addresses if --peers can name another machine, with the
+    /// port of this machine's entry]
+    #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_LISTEN", hide_env_values = true, value_parser = Listen::from_str)]
+    pub listen: Option<Listen>,
 
     /// TCP address for REST, gRPC, the web console, health checks and metrics [default: same as --listen]
     #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_HTTP", hide_env_values = true, value_parser = parse_listen_address)]
@@ -136,8 +137,8 @@ pub struct Serve {
     )]
     pub http_proxy: Vec<IpAddr>,
 
-    /// Address at which others reach this node, if it differs from --listen [default with 0.0.0.0: the
-    /// machine's address, if it has only one]
+    /// Address at which others reach this node, if it differs from --listen [default on all addresses: this
+    /// machine's entry in --peers, or its address if it has only one]
     #[arg(long, value_name = "HOST:PORT", env = "NODENOMAD_ADVERTISE", hide_env_values = true)]
     pub advertise: Option<String>,
 
@@ -239,6 +240,44 @@ pub struct Serve {
     pub log_level: Option<String>,
 }
 
+/// The value of `--listen`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum Listen {
+    At(SocketAddr),
+    /// `:PORT`. Unlike with `[::]:PORT`, the node prefers to advertise an IPv4 address.
+    Everywhere(u16),
+}
+
+impl Listen {
+    fn address(self) -> SocketAddr {
+        match self {
+            Listen::At(address) => address,
+            Listen::Everywhere(port) => SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port),
+        }
+    }
+}
+
+impl FromStr for Listen {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Listen, String> {
+        match text.strip_prefix(':').and_then(|port| port.parse().ok()) {
+            Some(port) => Ok(Listen::Everywhere(port)),
+            None => parse_listen_address(text).map(Listen::At),
+        }
+    }
+}
+
+impl TryFrom<String> for Listen {
+    type Error = &'static str;
+
+    /// An error about the settings file must not quote the value.
+    fn try_from(text: String) -> Result<Listen, &'static str> {
+        text.parse().map_err(|_| "expected IP:PORT or :PORT")
+    }
+}
+
 /// How a node starts if its data directory does not belong to a cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartMode {
@@ -262,6 +301,9 @@ pub struct ServeConfig {
     pub lan: bool,
     pub listen: SocketAddr,
     pub http: SocketAddr,
+    /// `--listen` and `--http`. Without them, the node's entry in `--peers` can still change the addresses above.
+    pub given_listen: Option<Listen>,
+    pub given_http: Option<SocketAddr>,
     pub http_options: HttpOptions,
     pub advertise: Option<String>,
     pub redis: Option<SocketAddr>,
@@ -348,11 +390,15 @@ impl Serve {
         let data = self.data.or(file.data).ok_or_else(|| {
             Failure::usage("no data directory was specified").hint("nomad serve --data DIR ...")
         })?;
-        let listen = self.listen.or(file.listen).unwrap_or_else(|| match &start_mode {
+        let (given_listen, given_http) = (self.listen.or(file.listen), self.http.or(file.http));
+        let listen = match (given_listen, &start_mode) {
+            (Some(listen), _) => listen.address(),
             _ if lan => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), LISTEN_DEFAULT.port()),
-            StartMode::Peers(peers) => peers.default_listen(LISTEN_DEFAULT),
+            (_, StartMode::Peers(peers)) if !peers.is_local() => {
+                Listen::Everywhere(LISTEN_DEFAULT.port()).address()
+            }
             _ => LISTEN_DEFAULT,
-        });
+        };
         let mut split_at = if self.split_at.is_empty() { file.split_at } else { self.split_at };
         // The order of the split keys is irrelevant.
         split_at.sort();
@@ -366,7 +412,9 @@ impl Serve {
             start_mode,
             lan,
             listen,
-            http: self.http.or(file.http).unwrap_or(listen),
+            http: given_http.unwrap_or(listen),
+            given_listen,
+            given_http,
             http_options: HttpOptions {
                 guest: self.http_user.or(file.http_user),
                 hosts: if self.http_host.is_empty() { file.http_host } else { self.http_host },
@@ -513,30 +561,6 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
 fn setting_names() -> Vec<String> {
     let command = <Serve as clap::Args>::augment_args(clap::Command::new("serve"));
     command.get_arguments().filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
-}
-
-/// Chooses the address to advertise for a node that listens on all addresses without `--advertise`. Fails if
-/// the machine has several addresses, because only the operator knows which is right.
-pub fn advertise_address(listen: SocketAddr, found: &[Interface]) -> Result<String, Failure> {
-    let at = |address: IpAddr| match (listen.port(), address) {
-        // The port is not known until the socket is bound.
-        (0, IpAddr::V6(address)) => format!("[{address}]"),
-        (0, address) => address.to_string(),
-        (port, address) => SocketAddr::new(address, port).to_string(),
-    };
-    match found {
-        // The machine has no network, so only local peers are possible.
-        [] => Ok(at(Ipv4Addr::LOCALHOST.into())),
-        [one] => Ok(at(one.address)),
-        [first, ..] => {
-            let all: Vec<_> = found.iter().map(|one| format!("{} ({})", one.address, one.name)).collect();
-            let option = if listen.port() == 0 { "--listen" } else { "--advertise" };
-            let chosen = SocketAddr::new(first.address, listen.port());
-            Err(Failure::usage("cannot choose which of several addresses to advertise")
-                .because(format!("this machine has {}", all.join(", ")))
-                .hint(format!("rerun with {option} {chosen}, or with another of these addresses")))
-        }
-    }
 }
 
 fn resolve_start_mode(

@@ -1,6 +1,6 @@
 //! Validates the options of automatic cluster formation, and opens the secret file.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
@@ -57,15 +57,9 @@ impl PeerConfig {
         Ok(PeerConfig { founders, secret_file, single_node, cluster_id })
     }
 
-    /// Returns `default`, but on all interfaces if a founder is on another machine.
-    pub fn default_listen(&self, default: SocketAddr) -> SocketAddr {
-        let is_local = |name: &String| {
-            name.starts_with("localhost:") || name.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_loopback())
-        };
-        match self.founders.iter().all(is_local) {
-            true => default,
-            false => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), default.port()),
-        }
+    /// Whether all founders are on this machine.
+    pub fn is_local(&self) -> bool {
+        self.founders.iter().all(|name| is_loopback_name(name))
     }
 
     /// Reads the secret file, and returns the node's options.
@@ -82,4 +76,9 @@ impl PeerConfig {
             split_at: split_at.to_vec(),
         })
     }
+}
+
+/// Whether `HOST:PORT` stands for this machine wherever it is used.
+pub fn is_loopback_name(name: &str) -> bool {
+    name.starts_with("localhost:") || name.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_loopback())
 }

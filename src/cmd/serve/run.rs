@@ -21,9 +21,9 @@ use crate::output::failure::{CommandResult, Failure, OrFail, READ_ONLY_HINT};
 use crate::output::log;
 use crate::output::ui::Ui;
 use crate::private_file;
-use crate::serve::options::{Serve, ServeConfig, StartMode, advertise_address};
+use crate::serve::options::{Serve, ServeConfig, StartMode};
 use crate::serve::systemd::Notifier;
-use crate::serve::{backups, contexts, interfaces};
+use crate::serve::{addresses, backups, contexts};
 use nodenomad_gateway::Host;
 use nodenomad_gateway::operator_certificate::OperatorCertificate;
 use nodenomad_model::locality::Locality;
@@ -58,10 +58,8 @@ impl Serve {
         use_small_pages();
         let ui = global.ui();
         let mut config = self.resolve()?;
-        if config.listen.ip().is_unspecified() && config.advertise.is_none() {
-            config.advertise = Some(detect_advertise_address(config.listen)?);
-        }
         log::start(&ui, config.log_format, &config.log_level)?;
+        addresses::complete(&mut config).await?;
         raise_file_limit();
         // Without a home directory there are no contexts to check.
         if let Ok(contexts) = Contexts::for_current_user() {
@@ -112,16 +110,6 @@ async fn stop(server: &Server, notifier: Option<Notifier>, delay: Duration) -> C
     }
     server.shutdown().await;
     Ok(Exit::Done)
-}
-
-/// Determines the address to advertise for a node that listens on all addresses.
-fn detect_advertise_address(listen: SocketAddr) -> Result<String, Failure> {
-    let found = interfaces::reachable(listen.ip()).map_err(|error| {
-        Failure::usage("cannot list this machine's network addresses")
-            .caused_by(&error)
-            .hint("rerun with --advertise HOST:PORT")
-    })?;
-    advertise_address(listen, &found)
 }
 
 /// Disables transparent huge pages. Each replica reserves several MiB for queues that are almost always

@@ -89,7 +89,10 @@ async fn negotiate(gateway: &Gateway, stream: TcpStream) -> Option<(Box<dyn Stre
     let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX_BYTES);
     let start = timeout(FIRST_REQUEST_TIMEOUT, peek_start(&stream)).await.ok()??;
     let is_tls = start[0] == tls::FIRST_BYTE;
-    let transport = Transport { remote: stream.peer_addr().ok()?, local: stream.local_addr().ok()?, is_tls };
+    let mut remote = stream.peer_addr().ok()?;
+    // A listener on `[::]` reports an IPv4 client as `::ffff:10.0.0.1`.
+    remote.set_ip(remote.ip().to_canonical());
+    let transport = Transport { remote, local: stream.local_addr().ok()?, is_tls };
     if !is_tls {
         return Some((Box::new(stream), Peer { transport, certificate: None }, start == *HTTP2_PREFACE));
     }

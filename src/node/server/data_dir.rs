@@ -39,7 +39,7 @@ use nodenomad_net::wire::JoinRequest;
 use super::lan::{Filter, Lan};
 use super::{InitMode, ReadyInfo, ServerOptions, StartError};
 
-const NODE_FILE: &str = "node.json";
+pub const NODE_FILE: &str = "node.json";
 
 /// How long a joining node keeps retrying.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! Remote access to the Redis gateway: TLS and authentication. To appear remote, the tests connect to a
 //! non-loopback address of this machine.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -19,8 +19,8 @@ use crate::support::Cluster;
 /// Starts a node whose gateway listens on all addresses, and returns a non-loopback address of the gateway.
 /// Returns `None` if this machine has no such address.
 fn start_public_gateway(args: &[&str]) -> Option<(Cluster, SocketAddr)> {
-    let everywhere: IpAddr = "0.0.0.0".parse().unwrap();
-    let Some(own) = interfaces::reachable(everywhere).unwrap().into_iter().next() else {
+    let found = interfaces::reachable(interfaces::Families::Ipv4Only, &interfaces::running().unwrap());
+    let Some(own) = found.first() else {
         crate::support::skip("address", "this machine has only loopback addresses");
         return None;
     };

@@ -103,15 +103,15 @@ env:
   - name: NODENOMAD_DATA
     value: /data
   - name: NODENOMAD_LISTEN
-    value: 0.0.0.0:7300
+    value: "[::]:7300"
   # Patches identify a port by its number alone, so TCP cannot share 7300 with UDP.
   - name: NODENOMAD_HTTP
-    value: 0.0.0.0:7301
+    value: "[::]:7301"
   - name: NODENOMAD_HTTP_HOST
     value: {{ concat $hosts .Values.gateways.hosts | join "," }}
   {{- if .Values.gateways.redis }}
   - name: NODENOMAD_REDIS
-    value: 0.0.0.0:7379
+    value: "[::]:7379"
   {{- end }}
   # The gateways stay open until the Service has stopped sending clients to this pod.
   - name: NODENOMAD_SHUTDOWN_DELAY

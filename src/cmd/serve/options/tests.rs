@@ -160,23 +160,11 @@ fn weight_and_zone_length_are_bounded() {
 }
 
 #[test]
-fn wildcard_listener_advertises_the_only_address() {
-    let chosen = |listen: &str, found: &[&str]| {
-        let interface = |address: &&str| Interface { address: address.parse().unwrap(), name: "eth0".into() };
-        advertise_address(listen.parse().unwrap(), &found.iter().map(interface).collect::<Vec<_>>())
-    };
-    assert_eq!(chosen("0.0.0.0:7300", &["10.0.0.5"]).unwrap(), "10.0.0.5:7300");
-    assert_eq!(chosen("[::]:7300", &["2001:db8::5"]).unwrap(), "[2001:db8::5]:7300");
-    assert_eq!(chosen("[::]:0", &["2001:db8::5"]).unwrap(), "[2001:db8::5]");
-    assert_eq!(chosen("0.0.0.0:7300", &[]).unwrap(), "127.0.0.1:7300");
-    let failure = chosen("0.0.0.0:7300", &["10.0.0.5", "10.1.0.5"]).unwrap_err();
-    assert!(failure.because[0].contains("10.0.0.5 (eth0), 10.1.0.5 (eth0)"), "{failure:?}");
-    assert!(failure.exit == Exit::Usage && failure.hint.contains("--advertise 10.0.0.5:7300"), "{failure:?}");
-    assert_eq!(
-        resolve("--data /d --listen 0.0.0.0:7300", "").unwrap().advertise,
-        None,
-        "it is determined at startup"
-    );
+fn listen_address_without_an_ip_means_both_families() {
+    for (flags, file) in [("--data /d --listen :1", ""), ("--data /d", "listen = ':1'")] {
+        assert_eq!(resolve(flags, file).unwrap().listen.to_string(), "[::]:1");
+    }
+    assert!([":", "::1", ":65536", "db:1"].iter().all(|text| text.parse::<Listen>().is_err()));
 }
 
 #[test]

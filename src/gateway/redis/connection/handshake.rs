@@ -7,6 +7,7 @@
 //! client that sends nothing is disconnected after a short timeout. Local clients have no such timeout.
 
 use std::io;
+use std::net::SocketAddr;
 
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -37,7 +38,9 @@ pub enum HandshakeError {
 }
 
 pub async fn accept(gateway: &RedisGateway, stream: TcpStream) -> Result<(Transport, Peer), HandshakeError> {
-    let (from, to) = (stream.peer_addr()?, stream.local_addr()?);
+    // A listener on `[::]` reports IPv4 addresses as `::ffff:10.0.0.1`.
+    let [from, to] = [stream.peer_addr()?, stream.local_addr()?]
+        .map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
     let mut first = [0];
     let read = match is_local(to) {
         true => stream.peek(&mut first).await?,

@@ -138,7 +138,8 @@ mod tests {
     fn names_of_settings_are_completed() {
         let complete = |line: &str| {
             let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let (mut tree, last) = (with_candidates(cli::command(), &None), args.len() - 1);
+            let mut tree = with_candidates(cli::command(), &None);
+            let last = args.len() - 1;
             let found = clap_complete::engine::complete(&mut tree, args, last, None).unwrap();
             found.iter().any(|one| one.get_value() == "silent_after_ms")
         };

@@ -33,6 +33,7 @@ pub use super::enrollment::IDENTITY_FILE;
 use super::enrollment::{InitError, Initialised};
 use super::formation::candidate::FormationError;
 use super::formation::options::FormationOptions;
+use super::formation::registry;
 use super::heap;
 use super::history::recorder::Recorder;
 use super::http::STARTING;
@@ -231,6 +232,10 @@ impl Server {
             lan.announce(&Announcement { node: ready.member.node, cluster_id, ca_fingerprint, address })?;
             let book = node.requests.addresses.clone();
             node.until_stopped(lan.clone().search(cluster_id.clone(), book, transport.clone()));
+        }
+        if let InitMode::Peers(FormationOptions { registry: Some(source), .. }) = &options.start {
+            let book = node.requests.addresses.clone();
+            node.until_stopped(registry::search(source.clone(), book, transport.clone()));
         }
         if let Some(identity) = &ready.identity {
             // The certificate may have expired while the node was down. Until it is renewed, peers reject

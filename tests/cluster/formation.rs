@@ -4,4 +4,5 @@
 mod fleet;
 mod founding;
 mod lost_disks;
+mod registry;
 mod secrets;

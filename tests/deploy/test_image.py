@@ -37,6 +37,10 @@ def test_a_node_serves_under_its_name_and_restores_a_backup(image: Image, networ
     node = container.start()
     node.wait_until((data / "node.json").exists, "the node is ready")
 
+    container.exec("/nomad", "health", "--live")
+    if Path("/proc/net/if_inet6").exists():
+        container.exec("/nomad", "health", "--live", "--http=[::1]:7300")
+
     # The image has no nsswitch.conf and no resolver libraries.
     container.admin("--endpoint=db:7300", "kv", "put", "/greeting", "hello")
     container.admin("backup", "now", "/backups/first")

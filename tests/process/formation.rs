@@ -44,8 +44,28 @@ async fn three_nodes_form_a_cluster_and_replace_a_wiped_disk() {
 }
 
 #[test]
+fn nodes_find_each_other_through_a_command() {
+    let mut cluster = Cluster::new(2);
+    let addresses = cluster.choose_ports();
+    let secret = cluster.dir().join("secret");
+    let listing = cluster.dir().join("listing");
+    std::fs::write(&secret, Command::new(NOMAD).args(["token", "secret"]).output().unwrap().stdout).unwrap();
+    std::fs::write(&listing, "<html>").unwrap();
+    let peers = format!("exec:tr , '\\n' < {}", listing.display());
+    let args = ["--peers", &peers, "--secret-file", secret.to_str().unwrap(), "--memory", "1GiB"];
+    let _output = cluster.nodes[0].spawn(&[&args[..], &["--bootstrap"]].concat());
+    eventually(|| cluster.nodes[0].log().contains("line 1 of its output is neither"));
+    // A reader must not see an empty file, which would let the first node found the cluster alone.
+    std::fs::write(listing.with_extension("new"), addresses.join(",")).unwrap();
+    std::fs::rename(listing.with_extension("new"), &listing).unwrap();
+    cluster.restart_all_with(&args);
+    assert_eq!(cluster.nodes[1].id(), 2);
+}
+
+#[test]
 fn node_takes_its_port_from_the_list() {
-    let (home, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_port()));
+    let home = tempfile::tempdir().unwrap();
+    let address = format!("127.0.0.1:{}", free_port());
     let secret = Command::new(NOMAD).args(["token", "secret"]).output().unwrap();
     std::fs::write(home.path().join("secret"), secret.stdout).unwrap();
     let line = format!("serve --data n1 --peers {address} --secret-file secret --single-node --no-context");

@@ -166,7 +166,8 @@ async fn a_full_node_in_a_cluster_reads_deletes_and_restarts() {
 async fn a_node_starts_with_no_free_space() {
     let _load_guard = LOAD_LOCK.lock().await;
     let mut cluster = Cluster::new(1);
-    let (dir, log) = (cluster.nodes[0].dir.clone(), cluster.nodes[0].dir.join("wal"));
+    let dir = cluster.nodes[0].dir.clone();
+    let log = dir.join("wal");
     let Some(_small_fs) = SmallFs::mount(&dir) else { return };
     // Disable splits, so that one shard holds all keys.
     cluster.start_all_with_settings("", &[("split_bytes", "0"), ("split_per_s", "0")]);

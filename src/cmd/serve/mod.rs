@@ -12,6 +12,7 @@
 
 mod settings_file;
 pub mod interfaces;
+pub mod peer_command;
 pub mod peers;
 pub mod options;
 mod addresses;

@@ -18,7 +18,7 @@ use crate::input::path_arg::{expand_tilde, path_parser};
 use crate::input::unlock_keys::{KeySource, UnlockKeyArgs};
 use crate::output::failure::Failure;
 use crate::output::log::LogFormat;
-use crate::serve::peers::{LAN, PeerConfig};
+use crate::serve::peers::{LAN, PeerConfig, as_command, find_command, split_peers};
 use crate::serve::settings_file;
 use nodenomad_http::HttpOptions;
 use nodenomad_model::label;
@@ -45,7 +45,8 @@ pub const ZONE_MAX_BYTES: usize = locality::NAME_MAX_BYTES;
 /// Flags override environment variables, which override the --config file, which overrides the defaults. The
 /// file is TOML, with the flag names as keys: `listen = "10.0.0.1:7300"`, `split-at = ["g", "t"]`,
 /// `bootstrap = true`. Paths in it are relative to the file, and `~` is the home directory. The choice
-/// between peers, bootstrap and join comes from the highest-priority source that sets one of them.
+/// between peers, bootstrap and join comes from the highest-priority source that sets one of them, except that
+/// --bootstrap keeps the file's `exec:` command.
 ///
 /// When the node is ready, it writes DIR/node.json and prints one line. On SIGTERM it transfers leadership,
 /// drains requests and exits with code 0. A second signal stops it immediately.
@@ -58,14 +59,9 @@ pub struct Serve {
     pub data: Option<PathBuf>,
 
     /// The founders of the cluster; use the same list on every node, including those that are not on it. `lan`
-    /// finds the members on the local network instead, and needs --bootstrap on the first node
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        env = "NODENOMAD_PEERS",
-        hide_env_values = true,
-        value_delimiter = ','
-    )]
+    /// finds the members on the local network instead, and `exec:COMMAND` reads their addresses from a shell
+    /// command; both need --bootstrap on the first node
+    #[arg(long, value_name = "HOST:PORT", env = "NODENOMAD_PEERS", hide_env_values = true)]
     pub peers: Vec<String>,
 
     /// With --peers: file with the shared secret, from `nomad token secret`
@@ -352,13 +348,16 @@ impl Serve {
 
     /// Merges these options with a file and the defaults, in that order of precedence.
     fn merge_with(self, file: Serve) -> Result<ServeConfig, Failure> {
-        // Templates often set a variable to the empty string instead of omitting it.
-        let peers: Vec<String> = self.peers.into_iter().filter(|name| !name.is_empty()).collect();
+        let peers = split_peers(&self.peers);
         let cluster = self.cluster.or(file.cluster).filter(|id| !id.is_empty());
-        let (peers, bootstrap, join) = match !peers.is_empty() || self.bootstrap || !self.join.is_empty() {
-            true => (peers, self.bootstrap, self.join),
-            false => (file.peers, file.bootstrap, file.join),
+        let has_file_command = file.peers.iter().any(|value| as_command(value).is_some());
+        let (peers, bootstrap, join) = match (peers.is_empty() && self.join.is_empty(), self.bootstrap) {
+            (true, false) => (file.peers, file.bootstrap, file.join),
+            // The flag is passed once, while the file stays the same on every node.
+            (true, true) if has_file_command => (file.peers, true, Vec::new()),
+            _ => (peers, self.bootstrap, self.join),
         };
+        let command = find_command(&peers)?;
         let (lan, token, secret_file) =
             (peers == [LAN], self.token.or(file.token), self.secret_file.or(file.secret_file));
         let start_mode = match resolve_start_mode(bootstrap, join, token.clone())? {
@@ -366,8 +365,8 @@ impl Serve {
                 return Err(Failure::usage("--peers cannot be used with --join")
                     .hint("use only --peers, which finds the members of the cluster"));
             }
-            _ if lan && secret_file.is_some() => {
-                StartMode::Peers(PeerConfig::new(&[], secret_file, true, cluster)?)
+            _ if command.is_some() || (lan && secret_file.is_some()) => {
+                StartMode::Peers(PeerConfig { command, ..PeerConfig::new(&[], secret_file, true, cluster)? })
             }
             _ if cluster.is_some() && (lan || peers.is_empty()) => {
                 return Err(Failure::usage("--cluster requires --peers and --secret-file"));
@@ -390,7 +389,8 @@ impl Serve {
         let data = self.data.or(file.data).ok_or_else(|| {
             Failure::usage("no data directory was specified").hint("nomad serve --data DIR ...")
         })?;
-        let (given_listen, given_http) = (self.listen.or(file.listen), self.http.or(file.http));
+        let given_listen = self.listen.or(file.listen);
+        let given_http = self.http.or(file.http);
         let listen = match (given_listen, &start_mode) {
             (Some(listen), _) => listen.address(),
             _ if lan => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), LISTEN_DEFAULT.port()),

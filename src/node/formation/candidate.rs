@@ -6,6 +6,7 @@
 //! its full duration, so promises do not depend on the wall clock.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +36,7 @@ use nodenomad_net::wire::{FormationReply, FormationRequest, JoinRequest, SecretJ
 use super::exchange::{self, PeerClient};
 use super::options::{FormationDeps, FormationOptions};
 use super::progress::Progress;
+use super::registry;
 
 /// The directories that hold data. Quarantined replicas stay in `replicas`.
 const DATA_DIRS: [&str; 3] = ["wal", "replicas", "sole"];
@@ -206,12 +208,15 @@ impl Candidate {
             self.state.lock().found_until_ms = file.found_until_ms;
             let client = PeerClient { dialer: dialer.clone(), exec: self.deps.exec, secret: file.secret };
             let (decision, probes) = self.poll(&client, "").await;
-            let name =
-                decision::stable_name(&self.own_state(), &self.deps.advertise, &probes).unwrap_or_default();
+            let name = decision::stable_name(&self.own_state(), &self.deps.advertise, &probes)
+                // An IP address that is not on a fixed list may be dynamic.
+                .filter(|name| !options.founders.is_empty() || name.parse::<SocketAddr>().is_err())
+                .unwrap_or_default();
             let attempt = match decision {
-                Decision::Join(target) => self.join(&client, &target, name).await?,
-                Decision::Found(founding) => self.found(&client, founding, &cluster_id, name).await?,
-                Decision::Wait(reason) => Err(reason.to_string()),
+                Ok(Decision::Join(target)) => self.join(&client, &target, name).await?,
+                Ok(Decision::Found(founding)) => self.found(&client, founding, &cluster_id, name).await?,
+                Ok(Decision::Wait(reason)) => Err(reason.to_string()),
+                Err(reason) => Err(reason),
             };
             match attempt {
                 Ok(ready) => return Ok(ready),
@@ -221,12 +226,15 @@ impl Candidate {
         }
     }
 
-    /// Polls the founders and decides. Later answers of this node report the decision.
-    async fn poll(&self, client: &PeerClient, promise: &str) -> (Decision, Vec<Probe>) {
-        let names = match &self.deps.discovery {
-            Some(discovery) => discovery.members().await.into_iter().map(|address| address.0).collect(),
-            None => self.deps.formation.options.founders.clone(),
+    /// Polls the founders and decides. An error is a reason to wait. Later answers of this node report the decision.
+    async fn poll(&self, client: &PeerClient, promise: &str) -> (Result<Decision, String>, Vec<Probe>) {
+        let options = &self.deps.formation.options;
+        let listed = match (&options.registry, &self.deps.discovery) {
+            (Some(registry), _) => registry.addresses().await,
+            (None, Some(discovery)) => Ok(discovery.members().await),
+            (None, None) => Ok(options.founders.iter().cloned().map(Address).collect()),
         };
+        let names: Vec<String> = listed.iter().flatten().map(|address| address.0.clone()).collect();
         let mut probes = client.poll(&names, Stage::Candidate(self.own_state()), promise).await;
         let mut state = self.state.lock();
         state.caller.take_if(|(_, at)| at.elapsed() >= CALLER_MEMORY);
@@ -238,11 +246,15 @@ impl Candidate {
             probes.push(Probe { address: name.clone(), name, origin: Origin::Caller, answer });
         }
         let listened_ms = self.started.elapsed().as_millis() as u64;
-        let decision = decision::decide(&self.describe(&state), listened_ms, &probes);
+        let decision = match options.registry {
+            Some(_) => registry::decide(&self.describe(&state), listened_ms, &probes, listed.err()),
+            None => Ok(decision::decide(&self.describe(&state), listened_ms, &probes)),
+        };
         state.obstacle = match &decision {
-            Decision::Wait(reason) if reason.is_obstacle() => reason.to_string(),
-            Decision::Join(target) => format!("it is joining cluster {}", target.cluster_id),
-            Decision::Wait(_) | Decision::Found(_) => String::new(),
+            Ok(Decision::Wait(reason)) if reason.is_obstacle() => reason.to_string(),
+            Ok(Decision::Join(target)) => format!("it is joining cluster {}", target.cluster_id),
+            Ok(Decision::Wait(_) | Decision::Found(_)) => String::new(),
+            Err(reason) => reason.clone(),
         };
         (decision, probes)
     }
@@ -259,14 +271,14 @@ impl Candidate {
         // The second half of the promises covers the writes below and differences between clock rates.
         let is_promised =
             decision::is_promised(cluster_id, &probes) && asked_at.elapsed() <= PROMISE_DURATION / 2;
-        let is_alone = self.deps.discovery.is_some();
-        if decision != Decision::Found(founding.clone()) || !(is_promised || is_alone) {
+        let options = &self.deps.formation.options;
+        let is_alone = options.founders.is_empty();
+        if decision != Ok(Decision::Found(founding.clone())) || !(is_promised || is_alone) {
             return Ok(Err(
                 "all founders are present, but not all have promised to wait for the new cluster".to_owned(),
             ));
         }
         self.state.lock().is_enrolling = true;
-        let options = &self.deps.formation.options;
         let terms = FoundingTerms {
             version: founding.version.0,
             founders: founding.directories.len() as u32,
@@ -277,7 +289,7 @@ impl Candidate {
         let ready =
             enrollment::found(&self.deps.disk, cluster_id, bootstrap, false, self.deps.wall_clock.now_ms())?;
         let reason = match is_alone {
-            true => "no member on the LAN has this secret",
+            true => "--bootstrap was given, and no member with this secret was found",
             false => "the data directories of all founders are empty",
         };
         let founders = options.founders.join(",");

@@ -16,7 +16,8 @@
 //! the meta leader opens the cluster to clients once the shards have their voters
 //! ```
 //!
-//! Each request has its own connection, on which both sides prove the secret ([`exchange`], [`keyring`]).
+//! Each request has its own connection, on which both sides prove the secret ([`exchange`], [`keyring`]). A service
+//! [`registry`] can take the place of the list.
 //!
 //! ## Invariants and what guards each
 //!
@@ -46,6 +47,7 @@
 pub mod keyring;
 pub mod exchange;
 pub mod progress;
+pub mod registry;
 pub mod options;
 pub mod candidate;
 pub mod agent;

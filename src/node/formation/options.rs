@@ -6,12 +6,15 @@ use crate::readiness::Readiness;
 use nodenomad_net::transport::Transport;
 
 use super::keyring::Keyring;
+use super::registry::Registry;
 
 /// What the operator has configured.
 #[derive(Clone, Debug)]
 pub struct FormationOptions {
     /// The names of the founders, as HOST:PORT, sorted and without duplicates. Empty with `--peers lan`.
     pub founders: Vec<String>,
+    /// Takes the place of the list of founders, which is then empty.
+    pub registry: Option<Arc<dyn Registry>>,
     pub keyring: Keyring,
     /// Allows a list of one or two names to found a cluster.
     pub single_node: bool,

@@ -21,6 +21,7 @@ use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_node::formation::candidate::{self, CandidateDeps};
 use nodenomad_node::formation::keyring::{Keyring, SecretFile};
 use nodenomad_node::formation::options::{FormationDeps, FormationOptions};
+use nodenomad_node::formation::registry::Registry;
 use nodenomad_node::readiness::Readiness;
 use nodenomad_node::running::{Node, NodeDeps};
 use parking_lot::Mutex;
@@ -44,6 +45,7 @@ pub const QUIET_TIME: Duration = Duration::from_secs(25);
 #[derive(Clone)]
 pub struct Setup {
     pub founders: Vec<String>,
+    pub registry: Option<Arc<dyn Registry>>,
     pub advertise: String,
     pub file: Arc<Mutex<SecretFile>>,
     pub single_node: bool,
@@ -85,6 +87,7 @@ impl Fleet {
             world.net.set_name(&name(n), &[&world.add_machine().address]);
             Setup {
                 founders: (0..founders).map(name).collect(),
+                registry: None,
                 advertise: name(n),
                 file: Arc::new(Mutex::new(secret_file("s", u64::MAX))),
                 single_node: false,
@@ -151,6 +154,7 @@ impl Fleet {
         let first = file.lock().clone();
         let options = FormationOptions {
             founders: setup.founders,
+            registry: setup.registry,
             keyring: Keyring::new(first, Box::new(move || Some(file.lock().clone()))),
             single_node: setup.single_node,
             new_cluster: setup.new_cluster,

@@ -1,6 +1,7 @@
 //! Limits on join tokens and joining nodes.
 
 use nodenomad::cmd::serve::options::ZONE_MAX_BYTES;
+use nodenomad::cmd::serve::peer_command;
 use nodenomad::model::formation::decision::FOUNDERS_MAX;
 use nodenomad::model::formation::secret::REVOKED_MAX;
 use nodenomad::model::label::LABELS_MAX;
@@ -11,7 +12,7 @@ use nodenomad::node::meta::controller::tokens;
 use nodenomad::node::meta::join;
 use nodenomad::node::server::lan;
 
-use super::{NO_TEST, Row, bytes, ms};
+use super::{NO_TEST, Row, bytes, duration, ms};
 
 pub fn rows() -> Vec<Row> {
     const TOKENS: &str = "cluster::access::tokens_are_bounded_in_number_uses_and_time";
@@ -41,6 +42,17 @@ pub fn rows() -> Vec<Row> {
             lan::ADDRESSES_MAX.to_string(),
             "further announcements are ignored",
             NO_TEST,
+        ),
+        (
+            "addresses that the command of `--peers exec:` prints; size of its output; its duration",
+            format!(
+                "{}; {}; {}",
+                peer_command::ADDRESSES_MAX,
+                bytes(peer_command::OUTPUT_MAX_BYTES),
+                duration(peer_command::COMMAND_TIMEOUT)
+            ),
+            "the output is rejected, and the command is repeated",
+            "cmd::serve::peer_command::addresses_are_bounded",
         ),
         (
             "revoked secrets that cannot be registered again",

@@ -69,8 +69,13 @@ fn peers_come_from_flags_or_the_file() {
         "data = '/d'\npeers = ['b:1', 'a:1', 'b:1']\nsecret-file = '/s'\nsingle-node = true\ncluster = 'c'";
     let config = resolve("", file).unwrap();
     let founders = vec!["a:1".to_owned(), "b:1".to_owned()];
-    let peers =
-        PeerConfig { founders, secret_file: "/s".into(), single_node: true, cluster_id: Some("c".into()) };
+    let peers = PeerConfig {
+        founders,
+        command: None,
+        secret_file: "/s".into(),
+        single_node: true,
+        cluster_id: Some("c".into()),
+    };
     assert_eq!(config.start_mode, StartMode::Peers(peers));
     assert!(config.listen.ip().is_unspecified(), "the other machines must reach this one");
     assert_eq!(resolve("--peers localhost:1,127.0.0.1:2", file).unwrap().listen, LISTEN_DEFAULT);
@@ -87,6 +92,23 @@ fn peers_lan_works_with_a_token_or_a_secret() {
     let (joins, founds) = (lan("--secret-file /s"), lan("--secret-file /s --bootstrap"));
     assert!(matches!(&joins.start_mode, StartMode::Peers(peers) if peers.founders.is_empty()));
     assert!(joins.start_mode == founds.start_mode && founds.new_cluster && !joins.new_cluster);
+}
+
+#[test]
+fn peers_can_be_a_command() {
+    let peers = |flags: &str, file: &str| {
+        let config = resolve(&format!("--data /d --secret-file /s {flags}"), file).unwrap();
+        let StartMode::Peers(peers) = config.start_mode else { panic!("{flags}: not --peers") };
+        assert_eq!(config.listen.to_string(), "[::]:7300");
+        (peers.command, peers.founders.len(), config.new_cluster)
+    };
+    let command = Some("a,,b".to_owned());
+    let file = "peers = ['exec: a,,b']";
+    assert_eq!(peers("--peers exec:a,,b", ""), (command.clone(), 0, false));
+    assert_eq!(peers("--peers exec:a,,b --bootstrap", ""), (command.clone(), 0, true));
+    assert_eq!(peers("", file), (command.clone(), 0, false));
+    assert_eq!(peers("--bootstrap", file), (command, 0, true));
+    assert_eq!(peers("--peers exec:7300,b:7300,", file), (None, 2, false), "a host can be named exec");
 }
 
 #[test]
@@ -118,6 +140,11 @@ fn invalid_options_are_usage_errors() {
         "--data /d --peers lan --insecure --listen 127.0.0.1:1",
         "--data /d --peers lan --token T --cluster c",
         "--data /d --peers lan --secret-file /s --bootstrap --cluster c",
+        "--data /d --peers exec:ls --token T",
+        "--data /d --peers exec: --secret-file /s",
+        "--data /d --peers a:1,exec:ls --secret-file /s",
+        "--data /d --peers exec:ls --secret-file /s --join a:1",
+        "--data /d --peers exec:ls --secret-file /s --bootstrap --cluster c",
         "--data /d --peers a --secret-file /s",
         "--data /d --peers a:1 --secret-file /s --bootstrap",
         "--data /d --peers localhost:1 --secret-file /s --insecure",

@@ -74,7 +74,8 @@ fn log_opens_with_no_free_space() {
 #[test]
 fn separate_data_disk_has_its_own_ballast() {
     simulate(async {
-        let (log, data) = (SimDisk::new(), SimDisk::new());
+        let log = SimDisk::new();
+        let data = SimDisk::new();
         let start = || {
             let exec = Exec::Inline { delay: Duration::from_micros(100), gate: None };
             let data_disk = Some(encrypted::mount(&data));

@@ -1,9 +1,9 @@
 //! Automatic cluster formation with real processes, QUIC and certificates. `tests/cluster/formation` has the failures.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::support::commands::{eventually, succeeds};
-use crate::support::{Cluster, NOMAD};
+use crate::support::{Cluster, NOMAD, free_port};
 
 #[tokio::test]
 async fn three_nodes_form_a_cluster_and_replace_a_wiped_disk() {
@@ -41,4 +41,40 @@ async fn three_nodes_form_a_cluster_and_replace_a_wiped_disk() {
     client.put(b"later", "2").await.unwrap();
     let founders = cluster.nodes.iter().filter(|node| node.log().contains("founding a new, empty cluster"));
     assert_eq!(founders.count(), 1);
+}
+
+#[test]
+fn nodes_find_each_other_through_a_command() {
+    let mut cluster = Cluster::new(2);
+    let addresses = cluster.choose_ports();
+    let secret = cluster.dir().join("secret");
+    let listing = cluster.dir().join("listing");
+    std::fs::write(&secret, Command::new(NOMAD).args(["token", "secret"]).output().unwrap().stdout).unwrap();
+    std::fs::write(&listing, "<html>").unwrap();
+    let peers = format!("exec:tr , '\\n' < {}", listing.display());
+    let args = ["--peers", &peers, "--secret-file", secret.to_str().unwrap(), "--memory", "1GiB"];
+    let _output = cluster.nodes[0].spawn(&[&args[..], &["--bootstrap"]].concat());
+    eventually(|| cluster.nodes[0].log().contains("line 1 of its output is neither"));
+    // A reader must not see an empty file, which would let the first node found the cluster alone.
+    std::fs::write(listing.with_extension("new"), addresses.join(",")).unwrap();
+    std::fs::rename(listing.with_extension("new"), &listing).unwrap();
+    cluster.restart_all_with(&args);
+    assert_eq!(cluster.nodes[1].id(), 2);
+}
+
+#[test]
+fn node_takes_its_port_from_the_list() {
+    let home = tempfile::tempdir().unwrap();
+    let address = format!("127.0.0.1:{}", free_port());
+    let secret = Command::new(NOMAD).args(["token", "secret"]).output().unwrap();
+    std::fs::write(home.path().join("secret"), secret.stdout).unwrap();
+    let line = format!("serve --data n1 --peers {address} --secret-file secret --single-node --no-context");
+    let mut serve = Command::new(NOMAD);
+    serve.args(line.split(' ')).current_dir(home.path()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut node = serve.spawn().unwrap();
+    let recorded = || std::fs::read_to_string(home.path().join("n1/http-address")).ok();
+    eventually(|| recorded().is_some() || node.try_wait().unwrap().is_some());
+    node.kill().unwrap();
+    node.wait().unwrap();
+    assert_eq!(recorded(), Some(format!("{address}\n")));
 }

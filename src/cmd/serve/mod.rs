@@ -12,8 +12,10 @@
 
 mod settings_file;
 pub mod interfaces;
+pub mod peer_command;
 pub mod peers;
 pub mod options;
+mod addresses;
 mod contexts;
 mod backups;
 pub mod systemd;

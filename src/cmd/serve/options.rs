@@ -5,8 +5,9 @@
 //! `--new-cluster`, a one-time confirmation that exists only as a flag. An unknown key in the file is an
 //! error. This module does not touch the data directory.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
@@ -17,8 +18,7 @@ use crate::input::path_arg::{expand_tilde, path_parser};
 use crate::input::unlock_keys::{KeySource, UnlockKeyArgs};
 use crate::output::failure::Failure;
 use crate::output::log::LogFormat;
-use crate::serve::interfaces::Interface;
-use crate::serve::peers::{LAN, PeerConfig};
+use crate::serve::peers::{LAN, PeerConfig, as_command, find_command, split_peers};
 use crate::serve::settings_file;
 use nodenomad_http::HttpOptions;
 use nodenomad_model::label;
@@ -45,7 +45,8 @@ pub const ZONE_MAX_BYTES: usize = locality::NAME_MAX_BYTES;
 /// Flags override environment variables, which override the --config file, which overrides the defaults. The
 /// file is TOML, with the flag names as keys: `listen = "10.0.0.1:7300"`, `split-at = ["g", "t"]`,
 /// `bootstrap = true`. Paths in it are relative to the file, and `~` is the home directory. The choice
-/// between peers, bootstrap and join comes from the highest-priority source that sets one of them.
+/// between peers, bootstrap and join comes from the highest-priority source that sets one of them, except that
+/// --bootstrap keeps the file's `exec:` command.
 ///
 /// When the node is ready, it writes DIR/node.json and prints one line. On SIGTERM it transfers leadership,
 /// drains requests and exits with code 0. A second signal stops it immediately.
@@ -58,14 +59,9 @@ pub struct Serve {
     pub data: Option<PathBuf>,
 
     /// The founders of the cluster; use the same list on every node, including those that are not on it. `lan`
-    /// finds the members on the local network instead, and needs --bootstrap on the first node
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        env = "NODENOMAD_PEERS",
-        hide_env_values = true,
-        value_delimiter = ','
-    )]
+    /// finds the members on the local network instead, and `exec:COMMAND` reads their addresses from a shell
+    /// command; both need --bootstrap on the first node
+    #[arg(long, value_name = "HOST:PORT", env = "NODENOMAD_PEERS", hide_env_values = true)]
     pub peers: Vec<String>,
 
     /// With --peers: file with the shared secret, from `nomad token secret`
@@ -103,10 +99,11 @@ pub struct Serve {
     #[arg(long, env = "NODENOMAD_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
 
-    /// UDP address for nodes and clients; port 0 picks a free port and reuses it on restart [default:
-    /// 127.0.0.1:7300, or 0.0.0.0:7300 if --peers is `lan` or names another machine]
-    #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_LISTEN", hide_env_values = true, value_parser = parse_listen_address)]
-    pub listen: Option<SocketAddr>,
+    /// UDP address for nodes and clients; :PORT means all IPv4 and IPv6 addresses; port 0 picks a free port and
+    /// reuses it on restart [default: 127.0.0.1:7300, or all addresses if --peers can name another machine, with the
+    /// port of this machine's entry]
+    #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_LISTEN", hide_env_values = true, value_parser = Listen::from_str)]
+    pub listen: Option<Listen>,
 
     /// TCP address for REST, gRPC, the web console, health checks and metrics [default: same as --listen]
     #[arg(long, value_name = "IP:PORT", env = "NODENOMAD_HTTP", hide_env_values = true, value_parser = parse_listen_address)]
@@ -136,8 +133,8 @@ pub struct Serve {
     )]
     pub http_proxy: Vec<IpAddr>,
 
-    /// Address at which others reach this node, if it differs from --listen [default with 0.0.0.0: the
-    /// machine's address, if it has only one]
+    /// Address at which others reach this node, if it differs from --listen [default on all addresses: this
+    /// machine's entry in --peers, or its address if it has only one]
     #[arg(long, value_name = "HOST:PORT", env = "NODENOMAD_ADVERTISE", hide_env_values = true)]
     pub advertise: Option<String>,
 
@@ -239,6 +236,44 @@ pub struct Serve {
     pub log_level: Option<String>,
 }
 
+/// The value of `--listen`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum Listen {
+    At(SocketAddr),
+    /// `:PORT`. Unlike with `[::]:PORT`, the node prefers to advertise an IPv4 address.
+    Everywhere(u16),
+}
+
+impl Listen {
+    fn address(self) -> SocketAddr {
+        match self {
+            Listen::At(address) => address,
+            Listen::Everywhere(port) => SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port),
+        }
+    }
+}
+
+impl FromStr for Listen {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Listen, String> {
+        match text.strip_prefix(':').and_then(|port| port.parse().ok()) {
+            Some(port) => Ok(Listen::Everywhere(port)),
+            None => parse_listen_address(text).map(Listen::At),
+        }
+    }
+}
+
+impl TryFrom<String> for Listen {
+    type Error = &'static str;
+
+    /// An error about the settings file must not quote the value.
+    fn try_from(text: String) -> Result<Listen, &'static str> {
+        text.parse().map_err(|_| "expected IP:PORT or :PORT")
+    }
+}
+
 /// How a node starts if its data directory does not belong to a cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartMode {
@@ -262,6 +297,9 @@ pub struct ServeConfig {
     pub lan: bool,
     pub listen: SocketAddr,
     pub http: SocketAddr,
+    /// `--listen` and `--http`. Without them, the node's entry in `--peers` can still change the addresses above.
+    pub given_listen: Option<Listen>,
+    pub given_http: Option<SocketAddr>,
     pub http_options: HttpOptions,
     pub advertise: Option<String>,
     pub redis: Option<SocketAddr>,
@@ -310,13 +348,16 @@ impl Serve {
 
     /// Merges these options with a file and the defaults, in that order of precedence.
     fn merge_with(self, file: Serve) -> Result<ServeConfig, Failure> {
-        // Templates often set a variable to the empty string instead of omitting it.
-        let peers: Vec<String> = self.peers.into_iter().filter(|name| !name.is_empty()).collect();
+        let peers = split_peers(&self.peers);
         let cluster = self.cluster.or(file.cluster).filter(|id| !id.is_empty());
-        let (peers, bootstrap, join) = match !peers.is_empty() || self.bootstrap || !self.join.is_empty() {
-            true => (peers, self.bootstrap, self.join),
-            false => (file.peers, file.bootstrap, file.join),
+        let has_file_command = file.peers.iter().any(|value| as_command(value).is_some());
+        let (peers, bootstrap, join) = match (peers.is_empty() && self.join.is_empty(), self.bootstrap) {
+            (true, false) => (file.peers, file.bootstrap, file.join),
+            // The flag is passed once, while the file stays the same on every node.
+            (true, true) if has_file_command => (file.peers, true, Vec::new()),
+            _ => (peers, self.bootstrap, self.join),
         };
+        let command = find_command(&peers)?;
         let (lan, token, secret_file) =
             (peers == [LAN], self.token.or(file.token), self.secret_file.or(file.secret_file));
         let start_mode = match resolve_start_mode(bootstrap, join, token.clone())? {
@@ -324,8 +365,8 @@ impl Serve {
                 return Err(Failure::usage("--peers cannot be used with --join")
                     .hint("use only --peers, which finds the members of the cluster"));
             }
-            _ if lan && secret_file.is_some() => {
-                StartMode::Peers(PeerConfig::new(&[], secret_file, true, cluster)?)
+            _ if command.is_some() || (lan && secret_file.is_some()) => {
+                StartMode::Peers(PeerConfig { command, ..PeerConfig::new(&[], secret_file, true, cluster)? })
             }
             _ if cluster.is_some() && (lan || peers.is_empty()) => {
                 return Err(Failure::usage("--cluster requires --peers and --secret-file"));
@@ -348,11 +389,16 @@ impl Serve {
         let data = self.data.or(file.data).ok_or_else(|| {
             Failure::usage("no data directory was specified").hint("nomad serve --data DIR ...")
         })?;
-        let listen = self.listen.or(file.listen).unwrap_or_else(|| match &start_mode {
+        let given_listen = self.listen.or(file.listen);
+        let given_http = self.http.or(file.http);
+        let listen = match (given_listen, &start_mode) {
+            (Some(listen), _) => listen.address(),
             _ if lan => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), LISTEN_DEFAULT.port()),
-            StartMode::Peers(peers) => peers.default_listen(LISTEN_DEFAULT),
+            (_, StartMode::Peers(peers)) if !peers.is_local() => {
+                Listen::Everywhere(LISTEN_DEFAULT.port()).address()
+            }
             _ => LISTEN_DEFAULT,
-        });
+        };
         let mut split_at = if self.split_at.is_empty() { file.split_at } else { self.split_at };
         // The order of the split keys is irrelevant.
         split_at.sort();
@@ -366,7 +412,9 @@ impl Serve {
             start_mode,
             lan,
             listen,
-            http: self.http.or(file.http).unwrap_or(listen),
+            http: given_http.unwrap_or(listen),
+            given_listen,
+            given_http,
             http_options: HttpOptions {
                 guest: self.http_user.or(file.http_user),
                 hosts: if self.http_host.is_empty() { file.http_host } else { self.http_host },
@@ -513,30 +561,6 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
 fn setting_names() -> Vec<String> {
     let command = <Serve as clap::Args>::augment_args(clap::Command::new("serve"));
     command.get_arguments().filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
-}
-
-/// Chooses the address to advertise for a node that listens on all addresses without `--advertise`. Fails if
-/// the machine has several addresses, because only the operator knows which is right.
-pub fn advertise_address(listen: SocketAddr, found: &[Interface]) -> Result<String, Failure> {
-    let at = |address: IpAddr| match (listen.port(), address) {
-        // The port is not known until the socket is bound.
-        (0, IpAddr::V6(address)) => format!("[{address}]"),
-        (0, address) => address.to_string(),
-        (port, address) => SocketAddr::new(address, port).to_string(),
-    };
-    match found {
-        // The machine has no network, so only local peers are possible.
-        [] => Ok(at(Ipv4Addr::LOCALHOST.into())),
-        [one] => Ok(at(one.address)),
-        [first, ..] => {
-            let all: Vec<_> = found.iter().map(|one| format!("{} ({})", one.address, one.name)).collect();
-            let option = if listen.port() == 0 { "--listen" } else { "--advertise" };
-            let chosen = SocketAddr::new(first.address, listen.port());
-            Err(Failure::usage("cannot choose which of several addresses to advertise")
-                .because(format!("this machine has {}", all.join(", ")))
-                .hint(format!("rerun with {option} {chosen}, or with another of these addresses")))
-        }
-    }
 }
 
 fn resolve_start_mode(

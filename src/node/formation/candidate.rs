@@ -6,6 +6,7 @@
 //! its full duration, so promises do not depend on the wall clock.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::disk::Disk;
 use crate::enrollment::{self, InitError, Initialised};
-use crate::member::{Bootstrap, FoundingTerms, read_file, write_file};
+use crate::member::{Bootstrap, FORMATION_FILE, FoundingTerms, read_file, write_file};
 use crate::wall_clock::WallClock;
 use nodenomad_model::formation::decision::{self, Decision, Founding, JoinTarget, Origin, Probe};
 use nodenomad_model::formation::reason::WaitReason;
@@ -35,8 +36,8 @@ use nodenomad_net::wire::{FormationReply, FormationRequest, JoinRequest, SecretJ
 use super::exchange::{self, PeerClient};
 use super::options::{FormationDeps, FormationOptions};
 use super::progress::Progress;
+use super::registry;
 
-const FILE: &str = "formation.json";
 /// The directories that hold data. Quarantined replicas stay in `replicas`.
 const DATA_DIRS: [&str; 3] = ["wal", "replicas", "sole"];
 /// How long a promise binds its sender.
@@ -170,7 +171,7 @@ fn check_cluster(options: &FormationOptions, found: &str) -> Result<(), Formatio
 }
 
 fn load_state(deps: &CandidateDeps) -> Result<State, InitError> {
-    let stored: Stored = match read_file(&*deps.disk, Path::new(FILE))? {
+    let stored: Stored = match read_file(&*deps.disk, Path::new(FORMATION_FILE))? {
         Some(bytes) => serde_json::from_slice(&bytes)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
         None => save(
@@ -190,7 +191,7 @@ fn load_state(deps: &CandidateDeps) -> Result<State, InitError> {
 
 fn save(disk: &dyn Disk, stored: Stored) -> io::Result<Stored> {
     let bytes = serde_json::to_vec_pretty(&stored).expect("the formation state serializes to JSON");
-    write_file(disk, Path::new(FILE), &bytes).map(|()| stored)
+    write_file(disk, Path::new(FORMATION_FILE), &bytes).map(|()| stored)
 }
 
 /// The result of acting on a decision: the initialized directory, or the reason to wait.
@@ -207,12 +208,15 @@ impl Candidate {
             self.state.lock().found_until_ms = file.found_until_ms;
             let client = PeerClient { dialer: dialer.clone(), exec: self.deps.exec, secret: file.secret };
             let (decision, probes) = self.poll(&client, "").await;
-            let name =
-                decision::stable_name(&self.own_state(), &self.deps.advertise, &probes).unwrap_or_default();
+            let name = decision::stable_name(&self.own_state(), &self.deps.advertise, &probes)
+                // An IP address that is not on a fixed list may be dynamic.
+                .filter(|name| !options.founders.is_empty() || name.parse::<SocketAddr>().is_err())
+                .unwrap_or_default();
             let attempt = match decision {
-                Decision::Join(target) => self.join(&client, &target, name).await?,
-                Decision::Found(founding) => self.found(&client, founding, &cluster_id, name).await?,
-                Decision::Wait(reason) => Err(reason.to_string()),
+                Ok(Decision::Join(target)) => self.join(&client, &target, name).await?,
+                Ok(Decision::Found(founding)) => self.found(&client, founding, &cluster_id, name).await?,
+                Ok(Decision::Wait(reason)) => Err(reason.to_string()),
+                Err(reason) => Err(reason),
             };
             match attempt {
                 Ok(ready) => return Ok(ready),
@@ -222,12 +226,15 @@ impl Candidate {
         }
     }
 
-    /// Polls the founders and decides. Later answers of this node report the decision.
-    async fn poll(&self, client: &PeerClient, promise: &str) -> (Decision, Vec<Probe>) {
-        let names = match &self.deps.discovery {
-            Some(discovery) => discovery.members().await.into_iter().map(|address| address.0).collect(),
-            None => self.deps.formation.options.founders.clone(),
+    /// Polls the founders and decides. An error is a reason to wait. Later answers of this node report the decision.
+    async fn poll(&self, client: &PeerClient, promise: &str) -> (Result<Decision, String>, Vec<Probe>) {
+        let options = &self.deps.formation.options;
+        let listed = match (&options.registry, &self.deps.discovery) {
+            (Some(registry), _) => registry.addresses().await,
+            (None, Some(discovery)) => Ok(discovery.members().await),
+            (None, None) => Ok(options.founders.iter().cloned().map(Address).collect()),
         };
+        let names: Vec<String> = listed.iter().flatten().map(|address| address.0.clone()).collect();
         let mut probes = client.poll(&names, Stage::Candidate(self.own_state()), promise).await;
         let mut state = self.state.lock();
         state.caller.take_if(|(_, at)| at.elapsed() >= CALLER_MEMORY);
@@ -239,11 +246,15 @@ impl Candidate {
             probes.push(Probe { address: name.clone(), name, origin: Origin::Caller, answer });
         }
         let listened_ms = self.started.elapsed().as_millis() as u64;
-        let decision = decision::decide(&self.describe(&state), listened_ms, &probes);
+        let decision = match options.registry {
+            Some(_) => registry::decide(&self.describe(&state), listened_ms, &probes, listed.err()),
+            None => Ok(decision::decide(&self.describe(&state), listened_ms, &probes)),
+        };
         state.obstacle = match &decision {
-            Decision::Wait(reason) if reason.is_obstacle() => reason.to_string(),
-            Decision::Join(target) => format!("it is joining cluster {}", target.cluster_id),
-            Decision::Wait(_) | Decision::Found(_) => String::new(),
+            Ok(Decision::Wait(reason)) if reason.is_obstacle() => reason.to_string(),
+            Ok(Decision::Join(target)) => format!("it is joining cluster {}", target.cluster_id),
+            Ok(Decision::Wait(_) | Decision::Found(_)) => String::new(),
+            Err(reason) => reason.clone(),
         };
         (decision, probes)
     }
@@ -260,14 +271,14 @@ impl Candidate {
         // The second half of the promises covers the writes below and differences between clock rates.
         let is_promised =
             decision::is_promised(cluster_id, &probes) && asked_at.elapsed() <= PROMISE_DURATION / 2;
-        let is_alone = self.deps.discovery.is_some();
-        if decision != Decision::Found(founding.clone()) || !(is_promised || is_alone) {
+        let options = &self.deps.formation.options;
+        let is_alone = options.founders.is_empty();
+        if decision != Ok(Decision::Found(founding.clone())) || !(is_promised || is_alone) {
             return Ok(Err(
                 "all founders are present, but not all have promised to wait for the new cluster".to_owned(),
             ));
         }
         self.state.lock().is_enrolling = true;
-        let options = &self.deps.formation.options;
         let terms = FoundingTerms {
             version: founding.version.0,
             founders: founding.directories.len() as u32,
@@ -278,7 +289,7 @@ impl Candidate {
         let ready =
             enrollment::found(&self.deps.disk, cluster_id, bootstrap, false, self.deps.wall_clock.now_ms())?;
         let reason = match is_alone {
-            true => "no member on the LAN has this secret",
+            true => "--bootstrap was given, and no member with this secret was found",
             false => "the data directories of all founders are empty",
         };
         let founders = options.founders.join(",");

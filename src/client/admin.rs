@@ -8,13 +8,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::cluster::Cluster;
 use super::error::{Cause, Error};
 use super::kv::{self, Client};
 use super::map::ClusterMap;
-use super::retry::{Retry, RetryKind};
+use super::retry::{AttemptError, Retry, RetryKind};
 use super::routing::{ReplicaChoice, ShardResponse};
 use super::warnings::Warnings;
 use nodenomad_model::id::{NodeId, ShardId};
@@ -27,6 +28,11 @@ use nodenomad_net::wire::{
     MonitorReply, MonitorRequest, RequestOrigin, SchemaRequest, StatusReply, StatusRequest, ViewRequest,
     access_request, admin_request, history_request, reply, request, schema_request, view_request,
 };
+
+/// How long a status request waits for a leader with a quorum before it looks for one without.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long each voter of the meta shard then has to respond.
+const VOTER_TIMEOUT: Duration = Duration::from_millis(700);
 
 impl Client {
     /// Returns the cached shard map.
@@ -77,17 +83,51 @@ impl Client {
         self.0.leader(shard)
     }
 
-    /// Returns the status of all members, as reported to the meta leader.
+    /// Returns the status of all members, as reported to the meta leader. If no majority responds, a leader that has
+    /// lost its quorum supplies its last reports after about a second.
     pub async fn status(&self) -> Result<StatusReply, Error> {
-        Ok(self.status_with_workers().await?.0)
+        let unconfirmed = request::Body::Status(StatusRequest { cluster: true });
+        tokio::select! {
+            biased;
+            confirmed = Box::pin(self.status_with_workers()) => confirmed.map(|(status, _)| status),
+            Some(reply::Body::Status(status)) = Box::pin(self.ask_minority(unconfirmed)) => Ok(status),
+        }
     }
 
-    /// Returns monitoring data for the cluster from the meta leader.
+    /// Returns monitoring data for the cluster from the meta leader. Without a quorum, see [`Client::status`].
     pub async fn monitor(&self, request: MonitorRequest) -> Result<MonitorReply, Error> {
-        Ok(self.monitor_with_workers(request).await?.0)
+        Ok(self.monitor_even_without_quorum(request).await?.0)
     }
 
-    /// Like [`Client::status`], with the background workers of all members. An earlier release reports none.
+    /// Like [`Client::monitor`], with the background workers if there is a quorum.
+    #[doc(hidden)]
+    pub async fn monitor_even_without_quorum(
+        &self,
+        request: MonitorRequest,
+    ) -> Result<(MonitorReply, Vec<WorkerStatus>), Error> {
+        let unconfirmed = request::Body::Monitor(MonitorRequest { databases: true, ..request });
+        tokio::select! {
+            biased;
+            confirmed = Box::pin(self.monitor_with_workers(request)) => confirmed,
+            Some(reply::Body::Monitor(monitor)) = Box::pin(self.ask_minority(unconfirmed)) => Ok((monitor, Vec::new())),
+        }
+    }
+
+    /// Waits for [`CONFIRMATION_TIMEOUT`], and sends `request` to each voter of the meta shard. Returns the response of
+    /// a leader only if no majority has responded, because a majority has or elects a leader with newer reports.
+    async fn ask_minority(&self, request: request::Body) -> Option<reply::Body> {
+        tokio::time::sleep(CONFIRMATION_TIMEOUT).await;
+        let meta = self.map().shard(ShardId::META).cloned()?;
+        let voters: Vec<NodeId> = meta.replicas.iter().filter(|it| it.voter).map(|it| it.node).collect();
+        let calls = voters.into_iter().map(|node| self.0.call(node, request.clone(), VOTER_TIMEOUT));
+        let results = join_all(calls).await;
+        let responded =
+            results.iter().filter(|it| matches!(it, Ok(_) | Err(AttemptError::Failure(..)))).count();
+        if 2 * responded > results.len() { None } else { results.into_iter().find_map(Result::ok) }
+    }
+
+    /// Like [`Client::status`], with the background workers of all members. It needs a quorum. An earlier release
+    /// reports no workers, and responds without a quorum.
     #[doc(hidden)]
     pub async fn status_with_workers(&self) -> Result<(StatusReply, Vec<WorkerStatus>), Error> {
         let response = self.call_with_workers(request::Body::Status(StatusRequest { cluster: true })).await?;
@@ -97,7 +137,7 @@ impl Client {
         }
     }
 
-    /// Like [`Client::monitor`], with the background workers of all members. An earlier release reports none.
+    /// Like [`Client::status_with_workers`], for [`Client::monitor`].
     #[doc(hidden)]
     pub async fn monitor_with_workers(
         &self,

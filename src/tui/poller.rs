@@ -51,7 +51,7 @@ impl Poller {
 }
 
 async fn poll(client: Client, request: MonitorRequest, had_jobs: bool) -> Event {
-    let (response, workers) = match client.monitor_with_workers(request).await {
+    let (response, workers) = match client.monitor_even_without_quorum(request).await {
         Ok(polled) => polled,
         Err(error) => return Event::Failed(error.to_string()),
     };

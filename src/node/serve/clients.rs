@@ -218,13 +218,13 @@ impl NodeRequestHandler {
             request::Body::Memory(req) => Box::pin(self.memory_request(req)).await,
             request::Body::Tier(req) => Box::pin(self.change_tier(req)).await,
             request::Body::Map(map) => Box::pin(self.map(map)).await,
-            request::Body::Status(status) => self.status(status.cluster).await,
+            request::Body::Status(status) => self.status(status.cluster, trailers.needs_quorum()).await,
             request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
             request::Body::Admin(admin) => {
                 Box::pin(self.serve_admin(from, id, deadline, admin, trailers)).await
             }
             request::Body::Outbox(req) => Box::pin(self.serve_outbox(from, id, *req)).await,
-            request::Body::Monitor(req) => self.monitor(&req).await,
+            request::Body::Monitor(req) => self.monitor(&req, trailers.needs_quorum()).await,
             request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,
             request::Body::Fresh(req) => Box::pin(self.snapshot_time(req)).await,
             request::Body::Commit(commit) => self.commit_audited(from, id, deadline, commit).await,
@@ -285,7 +285,7 @@ impl NodeRequestHandler {
         }
     }
 
-    async fn status(&self, cluster: bool) -> HandlerResult {
+    async fn status(&self, cluster: bool, needs_quorum: bool) -> HandlerResult {
         let now = self.clock.peek().0;
         if !cluster {
             let own = wire::NodeStatus {
@@ -302,8 +302,7 @@ impl NodeRequestHandler {
             };
             return Ok(reply::Body::Status(wire::StatusReply { nodes: vec![own], now }));
         }
-        let Some(term) = self.metadata.leader_term() else { return Err(self.not_meta_leader()) };
-        self.wait_for_reports(term).await;
+        let term = Box::pin(self.await_reports(needs_quorum)).await?;
         let own = self.reports.own_status();
         let mut nodes = self.reports.all(term);
         nodes.retain(|node| node.node != own.node);
@@ -312,10 +311,19 @@ impl NodeRequestHandler {
         Ok(reply::Body::Status(wire::StatusReply { nodes, now }))
     }
 
-    /// Waits until every member has had time to report, so that no member is wrongly shown as silent.
-    pub(super) async fn wait_for_reports(&self, term: u64) {
+    /// Returns this node's term as the meta leader, once its reports describe the cluster. An isolated leader would show
+    /// the majority as silent, and so would a new leader before every member has had time to report.
+    pub(super) async fn await_reports(&self, needs_quorum: bool) -> Result<u64, Failure> {
+        if needs_quorum {
+            // After `Busy`, the client would ask this node again.
+            self.confirm_meta_leader()
+                .await
+                .map_err(|refusal| Failure { code: FailureCode::FailureNotLeader.into(), ..refusal })?;
+        }
+        let Some(term) = self.metadata.leader_term() else { return Err(self.not_meta_leader()) };
         let nodes: Vec<NodeId> = self.view.current().map.members().map(|node| node.id).collect();
         self.reports.wait_for_reports(term, &nodes).await;
+        Ok(term)
     }
 
     pub(super) fn not_meta_leader(&self) -> Failure {

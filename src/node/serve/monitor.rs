@@ -2,8 +2,8 @@
 //! status reports, in one response.
 //!
 //! A response contains only what has changed since the client's last request, plus the state of each replica.
-//! The handler does not confirm that this node is still the leader. The data can be as old as a status
-//! report, and the response includes its age.
+//! The handler first confirms that this node is still the leader, unless the client accepts a response without a
+//! quorum. The data can be as old as a status report, and the response includes its age.
 //!
 //! Also serves requests for this node's own history and hot keys, which need no leader.
 
@@ -23,9 +23,8 @@ use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, invalid};
 
 impl NodeRequestHandler {
-    pub(super) async fn monitor(&self, request: &MonitorRequest) -> HandlerResult {
-        let Some(term) = self.metadata.leader_term() else { return Err(self.not_meta_leader()) };
-        self.wait_for_reports(term).await;
+    pub(super) async fn monitor(&self, request: &MonitorRequest, needs_quorum: bool) -> HandlerResult {
+        let term = Box::pin(self.await_reports(needs_quorum)).await?;
         // The map must include a change that this node has just acknowledged. If the view is stuck, an older map is
         // more useful than an error.
         let _ = Box::pin(self.controller.sync_view()).await;

@@ -29,6 +29,12 @@ impl Trailers {
         Trailers { request, reply: None }
     }
 
+    /// Whether a status or monitor request needs a quorum. Its client can manage without the response. A client of
+    /// release 0.3.0 sends no trailer, and has no other source while there is no quorum.
+    pub fn needs_quorum(&self) -> bool {
+        matches!(self.request.body, Some(request_trailer::Body::Workers(_)))
+    }
+
     /// The job for which an admin request changes a definition.
     pub fn claim(&self) -> Option<JobClaim> {
         if let Some(request_trailer::Body::Claim(claim)) = &self.request.body { Some(**claim) } else { None }

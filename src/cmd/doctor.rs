@@ -7,7 +7,6 @@
 
 mod machine;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,23 +14,24 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::cluster::global::Global;
-use crate::cluster::{probe, session};
+use crate::cluster::session;
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
-use nodenomad_client::{Client, Error};
+use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::reason;
 use nodenomad_model::txn::{TransactionName, TxnId};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::transport::quic::now_ms;
-use nodenomad_net::wire::{MapReply, MonitorRequest, TransactionContention};
+use nodenomad_net::wire::TransactionContention;
 use nodenomad_tui::escape;
 use nodenomad_tui::humanize;
 use nodenomad_tui::theme::Severity;
-use nodenomad_tui::view_model::{self, ViewModel};
-use nodenomad_view::capacity;
+use nodenomad_tui::view_model::{self, Topic};
+use nodenomad_view::probe::{self, Probe};
+use nodenomad_view::{capacity, observation};
 
 /// A member that takes longer than this to respond is reported as slow.
 const SLOW_RESPONSE: Duration = Duration::from_millis(200);
@@ -117,7 +117,7 @@ fn failure_finding(severity: Severity, failure: &Failure) -> Finding {
 
 /// Checks connectivity to every member, and the cluster's own status.
 async fn cluster(client: &Client) -> Vec<Finding> {
-    let (mut findings, mut missing) = (Vec::new(), BTreeSet::new());
+    let (mut findings, mut responses) = (Vec::new(), Probe::default());
     let members = client.members();
     let requests = members.iter().map(|(node, address)| async move {
         let begin = Instant::now();
@@ -125,11 +125,8 @@ async fn cluster(client: &Client) -> Vec<Finding> {
     });
     for (node, address, answer, took) in futures_util::future::join_all(requests).await {
         let ms = humanize::short_ms(took.as_micros() as u64);
-        let finding = match answer {
+        let finding = match &answer {
             Err(error) => {
-                if matches!(error, Error::Unreachable(_) | Error::TimedOut(_)) {
-                    missing.insert(node);
-                }
                 let hint = format!("check that the node is running; nomad why node {node}");
                 Finding::new(Severity::Bad, format!("{node} cannot be reached at {address}: {error}"), hint)
             }
@@ -166,21 +163,24 @@ async fn cluster(client: &Client) -> Vec<Finding> {
             }
         };
         findings.push(finding);
+        responses.record(node, answer);
     }
-    let lost_quorum = probe::lost_quorum(client, &missing);
+    let lost_quorum = probe::lost_quorum(client, &responses.missing);
     if let Some(cause) = &lost_quorum {
         findings.insert(0, Finding::new(Severity::Bad, cause, probe::RECOVER_HINT));
     }
-    match client.monitor_with_workers(MonitorRequest::default()).await {
+    match observation::after_probe(client, responses).await {
         Err(_) if lost_quorum.is_some() => {}
         Err(error) => {
             let text = format!("cannot get the cluster's status: {error}");
             findings.push(Finding::new(Severity::Bad, text, "nomad status"));
         }
-        Ok((mut reply, workers)) => {
-            let map = reply.map.take().unwrap_or(MapReply::default());
-            findings.extend(clock(reply.now_ms));
-            let model = ViewModel::new(&map, &reply).with_workers(&workers);
+        Ok(mut model) => {
+            // The members' own reports are as old as the wait for the missing ones.
+            findings.extend(clock(model.now_ms).filter(|_| model.health.quorum));
+            if lost_quorum.is_some() {
+                model.messages.retain(|message| message.topic != Topic::Quorum);
+            }
             let (trends, hot_spots) =
                 tokio::join!(capacity::trends(client, &model), capacity::hot_spots(client, &model, |_| true));
             let forecasts = capacity::forecasts(&model, &trends);

@@ -110,7 +110,8 @@ async fn nodes(client: &Client) -> Result<Vec<NodeView>, Failure> {
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
     let nodes = nodes(client).await?;
     let has_regions = nodes.iter().any(|node| node.region.is_some());
-    let mut header = vec!["ID", "ADDR", "ZONE", "STATE", ">LEADERS", ">REPLICAS", ">SIZE", "VERSION"];
+    let mut header =
+        vec!["ID", "ADDR", "ZONE", "STATE", ">LEADERS", ">REPLICAS", ">SIZE", ">FREE", "VERSION"];
     if has_regions {
         header.insert(REGION_COLUMN, "REGION");
     }
@@ -188,6 +189,7 @@ fn row(node: &NodeView, has_regions: bool) -> Vec<String> {
         node.leaders.to_string(),
         node.replicas.to_string(),
         format::size(node.bytes),
+        free_space(node),
         node.version.clone(),
     ];
     if has_regions {
@@ -229,6 +231,14 @@ fn page(node: &NodeView) -> String {
     ]);
     rows.extend(redis.map(|redis| ("redis", redis)));
     table::pairs(&rows)
+}
+
+fn free_space(node: &NodeView) -> String {
+    match (node.is_up(), node.is_full()) {
+        (false, _) => "-".to_owned(),
+        (true, false) => format::size(node.free_bytes),
+        (true, true) => format!("{} (full)", format::size(node.free_bytes)),
+    }
 }
 
 fn zone(node: &NodeView) -> String {

@@ -1,29 +1,31 @@
 //! `nomad status`: a summary of the cluster's health.
 
 use crate::cluster::global::Global;
-use crate::cluster::{probe, session};
-use crate::config;
+use crate::cluster::session;
 use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, table};
 use nodenomad_client::Client;
-use nodenomad_model::id::NodeId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_tui::humanize::short_duration;
-use nodenomad_tui::view::{Cluster, Health};
 use nodenomad_view::advice::advice;
-use nodenomad_view::workers::{self, WorkerView};
+use nodenomad_view::cluster::Health;
+use nodenomad_view::cluster::problems::Problem;
+use nodenomad_view::observation;
+use nodenomad_view::workers::WorkerView;
 
 /// The summary lists at most this many data classes.
 const CLASSES_SHOWN_MAX: usize = 8;
 
 /// Show whether the cluster is healthy
 ///
-/// The cluster is healthy if every node is up and every shard has a leader and all its replicas. Exits with
-/// code 1 otherwise. A stopped or lagging view and an unfinished schema change are only warnings.
+/// The cluster is healthy if every node is up, no disk is full, and every shard has a leader and all its replicas.
+/// Exits with code 1 otherwise. A stopped or lagging view and an unfinished schema change are only warnings.
+///
+/// Without a quorum, it shows what the members report about themselves, and exits with code 3.
 #[derive(Debug, clap::Args)]
 pub struct Status {
     #[command(flatten)]
@@ -35,15 +37,14 @@ impl Status {
         let ui = global.ui();
         let client = session::connect(global).await?;
         let show_once = async |ui: &Ui| {
-            let health = match health(&client).await {
-                Err(failure) if failure.exit == Exit::Unreachable => {
-                    return Err(probe::explain(&client, failure).await);
-                }
-                health => health?,
-            };
+            let health = health(&client).await?;
             let advice = advice(&client, &health).await;
             let verdict = if health.healthy { "healthy" } else { "not healthy" };
             ui.show(&health, || render(&health, verdict, advice), || verdict.to_owned())?;
+            if let Some(outage) = health.outage() {
+                let failure = Failure::new(Exit::Unreachable, "cannot get the status from the meta leader");
+                return Err(failure.because(outage.text.clone()).hint(outage.hint.clone()));
+            }
             Ok(if health.healthy { Exit::Done } else { Exit::No })
         };
         self.watch.show(&ui, show_once).await
@@ -52,19 +53,12 @@ impl Status {
 
 /// Fetches the current health of the cluster.
 pub async fn health(client: &Client) -> Result<Health, Failure> {
-    // Report health even if the caller cannot read the settings.
-    let replicas = async { Ok(config::fetch_settings(client).await.unwrap_or_default().replicas) };
-    // In parallel, so that a cluster without a quorum costs one timeout.
-    let reports = async {
-        let status =
-            client.status_with_workers().await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
-        Ok::<_, Failure>((status, session::map(client).await?))
-    };
-    let (replicas, ((status, tasks), map)) = tokio::try_join!(replicas, reports)?;
-    let cluster = Cluster::new(&map, &status);
     let health =
-        Health { workers: workers::views(&tasks, |node| cluster.is_up(node)), ..cluster.health(replicas) };
-    // Likewise, report health even if the backup status cannot be read.
+        observation::health(client).await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
+    if !health.quorum {
+        return Ok(health);
+    }
+    // Report health even if the backup status cannot be read.
     let backups = nodenomad_admin::backups::status(client).await.unwrap_or_default();
     let backup_oldest_ms = backups.last.as_ref().map(|last| last.oldest_ms).filter(|time_ms| *time_ms > 0);
     let backup_log_ms = backups.log.and_then(|log| log.window_ms());
@@ -77,7 +71,6 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
         0 => format!("{}, all up", health.nodes),
         down => format!("{}, {down} not up", health.nodes),
     };
-    let full: Vec<String> = health.full_disks.iter().map(|node| NodeId(*node).to_string()).collect();
     let mut rows = vec![
         ("cluster", format!("{} ({verdict})", health.cluster_id)),
         ("nodes", nodes),
@@ -86,6 +79,12 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
         ("under-replicated", format::count(health.under_replicated)),
         ("map", format!("version {}", health.map_epoch)),
     ];
+    if !health.quorum {
+        rows.insert(
+            1,
+            ("source", "the members' own reports, because no meta leader has a quorum".to_owned()),
+        );
+    }
     for region in &health.regions {
         let (name, up, nodes, leaders) =
             (region.display_name(), region.nodes_up, region.nodes, region.leaders);
@@ -118,14 +117,11 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
     if !health.redis.is_empty() {
         rows.push(("redis", health.redis.join(", ")));
     }
-    if !full.is_empty() {
-        rows.push((
-            "full disks",
-            format!("{}: writes that add data are refused (nomad doctor)", full.join(", ")),
-        ));
-    }
     let warnings = health.workers.iter().filter_map(WorkerView::warning);
     rows.extend(warnings.map(|(text, hint)| ("warning", format!("{text} ({hint})"))));
+    for message in health.problems.iter().filter_map(Problem::message) {
+        rows.extend([("problem", message.text.clone()), ("try", message.hint.clone())]);
+    }
     if let Some((problem, hint)) = advice {
         rows.extend([("problem", problem), ("try", hint.to_owned())]);
     }
@@ -135,34 +131,26 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodenomad_model::wire::NodeRecord;
+    use nodenomad_net::wire::{MapReply, NodeStatus};
+    use nodenomad_view::cluster::Cluster;
+    use nodenomad_view::cluster::problems::Evidence;
 
     #[test]
-    fn full_disks_are_listed() {
-        let healthy = Health {
-            cluster_id: "c".into(),
-            healthy: true,
-            nodes: 3,
-            nodes_up: 3,
-            shards: 1,
-            leaderless: 0,
-            under_replicated: 0,
-            map_epoch: 1,
-            regions: Vec::new(),
-            outbox: None,
-            classes: Vec::new(),
-            full_disks: Vec::new(),
-            certificate_left_ms: None,
-            redis: Vec::new(),
-            backup_time_ms: None,
-            backup_oldest_ms: None,
-            backup_log_ms: None,
-            workers: Vec::new(),
+    fn problems_and_the_source_of_the_reports_are_shown() {
+        let member = NodeRecord { node: 1, ..NodeRecord::default() };
+        let map = MapReply { nodes: vec![member], ..MapReply::default() };
+        let page = |free_bytes: u64, outage: Option<&str>| {
+            let state = "up".to_owned();
+            let statuses =
+                [NodeStatus { node: 1, state, free_bytes, reserve_bytes: 9, ..NodeStatus::default() }];
+            let cluster = Cluster::from_statuses(&map, &statuses);
+            let health =
+                cluster.health_with(Evidence { outage, replicas: 3, nodes: &cluster.nodes(), shards: &[] });
+            render(&health, "", None)
         };
-        assert!(!render(&healthy, "healthy", None).contains("disk"));
-        let full = Health { full_disks: vec![1, 3], ..healthy };
-        assert!(
-            render(&full, "healthy", None)
-                .contains("full disks        n1, n3: writes that add data are refused")
-        );
+        assert!(!page(9, None).contains("problem") && !page(9, None).contains("source"));
+        assert!(page(8, None).contains("n1: disk full"));
+        assert!(page(9, Some("no leader responds")).contains("the members' own reports"));
     }
 }

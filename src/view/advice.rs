@@ -7,6 +7,10 @@ use super::probe;
 
 /// A problem that the cluster cannot repair by itself, and what to do about it.
 pub async fn advice(client: &Client, health: &Health) -> Option<(String, &'static str)> {
+    if !health.quorum {
+        // The outage is among the problems, with its own hint.
+        return None;
+    }
     if health.leaderless > 0 {
         let cause = probe::lost_quorum(client, &probe::members(client).await.missing)?;
         return Some((cause, probe::RECOVER_HINT));

@@ -28,6 +28,10 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// A disk that fills within this time needs attention.
 const URGENT_MS: u64 = 7 * DAY_MS;
+/// Fewer nodes are recommended only if they stay below this fraction of the targets, so that the number does not flap.
+const SHRINK_MARGIN: f64 = 0.75;
+/// A smaller cluster does not survive the loss of a node.
+const NODES_MIN: u64 = 3;
 
 /// What the history of one node shows.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,12 +64,9 @@ async fn trend(client: &Client, node: u64, now_ms: u64) -> (u64, Trend) {
 
 /// Says which disk fills first, and how many nodes to add.
 pub fn forecasts(model: &ViewModel, trends: &Trends) -> Vec<HealthMessage> {
-    let serving = model.nodes.iter().filter(|node| node.view.state == NodeCondition::Up);
     let usage: Vec<(NodeId, NodeUsage)> =
-        serving.map(|node| (NodeId(node.view.id), usage(node, trends))).collect();
-    let nodes: Vec<NodeUsage> = usage.iter().map(|(_, usage)| *usage).collect();
-    let to_add = capacity::nodes_to_add(&nodes, model.replicas, model.health.regions.len() as u64);
-    let to_add = to_add.map(|(count, resource)| {
+        serving(model).map(|node| (NodeId(node.view.id), usage(node, trends))).collect();
+    let to_add = nodes_to_add(model, trends).map(|(count, resource)| {
         let goal = match resource {
             Resource::Disk => format!("the data below {DISK_TARGET_PERCENT}% of the available disk space"),
             Resource::Processors => format!("processor use below {CPU_TARGET_PERCENT}%"),
@@ -76,9 +77,56 @@ pub fn forecasts(model: &ViewModel, trends: &Trends) -> Vec<HealthMessage> {
     first_full_disk(&usage).into_iter().chain(to_add).collect()
 }
 
+/// The number of nodes that the cluster should have, not counting those that are draining.
+pub fn recommended_nodes(model: &ViewModel, trends: &Trends) -> u64 {
+    let members = model.nodes.iter().filter(|node| node.view.state != NodeCondition::Draining).count() as u64;
+    let nodes: Vec<NodeUsage> = serving(model).map(|node| usage(node, trends)).collect();
+    // The load of a node that is down, draining or without a history is unknown.
+    let is_load_known = model.health.healthy
+        && nodes.len() == model.nodes.len()
+        && nodes.iter().all(|node| node.busy_processors > 0.0);
+    match nodes_to_add(model, trends) {
+        Some((count, _)) => members.max(nodes.len() as u64 + count),
+        None if is_load_known => {
+            let copies =
+                model.shards.iter().filter_map(|shard| shard.view.copies).fold(model.replicas, u64::max);
+            let surplus = members.saturating_sub(nodes_for_load(&nodes).max(copies).max(NODES_MIN));
+            // Each region holds its own copy of the data, so all regions shrink together.
+            let regions = model.health.regions.len().max(1) as u64;
+            members - surplus / regions * regions
+        }
+        None => members,
+    }
+}
+
+/// The fewest nodes of the average size that carry the load of `nodes` within [`SHRINK_MARGIN`].
+fn nodes_for_load(nodes: &[NodeUsage]) -> u64 {
+    let sum = |of: fn(&NodeUsage) -> f64| nodes.iter().map(of).sum::<f64>();
+    let growth = sum(|node| node.growth.map_or(0.0, |it| it.bytes_per_ms * it.horizon_ms() as f64));
+    let (data, spare) = (sum(|node| node.data_bytes as f64), sum(|node| node.spare_bytes as f64));
+    let disk = (data + growth) / (data + spare) / DISK_TARGET_PERCENT as f64;
+    let processors =
+        sum(|node| node.busy_processors) / sum(|node| f64::from(node.processors)) / CPU_TARGET_PERCENT as f64;
+    (disk.max(processors) * 100.0 / SHRINK_MARGIN * nodes.len() as f64).ceil() as u64
+}
+
+fn nodes_to_add(model: &ViewModel, trends: &Trends) -> Option<(u64, Resource)> {
+    let relievable = |node: &NodeRow| match node.view.is_filled_by_other_files() {
+        // More nodes would not free this disk.
+        true => NodeUsage { data_bytes: 0, spare_bytes: 0, growth: None, ..usage(node, trends) },
+        false => usage(node, trends),
+    };
+    let nodes: Vec<NodeUsage> = serving(model).map(relievable).collect();
+    capacity::nodes_to_add(&nodes, model.replicas, model.health.regions.len() as u64)
+}
+
+fn serving(model: &ViewModel) -> impl Iterator<Item = &NodeRow> {
+    model.nodes.iter().filter(|node| node.view.state == NodeCondition::Up)
+}
+
 fn usage(node: &NodeRow, trends: &Trends) -> NodeUsage {
     let trend = trends.get(&node.view.id).copied().unwrap_or_default();
-    let spare_bytes = node.view.free_bytes.saturating_sub(node.view.reserve_bytes);
+    let spare_bytes = node.view.spare_bytes();
     // Prefer the growth that fills the disk first, and otherwise the longer history.
     let fills_in = |growth: &DiskGrowth| growth.full_in_ms(spare_bytes).unwrap_or(u64::MAX);
     NodeUsage {
@@ -201,5 +249,63 @@ mod tests {
         let (state, disk) = advice([0.0, 0.0, 9.0], [0.01; 3]).remove(0);
         assert!(disk.starts_with("n3: disk full in about 5h") && disk.ends_with("last 60m"), "{disk}");
         assert_eq!(state, Severity::Warning);
+    }
+
+    type Change = fn(&mut MapReply, &mut MonitorReply);
+
+    /// A cluster of `count` nodes, each with 4 processors, a disk of 100 GiB and a reserve of 1 GiB, after `change`.
+    fn cluster(count: u64, data_bytes: u64, free_bytes: u64, change: Change) -> ViewModel {
+        let status = |node| NodeStatus {
+            node,
+            state: "up".to_owned(),
+            processors: 4,
+            disk_bytes: 100 * GIB,
+            free_bytes,
+            reserve_bytes: GIB,
+            replicas: vec![ReplicaStatus { bytes: data_bytes, ..ReplicaStatus::default() }],
+            ..NodeStatus::default()
+        };
+        let members = (1..=count).map(|node| NodeRecord { node, ..NodeRecord::default() });
+        let mut map = MapReply { nodes: members.collect(), ..MapReply::default() };
+        let mut reply =
+            MonitorReply { replicas: 3, nodes: (1..=count).map(status).collect(), ..MonitorReply::default() };
+        change(&mut map, &mut reply);
+        ViewModel::new(&map, &reply)
+    }
+
+    #[test]
+    fn nodes_are_not_advised_for_a_disk_that_other_files_fill() {
+        let advice = |data_bytes| {
+            let model = cluster(1, data_bytes, 0, |_, _| {});
+            (forecasts(&model, &Trends::new()).len(), model.messages[0].hint.clone())
+        };
+        let (count, hint) = advice(58 << 10);
+        assert!(count == 0 && hint.starts_with("remove other files"), "{count}: {hint}");
+        assert_eq!(advice(90 * GIB), (1, "enlarge the disk, or delete keys".to_owned()));
+    }
+
+    #[test]
+    fn recommended_nodes_follow_the_load_with_a_margin() {
+        let recommended = |count: u64, data_gib: u64, busy_processors: f64, change: Change| {
+            let trends: Trends =
+                (1..=count).map(|node| (node, Trend { busy_processors, ..Trend::default() })).collect();
+            recommended_nodes(&cluster(count, data_gib * GIB, (100 - data_gib) * GIB, change), &trends)
+        };
+        let unchanged: Change = |_, _| {};
+        assert_eq!(recommended(6, 90, 0.1, unchanged), 7);
+        assert_eq!(recommended(6, 1, 3.8, unchanged), 9);
+        assert_eq!(recommended(6, 55, 0.1, unchanged), 6, "five nodes would be close to the target");
+        assert_eq!(recommended(6, 45, 0.1, unchanged), 5);
+        assert_eq!(recommended(6, 1, 1.3, unchanged), 4);
+        assert_eq!(recommended(6, 1, 0.1, unchanged), 3);
+        assert_eq!(recommended(1, 1, 0.1, unchanged), 1);
+        assert_eq!(recommended(6, 1, 0.0, unchanged), 6, "the nodes have no history");
+        assert_eq!(recommended(6, 1, 0.1, |_, reply| reply.replicas = 5), 5);
+        assert_eq!(recommended(6, 1, 0.1, |_, reply| reply.nodes.truncate(5)), 6, "a node is down");
+        assert_eq!(recommended(6, 1, 0.1, |map, _| map.nodes[5].state = "draining".to_owned()), 5);
+        let two_regions: Change = |map, _| {
+            map.nodes.iter_mut().for_each(|node| node.zone = format!("r{}/", node.node % 2));
+        };
+        assert_eq!(recommended(6, 1, 0.1, two_regions), 4);
     }
 }

@@ -4,6 +4,7 @@
 //! field names are part of the stable `-o json` output.
 
 pub mod regions;
+pub mod problems;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -20,11 +21,17 @@ use nodenomad_net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
 
 use super::classes::{self, ClassView};
 use super::escape;
+use super::message::HealthMessage;
 use super::workers::WorkerView;
+use problems::{Evidence, Problem, ProblemKind};
 use regions::{RegionView, regions};
 
 /// A node that has not reported for longer than this is shown as silent.
 pub const SILENT_AFTER_MS: u64 = 3_000;
+/// Disk usage that triggers a warning, in percent.
+pub(crate) const DISK_WARNING_PERCENT: u64 = 85;
+/// Replicas that take less than this percentage of a disk are not what fills it.
+const SMALL_DATA_PERCENT: u64 = 10;
 
 /// One shard, as `shard ls` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -88,6 +95,9 @@ pub struct NodeView {
     /// Free disk space, including the reserve.
     pub free_bytes: u64,
     pub reserve_bytes: u64,
+    /// The size of the data disk, or 0 if unknown.
+    #[serde(skip)]
+    pub disk_bytes: u64,
     /// The node's Redis gateway, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub redis: Option<RedisView>,
@@ -110,6 +120,11 @@ pub struct RedisView {
 pub struct Health {
     pub cluster_id: String,
     pub healthy: bool,
+    /// False if no leader of the meta shard has a quorum. The figures then come from the members' own reports.
+    pub quorum: bool,
+    /// Why the cluster is not healthy.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
     pub nodes: u64,
     pub nodes_up: u64,
     pub shards: u64,
@@ -202,30 +217,34 @@ impl<'a> Cluster<'a> {
     /// Computes the cluster's health. `replicas` is the replication factor.
     pub fn health(&self, replicas: u64) -> Health {
         let shards = self.shards();
-        self.health_with(replicas, &shards, &self.nodes_with(&shards))
+        self.health_with(Evidence {
+            outage: None,
+            replicas,
+            nodes: &self.nodes_with(&shards),
+            shards: &shards,
+        })
     }
 
     /// Like [`Cluster::health`], with the shards and nodes already computed.
-    pub fn health_with(&self, replicas: u64, shards: &[ShardView], nodes: &[NodeView]) -> Health {
-        let nodes_up = nodes.iter().filter(|node| node.is_up()).count() as u64;
-        let members = nodes.len() as u64;
-        let leaderless = shards.iter().filter(|shard| shard.leader.is_none()).count() as u64;
-        let is_under_replicated =
-            |shard: &&ShardView| shard.healthy_voters() < shard.target_voters(replicas, members);
-        let under_replicated = shards.iter().filter(is_under_replicated).count() as u64;
-        let healthy = members > 0 && nodes_up == members && leaderless == 0 && under_replicated == 0;
+    pub fn health_with(&self, evidence: Evidence<'_>) -> Health {
+        let Evidence { nodes, shards, .. } = evidence;
+        let problems = problems::find(evidence);
+        let full_disks = problems.iter().filter(|problem| problem.kind == ProblemKind::DiskFull);
+        let full_disks = full_disks.filter_map(Problem::node).map(|node| node.0).collect();
         Health {
             cluster_id: self.map.cluster_id.clone(),
-            healthy,
-            nodes: members,
-            nodes_up,
+            healthy: !nodes.is_empty() && problems.is_empty(),
+            quorum: evidence.outage.is_none(),
+            nodes: nodes.len() as u64,
+            nodes_up: nodes.len() as u64 - ProblemKind::NodeDown.count_in(&problems),
             shards: shards.len() as u64,
-            leaderless,
-            under_replicated,
+            leaderless: ProblemKind::ShardWithoutLeader.count_in(&problems),
+            under_replicated: ProblemKind::ShardUnderReplicated.count_in(&problems),
+            problems,
             map_epoch: self.map.version,
             regions: regions(nodes, shards),
             classes: classes::views(self.map, &self.nodes_up()),
-            full_disks: nodes.iter().filter(|node| node.is_full()).map(|node| node.id).collect(),
+            full_disks,
             outbox: self.outbox(),
             certificate_left_ms: self.certificate_left_ms(),
             redis: nodes
@@ -368,6 +387,7 @@ impl<'a> Cluster<'a> {
             memtable_bytes: status.map_or(0, |status| status.memtable_bytes),
             free_bytes: status.map_or(0, |status| status.free_bytes),
             reserve_bytes: status.map_or(0, |status| status.reserve_bytes),
+            disk_bytes: status.map_or(0, |status| status.disk_bytes),
             redis: status.and_then(|status| status.redis.as_ref()).map(|redis| RedisView {
                 addr: redis.address.clone(),
                 connections: redis.connections,
@@ -408,6 +428,13 @@ impl ReplicaCounts {
     }
 }
 
+impl Health {
+    /// Says why no leader of the meta shard has a quorum, if none has.
+    pub fn outage(&self) -> Option<&HealthMessage> {
+        self.problems.iter().find(|problem| problem.kind == ProblemKind::NoQuorum)?.message()
+    }
+}
+
 impl NodeView {
     /// The zone, or `REGION/ZONE` if the node has a region.
     pub fn locality(&self) -> String {
@@ -422,6 +449,18 @@ impl NodeView {
     /// Whether the node's free disk space is below its reserve.
     pub fn is_full(&self) -> bool {
         self.is_up() && self.reserve_bytes > 0 && self.free_bytes < self.reserve_bytes
+    }
+
+    /// The free disk space beyond the reserve.
+    pub fn spare_bytes(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.reserve_bytes)
+    }
+
+    /// Whether the disk is nearly full, but not with replicas. Deleting keys or adding nodes then frees little.
+    pub fn is_filled_by_other_files(&self) -> bool {
+        let percent = self.disk_bytes / 100;
+        self.spare_bytes() < (100 - DISK_WARNING_PERCENT) * percent
+            && self.bytes < SMALL_DATA_PERCENT * percent
     }
 }
 

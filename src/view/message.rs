@@ -19,6 +19,8 @@ pub struct HealthMessage {
 pub enum Topic {
     /// The count of healthy shards.
     Summary,
+    /// No leader of the meta shard has a quorum.
+    Quorum,
     Down(NodeId),
     Disk(NodeId),
     Clock(NodeId),

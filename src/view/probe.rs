@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use nodenomad_client::{Client, Error};
+use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_net::wire::NodeStatus;
+use nodenomad_net::wire::{NodeStatus, StatusReply};
 
 /// How long a member has to respond.
-const TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of shards to list by name. Beyond that, only the count is shown.
 const NAMED_MAX: usize = 3;
 
@@ -24,6 +24,36 @@ pub struct Probe {
     pub missing: BTreeSet<NodeId>,
     /// The error of a member that responded without its status, for example because the caller lacks permission.
     pub refusal: Option<Error>,
+    /// The error of a member that did not respond.
+    pub silence: Option<Error>,
+}
+
+impl Probe {
+    /// Records a member's response to a request for its own status.
+    pub fn record(&mut self, node: NodeId, response: Result<StatusReply, Error>) {
+        match response {
+            Ok(reply) => self.statuses.extend(reply.nodes.into_iter().map(|status| (node, status))),
+            Err(error @ (Error::Unreachable(_) | Error::TimedOut(_))) => {
+                self.missing.insert(node);
+                self.silence = Some(error);
+            }
+            Err(error) => self.refusal = Some(error),
+        }
+    }
+
+    /// Whether a majority of the meta shard's voters has responded.
+    pub(crate) fn has_meta_majority(&self, client: &Client) -> bool {
+        client.map().shard(ShardId::META).is_some_and(|meta| {
+            let voters = || meta.replicas.iter().filter(|replica| replica.voter);
+            2 * voters().filter(|voter| !self.missing.contains(&voter.node)).count() > voters().count()
+        })
+    }
+
+    /// Whether a member claims to lead the meta shard.
+    pub(crate) fn has_meta_leader(&self) -> bool {
+        let mut replicas = self.statuses.values().flat_map(|status| &status.replicas);
+        replicas.any(|replica| replica.shard == ShardId::META.0 && replica.is_leader())
+    }
 }
 
 /// Queries all members in parallel.
@@ -38,11 +68,8 @@ pub async fn members_within(client: &Client, timeout: Duration) -> Probe {
         .map(|node| async move { (node, tokio::time::timeout(timeout, client.node_status(node)).await) });
     let mut probe = Probe::default();
     for (node, response) in futures_util::future::join_all(requests).await {
-        match response {
-            Ok(Ok(reply)) => probe.statuses.extend(reply.nodes.into_iter().map(|status| (node, status))),
-            Err(_) | Ok(Err(Error::Unreachable(_) | Error::TimedOut(_))) => _ = probe.missing.insert(node),
-            Ok(Err(error)) => probe.refusal = Some(error),
-        }
+        let silence = Cause::NoAnswer { who: node.to_string(), waited_ms: timeout.as_millis() as u64 };
+        probe.record(node, response.unwrap_or(Err(Error::TimedOut(silence))));
     }
     probe
 }

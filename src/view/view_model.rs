@@ -15,8 +15,9 @@ use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxSt
 
 use super::backups;
 use super::classes;
+use super::cluster::problems::{Evidence, Problem, Subject};
 use super::cluster::regions::{RegionView, single_points_of_failure};
-use super::cluster::{Cluster, Health, NodeView, ReplicaView, ShardView};
+use super::cluster::{Cluster, DISK_WARNING_PERCENT, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
 use super::jobs::JobView;
 use super::migration::MigrationView;
@@ -25,8 +26,6 @@ use super::workers;
 
 pub use super::message::{HealthMessage, Topic};
 
-/// Disk usage that triggers a warning, in percent.
-const DISK_FULL_PERCENT: u64 = 85;
 /// Clock offset that triggers a warning, in milliseconds. It is half of the offset that other nodes reject.
 const CLOCK_OFFSET_WARNING_MS: u64 = 250;
 /// A certificate that is overdue for renewal triggers a warning when it expires within this time (30 days),
@@ -111,16 +110,26 @@ pub struct ShardRow {
 impl ViewModel {
     /// `map` is the most recently received shard map.
     pub fn new(map: &MapReply, response: &MonitorReply) -> ViewModel {
+        ViewModel::with_outage(map, response, None)
+    }
+
+    /// `outage` says why no leader of the meta shard has a quorum, if none has.
+    pub(crate) fn with_outage(map: &MapReply, response: &MonitorReply, outage: Option<&str>) -> ViewModel {
         let cluster = Cluster::from_statuses(map, &response.nodes);
         let views = cluster.shards();
         let node_views = cluster.nodes_with(&views);
-        let health = cluster.health_with(response.replicas, &views, &node_views);
+        let health = cluster.health_with(Evidence {
+            outage,
+            replicas: response.replicas,
+            nodes: &node_views,
+            shards: &views,
+        });
         let migrations = response.migrations.iter().map(MigrationView::new);
         let mut migrations: Vec<MigrationView> =
             migrations.map(|one| one.with_digests(&response.nodes)).collect();
         migrations.sort_by_key(|one| (one.is_over(), std::cmp::Reverse(one.ended_at_ms), one.id));
-        let shards = shards(map, response, views, &migrations, health.nodes);
-        let nodes = nodes(response, node_views, &shards);
+        let shards = shards(map, response, views, &migrations, &health.problems);
+        let nodes = nodes(response, node_views, &shards, &health.problems);
         let mut messages = cluster_messages(&health, &nodes, &shards);
         messages.extend(single_points_of_failure(&health.regions, response.replicas).map(region_message));
         messages.extend(
@@ -192,7 +201,7 @@ fn shards(
     response: &MonitorReply,
     views: Vec<ShardView>,
     migrations: &[MigrationView],
-    members: u64,
+    problems: &[Problem],
 ) -> Vec<ShardRow> {
     let positions: HashMap<u64, u64> = map.shards.iter().map(|s| (s.shard, s.ring_position)).collect();
     let mut by_key: Vec<&ShardRecord> = map.shards.iter().collect();
@@ -208,10 +217,17 @@ fn shards(
     for report in reports.filter(|report| report.is_leader()) {
         watermarks.insert(report.shard, nodenomad_model::time::Timestamp(report.watermark).ms());
     }
+    let mut worst: HashMap<u64, (Severity, String)> = HashMap::new();
+    for problem in problems {
+        if let Subject::Shard(shard, state, status) = &problem.subject {
+            worst.entry(shard.0).or_insert_with(|| (*state, status.clone()));
+        }
+    }
     let shard = |view: ShardView| {
         let load = loads.get(&view.id).copied().unwrap_or_default();
         let moving = moving.get(&view.id).copied();
-        let (state, status) = shard_status(&view, response.replicas, members, moving.is_some());
+        let (state, status) =
+            worst.get(&view.id).cloned().unwrap_or_else(|| shard_status(&view, moving.is_some()));
         let range = range(&view);
         ShardRow {
             state,
@@ -240,21 +256,23 @@ fn range(view: &ShardView) -> String {
     }
 }
 
-/// The severity and status text of a shard.
-fn shard_status(view: &ShardView, replicas: u64, members: u64, is_moving: bool) -> (Severity, String) {
-    let (sound, wanted) = (view.healthy_voters(), view.target_voters(replicas, members));
+/// The severity and status text of a shard that has no problem.
+fn shard_status(view: &ShardView, is_moving: bool) -> (Severity, String) {
     let damaged =
         |replica: &&ReplicaView| matches!(replica.state, ReplicaState::Damaged | ReplicaState::Failed);
     match view.replicas.iter().find(damaged) {
-        _ if view.leader.is_none() => (Severity::Bad, "no leader".to_owned()),
-        _ if sound < wanted => (Severity::Warning, format!("{sound} of {wanted}")),
         Some(replica) => (Severity::Warning, format!("{} {}", NodeId(replica.node), replica.state)),
         None if is_moving => (Severity::Busy, "moving".to_owned()),
         None => (Severity::Good, "ok".to_owned()),
     }
 }
 
-fn nodes(response: &MonitorReply, views: Vec<NodeView>, shards: &[ShardRow]) -> Vec<NodeRow> {
+fn nodes(
+    response: &MonitorReply,
+    views: Vec<NodeView>,
+    shards: &[ShardRow],
+    problems: &[Problem],
+) -> Vec<NodeRow> {
     let statuses: HashMap<u64, &NodeStatus> = response.nodes.iter().map(|node| (node.node, node)).collect();
     let loads: HashMap<u64, NodeLoad> = response.node_loads.iter().map(|load| (load.node, *load)).collect();
     let mut held: HashMap<u64, u64> = HashMap::new();
@@ -289,8 +307,10 @@ fn nodes(response: &MonitorReply, views: Vec<NodeView>, shards: &[ShardRow]) -> 
             target_permille: wants * 1000 / weights,
             view,
         };
-        node.state =
-            node.health_messages().iter().map(|problem| problem.state).max().unwrap_or(Severity::Good);
+        let own = problems.iter().filter(|problem| problem.node() == Some(NodeId(node.view.id)));
+        let messages = own.filter_map(Problem::message).cloned().chain(node.warnings());
+        let worst = messages.map(|message| message.state).max();
+        node.state = worst.unwrap_or(Severity::Good);
         node
     };
     views.into_iter().map(node).collect()
@@ -314,31 +334,19 @@ impl NodeRow {
         (us >= ROUND_TRIP_WARNING_US).then_some((NodeId(node), us / 1000))
     }
 
-    /// The health messages for this node.
-    fn health_messages(&self) -> Vec<HealthMessage> {
+    /// The messages for this node that do not make the cluster unhealthy.
+    fn warnings(&self) -> Vec<HealthMessage> {
+        if !self.view.is_up() {
+            return Vec::new();
+        }
         let (id, view) = (NodeId(self.view.id), &self.view);
         let mut all = Vec::new();
         let mut add_message =
             |topic, state, text: String, hint: String| all.push(HealthMessage { state, text, hint, topic });
         let why = format!("nomad why node {id}");
-        if !view.is_up() {
-            let since =
-                view.silent_ms.map_or(String::new(), |ms| format!(" for {}", humanize::short_duration(ms)));
-            let text = match view.state {
-                NodeCondition::Leaving => format!("{id} is stopping"),
-                _ => format!("{id} is silent{since}"),
-            };
-            add_message(Topic::Down(id), Severity::Bad, text, why);
-            return all;
-        }
-        if self.is_full() {
-            add_message(
-                Topic::Disk(id),
-                Severity::Bad,
-                format!("{id}: disk full, writes that add data are rejected"),
-                why.clone(),
-            );
-        } else if let Some(percent) = self.disk_used.filter(|percent| *percent >= DISK_FULL_PERCENT) {
+        if let Some(percent) =
+            self.disk_used.filter(|percent| *percent >= DISK_WARNING_PERCENT && !self.is_full())
+        {
             add_message(
                 Topic::Disk(id),
                 Severity::Warning,
@@ -441,8 +449,10 @@ fn cluster_messages(health: &Health, nodes: &[NodeRow], shards: &[ShardRow]) -> 
         _ => format!("{led} of {} a leader", counted(health.shards, "shard has", "shards have")),
     };
     let state = if health.leaderless > 0 { Severity::Bad } else { Severity::Good };
-    let mut all = vec![HealthMessage { state, text: first, hint: String::new(), topic: Topic::Summary }];
-    all.extend(nodes.iter().flat_map(NodeRow::health_messages));
+    let mut all: Vec<HealthMessage> = health.problems.iter().filter_map(Problem::message).cloned().collect();
+    // Only a lost quorum comes before the summary.
+    all.insert(usize::from(!health.quorum), HealthMessage::new(Topic::Summary, state, first, ""));
+    all.extend(nodes.iter().flat_map(NodeRow::warnings));
     // Group shards with the same problem. They usually share one cause, which a node's message reports.
     let mut same: BTreeMap<(std::cmp::Reverse<Severity>, &str), Vec<&ShardRow>> = BTreeMap::new();
     for shard in shards.iter().filter(|shard| shard.state > Severity::Busy) {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::commands::{eventually, run};
 use crate::support::{Cluster, LOAD_LOCK, incompressible};
 use nodenomad::client::{Client, Error};
 use nodenomad::node::wal::BALLAST_PIECES;
@@ -131,6 +132,9 @@ async fn run_full_node_scenario(count: usize) {
         1 => assert_write_refused(&cluster, &client, acknowledged).await,
         _ => assert_other_node_takes_over(&cluster, &client).await,
     }
+    eventually(|| run(&cluster, "node ls").text().contains("(full)"));
+    let status = run(&cluster, "status");
+    assert!(status.code == 1 && status.text().contains("n1: disk full"), "{status:?}");
     verify(&client, acknowledged, 0).await;
     for n in 0..10 {
         assert!(client.delete(key(n).as_bytes()).await.unwrap());

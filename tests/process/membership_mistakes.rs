@@ -65,7 +65,8 @@ async fn removing_one_of_three_nodes_warns_and_leaves_two_voters() {
 async fn status_and_doctor_name_the_nodes_of_a_lost_majority() {
     let (mut cluster, _) = Cluster::start_replicated(3, "").await;
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
-    let status = fails(&cluster, "status --timeout 2s", 3);
+    let status = run(&cluster, "status --timeout 2s");
+    assert!(status.code == 3 && status.text().contains("the members' own reports"), "{status:?}");
     assert!(hint(&status).contains("nomad recover"), "{status:?}");
     let doctor = run(&cluster, "doctor --timeout 2s");
     assert!(doctor.text().contains("nomad recover") && !doctor.text().contains("nomad status"), "{doctor:?}");

@@ -6,6 +6,5 @@ pub mod data_dir;
 pub mod global;
 pub mod session;
 pub mod gateways;
-pub mod probe;
 pub mod poll;
 pub mod local_node;

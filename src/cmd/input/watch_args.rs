@@ -40,10 +40,12 @@ impl WatchArgs {
                 continue;
             }
             let capturing = ui.capturing();
-            let text = match show_once(&capturing).await {
-                Ok(_) => capturing.take_captured(),
-                Err(failure) if drawn.lines == 0 => return Err(failure),
-                Err(failure) => failure.render(str::to_owned),
+            let result = show_once(&capturing).await;
+            let output = capturing.take_captured();
+            let text = match result {
+                Ok(_) => output,
+                Err(failure) if drawn.lines == 0 && output.is_empty() => return Err(failure),
+                Err(failure) => format!("{output}{}", failure.render(str::to_owned)),
             };
             drawn.replace(ui, &text)?;
         }

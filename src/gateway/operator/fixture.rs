@@ -49,5 +49,5 @@ pub fn cluster(nodes: u64, shards: u64, change: impl FnOnce(&mut MonitorReply)) 
     let mut response =
         MonitorReply { node: 1, now_ms: NOW_MS, replicas: 3, nodes, ..MonitorReply::default() };
     change(&mut response);
-    Observation { model: ViewModel::new(&map, &response), outage: None }
+    Observation { model: ViewModel::new(&map, &response) }
 }

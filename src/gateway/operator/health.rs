@@ -31,7 +31,7 @@ pub struct ClusterHealth {
     /// False if the meta shard has no leader with a majority. The data then comes from this node's copy of the
     /// shard map and from each node's own status.
     pub quorum: bool,
-    /// Every node is up, and every shard has a leader and all its replicas.
+    /// Every node is up, no disk is full, and every shard has a leader and all its replicas.
     pub healthy: bool,
     pub severity: Severity,
     pub nodes: u64,
@@ -150,7 +150,7 @@ pub async fn summarize(call: &Call, state: &OperatorState, seen: &Observation) -
         now_ms: model.now_ms,
         reported_by: NodeName(model.reported_by),
         quorum,
-        healthy: health.healthy && quorum,
+        healthy: health.healthy,
         severity: problems.iter().map(|problem| problem.severity).max().unwrap_or(Severity::Good),
         nodes: health.nodes,
         nodes_up: health.nodes_up,

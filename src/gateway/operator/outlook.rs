@@ -12,7 +12,6 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::state::NodeCondition;
 use nodenomad_view::cluster::ShardView;
 use nodenomad_view::humanize::{short_duration, size};
-use nodenomad_view::probe::RECOVER_HINT;
 use nodenomad_view::view_model::{HealthMessage, NodeRow, ShardRow, Topic, ViewModel};
 
 use super::observer::Observation;
@@ -71,9 +70,8 @@ impl Outlook {
         let mut messages: Vec<&HealthMessage> =
             model.messages.iter().chain(advice).filter(is_problem).collect();
         messages.sort_by_key(|message| std::cmp::Reverse(message.state));
-        let mut problems: Vec<HealthProblem> = (seen.outage.iter().map(|cause| outage(model, cause)))
-            .chain(messages.into_iter().map(|message| self.problem(model, message, rebuild_after_ms)))
-            .collect();
+        let mut problems: Vec<HealthProblem> =
+            messages.into_iter().map(|message| self.problem(model, message, rebuild_after_ms)).collect();
         let is_continuous = model.now_ms.saturating_sub(self.observed_ms) <= GAP_MAX_MS;
         for problem in &mut problems {
             let remembered = self.since_ms.get(&problem.id).copied().unwrap_or(Some(model.now_ms));
@@ -116,6 +114,7 @@ impl Outlook {
                 ..plain(format!("{id}/{what}"))
             };
         match &message.topic {
+            Topic::Quorum => outage(model, plain("quorum".to_owned())),
             Topic::Down(id) => HealthProblem {
                 since_ms: silent_since_ms(model, id.0),
                 ..of_node(id, "down", &|node| rebuild_forecast(model, node, rebuild_ms?))
@@ -160,26 +159,22 @@ impl Outlook {
         if period_ms < TREND_MIN_MS || used == 0 {
             return None;
         }
-        let left = node.view.free_bytes.saturating_sub(node.view.reserve_bytes);
+        let left = node.view.spare_bytes();
         let left_ms = (left as f64 / used as f64 * period_ms as f64) as u64;
         let (period, left) = (short_duration(period_ms), short_duration(left_ms));
         Some(format!("at the rate of the last {period}, the disk is full in {left}"))
     }
 }
 
-fn outage(model: &ViewModel, cause: &str) -> HealthProblem {
+fn outage(model: &ViewModel, plain: HealthProblem) -> HealthProblem {
     let down = model.nodes.iter().filter(|node| !node.view.is_up());
     HealthProblem {
-        id: "quorum".to_owned(),
-        severity: Severity::Failure,
-        text: cause.to_owned(),
-        since_ms: None,
         forecast: Some(
             "repairs, migrations and changes of settings wait until the meta shard has a leader".to_owned(),
         ),
-        command: Some(RECOVER_HINT.to_owned()),
         nodes: down.map(|node| NodeName(node.view.id)).collect(),
         shards: vec![ShardName(0)],
+        ..plain
     }
 }
 

@@ -73,7 +73,7 @@ pub async fn get(
     if subjects.iter().all(Option::is_none) {
         let seen = state.observer.observe(&call).await?;
         let messages = seen.model.messages.into_iter().map(|message| message.text);
-        return Ok(Json(Explanation { sentences: seen.outage.into_iter().chain(messages).collect() }));
+        return Ok(Json(Explanation { sentences: messages.collect() }));
     }
     let mut sentences = Vec::new();
     for subject in subjects.into_iter().flatten() {

@@ -87,6 +87,35 @@ fn shard_without_a_quorum_has_no_leader() {
 }
 
 #[test]
+fn full_disk_makes_the_cluster_unhealthy() {
+    let (map, mut status) = cluster();
+    (status.nodes[1].free_bytes, status.nodes[1].reserve_bytes) = (5, 6);
+    let health = Cluster::new(&map, &status).health(3);
+    assert_eq!((health.healthy, health.nodes_up, health.full_disks), (false, 3, vec![2]));
+    let text = &health.problems[0].message().unwrap().text;
+    assert!(text.starts_with("n2: disk full") && text.ends_with("5 B free, 6 B reserved"), "{text}");
+}
+
+#[test]
+fn missing_replica_makes_its_shard_under_replicated() {
+    let (map, mut status) = cluster();
+    status.nodes[2].replicas.truncate(1);
+    let health = Cluster::new(&map, &status).health(3);
+    assert_eq!((health.healthy, health.leaderless, health.under_replicated), (false, 0, 1));
+}
+
+#[test]
+fn outage_is_a_problem_even_if_every_report_looks_healthy() {
+    let (map, status) = cluster();
+    let cluster = Cluster::new(&map, &status);
+    let (nodes, shards) = (cluster.nodes(), cluster.shards());
+    let health =
+        cluster.health_with(Evidence { outage: Some("why"), replicas: 3, nodes: &nodes, shards: &shards });
+    assert!(!health.healthy && !health.quorum);
+    assert!(health.outage().is_some_and(|outage| outage.text == "why" && outage.hint.contains("--serving")));
+}
+
+#[test]
 fn leader_with_the_higher_term_wins() {
     let (map, mut status) = cluster();
     status.nodes[2].replicas[1].state = "leader".into();

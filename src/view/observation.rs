@@ -1,0 +1,152 @@
+//! Collects the state of the whole cluster, with or without a quorum.
+//!
+//! The meta leader normally supplies everything, after a quorum has confirmed its leadership. If it is late, each member
+//! is asked for its own status too. If no majority responds, those reports are the result, together with the client's
+//! shard map. A leader that is merely slow is awaited, so that load is not reported as an outage.
+//!
+//! A node of release 0.3.0 reports without a confirmation, but confirms its leadership before it returns the newest map.
+//! Fetching that map first therefore directs the client to the leader of the majority.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::config::Settings;
+use nodenomad_model::id::ShardId;
+use nodenomad_net::wire::{MonitorReply, MonitorRequest};
+
+use super::cluster::{Cluster, Health};
+use super::metadata::to_wire;
+use super::probe::{self, Probe};
+use super::view_model::ViewModel;
+use super::{settings, workers};
+
+/// How long the meta leader has before the members are asked too.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// When to stop waiting for the meta leader.
+#[derive(Clone, Copy)]
+pub struct Limits {
+    /// How long each member has to respond.
+    pub member_timeout: Duration,
+    /// Whether to wait while a majority responds, but no member claims to lead.
+    pub awaits_election: bool,
+}
+
+/// Who has described the cluster.
+pub enum Observed<T> {
+    Leader(T),
+    Members(Probe),
+}
+
+/// Returns the result of `leader`, a request to the meta leader, or else the members' own reports.
+pub async fn race<T>(
+    client: &Client,
+    limits: Limits,
+    leader: impl Future<Output = Result<T, Error>>,
+) -> Result<Observed<T>, Error> {
+    let mut leader = pin!(leader);
+    let mut members = pin!(async {
+        sleep(LEADER_TIMEOUT).await;
+        // The cached map is good enough if no newer one arrives in time.
+        let refresh = timeout(limits.member_timeout, client.refresh());
+        tokio::join!(probe::members_within(client, limits.member_timeout), refresh).0
+    });
+    let (from_leader, probe) = tokio::select! {
+        biased;
+        observed = &mut leader => (observed, None),
+        probe = &mut members => {
+            let expects_leader = limits.awaits_election || probe.has_meta_leader();
+            if !expects_leader || !probe.has_meta_majority(client) {
+                return Ok(Observed::Members(probe));
+            }
+            (leader.await, Some(probe))
+        }
+    };
+    match (from_leader, probe) {
+        (Err(Error::Unreachable(_) | Error::TimedOut(_)), Some(probe)) => Ok(Observed::Members(probe)),
+        (Err(Error::Unreachable(_) | Error::TimedOut(_)), None) => Ok(Observed::Members(members.await)),
+        (observed, _) => observed.map(Observed::Leader),
+    }
+}
+
+/// The health that `status` shows.
+pub async fn health(client: &Client) -> Result<Health, Error> {
+    let limits = Limits { member_timeout: probe::TIMEOUT, awaits_election: true };
+    match race(client, limits, Box::pin(health_from_leader(client))).await? {
+        Observed::Leader(health) => Ok(health),
+        Observed::Members(probe) => Ok(from_members(client, probe, None)?.health),
+    }
+}
+
+async fn health_from_leader(client: &Client) -> Result<Health, Error> {
+    // Report health even if the caller cannot read the settings.
+    let replicas = async { Ok(settings::fetch(client).await.unwrap_or_default().replicas) };
+    // In parallel, so that a cluster without a leader costs one timeout.
+    let reports = async {
+        let map = client.newest_map().await?;
+        Ok::<_, Error>((map, client.status_with_workers().await?))
+    };
+    let (replicas, (map, (status, tasks))) = tokio::try_join!(replicas, reports)?;
+    let map = to_wire(client, &map);
+    let cluster = Cluster::new(&map, &status);
+    Ok(Health { workers: workers::views(&tasks, |node| cluster.is_up(node)), ..cluster.health(replicas) })
+}
+
+/// The view model for a caller that has already asked each member.
+pub async fn after_probe(client: &Client, probe: Probe) -> Result<ViewModel, Error> {
+    if probe.has_meta_majority(client) {
+        let confirmed = async {
+            client.newest_map().await?;
+            from_leader(client).await
+        };
+        match confirmed.await {
+            Err(Error::Unreachable(_) | Error::TimedOut(_)) => {}
+            observed => return observed,
+        }
+    }
+    from_members(client, probe, None)
+}
+
+/// The view model of the meta leader.
+pub async fn from_leader(client: &Client) -> Result<ViewModel, Error> {
+    let (mut response, workers) = client.monitor_with_workers(MonitorRequest::default()).await?;
+    let map = response.map.take().unwrap_or_default();
+    Ok(ViewModel::new(&map, &response).with_workers(&workers))
+}
+
+/// Combines the members' own reports. `replicas` is the replication factor, if the caller knows it.
+///
+/// # Errors
+/// Fails if there is no report, because no member has authorized the caller then.
+pub fn from_members(client: &Client, probe: Probe, replicas: Option<u64>) -> Result<ViewModel, Error> {
+    let lost = probe::lost_quorum(client, &probe.missing).filter(|_| !probe.has_meta_majority(client));
+    let outage = lost.unwrap_or_else(|| "the meta shard has no leader that responds".to_owned());
+    let Some((node, now_ms)) = probe.statuses.values().next().map(|status| (status.node, status.wall_ms))
+    else {
+        return Err(probe.refusal.or(probe.silence).unwrap_or(Error::Unreachable(Cause::NoRoute)));
+    };
+    let mut map = to_wire(client, &client.map());
+    // Without the meta leader, only a replica's own claim shows that it leads.
+    map.leaders.clear();
+    let response = MonitorReply {
+        node,
+        now_ms,
+        replicas: replicas.unwrap_or_else(|| replication_factor(client)),
+        nodes: probe.statuses.into_values().collect(),
+        ..MonitorReply::default()
+    };
+    Ok(ViewModel::with_outage(&map, &response, Some(outage.as_str())))
+}
+
+/// Infers the replication factor from the shard map, because the settings cannot be read without a quorum.
+fn replication_factor(client: &Client) -> u64 {
+    let map = client.map();
+    let user_shards = map.shards().filter(|route| route.shard != ShardId::META);
+    let user_shards = user_shards.filter(|route| map.classes().of(&route.range.start).copies.is_none());
+    let voters =
+        user_shards.map(|route| route.replicas.iter().filter(|replica| replica.voter).count() as u64);
+    voters.max().unwrap_or(Settings::default().replicas)
+}

@@ -1,4 +1,4 @@
-//! `nomad health`: queries the readiness or liveness probe of one node, for images that contain no HTTP client.
+//! `nomad health`: queries a probe of one node, for images that contain no HTTP client.
 //!
 //! Guarantees: once the arguments are parsed, the exit code is 0 or 1, as container engines require. The command needs
 //! no context and no credentials.
@@ -43,6 +43,10 @@ pub struct Health {
     #[arg(long)]
     live: bool,
 
+    /// Also check that the node reaches a quorum (/servingz instead of /readyz)
+    #[arg(long, conflicts_with = "live")]
+    serving: bool,
+
     /// Data directory of a node on this machine
     #[arg(long, value_name = "DIR", conflicts_with = "http")]
     data: Option<PathBuf>,
@@ -65,7 +69,11 @@ impl Health {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let http = variable("NODENOMAD_HTTP").map(|address| address.to_string_lossy().into_owned());
         let http = self.address(http, variable("NODENOMAD_DATA").map(PathBuf::from))?;
-        let (path, state) = if self.live { ("/healthz", "alive") } else { ("/readyz", "ready") };
+        let (path, state) = match (self.live, self.serving) {
+            (true, _) => ("/healthz", "alive"),
+            (_, true) => ("/servingz", "serving"),
+            _ => ("/readyz", "ready"),
+        };
         let response =
             tokio::time::timeout(global.timeout.unwrap_or(TIMEOUT_DEFAULT), get(&http, path)).await;
         let (status, body) = response.unwrap_or_else(|timeout| Err(timeout.into())).map_err(|error| {
@@ -143,7 +151,7 @@ mod tests {
         std::fs::write(folder.path().join(HTTP_ADDRESS_FILE), "[::]:2\n").unwrap();
         let (dir, text) = (|| Some(folder.path().to_owned()), |text: &str| Some(text.to_owned()));
         let address = |http, data, http_variable, data_variable| {
-            Health { live: false, data, http }.address(http_variable, data_variable)
+            Health { live: false, serving: false, data, http }.address(http_variable, data_variable)
         };
         assert_eq!(address(text("db:1"), None, text("0.0.0.0:3"), dir()).unwrap(), "db:1");
         assert_eq!(address(None, dir(), text("0.0.0.0:3"), None).unwrap(), "[::1]:2");

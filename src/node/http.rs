@@ -1,4 +1,4 @@
-//! The HTTP monitoring endpoints: `/healthz` (liveness), `/readyz` (readiness) and `/metrics` (see
+//! The HTTP monitoring endpoints: `/healthz` (liveness), `/readyz` (readiness), `/servingz` and `/metrics` (see
 //! `METRICS.md`).
 //!
 //! The port opens before the node joins a cluster or replays its log, so that a probe can tell a node that is waiting
@@ -7,6 +7,7 @@
 //!
 //! A node needs a quorum to become ready ([`super::catch_up`]), but not to stay ready. Otherwise the loss of a quorum
 //! would take all nodes out of the load balancer at once. `nomad doctor` reports shards without a leader.
+//! `/servingz` is for clients that need a quorum: it also fails while the node is isolated ([`super::isolation`]).
 //!
 //! The node shares its port with the HTTP gateway, which starts later ([`HttpPort`]). The gateway then takes all
 //! connections that fit its own limits, and serves these endpoints too. The server in this module takes the remaining
@@ -41,6 +42,7 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::http::{self, HttpLimits};
 use nodenomad_net::listener::{ConnectionLimits, Listener};
 
+use super::isolation::Isolation;
 use super::metrics::Metrics;
 use super::readiness::Readiness;
 use super::serve::NodeRequestHandler;
@@ -111,6 +113,38 @@ pub struct ProbedNode {
     pub requests: Arc<NodeRequestHandler>,
     pub wal: Wal,
     pub metrics: Arc<Metrics>,
+    pub isolation: Isolation,
+}
+
+impl ProbedNode {
+    /// The response of `/readyz`.
+    pub fn ready(&self, holds: &Readiness) -> (StatusCode, String) {
+        let own = match self.requests.outdated.get() {
+            Some(reason) => unavailable(reason),
+            None => readiness(&self.requests.shards, &self.wal),
+        };
+        match holds.reason() {
+            // A fault of the node may be the cause of the hold, so it comes first.
+            Some(reason) if own.0 == StatusCode::OK => unavailable(&reason.text),
+            _ => own,
+        }
+    }
+
+    /// The response of `/servingz`.
+    pub fn serving(&self, holds: &Readiness) -> (StatusCode, String) {
+        let ready = self.ready(holds);
+        match self.isolation.duration() {
+            _ if ready.0 != StatusCode::OK => ready,
+            Some(duration) => {
+                unavailable(&format!("the node has reached no quorum for {} s", duration.as_secs()))
+            }
+            None => (StatusCode::OK, "serving\n".to_owned()),
+        }
+    }
+}
+
+fn unavailable(reason: &str) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
 }
 
 /// The state of the endpoints.
@@ -174,25 +208,18 @@ impl Drop for ProbeServer {
 
 impl Probes {
     fn router(self: &Arc<Probes>) -> Router {
-        let (for_readiness, for_metrics) = (self.clone(), self.clone());
+        let (for_readiness, for_serving, for_metrics) = (self.clone(), self.clone(), self.clone());
         Router::new()
             .route("/healthz", get(|| async { "ok\n" }))
-            .route("/readyz", get(move || std::future::ready(for_readiness.readiness())))
+            .route("/readyz", get(move || std::future::ready(for_readiness.check(ProbedNode::ready))))
+            .route("/servingz", get(move || std::future::ready(for_serving.check(ProbedNode::serving))))
             .route("/metrics", get(move || for_metrics.clone().metrics()))
     }
 
-    fn readiness(&self) -> (StatusCode, String) {
-        let not_ready = |reason: &str| (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
-        let own = self.node.get().map(|node| match node.requests.outdated.get() {
-            Some(reason) => not_ready(reason),
-            None => readiness(&node.requests.shards, &node.wal),
-        });
-        match (own, self.holds.reason()) {
-            // A fault of the node may be the cause of the hold, so it comes first.
-            (Some(fault), _) if fault.0 != StatusCode::OK => fault,
-            (_, Some(reason)) => not_ready(&reason.text),
-            (Some(ready), None) => ready,
-            (None, None) => not_ready(STARTING),
+    fn check(&self, probe: fn(&ProbedNode, &Readiness) -> (StatusCode, String)) -> (StatusCode, String) {
+        match self.node.get() {
+            Some(node) => probe(node, &self.holds),
+            None => unavailable(&self.holds.reason().map_or(STARTING.to_owned(), |reason| reason.text)),
         }
     }
 
@@ -201,7 +228,7 @@ impl Probes {
             Some(node) => {
                 ([(CONTENT_TYPE, OPENMETRICS)], node.metrics.scrape(self.exec).await).into_response()
             }
-            None => (StatusCode::SERVICE_UNAVAILABLE, format!("{STARTING}\n")).into_response(),
+            None => unavailable(STARTING).into_response(),
         }
     }
 }

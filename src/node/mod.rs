@@ -17,9 +17,9 @@
 //! | becoming a member | [`enrollment`] initializes a directory; [`formation`] finds or founds a cluster from a list of peers |
 //! | cross-shard features | [`txn`]: transactions; [`change_feed`]: watches; [`pubsub`]: publish/subscribe |
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
-//! | monitoring | [`http`] and [`metrics`], built on [`histogram`] and [`request_metrics`]; [`history`] keeps past load and events, and [`slow_log`] slow requests |
+//! | monitoring | [`http`] and [`metrics`], built on [`histogram`], [`request_metrics`] and [`cluster_summary`]; [`history`] keeps past load and events, and [`slow_log`] slow requests |
 //! | background work | [`worker`] runs the tasks of the services above this crate; [`worker_states`] holds their states |
-//! | readiness | [`readiness`] collects the reasons why a node is not ready; [`catch_up`] is the rule after a start |
+//! | readiness | [`readiness`] collects the reasons why a node is not ready; [`catch_up`] is the rule after a start; [`isolation`] detects a node without a quorum |
 //! | the node as a whole | [`start`], [`running`]; [`server`] runs a node on real hardware; [`inspect`] checks the files of a stopped node |
 //!
 //! ## The path of a write
@@ -53,6 +53,7 @@ pub mod http_metrics;
 pub mod request_origins;
 pub mod class_activity;
 pub mod worker_states;
+pub mod cluster_summary;
 pub mod request_metrics;
 pub mod slow_log;
 pub mod disk_space;
@@ -62,6 +63,7 @@ pub mod handshake;
 pub mod stall;
 pub mod quorum;
 pub mod node_heartbeat;
+pub mod isolation;
 pub mod meta;
 pub mod enrollment;
 pub mod formation;

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::class_activity::ClassActivity;
+use crate::cluster_summary::ClusterSummary;
 use crate::histogram::Histogram;
 use crate::http_metrics::HttpMetrics;
 use crate::outbox::OutboxLink;
@@ -50,6 +52,8 @@ pub struct RequestMetrics {
     pub http: HttpMetrics,
     pub outbox: OutboxLink,
     pub workers: WorkerStates,
+    /// Set only while this node is the meta leader and has a quorum.
+    pub cluster: Mutex<Option<ClusterSummary>>,
 }
 
 /// The index of a request's operation, as [`RequestMetrics::record_request`] expects it.
@@ -146,6 +150,7 @@ impl Default for RequestMetrics {
             http: HttpMetrics::default(),
             outbox: OutboxLink::default(),
             workers: WorkerStates::default(),
+            cluster: Mutex::default(),
         }
     }
 }

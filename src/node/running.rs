@@ -24,6 +24,7 @@ use super::formation::options::FormationDeps;
 use super::handover;
 use super::http::{HttpPort, ProbeServer, ProbedNode};
 use super::incarnation::IncarnationError;
+use super::isolation::Isolation;
 use super::member::Member;
 pub use super::member::StopReason;
 use super::meta::addresses::{self, AddressBook};
@@ -162,12 +163,23 @@ const DRAIN_TIME: Duration = Duration::from_millis(500);
 impl Node {
     /// Connects the HTTP monitoring endpoints to this node. Their port closes when the node stops.
     pub fn serve_http(&self, server: ProbeServer) {
-        let (requests, wal, metrics) = (self.requests.clone(), self.wal.clone(), self.metrics.clone());
-        server.attach(ProbedNode { requests, wal, metrics }, self.http_port.clone());
+        server.attach(self.start_probes(), self.http_port.clone());
         self.until_stopped(async move {
             let _server = server;
             std::future::pending::<()>().await;
         });
+    }
+
+    /// Starts to watch the node for its probes.
+    pub fn start_probes(&self) -> ProbedNode {
+        let isolation = Isolation::default();
+        self.until_stopped(isolation.clone().watch(self.requests.heartbeats.clone()));
+        ProbedNode {
+            requests: self.requests.clone(),
+            wal: self.wal.clone(),
+            metrics: self.metrics.clone(),
+            isolation,
+        }
     }
 
     /// Holds `readiness` until the rule of [`catch_up`] is met. The receiver completes when the node has caught up.

@@ -10,6 +10,7 @@
 //! | `vertex_removal` | one per graph | the meta leader |
 //! | `data_jobs` | one per unfinished data job; the expiry of ended jobs | the meta leader |
 //! | `backups` | the schedule, the log, and checks of new locations | the meta leader |
+//! | `health` | the check of health and capacity for the metrics | the meta leader |
 //! | `page_gc` | removal of the pages of deleted collections | every node |
 //! | `class_upkeep` | renewal of TTLs; one task per shard with a size limit | every node; the shard's leader |
 //! | [`nodenomad_outbox`] | recovery of the outbox, which then runs by itself | every node |
@@ -24,6 +25,7 @@ mod schemas;
 mod vertex_removal;
 mod data_jobs;
 mod backups;
+mod health;
 mod page_gc;
 mod class_upkeep;
 
@@ -44,6 +46,7 @@ pub struct Services {
     pub schemas: bool,
     pub graphs: bool,
     pub jobs: bool,
+    pub health: bool,
     pub backups: Option<OpenRepository>,
 }
 
@@ -56,6 +59,7 @@ impl Services {
             schemas: true,
             graphs: true,
             jobs: true,
+            health: true,
             backups: Some(open),
         }
     }
@@ -86,6 +90,9 @@ pub fn start(node: NodeHandle, services: Services, rng: Rng) {
     if services.jobs {
         worker::start(&node, data_jobs::DataJobs::new(context.clone()), &rng);
         worker::start(&node, data_jobs::JobCleanup(context.clone()), &rng);
+    }
+    if services.health {
+        worker::start(&node, health::HealthCheck(context.clone()), &rng);
     }
     if let Some(open) = services.backups {
         let backups = backups::Backups { context, open };

@@ -25,6 +25,7 @@ mod graph;
 mod group_commit;
 mod growth;
 mod handover;
+mod health;
 mod hidden_keyspace;
 mod idle;
 mod jobs;

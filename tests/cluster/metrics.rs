@@ -16,6 +16,7 @@ use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, Peer, Transport};
 use nodenomad_net::wire::{Get, Request, request};
 use nodenomad_node::metrics::{self, Metric, MetricKind};
+use nodenomad_services::Services;
 use prost::Message;
 use tokio::io::AsyncWriteExt;
 
@@ -269,8 +270,12 @@ fn metrics_reflect_the_work_of_a_cluster() {
         work(&world).await;
         let nodes: Vec<Scraped> = (0..3).map(|n| Scraped::scrape(&world, n)).collect();
         for (n, node) in nodes.iter().enumerate() {
-            // This cluster has no data classes.
-            for metric in metrics::all().filter(|metric| metric.label != Some("prefix")) {
+            // This cluster has no data classes and no health check. `health.rs` tests the metrics of that check.
+            let is_absent = |metric: &Metric| {
+                metric.label == Some("prefix")
+                    || ["nodenomad_cluster_problems", "nodenomad_recommended_nodes"].contains(&metric.name)
+            };
+            for metric in metrics::all().filter(|metric| !is_absent(metric)) {
                 assert!(node.has(metric), "{} at node {n}", metric.name);
             }
             assert_eq!(node.kinds.len(), metrics::all().count(), "every exported metric has a definition");
@@ -320,6 +325,7 @@ fn memtable_limit_follows_the_setting() {
 #[test]
 fn meta_leader_counts_under_replicated_shards() {
     for_seeds("meta_leader_counts_under_replicated_shards", [1], |world| async move {
+        world.services.replace(Services { health: true, ..Services::default() });
         let client = world.start_cluster(3).await;
         world.transfer_all_leaders(&client, 0).await;
         let count = |n| Scraped::scrape(&world, n).value("nodenomad_shards_under_replicated");
@@ -331,12 +337,6 @@ fn meta_leader_counts_under_replicated_shards() {
         assert_eq!(count(0), 0.0);
         world.start_all().await;
         world.until("the node is back", limit, || async { count(1) == 0.0 }).await;
-        let destroyed = world.machine(2).spawn(|node| async move {
-            let replica = node.shards.get(ShardId(2)).unwrap();
-            node.shards.destroy(replica.shard, replica.id).await.unwrap();
-        });
-        destroyed.await.unwrap();
-        world.until("one replica is missing", limit, || async { count(1) == 1.0 }).await;
     });
 }
 

@@ -265,7 +265,7 @@ async fn beyond_loopback_only_probes_work_without_tls() {
         assert!(request.await.problem(403, "forbidden")["error"].as_str().unwrap().contains("TLS"));
     }
     grpc_get(&plain, "a").await.unwrap_err().expect(7, "forbidden");
-    for path in ["/healthz", "/readyz", "/metrics"] {
+    for path in ["/healthz", "/readyz", "/servingz", "/metrics"] {
         anonymous.get(path).await.expect(200);
     }
 }

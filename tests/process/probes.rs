@@ -60,10 +60,12 @@ fn stopping_node_fails_its_probe_but_serves_until_the_delay_ends() {
     cluster.restart_all_with(&["--bootstrap"]);
     assert_eq!(next_state(&socket), "READY=1\nSTATUS=ready\n");
     assert_eq!(health(&dir, &[]), (0, "ready".to_owned()));
+    assert_eq!(health(&dir, &["--serving"]), (0, "serving".to_owned()));
 
     cluster.nodes[0].request_stop();
     assert_eq!(next_state(&socket), "STOPPING=1\nSTATUS=stopping\n");
     assert_eq!(health(&dir, &[]), (1, "not ready: the node is stopping".to_owned()));
+    assert_eq!(health(&dir, &["--serving"]), (1, "not serving: the node is stopping".to_owned()));
     assert_eq!(health(&dir, &["--live"]).0, 0);
     succeeds(&cluster, "kv put a 1");
     assert_eq!(cluster.nodes[0].terminate(), Some(130), "a second signal ends the delay");

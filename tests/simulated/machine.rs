@@ -260,9 +260,9 @@ impl Machine {
             .expect("the process is alive, because its startup task succeeded")
             .node = Some(node);
         let services = self.services.borrow().clone();
-        let Services { outbox, upkeep, views, schemas, graphs, jobs: _, backups } = &services;
+        let Services { outbox, upkeep, views, schemas, graphs, jobs: _, health, backups } = &services;
         // Without services, the machine's sequence of random numbers stays as it is.
-        if *outbox || *upkeep || *views || *schemas || *graphs || backups.is_some() {
+        if *outbox || *upkeep || *views || *schemas || *graphs || *health || backups.is_some() {
             self.start_services(Services { jobs: false, ..services }, self.rng.fork());
         }
         // Any node can become the meta leader, and a flush waits for that node's worker.

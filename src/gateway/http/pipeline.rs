@@ -29,7 +29,7 @@ use nodenomad_gateway::Host;
 pub const REQUEST_ID_MAX_BYTES: usize = 64;
 /// The maximum number of requests in progress that have no caller, such as logins and gRPC health checks.
 pub const ANONYMOUS_REQUESTS_MAX: usize = 512;
-const PROBES: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
+const PROBES: [&str; 4] = ["/healthz", "/readyz", "/servingz", "/metrics"];
 const REQUEST_ID: &str = "x-request-id";
 /// How much earlier than a gRPC deadline an operation ends, so that its error still reaches the client.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);

@@ -58,6 +58,7 @@ async fn probes_answer_before_the_node_has_started() {
     assert_eq!(get("/metrics").await, "503 the node is starting");
     let _hold = holds.hold("replaying the log");
     assert_eq!(get("/readyz").await, "503 replaying the log");
+    assert_eq!(get("/servingz").await, "503 replaying the log");
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ mod outbox;
 mod workers;
 mod memory_tier;
 mod consensus;
-mod replication;
+mod health;
 mod shard;
 mod service;
 mod classes;
@@ -110,7 +110,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         shard::METRICS,
         classes::METRICS,
         consensus::METRICS,
-        replication::METRICS,
+        health::METRICS,
         outbox::METRICS,
         workers::METRICS,
         log::METRICS,

@@ -32,7 +32,10 @@ receivers:
 # A cause suppresses its symptoms.
 inhibit_rules:
   - source_matchers: [alertname="NodeNomadMajorityDown"]
-    target_matchers: ['alertname=~"NodeNomad(NodeDown|ShardWithoutLeader|ShardsUnderReplicated|RequestsFailing)"']
+    target_matchers: ['alertname=~"NodeNomad(NodeDown|NoQuorum|ShardsUnderReplicated|RequestsFailing)"']
+    equal: [job]
+  - source_matchers: ['alertname=~"NodeNomad(MajorityDown|NoQuorum)"']
+    target_matchers: ['alertname=~"NodeNomad(NodeIsolated|ShardWithoutLeader|ShardsUnavailable)"']
     equal: [job]
   - source_matchers: [alertname="NodeNomadRequestsFailing", severity="page"]
     target_matchers: [alertname="NodeNomadRequestsFailing", severity="warn"]

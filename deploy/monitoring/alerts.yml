@@ -24,6 +24,16 @@ groups:
           description: Start the nodes with their data. The command names the nodes that do not respond.
           runbook: nomad doctor
 
+      # Unlike `MajorityDown`, this also fires if the nodes are up but cut off from each other.
+      - alert: NodeNomadNoQuorum
+        expr: max by (job) (nodenomad_quorum_reachable{job=~"nodenomad.*"}) == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: No node of {{ $labels.job }} reaches a quorum
+          description: Most voters of the meta shard are down or cut off. The command names those that do not respond.
+          runbook: nomad doctor
+
       - alert: NodeNomadShardWithoutLeader
         expr: sum by (job, shard) (nodenomad_shard_leader{job=~"nodenomad.*"}) == 0
         for: 1m
@@ -32,6 +42,27 @@ groups:
           summary: Shard {{ $labels.shard }} of {{ $labels.job }} has no leader
           description: The shard serves no writes. The command names the nodes that it needs for a quorum.
           runbook: nomad doctor
+
+      # A shard has no series if all its nodes are down, and none after a merge. Only the meta leader can tell which.
+      - alert: NodeNomadShardsUnavailable
+        expr: |-
+          max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="shard_without_leader"}) > 0
+          unless on (job) sum by (job, shard) (nodenomad_shard_leader{job=~"nodenomad.*"}) == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.job }} have no leader with a quorum"
+          description: These shards serve no writes. The command names them, and the nodes that they need.
+          runbook: nomad doctor
+
+      - alert: NodeNomadNodeIsolated
+        expr: nodenomad_quorum_reachable{job=~"nodenomad.*"} == 0
+        for: 1m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.instance }} is cut off from the majority"
+          description: Its gateways serve no writes. Check that UDP passes between the nodes in both directions.
+          runbook: nomad status
 
       - alert: NodeNomadNodeDown
         expr: up{job=~"nodenomad.*"} == 0
@@ -116,16 +147,17 @@ groups:
             The cluster is overloaded, has a full disk or has hit a bug. The dashboard shows the failures by code.
           runbook: nomad doctor
 
-      # Scans, watches and administration are slow by design.
+      # Scans, watches and administration are slow by design. The threshold must be the bound of a bucket, because a
+      # quantile inside a bucket is only an estimate.
       - alert: NodeNomadSlowRequests
         expr: |-
-          histogram_quantile(0.99, sum by (job, instance, operation, le) (
-            rate(nodenomad_request_seconds_bucket{job=~"nodenomad.*", operation=~"get|write|commit"}[5m])
-          )) > 0.15
+          sum by (job, instance, operation) (
+            rate(nodenomad_request_seconds_bucket{job=~"nodenomad.*", operation=~"get|write|commit", le="0.2048"}[5m])
+          ) / sum by (job, instance, operation) (rate(nodenomad_request_seconds_count{job=~"nodenomad.*"}[5m])) < 0.99
         for: 10m
         labels: {severity: warn}
         annotations:
-          summary: The p99 latency of `{{ $labels.operation }}` on {{ $labels.instance }} exceeds 150 ms
+          summary: Over 1% of the `{{ $labels.operation }}` requests on {{ $labels.instance }} take more than 204.8 ms
           description: The command shows the stage in which the latest slow requests spent their time.
           runbook: nomad debug slow --lines 20
 
@@ -184,15 +216,15 @@ groups:
           description: Add disk space or a node, or delete keys.
           runbook: nomad top --once --screen nodes
 
+      # The threshold must be the bound of a bucket.
       - alert: NodeNomadSlowFsync
         expr: |-
-          histogram_quantile(0.99, sum by (job, instance, le) (
-            rate(nodenomad_wal_sync_seconds_bucket{job=~"nodenomad.*"}[5m])
-          )) > 0.1
+          sum by (job, instance) (rate(nodenomad_wal_sync_seconds_bucket{job=~"nodenomad.*", le="0.1024"}[5m]))
+          / sum by (job, instance) (rate(nodenomad_wal_sync_seconds_count{job=~"nodenomad.*"}[5m])) < 0.99
         for: 10m
         labels: {severity: warn}
         annotations:
-          summary: The p99 fsync latency of {{ $labels.instance }} exceeds 100 ms
+          summary: Over 1% of the fsyncs on {{ $labels.instance }} take more than 102.4 ms
           description: >-
             Writes are slow, and elections may follow. Run the command on that machine, with its data directory.
           runbook: nomad doctor --data "${NODENOMAD_DATA:-/var/lib/nodenomad}"

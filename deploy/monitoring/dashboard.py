@@ -14,6 +14,7 @@ NODES = f'{CLUSTER}, instance=~"$instance"'
 KEY_OPERATIONS = 'operation=~"get|range|write|commit"'
 # The other codes are redirects, or errors of the client.
 SERVER_FAILURES = 'code=~"internal|busy|full"'
+LEADERLESS = 'kind="shard_without_leader"'
 GRID_WIDTH = 24
 
 
@@ -93,7 +94,9 @@ NOW = [
         "Shards without a leader",
         "These shards serve no writes. Run `nomad doctor`.",
         "none",
-        f"sum(sum by (shard) ({metric('nodenomad_shard_leader', scope=CLUSTER)}) == bool 0)",
+        # Only the meta leader counts the shards whose nodes are all down.
+        f"max({metric('nodenomad_cluster_problems', LEADERLESS, scope=CLUSTER)})"
+        f" or sum(sum by (shard) ({metric('nodenomad_shard_leader', scope=CLUSTER)}) == bool 0)",
         alarm=1,
     ),
     Stat(

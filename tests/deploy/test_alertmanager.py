@@ -30,6 +30,7 @@ def test_a_cause_suppresses_only_its_own_symptoms(tmp_path: Path) -> None:
     # The name, severity, job and instance of each alert.
     causes = {
         ("MajorityDown", "page", "a", ""),
+        ("NoQuorum", "page", "c", ""),
         ("RequestsFailing", "page", "b", ""),
         ("DiskFull", "page", "b", "n1"),
         ("DiskHung", "page", "b", "n2"),
@@ -37,7 +38,10 @@ def test_a_cause_suppresses_only_its_own_symptoms(tmp_path: Path) -> None:
     unrelated = {("NodeDown", "warn", "b", "n3"), ("SlowFsync", "warn", "b", "n1"), ("DataCorrupt", "page", "a", "n1")}
     symptoms = {
         ("NodeDown", "warn", "a", "n2"),
+        ("NoQuorum", "page", "a", ""),
         ("ShardWithoutLeader", "page", "a", ""),
+        ("ShardsUnavailable", "page", "a", ""),
+        ("NodeIsolated", "warn", "c", "n1"),
         ("ShardsUnderReplicated", "warn", "a", ""),
         ("RequestsFailing", "page", "a", ""),
         ("RequestsFailing", "warn", "b", ""),

@@ -14,6 +14,7 @@ from programs import ROOT, output
 # Series, in promtool's notation with one sample a minute. `a+bxn` is a, a+b, ..., and `_` is a missed scrape.
 Series = dict[str, str]
 DAY = 86400
+FSYNC = "nodenomad_wal_sync_seconds"
 
 
 def series(name: str, values: str, node: str = "n1", job: str = "nodenomad", **labels: str) -> Series:
@@ -31,14 +32,20 @@ def failures(percent: float, code: str = "busy") -> Series:
     return requests | series("nodenomad_request_failures_total", f"0+{10 * percent}x30", code=code)
 
 
-def latency(name: str, slow_percent: float, **labels: str) -> Series:
-    """A histogram in which the slow events take 0.2 to 0.4 s, and the others at most 51 ms."""
-    fast = 1000 - 10 * slow_percent
-    counts = {"0.0512": fast, "0.2048": fast, "0.4096": 1000, "+Inf": 1000}
+def latency(name: str, seconds: float, percent: float, **labels: str) -> Series:
+    """A histogram with the node's buckets, in which `percent` of the events take `seconds`, and the others 1 ms."""
+    bounds = [round(0.0001 * 2**doublings, 4) for doublings in range(4, 14)]
+    counts = {str(bound): 1000 if seconds <= bound else 1000 - 10 * percent for bound in bounds} | {"+Inf": 1000}
     parts = (
         series(f"{name}_bucket", f"0+{count}x30", "n1", "nodenomad", le=le, **labels) for le, count in counts.items()
     )
-    return {key: value for part in parts for key, value in part.items()}
+    buckets = {key: value for part in parts for key, value in part.items()}
+    return buckets | series(f"{name}_count", "0+1000x30", "n1", "nodenomad", **labels)
+
+
+def leaderless(values: str) -> Series:
+    """The meta leader's count of the shards without a leader."""
+    return series("nodenomad_cluster_problems", values, kind="shard_without_leader")
 
 
 def disk(free: str, name: str = "disk") -> Series:
@@ -59,6 +66,10 @@ class Case:
 # A second, healthy cluster in the same Prometheus must not hide the first one's outage.
 OTHER_UP = nodes("up", "1x9", "1x9", "1x9", job="nodenomad-2")
 OTHER_LEADER = series("nodenomad_shard_leader", "1x9", job="nodenomad-2", shard="1")
+# Shard 1 has a leader, and the series of shard 2 end.
+VANISHED_SHARD = series("nodenomad_shard_leader", "1x9", shard="1") | series(
+    "nodenomad_shard_leader", "1 stale", "n5", shard="2"
+)
 
 CASES = [
     Case("NoMetrics", 6, series("up", "1x9", job="web"), series("up", "0x9"), "page"),
@@ -69,6 +80,30 @@ CASES = [
         nodes("nodenomad_shard_leader", "0x9", "0x9", shard="1") | OTHER_LEADER,
         nodes("nodenomad_shard_leader", "0x9", "1x9", shard="1"),
         "page",
+    ),
+    Case(
+        "NoQuorum",
+        2,
+        nodes("nodenomad_quorum_reachable", "0x9", "0x9")
+        | series("nodenomad_quorum_reachable", "1x9", job="nodenomad-2"),
+        nodes("nodenomad_quorum_reachable", "0x9", "1x9"),
+        "page",
+    ),
+    # All nodes of a shard are down, or the shard was merged.
+    Case("ShardsUnavailable", 3, VANISHED_SHARD | leaderless("0 1x8"), VANISHED_SHARD | leaderless("0x9"), "page"),
+    # A leader without a quorum still claims to lead. A shard that nobody claims has its own alert.
+    Case(
+        "ShardsUnavailable",
+        2,
+        series("nodenomad_shard_leader", "1x9", shard="1") | leaderless("1x9"),
+        series("nodenomad_shard_leader", "0x9", shard="1") | leaderless("1x9"),
+        "page",
+    ),
+    Case(
+        "NodeIsolated",
+        2,
+        nodes("nodenomad_quorum_reachable", "0x9", "1x9", "1x9"),
+        nodes("nodenomad_quorum_reachable", "0 1x8", "1x9", "1x9"),
     ),
     Case("NodeDown", 6, nodes("up", "1x9", "0x9"), series("up", "1x9") | series("up", "0x9", job="web")),
     Case(
@@ -106,9 +141,10 @@ CASES = [
     Case(
         "SlowRequests",
         12,
-        latency("nodenomad_request_seconds", 2, operation="write"),
-        latency("nodenomad_request_seconds", 0.5, operation="write")
-        | latency("nodenomad_request_seconds", 90, operation="changes"),
+        latency("nodenomad_request_seconds", 0.21, 2, operation="write"),
+        latency("nodenomad_request_seconds", 0.21, 0.5, operation="write")
+        | latency("nodenomad_request_seconds", 0.103, 100, operation="get")
+        | latency("nodenomad_request_seconds", 0.21, 90, operation="changes"),
     ),
     Case(
         "DatagramsDropped",
@@ -142,7 +178,8 @@ CASES = [
     ),
     Case("DiskFilling", 30, disk("25000-100x30"), disk("29000-100x30")),
     Case("DiskFilling", 30, disk("25000-100x30", "wal_disk"), disk("29000-100x30", "wal_disk")),
-    Case("SlowFsync", 12, latency("nodenomad_wal_sync_seconds", 2), latency("nodenomad_wal_sync_seconds", 0.5)),
+    Case("SlowFsync", 12, latency(FSYNC, 0.11, 2), latency(FSYNC, 0.11, 0.5)),
+    Case("SlowFsync", 12, latency(FSYNC, 0.11, 100), latency(FSYNC, 0.052, 100)),
     Case(
         "WriteBackpressure",
         12,

@@ -32,10 +32,25 @@ class Release:
 
     def upgrade(self, **values: Any) -> None:
         """Applies to the pods that start from now on."""
-        self._stateful_set = render("db", NAMESPACE, **values)[f"StatefulSet/{NAME}"]["spec"]
+        self._objects = render("db", NAMESPACE, **values)
+        self._stateful_set = self._objects[f"StatefulSet/{NAME}"]["spec"]
 
     def start(self, ordinal: int) -> "Pod":
         name, spec = f"{NAME}-{ordinal}", self._stateful_set["template"]["spec"]
+        claims = [claim["metadata"]["name"] for claim in self._stateful_set["volumeClaimTemplates"]]
+        own = [{"name": claim, "persistentVolumeClaim": {"claimName": f"{claim}-{name}"}} for claim in claims]
+        self.pods[ordinal] = self._start_pod(name, spec | {"volumes": [*own, *spec["volumes"]]})
+        return self.pods[ordinal]
+
+    def run_recovery_job(self) -> str:
+        """Returns the output of the Job, which must succeed."""
+        job = self._start_pod("recovery", self._objects[f"Job/{NAME}-recover-1"]["spec"]["template"]["spec"])
+        code, text = job.process.wait(), job.process.output()
+        self._network.remove_host(job.host)
+        assert code == 0, text
+        return text
+
+    def _start_pod(self, name: str, spec: Any) -> "Pod":
         group = spec["securityContext"]["fsGroup"]
         root = self._directory / "roots" / name
         shutil.rmtree(root, ignore_errors=True)
@@ -47,19 +62,24 @@ class Release:
         for libraries in filter(Path.exists, map(Path, ("/lib", "/lib64"))):
             host.mount(libraries, str(libraries), read_only=True)
 
-        claims = [claim["metadata"]["name"] for claim in self._stateful_set["volumeClaimTemplates"]]
-        volumes = {claim: _persistent_volume(self.volumes(ordinal) / claim, group) for claim in claims}
+        volumes: dict[str, Path] = {}
         for volume in spec["volumes"]:
             path = volumes[volume["name"]] = host.directory / "volumes" / volume["name"]
-            if source := volume.get("secret"):
+            if claim := volume.get("persistentVolumeClaim"):
+                volumes[volume["name"]] = _persistent_volume(self._claimed(claim["claimName"]), group)
+            elif source := volume.get("secret"):
                 _secret_volume(path, self._secrets[source["secretName"]], source["defaultMode"], group)
             else:
                 assert "emptyDir" in volume
                 _make_directory(path, 0o2777, group)
         for mount in spec["containers"][0]["volumeMounts"]:
             host.mount(volumes[mount["name"]], mount["mountPath"], read_only=mount.get("readOnly", False))
-        self.pods[ordinal] = Pod(host, spec)
-        return self.pods[ordinal]
+        return Pod(host, spec)
+
+    def _claimed(self, claim: str) -> Path:
+        if own := re.fullmatch(rf"(\w+)-{NAME}-(\d+)", claim):
+            return self.volumes(int(own[2])) / own[1]
+        return self._directory / "volumes" / claim
 
     def remove(self, ordinal: int) -> None:
         """Kills the pod if it still runs, and keeps its volumes."""

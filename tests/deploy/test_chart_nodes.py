@@ -177,11 +177,45 @@ def test_encrypted_pods_with_a_log_volume_survive_an_update_and_a_full_restart(
     application.check_writes()
     assert application.members() == members
     assert {node["zone"] for node in application.nomad("node", "ls")} == {"north-1"}
-    release.pods[0].exec("health")
+    release.pods[0].exec("health", "--serving")
+    release.pods[1].exec("access", "rescue", "--data=/data", "--file=/tmp/rescue.toml")
 
     files = [path for path in release.volumes(0).rglob("*") if path.is_file()]
     assert any(path.is_relative_to(release.volumes(0) / "wal") for path in files)
     assert [path for path in files if b"marker-" in path.read_bytes()] == []
+
+
+def test_the_recovery_job_saves_an_encrypted_survivor(
+    hosts: Network, tmp_path: Path, cluster_secret: dict[str, dict[str, str]]
+) -> None:
+    values: dict[str, Any] = {
+        "walVolume": {"enabled": True},
+        "encryption": {"existingSecret": "disk-key"},
+        "merge": {
+            "container": {"volumeMounts": [{"name": "rescue", "mountPath": "/rescue"}]},
+            "pod": {"spec": {"volumes": [{"name": "rescue", "persistentVolumeClaim": {"claimName": "rescue"}}]}},
+        },
+    }
+    key = {"disk-key": {"key": output(NOMAD, "encryption", "new-key")}}
+    release = Release(hosts, tmp_path, cluster_secret | key, **values)
+    start(release, 0, 1, 2)
+    release.pods[0].exec(*ADMIN, "kv", "put", "kept", "yes")
+    wipe(release, 1)
+    # Without the second pod, this write needs the first, which then has the earlier write too.
+    release.pods[0].exec(*ADMIN, "kv", "put", "later", "yes")
+    wipe(release, 2)
+    release.remove(0)
+
+    release.upgrade(**values, recovery={"enabled": True, "survivors": [0]})
+    assert "1 of 3" in release.run_recovery_job()
+    release.upgrade(**values, recovery={"enabled": True, "survivors": [0], "location": "/rescue/db"})
+    release.run_recovery_job()
+
+    shutil.rmtree(release.volumes(0))
+    release.upgrade(**values, replicas=1)
+    start(release, 0)
+    release.pods[0].exec(*ADMIN, "restore", "/rescue/db", "--yes")
+    assert release.pods[0].exec(*ADMIN, "kv", "get", "kept").stdout.strip() == "yes"
 
 
 def test_one_pod_grows_to_four_and_shrinks_to_three(

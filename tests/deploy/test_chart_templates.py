@@ -56,6 +56,8 @@ def test_no_secret_is_generated_without_a_cluster() -> None:
         "zone=eu/west",
         "encryption.key=abc",
         "gateways.hosts[0]=https://db.example",
+        "readinessPath=/healthz",
+        "recovery.survivors[0]=first",
         "merge.deployment.spec.replicas=1",
     ],
 )
@@ -71,6 +73,30 @@ def test_only_a_single_replica_may_found_a_cluster_alone() -> None:
         [peers] = [argument for argument in arguments if argument.startswith("--peers=")]
         assert len(set(peers.split(","))) == founders
         assert ("--single-node" in arguments) == (replicas == 1)
+
+
+def test_the_readiness_probe_can_require_a_quorum() -> None:
+    [container] = pod_of(render(readinessPath="/servingz"))["containers"]
+    assert container["readinessProbe"]["httpGet"]["path"] == "/servingz"
+
+
+def test_a_recovery_stops_the_nodes_and_mounts_the_survivors() -> None:
+    stopped = render(recovery={"enabled": True})
+    assert stopped["StatefulSet/db-nodenomad"]["spec"]["replicas"] == 0
+    assert [name for name in stopped | render(recovery={"survivors": [0]}) if name.startswith("Job/")] == []
+
+    recovery = {"enabled": True, "survivors": [2], "location": "s3://rescue/db", "acceptMissing": True}
+    credentials = [{"secretRef": {"name": "s3-credentials"}}]
+    objects = render(**ALL_OPTIONS, recovery=recovery, merge={"container": {"envFrom": credentials}})
+    pod = objects["Job/db-nodenomad-recover-1"]["spec"]["template"]
+    [container], volumes = pod["spec"]["containers"], pod["spec"]["volumes"]
+    folders = ["--data=/survivors/data-2", "--wal-dir=/survivors/wal-2"]
+    assert container["args"] == ["recover", "apply", "s3://rescue/db", "--accept-missing", *folders]
+    assert container["envFrom"] == credentials
+    assert {mount["name"] for mount in container["volumeMounts"]} == {volume["name"] for volume in volumes}
+    claims = [volume["persistentVolumeClaim"]["claimName"] for volume in volumes if "persistentVolumeClaim" in volume]
+    assert claims == ["data-db-nodenomad-2", "wal-db-nodenomad-2"]
+    assert pod["metadata"]["labels"] != objects["Service/db-nodenomad"]["spec"]["selector"]
 
 
 def test_an_empty_list_of_peers_admits_no_one() -> None:
@@ -115,7 +141,8 @@ def test_merge_adds_to_maps_and_lists_and_replaces_by_name() -> None:
 
 def test_every_key_of_merge_changes_an_object() -> None:
     keys = json.loads((CHART / "values.schema.json").read_text())["properties"]["merge"]["properties"]
-    objects = render(monitoring={"prometheusOperator": True}, merge={key: {"merged": key} for key in keys})
+    merge, recovery = {key: {"merged": key} for key in keys}, {"enabled": True, "survivors": [0]}
+    objects = render(monitoring={"prometheusOperator": True}, recovery=recovery, merge=merge)
     assert [key for key in keys if f'"merged": "{key}"' not in json.dumps(objects)] == []
 
 

@@ -50,6 +50,21 @@ region: ""
 
 clusterDomain: cluster.local
 
+# The readiness probe. With /servingz, a node that reaches no quorum leaves the Service. All nodes then leave it after
+# the loss of the quorum, which also ends stale reads, available writes and the console.
+readinessPath: /readyz
+
+# Saves the surviving data after a majority of the volumes is lost. Follow the steps in the manual.
+recovery:
+  # Stops all nodes.
+  enabled: false
+  # The numbers of the pods whose volumes survive, such as [0]. A Job then runs `nomad recover` on those volumes.
+  survivors: []
+  # The backup location for the data. Without it, the Job only shows what survives.
+  location: ""
+  # Skips the key ranges that have no surviving replica.
+  acceptMissing: false
+
 # Each list holds NetworkPolicy peers. An empty list admits no one. The nodes can always reach each other.
 networkPolicy:
   enabled: true
@@ -78,6 +93,6 @@ monitoring:
 #       spec:
 #         nodeSelector: {disk: nvme}
 #
-# The other keys are statefulSet, service, headlessService, podDisruptionBudget, networkPolicy, dashboard, podMonitor
-# and prometheusRule.
+# The other keys are statefulSet, service, headlessService, podDisruptionBudget, networkPolicy, dashboard, podMonitor,
+# prometheusRule and recoveryJob.
 merge: {}

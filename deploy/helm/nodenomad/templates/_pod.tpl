@@ -84,9 +84,6 @@ args:
   {{- if .Values.walVolume.enabled }}
   - --wal-dir=/wal
   {{- end }}
-  {{- if .Values.encryption.existingSecret }}
-  - --encryption-key-file=/etc/nodenomad/encryption/key
-  {{- end }}
   {{- if .Values.gateways.tlsSecret }}
   - --tls-cert=/etc/nodenomad/tls/tls.crt
   - --tls-key=/etc/nodenomad/tls/tls.key
@@ -120,6 +117,11 @@ env:
     value: json
   - name: NODENOMAD_NO_CONTEXT
     value: "true"
+  {{- if .Values.encryption.existingSecret }}
+  # A variable, so that the commands of `kubectl exec` find the key too.
+  - name: NODENOMAD_ENCRYPTION_KEY_FILE
+    value: /etc/nodenomad/encryption/key
+  {{- end }}
   - name: NODENOMAD_MEMORY
     valueFrom:
       resourceFieldRef:
@@ -157,7 +159,7 @@ livenessProbe:
   failureThreshold: 3
 readinessProbe:
   httpGet:
-    path: /readyz
+    path: {{ .Values.readinessPath | default "/readyz" }}
     port: http
   periodSeconds: 5
   timeoutSeconds: 4

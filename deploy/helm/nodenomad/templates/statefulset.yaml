@@ -6,7 +6,7 @@ metadata:
   labels:
     {{- include "nodenomad.labels" . | nindent 4 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ if (.Values.recovery).enabled }}0{{ else }}{{ .Values.replicas }}{{ end }}
   serviceName: {{ include "nodenomad.headlessName" . }}
   # A node is not ready without a quorum, so the pods must start together. Updates still replace one pod at a time.
   podManagementPolicy: Parallel

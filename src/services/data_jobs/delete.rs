@@ -52,7 +52,8 @@ pub(super) async fn view(run: &Run, name: &str) -> JobResult<()> {
 }
 
 impl Sweep for Deletion<'_> {
-    const PAGE_ROWS: usize = 2048;
+    /// Other writes to the shard wait for the entry of a page, but each page also costs a two-phase commit.
+    const PAGE_ROWS: usize = 1024;
 
     async fn page(&mut self, request: PageRequest<'_>, progress: &mut JobProgress) -> JobResult<Page> {
         let mut page = Page::new(RowWrites::new(request.now.at()));

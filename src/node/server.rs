@@ -50,8 +50,8 @@ use super::wall_clock::SystemWallClock;
 pub use addresses::HTTP_ADDRESS_FILE;
 use addresses::{bind, bind_http, choose_listen_address};
 use certificate::CertificateRenewer;
+pub use data_dir::NodeFile;
 use data_dir::initialise;
-pub use data_dir::{NODE_FILE, NodeFile};
 use lan::{Announcement, Lan, LanError};
 
 /// How long startup waits for the cluster before reporting the node as ready anyway.
@@ -278,7 +278,7 @@ impl Server {
             _ = node.stopped() => {}
             _ = serving => {}
         }
-        NodeFile::from_ready_info(&info).write(&disk).map_err(directory)?;
+        NodeFile::from_ready_info(&info, listen).write(&disk).map_err(directory)?;
         Ok(Server { node, info, encryption, lan })
     }
 

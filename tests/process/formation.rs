@@ -4,6 +4,7 @@ use std::process::{Command, Stdio};
 
 use crate::support::commands::{eventually, succeeds};
 use crate::support::{Cluster, NOMAD, free_port};
+use nodenomad::cmd::cluster::node_file::NodeFile;
 
 #[tokio::test]
 async fn three_nodes_form_a_cluster_and_replace_a_wiped_disk() {
@@ -59,7 +60,9 @@ fn nodes_find_each_other_through_a_command() {
     std::fs::write(listing.with_extension("new"), addresses.join(",")).unwrap();
     std::fs::rename(listing.with_extension("new"), &listing).unwrap();
     cluster.restart_all_with(&args);
-    assert_eq!(cluster.nodes[1].id(), 2);
+    let file = NodeFile::read(&cluster.nodes[1].dir).unwrap();
+    assert_eq!(file.node_id, 2);
+    assert_eq!(format!("127.0.0.1:{}", file.listen_port.unwrap()), file.quic);
 }
 
 #[test]

@@ -20,6 +20,8 @@ pub struct NodeFile {
     /// HOST:PORT for health and metrics.
     pub http: String,
     pub cluster_id: String,
+    /// The local UDP port. Releases up to 0.3.0 did not record it.
+    pub listen_port: Option<u16>,
 }
 
 impl NodeFile {
@@ -47,7 +49,7 @@ mod tests {
     fn round_trips_with_ids_as_json_numbers() {
         let folder = tempfile::tempdir().unwrap();
         let (quic, http) = ("127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned());
-        let file = NodeFile { node_id: 3, pid: 7, quic, http, cluster_id: "c".into() };
+        let file = NodeFile { node_id: 3, pid: 7, quic, http, cluster_id: "c".into(), listen_port: Some(1) };
         file.write(folder.path()).unwrap();
         assert_eq!(NodeFile::read(folder.path()), Some(file));
         let text = std::fs::read_to_string(NodeFile::path(folder.path())).unwrap();

@@ -1,33 +1,36 @@
 //! Completes a node's addresses from this machine's interfaces and from the node's own entry in `--peers`.
 //!
 //! Guarantees: an explicit option is never overridden, except that `[::]` becomes `0.0.0.0` on a machine without IPv6.
-//! An entry counts as the node's own only if it is the only one that fits. This module resolves names, but contacts no
-//! peer.
+//! An entry counts as the node's own only if it is the only one that fits. The list changes only the addresses of a new
+//! node: a node that has run keeps its port, and advertises its entry only if it did so before, because its clients may
+//! be unable to resolve the name. This module resolves names, but contacts no peer.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use crate::cluster::node_file::NodeFile;
 use crate::output::failure::Failure;
 use crate::serve::interfaces::{self, Families, Interface};
 use crate::serve::options::{Listen, ServeConfig, StartMode};
 use crate::serve::peers::is_loopback_name;
-use nodenomad_node::server::{NODE_FILE, NodeFile};
 
 /// The time limit for resolving a name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What the choice of addresses depends on, besides the options.
-#[derive(Default)]
 struct Machine {
     interfaces: Vec<Interface>,
     has_ipv6: bool,
     /// The addresses of each name in `--peers`. A name that does not resolve has none.
     founders: BTreeMap<String, Vec<IpAddr>>,
-    /// The address that the node advertised in its last run.
-    last_advertised: Option<String>,
+    /// The addresses of the node's last run, or `None` if the node is new.
+    last_run: Option<NodeFile>,
+    /// A function, because the check briefly takes the port from a node that may be starting.
+    is_port_held: fn(u16) -> bool,
 }
 
 /// Sets the addresses that the options leave open.
@@ -52,13 +55,20 @@ async fn inspect(config: &ServeConfig) -> Result<Machine, Failure> {
         _ => &[],
     };
     let lookups = names.iter().map(|name| async move { (name.clone(), resolve(name).await) });
-    let last = std::fs::read(config.data.join(NODE_FILE)).unwrap_or_default();
     Ok(Machine {
         interfaces,
         has_ipv6: UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok(),
         founders: join_all(lookups).await.into_iter().collect(),
-        last_advertised: serde_json::from_slice::<NodeFile>(&last).ok().map(|last| last.quic),
+        last_run: NodeFile::read(&config.data),
+        is_port_held,
     })
+}
+
+fn is_port_held(port: u16) -> bool {
+    let wildcards = [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)];
+    wildcards
+        .into_iter()
+        .any(|ip| UdpSocket::bind((ip, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse))
 }
 
 async fn resolve(name: &str) -> Vec<IpAddr> {
@@ -74,9 +84,20 @@ fn choose(config: &mut ServeConfig, machine: &Machine) -> Result<(), Failure> {
             address.set_ip(Ipv4Addr::UNSPECIFIED.into());
         }
     }
+    // Without a recorded port, the node has listened on the default one.
+    let last_port = machine.last_run.as_ref().and_then(|last| last.listen_port);
+    if let Some(port) = last_port.filter(|_| config.given_listen.is_none() && !machine.founders.is_empty()) {
+        config.listen.set_port(port);
+    }
     match own_entry(config, machine) {
+        Some(name) if port(name) != config.listen.port() && (machine.is_port_held)(port(name)) => {
+            tracing::warn!(listen = %config.listen, "another process has the port of {name}, so this node is not that founder");
+        }
         Some(name) => adopt(config, name),
         None => warn_of_unresolved_entry(config, machine),
+    }
+    if config.given_http.is_none() {
+        config.http = config.listen;
     }
     if lacks_advertise(config) {
         let found = interfaces::reachable(families(config, machine), &machine.interfaces);
@@ -97,18 +118,19 @@ fn port(endpoint: &str) -> u16 {
 fn own_entry<'a>(config: &ServeConfig, machine: &'a Machine) -> Option<&'a str> {
     let is_local = |ip: &IpAddr| ip.is_loopback() || machine.interfaces.iter().any(|one| one.address == *ip);
     let is_served = |ip: &IpAddr| ip.is_ipv4() || config.listen.ip() != Ipv4Addr::UNSPECIFIED;
-    let is_this_machine = |name: &String, ips: &[IpAddr]| match ips {
-        // A restart while DNS is down must not move the node to another port.
-        [] => config.advertise.as_ref().or(machine.last_advertised.as_ref()) == Some(name),
+    let is_this_machine = |ips: &[IpAddr]| match ips {
+        // A node keeps its name while DNS is down. For a new node, the name may be that of a router with another port.
+        [] => machine.last_run.is_some(),
         _ => ips.iter().all(is_local) && ips.iter().any(is_served),
     };
-    let fits_options = |name: &String| match (&config.advertise, config.given_listen) {
-        (_, Some(_)) => port(name) == config.listen.port(),
-        (Some(advertised), _) if machine.founders.contains_key(advertised) => name == advertised,
-        (Some(advertised), _) => port(name) == port(advertised),
-        (None, None) => true,
+    let fits = |name: &String| match (&machine.last_run, config.given_listen, &config.advertise) {
+        (Some(last), ..) => *name == last.quic && port(name) == config.listen.port(),
+        (_, Some(_), _) => port(name) == config.listen.port(),
+        (.., Some(advertised)) if machine.founders.contains_key(advertised) => name == advertised,
+        (.., Some(advertised)) => port(name) == port(advertised),
+        (None, None, None) => true,
     };
-    let own = machine.founders.iter().filter(|(name, ips)| is_this_machine(name, ips) && fits_options(name));
+    let own = machine.founders.iter().filter(|(name, ips)| is_this_machine(ips) && fits(name));
     match own.collect::<Vec<_>>()[..] {
         [(name, _)] => Some(name.as_str()),
         _ => None,
@@ -122,9 +144,6 @@ fn adopt(config: &mut ServeConfig, name: &str) {
             Ok(address) if config.listen.ip().is_loopback() => config.listen = address,
             _ => config.listen.set_port(port(name)),
         }
-        if config.given_http.is_none() {
-            config.http = config.listen;
-        }
     }
     if lacks_advertise(config) && !is_loopback_name(name) {
         config.advertise = Some(name.to_owned());
@@ -133,9 +152,11 @@ fn adopt(config: &mut ServeConfig, name: &str) {
 
 fn warn_of_unresolved_entry(config: &ServeConfig, machine: &Machine) {
     let listen = config.listen;
-    let mut entries = machine.founders.iter().filter(|_| config.given_listen.is_none());
+    let is_open = config.given_listen.is_none() && machine.last_run.is_none();
+    let mut entries = machine.founders.iter().filter(|_| is_open);
     if let Some((name, _)) = entries.find(|(name, ips)| ips.is_empty() && port(name) != listen.port()) {
-        tracing::warn!(%listen, "{name} does not resolve; if it is this node, restart with --advertise {name}");
+        let options = format!("--listen :{} --advertise {name}", port(name));
+        tracing::warn!(%listen, "{name} does not resolve; if it is this machine, restart with {options}");
     }
 }
 
@@ -196,7 +217,20 @@ mod tests {
             Interface { address: address.parse().unwrap(), name: name.to_owned() }
         };
         let interfaces = interfaces.split_whitespace().map(interface).collect();
-        Machine { interfaces, has_ipv6: true, ..Machine::default() }
+        Machine {
+            interfaces,
+            has_ipv6: true,
+            founders: BTreeMap::new(),
+            last_run: None,
+            is_port_held: |_| false,
+        }
+    }
+
+    /// Takes the advertised address, and further fields of `node.json`.
+    fn restarted(quic: &str, fields: &str) -> Machine {
+        let text =
+            format!(r#"{{"node_id": 1, "pid": 1, "quic": "{quic}", "http": "", "cluster_id": ""{fields}}}"#);
+        Machine { last_run: Some(serde_json::from_str(&text).unwrap()), ..machine(DUAL_STACK) }
     }
 
     fn lookup(name: &str) -> Vec<IpAddr> {
@@ -238,14 +272,11 @@ mod tests {
             ("--peers debian:7400,b:7400", "[::]:7400 debian:7400"),
             ("--peers a:7400,a:7401,b:7400 --advertise a:7401", "[::]:7401 a:7401"),
             ("--peers a:7400,a:7401,b:7400 --listen :7401", "[::]:7401 a:7401"),
-            ("--peers late:7400,b:7400 --advertise late:7400", "[::]:7400 late:7400"),
             ("--peers localhost:7400", "127.0.0.1:7400 -"),
             ("--peers [::1]:7400", "[::1]:7400 -"),
         ] {
             assert_eq!(chosen(machine(DUAL_STACK), flags), expected, "{flags}");
         }
-        let restarted = Machine { last_advertised: Some("late:7400".to_owned()), ..machine(DUAL_STACK) };
-        assert_eq!(chosen(restarted, "--peers late:7400,later:7400"), "[::]:7400 late:7400");
         let separate = configure(machine(DUAL_STACK), "--peers a:7400,b:7400 --http 127.0.0.1:80").unwrap();
         assert_eq!((separate.listen.port(), separate.http.port()), (7400, 80));
     }
@@ -258,6 +289,7 @@ mod tests {
             ("--peers a:7400,a:7401,b:7400", "[::]:7300 10.0.0.1:7300"),
             // A router forwards another port to this machine.
             ("--peers b:7400 --advertise b:7400", "[::]:7300 b:7400"),
+            ("--peers late:7400,b:7400 --advertise late:7400", "[::]:7300 late:7400"),
             ("--peers a:7400,b:7400 --advertise other:7300", "[::]:7300 other:7300"),
             ("--peers a:7400,b:7400 --listen 0.0.0.0:7500", "0.0.0.0:7500 10.0.0.1:7500"),
             ("--peers a:7400,b:7400 --listen 10.0.0.1:7400", "10.0.0.1:7400 -"),
@@ -265,6 +297,53 @@ mod tests {
             ("--peers localhost:7300,b:7300", "[::]:7300 10.0.0.1:7300"),
         ] {
             assert_eq!(chosen(machine(DUAL_STACK), flags), expected, "{flags}");
+        }
+    }
+
+    #[test]
+    fn new_node_leaves_an_entry_to_the_process_that_has_its_port() {
+        let shared = Machine { is_port_held: |port| port == 7400, ..machine(DUAL_STACK) };
+        assert_eq!(chosen(shared, "--peers a:7400,b:7400"), "[::]:7300 10.0.0.1:7300");
+        let founder = UdpSocket::bind("127.0.0.1:0").unwrap();
+        assert!(is_port_held(founder.local_addr().unwrap().port()));
+    }
+
+    #[test]
+    fn node_of_an_earlier_release_keeps_its_addresses() {
+        for (advertised, flags, listen) in [
+            ("10.0.0.1:7300", "--peers a:7300,b:7300", "[::]:7300"),
+            ("10.0.0.1:7400", "--peers a:7400,b:7400 --listen 0.0.0.0:7400", "0.0.0.0:7400"),
+            // The entry is that of a stopped founder on the same machine.
+            ("10.0.0.1:7300", "--peers a:7400,b:7400", "[::]:7300"),
+            // A router forwards another port to this machine.
+            ("late:7400", "--peers late:7400,b:7400 --advertise late:7400", "[::]:7300"),
+            ("debian:7400", "--peers debian:7400,b:7400 --advertise debian:7400", "[::]:7300"),
+        ] {
+            // The second start finds the port that the first one has recorded.
+            let recorded = format!(r#", "listen_port": {}"#, port(listen));
+            for fields in ["", recorded.as_str()] {
+                assert_eq!(
+                    chosen(restarted(advertised, fields), flags),
+                    format!("{listen} {advertised}"),
+                    "{flags}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn restarted_node_keeps_what_it_took_from_the_list() {
+        for (advertised, flags, expected) in [
+            ("a:7400", "--peers a:7400,a:7401,b:7400", "[::]:7400 a:7400"),
+            ("late:7400", "--peers late:7400,later:7400", "[::]:7400 late:7400"),
+            ("127.0.0.1:7400", "--peers localhost:7400", "127.0.0.1:7400 -"),
+            ("[::1]:7400", "--peers [::1]:7400", "[::1]:7400 -"),
+            // The disk has moved to another machine.
+            ("b:7400", "--peers a:7400,b:7400", "[::]:7400 10.0.0.1:7400"),
+            ("a:7400", "--peers a:7400,b:7400 --listen :7500", "[::]:7500 10.0.0.1:7500"),
+            ("a:7400", "--bootstrap", "127.0.0.1:7300 -"),
+        ] {
+            assert_eq!(chosen(restarted(advertised, r#", "listen_port": 7400"#), flags), expected, "{flags}");
         }
     }
 

@@ -39,7 +39,7 @@ use nodenomad_net::wire::JoinRequest;
 use super::lan::{Filter, Lan};
 use super::{InitMode, ReadyInfo, ServerOptions, StartError};
 
-pub const NODE_FILE: &str = "node.json";
+const NODE_FILE: &str = "node.json";
 
 /// How long a joining node keeps retrying.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,16 +52,19 @@ pub struct NodeFile {
     pub quic: String,
     pub http: String,
     pub cluster_id: String,
+    /// The local UDP port, which behind NAT differs from that of `quic`. Releases up to 0.3.0 did not record it.
+    pub listen_port: Option<u16>,
 }
 
 impl NodeFile {
-    pub(super) fn from_ready_info(info: &ReadyInfo) -> NodeFile {
+    pub(super) fn from_ready_info(info: &ReadyInfo, listen: SocketAddr) -> NodeFile {
         NodeFile {
             node_id: info.node.0,
             pid: std::process::id(),
             quic: info.quic.clone(),
             http: info.http.clone(),
             cluster_id: info.cluster_id.clone(),
+            listen_port: Some(listen.port()),
         }
     }
 

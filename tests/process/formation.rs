@@ -56,9 +56,7 @@ fn nodes_find_each_other_through_a_command() {
     let args = ["--peers", &peers, "--secret-file", secret.to_str().unwrap(), "--memory", "1GiB"];
     let _output = cluster.nodes[0].spawn(&[&args[..], &["--bootstrap"]].concat());
     eventually(|| cluster.nodes[0].log().contains("line 1 of its output is neither"));
-    // A reader must not see an empty file, which would let the first node found the cluster alone.
-    std::fs::write(listing.with_extension("new"), addresses.join(",")).unwrap();
-    std::fs::rename(listing.with_extension("new"), &listing).unwrap();
+    std::fs::write(&listing, addresses.join(",")).unwrap();
     cluster.restart_all_with(&args);
     let file = NodeFile::read(&cluster.nodes[1].dir).unwrap();
     assert_eq!(file.node_id, 2);

@@ -6,7 +6,7 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - A node founds only on request, and only if every listed peer has answered that it is empty: guarded by
+//! - A node founds only on request, if it is listed, and if every listed peer has answered that it is empty: guarded by
 //!   `tests::only_a_request_and_empty_peers_allow_founding`,
 //!   `cluster::formation::registry::lost_disk_founds_no_second_cluster`.
 //! - Of the nodes that have that request and see the same addresses, only one founds: guarded by
@@ -71,6 +71,10 @@ fn founding_obstacle(own: &CandidateState, probes: &[Probe]) -> Option<String> {
             no_member + if may_found { "; the first node of a new cluster needs --bootstrap" } else { "" },
         );
     }
+    // A registry that is failing can look empty. Also, the other nodes can defer only to a founder that they see.
+    if probes.iter().filter_map(Probe::candidate).all(|peer| peer.directory != own.directory) {
+        return Some(format!("{no_member}; --bootstrap waits until this node is listed"));
+    }
     let peers = probes.iter().filter_map(|probe| Some((probe.name.as_str(), probe.candidate()?)));
     std::iter::once(("this node", own)).chain(peers).find_map(|(name, peer)| {
         if peer.joining {
@@ -115,7 +119,8 @@ mod tests {
     #[test]
     fn only_a_request_and_empty_peers_allow_founding() {
         let own = empty(2, true);
-        let with_peer = |answer| decide(&own, LISTEN_MS, &[probe(answer)], None);
+        let itself = || probe(Ok(Stage::Candidate(own.clone())));
+        let with_peer = |answer| decide(&own, LISTEN_MS, &[itself(), probe(answer)], None);
         for peer in [own.clone(), empty(1, false), empty(3, true)] {
             assert!(matches!(with_peer(Ok(Stage::Candidate(peer))), Ok(Decision::Found(_))));
         }
@@ -132,8 +137,13 @@ mod tests {
         }
         assert!(matches!(with_peer(Ok(Stage::Member(MemberState::default()))), Ok(Decision::Join(_))));
 
-        assert!(matches!(decide(&own, LISTEN_MS, &[], None), Ok(Decision::Found(_))));
-        assert_eq!(decide(&own, LISTEN_MS - 1, &[], None), Ok(Decision::Wait(WaitReason::Listening)));
+        for others in [Vec::new(), vec![probe(Ok(Stage::Candidate(empty(3, true))))]] {
+            assert!(
+                decide(&own, LISTEN_MS, &others, None).unwrap_err().contains("until this node is listed")
+            );
+        }
+        assert!(matches!(decide(&own, LISTEN_MS, &[itself()], None), Ok(Decision::Found(_))));
+        assert_eq!(decide(&own, LISTEN_MS - 1, &[itself()], None), Ok(Decision::Wait(WaitReason::Listening)));
         assert_eq!(decide(&own, LISTEN_MS, &[], Some("down".to_owned())), Err("down".to_owned()));
         assert!(decide(&empty(2, false), LISTEN_MS, &[], None).unwrap_err().contains("needs --bootstrap"));
     }

@@ -72,6 +72,8 @@ fn lost_disk_founds_no_second_cluster() {
         let listed = listing.0.lock().take();
         fleet.start(&[B]).await;
         fleet.assert_waiting(&[B], "the registry is down").await;
+        *listing.0.lock() = Some(Vec::new());
+        fleet.assert_waiting(&[B], "waits until this node is listed").await;
         *listing.0.lock() = listed;
         fleet.assert_waiting(&[B], "no answer from a:7300; no answer from c:7300").await;
         fleet.start(&[A, C]).await;

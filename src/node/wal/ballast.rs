@@ -60,6 +60,8 @@ impl Ballast {
                 Some(number) if disk.open(&dir.join(name), false)?.len()? == piece_bytes => {
                     pieces.insert(number);
                 }
+                // The data directory can also hold an operator's files.
+                None if name != UNFINISHED => {}
                 // The file is incomplete, or was created for a different segment size.
                 _ => disk.remove(&dir.join(name))?,
             }

@@ -82,7 +82,10 @@ fn separate_data_disk_has_its_own_ballast() {
             let options = WalOptions { segment_bytes: LARGE, data_disk, ..options() };
             Wal::open(encrypted::mount(&log), Path::new("wal"), exec, options).unwrap()
         };
+        let foreign = Path::new("ballast-1GiB");
+        drop(data.open(foreign, true).unwrap());
         assert_eq!(fill_ballast(&start()), 12);
+        assert!(data.exists(foreign).unwrap());
         for _ in 0..STARTS_WITHOUT_SPACE {
             data.leave_free(0);
             assert_eq!(fill_ballast(&start()), 0, "the ballast must not take the space back");

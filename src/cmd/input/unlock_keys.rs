@@ -57,12 +57,14 @@ impl UnlockKeyArgs {
         }
     }
 
-    /// Reads the keys. Returns none if there is no source.
+    /// Reads the keys for an offline command. Returns none if there is no source.
     pub async fn read(&self) -> Result<Vec<WrappingKey>, Failure> {
-        match self.source()? {
-            Some(source) => source.read().await,
-            None => Ok(Vec::new()),
-        }
+        let Some(source) = self.source()? else { return Ok(Vec::new()) };
+        // These commands are released with one code for every missing key, and no service manager retries them.
+        source.read().await.map_err(|mut failure| {
+            failure.exit = Exit::Forbidden;
+            failure
+        })
     }
 }
 
@@ -221,5 +223,8 @@ mod tests {
         ] {
             assert_eq!(source.read().await.unwrap_err().exit, exit, "{source:?}");
         }
+        let offline =
+            UnlockKeyArgs { encryption_key_file: None, encryption_key_command: Some("false".to_owned()) };
+        assert_eq!(offline.read().await.unwrap_err().exit, Exit::Forbidden);
     }
 }

@@ -116,7 +116,7 @@ fn unreplicated_shards(cluster: &ClusterMetadata) -> Vec<ShardId> {
 }
 
 /// The number of voters that a shard should have in a cluster with this many members.
-fn wanted_voters(cluster: &ClusterMetadata, shard: &Shard, members: usize) -> usize {
+pub(crate) fn wanted_voters(cluster: &ClusterMetadata, shard: &Shard, members: usize) -> usize {
     let replicas = match shard.id {
         ShardId::META => META_VOTERS_MAX,
         _ => Policy::of_shard(&cluster.map, shard).replicas(&cluster.settings),

@@ -8,6 +8,5 @@
 pub struct ClusterSummary {
     /// The number of problems of each kind.
     pub problems: Vec<(&'static str, u64)>,
-    pub under_replicated: u64,
     pub recommended_nodes: u64,
 }

@@ -61,7 +61,6 @@ impl HealthCheck {
                 .iter()
                 .map(|(kind, label)| (*label, kind.count_in(problems)))
                 .collect(),
-            under_replicated: model.health.under_replicated,
             recommended_nodes: capacity::recommended_nodes(&model, &cached.trends),
         })
     }

@@ -16,7 +16,6 @@ use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{Address, Class, Peer, Transport};
 use nodenomad_net::wire::{Get, Request, request};
 use nodenomad_node::metrics::{self, Metric, MetricKind};
-use nodenomad_services::Services;
 use prost::Message;
 use tokio::io::AsyncWriteExt;
 
@@ -325,7 +324,6 @@ fn memtable_limit_follows_the_setting() {
 #[test]
 fn meta_leader_counts_under_replicated_shards() {
     for_seeds("meta_leader_counts_under_replicated_shards", [1], |world| async move {
-        world.services.replace(Services { health: true, ..Services::default() });
         let client = world.start_cluster(3).await;
         world.transfer_all_leaders(&client, 0).await;
         let count = |n| Scraped::scrape(&world, n).value("nodenomad_shards_under_replicated");
@@ -337,6 +335,15 @@ fn meta_leader_counts_under_replicated_shards() {
         assert_eq!(count(0), 0.0);
         world.start_all().await;
         world.until("the node is back", limit, || async { count(1) == 0.0 }).await;
+        let destroyed = world.machine(2).spawn(|node| async move {
+            let replica = node.shards.get(ShardId(2)).unwrap();
+            node.shards.destroy(replica.shard, replica.id).await.unwrap();
+        });
+        destroyed.await.unwrap();
+        world.until("one replica is missing", limit, || async { count(1) == 1.0 }).await;
+        world.machine(0).cut_power();
+        world.machine(2).cut_power();
+        world.until("the leader counts without a quorum", limit, || async { count(1) == 4.0 }).await;
     });
 }
 

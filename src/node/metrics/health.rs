@@ -5,13 +5,6 @@ use super::metric::{Metric, Scrape, labeled, unlabeled};
 use crate::cluster_summary::ClusterSummary;
 
 pub(super) const METRICS: &[Metric] = &[
-    unlabeled(
-        Gauge,
-        "nodenomad_shards_under_replicated",
-        "Shards of the cluster with fewer healthy voters than they should have; 0 on all nodes but the meta leader",
-        "a node is down or has damaged replicas, and the next failure may stop these shards; run `nomad doctor`",
-        |scrape, out| out.value(summary(scrape).map_or(0, |cluster| cluster.under_replicated)),
-    ),
     labeled(
         Gauge,
         ("nodenomad_cluster_problems", "kind"),

@@ -40,6 +40,7 @@ mod outbox;
 mod workers;
 mod memory_tier;
 mod consensus;
+mod replication;
 mod health;
 mod shard;
 mod service;
@@ -110,6 +111,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         shard::METRICS,
         classes::METRICS,
         consensus::METRICS,
+        replication::METRICS,
         health::METRICS,
         outbox::METRICS,
         workers::METRICS,

@@ -84,7 +84,7 @@ impl Client {
     }
 
     /// Returns the status of all members, as reported to the meta leader. If no majority responds, a leader that has
-    /// lost its quorum supplies its last reports after about a second.
+    /// lost its quorum supplies its last reports within a few seconds.
     pub async fn status(&self) -> Result<StatusReply, Error> {
         let unconfirmed = request::Body::Status(StatusRequest { cluster: true });
         tokio::select! {
@@ -116,14 +116,22 @@ impl Client {
     /// Waits for [`CONFIRMATION_TIMEOUT`], and sends `request` to each voter of the meta shard. Returns the response of
     /// a leader only if no majority has responded, because a majority has or elects a leader with newer reports.
     async fn ask_minority(&self, request: request::Body) -> Option<reply::Body> {
-        tokio::time::sleep(CONFIRMATION_TIMEOUT).await;
-        let meta = self.map().shard(ShardId::META).cloned()?;
-        let voters: Vec<NodeId> = meta.replicas.iter().filter(|it| it.voter).map(|it| it.node).collect();
-        let calls = voters.into_iter().map(|node| self.0.call(node, request.clone(), VOTER_TIMEOUT));
-        let results = join_all(calls).await;
-        let responded =
-            results.iter().filter(|it| matches!(it, Ok(_) | Err(AttemptError::Failure(..)))).count();
-        if 2 * responded > results.len() { None } else { results.into_iter().find_map(Result::ok) }
+        // A leader without a quorum denies its leadership half of the time, so that another node can be elected.
+        loop {
+            tokio::time::sleep(CONFIRMATION_TIMEOUT).await;
+            let meta = self.map().shard(ShardId::META).cloned()?;
+            let voters: Vec<NodeId> = meta.replicas.iter().filter(|it| it.voter).map(|it| it.node).collect();
+            let calls = voters.into_iter().map(|node| self.0.call(node, request.clone(), VOTER_TIMEOUT));
+            let results = join_all(calls).await;
+            let responded =
+                results.iter().filter(|it| matches!(it, Ok(_) | Err(AttemptError::Failure(..)))).count();
+            if 2 * responded > results.len() {
+                return None;
+            }
+            if let Some(response) = results.into_iter().find_map(Result::ok) {
+                return Some(response);
+            }
+        }
     }
 
     /// Like [`Client::status`], with the background workers of all members. It needs a quorum. An earlier release

@@ -11,7 +11,7 @@ use nodenomad_node::readiness::Readiness;
 use nodenomad_services::Services;
 use nodenomad_view::cluster::SILENT_AFTER_MS;
 use nodenomad_view::{observation, probe};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::{World, for_seeds};
 
@@ -130,19 +130,28 @@ fn leader_without_a_quorum_still_reports_to_programs_and_to_older_clients() {
         |world| async move {
             let client = healthy_cluster(&world).await;
             (1..3).for_each(|n| world.machine(n).cut_power());
-            sleep(Duration::from_secs(10)).await;
-            let promptly = Duration::from_millis(1500);
-            assert_eq!(timeout(promptly, client.status()).await.unwrap().unwrap().nodes.len(), 3);
-            timeout(promptly, client.monitor(MonitorRequest::default())).await.unwrap().unwrap();
+            // The requests start in each phase of the leader's alternation between leading and silence.
+            for pause_ms in (500..5000).step_by(500) {
+                sleep(Duration::from_millis(pause_ms)).await;
+                assert_eq!(client.status().await.unwrap().nodes.len(), 3);
+            }
+            client.monitor(MonitorRequest::default()).await.unwrap();
             assert!(client.status_with_workers().await.is_err(), "this request needs a quorum");
 
             // Release 0.3.0 sends no trailer.
-            let body = Some(request::Body::Status(StatusRequest { cluster: true }));
-            let released = Request { timeout_ms: 100, body, ..Request::default() };
-            let served = world.machine(0).spawn(|node| {
-                node.requests.clone().serve_in_process(node.member.node, released, RequestContext::default())
-            });
-            assert!(matches!(served.await.unwrap().body, Some(reply::Body::Status(_))));
+            let is_served = || async {
+                let body = Some(request::Body::Status(StatusRequest { cluster: true }));
+                let released = Request { timeout_ms: 100, body, ..Request::default() };
+                let served = world.machine(0).spawn(|node| {
+                    node.requests.clone().serve_in_process(
+                        node.member.node,
+                        released,
+                        RequestContext::default(),
+                    )
+                });
+                matches!(served.await.unwrap().body, Some(reply::Body::Status(_)))
+            };
+            world.until("the leader serves a request without a trailer", LIMIT, is_served).await;
         },
     );
 }

@@ -1,8 +1,8 @@
 //! Collects the state of the whole cluster, with or without a quorum.
 //!
-//! The meta leader normally supplies everything, after a quorum has confirmed its leadership. If it is late, each member
-//! is asked for its own status too. If no majority responds, those reports are the result, together with the client's
-//! shard map. A leader that is merely slow is awaited, so that load is not reported as an outage.
+//! The meta leader normally supplies everything, after a quorum has confirmed its leadership. Otherwise the members' own
+//! reports are the result, together with the client's shard map. Commands wait for the leader until their timeout, so
+//! that load or a restart is not reported as an outage. The console polls every second, and uses [`race`] instead.
 //!
 //! A node of release 0.3.0 reports without a confirmation, but confirms its leadership before it returns the newest map.
 //! Fetching that map first therefore directs the client to the leader of the majority.
@@ -25,15 +25,8 @@ use super::{settings, workers};
 
 /// How long the meta leader has before the members are asked too.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(400);
-
-/// When to stop waiting for the meta leader.
-#[derive(Clone, Copy)]
-pub struct Limits {
-    /// How long each member has to respond.
-    pub member_timeout: Duration,
-    /// Whether to wait while a majority responds, but no member claims to lead.
-    pub awaits_election: bool,
-}
+/// How long each member then has to respond.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Who has described the cluster.
 pub enum Observed<T> {
@@ -41,25 +34,24 @@ pub enum Observed<T> {
     Members(Probe),
 }
 
-/// Returns the result of `leader`, a request to the meta leader, or else the members' own reports.
+/// Returns the result of `leader`, a request to the meta leader. If that is late, the members are asked too. Their reports
+/// are the result unless they show a leader with a majority, which is merely slow.
 pub async fn race<T>(
     client: &Client,
-    limits: Limits,
     leader: impl Future<Output = Result<T, Error>>,
 ) -> Result<Observed<T>, Error> {
     let mut leader = pin!(leader);
     let mut members = pin!(async {
         sleep(LEADER_TIMEOUT).await;
         // The cached map is good enough if no newer one arrives in time.
-        let refresh = timeout(limits.member_timeout, client.refresh());
-        tokio::join!(probe::members_within(client, limits.member_timeout), refresh).0
+        let refresh = timeout(MEMBER_TIMEOUT, client.refresh());
+        tokio::join!(probe::members_within(client, MEMBER_TIMEOUT), refresh).0
     });
     let (from_leader, probe) = tokio::select! {
         biased;
         observed = &mut leader => (observed, None),
         probe = &mut members => {
-            let expects_leader = limits.awaits_election || probe.has_meta_leader();
-            if !expects_leader || !probe.has_meta_majority(client) {
+            if !probe.has_meta_leader() || !probe.has_meta_majority(client) {
                 return Ok(Observed::Members(probe));
             }
             (leader.await, Some(probe))
@@ -74,11 +66,11 @@ pub async fn race<T>(
 
 /// The health that `status` shows.
 pub async fn health(client: &Client) -> Result<Health, Error> {
-    let limits = Limits { member_timeout: probe::TIMEOUT, awaits_election: true };
-    match race(client, limits, Box::pin(health_from_leader(client))).await? {
-        Observed::Leader(health) => Ok(health),
-        Observed::Members(probe) => Ok(from_members(client, probe, None)?.health),
+    match Box::pin(health_from_leader(client)).await {
+        Err(Error::Unreachable(_) | Error::TimedOut(_)) => {}
+        health => return health,
     }
+    Ok(from_members(client, probe::members(client).await, None)?.health)
 }
 
 async fn health_from_leader(client: &Client) -> Result<Health, Error> {

@@ -9,7 +9,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::wire::{NodeStatus, StatusReply};
 
 /// How long a member has to respond.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of shards to list by name. Beyond that, only the count is shown.
 const NAMED_MAX: usize = 3;
 

@@ -11,7 +11,7 @@ use nodenomad_node::readiness::Readiness;
 use nodenomad_services::Services;
 use nodenomad_view::cluster::SILENT_AFTER_MS;
 use nodenomad_view::{observation, probe};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use nodenomad_simulation::{World, for_seeds};
 
@@ -110,15 +110,27 @@ fn without_a_quorum_status_shows_the_members_own_reports() {
         let survivor = (world.seed as usize + 1) % 2;
         (0..3).filter(|n| *n != survivor).for_each(|n| world.machine(n).cut_power());
         // The old leader's reports still look healthy at this moment.
-        let begin = Instant::now();
         let health = observation::health(&client).await.unwrap();
-        assert!(begin.elapsed() < Duration::from_secs(4), "{:?}", begin.elapsed());
         assert_eq!((health.healthy, health.quorum, health.nodes, health.nodes_up), (false, false, 3, 1));
         let outage = health.outage().unwrap();
         assert!(outage.text.starts_with("the cluster has no quorum"), "{outage:?}");
         assert_eq!(outage.hint, probe::RECOVER_HINT);
         let model = observation::after_probe(&client, probe::members(&client).await).await.unwrap();
         assert_eq!(&model.messages[0], outage, "`doctor` agrees");
+    });
+}
+
+#[test]
+fn status_waits_for_a_majority_that_returns_within_the_timeout() {
+    for_seeds("status_waits_for_a_majority_that_returns_within_the_timeout", [1], |world| async move {
+        let client = healthy_cluster(&world).await;
+        (1..3).for_each(|n| world.machine(n).cut_power());
+        let restart = async {
+            sleep(Duration::from_secs(4)).await;
+            world.start_all().await;
+        };
+        let (health, ()) = tokio::join!(observation::health(&client), restart);
+        assert!(health.unwrap().quorum);
     });
 }
 

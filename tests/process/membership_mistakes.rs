@@ -84,10 +84,13 @@ async fn status_and_doctor_report_a_user_shard_without_a_majority() {
     until(|| run(&cluster, "status"), |status| status.code == 0);
     let holder = cluster.leader_of(&client, 1).await;
     cluster.nodes[holder].kill();
-    let status = until(|| run(&cluster, "status"), |status| status.text().contains("nomad recover"));
-    let doctor = run(&cluster, "doctor --timeout 2s");
     let cause = format!("s1 has no quorum: no response from n{}", holder + 1);
-    assert!(status.text().contains(&cause) && doctor.text().contains(&cause), "{status:?} {doctor:?}");
+    let status = until(|| run(&cluster, "status"), |status| status.text().contains(&cause));
+    let doctor = run(&cluster, "doctor --timeout 2s");
+    assert!(
+        status.text().contains("nomad recover") && doctor.text().contains(&cause),
+        "{status:?} {doctor:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,6 @@
 //! returned only after a node has authorized the caller's own request.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -14,11 +13,8 @@ use nodenomad_client::{Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::wire::{MapReply, MonitorRequest};
 use nodenomad_view::history::MetricsHistory;
-use nodenomad_view::observation::{self, Limits, Observed};
+use nodenomad_view::observation::{self, Observed};
 use nodenomad_view::view_model::ViewModel;
-
-/// The console polls every second, so it learns of an outage quickly instead of waiting for its end.
-const LIMITS: Limits = Limits { member_timeout: Duration::from_millis(700), awaits_election: false };
 
 /// What this gateway remembers between requests.
 #[derive(Default)]
@@ -47,7 +43,7 @@ impl Observer {
     }
 
     async fn race(&self, client: &Client, now_ms: u64, node: NodeId) -> Result<Observation, Error> {
-        let model = match observation::race(client, LIMITS, Box::pin(self.ask_leader(client))).await? {
+        let model = match observation::race(client, Box::pin(self.ask_leader(client))).await? {
             Observed::Leader(model) => model,
             Observed::Members(probe) => {
                 let replicas = *self.replicas.lock();

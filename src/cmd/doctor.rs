@@ -29,7 +29,7 @@ use nodenomad_net::wire::TransactionContention;
 use nodenomad_tui::escape;
 use nodenomad_tui::humanize;
 use nodenomad_tui::theme::Severity;
-use nodenomad_tui::view_model::{self, Topic};
+use nodenomad_tui::view_model;
 use nodenomad_view::probe::{self, Probe};
 use nodenomad_view::{capacity, observation};
 
@@ -178,9 +178,7 @@ async fn cluster(client: &Client) -> Vec<Finding> {
         Ok(mut model) => {
             // The members' own reports are as old as the wait for the missing ones.
             findings.extend(clock(model.now_ms).filter(|_| model.health.quorum));
-            if lost_quorum.is_some() {
-                model.messages.retain(|message| message.topic != Topic::Quorum);
-            }
+            model.messages.retain(|remark| lost_quorum.as_ref() != Some(&remark.text));
             let (trends, hot_spots) =
                 tokio::join!(capacity::trends(client, &model), capacity::hot_spots(client, &model, |_| true));
             let forecasts = capacity::forecasts(&model, &trends);

@@ -19,6 +19,7 @@ use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wording::counted;
 use nodenomad_view::cluster::{Cluster, NodeView};
+use nodenomad_view::humanize::short_size;
 
 /// List, label, drain and remove nodes
 #[derive(Debug, Subcommand)]
@@ -233,11 +234,12 @@ fn page(node: &NodeView) -> String {
     table::pairs(&rows)
 }
 
+/// At most four characters, so that the list fits into 80 columns.
 fn free_space(node: &NodeView) -> String {
     match (node.is_up(), node.is_full()) {
         (false, _) => "-".to_owned(),
-        (true, false) => format::size(node.free_bytes),
-        (true, true) => format!("{} (full)", format::size(node.free_bytes)),
+        (true, false) => short_size(node.free_bytes),
+        (true, true) => "full".to_owned(),
     }
 }
 

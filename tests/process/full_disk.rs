@@ -132,7 +132,7 @@ async fn run_full_node_scenario(count: usize) {
         1 => assert_write_refused(&cluster, &client, acknowledged).await,
         _ => assert_other_node_takes_over(&cluster, &client).await,
     }
-    eventually(|| run(&cluster, "node ls").text().contains("(full)"));
+    eventually(|| run(&cluster, "node ls").text().contains("full"));
     let status = run(&cluster, "status");
     assert!(status.code == 1 && status.text().contains("n1: disk full"), "{status:?}");
     verify(&client, acknowledged, 0).await;

@@ -123,10 +123,10 @@ fn without_a_quorum_status_shows_the_members_own_reports() {
 #[test]
 fn status_waits_for_a_majority_that_returns_within_the_timeout() {
     for_seeds("status_waits_for_a_majority_that_returns_within_the_timeout", [1], |world| async move {
-        let client = healthy_cluster(&world).await;
+        let client = healthy_cluster(&world).await.with_timeout(LIMIT);
         (1..3).for_each(|n| world.machine(n).cut_power());
         let restart = async {
-            sleep(Duration::from_secs(4)).await;
+            sleep(Duration::from_secs(15)).await;
             world.start_all().await;
         };
         let (health, ()) = tokio::join!(observation::health(&client), restart);

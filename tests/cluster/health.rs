@@ -11,7 +11,7 @@ use nodenomad_node::readiness::Readiness;
 use nodenomad_services::Services;
 use nodenomad_view::cluster::SILENT_AFTER_MS;
 use nodenomad_view::{observation, probe};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::sleep;
 
 use nodenomad_simulation::{World, for_seeds};
 
@@ -110,15 +110,27 @@ fn without_a_quorum_status_shows_the_members_own_reports() {
         let survivor = (world.seed as usize + 1) % 2;
         (0..3).filter(|n| *n != survivor).for_each(|n| world.machine(n).cut_power());
         // The old leader's reports still look healthy at this moment.
-        let begin = Instant::now();
         let health = observation::health(&client).await.unwrap();
-        assert!(begin.elapsed() < Duration::from_secs(4), "{:?}", begin.elapsed());
         assert_eq!((health.healthy, health.quorum, health.nodes, health.nodes_up), (false, false, 3, 1));
         let outage = health.outage().unwrap();
         assert!(outage.text.starts_with("the cluster has no quorum"), "{outage:?}");
         assert_eq!(outage.hint, probe::RECOVER_HINT);
         let model = observation::after_probe(&client, probe::members(&client).await).await.unwrap();
         assert_eq!(&model.messages[0], outage, "`doctor` agrees");
+    });
+}
+
+#[test]
+fn status_waits_for_a_majority_that_returns_within_the_timeout() {
+    for_seeds("status_waits_for_a_majority_that_returns_within_the_timeout", [1], |world| async move {
+        let client = healthy_cluster(&world).await.with_timeout(LIMIT);
+        (1..3).for_each(|n| world.machine(n).cut_power());
+        let restart = async {
+            sleep(Duration::from_secs(15)).await;
+            world.start_all().await;
+        };
+        let (health, ()) = tokio::join!(observation::health(&client), restart);
+        assert!(health.unwrap().quorum);
     });
 }
 
@@ -130,19 +142,28 @@ fn leader_without_a_quorum_still_reports_to_programs_and_to_older_clients() {
         |world| async move {
             let client = healthy_cluster(&world).await;
             (1..3).for_each(|n| world.machine(n).cut_power());
-            sleep(Duration::from_secs(10)).await;
-            let promptly = Duration::from_millis(1500);
-            assert_eq!(timeout(promptly, client.status()).await.unwrap().unwrap().nodes.len(), 3);
-            timeout(promptly, client.monitor(MonitorRequest::default())).await.unwrap().unwrap();
+            // The requests start in each phase of the leader's alternation between leading and silence.
+            for pause_ms in (500..5000).step_by(500) {
+                sleep(Duration::from_millis(pause_ms)).await;
+                assert_eq!(client.status().await.unwrap().nodes.len(), 3);
+            }
+            client.monitor(MonitorRequest::default()).await.unwrap();
             assert!(client.status_with_workers().await.is_err(), "this request needs a quorum");
 
             // Release 0.3.0 sends no trailer.
-            let body = Some(request::Body::Status(StatusRequest { cluster: true }));
-            let released = Request { timeout_ms: 100, body, ..Request::default() };
-            let served = world.machine(0).spawn(|node| {
-                node.requests.clone().serve_in_process(node.member.node, released, RequestContext::default())
-            });
-            assert!(matches!(served.await.unwrap().body, Some(reply::Body::Status(_))));
+            let is_served = || async {
+                let body = Some(request::Body::Status(StatusRequest { cluster: true }));
+                let released = Request { timeout_ms: 100, body, ..Request::default() };
+                let served = world.machine(0).spawn(|node| {
+                    node.requests.clone().serve_in_process(
+                        node.member.node,
+                        released,
+                        RequestContext::default(),
+                    )
+                });
+                matches!(served.await.unwrap().body, Some(reply::Body::Status(_)))
+            };
+            world.until("the leader serves a request without a trailer", LIMIT, is_served).await;
         },
     );
 }

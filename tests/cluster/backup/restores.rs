@@ -196,7 +196,7 @@ fn a_restore_through_a_lagging_leader_gets_no_default_ttl() {
                 world.partition(2, 0, false);
             };
             let (outcome, ()) =
-                join(job.run_planned(&plan, &saved.manifest, &no_changes, &|_| ()), heal).await;
+                join(job.run_planned(&plan, &saved.manifest, &no_changes, &|_| (), &|_| ()), heal).await;
             assert!(outcome.unwrap().is_verified);
         }
         let query = RangeQuery::new(KeyRange::with_prefix(b"b/").unwrap());

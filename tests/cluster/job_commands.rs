@@ -52,8 +52,9 @@ fn a_flush_takes_its_total_from_the_shard_statistics() {
         let node = world.machine(0).node();
         let total = |id| node.requests.controller.with_job_activity(id, |activity| activity.total);
         let is_reported = || async {
-            let status = client.status().await.unwrap();
-            let replicas = status.nodes.iter().flat_map(|node| &node.replicas);
+            // `Client::status` would show the leader's own replicas before it has reported them.
+            let reports = node.requests.reports.last(node.requests.metadata.leader_term().unwrap());
+            let replicas = reports.iter().flat_map(|node| &node.replicas);
             let user_shards = replicas.filter(|replica| replica.shard != ShardId::META.0);
             user_shards.map(|replica| replica.keys).sum::<u64>() >= KEYS
         };

@@ -91,7 +91,7 @@ CASES = [
     ),
     # All nodes of a shard are down, or the shard was merged.
     Case("ShardsUnavailable", 3, VANISHED_SHARD | leaderless("0 1x8"), VANISHED_SHARD | leaderless("0x9"), "page"),
-    # A leader without a quorum still claims to lead. A shard that nobody claims has its own alert.
+    # A leader without a quorum still claims to lead. A shard that no node leads has its own alert.
     Case(
         "ShardsUnavailable",
         2,

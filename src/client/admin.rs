@@ -20,7 +20,7 @@ use super::routing::{ReplicaChoice, ShardResponse};
 use super::warnings::Warnings;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::version::{ClusterVersion, OPERATION_HISTORY_SINCE};
-use nodenomad_net::trailer::{RequestTrailer, WorkerStatus, WorkersRequest, request_trailer};
+use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, WorkersRequest, request_trailer};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
@@ -33,6 +33,10 @@ use nodenomad_net::wire::{
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long each voter of the meta shard then has to respond.
 const VOTER_TIMEOUT: Duration = Duration::from_millis(700);
+
+fn workers_request() -> RequestTrailer {
+    RequestTrailer { body: Some(request_trailer::Body::Workers(WorkersRequest {})) }
+}
 
 impl Client {
     /// Returns the cached shard map.
@@ -89,7 +93,7 @@ impl Client {
         let unconfirmed = request::Body::Status(StatusRequest { cluster: true });
         tokio::select! {
             biased;
-            confirmed = Box::pin(self.status_with_workers()) => confirmed.map(|(status, _)| status),
+            confirmed = Box::pin(self.status_with_trailer()) => confirmed.map(|(status, _)| status),
             Some(reply::Body::Status(status)) = Box::pin(self.ask_minority(unconfirmed)) => Ok(status),
         }
     }
@@ -104,12 +108,12 @@ impl Client {
     pub async fn monitor_even_without_quorum(
         &self,
         request: MonitorRequest,
-    ) -> Result<(MonitorReply, Vec<WorkerStatus>), Error> {
+    ) -> Result<(MonitorReply, ReplyTrailer), Error> {
         let unconfirmed = request::Body::Monitor(MonitorRequest { databases: true, ..request });
         tokio::select! {
             biased;
-            confirmed = Box::pin(self.monitor_with_workers(request)) => confirmed,
-            Some(reply::Body::Monitor(monitor)) = Box::pin(self.ask_minority(unconfirmed)) => Ok((monitor, Vec::new())),
+            confirmed = Box::pin(self.monitor_with_trailer(request)) => confirmed,
+            Some(reply::Body::Monitor(monitor)) = Box::pin(self.ask_minority(unconfirmed)) => Ok((monitor, ReplyTrailer::default())),
         }
     }
 
@@ -134,34 +138,33 @@ impl Client {
         }
     }
 
-    /// Like [`Client::status`], with the background workers of all members. It needs a quorum. An earlier release
+    /// Like [`Client::status`], with the background workers and the observations of all members. It needs a quorum. An earlier release
     /// reports no workers, and responds without a quorum.
     #[doc(hidden)]
-    pub async fn status_with_workers(&self) -> Result<(StatusReply, Vec<WorkerStatus>), Error> {
-        let response = self.call_with_workers(request::Body::Status(StatusRequest { cluster: true })).await?;
+    pub async fn status_with_trailer(&self) -> Result<(StatusReply, ReplyTrailer), Error> {
+        let response = self.call_with_trailer(request::Body::Status(StatusRequest { cluster: true })).await?;
         match response.body {
-            reply::Body::Status(status) => Ok((status, response.trailer.workers)),
+            reply::Body::Status(status) => Ok((status, response.trailer)),
             _ => Err(kv::unexpected_response(response.node)),
         }
     }
 
-    /// Like [`Client::status_with_workers`], for [`Client::monitor`].
+    /// Like [`Client::status_with_trailer`], for [`Client::monitor`].
     #[doc(hidden)]
-    pub async fn monitor_with_workers(
+    pub async fn monitor_with_trailer(
         &self,
         request: MonitorRequest,
-    ) -> Result<(MonitorReply, Vec<WorkerStatus>), Error> {
+    ) -> Result<(MonitorReply, ReplyTrailer), Error> {
         let request = request::Body::Monitor(MonitorRequest { databases: true, ..request });
-        let response = self.call_with_workers(request).await?;
+        let response = self.call_with_trailer(request).await?;
         match response.body {
-            reply::Body::Monitor(monitor) => Ok((monitor, response.trailer.workers)),
+            reply::Body::Monitor(monitor) => Ok((monitor, response.trailer)),
             _ => Err(kv::unexpected_response(response.node)),
         }
     }
 
-    async fn call_with_workers(&self, request: request::Body) -> Result<ShardResponse, Error> {
-        let trailer = RequestTrailer { body: Some(request_trailer::Body::Workers(WorkersRequest {})) };
-        self.0.with_trailer(trailer).call_meta_leader(RetryKind::Read, request).await
+    async fn call_with_trailer(&self, request: request::Body) -> Result<ShardResponse, Error> {
+        self.0.with_trailer(workers_request()).call_meta_leader(RetryKind::Read, request).await
     }
 
     /// Returns the status that one member reports for itself.
@@ -170,6 +173,17 @@ impl Client {
         let request = request::Body::Status(StatusRequest { cluster: false });
         match self.0.call_member(&mut retry, node, request).await? {
             reply::Body::Status(status) => Ok(status),
+            _ => Err(kv::unexpected_response(node)),
+        }
+    }
+
+    /// Like [`Client::node_status`], with the member's background workers and observations.
+    #[doc(hidden)]
+    pub async fn node_status_with_trailer(&self, node: NodeId) -> Result<(StatusReply, ReplyTrailer), Error> {
+        let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
+        let request = request::Body::Status(StatusRequest { cluster: false });
+        match self.0.with_trailer(workers_request()).exchange_with_member(&mut retry, node, request).await? {
+            (reply::Body::Status(status), trailer) => Ok((status, trailer)),
             _ => Err(kv::unexpected_response(node)),
         }
     }

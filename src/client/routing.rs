@@ -77,10 +77,20 @@ impl Cluster {
         node: NodeId,
         body: request::Body,
     ) -> Result<reply::Body, Error> {
+        Ok(self.exchange_with_member(retry, node, body).await?.0)
+    }
+
+    /// Like [`Cluster::call_member`], and also returns the trailer of the response.
+    pub(super) async fn exchange_with_member(
+        &self,
+        retry: &mut Retry,
+        node: NodeId,
+        body: request::Body,
+    ) -> Result<(reply::Body, ReplyTrailer), Error> {
         loop {
             let within = retry.attempt()?;
-            match self.call(node, body.clone(), within).await {
-                Ok(body) => return Ok(body),
+            match self.exchange(node, body.clone(), within).await {
+                Ok(response) => return Ok(response),
                 Err(AttemptError::Unsent(cause @ super::error::Cause::NoMember { .. }))
                     if retry.failed_attempts > 0 =>
                 {

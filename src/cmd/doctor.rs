@@ -121,7 +121,7 @@ async fn cluster(client: &Client) -> Vec<Finding> {
     let members = client.members();
     let requests = members.iter().map(|(node, address)| async move {
         let begin = Instant::now();
-        (*node, address, client.node_status(*node).await, begin.elapsed())
+        (*node, address, client.node_status_with_trailer(*node).await, begin.elapsed())
     });
     for (node, address, answer, took) in futures_util::future::join_all(requests).await {
         let ms = humanize::short_ms(took.as_micros() as u64);
@@ -130,7 +130,7 @@ async fn cluster(client: &Client) -> Vec<Finding> {
                 let hint = format!("check that the node is running; nomad why node {node}");
                 Finding::new(Severity::Bad, format!("{node} cannot be reached at {address}: {error}"), hint)
             }
-            Ok(status) => {
+            Ok((status, _)) => {
                 findings.extend(status.nodes.iter().flat_map(|own| &own.peer_problems).map(|problem| {
                     let hint = match reason::fits(reason::KEY_FILE_PROBLEM, problem) {
                         true => KEY_FILE_HINT,

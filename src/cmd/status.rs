@@ -145,8 +145,13 @@ mod tests {
             let statuses =
                 [NodeStatus { node: 1, state, free_bytes, reserve_bytes: 9, ..NodeStatus::default() }];
             let cluster = Cluster::from_statuses(&map, &statuses);
-            let health =
-                cluster.health_with(Evidence { outage, replicas: 3, nodes: &cluster.nodes(), shards: &[] });
+            let health = cluster.health_with(Evidence {
+                outage,
+                replicas: 3,
+                nodes: &cluster.nodes(),
+                shards: &[],
+                observed: cluster.observed(),
+            });
             render(&health, "", None)
         };
         assert!(!page(9, None).contains("problem") && !page(9, None).contains("source"));

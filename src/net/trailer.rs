@@ -35,7 +35,8 @@ mod tests {
     #[test]
     fn an_envelope_and_its_trailer_do_not_disturb_each_other() {
         let report = Report { status: Some(NodeStatus { node: 1, ..NodeStatus::default() }), own: None };
-        let trailer = ReportTrailer { workers: vec![WorkerStatus { node: 1, ..WorkerStatus::default() }] };
+        let workers = vec![WorkerStatus { node: 1, ..WorkerStatus::default() }];
+        let trailer = ReportTrailer { workers, ..ReportTrailer::default() };
         let encoded = encode(&report, &trailer);
         assert_eq!(Report::decode(&encoded[..]).unwrap(), report);
         assert_eq!(ReportTrailer::decode(&encoded[..]).unwrap(), trailer);

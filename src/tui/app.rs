@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use nodenomad_admin::migrations::Control;
 use nodenomad_model::id::{MigrationId, ShardId};
-use nodenomad_net::trailer::WorkerStatus;
+use nodenomad_net::trailer::ReplyTrailer;
 use nodenomad_net::wire::{MapReply, MonitorReply, MonitorRequest};
 use nodenomad_view::jobs::JobView;
 
@@ -61,7 +61,7 @@ pub enum Event {
     /// A mouse event, with the clickable areas of the current frame.
     Mouse(MouseEvent, ClickableAreas),
     Size(u16, u16),
-    Response(Box<MonitorReply>, Vec<WorkerStatus>, Vec<JobView>),
+    Response(Box<MonitorReply>, Box<ReplyTrailer>, Vec<JobView>),
     /// A poll failed, with this error message.
     Failed(String),
     /// The result of an admin request, as a message for the user.
@@ -162,8 +162,8 @@ impl App {
                 self.size = Rect::new(0, 0, width, height);
                 None
             }
-            Event::Response(response, workers, jobs) => {
-                self.apply_response(*response, &workers, jobs);
+            Event::Response(response, trailer, jobs) => {
+                self.apply_response(*response, &trailer, jobs);
                 None
             }
             Event::Failed(why) => {
@@ -178,14 +178,13 @@ impl App {
         }
     }
 
-    fn apply_response(&mut self, mut response: MonitorReply, workers: &[WorkerStatus], jobs: Vec<JobView>) {
+    fn apply_response(&mut self, mut response: MonitorReply, trailer: &ReplyTrailer, jobs: Vec<JobView>) {
         if let Some(map) = response.map.take() {
             self.map = map;
         }
         self.pin_selection();
         self.history.record(&response);
-        self.live =
-            Some(Arc::new(ViewModel::new(&self.map, &response).with_workers(workers).with_jobs(jobs)));
+        self.live = Some(Arc::new(ViewModel::with_trailer(&self.map, &response, trailer).with_jobs(jobs)));
         (self.last_response_at, self.poll_error) = (Some(self.now), None);
     }
 

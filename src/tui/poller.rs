@@ -51,7 +51,7 @@ impl Poller {
 }
 
 async fn poll(client: Client, request: MonitorRequest, had_jobs: bool) -> Event {
-    let (response, workers) = match client.monitor_even_without_quorum(request).await {
+    let (response, trailer) = match client.monitor_even_without_quorum(request).await {
         Ok(polled) => polled,
         Err(error) => return Event::Failed(error.to_string()),
     };
@@ -62,7 +62,7 @@ async fn poll(client: Client, request: MonitorRequest, had_jobs: bool) -> Event 
     {
         jobs = statuses.iter().map(JobView::from).collect();
     }
-    Event::Response(Box::new(response), workers, jobs)
+    Event::Response(Box::new(response), Box::new(trailer), jobs)
 }
 
 fn runs_jobs(map: &MapReply) -> bool {

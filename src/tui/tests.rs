@@ -33,7 +33,7 @@ fn app(allows_changes: bool) -> App {
 
 fn deliver(app: &mut App, (map, response): (MapReply, MonitorReply), now: Instant) {
     let response = Box::new(MonitorReply { map: Some(map), ..response });
-    app.update(Event::Response(response, Vec::new(), Vec::new()), now);
+    app.update(Event::Response(response, Box::default(), Vec::new()), now);
 }
 
 fn populated_app(allows_changes: bool) -> App {
@@ -192,7 +192,7 @@ async fn the_overview_shows_unfinished_jobs_with_their_progress() {
     let (map, response) = fixtures::busy();
     let response = Box::new(MonitorReply { map: Some(map), ..response });
     let mut app = app(false);
-    app.update(Event::Response(response, Vec::new(), jobs), Instant::now());
+    app.update(Event::Response(response, Box::default(), jobs), Instant::now());
     for frame in STANDARD_SIZES.map(|size| frame(&app, size)) {
         for text in [
             "Jobs, 3 unfinished",

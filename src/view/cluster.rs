@@ -17,6 +17,7 @@ use nodenomad_model::placement::META_VOTERS_MAX;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::voters;
 use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
+use nodenomad_net::trailer::NodeEvidence;
 use nodenomad_net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
 
 use super::classes::{self, ClassView};
@@ -177,6 +178,8 @@ pub struct Cluster<'a> {
     statuses: BTreeMap<u64, &'a NodeStatus>,
     /// Each node's report on each of its replicas.
     reports: HashMap<(u64, u64), &'a ReplicaStatus>,
+    /// The observations of the nodes that are up.
+    observed: BTreeMap<u64, &'a NodeEvidence>,
 }
 
 impl<'a> Cluster<'a> {
@@ -190,7 +193,20 @@ impl<'a> Cluster<'a> {
             .iter()
             .flat_map(|node| node.replicas.iter().map(|replica| ((node.node, replica.replica), replica)));
         let reports = reports.collect();
-        Cluster { map, statuses: nodes.iter().map(|node| (node.node, node)).collect(), reports }
+        let statuses = nodes.iter().map(|node| (node.node, node)).collect();
+        Cluster { map, statuses, reports, observed: BTreeMap::new() }
+    }
+
+    /// Adds the nodes' observations. Those of a silent node are out of date, and are ignored.
+    pub fn with_evidence(self, evidence: &'a [NodeEvidence]) -> Cluster<'a> {
+        let current = evidence.iter().filter(|evidence| self.is_up(evidence.node));
+        let observed = current.map(|evidence| (evidence.node, evidence)).collect();
+        Cluster { observed, ..self }
+    }
+
+    /// The observations of the nodes that are up, by node.
+    pub fn observed(&self) -> &BTreeMap<u64, &'a NodeEvidence> {
+        &self.observed
     }
 
     /// All shards ordered by ID, starting with the meta shard.
@@ -222,6 +238,7 @@ impl<'a> Cluster<'a> {
             replicas,
             nodes: &self.nodes_with(&shards),
             shards: &shards,
+            observed: &self.observed,
         })
     }
 

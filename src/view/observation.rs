@@ -79,12 +79,13 @@ async fn health_from_leader(client: &Client) -> Result<Health, Error> {
     // In parallel, so that a cluster without a leader costs one timeout.
     let reports = async {
         let map = client.newest_map().await?;
-        Ok::<_, Error>((map, client.status_with_workers().await?))
+        Ok::<_, Error>((map, client.status_with_trailer().await?))
     };
-    let (replicas, (map, (status, tasks))) = tokio::try_join!(replicas, reports)?;
+    let (replicas, (map, (status, trailer))) = tokio::try_join!(replicas, reports)?;
     let map = to_wire(client, &map);
-    let cluster = Cluster::new(&map, &status);
-    Ok(Health { workers: workers::views(&tasks, |node| cluster.is_up(node)), ..cluster.health(replicas) })
+    let cluster = Cluster::new(&map, &status).with_evidence(&trailer.evidence);
+    let workers = workers::views(&trailer.workers, |node| cluster.is_up(node));
+    Ok(Health { workers, ..cluster.health(replicas) })
 }
 
 /// The view model for a caller that has already asked each member.
@@ -104,9 +105,9 @@ pub async fn after_probe(client: &Client, probe: Probe) -> Result<ViewModel, Err
 
 /// The view model of the meta leader.
 pub async fn from_leader(client: &Client) -> Result<ViewModel, Error> {
-    let (mut response, workers) = client.monitor_with_workers(MonitorRequest::default()).await?;
+    let (mut response, trailer) = client.monitor_with_trailer(MonitorRequest::default()).await?;
     let map = response.map.take().unwrap_or_default();
-    Ok(ViewModel::new(&map, &response).with_workers(&workers))
+    Ok(ViewModel::with_trailer(&map, &response, &trailer))
 }
 
 /// Combines the members' own reports. `replicas` is the replication factor, if the caller knows it.
@@ -130,7 +131,7 @@ pub fn from_members(client: &Client, probe: Probe, replicas: Option<u64>) -> Res
         nodes: probe.statuses.into_values().collect(),
         ..MonitorReply::default()
     };
-    Ok(ViewModel::with_outage(&map, &response, Some(outage.as_str())))
+    Ok(ViewModel::with_outage(&map, &response, &probe.evidence, Some(outage.as_str())))
 }
 
 /// Infers the replication factor from the shard map, because the settings cannot be read without a quorum.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::trailer::{NodeEvidence, ReplyTrailer};
 use nodenomad_net::wire::{NodeStatus, StatusReply};
 
 /// How long a member has to respond.
@@ -20,6 +21,7 @@ pub const RECOVER_HINT: &str = "start the missing nodes; if their data is lost, 
 #[derive(Default)]
 pub struct Probe {
     pub statuses: BTreeMap<NodeId, NodeStatus>,
+    pub evidence: Vec<NodeEvidence>,
     /// Members that did not respond. A refusal is a response.
     pub missing: BTreeSet<NodeId>,
     /// The error of a member that responded without its status, for example because the caller lacks permission.
@@ -30,9 +32,12 @@ pub struct Probe {
 
 impl Probe {
     /// Records a member's response to a request for its own status.
-    pub fn record(&mut self, node: NodeId, response: Result<StatusReply, Error>) {
+    pub fn record(&mut self, node: NodeId, response: Result<(StatusReply, ReplyTrailer), Error>) {
         match response {
-            Ok(reply) => self.statuses.extend(reply.nodes.into_iter().map(|status| (node, status))),
+            Ok((reply, trailer)) => {
+                self.statuses.extend(reply.nodes.into_iter().map(|status| (node, status)));
+                self.evidence.extend(trailer.evidence);
+            }
             Err(error @ (Error::Unreachable(_) | Error::TimedOut(_))) => {
                 self.missing.insert(node);
                 self.silence = Some(error);
@@ -64,8 +69,9 @@ pub async fn members(client: &Client) -> Probe {
 /// Like [`members`], but gives each member only `timeout` to respond.
 pub async fn members_within(client: &Client, timeout: Duration) -> Probe {
     let nodes = client.members().into_iter().map(|(node, _)| node);
-    let requests = nodes
-        .map(|node| async move { (node, tokio::time::timeout(timeout, client.node_status(node)).await) });
+    let requests = nodes.map(|node| async move {
+        (node, tokio::time::timeout(timeout, client.node_status_with_trailer(node)).await)
+    });
     let mut probe = Probe::default();
     for (node, response) in futures_util::future::join_all(requests).await {
         let silence = Cause::NoAnswer { who: node.to_string(), waited_ms: timeout.as_millis() as u64 };

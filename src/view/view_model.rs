@@ -10,7 +10,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord};
 use nodenomad_model::wording::counted;
-use nodenomad_net::trailer::WorkerStatus;
+use nodenomad_net::trailer::{NodeEvidence, ReplyTrailer, WorkerStatus};
 use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
 
 use super::backups;
@@ -110,12 +110,22 @@ pub struct ShardRow {
 impl ViewModel {
     /// `map` is the most recently received shard map.
     pub fn new(map: &MapReply, response: &MonitorReply) -> ViewModel {
-        ViewModel::with_outage(map, response, None)
+        ViewModel::with_outage(map, response, &[], None)
+    }
+
+    /// Like [`ViewModel::new`], with the workers and observations that came with the response.
+    pub fn with_trailer(map: &MapReply, response: &MonitorReply, trailer: &ReplyTrailer) -> ViewModel {
+        ViewModel::with_outage(map, response, &trailer.evidence, None).with_workers(&trailer.workers)
     }
 
     /// `outage` says why no leader of the meta shard has a quorum, if none has.
-    pub(crate) fn with_outage(map: &MapReply, response: &MonitorReply, outage: Option<&str>) -> ViewModel {
-        let cluster = Cluster::from_statuses(map, &response.nodes);
+    pub(crate) fn with_outage(
+        map: &MapReply,
+        response: &MonitorReply,
+        evidence: &[NodeEvidence],
+        outage: Option<&str>,
+    ) -> ViewModel {
+        let cluster = Cluster::from_statuses(map, &response.nodes).with_evidence(evidence);
         let views = cluster.shards();
         let node_views = cluster.nodes_with(&views);
         let health = cluster.health_with(Evidence {
@@ -123,6 +133,7 @@ impl ViewModel {
             replicas: response.replicas,
             nodes: &node_views,
             shards: &views,
+            observed: cluster.observed(),
         });
         let migrations = response.migrations.iter().map(MigrationView::new);
         let mut migrations: Vec<MigrationView> =

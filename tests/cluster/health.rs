@@ -148,7 +148,7 @@ fn leader_without_a_quorum_still_reports_to_programs_and_to_older_clients() {
                 assert_eq!(client.status().await.unwrap().nodes.len(), 3);
             }
             client.monitor(MonitorRequest::default()).await.unwrap();
-            assert!(client.status_with_workers().await.is_err(), "this request needs a quorum");
+            assert!(client.status_with_trailer().await.is_err(), "this request needs a quorum");
 
             // Release 0.3.0 sends no trailer.
             let is_served = || async {

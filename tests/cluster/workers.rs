@@ -75,7 +75,7 @@ fn start_recorder(world: &World, n: usize, scope: Scope) -> Arc<Mutex<Record>> {
 
 /// The tasks of one kind that the cluster's status lists.
 async fn tasks(client: &Client, kind: &str) -> Vec<WorkerStatus> {
-    let (_, workers) = client.status_with_workers().await.unwrap();
+    let workers = client.status_with_trailer().await.unwrap().1.workers;
     workers.into_iter().filter(|worker| worker.kind == kind).collect()
 }
 
@@ -319,7 +319,7 @@ fn a_report_is_bounded_and_keeps_the_failing_tasks() {
         let failing = wait_for_state(&world, &client, "crowd", WorkerRetrying).await;
         let node = world.machine(follower).id().0;
         assert_eq!((failing.node, failing.subject), (node, CROWD.to_string()));
-        let (_, all) = client.status_with_workers().await.unwrap();
+        let all = client.status_with_trailer().await.unwrap().1.workers;
         assert_eq!(all.iter().filter(|task| task.node == node).count(), 1024);
     });
 }

@@ -86,7 +86,11 @@ impl NodeRequestHandler {
                     reply::Body::Status(StatusReply { nodes, .. })
                     | reply::Body::Monitor(MonitorReply { nodes, .. }),
                 ),
-            ) => ReplyTrailer { workers: self.reports.workers_of(nodes), ..ReplyTrailer::default() },
+            ) => ReplyTrailer {
+                workers: self.reports.workers_of(nodes),
+                evidence: self.reports.evidence_of(nodes),
+                ..ReplyTrailer::default()
+            },
             _ => trailers.reply.map(|reply| *reply).unwrap_or_default(),
         }
     }

@@ -4,8 +4,11 @@
 //! is no problem. To add a problem, add its [`ProblemKind`], give [`Evidence`] what shows it, and list it in [`find`].
 //! It then needs an alert and a section in `docs/troubleshooting.md`.
 
+use std::collections::BTreeMap;
+
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::NodeCondition;
+use nodenomad_net::trailer::NodeEvidence;
 
 use super::{NodeView, ShardView};
 use crate::humanize::{short_duration, size};
@@ -22,6 +25,8 @@ pub struct Evidence<'a> {
     pub replicas: u64,
     pub nodes: &'a [NodeView],
     pub shards: &'a [ShardView],
+    /// The observations of the nodes that are up, by node.
+    pub observed: &'a BTreeMap<u64, &'a NodeEvidence>,
 }
 
 /// One reason why the cluster is not healthy.
@@ -78,7 +83,8 @@ impl Problem {
 }
 
 /// Lists the problems of the cluster, then of the nodes, then of the shards. The worst problem of a shard comes first.
-pub fn find(Evidence { outage, replicas, nodes, shards }: Evidence<'_>) -> Vec<Problem> {
+pub fn find(evidence: Evidence<'_>) -> Vec<Problem> {
+    let Evidence { outage, replicas, nodes, shards, .. } = evidence;
     let mut problems = Vec::new();
     problems.extend(outage.map(|cause| no_quorum(cause, nodes)));
     for node in nodes {

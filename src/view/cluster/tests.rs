@@ -109,8 +109,13 @@ fn outage_is_a_problem_even_if_every_report_looks_healthy() {
     let (map, status) = cluster();
     let cluster = Cluster::new(&map, &status);
     let (nodes, shards) = (cluster.nodes(), cluster.shards());
-    let health =
-        cluster.health_with(Evidence { outage: Some("why"), replicas: 3, nodes: &nodes, shards: &shards });
+    let health = cluster.health_with(Evidence {
+        outage: Some("why"),
+        replicas: 3,
+        nodes: &nodes,
+        shards: &shards,
+        observed: cluster.observed(),
+    });
     assert!(!health.healthy && !health.quorum);
     assert!(health.outage().is_some_and(|outage| outage.text == "why" && outage.hint.contains("--serving")));
 }

@@ -73,10 +73,11 @@ fn a_job_stops_when_its_user_loses_a_permission() {
         assert!(error.contains("app no longer has") && !error.contains("nothing was changed"), "{error}");
         let is_reported = || async {
             admin
-                .status_with_workers()
+                .status_with_trailer()
                 .await
                 .unwrap()
                 .1
+                .workers
                 .iter()
                 .any(|it| it.kind == "job" && !it.detail.is_empty())
         };

@@ -11,6 +11,7 @@ pub mod leaders;
 pub mod regions;
 pub mod traffic;
 pub mod history;
+mod evidence;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -40,7 +41,7 @@ use nodenomad_model::placement::Liveness;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{self, ReportTrailer, WorkerStatus};
+use nodenomad_net::trailer::{self, NodeEvidence, ReportTrailer, WorkerStatus};
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{self, Link, NodeStatus};
 
@@ -114,6 +115,7 @@ struct ReceivedReports {
     first_missed_at: BTreeMap<NodeId, Instant>,
     nodes: BTreeMap<NodeId, (Instant, Arc<NodeStatus>)>,
     workers: BTreeMap<NodeId, Vec<WorkerStatus>>,
+    evidence: BTreeMap<NodeId, NodeEvidence>,
     traffic: TrafficStats,
     history: ActivityHistory,
 }
@@ -455,7 +457,8 @@ impl NodeReports {
     async fn send_report(&self, addresses: &AddressBook, leader: NodeId) -> bool {
         let (handshake, clock) = (self.own.sources.heartbeats.handshake(), &self.own.sources.clock);
         let report = wire::Report { status: Some(self.own_status()), own: handshake.own() };
-        let report = trailer::encode(&report, &ReportTrailer { workers: self.own_workers() });
+        let trailer = ReportTrailer { workers: self.own_workers(), evidence: Some(self.own_evidence()) };
+        let report = trailer::encode(&report, &trailer);
         let sent_at_ms = clock.counter_ms();
         let response = tokio::time::timeout(REPORT_INTERVAL, async {
             let caller = addresses.peers().caller(leader, Class::Control).await.ok()?;

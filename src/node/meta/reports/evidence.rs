@@ -1,0 +1,32 @@
+//! The observations of each node, which travel in the trailer of its status report.
+
+use nodenomad_model::id::NodeId;
+use nodenomad_net::trailer::NodeEvidence;
+use nodenomad_net::wire::NodeStatus;
+
+use super::NodeReports;
+
+impl NodeReports {
+    /// Returns what this node observes now.
+    pub fn own_evidence(&self) -> NodeEvidence {
+        NodeEvidence { node: self.node().0 }
+    }
+
+    /// Records the observations of a node whose report has just been recorded.
+    pub fn record_evidence(&self, node: NodeId, evidence: Option<NodeEvidence>) {
+        let mut received = self.received.lock();
+        match evidence.filter(|_| received.nodes.contains_key(&node)) {
+            Some(evidence) => received.evidence.insert(node, NodeEvidence { node: node.0, ..evidence }),
+            None => received.evidence.remove(&node),
+        };
+    }
+
+    /// Returns the observations of `nodes`: the current ones for this node, and the last reported ones for the others.
+    pub fn evidence_of(&self, nodes: &[NodeStatus]) -> Vec<NodeEvidence> {
+        let of_node = |node: NodeId| match node == self.node() {
+            true => Some(self.own_evidence()),
+            false => self.received.lock().evidence.get(&node).cloned(),
+        };
+        nodes.iter().filter_map(|status| of_node(NodeId(status.node))).collect()
+    }
+}

@@ -15,6 +15,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{Guard, Owner};
+use nodenomad_net::trailer::CatalogRequest;
 use nodenomad_net::wire::{
     AccessRequest, AccessWhy, FailureCode, ViewList, ViewRequest, access_request, admin_request, view_request,
 };
@@ -65,7 +66,10 @@ impl Client {
     }
 
     async fn guards(&self) -> Result<Vec<Guard>, Error> {
-        let Some(catalog) = self.catalog_rows(None).await? else { return self.guards_of_definitions().await };
+        let request = CatalogRequest { guards_only: true, ..CatalogRequest::default() };
+        let Some(catalog) = self.read_catalog(request).await? else {
+            return self.guards_of_definitions().await;
+        };
         let key = SystemKey::Fence.key();
         let record = catalog.rows.iter().find(|row| row.key == key.as_bytes());
         let fences = Fences::decode(record.map(|row| &row.value[..]))

@@ -44,6 +44,8 @@ use nodenomad_net::wire::{Consistency, Failure, ViewRecord};
 
 /// The system keys that hold definitions, in key order.
 const DEFINITIONS: &[&str] = &["_/classes/", "_/fence", "_/schema/", "_/views/"];
+/// The system key that holds the guards.
+const GUARDS: &[&str] = &["_/fence"];
 /// The system keys that a backup stores, in key order.
 const BACKED_UP: &[&str] = &[
     "_/classes/",
@@ -101,7 +103,11 @@ impl NodeRequestHandler {
             true => Key::FIRST,
             false => Key::from_internal(request.start.clone()).map_err(invalid)?,
         };
-        let prefixes = if request.for_backup { BACKED_UP } else { DEFINITIONS };
+        let prefixes = match request {
+            CatalogRequest { guards_only: true, .. } => GUARDS,
+            CatalogRequest { for_backup: true, .. } => BACKED_UP,
+            _ => DEFINITIONS,
+        };
         let mut reply = CatalogReply { at: upto.0, has_users: reader.sees_users, ..CatalogReply::default() };
         let mut bytes = 0;
         for prefix in prefixes {

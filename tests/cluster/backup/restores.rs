@@ -9,6 +9,7 @@ use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
 use nodenomad_model::access::Verb;
 use nodenomad_model::data_job::{JobState, RESTORE_LEASE_MS};
 use nodenomad_model::id::ShardId;
+use nodenomad_net::trailer::CatalogRequest;
 use nodenomad_net::wire::MergeFunction;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_sql::views::{View, ViewQuery};
@@ -362,6 +363,9 @@ fn a_restore_notices_a_graph_whose_schema_is_hidden() {
         assert!(user.schemas().await.unwrap().is_empty());
         let guards = user.catalog().await.unwrap().guards;
         assert!(matches!(&guards[..], [only] if only.prefix == "/g/"), "{guards:?}");
+        let guards_only = CatalogRequest { guards_only: true, ..CatalogRequest::default() };
+        let rows = admin.read_catalog(guards_only).await.unwrap().unwrap().rows;
+        assert_eq!(rows.len(), 1, "the schemas are not read: {rows:?}");
 
         let import = reimport(&world, &user, "/g/Va").await;
         assert!(format!("{:?}", import.unwrap_err()).contains("holds a graph"));

@@ -72,8 +72,7 @@ impl Pool {
         {
             return Err(cause.clone()); // The attempt that this caller waited for has failed.
         }
-        // Boxed, so that requests on an open connection don't each carry this future.
-        let opened = Box::pin(self.open(address, Some(node))).await;
+        let opened = self.open(address, Some(node)).await;
         slot.attempts.fetch_add(1, Ordering::SeqCst);
         match opened {
             Ok((_, caller)) => {

@@ -206,7 +206,7 @@ impl Cluster {
     }
 
     async fn refresh_map(&self, retry: &mut Retry, at_least: u64, node: Option<NodeId>, pause: bool) {
-        let fetched = Box::pin(self.fetch_map(at_least, node, retry.deadline())).await;
+        let fetched = self.fetch_map(at_least, node, retry.deadline()).await;
         if let Err(cause) = &fetched {
             tracing::debug!(error = %cause, "cannot refresh the shard map");
         }

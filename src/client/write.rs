@@ -123,7 +123,7 @@ impl Cluster {
     async fn refresh_timestamp_if_idle(&self, retry: &Retry) {
         if self.is_idle() {
             let deadline = retry.deadline().min(Instant::now() + Duration::from_millis(MAP_ATTEMPT_MS));
-            let _ = Box::pin(timeout_at(deadline, self.fetch_map(0, None, deadline))).await;
+            let _ = timeout_at(deadline, self.fetch_map(0, None, deadline)).await;
         }
     }
 

@@ -228,7 +228,7 @@ impl NodeRequestHandler {
             request::Body::Monitor(req) => self.monitor(&req, trailers.needs_quorum()).await,
             request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,
             request::Body::Fresh(req) => Box::pin(self.snapshot_time(req)).await,
-            request::Body::Commit(commit) => Box::pin(self.commit_audited(from, id, deadline, commit)).await,
+            request::Body::Commit(commit) => self.commit_audited(from, id, deadline, commit).await,
             request::Body::Outcome(req) => Box::pin(self.outcome(req)).await,
             request::Body::Changes(req) => Box::pin(self.watch(from, id, req)).await,
             request::Body::Versions(req) => Box::pin(self.versions(req)).await,

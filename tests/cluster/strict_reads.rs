@@ -11,11 +11,12 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
-use nodenomad_net::wire::FailureCode;
+use nodenomad_net::wire::{self, FailureCode, Request, RequestContext, reply, request};
+use nodenomad_query::{Output, Program};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::wire_client::{WireClient, decide, key, prepare};
 use nodenomad_simulation::{World, for_seeds};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Between the leaders of `a` and `z`. A write is much faster, because the third node completes each quorum.
 const ROUND_TRIP: Duration = Duration::from_millis(200);
@@ -166,6 +167,80 @@ fn a_read_in_the_future_waits_and_leaves_the_clock_alone() {
             let (value, written) = tokio::join!(biased; read, write);
             assert!(written < at && clock.agreed() >= at, "scan: {is_scan}");
             assert_eq!(value, "new");
+        }
+    });
+}
+
+/// One read of each kind, for the key `a` at the timestamp `at`. The reads of history start at `after`.
+fn reads_at(after: u64, at: u64) -> Vec<request::Body> {
+    let shard = 1;
+    let start = || key("a").to_bytes();
+    let end = || key("b").to_bytes();
+    let options = Some(wire::ReadOptions { at, ..Default::default() });
+    let ranges = vec![wire::ScanRange { start: start(), end: end(), ..Default::default() }];
+    let program = Program { filter: None, output: Output::Rows(Vec::new()) }.encode().into();
+    vec![
+        request::Body::Get(wire::Get { shard, key: start(), options, ..Default::default() }),
+        request::Body::Range(wire::Range {
+            shard,
+            start: start(),
+            end: end(),
+            options,
+            ..Default::default()
+        }),
+        request::Body::Scan(wire::ScanRequest { shard, ranges, program, reverse: false, options }),
+        request::Body::Checksum(wire::ChecksumRequest { shard, start: start(), end: end(), at, known: 0 }),
+        request::Body::Versions(wire::VersionsRequest {
+            shard,
+            start: start(),
+            start_stamp: 0,
+            end: end(),
+            after,
+            upto: at,
+        }),
+        request::Body::Changes(wire::ChangesRequest {
+            shard,
+            start: start(),
+            end: end(),
+            after,
+            settle: at,
+            wait_ms: 0,
+        }),
+    ]
+}
+
+#[test]
+fn every_kind_of_read_waits_for_its_time_only_within_its_timeout() {
+    for_seeds("every_kind_of_read_waits_for_its_time_only_within_its_timeout", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        let node = world.machine(0).node();
+        let serve = async |body: &request::Body, timeout_ms: u32| {
+            let request = Request { timeout_ms, body: Some(body.clone()), ..Request::default() };
+            let served =
+                node.requests.clone().serve_in_process(node.member.node, request, RequestContext::default());
+            served.await.body.unwrap()
+        };
+        for kind in 0..reads_at(0, 0).len() {
+            let after = client.put(b"a", "old").await.unwrap();
+            let at = Timestamp::from_ms(node.requests.clock.agreed().ms() + 400);
+            let read = reads_at(after.0, at.0).remove(kind);
+
+            let begin = Instant::now();
+            let refused = serve(&read, 300).await;
+            assert!(
+                matches!(&refused, reply::Body::Failure(it) if it.code() == FailureCode::FailureBusy),
+                "{read:?}: {refused:?}"
+            );
+            assert!(begin.elapsed() < Duration::from_millis(10), "{read:?}: {:?}", begin.elapsed());
+
+            let write = async {
+                sleep(Duration::from_millis(100)).await;
+                client.put(b"a", "new").await.unwrap()
+            };
+            let (served, written) = tokio::join!(biased; serve(&read, 2_000), write);
+            assert!(!matches!(served, reply::Body::Failure(_)), "{read:?}: {served:?}");
+            assert!(written < at, "{read:?} advanced the clock: a write got {written}");
         }
     });
 }

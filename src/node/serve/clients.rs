@@ -94,10 +94,12 @@ impl NodeRequestHandler {
         }
         let (operation, start) = (operation(&body), Instant::now());
         self.wait_for_split_child(shard, timeout).await;
-        self.wait_for_read_time(&body).await;
+        let deadline = start + timeout;
+        if let Err(refusal) = self.wait_for_read_time(&body, deadline).await {
+            return self.reply(Err(refusal));
+        }
         let (summary, gate) = (Summary::of(id, shard, bytes, &body), self.gate(&body));
         let (result, timeline) = {
-            let deadline = start + timeout;
             let (caller, serve) =
                 (|| caller_of(from, &context), move || self.serve(from, id, deadline, body, trailers));
             let recorded = pin!(stages::record(

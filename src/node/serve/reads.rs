@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep_until};
 
 use crate::replica::{PageRequest, ReadError, ReadRequest};
 use nodenomad_model::key::{Key, KeyRange};
@@ -16,11 +17,11 @@ use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
 use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::Span;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
-use nodenomad_net::wire::{self, Failure, reply, request};
+use nodenomad_net::wire::{self, Failure, FailureCode, reply, request};
 use nodenomad_schema::index::described_rows;
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, forbidden, invalid};
+use super::failures::{HandlerResult, failure, forbidden, invalid};
 use super::function_rows::is_source_range;
 
 /// Maximum number of rows in one page.
@@ -41,13 +42,28 @@ const READ_LEAD_MAX_MS: u64 = 10;
 impl NodeRequestHandler {
     /// Delays a read at a future timestamp until that time has come. Serving it at once would advance the leader's
     /// clock, and its next writes would be ordered after later writes to other shards.
-    pub(super) async fn wait_for_read_time(&self, body: &request::Body) {
-        let Some(at) = read_timestamp(body) else { return };
+    ///
+    /// # Errors
+    /// Refuses the read at once if its time would not come before `deadline`.
+    pub(super) async fn wait_for_read_time(
+        &self,
+        body: &request::Body,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let Some(at) = read_timestamp(body) else { return Ok(()) };
         let lead_ms = at.ms().saturating_sub(self.clock.agreed().ms());
-        // A timestamp beyond the bound is refused.
-        if lead_ms <= CLOCK_BOUND_MS && at.ms() > self.clock.peek().ms() + READ_LEAD_MAX_MS {
-            tokio::time::sleep(Duration::from_millis(lead_ms)).await;
+        // The read itself refuses a timestamp beyond the bound.
+        if lead_ms > CLOCK_BOUND_MS || at.ms() <= self.clock.peek().ms() + READ_LEAD_MAX_MS {
+            return Ok(());
         }
+        let due = Instant::now() + Duration::from_millis(lead_ms);
+        if due >= deadline {
+            let message =
+                format!("the read's timestamp is {lead_ms} ms in the future, which exceeds its timeout");
+            return Err(failure(FailureCode::FailureBusy, message));
+        }
+        sleep_until(due).await;
+        Ok(())
     }
 
     /// Reads the first key, and as many of the additional keys as fit in a page.

@@ -100,25 +100,19 @@ impl Client {
 
     /// Returns monitoring data for the cluster from the meta leader. Without a quorum, see [`Client::status`].
     pub async fn monitor(&self, request: MonitorRequest) -> Result<MonitorReply, Error> {
-        Ok(self.monitor_even_without_quorum(request).await?.0)
-    }
-
-    /// Like [`Client::monitor`], with the background workers if there is a quorum.
-    #[doc(hidden)]
-    pub async fn monitor_even_without_quorum(
-        &self,
-        request: MonitorRequest,
-    ) -> Result<(MonitorReply, ReplyTrailer), Error> {
         let unconfirmed = request::Body::Monitor(MonitorRequest { databases: true, ..request });
         tokio::select! {
             biased;
-            confirmed = Box::pin(self.monitor_with_trailer(request)) => confirmed,
-            Some(reply::Body::Monitor(monitor)) = Box::pin(self.ask_minority(unconfirmed)) => Ok((monitor, ReplyTrailer::default())),
+            confirmed = Box::pin(self.monitor_with_trailer(request)) => confirmed.map(|(monitor, _)| monitor),
+            Some(reply::Body::Monitor(monitor)) = Box::pin(self.ask_minority(unconfirmed)) => Ok(monitor),
         }
     }
 
     /// Waits for [`CONFIRMATION_TIMEOUT`], and sends `request` to each voter of the meta shard. Returns the response of
     /// a leader only if no majority has responded, because a majority has or elects a leader with newer reports.
+    ///
+    /// Only [`Client::status`] and [`Client::monitor`] need this: since release 0.3.0, they return a leader's reports
+    /// even without a quorum. The product's own interfaces show the members' reports instead.
     async fn ask_minority(&self, request: request::Body) -> Option<reply::Body> {
         // A leader without a quorum denies its leadership half of the time, so that another node can be elected.
         loop {

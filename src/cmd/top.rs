@@ -10,7 +10,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use nodenomad_tui::app::{App, Event, Options};
-use nodenomad_tui::poller::Poller;
+use nodenomad_tui::poller::poll_once;
 use nodenomad_tui::tabs::Screen;
 use nodenomad_tui::theme::TerminalCapabilities;
 use nodenomad_tui::{draw, terminal};
@@ -71,7 +71,7 @@ impl Top {
             TerminalCapabilities { coloured: ui.is_colored(), ascii: self.ascii || is_ascii_locale() };
         if self.once {
             let mut app = App::new(options, Instant::now());
-            match Poller::new(client, self.every).next(app.next_request()).await {
+            match poll_once(client, app.next_request()).await {
                 Event::Failed(why) => {
                     return Err(
                         Failure::new(Exit::Unreachable, "cannot get the cluster's status").because(why)
@@ -81,6 +81,10 @@ impl Top {
             };
             let text = draw::as_text(&app, ui.columns().unwrap_or(COLUMNS_DEFAULT), theme);
             ui.line(&text)?;
+            if let Some(outage) = app.view_model().and_then(|model| model.health.outage()) {
+                let failure = Failure::new(Exit::Unreachable, "cannot get the status from the meta leader");
+                return Err(failure.because(outage.text.clone()).hint(outage.hint.clone()));
+            }
             return Ok(Exit::Done);
         }
         let begin = Instant::now();

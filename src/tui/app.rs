@@ -62,6 +62,8 @@ pub enum Event {
     Mouse(MouseEvent, ClickableAreas),
     Size(u16, u16),
     Response(Box<MonitorReply>, Box<ReplyTrailer>, Vec<JobView>),
+    /// No meta leader responded to a poll, so the model consists of the members' own reports.
+    Outage(Box<ViewModel>),
     /// A poll failed, with this error message.
     Failed(String),
     /// The result of an admin request, as a message for the user.
@@ -166,6 +168,10 @@ impl App {
                 self.apply_response(*response, &trailer, jobs);
                 None
             }
+            Event::Outage(model) => {
+                self.show_model(*model);
+                None
+            }
             Event::Failed(why) => {
                 self.poll_error = Some(why);
                 None
@@ -182,9 +188,13 @@ impl App {
         if let Some(map) = response.map.take() {
             self.map = map;
         }
-        self.pin_selection();
         self.history.record(&response);
-        self.live = Some(Arc::new(ViewModel::with_trailer(&self.map, &response, trailer).with_jobs(jobs)));
+        self.show_model(ViewModel::with_trailer(&self.map, &response, trailer).with_jobs(jobs));
+    }
+
+    fn show_model(&mut self, model: ViewModel) {
+        self.pin_selection();
+        self.live = Some(Arc::new(model));
         (self.last_response_at, self.poll_error) = (Some(self.now), None);
     }
 

@@ -1,7 +1,8 @@
 //! Polls the cluster for monitoring data once per interval.
 //!
 //! The meta leader responds, because it receives the heartbeats of all members. If it fails, the client
-//! library finds its successor. Until then no data arrives, and the monitor shows the age of its data.
+//! library finds its successor. Until then the monitor shows the members' own reports
+//! ([`nodenomad_view::observation`]).
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use nodenomad_client::Client;
 use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_net::wire::{MapReply, MonitorRequest};
 use nodenomad_view::jobs::JobView;
+use nodenomad_view::observation::{self, Observed, Patience};
 
 use super::app::Event;
 
@@ -39,7 +41,8 @@ impl Poller {
         if self.in_flight.is_none() {
             tokio::time::sleep_until(self.due).await;
             self.due = Instant::now() + self.interval;
-            self.in_flight = Some(Box::pin(poll(self.client.clone(), request, self.has_jobs)));
+            self.in_flight =
+                Some(Box::pin(poll(self.client.clone(), request, Patience::Brief, self.has_jobs)));
         }
         let event = self.in_flight.as_mut().expect("the request was started above").await;
         self.in_flight = None;
@@ -50,9 +53,21 @@ impl Poller {
     }
 }
 
-async fn poll(client: Client, request: MonitorRequest, had_jobs: bool) -> Event {
-    let (response, trailer) = match client.monitor_even_without_quorum(request).await {
-        Ok(polled) => polled,
+/// Polls once, and waits for the meta leader as long as `status` does.
+pub async fn poll_once(client: Client, request: MonitorRequest) -> Event {
+    poll(client, request, Patience::UntilTimeout, false).await
+}
+
+async fn poll(client: Client, request: MonitorRequest, patience: Patience, had_jobs: bool) -> Event {
+    let leader = Box::pin(client.monitor_with_trailer(request));
+    let (response, trailer) = match observation::observe(&client, patience, leader).await {
+        Ok(Observed::Leader(polled)) => polled,
+        Ok(Observed::Members(probe)) => {
+            return match observation::from_members(&client, probe, None) {
+                Ok(model) => Event::Outage(Box::new(model)),
+                Err(error) => Event::Failed(error.to_string()),
+            };
+        }
         Err(error) => return Event::Failed(error.to_string()),
     };
     let mut jobs = Vec::new();

@@ -1,13 +1,12 @@
 //! Collects the state of the whole cluster, with or without a quorum.
 //!
 //! The meta leader normally supplies everything, after a quorum has confirmed its leadership. Otherwise the members' own
-//! reports are the result, together with the client's shard map. Commands wait for the leader until their timeout, so
-//! that load or a restart is not reported as an outage. The console polls every second, and uses [`race`] instead.
+//! reports are the result, together with the client's shard map. [`observe`] makes that choice for every interface,
+//! and [`Patience`] says how long it waits for the leader.
 //!
 //! A node of release 0.3.0 reports without a confirmation, but confirms its leadership before it returns the newest map.
 //! Fetching that map first therefore directs the client to the leader of the majority.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -23,10 +22,21 @@ use super::probe::{self, Probe};
 use super::view_model::ViewModel;
 use super::{settings, workers};
 
-/// How long the meta leader has before the members are asked too.
+/// With [`Patience::Brief`], how long the meta leader has before the members are asked too.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long each member then has to respond.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(700);
+/// The interval at which the members are asked again while their reports show a leader.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long to wait for the meta leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Patience {
+    /// Until the client's timeout, so that a command does not report load or a restart as an outage.
+    UntilTimeout,
+    /// Only while the members' reports show a leader with a majority. For displays that poll every second.
+    Brief,
+}
 
 /// Who has described the cluster.
 pub enum Observed<T> {
@@ -34,43 +44,51 @@ pub enum Observed<T> {
     Members(Probe),
 }
 
-/// Returns the result of `leader`, a request to the meta leader. If that is late, the members are asked too. Their reports
-/// are the result unless they show a leader with a majority, which is merely slow.
-pub async fn race<T>(
+/// Returns the result of `leader`, a request to the meta leader, or the members' own reports if no leader responds.
+pub async fn observe<T>(
     client: &Client,
+    patience: Patience,
     leader: impl Future<Output = Result<T, Error>>,
 ) -> Result<Observed<T>, Error> {
-    let mut leader = pin!(leader);
-    let mut members = pin!(async {
-        sleep(LEADER_TIMEOUT).await;
-        // The cached map is good enough if no newer one arrives in time.
-        let refresh = timeout(MEMBER_TIMEOUT, client.refresh());
-        tokio::join!(probe::members_within(client, MEMBER_TIMEOUT), refresh).0
-    });
-    let (from_leader, probe) = tokio::select! {
+    let from_leader = tokio::select! {
         biased;
-        observed = &mut leader => (observed, None),
-        probe = &mut members => {
-            if !probe.has_meta_leader() || !probe.has_meta_majority(client) {
-                return Ok(Observed::Members(probe));
-            }
-            (leader.await, Some(probe))
-        }
+        observed = leader => observed,
+        probe = wait_for_outage(client), if patience == Patience::Brief => return Ok(Observed::Members(probe)),
     };
-    match (from_leader, probe) {
-        (Err(Error::Unreachable(_) | Error::TimedOut(_)), Some(probe)) => Ok(Observed::Members(probe)),
-        (Err(Error::Unreachable(_) | Error::TimedOut(_)), None) => Ok(Observed::Members(members.await)),
-        (observed, _) => observed.map(Observed::Leader),
+    match from_leader {
+        Err(Error::Unreachable(_) | Error::TimedOut(_)) => Ok(Observed::Members(match patience {
+            Patience::UntilTimeout => probe::members(client).await,
+            Patience::Brief => probe_briefly(client).await,
+        })),
+        observed => observed.map(Observed::Leader),
     }
+}
+
+/// Returns the members' reports once they show no leader with a majority. One probe is not enough, because a leader
+/// without a quorum denies its leadership only half of the time.
+async fn wait_for_outage(client: &Client) -> Probe {
+    sleep(LEADER_TIMEOUT).await;
+    loop {
+        let probe = probe_briefly(client).await;
+        if !probe.has_meta_leader() || !probe.has_meta_majority(client) {
+            return probe;
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+async fn probe_briefly(client: &Client) -> Probe {
+    // The cached map is good enough if no newer one arrives in time.
+    let refresh = timeout(MEMBER_TIMEOUT, client.refresh());
+    tokio::join!(probe::members_within(client, MEMBER_TIMEOUT), refresh).0
 }
 
 /// The health that `status` shows.
 pub async fn health(client: &Client) -> Result<Health, Error> {
-    match Box::pin(health_from_leader(client)).await {
-        Err(Error::Unreachable(_) | Error::TimedOut(_)) => {}
-        health => return health,
+    match observe(client, Patience::UntilTimeout, Box::pin(health_from_leader(client))).await? {
+        Observed::Leader(health) => Ok(health),
+        Observed::Members(probe) => Ok(from_members(client, probe, None)?.health),
     }
-    Ok(from_members(client, probe::members(client).await, None)?.health)
 }
 
 async fn health_from_leader(client: &Client) -> Result<Health, Error> {

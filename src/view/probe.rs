@@ -54,10 +54,15 @@ impl Probe {
         })
     }
 
-    /// Whether a member claims to lead the meta shard.
+    /// Whether a member claims to lead the meta shard. A leader that has noticed the loss of its quorum keeps its state,
+    /// but names no leader.
     pub(crate) fn has_meta_leader(&self) -> bool {
         let mut replicas = self.statuses.values().flat_map(|status| &status.replicas);
-        replicas.any(|replica| replica.shard == ShardId::META.0 && replica.is_leader())
+        replicas.any(|replica| {
+            replica.shard == ShardId::META.0
+                && replica.is_leader()
+                && replica.leader_replica == replica.replica
+        })
     }
 }
 

@@ -10,8 +10,9 @@ use nodenomad_node::isolation::ISOLATED_AFTER;
 use nodenomad_node::readiness::Readiness;
 use nodenomad_services::Services;
 use nodenomad_view::cluster::SILENT_AFTER_MS;
-use nodenomad_view::{observation, probe};
-use tokio::time::sleep;
+use nodenomad_view::observation::{self, Observed, Patience};
+use nodenomad_view::probe;
+use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::{World, for_seeds};
 
@@ -117,6 +118,26 @@ fn without_a_quorum_status_shows_the_members_own_reports() {
         assert_eq!(outage.hint, probe::RECOVER_HINT);
         let model = observation::after_probe(&client, probe::members(&client).await).await.unwrap();
         assert_eq!(&model.messages[0], outage, "`doctor` agrees");
+    });
+}
+
+#[test]
+fn displays_show_the_reports_of_members_that_cannot_reach_each_other() {
+    for_seeds("displays_show_the_reports_of_members_that_cannot_reach_each_other", [1], |world| async move {
+        let client = healthy_cluster(&world).await.with_timeout(LIMIT);
+        for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+            world.partition(one, other, true);
+        }
+        // The polls start in each phase of the leader's alternation between leading and silence.
+        for pause_ms in (500..3000).step_by(500) {
+            sleep(Duration::from_millis(pause_ms)).await;
+            let begin = Instant::now();
+            let observed = observation::observe(&client, Patience::Brief, observation::from_leader(&client));
+            let Observed::Members(probe) = observed.await.unwrap() else { panic!("no leader has a quorum") };
+            assert!(begin.elapsed() < Duration::from_secs(6), "{:?}", begin.elapsed());
+            let health = observation::from_members(&client, probe, None).unwrap().health;
+            assert_eq!((health.healthy, health.quorum, health.nodes_up), (false, false, 3));
+        }
     });
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::context::Context;
+use nodenomad_client::Error;
 use nodenomad_node::cluster_summary::ClusterSummary;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
@@ -38,7 +39,10 @@ impl Worker for HealthCheck {
     async fn step(&self, cached: &mut CachedTrends) -> Result<Step, WorkerError> {
         // A lost quorum has its own alert, so it is not a failure of this task.
         let summary = self.check(cached).await;
-        self.publish(summary);
+        if let Err(error) = &summary {
+            tracing::warn!(%error, "cannot check the cluster's health; its metrics are absent meanwhile");
+        }
+        self.publish(summary.ok());
         Ok(Step::pause(CHECK_INTERVAL))
     }
 
@@ -48,15 +52,15 @@ impl Worker for HealthCheck {
 }
 
 impl HealthCheck {
-    async fn check(&self, cached: &mut CachedTrends) -> Option<ClusterSummary> {
+    async fn check(&self, cached: &mut CachedTrends) -> Result<ClusterSummary, Error> {
         let client = self.0.client().await;
-        let model = observation::from_leader(client).await.ok()?;
+        let model = observation::from_leader(client).await?;
         if cached.read_at.is_none_or(|at| at.elapsed() >= TRENDS_TTL) {
             cached.trends = capacity::trends(client, &model).await;
             cached.read_at = Some(Instant::now());
         }
         let problems = &model.health.problems;
-        Some(ClusterSummary {
+        Ok(ClusterSummary {
             problems: ProblemKind::LABELS
                 .iter()
                 .map(|(kind, label)| (*label, kind.count_in(problems)))

@@ -303,8 +303,12 @@ impl DefinitionChanges {
                 Definition::Class(_) => {}
             }
         }
-        for class in self.early_classes(client).await? {
-            set_class(client, &class).await?;
+        if self.classes().next().is_some() {
+            let current = client.newest_map().await?.classes().clone();
+            let has_jobs = client.has_jobs().await?;
+            for class in self.early_classes(client, current, has_jobs).await? {
+                set_class(client, &class).await?;
+            }
         }
         for definition in &self.remove {
             let Definition::Class(class) = definition else { continue };
@@ -371,14 +375,16 @@ impl DefinitionChanges {
         client: &Client,
         range: &KeyRange,
     ) -> Result<Option<String>, Error> {
-        if client.has_jobs().await? {
+        let has_jobs = client.has_jobs().await?;
+        if has_jobs {
             return Ok(None);
         }
         let mut classes = client.newest_map().await?.classes().clone();
+        let early = self.early_classes(client, classes.clone(), has_jobs).await?;
         for removed in self.remove.iter().filter_map(Definition::as_class) {
             classes.remove(&removed.prefix);
         }
-        for class in self.early_classes(client).await? {
+        for class in early {
             classes.insert(class);
         }
         let mut prefixes = BTreeSet::new();
@@ -400,12 +406,14 @@ impl DefinitionChanges {
 
     /// Returns the classes that can precede the rows. The inner ones come first, because an enclosing class could evict or
     /// expire their keys meanwhile.
-    async fn early_classes(&self, client: &Client) -> Result<Vec<PrefixClass>, Error> {
-        if self.classes().next().is_none() {
-            return Ok(Vec::new());
-        }
-        let (mut current, has_jobs) =
-            (client.newest_map().await?.classes().clone(), client.has_jobs().await?);
+    ///
+    /// A plan does not keep the result, because it depends on which prefixes have keys when the classes are set.
+    async fn early_classes(
+        &self,
+        client: &Client,
+        mut current: Classes,
+        has_jobs: bool,
+    ) -> Result<Vec<PrefixClass>, Error> {
         // Once the prefix has keys, a repeated run would not create a class that evicts, so that class cannot wait.
         for class in self.late_classes(&current, &[], has_jobs) {
             if class.class.evicts_from_disk() && !client.has_any_key(from_ref(&class.range)).await? {

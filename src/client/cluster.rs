@@ -36,6 +36,7 @@ use nodenomad_model::wire::FenceMark;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
+use nodenomad_net::relay::CallPath;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
@@ -405,8 +406,11 @@ impl Cluster {
         within: Duration,
         end: Instant,
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
-        let Some(address) = self.map.load().member(node).map(|member| member.address.clone()) else {
-            return Err(AttemptError::Unsent(Cause::NoMember { node }));
+        let relay = self.local_node.as_ref().and_then(|local_node| local_node.member.relay_to(node));
+        let path = CallPath { target: node, relay };
+        let hop = path.first_hop();
+        let Some(address) = self.map.load().member(hop).map(|member| member.address.clone()) else {
+            return Err(AttemptError::Unsent(Cause::NoMember { node: hop }));
         };
         let no_response = |waited: Duration| Cause::NoAnswer {
             who: node.to_string(),
@@ -433,18 +437,18 @@ impl Cluster {
         let connecting =
             (within / 4).clamp(Duration::from_millis(CONNECT_MS), Duration::from_millis(CONNECT_MAX_MS));
         let connect_within = within.min(connecting);
-        let caller = match timeout(connect_within, self.pool.caller(node, &address)).await {
+        let caller = match timeout(connect_within, self.pool.caller(hop, &address)).await {
             Ok(Ok(caller)) => caller,
             Ok(Err(cause)) => return Err(self.mark_suspect(node, AttemptError::Unsent(cause))),
             Err(_) => return Err(self.mark_suspect(node, AttemptError::Unsent(no_response(connect_within)))),
         };
-        let turns = self.pool.turns(node);
+        let turns = self.pool.turns(hop);
         let Ok(_turn) = timeout_at(end, turns.acquire(self.turn_of(&body), end)).await else {
             return Err(self.held_back(node, within));
         };
         let left = end.saturating_duration_since(Instant::now());
         let request = self.encode(self.build_request(body, left));
-        match timeout_at(end, caller.call(kind::CLIENT_REQUEST, request)).await {
+        match timeout_at(end, path.call(&caller, kind::CLIENT_REQUEST, request, left)).await {
             Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),
             Ok(Err(source @ CallError::Lost(_))) => {
                 Err(self.mark_suspect(node, AttemptError::Lost(Cause::Call { node, source })))

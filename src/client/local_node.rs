@@ -43,6 +43,12 @@ pub trait RequestHandler: Send + Sync + 'static {
     fn classes(&self) -> Option<Classes> {
         None
     }
+
+    /// The member that forwards requests to `target`, while the node's own link to `target` is down.
+    #[doc(hidden)]
+    fn relay_to(&self, _target: NodeId) -> Option<NodeId> {
+        None
+    }
 }
 
 /// The node that runs in the client's process.

@@ -42,6 +42,10 @@ impl RequestHandler for LocalMember {
     fn classes(&self) -> Option<Classes> {
         Some(self.1.view.classes())
     }
+
+    fn relay_to(&self, target: NodeId) -> Option<NodeId> {
+        self.1.relays.path(target).relay
+    }
 }
 
 /// Returns once the cluster is reachable. `service` names the waiting service in the log.

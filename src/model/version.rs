@@ -137,6 +137,10 @@ pub const DATA_JOBS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const STRICT_READS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, members relay calls around a broken link.
+#[doc(hidden)]
+pub const RELAY_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -45,6 +45,12 @@ pub const COMPRESSED_APPEND: u16 = 41;
 /// Waits for a change of the cluster metadata: `AwaitMetadata`, answered with `AwaitMetadataReply`.
 #[doc(hidden)]
 pub const AWAIT_METADATA: u16 = 42;
+/// Asks a member to forward a call: `RelayRequest`, answered with `RelayReply`.
+#[doc(hidden)]
+pub const RELAY: u16 = 54;
+/// A call that a member forwards: `RelayedCall`, answered with `RelayReply`.
+#[doc(hidden)]
+pub const RELAYED: u16 = 55;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
@@ -86,6 +92,8 @@ pub struct Rule {
 }
 
 const BETWEEN_MEMBERS: &[Class] = &[Class::Control, Class::Append];
+/// A relayed call keeps its class on both hops.
+const RELAYED_CLASSES: &[Class] = &[Class::Control, Class::Append, Class::Client];
 
 /// The authorization rules for all kinds.
 pub const RULES: &[Rule] = &[
@@ -120,6 +128,8 @@ pub const RULES: &[Rule] = &[
         &[Class::Append, Class::Bulk],
     ),
     rule(AWAIT_METADATA, "AWAIT_METADATA", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
+    rule(RELAY, "RELAY", RpcShape::Call, AllowedCallers::Members, RELAYED_CLASSES),
+    rule(RELAYED, "RELAYED", RpcShape::Call, AllowedCallers::Members, RELAYED_CLASSES),
 ];
 
 const fn rule(
@@ -226,6 +236,12 @@ mod tests {
             "Call COMPRESSED_APPEND on Bulk by node n1",
             "Call AWAIT_METADATA on Control by node n1",
             "Call AWAIT_METADATA on Append by node n1",
+            "Call RELAY on Control by node n1",
+            "Call RELAY on Append by node n1",
+            "Call RELAY on Client by node n1",
+            "Call RELAYED on Control by node n1",
+            "Call RELAYED on Append by node n1",
+            "Call RELAYED on Client by node n1",
         ];
         assert_eq!(allowed, expected);
     }

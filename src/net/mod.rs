@@ -100,6 +100,7 @@ pub mod wire;
 mod request_context;
 pub mod kind;
 pub mod trailer;
+pub mod relay;
 #[doc(hidden)]
 pub mod fair_semaphore;
 #[doc(hidden)]

@@ -310,8 +310,10 @@ impl Pool {
     async fn run_handshake(&self, slot: &ConnectionSlot, caller: &Caller) -> Result<(), String> {
         match self.handshake.get() {
             // Bulk connections need no handshake: they carry only data transfers that were agreed on other
-            // connections.
-            Some(handshake) if slot.class != Class::Bulk => handshake.greet(slot.node, caller).await,
+            // connections. Client connections carry no Raft messages.
+            Some(handshake) if !matches!(slot.class, Class::Bulk | Class::Client) => {
+                handshake.greet(slot.node, caller).await
+            }
             _ => Ok(()),
         }
     }

@@ -64,6 +64,7 @@ use nodenomad_net::wire::{
 };
 
 use super::meta::view::ClusterView;
+use super::relay::Relays;
 use dedup::{SeenMessages, SequenceAllocator};
 use peers::{NoResponse, PubSubPeers};
 
@@ -116,12 +117,13 @@ impl PubSub {
         incarnation: u64,
         view: ClusterView,
         peers: Peers,
+        relays: Relays,
         exec: Exec,
         budget_bytes: usize,
     ) -> PubSub {
         PubSub {
             node,
-            remote: PubSubPeers::new(node, view, peers, exec),
+            remote: PubSubPeers::new(node, view, peers, relays, exec),
             subscribers: subscribers::Subscribers::new(budget_bytes),
             sequence: SequenceAllocator::new(incarnation),
             seen: Mutex::default(),

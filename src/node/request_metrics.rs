@@ -47,6 +47,8 @@ pub struct RequestMetrics {
     pub joins_refused: Counter,
     /// Requests and responses rejected because a capacity limit was reached.
     pub overload: Counter,
+    /// Calls that this node has forwarded for other members.
+    pub relayed: Counter,
     /// The metrics of the Redis gateway.
     pub redis: RedisMetrics,
     pub http: HttpMetrics,
@@ -146,6 +148,7 @@ impl Default for RequestMetrics {
             undecodable: Counter::default(),
             joins_refused: Counter::default(),
             overload: Counter::default(),
+            relayed: Counter::default(),
             redis: RedisMetrics::default(),
             http: HttpMetrics::default(),
             outbox: OutboxLink::default(),

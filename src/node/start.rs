@@ -63,6 +63,7 @@ use super::pubsub::PubSub;
 use super::quorum;
 use super::raft::heartbeat::HeartbeatInterval;
 use super::raft::rate_limit::RateLimiter;
+use super::relay::Relays;
 use super::replica::{self, ProposalSlots, ReplicaMetrics, ReplicaParts, VoteChecks};
 use super::request_metrics::RequestMetrics;
 use super::running::{Node, NodeDeps, NodeError, StopReason};
@@ -292,11 +293,14 @@ fn prepare_requests(
         processors: deps.exec.processors(),
         used: deps.resource_usage,
     });
+    let relays = Relays::new(deps.member.node, heartbeats.clone());
+    deps.exec.spawn(relays.clone().run(view.clone(), peers.clone()));
     let transactions = TxnCoordinator::new(TransactionDeps {
         node: deps.member.node,
         shards: shards.clone(),
         view: view.clone(),
         peers: peers.clone(),
+        relays: relays.clone(),
         clock: clock.clone(),
         exec: deps.exec,
         disk_space: disk_space.clone(),
@@ -346,7 +350,8 @@ fn prepare_requests(
         heartbeats,
         handshake: handshake.clone(),
         recent_clients: Arc::default(),
-        messages: Arc::new(build_pubsub(deps, opened, view)),
+        messages: Arc::new(build_pubsub(deps, opened, view, relays.clone())),
+        relays,
         transactions,
         sign_in: Authenticator::new(view.watch(), clock.clone(), deps.exec),
         audit: AuditLog::new(deps.member.node, clock.clone(), deps.disk.clone(), deps.exec),
@@ -354,10 +359,18 @@ fn prepare_requests(
     })
 }
 
-fn build_pubsub(deps: &NodeDeps, opened: &OpenedNode, view: &ClusterView) -> PubSub {
+fn build_pubsub(deps: &NodeDeps, opened: &OpenedNode, view: &ClusterView, relays: Relays) -> PubSub {
     let incarnation = opened.handshake.incarnation();
     let budget_bytes = deps.budgets.messages as usize;
-    PubSub::new(deps.member.node, incarnation, view.clone(), opened.peers.clone(), deps.exec, budget_bytes)
+    PubSub::new(
+        deps.member.node,
+        incarnation,
+        view.clone(),
+        opened.peers.clone(),
+        relays,
+        deps.exec,
+        budget_bytes,
+    )
 }
 
 fn admission(deps: &NodeDeps, opened: &OpenedNode, view: &ClusterView) -> JoinHandler {

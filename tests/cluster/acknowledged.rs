@@ -80,13 +80,13 @@ fn access(body: access_request::Body) -> Body {
     Body::Access(AccessRequest { body: Some(body) })
 }
 
-fn add_user(name: &str, role: &str) -> Body {
+pub(crate) fn add_user(name: &str, role: &str) -> Body {
     access(access_request::Body::UserAdd(UserAdd { name: name.to_owned(), roles: vec![role.to_owned()] }))
 }
 
 /// Enforces permissions, with the cluster's client as the administrator. The records are written directly, because
 /// simulated nodes have no keys to register.
-async fn enforce_permissions(world: &World, client: &Client) {
+pub(crate) async fn enforce_permissions(world: &World, client: &Client) {
     client.admin(add_user("whole", "admin")).await.unwrap();
     let credential = CredentialRecord { id: "c".to_owned(), user: "whole".to_owned(), ..Default::default() };
     let node = world.machine(META_LEADER).node();

@@ -50,6 +50,7 @@ mod readiness;
 mod redis_classes;
 mod redis_forwarding;
 mod regions;
+mod relay;
 mod scale;
 mod schema;
 mod slow_requests;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
-use nodenomad_model::version::VersionRange;
+use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_model::wire::{Identity, Resolve, Transaction, condition, outcome, step};
 use nodenomad_net::wire::{
     CommitRequest, FailureCode, OutcomeRequest, OutcomeState, ReadTimestampRequest, ShardSplit,
@@ -304,6 +304,8 @@ fn locks_are_left_alone_as_long_as_heartbeats_come() {
 #[test]
 fn a_large_commit_may_take_longer_than_a_small_one() {
     for_seeds("a_large_commit_may_take_longer_than_a_small_one", [1], |world| async move {
+        // From version 4 on, the coordinator would relay its steps around the broken link.
+        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
         let names = ["a", "b", "c", "d", "e", "f", "g"];
         let client =
             world.start_cluster_split_at(3, names[1..].iter().map(|name| (*name).into()).collect()).await;

@@ -35,6 +35,13 @@ pub(super) const METRICS: &[Metric] = &[
             scrape.requests.counts.calls().try_for_each(|(name, count)| out.with_label(name, count))
         },
     ),
+    unlabeled(
+        Counter,
+        "nodenomad_relayed_calls_total",
+        "Calls that this node has forwarded between two members that cannot reach each other",
+        "a link between two other nodes is down; check that firewalls pass UDP in both directions",
+        |scrape, out| out.value(scrape.requests.counts.relayed.get()),
+    ),
     labeled(
         Counter,
         ("nodenomad_rejected_total", "reason"),

@@ -18,6 +18,7 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::meta::view::ClusterView;
+use crate::relay::Relays;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::kind;
@@ -32,6 +33,8 @@ const PROBE_AFTER: Duration = Duration::from_millis(250);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// The interval between attempts to reach a silent member.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a relay waits for a member's response. The caller notices a dead member earlier, through its probes.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of attempts for a call whose connection is lost.
 const ATTEMPTS: usize = 3;
 /// Larger requests use the connection for log entries, so that they do not delay votes and heartbeats.
@@ -51,6 +54,7 @@ pub struct PubSubPeers {
     node: NodeId,
     view: ClusterView,
     peers: Peers,
+    relays: Relays,
     exec: Exec,
     retrying: Mutex<BTreeMap<NodeId, RetryState>>,
 }
@@ -64,8 +68,14 @@ struct RetryState {
 }
 
 impl PubSubPeers {
-    pub fn new(node: NodeId, view: ClusterView, peers: Peers, exec: Exec) -> Arc<PubSubPeers> {
-        Arc::new(PubSubPeers { node, view, peers, exec, retrying: Mutex::default() })
+    pub fn new(
+        node: NodeId,
+        view: ClusterView,
+        peers: Peers,
+        relays: Relays,
+        exec: Exec,
+    ) -> Arc<PubSubPeers> {
+        Arc::new(PubSubPeers { node, view, peers, relays, exec, retrying: Mutex::default() })
     }
 
     pub fn all(&self) -> Vec<NodeId> {
@@ -147,11 +157,12 @@ impl PubSubPeers {
         let is_large = has_large_response || body.len() > CONTROL_MAX_BYTES;
         let class = if is_large { Class::Append } else { Class::Control };
         for _ in 0..ATTEMPTS {
-            let Ok(caller) = self.peers.caller(node, class).await else { break };
+            let path = self.relays.path(node);
+            let Ok(caller) = self.peers.caller(path.first_hop(), class).await else { break };
             if !caller.supports(kind::MESSAGE) {
                 return Err(NoResponse::Unsupported);
             }
-            match caller.call(kind::MESSAGE, body.clone()).await {
+            match path.call(&caller, kind::MESSAGE, body.clone(), RELAY_TIMEOUT).await {
                 Ok(response) => return MessageReply::decode(response).map_err(|_| NoResponse::Silent),
                 Err(CallError::Lost(_) | CallError::NotSent(_)) => {}
                 Err(CallError::TooLarge { .. } | CallError::Busy) => break,

@@ -16,8 +16,13 @@ use nodenomad_net::wire::{Reply, Request, RequestContext};
 use super::NodeRequestHandler;
 use super::trailer::Trailers;
 
-/// A stand-in connection that identifies this node as the caller of its own requests.
-struct InProcessConnection(Peer);
+/// Identifies the caller of a request that has no connection of its own: this node, or the origin of a relayed call.
+pub(super) struct StandInConnection {
+    pub peer: Peer,
+    pub class: Class,
+    pub address: SocketAddr,
+    pub key_hash: Option<[u8; 32]>,
+}
 
 impl NodeRequestHandler {
     /// Serves a request that this node has made itself.
@@ -53,27 +58,31 @@ impl NodeRequestHandler {
     ) -> Reply {
         self.sample_own_origin(&request);
         let bytes = request.encoded_len();
-        self.admit_and_serve(
-            &InProcessConnection(Peer::Node(node)),
-            bytes,
-            || Ok((request, context)),
-            trailers,
-        )
-        .await
+        let own = StandInConnection {
+            peer: Peer::Node(node),
+            class: Class::Client,
+            address: SocketAddr::from(([127, 0, 0, 1], 0)),
+            key_hash: None,
+        };
+        self.admit_and_serve(&own, bytes, || Ok((request, context)), trailers).await
     }
 }
 
-impl Connection for InProcessConnection {
+impl Connection for StandInConnection {
     fn peer(&self) -> &Peer {
-        &self.0
+        &self.peer
     }
 
     fn class(&self) -> Class {
-        Class::Client
+        self.class
+    }
+
+    fn key_hash(&self) -> Option<[u8; 32]> {
+        self.key_hash
     }
 
     fn remote_addr(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], 0))
+        self.address
     }
 
     fn open(&self) -> BoxFuture<'_, io::Result<Pipe>> {

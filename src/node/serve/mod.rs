@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | client | clients and members | the requests of `proto/client.proto` |
 //! | control, append | members | Raft messages, status reports, placement steps |
+//! | client, control, append | members | calls that are relayed around a broken link |
 //! | bulk | members | snapshots, memory tables |
 //! | join | any peer with a token, the secret, a password or a registered key | one request to join or to get a certificate |
 //!
@@ -48,6 +49,7 @@ mod monitor;
 mod transactions;
 mod feed;
 mod in_process;
+mod relay;
 
 pub use admission::Admission;
 pub use clients::TIMEOUT_MAX;
@@ -96,6 +98,7 @@ use super::meta::view::ClusterView;
 use super::node_heartbeat::NodeHeartbeats;
 use super::pubsub::PubSub;
 use super::recent_clients::RecentClients;
+use super::relay::Relays;
 use super::request_metrics::{RequestMetrics, code_name};
 use super::shards::Shards;
 use super::slow_log::SlowLog;
@@ -137,6 +140,7 @@ pub struct NodeRequestHandler {
     pub memory: Arc<MemoryBudget>,
     pub heartbeats: NodeHeartbeats,
     pub handshake: NodeHandshake,
+    pub relays: Relays,
     pub recent_clients: Arc<RecentClients>,
     pub messages: Arc<PubSub>,
     pub transactions: TxnCoordinator,
@@ -232,6 +236,8 @@ impl NodeRequestHandler {
             kind::MESSAGE => encode(&Box::pin(self.messages.handle_request(body)).await),
             kind::PULSE => encode(&Box::pin(self.heartbeat(caller, body)).await),
             kind::AWAIT_METADATA => encode(&Box::pin(self.serve_await_metadata(body)).await),
+            kind::RELAY => Box::pin(self.serve_relay(from, body)).await,
+            kind::RELAYED => self.serve_relayed(from, body).await,
             _ => unreachable!("call kind {kind} is allowed but has no handler"),
         }
     }

@@ -67,6 +67,7 @@ use super::clock::Clock;
 use super::disk_space::DiskSpace;
 use super::meta::view::ClusterView;
 use super::raft::group::{ConfirmError, ProposeError};
+use super::relay::Relays;
 use super::replica::{ReadError, ReadRequest, Replica, WriteError};
 use super::shards::Shards;
 
@@ -88,6 +89,7 @@ pub struct TransactionDeps {
     pub shards: Shards,
     pub view: ClusterView,
     pub peers: Peers,
+    pub relays: Relays,
     pub clock: Clock,
     pub exec: Exec,
     pub disk_space: Arc<DiskSpace>,

@@ -140,10 +140,15 @@ impl TxnCoordinator {
                 was_sent = true;
                 return Ok(self.execute(request).await);
             }
-            let caller =
-                self.deps.peers.caller(node, Class::Append).await.map_err(|error| error.to_string())?;
+            let path = self.deps.relays.path(node);
+            let caller = self
+                .deps
+                .peers
+                .caller(path.first_hop(), Class::Append)
+                .await
+                .map_err(|error| error.to_string())?;
             was_sent = true;
-            let response = caller.call(kind::TRANSACTION, request.encode_to_vec().into()).await;
+            let response = path.call(&caller, kind::TRANSACTION, request.encode_to_vec().into(), limit).await;
             StepReply::decode(response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
         };
         let response = timeout(limit, response).await;

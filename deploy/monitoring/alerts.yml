@@ -55,6 +55,15 @@ groups:
           description: These shards serve no writes. The command names them, and the nodes that they need.
           runbook: nomad doctor
 
+      - alert: NodeNomadSecondCluster
+        expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="second_cluster"}) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: Another cluster has the secret of {{ $labels.job }}
+          description: Clients may be writing to both clusters. The command names a node of the other one.
+          runbook: nomad doctor
+
       - alert: NodeNomadNodeIsolated
         expr: nodenomad_quorum_reachable{job=~"nodenomad.*"} == 0
         for: 1m
@@ -194,6 +203,23 @@ groups:
           summary: A disk of {{ $labels.instance }} is full
           description: The node refuses writes that add data. Add disk space, or delete keys.
           runbook: nomad node ls
+
+      - alert: NodeNomadFilesMissing
+        expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="files_missing"}) > 0
+        labels: {severity: page}
+        annotations:
+          summary: Files of a running node of {{ $labels.job }} are gone
+          description: The node loses its data when it stops. Run the command before you restart it.
+          runbook: nomad doctor
+
+      - alert: NodeNomadUnlockKeyMissing
+        expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="unlock_key_missing"}) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: The key file of a node of {{ $labels.job }} no longer unlocks it
+          description: Restore the key or rotate it while the node still runs. The command names the key.
+          runbook: nomad doctor
 
       - alert: NodeNomadDiskHung
         expr: nodenomad_wal_waiting_seconds{job=~"nodenomad.*"} > 5

@@ -21,7 +21,6 @@ use crate::output::failure::{CommandResult, Failure};
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_model::reason;
 use nodenomad_model::txn::{TransactionName, TxnId};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::transport::quic::now_ms;
@@ -30,6 +29,7 @@ use nodenomad_tui::escape;
 use nodenomad_tui::humanize;
 use nodenomad_tui::theme::Severity;
 use nodenomad_tui::view_model;
+use nodenomad_view::cluster::problems::checks;
 use nodenomad_view::probe::{self, Probe};
 use nodenomad_view::{capacity, observation};
 
@@ -40,7 +40,7 @@ const SLOW_RESPONSE: Duration = Duration::from_millis(200);
 const CLOCK_OFFSET_MAX_MS: u64 = 2000;
 /// A key is reported as contended if it caused this many transaction aborts in one minute.
 const CONTENDED_ABORTS_MIN: u64 = 100;
-const KEY_FILE_HINT: &str = "before the node stops, restore that key, or run nomad encryption rotate to switch to the file's first key";
+const PEER_HINT: &str = "correct --peers or the secret file, or wipe the nodes of the unwanted cluster";
 
 /// Diagnose problems on this machine and in the cluster
 ///
@@ -130,15 +130,11 @@ async fn cluster(client: &Client) -> Vec<Finding> {
                 let hint = format!("check that the node is running; nomad why node {node}");
                 Finding::new(Severity::Bad, format!("{node} cannot be reached at {address}: {error}"), hint)
             }
-            Ok((status, _)) => {
-                findings.extend(status.nodes.iter().flat_map(|own| &own.peer_problems).map(|problem| {
-                    let hint = match reason::fits(reason::KEY_FILE_PROBLEM, problem) {
-                        true => KEY_FILE_HINT,
-                        false => {
-                            "correct --peers or the secret file, or wipe the nodes of the unwanted cluster"
-                        }
-                    };
-                    Finding::new(Severity::Warning, format!("{node} reports: {problem}"), hint)
+            Ok((status, trailer)) => {
+                // A node of release 0.3.0 has no evidence, and reports only these texts.
+                let texts = status.nodes.iter().flat_map(|own| &own.peer_problems);
+                findings.extend(texts.filter(|_| trailer.evidence.is_empty()).map(|problem| {
+                    Finding::new(Severity::Warning, format!("{node} reports: {problem}"), PEER_HINT)
                 }));
                 findings.extend(
                     status
@@ -169,6 +165,9 @@ async fn cluster(client: &Client) -> Vec<Finding> {
     if let Some(cause) = &lost_quorum {
         findings.insert(0, Finding::new(Severity::Bad, cause, probe::RECOVER_HINT));
     }
+    // A meta leader of release 0.3.0 does not relay these.
+    let checked = checks::messages(responses.evidence.iter());
+    findings.extend(checked.iter().map(|it| Finding::new(it.state, &it.text, &it.hint)));
     match observation::after_probe(client, responses).await {
         Err(_) if lost_quorum.is_some() => {}
         Err(error) => {
@@ -179,6 +178,7 @@ async fn cluster(client: &Client) -> Vec<Finding> {
             // The members' own reports are as old as the wait for the missing ones.
             findings.extend(clock(model.now_ms).filter(|_| model.health.quorum));
             model.messages.retain(|remark| lost_quorum.as_ref() != Some(&remark.text));
+            model.messages.retain(|remark| checked.iter().all(|known| known.topic != remark.topic));
             let (trends, hot_spots) =
                 tokio::join!(capacity::trends(client, &model), capacity::hot_spots(client, &model, |_| true));
             let forecasts = capacity::forecasts(&model, &trends);

@@ -22,6 +22,7 @@ use crate::output::ui::Ui;
 use crate::private_file;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
+use nodenomad_net::trailer::NodeCheck;
 use nodenomad_node::disk::encrypted::WrappingKey;
 use nodenomad_node::disk::real::is_in_use;
 use nodenomad_node::meta::reports::NodeReports;
@@ -209,9 +210,10 @@ pub async fn serve_rotations(
     keys: Arc<storage::Encryption>,
     source: KeySource,
     first_key: WrappingKey,
+    reports: NodeReports,
 ) {
     if keys.needs_rotation(&first_key) {
-        log_result(&rotate(&keys, first_key).await);
+        log_result(&rotate(&keys, first_key, &reports).await);
     }
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -222,7 +224,7 @@ pub async fn serve_rotations(
             continue;
         }
         let result = match source.read().await {
-            Ok(mut given) => rotate(&keys, given.swap_remove(0)).await,
+            Ok(mut given) => rotate(&keys, given.swap_remove(0), &reports).await,
             Err(failure) => Err(failure.one_line()),
         };
         log_result(&result);
@@ -254,17 +256,25 @@ pub async fn watch_key_file(data: PathBuf, source: KeySource, reports: NodeRepor
         let (data, path) = (data.clone(), path.clone());
         let check = move || key_file_problem(&path, &storage::read_key_file(&data).ok()??.unlock_key);
         let problem = Exec::Threads.blocking(check).await;
-        if let Some(new) = problem.as_ref().filter(|_| problem != reports.key_problem()) {
+        for new in reports.set_findings(NodeCheck::KeyFile, problem) {
             tracing::error!("this node is at risk, because {new}");
         }
-        reports.set_key_problem(problem);
     }
 }
 
-async fn rotate(keys: &Arc<storage::Encryption>, unlock: WrappingKey) -> Result<(), String> {
+/// Rotates, and reports a failure until a later rotation succeeds.
+async fn rotate(
+    keys: &Arc<storage::Encryption>,
+    unlock: WrappingKey,
+    reports: &NodeReports,
+) -> Result<(), String> {
     tracing::info!(unlock_key = %unlock.id(), "rotating the encryption keys");
     let keys = keys.clone();
-    Exec::Threads.blocking(move || keys.rotate(&unlock)).await.map_err(|error| error.to_string())
+    let result =
+        Exec::Threads.blocking(move || keys.rotate(&unlock)).await.map_err(|error| error.to_string());
+    let failure = result.as_ref().err().map(|error| format!("its key rotation is unfinished: {error}"));
+    reports.set_findings(NodeCheck::KeyRotation, failure);
+    result
 }
 
 fn log_result(result: &Result<(), String>) {

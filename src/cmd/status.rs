@@ -119,6 +119,7 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
     }
     let warnings = health.workers.iter().filter_map(WorkerView::warning);
     rows.extend(warnings.map(|(text, hint)| ("warning", format!("{text} ({hint})"))));
+    rows.extend(health.check_warnings.iter().map(|it| ("warning", format!("{} ({})", it.text, it.hint))));
     for message in health.problems.iter().filter_map(Problem::message) {
         rows.extend([("problem", message.text.clone()), ("try", message.hint.clone())]);
     }

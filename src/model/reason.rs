@@ -160,9 +160,6 @@ pub const LOGGED_WRITE_REFUSED: &str =
     "the key is in the memory tier, which this client cannot write to; upgrade the client";
 /// Takes the ID of a job, its state and the remedy.
 pub const RESERVED: &str = "job {} is {}, and reserves these keys; {}";
-/// Takes the file, the ID of the key and the cause. It is a problem in a node's report, so it has no [`Reason`].
-pub const KEY_FILE_PROBLEM: &str =
-    "its key file would not unlock it at the next start: {} must provide key {}, but {}";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
@@ -372,10 +369,6 @@ mod tests {
                 "add to the snapshot: {template}"
             );
         }
-        assert_eq!(
-            fill(KEY_FILE_PROBLEM, &[&"/k", &"c0", &"it is empty"]),
-            "its key file would not unlock it at the next start: /k must provide key c0, but it is empty"
-        );
     }
 
     #[test]

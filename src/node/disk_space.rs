@@ -69,7 +69,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -114,6 +114,7 @@ pub struct DiskSpace {
     allocated_bytes: AtomicU64,
     /// Reusable bytes inside each B-tree file. Tracked only while the disk is full.
     reusable_bytes: RwLock<BTreeMap<ShardId, u64>>,
+    has_lost_files: AtomicBool,
 }
 
 /// Whether an allocation may take the free space below the reserve.
@@ -170,6 +171,7 @@ impl DiskSpace {
             disk_bytes,
             allocated_bytes: AtomicU64::new(0),
             reusable_bytes,
+            has_lost_files: AtomicBool::new(false),
         }))
     }
 
@@ -266,6 +268,15 @@ impl DiskSpace {
     /// Records the reusable bytes inside each shard's file.
     pub fn set_reusable_bytes(&self, bytes: BTreeMap<ShardId, u64>) {
         *self.reusable_bytes.write() = bytes;
+    }
+
+    /// Records that files of the running node have been deleted, so that a restart would lose what it stores.
+    pub fn mark_files_lost(&self) {
+        self.has_lost_files.store(true, Ordering::Relaxed);
+    }
+
+    pub fn has_lost_files(&self) -> bool {
+        self.has_lost_files.load(Ordering::Relaxed)
     }
 
     /// Whether this node can take over work from full nodes.

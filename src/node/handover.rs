@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | the node is stopping | immediately, several shards in parallel | the most up-to-date voter that is responding |
 //! | the disk is full, so growing writes are rejected ([`super::disk_space`]) | after 2 s, one shard at a time | an up-to-date voter with spare disk space |
+//! | files of the node are gone ([`super::file_check`]) | after 2 s, one shard at a time | an up-to-date voter with its files and spare disk space |
 //! | the node's timestamps are so far ahead that other nodes reject them ([`super::clock`]) | after 2 s, one shard at a time | an up-to-date voter that is responding |
 //!
 //! Nodes report spare disk space in their heartbeat responses. A node reports it only well above its reserve,
@@ -64,6 +65,7 @@ const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UnfitReason {
     DiskFull,
+    FilesLost,
     ClockAhead,
 }
 
@@ -119,6 +121,7 @@ pub async fn transfer_while_unfit(
             _ if clock.ahead_ms() > AHEAD_MAX_MS && !planted(Bug::LeadsAheadOfTime) => {
                 UnfitReason::ClockAhead
             }
+            _ if disk_space.has_lost_files() => UnfitReason::FilesLost,
             Err(_) => UnfitReason::DiskFull,
             Ok(()) => {
                 unfit_since = None;
@@ -133,7 +136,7 @@ pub async fn transfer_while_unfit(
             let is_caught_up =
                 |voter| status.matched.get(&voter).copied().unwrap_or(0) + LAG_MAX >= status.last_index;
             let can_lead = |node| match unfit {
-                UnfitReason::DiskFull => heartbeats.has_spare_space(node),
+                UnfitReason::DiskFull | UnfitReason::FilesLost => heartbeats.has_spare_space(node),
                 UnfitReason::ClockAhead => heartbeats.is_alive(node),
             };
             let is_eligible = |member: &Voter| is_caught_up(member.replica.0) && can_lead(member.node);
@@ -141,6 +144,7 @@ pub async fn transfer_while_unfit(
             let given = replica.group.transfer_leadership(to, LEADER_TRANSFER_TIMEOUT).await;
             let why = match unfit {
                 UnfitReason::DiskFull => "the disk is full",
+                UnfitReason::FilesLost => "files of this node are gone",
                 UnfitReason::ClockAhead => "this node's timestamps are ahead of the other nodes' clocks",
             };
             tracing::info!(shard = %replica.shard, %to, given, "{why}; transferring leadership to another node");

@@ -11,7 +11,7 @@
 //! | the memory tier | [`memory_table`] holds the rows of a shard; [`tier_change`] moves shards between the tiers |
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
 //! | memory and disk space | [`flusher`], [`compactor`], [`space_reclaimer`], [`file_space`], [`disk_space`] |
-//! | failure handling | [`stall`] detects a hung disk, and [`scrubber`] corrupt files; [`quorum`] detects an isolated leader; [`handover`] transfers leadership; [`relay`] routes calls around a broken link |
+//! | failure handling | [`stall`] detects a hung disk, [`file_check`] deleted files, and [`scrubber`] corrupt files; [`quorum`] detects an isolated leader; [`handover`] transfers leadership; [`relay`] routes calls around a broken link |
 //! | idle shards | [`node_heartbeat`]: idle Raft groups sleep, and node heartbeats replace their heartbeats |
 //! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader; [`early_reports`] tells it when a migration can continue |
 //! | becoming a member | [`enrollment`] initializes a directory; [`formation`] finds or founds a cluster from a list of peers |
@@ -68,6 +68,7 @@ pub mod meta;
 pub mod relay;
 pub mod enrollment;
 pub mod formation;
+pub mod file_check;
 pub mod early_reports;
 pub mod handover;
 pub mod tier_change;

@@ -278,8 +278,10 @@ impl NodeHeartbeats {
             group.is_some_and(|group| group.agree_to_sleep(from, leader, sleep.term, sleep.last_index))
         };
         let asleep = heartbeat.sleep.iter().filter(|sleep| agrees(sleep)).map(|sleep| sleep.shard).collect();
-        let (has_spare_space, TimeReport { time_ms, wall_ms }) =
-            (self.0.disk_space.has_spare_space(), self.0.clock.report_time());
+        let (has_spare_space, TimeReport { time_ms, wall_ms }) = (
+            self.0.disk_space.has_spare_space() && !self.0.disk_space.has_lost_files(),
+            self.0.clock.report_time(),
+        );
         let incarnation = self.0.handshake.incarnation();
         NodeHeartbeatReply {
             incarnation,

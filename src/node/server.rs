@@ -32,6 +32,7 @@ use super::disk::Disk;
 pub use super::enrollment::IDENTITY_FILE;
 use super::enrollment::{InitError, Initialised};
 use super::formation::candidate::FormationError;
+use super::formation::neighbors::Neighbors;
 use super::formation::options::FormationOptions;
 use super::formation::registry;
 use super::heap;
@@ -52,7 +53,7 @@ use addresses::{bind, bind_http, choose_listen_address};
 use certificate::CertificateRenewer;
 pub use data_dir::NodeFile;
 use data_dir::initialise;
-use lan::{Announcement, Lan, LanError};
+use lan::{Announcement, Lan, LanError, OtherClusters};
 
 /// How long startup waits for the cluster before reporting the node as ready anyway.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -232,10 +233,14 @@ impl Server {
             lan.announce(&Announcement { node: ready.member.node, cluster_id, ca_fingerprint, address })?;
             let book = node.requests.addresses.clone();
             node.until_stopped(lan.clone().search(cluster_id.clone(), book, transport.clone()));
+            let others = Arc::new(OtherClusters { lan: lan.clone(), cluster_id: cluster_id.clone() });
+            node.until_stopped(node.requests.formation.clone().watch_neighbors(Neighbors::on_lan(others)));
         }
         if let InitMode::Peers(FormationOptions { registry: Some(source), .. }) = &options.start {
             let book = node.requests.addresses.clone();
             node.until_stopped(registry::search(source.clone(), book, transport.clone()));
+            let neighbors = Neighbors::in_registry(source.clone());
+            node.until_stopped(node.requests.formation.clone().watch_neighbors(neighbors));
         }
         if let Some(identity) = &ready.identity {
             // The certificate may have expired while the node was down. Until it is renewed, peers reject

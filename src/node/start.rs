@@ -37,6 +37,7 @@ use super::clock::Clock;
 use super::compactor::Compactor;
 use super::disk_space::DiskSpace;
 use super::early_reports;
+use super::file_check::FileCheck;
 use super::file_space;
 use super::flusher::{FlushMetrics, Flusher};
 use super::formation::agent::{AgentDeps, FormationAgent};
@@ -310,6 +311,14 @@ fn prepare_requests(
     deps.exec.spawn(keys.clone().follow());
     let addresses =
         Arc::new(AddressBook::new(deps.advertise.clone(), membership.clone(), peers.clone(), keys));
+    let files = FileCheck {
+        disk: deps.disk.clone(),
+        exec: deps.exec,
+        shards: shards.clone(),
+        disk_space: disk_space.clone(),
+        reports: reports.clone(),
+    };
+    deps.exec.spawn(files.run(stop.clone()));
     let formation = AgentDeps {
         node: deps.member.node,
         advertise: deps.advertise.clone(),
@@ -317,6 +326,7 @@ fn prepare_requests(
         exec: deps.exec,
         admission: admission(deps, opened, view),
         addresses: addresses.clone(),
+        reports: reports.clone(),
         formation: deps.formation.clone(),
     };
     Ok(NodeRequestHandler {

@@ -126,6 +126,9 @@ pub struct Health {
     /// Why the cluster is not healthy.
     #[serde(skip)]
     pub problems: Vec<Problem>,
+    /// The findings of the nodes' own checks that do not affect `healthy`.
+    #[serde(skip)]
+    pub check_warnings: Vec<HealthMessage>,
     pub nodes: u64,
     pub nodes_up: u64,
     pub shards: u64,
@@ -258,6 +261,7 @@ impl<'a> Cluster<'a> {
             leaderless: ProblemKind::ShardWithoutLeader.count_in(&problems),
             under_replicated: ProblemKind::ShardUnderReplicated.count_in(&problems),
             problems,
+            check_warnings: problems::checks::warnings(evidence.observed.values().copied()),
             map_epoch: self.map.version,
             regions: regions(nodes, shards),
             classes: classes::views(self.map, &self.nodes_up()),

@@ -28,6 +28,10 @@ pub enum Topic {
     RoundTrip(NodeId),
     Drain(NodeId),
     Outbox(NodeId),
+    /// A node's check of its own files, keys or peers, by its name.
+    Check(NodeId, &'static str),
+    /// Another cluster has this cluster's secret.
+    SecondCluster,
     /// The shards whose status is this text.
     Shards(String),
     Backups,

@@ -464,6 +464,7 @@ fn cluster_messages(health: &Health, nodes: &[NodeRow], shards: &[ShardRow]) -> 
     // Only a lost quorum comes before the summary.
     all.insert(usize::from(!health.quorum), HealthMessage::new(Topic::Summary, state, first, ""));
     all.extend(nodes.iter().flat_map(NodeRow::warnings));
+    all.extend(health.check_warnings.iter().cloned());
     // Group shards with the same problem. They usually share one cause, which a node's message reports.
     let mut same: BTreeMap<(std::cmp::Reverse<Severity>, &str), Vec<&ShardRow>> = BTreeMap::new();
     for shard in shards.iter().filter(|shard| shard.state > Severity::Busy) {

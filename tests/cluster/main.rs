@@ -9,6 +9,7 @@ mod addresses;
 mod audit;
 mod backup;
 mod balance;
+mod checks;
 mod classes;
 mod client_cache;
 mod clocks;

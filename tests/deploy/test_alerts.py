@@ -160,6 +160,20 @@ CASES = [
         "page",
     ),
     Case("DataCorrupt", 1, series("nodenomad_wal_damage", "0 1"), series("nodenomad_wal_damage", "0 0"), "page"),
+    *(
+        Case(
+            alert,
+            2,
+            series("nodenomad_cluster_problems", "1x9", kind=kind),
+            series("nodenomad_cluster_problems", "1 0x8", kind=kind) | leaderless("1x9"),
+            "page",
+        )
+        for alert, kind in [
+            ("FilesMissing", "files_missing"),
+            ("UnlockKeyMissing", "unlock_key_missing"),
+            ("SecondCluster", "second_cluster"),
+        ]
+    ),
     Case("DiskFull", 1, disk("1100 900"), disk("1100 1001"), "page"),
     Case("DiskFull", 1, disk("1100 900", "wal_disk"), disk("1100 1001", "wal_disk"), "page"),
     Case(

@@ -19,6 +19,9 @@ class Node:
         self.process.wait_until((self.data / "node.json").exists, f"{self.data.name} is ready")
         return self
 
+    def wait_for_log(self, text: str) -> None:
+        self.process.wait_until(lambda: text in self.process.output(), f"{self.data.name} logs: {text}")
+
     def cluster(self) -> str:
         return str(json.loads((self.ready().data / "node.json").read_text())["cluster_id"])
 
@@ -48,6 +51,19 @@ def test_nodes_join_the_cluster_of_their_secret_or_token(nomad: Path, network: N
     repeated = start("repeated", "--secret-file", secret, "--bootstrap")
     guest = start("guest", *other.process.output().split("--peers lan")[1].split()[:2])
     assert early.cluster() == repeated.cluster() == first.cluster() != other.cluster() == guest.cluster()
+
+
+def test_clusters_with_one_secret_report_each_other(nomad: Path, network: Network, tmp_path: Path) -> None:
+    secret, hosts = new_secret(nomad, tmp_path / "secret"), [network.add_host(name) for name in "ab"]
+
+    def start(n: int, *options: str) -> Node:
+        return Node(nomad, hosts[n], tmp_path / f"n{n}", "--secret-file", secret, *options).ready()
+
+    # The second node founds while the first is down.
+    assert start(0, "--bootstrap").process.stop() == 0
+    nodes = [start(1, "--bootstrap"), start(0)]
+    for node, other in [nodes, nodes[::-1]]:
+        node.wait_for_log(f"{other.host.address}:7300 belongs to cluster {other.cluster()}")
 
 
 def test_members_find_each_other_at_new_addresses(nomad: Path, network: Network, tmp_path: Path) -> None:

@@ -171,6 +171,10 @@ async fn key_is_rotated_under_load() {
     assert!(fails(&cluster, &format!("{rotate} --to {}", key_id(4)), 1).err.contains(&key_id(3)));
     key_file(&cluster, "key", &[4]);
     eventually(|| run(&cluster, "doctor").text().contains(&format!("must provide key {}", key_id(3))));
+    eventually(|| {
+        let status = run(&cluster, "status");
+        status.code == 1 && status.text().contains("its key file would not unlock it")
+    });
     key_file(&cluster, "key", &[]);
     assert!(fails(&cluster, &rotate, 6).err.contains("holds no key"));
     writers.wait_for(100, LIMIT).await;
@@ -188,6 +192,47 @@ async fn key_is_rotated_under_load() {
     key_file(&cluster, "key", &[4]);
     cluster.nodes[0].restart();
     assert!(verify(&cluster.client().await, &records).await > 0);
+}
+
+#[test]
+fn unfinished_rotation_is_a_warning_until_one_succeeds() {
+    const WARNING: &str = "n1 reports: its key rotation is unfinished: admin.bak";
+    let mut cluster = Cluster::new(1);
+    cluster.nodes[0].env = vec![(KEY_FILE, key_file(&cluster, "key", &[1]))];
+    cluster.restart_all_with(&["--bootstrap"]);
+    cluster.wait_until_healthy();
+    let rotate = format!("encryption rotate --data {}", cluster.nodes[0].dir.display());
+    // Not even the superuser can open a link to itself.
+    let obstacle = cluster.nodes[0].dir.join("admin.bak");
+    std::os::unix::fs::symlink(&obstacle, &obstacle).unwrap();
+    key_file(&cluster, "key", &[2, 1]);
+    fails(&cluster, &rotate, 6);
+    for output in [succeeds(&cluster, "status"), run(&cluster, "doctor")] {
+        assert_eq!(output.text().matches(WARNING).count(), 1, "{}", output.text());
+    }
+    fs::remove_file(obstacle).unwrap();
+    succeeds(&cluster, &rotate);
+    let doctor = run(&cluster, "doctor");
+    assert!(!doctor.text().contains(WARNING), "{}", doctor.text());
+}
+
+#[test]
+fn node_that_loses_its_log_directory_is_not_ready() {
+    let mut cluster = Cluster::new(1);
+    let log = cluster.dir().join("log");
+    cluster.restart_all_with(&["--bootstrap", "--wal-dir", log.to_str().unwrap()]);
+    let health = format!("health --data {}", cluster.nodes[0].dir.display());
+    eventually(|| run(&cluster, &health).code == 0);
+    cluster.wait_until_healthy();
+    // Unlike a deletion, this cannot race with the node's creation of files.
+    fs::rename(&log, cluster.dir().join("gone")).unwrap();
+    eventually(|| run(&cluster, "status").code == 1);
+    assert_eq!(run(&cluster, &health).code, 1);
+    for line in ["status", "doctor"] {
+        let output = run(&cluster, line);
+        let is_named = output.text().contains("n1 reports: its write-ahead log is gone");
+        assert!(output.code == 1 && is_named, "{line}: {} {}", output.text(), output.err);
+    }
 }
 
 #[test]

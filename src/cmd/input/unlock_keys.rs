@@ -15,7 +15,7 @@ use crate::input::path_arg::path_parser;
 use crate::input::shell_command::{self, CommandOptions};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use nodenomad_model::{reason, text};
+use nodenomad_model::text;
 use nodenomad_node::disk::encrypted::WrappingKey;
 
 /// The maximum size of a key file, or of a key command's output, in bytes.
@@ -110,7 +110,10 @@ pub fn key_file_problem(path: &Path, needed: &str) -> Option<String> {
         Ok(_) => "it holds only other keys".to_owned(),
         Err(why) => why,
     };
-    Some(reason::fill(reason::KEY_FILE_PROBLEM, &[&path.display(), &needed, &why]))
+    let path = path.display();
+    Some(format!(
+        "its key file would not unlock it at the next start: {path} must provide key {needed}, but {why}"
+    ))
 }
 
 /// A core dump would write the keys to a disk.

@@ -71,8 +71,11 @@ impl PeerConfig {
     /// Reads the secret file, and returns the node's options.
     pub fn open(&self, new_cluster: bool, split_at: &[Vec<u8>]) -> Result<FormationOptions, Failure> {
         let path = self.secret_file.clone();
+        let first = secret_file::read(&path)?;
+        // A pipe can be read only once.
+        let piped = (!path.is_file()).then(|| first.clone());
         let keyring =
-            Keyring::new(secret_file::read(&path)?, Box::new(move || secret_file::read(&path).ok()));
+            Keyring::new(first, Box::new(move || piped.clone().or_else(|| secret_file::read(&path).ok())));
         let registry =
             self.command.clone().map(|command| Arc::new(PeerCommand::new(command)) as Arc<dyn Registry>);
         Ok(FormationOptions {

@@ -179,7 +179,8 @@ async fn start(
         (server.encryption(), &config.key_source, keys.first())
     {
         let reports = server.handle().requests.reports.clone();
-        let rotations = serve_rotations(config.data.clone(), encryption, source.clone(), first.clone());
+        let rotations =
+            serve_rotations(config.data.clone(), encryption, source.clone(), first.clone(), reports.clone());
         server.handle().until_stopped(watch_key_file(config.data.clone(), source.clone(), reports));
         server.handle().until_stopped(rotations);
     }

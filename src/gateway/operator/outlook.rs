@@ -121,6 +121,8 @@ impl Outlook {
             },
             Topic::Disk(id) => of_node(id, "disk", &|node| self.disk_forecast(node, model.now_ms)),
             Topic::Outbox(id) => of_node(id, "outbox", &|_| None),
+            Topic::Check(id, name) => of_node(id, name, &|_| None),
+            Topic::SecondCluster => plain("second-cluster".to_owned()),
             Topic::Clock(id) => of_node(id, "clock", &|_| None),
             Topic::RoundTrip(id) => of_node(id, "round-trip", &|_| None),
             Topic::Certificate(id) => of_node(id, "certificate", &|_| {

@@ -34,6 +34,26 @@ pub fn accepted_keys(record: &FormationRecord, now_ms: u64) -> impl Iterator<Ite
     std::iter::once(&record.secret_key[..]).chain(previous).filter(|key| !key.is_empty())
 }
 
+/// Returns why a member's secret file would not let a replacement join, now or soon. `file_key` is the public key of the
+/// file's secret, or `None` if the file is unusable.
+#[doc(hidden)]
+pub fn file_problem(
+    record: Option<&FormationRecord>,
+    file_key: Option<&[u8]>,
+    now_ms: u64,
+) -> Option<&'static str> {
+    let Some(key) = file_key else {
+        return Some("its secret file is missing or invalid, so it would not start again");
+    };
+    match record {
+        Some(record) if record.secret_key[..] == *key => None,
+        Some(record) if accepted_keys(record, now_ms).any(|accepted| accepted == key) => {
+            Some("its secret file holds the previous secret, which expires within a day")
+        }
+        _ => Some("the cluster does not accept its secret file, so a new disk could not join"),
+    }
+}
+
 /// Makes `key` the current key. Repeating a rotation changes nothing.
 ///
 /// # Errors

@@ -2,6 +2,7 @@
 //! while the cluster is not open or its own directory may be outdated.
 //!
 //! Every member has an agent, because any member can lead the meta shard. Only a member with a list polls it.
+//! The agent also reports a second cluster, and a secret file with which a new disk could not join.
 //! What peers report is not stored and stops no process, so a peer that lies cannot exclude a node permanently.
 
 use std::collections::BTreeSet;
@@ -11,7 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -19,21 +19,24 @@ use crate::disk::Disk;
 use crate::enrollment;
 use crate::meta::addresses::AddressBook;
 use crate::meta::join::{self, JoinHandler};
+use crate::meta::reports::NodeReports;
 use crate::meta::secret_join::SECRET_NOT_ACCEPTED;
 use crate::meta::trusted_keys::node_key_hashes;
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::formation::decision::Probe;
 use nodenomad_model::formation::reason::Silence;
-use nodenomad_model::formation::secret::accepted_keys;
+use nodenomad_model::formation::secret::{accepted_keys, file_problem};
 use nodenomad_model::formation::standing::{self, Hold, Survey};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wire::{MemberState, peer_state::Stage};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::cluster_secret::{self, Side};
+use nodenomad_net::trailer::NodeCheck;
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{FormationReply, FormationRequest};
 
 use super::exchange::{self, PeerClient};
+use super::neighbors::Neighbors;
 use super::options::FormationDeps;
 use super::progress::Progress;
 
@@ -41,6 +44,8 @@ use super::progress::Progress;
 const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause between other polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// The pause between two checks of the secret file, and between two polls of the neighbors.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the reason for waiting is published if nothing changes.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -56,6 +61,7 @@ pub struct AgentDeps {
     pub exec: Exec,
     pub admission: JoinHandler,
     pub addresses: Arc<AddressBook>,
+    pub reports: NodeReports,
     /// `None` if the member runs without a list and a secret.
     pub formation: Option<FormationDeps>,
 }
@@ -65,15 +71,14 @@ pub struct FormationAgent {
     deps: AgentDeps,
     is_founding: AtomicBool,
     survey: watch::Sender<Survey>,
-    problems: Mutex<Vec<String>>,
 }
 
 impl FormationAgent {
     /// Creates the agent, and starts its tasks if the member has a list. `is_founding` is true while the directory
     /// still holds the CA's key.
     pub fn start(deps: AgentDeps, is_founding: bool, mut stop: watch::Receiver<bool>) -> Arc<FormationAgent> {
-        let (survey, problems) = (watch::Sender::default(), Mutex::default());
-        let agent = Arc::new(FormationAgent { deps, is_founding: is_founding.into(), survey, problems });
+        let survey = watch::Sender::default();
+        let agent = Arc::new(FormationAgent { deps, is_founding: is_founding.into(), survey });
         if let Some(formation) = agent.deps.formation.clone() {
             let (running, progress) = (agent.clone(), Progress::new(&formation.readiness));
             agent.deps.exec.spawn(async move {
@@ -82,6 +87,7 @@ impl FormationAgent {
                     _ = stop.wait_for(|stop| *stop) => {}
                     () = running.publish(progress) => {}
                     () = running.poll_founders(&formation) => {}
+                    () = running.watch_secret_file(&formation) => {}
                 }
             });
         }
@@ -113,9 +119,20 @@ impl FormationAgent {
         }
     }
 
-    /// Returns what the last poll found wrong with the peers on the list.
-    pub fn peer_problems(&self) -> Vec<String> {
-        self.problems.lock().clone()
+    /// Polls the neighbors while this node leads the meta shard, and reports a second cluster among them. Returns at
+    /// once if the node has no secret, which alone could tell a second cluster from an unrelated one.
+    pub async fn watch_neighbors(self: Arc<Self>, mut neighbors: Neighbors) {
+        let Some(formation) = &self.deps.formation else { return };
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.deps.admission.metadata.leader_term().is_none() {
+                self.record_problems(&[]);
+            } else if let Some(names) = neighbors.addresses().await {
+                let mut probes = self.poll(formation, &names).await;
+                neighbors.drop_unrelated(&mut probes);
+                self.record_problems(&probes);
+            }
+        }
     }
 
     /// Serves a poll or a join request.
@@ -217,22 +234,31 @@ impl FormationAgent {
         });
     }
 
+    async fn poll(&self, formation: &FormationDeps, names: &[String]) -> Vec<Probe> {
+        let keyring = &formation.options.keyring;
+        let cluster = self.cluster();
+        let accepted = keyring.find(|key| self.accepted_keys(&cluster).any(|accepted| accepted == key));
+        let secret = accepted.unwrap_or_else(|| keyring.newest().secret);
+        let own = Stage::Member(self.own_state(secret.public_key()));
+        let client = PeerClient { dialer: formation.dialer.clone(), exec: self.deps.exec, secret };
+        let probes = client.poll(names, own, "").await;
+        probes.iter().filter_map(Probe::member).for_each(|member| self.observe(member));
+        probes
+    }
+
     async fn poll_founders(&self, formation: &FormationDeps) {
-        let (founders, keyring) = (&formation.options.founders, &formation.options.keyring);
+        let founders = &formation.options.founders;
         let mut unheard: BTreeSet<String> = founders.iter().cloned().collect();
         loop {
-            let cluster = self.cluster();
-            let accepted = keyring.find(|key| self.accepted_keys(&cluster).any(|accepted| accepted == key));
-            let secret = accepted.unwrap_or_else(|| keyring.newest().secret);
-            let own = Stage::Member(self.own_state(secret.public_key()));
-            let client = PeerClient { dialer: formation.dialer.clone(), exec: self.deps.exec, secret };
-            let probes = client.poll(founders, own, "").await;
-            probes.iter().filter_map(Probe::member).for_each(|member| self.observe(member));
+            let probes = self.poll(formation, founders).await;
             for probe in probes.iter().filter(|probe| probe.answer.is_ok() && self.problem(probe).is_none()) {
                 unheard.remove(&probe.name);
             }
             self.survey.send_modify(|survey| (survey.polled, survey.complete) = (true, unheard.is_empty()));
-            self.record_problems(&probes);
+            // Without a list, the findings are those of `watch_neighbors`.
+            if !founders.is_empty() {
+                self.record_problems(&probes);
+            }
             let polled_at = Instant::now();
             loop {
                 sleep(URGENT_POLL_INTERVAL).await;
@@ -244,25 +270,50 @@ impl FormationAgent {
         }
     }
 
-    fn problem(&self, probe: &Probe) -> Option<String> {
+    fn problem(&self, probe: &Probe) -> Option<(NodeCheck, String)> {
         let own = &self.deps.admission.cluster_id;
         match &probe.answer {
-            Ok(Stage::Member(peer)) if peer.cluster_id != *own => Some(format!(
-                "{} belongs to cluster {}, but this node belongs to cluster {own}",
-                probe.address, peer.cluster_id
-            )),
-            Err(silence @ Silence::OtherSecret) => Some(silence.describe(&probe.address)),
+            Ok(Stage::Member(peer)) if peer.cluster_id != *own => {
+                let text = format!(
+                    "{} belongs to cluster {}, but this node belongs to cluster {own}",
+                    probe.address, peer.cluster_id
+                );
+                Some((NodeCheck::SecondCluster, text))
+            }
+            Err(silence @ Silence::OtherSecret) => {
+                Some((NodeCheck::PeerSecret, silence.describe(&probe.address)))
+            }
             _ => None,
         }
     }
 
     fn record_problems(&self, probes: &[Probe]) {
-        let found: Vec<String> = probes.iter().filter_map(|probe| self.problem(probe)).collect();
-        let mut known = self.problems.lock();
-        for problem in found.iter().filter(|problem| !known.contains(problem)) {
-            tracing::warn!("a peer on the list is not part of this cluster: {problem}");
+        for check in [NodeCheck::SecondCluster, NodeCheck::PeerSecret] {
+            let problems = probes.iter().filter_map(|probe| self.problem(probe));
+            let texts = problems.filter(|(failed, _)| *failed == check).map(|(_, text)| text);
+            for problem in self.deps.reports.set_findings(check, texts) {
+                tracing::warn!("a peer is not part of this cluster: {problem}");
+            }
         }
-        *known = found;
+    }
+
+    async fn watch_secret_file(&self, formation: &FormationDeps) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let keyring = formation.options.keyring.clone();
+            let file = self.deps.exec.blocking(move || keyring.read_file()).await;
+            let cluster = self.cluster();
+            if cluster.map.node(self.deps.node).is_none() {
+                // The node has not received the cluster metadata yet.
+                continue;
+            }
+            let key = file.as_ref().map(|file| file.secret.public_key());
+            let problem =
+                file_problem(cluster.formation.as_deref(), key, self.deps.admission.clock.wall_ms());
+            for problem in self.deps.reports.set_findings(NodeCheck::Secret, problem.map(str::to_owned)) {
+                tracing::warn!("this node is misconfigured: {problem}");
+            }
+        }
     }
 
     /// Keeps the node's readiness up to date.

@@ -46,9 +46,14 @@ impl Keyring {
         Keyring(Arc::new(Shared { read, files: Mutex::new([first].into()), warned_at: Mutex::default() }))
     }
 
+    /// Returns what the node would read at its next start, without keeping it. Blocks.
+    pub fn read_file(&self) -> Option<SecretFile> {
+        (self.0.read)()
+    }
+
     /// Reads the file again, and returns its last valid contents.
     pub fn newest(&self) -> SecretFile {
-        let read = (self.0.read)();
+        let read = self.read_file();
         let mut files = self.0.files.lock();
         if let Some(file) = read {
             files.retain(|known| known.secret.public_key() != file.secret.public_key());

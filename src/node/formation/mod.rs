@@ -17,7 +17,7 @@
 //! ```
 //!
 //! Each request has its own connection, on which both sides prove the secret ([`exchange`], [`keyring`]). A service
-//! [`registry`] can take the place of the list.
+//! [`registry`] or the LAN can take the place of the list. The meta leader then polls its [`neighbors`] there.
 //!
 //! ## Invariants and what guards each
 //!
@@ -41,6 +41,10 @@
 //!   `cluster::formation::lost_disks::rolling_replacement_of_all_disks_loses_no_write`.
 //! - No data is discarded automatically: guarded by
 //!   `cluster::formation::lost_disks::last_copy_is_kept_when_a_majority_is_lost`.
+//! - A second cluster with the same secret is reported: guarded by
+//!   `cluster::formation::secrets::two_clusters_report_each_other_until_one_is_wiped`,
+//!   `cluster::formation::checks::registry_reveals_a_second_cluster`,
+//!   `cluster::formation::checks::lan_reveals_only_a_cluster_with_the_same_secret`.
 //! - Revoking a node invalidates the secret: guarded by
 //!   `cluster::formation::secrets::revoking_a_node_invalidates_the_secret`.
 
@@ -50,4 +54,5 @@ pub mod progress;
 pub mod registry;
 pub mod options;
 pub mod candidate;
+pub mod neighbors;
 pub mod agent;

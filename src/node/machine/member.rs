@@ -35,7 +35,7 @@ pub const FILE: &str = "member.json";
 /// support the version leaves the file unchanged.
 const FORMAT_VERSION: u32 = 2;
 /// The file that holds the membership in format version 2.
-const INDIRECT_FILE: &str = "membership";
+pub(crate) const INDIRECT_FILE: &str = "membership";
 /// The file whose presence selects format version 2.
 pub(crate) const STORAGE_FILE: &str = "storage.json";
 /// The file with the state of a node that is waiting to join or found a cluster.

@@ -294,13 +294,8 @@ impl NodeRequestHandler {
             let own = wire::NodeStatus {
                 transactions: self.transactions.problems(),
                 clients: self.recent_clients.unknown(&self.view.current().access),
-                // `nomad doctor` shows each of these as a warning, also in older releases.
-                peer_problems: self
-                    .formation
-                    .peer_problems()
-                    .into_iter()
-                    .chain(self.reports.key_problem())
-                    .collect(),
+                // The `doctor` of release 0.3.0 cannot read the evidence, but shows each of these as a warning.
+                peer_problems: self.reports.findings().into_iter().map(|finding| finding.text).collect(),
                 ..self.reports.own_status()
             };
             return Ok(reply::Body::Status(wire::StatusReply { nodes: vec![own], now }));

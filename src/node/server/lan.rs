@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mdns_sd::{IfKind, ServiceDaemon, ServiceEvent, ServiceInfo};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::formation::candidate::Discovery;
@@ -47,6 +48,7 @@ impl From<mdns_sd::Error> for LanError {
 pub(super) enum Filter<'a> {
     Any,
     Cluster(&'a str),
+    OtherCluster(&'a str),
     CaFingerprint(&'a str),
 }
 
@@ -60,17 +62,27 @@ pub(super) struct Announcement<'a> {
 }
 
 /// This node's multicast DNS responder and resolver.
-pub(super) struct Lan(ServiceDaemon);
+pub(super) struct Lan {
+    daemon: ServiceDaemon,
+    /// The daemon delivers a service's events to only one lookup.
+    lookup_lock: Mutex<()>,
+}
+
+/// The members of other clusters than the one with this ID.
+pub(super) struct OtherClusters {
+    pub lan: Arc<Lan>,
+    pub cluster_id: String,
+}
 
 impl Lan {
     /// Uses only the interface of `listen`, or all interfaces if that address is unspecified.
     pub fn open(listen: IpAddr) -> Result<Lan, LanError> {
-        let lan = Lan(ServiceDaemon::new()?);
+        let lan = Lan { daemon: ServiceDaemon::new()?, lookup_lock: Mutex::new(()) };
         if !listen.is_unspecified() {
-            lan.0.disable_interface(IfKind::All)?;
-            lan.0.enable_interface(IfKind::Addr(listen))?;
+            lan.daemon.disable_interface(IfKind::All)?;
+            lan.daemon.enable_interface(IfKind::Addr(listen))?;
         } else if listen.is_ipv4() {
-            lan.0.disable_interface(IfKind::IPv6)?;
+            lan.daemon.disable_interface(IfKind::IPv6)?;
         }
         Ok(lan)
     }
@@ -81,20 +93,21 @@ impl Lan {
         let ips: &[IpAddr] = if ip.is_unspecified() { &[] } else { &[ip] };
         let host = format!("nomad-{name}.local.");
         let service = ServiceInfo::new(SERVICE, &name, &host, ips, member.address.port(), &properties[..])?;
-        Ok(self.0.register(if ips.is_empty() { service.enable_addr_auto() } else { service })?)
+        Ok(self.daemon.register(if ips.is_empty() { service.enable_addr_auto() } else { service })?)
     }
 
     /// Withdraws the announcement, and ends the responder's thread.
     pub fn close(&self) {
         // An error means that it has ended already.
-        let _ = self.0.shutdown();
+        let _ = self.daemon.shutdown();
     }
 
-    /// Queries the network, and returns the addresses of the matching members. Only one lookup can run at a time.
+    /// Queries the network, and returns the addresses of the matching members.
     pub async fn lookup(&self, filter: Filter<'_>) -> Vec<Address> {
+        let _turn = self.lookup_lock.lock().await;
         let (mut found, end) = (BTreeSet::new(), Instant::now() + LOOKUP_TIME);
         let events =
-            self.0.browse(SERVICE).inspect_err(|error| tracing::debug!(%error, "cannot query the LAN"));
+            self.daemon.browse(SERVICE).inspect_err(|error| tracing::debug!(%error, "cannot query the LAN"));
         while Instant::now() < end {
             sleep(RECEIVE_INTERVAL).await;
             for event in events.iter().flat_map(|events| events.drain()) {
@@ -102,6 +115,7 @@ impl Lan {
                 let is_wanted = match filter {
                     Filter::Any => true,
                     Filter::Cluster(id) => service.get_property_val_str(CLUSTER) == Some(id),
+                    Filter::OtherCluster(id) => service.get_property_val_str(CLUSTER) != Some(id),
                     Filter::CaFingerprint(ca) => service.get_property_val_str(CA) == Some(ca),
                 };
                 for ip in service.addresses.iter().map(|ip| ip.to_ip_addr()).filter(is_routable) {
@@ -111,7 +125,7 @@ impl Lan {
                 }
             }
         }
-        let _ = self.0.stop_browse(SERVICE);
+        let _ = self.daemon.stop_browse(SERVICE);
         found.into_iter().map(|address| Address(address.to_string())).collect()
     }
 
@@ -141,6 +155,12 @@ impl Drop for Lan {
 impl Discovery for Lan {
     fn members(&self) -> BoxFuture<'_, Vec<Address>> {
         Box::pin(self.lookup(Filter::Any))
+    }
+}
+
+impl Discovery for OtherClusters {
+    fn members(&self) -> BoxFuture<'_, Vec<Address>> {
+        Box::pin(self.lan.lookup(Filter::OtherCluster(&self.cluster_id)))
     }
 }
 

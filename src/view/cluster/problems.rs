@@ -4,6 +4,8 @@
 //! is no problem. To add a problem, add its [`ProblemKind`], give [`Evidence`] what shows it, and list it in [`find`].
 //! It then needs an alert and a section in `docs/troubleshooting.md`.
 
+pub mod checks;
+
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::{NodeId, ShardId};
@@ -41,6 +43,9 @@ pub enum ProblemKind {
     NoQuorum,
     NodeDown,
     DiskFull,
+    FilesMissing,
+    UnlockKeyMissing,
+    SecondCluster,
     ShardWithoutLeader,
     ShardUnderReplicated,
 }
@@ -59,6 +64,9 @@ impl ProblemKind {
     pub const LABELS: &[(ProblemKind, &str)] = &[
         (ProblemKind::NodeDown, "node_down"),
         (ProblemKind::DiskFull, "disk_full"),
+        (ProblemKind::FilesMissing, "files_missing"),
+        (ProblemKind::UnlockKeyMissing, "unlock_key_missing"),
+        (ProblemKind::SecondCluster, "second_cluster"),
         (ProblemKind::ShardWithoutLeader, "shard_without_leader"),
         (ProblemKind::ShardUnderReplicated, "shard_under_replicated"),
     ];
@@ -91,6 +99,7 @@ pub fn find(evidence: Evidence<'_>) -> Vec<Problem> {
         problems.extend(node_down(node));
         problems.extend(disk_full(node));
     }
+    problems.extend(checks::problems(evidence.observed.values().copied()));
     for shard in shards {
         problems.extend(without_leader(shard));
         problems.extend(under_replicated(shard, shard.target_voters(replicas, nodes.len() as u64)));

@@ -23,7 +23,7 @@ use super::record::{self, damaged};
 use crate::disk::Disk;
 use crate::disk::encrypted::{EncryptedDisk, KeyId, Keyring, WrappingKey};
 
-const FILE: &str = "keys.json";
+pub(super) const FILE: &str = "keys.json";
 
 /// The contents of `keys.json`. Reading it needs no key.
 #[derive(Debug, Serialize, Deserialize)]

@@ -34,7 +34,7 @@ use crate::disk::Disk;
 use crate::disk::encrypted::LOST_AND_FOUND;
 use crate::member::Member;
 
-const FILE: &str = "log.json";
+pub(super) const FILE: &str = "log.json";
 const COPY_CHUNK_BYTES: u64 = 1 << 20;
 
 #[derive(Serialize, Deserialize)]

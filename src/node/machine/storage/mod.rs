@@ -127,6 +127,14 @@ pub fn open_read_only(
     Ok(Arc::new(RoutedDisk { data: cover(&mut encryption, stored.clone()), stored, log }))
 }
 
+/// Lists the files that can identify and unlock a node's directories, each with its disk. A node never removes them.
+pub fn fixed_files(disk: &Arc<dyn Disk>) -> Vec<(Arc<dyn Disk>, &'static str)> {
+    let names = [member::FILE, member::INDIRECT_FILE, member::STORAGE_FILE, key_file::FILE];
+    let mut files: Vec<_> = names.into_iter().map(|name| (disk.clone(), name)).collect();
+    files.extend(disk.log_disk().map(|log| (log, log_dir::FILE)));
+    files
+}
+
 /// Reads which keys a data directory needs. Returns `None` if it is not encrypted.
 pub fn read_key_file(data_dir: &Path) -> io::Result<Option<KeyFile>> {
     let stored = OverlayDisk(data_dir.to_owned());

@@ -11,6 +11,7 @@ pub mod leaders;
 pub mod regions;
 pub mod traffic;
 pub mod history;
+mod findings;
 mod evidence;
 mod workers;
 
@@ -89,8 +90,7 @@ pub struct ReportSources {
 struct LocalStatus {
     sources: ReportSources,
     http: Mutex<String>,
-    /// Why the node could not unlock its data directory again.
-    key_problem: Mutex<Option<String>>,
+    findings: Mutex<findings::Findings>,
     certificate_until_ms: AtomicU64,
     certificate_lifetime_ms: AtomicU64,
     /// The hash of the public key in this node's certificate. Empty if the node has no certificate.
@@ -125,7 +125,7 @@ impl NodeReports {
         let own = LocalStatus {
             sources,
             http: Mutex::default(),
-            key_problem: Mutex::default(),
+            findings: Mutex::default(),
             certificate_until_ms: AtomicU64::new(0),
             certificate_lifetime_ms: AtomicU64::new(0),
             key_hash: Mutex::default(),
@@ -166,15 +166,6 @@ impl NodeReports {
     /// Returns this node's HTTP address, which is empty until it is set.
     pub fn http(&self) -> String {
         self.own.http.lock().clone()
-    }
-
-    /// Sets or clears the reason why this node could not unlock its data directory at its next start.
-    pub fn set_key_problem(&self, problem: Option<String>) {
-        *self.own.key_problem.lock() = problem;
-    }
-
-    pub fn key_problem(&self) -> Option<String> {
-        self.own.key_problem.lock().clone()
     }
 
     /// Sets the validity of this node's certificate, the hash of its key, and the hash of the CAs that the
@@ -374,6 +365,7 @@ impl NodeReports {
                 .iter()
                 .filter(|status| is_unfit(status))
                 .map(|status| NodeId(status.node))
+                .chain(self.nodes_without_files())
                 .collect(),
             hears: statuses.iter().map(reachable_peers).collect(),
             silence_ms: silence_ms.collect(),

@@ -1,5 +1,10 @@
 //! Commands that run as data jobs.
 
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::support::Cluster;
 use crate::support::commands::succeeds;
 use nodenomad_model::data_job::wire::Migrate;
@@ -8,6 +13,11 @@ use nodenomad_model::data_job::{JobKind, JobRequest};
 const PERSON: &str = r#"{"title": "person", "x-prefix": "/p/", "properties": {"n": {"type": "integer"}}}"#;
 const ASSIGNMENT: &str = "n = n + 1";
 
+fn migration() -> JobRequest {
+    let migrate = Migrate { name: "person".into(), set: vec![ASSIGNMENT.into()], ..Migrate::default() };
+    JobRequest { kind: Some(JobKind::Migrate(migrate)), ..JobRequest::default() }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_migration_says_that_it_has_attached() {
     let cluster = Cluster::single();
@@ -15,9 +25,7 @@ async fn a_repeated_migration_says_that_it_has_attached() {
     client.apply_schema(PERSON).await.unwrap();
     client.put(b"/p/1", r#"{"n": 1}"#).await.unwrap();
     // Like a command that was killed, this client never acknowledges the result.
-    let migrate = Migrate { name: "person".into(), set: vec![ASSIGNMENT.into()], ..Migrate::default() };
-    let request = JobRequest { kind: Some(JobKind::Migrate(migrate)), ..JobRequest::default() };
-    let id = client.start_job(&request).await.unwrap().job.id;
+    let id = client.start_job(&migration()).await.unwrap().job.id;
     client.wait_for_job(id, false, &|_| {}).await.unwrap();
 
     // The first command acknowledges the result, so the second starts a new job.
@@ -26,4 +34,42 @@ async fn a_repeated_migration_says_that_it_has_attached() {
         assert_eq!((code, err.contains(&format!("attached to job {id},"))), (Some(0), attaches), "{err}");
         assert_eq!(succeeds(&cluster, "kv get /p/1 -o raw").json()["n"], n);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ctrl_c_pauses_the_job_of_a_command() {
+    let mut cluster = Cluster::new(2);
+    cluster.start_all_with_settings("m", &[("replicas", "1"), ("rebalance", "0")]);
+    let client = cluster.client().await;
+    client.apply_schema(PERSON).await.unwrap();
+    client.put(b"/p/1", r#"{"n": 1}"#).await.unwrap();
+    // The job cannot end without the shard of its rows. A pause needs only the meta shard and the last shard.
+    succeeds(&cluster, "migrate --shard 1 --to n2 --timeout 60s");
+    cluster.nodes[1].pause(true);
+    let id = client.start_job(&migration()).await.unwrap().job.id;
+
+    let mut command =
+        cluster.command(&["schema", "migrate", "person", "--set", ASSIGNMENT, "--timeout", "60s"]);
+    let mut child =
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut err = String::new();
+    // A command that prints this note knows its job before it handles a signal. Starting a new job prints nothing.
+    while !err.contains(&format!("attached to job {id},")) {
+        let line = lines.next().unwrap_or_else(|| panic!("the command has not attached: {err}"));
+        err.push_str(&line);
+    }
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    err.extend(lines);
+    assert_eq!(child.wait().unwrap().code(), Some(130), "{err}");
+    assert!(err.contains(&format!("interrupted; job {id} is paused")), "{err}");
+    assert!(err.contains(&format!("nomad job resume {id} continues it")), "{err}");
+
+    cluster.nodes[1].pause(false);
+    let n = || succeeds(&cluster, "kv get /p/1 -o raw --timeout 60s").json()["n"].clone();
+    assert_eq!(n(), 1);
+    assert_eq!(succeeds(&cluster, &format!("job show {id} -o json")).json()["state"], "paused");
+    succeeds(&cluster, &format!("job resume {id}"));
+    assert_eq!(succeeds(&cluster, &format!("job watch {id} -o json --timeout 60s")).json()["state"], "done");
+    assert_eq!(n(), 2);
 }

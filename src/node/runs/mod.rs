@@ -10,6 +10,7 @@
 //! | restrict it to a key range | [`BoundedRun`] |
 //! | read a stack | [`get`], [`Merge`] |
 //! | copy or scrub a file | [`RunStream`], [`HashCheck`] |
+//! | read the intact blocks of a damaged run | [`SalvagedRun`] |
 //! | decide what to compact | [`policy`] |
 //!
 //! The module `format` documents the file format.
@@ -54,6 +55,7 @@ mod cursor;
 mod bounded;
 mod merge;
 mod stream;
+mod salvage;
 pub mod policy;
 pub mod fuzzing;
 
@@ -66,6 +68,7 @@ pub use format::Section;
 pub use merge::Merge;
 pub use row::Row;
 pub use run::{ReadContext, ReadMode, Run, RunSource};
+pub use salvage::{Extent, SalvagedRun};
 pub use stream::{HashCheck, RunStream};
 pub use writer::{RunWriter, WriterOptions};
 

@@ -75,9 +75,21 @@ impl Run {
         description: RunDescription,
         context: &ReadContext,
     ) -> Result<Arc<Run>, RunError> {
+        Run::open_sections(source, description, context, &[Section::Newest, Section::Older])
+    }
+
+    /// Like [`Run::open`], but the other sections appear empty.
+    pub(crate) fn open_sections(
+        source: RunSource,
+        description: RunDescription,
+        context: &ReadContext,
+        sections: &[Section],
+    ) -> Result<Arc<Run>, RunError> {
         let id = context.cache.new_run_id();
         let mut run = Run { id, source, description, roots: [None, None], context: context.clone() };
-        for (section, root) in run.read_footer()?.roots.into_iter().enumerate() {
+        let footer = run.read_footer()?;
+        for section in sections.iter().map(|section| *section as usize) {
+            let root = footer.roots[section];
             if root != Handle::default() {
                 run.roots[section] = Some(run.block(root, &context.cache.indexes, ReadMode::Bulk)?);
             }

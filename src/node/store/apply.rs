@@ -169,7 +169,7 @@ impl Applier {
 
     /// Increases the epoch when a membership change completes with different members, but not during joint
     /// consensus.
-    fn set_membership(&mut self, membership: wire::Membership) {
+    pub(super) fn set_membership(&mut self, membership: wire::Membership) {
         if membership.configs.len() == 1 {
             if self.uniform.as_ref().map(members) != Some(members(&membership)) {
                 self.state.members_changed();

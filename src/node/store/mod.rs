@@ -142,6 +142,7 @@ mod read;
 mod locks;
 mod split_key;
 mod split_child;
+pub mod salvage;
 
 pub use apply::{CommittedEntry, CommittedPayload};
 pub use budget::MemoryBudget;

@@ -36,6 +36,7 @@ mod ram_disk;
 mod read_path;
 mod idle;
 mod safety_rules;
+mod salvage;
 mod simulation;
 mod versions;
 

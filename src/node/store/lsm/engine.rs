@@ -26,7 +26,7 @@ use crate::engine::{EngineError, FrozenState, ReadSnapshot};
 use crate::record::FileHeader;
 
 /// Maps the first key of each partition to its [`StoredPartition`].
-const PARTITIONS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("partitions");
+pub const PARTITIONS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("partitions");
 /// The cache of the redb file, which is read only to be changed.
 const CACHE_BYTES: u64 = 256 << 10;
 

@@ -59,3 +59,9 @@ fn power_cut_during_installation() {
 fn power_cut_during_a_conversion() {
     with_encryption(interruptions::interrupted_conversion_leaves_the_tree_or_the_runs);
 }
+
+#[test]
+fn salvage_of_damaged_runs() {
+    with_encryption(super::salvage::a_lost_tombstone_is_reported_and_its_key_is_not_revived);
+    with_encryption(super::salvage::each_key_is_right_or_in_a_gap);
+}

@@ -1,0 +1,190 @@
+//! The flushed rows of a replica, read one window at a time, so that damage affects only the keys that it hides.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use prost::Message;
+use redb::{ReadableDatabase, ReadableTable};
+
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::evaluate::ShardState;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
+use nodenomad_runs::{Extent, ReadContext, RunSource, SalvagedRun};
+
+use crate::backend::CorruptionFlag;
+use crate::cache::{CacheShare, FILE_MIN_BYTES};
+use crate::database::{OpenDatabase, catch_corruption, read_header, read_state};
+use crate::engine::{EngineError, ReadSnapshot};
+use crate::handle::FILE_NAME;
+use crate::legacy::engine::TreeEngine;
+use crate::legacy::file::ShardFile;
+use crate::lsm::directory::{RunDirectory, RunOptions};
+use crate::lsm::engine::PARTITIONS;
+use crate::lsm::manifest::{StoredPartition, StoredRun, stored_key};
+use crate::memtable::Memtable;
+use crate::record::{self, FileHeader};
+
+/// The rows that a window takes from a B-tree or from the log.
+pub const WINDOW_ROWS: usize = 256;
+/// A window of a B-tree ends once its values have this size.
+const WINDOW_BYTES: usize = 4 << 20;
+
+/// The known keys at the start of a range.
+pub struct Window {
+    pub range: KeyRange,
+    /// The newest versions, including tombstones.
+    pub rows: BTreeMap<Key, Version>,
+    /// Whether the other keys of `range` are known to be absent. Otherwise they are unknown.
+    pub is_complete: bool,
+}
+
+/// The rows in a replica's files.
+pub enum StoredRows {
+    Tree {
+        snapshot: Arc<dyn ReadSnapshot>,
+        /// Keeps the file open.
+        _file: Mutex<Box<dyn TreeEngine>>,
+    },
+    /// The first key of each partition, with its runs, newest first.
+    Runs(Vec<(Key, Vec<SalvagedRun>)>),
+}
+
+/// The contents of a verified redb file.
+pub struct StoredFile {
+    pub header: FileHeader,
+    pub state: ShardState,
+    pub rows: StoredRows,
+    /// Rows that are newer than `rows`.
+    pub inherited: Memtable,
+}
+
+impl StoredFile {
+    /// Fails with `Damaged` if the redb file is missing or corrupt, but not if a run is.
+    pub fn open(disk: &Arc<dyn Disk>, dir: &Path, options: &RunOptions) -> Result<StoredFile, EngineError> {
+        let path = dir.join(FILE_NAME);
+        if !disk.exists(&path)? {
+            return Err(EngineError::Damaged("it is missing".into()));
+        }
+        let corruption = CorruptionFlag::default();
+        catch_corruption(|| {
+            let file =
+                OpenDatabase::open(&**disk, &path, CacheShare::temporary(FILE_MIN_BYTES), &corruption)?;
+            let header = read_header(&file.meta()?)?;
+            // An error counts only after the format has been recognized.
+            let state = read_state(&file.meta()?);
+            let mut inherited = Memtable::default();
+            let rows = if header.format == record::FORMAT_RUNS {
+                let directory = RunDirectory::new(disk.clone(), dir, options, &corruption)?;
+                let context = ReadContext { cache: options.cache.clone(), corruption: corruption.shared() };
+                open_runs(&file, &directory, &context)?
+            } else {
+                let tree = ShardFile::new(file)?;
+                inherited = tree.inherited()?;
+                let tree: Box<dyn TreeEngine> = Box::new(tree);
+                StoredRows::Tree { snapshot: tree.snapshot(), _file: Mutex::new(tree) }
+            };
+            Ok(StoredFile { header, state: record::shard_state(state?)?, rows, inherited })
+        })
+    }
+}
+
+fn open_runs(
+    file: &OpenDatabase,
+    directory: &RunDirectory,
+    context: &ReadContext,
+) -> Result<StoredRows, EngineError> {
+    let open = |run: StoredRun| -> Result<SalvagedRun, EngineError> {
+        let StoredRun { number, description, start, end, inline, .. } = run;
+        let bounds = KeyRange::new(stored_key(&start)?, end.as_deref().map(stored_key).transpose()?);
+        let source = inline.map_or_else(|| directory.file(number), RunSource::Inline);
+        Ok(SalvagedRun::open(source, description, &bounds, context)?)
+    };
+    let mut partitions = Vec::new();
+    for row in file.database.begin_read()?.open_table(PARTITIONS)?.iter()? {
+        let partition = StoredPartition::decode(row?.1.value())
+            .map_err(|error| EngineError::Damaged(format!("invalid manifest: {error}")))?;
+        let stack = partition.stack.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        partitions.push((stored_key(&partition.start)?, stack));
+    }
+    Ok(StoredRows::Runs(partitions))
+}
+
+impl StoredRows {
+    /// The first window of `range`, which must not be empty.
+    pub fn window(&self, range: &KeyRange) -> Result<Window, EngineError> {
+        let mut window = Window { range: range.clone(), rows: BTreeMap::new(), is_complete: true };
+        match self {
+            StoredRows::Tree { snapshot, .. } => {
+                let mut bytes = 0;
+                for row in snapshot.scan(range, false)? {
+                    let (key, version) = row?;
+                    if window.rows.len() == WINDOW_ROWS || bytes >= WINDOW_BYTES {
+                        window.range.end = Some(key);
+                        break;
+                    }
+                    bytes += version.value.as_ref().map_or(0, |value| value.len());
+                    window.rows.insert(key, version);
+                }
+            }
+            StoredRows::Runs(partitions) => {
+                for extent in extents(partitions, &mut window.range)?.iter().rev() {
+                    window.is_complete &= !extent.is_lost;
+                    window.rows.extend(extent.rows(&window.range)?);
+                }
+            }
+        }
+        Ok(window)
+    }
+
+    /// Reads every block, and returns the ranges that damage hides, in order.
+    pub fn find_damage(&self) -> Result<Vec<KeyRange>, EngineError> {
+        let StoredRows::Runs(partitions) = self else { return Ok(Vec::new()) };
+        let mut damaged = Vec::new();
+        let mut next = Some(Key::FIRST);
+        while let Some(start) = next {
+            let mut range = KeyRange::new(start, None);
+            let is_lost = extents(partitions, &mut range)?.iter().any(|extent| extent.is_lost);
+            next = range.end.clone();
+            if is_lost {
+                push_merged(&mut damaged, range);
+            }
+        }
+        Ok(damaged)
+    }
+}
+
+/// The extent of each run at the start of `range`, newest first, down to the first lost one. Shortens `range` to the
+/// part that all of them cover.
+fn extents(partitions: &[(Key, Vec<SalvagedRun>)], range: &mut KeyRange) -> Result<Vec<Extent>, EngineError> {
+    let (before, after) = partitions.split_at(partitions.partition_point(|(start, _)| *start <= range.start));
+    *range = range.intersection(&KeyRange::new(Key::FIRST, after.first().map(|(start, _)| start.clone())));
+    let mut extents = Vec::new();
+    for run in before.last().into_iter().flat_map(|(_, stack)| stack) {
+        let extent = run.extent(range)?;
+        let is_lost = extent.is_lost;
+        *range = extent.range.clone();
+        extents.push(extent);
+        if is_lost {
+            break;
+        }
+    }
+    Ok(extents)
+}
+
+/// The part of `range` after its first part `done`, unless that is empty.
+pub fn rest_of(range: &KeyRange, done: &KeyRange) -> Option<KeyRange> {
+    Some(KeyRange::new(done.end.clone()?, range.end.clone())).filter(|rest| !rest.is_empty())
+}
+
+/// Adds a range to ascending, disjoint ranges. It must not start before the last one.
+pub fn push_merged(ranges: &mut Vec<KeyRange>, range: KeyRange) {
+    match ranges.last_mut() {
+        Some(last) if last.end.as_ref().is_none_or(|end| *end >= range.start) => {
+            last.end = last.end.take().zip(range.end).map(|(one, other)| one.max(other));
+        }
+        _ => ranges.push(range),
+    }
+}

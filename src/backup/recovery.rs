@@ -10,13 +10,19 @@
 //! the newest write then wins, and a shard that is frozen for a merge is used only if there is no other. Keys
 //! that were being split off may have no replica of their own yet; they are read from the parent shard.
 //!
+//! **Damage.** Where the chosen replica has unknown keys, the other replicas fill the gap
+//! ([`nodenomad_node::store::salvage`]). The range is *stale* if that takes a replica with a shorter log. A
+//! collection with a page in a gap is omitted as a whole. Indexes and views are not in a backup, so the restore
+//! derives them from the rows that survive.
+//!
 //! **Transactions** that were in progress have left locks. The writes of a committed transaction are
 //! included. If no surviving replica knows a transaction's status, its writes are omitted and the transaction
 //! is reported.
 //!
-//! Recovery never guesses. A range without a surviving replica is reported, and is left empty only if the
-//! user agrees.
+//! Recovery never guesses. A range that is stale, damaged or without a surviving replica is reported, and is
+//! saved in that state only if the user agrees.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::catalog_rows::CatalogRows;
@@ -32,14 +38,16 @@ use nodenomad_client::schema::Schemas;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::ShardMap;
-use nodenomad_model::row::Version;
+use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnId;
+use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
 use nodenomad_node::salvage::{OfflineNode, SalvageError, SalvagedReplica};
 use nodenomad_node::serve::catalog::recovered_value;
 use nodenomad_node::serve::function_rows::{catalog_key, source_ranges};
+use nodenomad_node::store::salvage::{Combination, Origin, collection_span, is_paged};
 use nodenomad_node::store::{ScanPage, StoreError};
 
 /// The approximate size of the keys and values in one chunk.
@@ -54,13 +62,18 @@ pub struct RecoveryPlan {
     pub unusable: Vec<(NodeId, ShardId, ReplicaId, SalvageError)>,
     /// Transactions that were in progress and whose outcome is unknown.
     pub undecided: BTreeSet<TxnId>,
-    survivors: Vec<SalvagedReplica>,
+    /// Replicas that were read although their nodes had set them aside, and why they had.
+    pub set_aside: Vec<(NodeId, ShardId, ReplicaId, String)>,
+    /// Whether damage may have cost definitions, users, settings or functions, or made them stale.
+    pub has_catalog_gaps: bool,
+    /// Adjacent ranges that cover all keys, each with its rows if a replica survived.
+    contents: Vec<(KeyRange, Option<Combination>)>,
     schemas: Vec<String>,
     classes: StoredClasses,
-    /// The rows of the catalog in the cluster metadata.
+    /// The rows of the catalog in the cluster metadata, and those of the functions.
     catalog: CatalogRows,
     /// The writes of committed transactions that were not yet applied.
-    unapplied: BTreeMap<Key, Option<Version>>,
+    unapplied: BTreeMap<Key, Version>,
 }
 
 /// A key range, and the replica that it is recovered from.
@@ -74,7 +87,6 @@ pub struct RecoveredRange {
 /// The replica that a range is recovered from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoverySource {
-    survivor: usize,
     pub shard: ShardId,
     pub node: NodeId,
     /// The timestamp of the replica's newest write.
@@ -85,15 +97,48 @@ pub struct RecoverySource {
     /// Whether a majority of the voters was found, so that every acknowledged write is in the surviving
     /// replicas.
     pub is_complete: bool,
+    pub condition: RangeCondition,
+}
+
+/// What damaged files have done to a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RangeCondition {
+    Intact,
+    /// Its most up-to-date replicas are damaged or lost, and it comes from one that lacks later writes.
+    Stale,
+    /// It is damaged in all replicas, so some of its keys are missing.
+    Damaged,
+}
+
+/// The readable replicas, ordered by descending log position.
+struct Survivors(Vec<SalvagedReplica>);
+
+/// A replica that can own a range: the most up-to-date one of its shard, or that replica before a split.
+struct Candidate<'s> {
+    found: ReplicaSet,
+    replica: &'s SalvagedReplica,
+    /// The split was finalized, so the later writes are in replicas of the child that did not survive.
+    is_superseded: bool,
 }
 
 /// The IDs of a shard's surviving replicas.
 type ReplicaSet = BTreeSet<ReplicaId>;
 
+impl RecoveredRange {
+    /// Whether keys are missing, or older than in the shard's most up-to-date replica.
+    pub fn has_gaps(&self) -> bool {
+        self.source.as_ref().is_none_or(|source| source.condition != RangeCondition::Intact)
+    }
+}
+
 impl RecoveryPlan {
     /// Reads the data directories of stopped nodes.
-    pub fn from_nodes(nodes: &[OfflineNode], exec: Exec) -> RecoveryPlan {
-        let (mut all, mut unusable) = (Vec::new(), Vec::new());
+    ///
+    /// # Errors
+    /// `Failed` if a disk fails after its replicas have been read once.
+    pub fn from_nodes(nodes: &[OfflineNode], exec: Exec) -> Result<RecoveryPlan, StoreError> {
+        let mut all = Vec::new();
+        let mut unusable = Vec::new();
         for node in nodes {
             for (shard, replica, found) in node.salvage_all(exec) {
                 match found {
@@ -102,27 +147,64 @@ impl RecoveryPlan {
                 }
             }
         }
-        let (schemas, classes, catalog) = surviving_metadata(&all);
-        let mut survivors = most_up_to_date(all);
-        let mut ranges = assign_ranges(&survivors);
-        for recovered in ranges.iter_mut().filter(|recovered| recovered.source.is_none()) {
-            // The range may have been in the middle of a split, so try the parent shard.
-            let parent = survivors.iter().find_map(|survivor| {
-                let (_, entry) =
-                    survivor.1.splits.iter().rev().find(|(at, _)| *at <= recovered.range.start)?;
-                let node = nodes.iter().find(|node| node.member.node == survivor.1.node)?;
-                let before = node.salvage_before(&survivor.1, *entry, exec).ok()?;
-                covers(&before, &recovered.range).then(|| (survivor.0.clone(), before))
+        // A replica can also be set aside because its rows differ from those of the others.
+        all.sort_by_key(|survivor| (Reverse(survivor.last), survivor.set_aside.is_some()));
+        let survivors = Survivors(all);
+        let mut candidates = survivors.most_up_to_date();
+        let mut assigned = assign_ranges(&candidates);
+        // A range without a replica may have been in the middle of a split, so try the parent shard.
+        let mut parents = Vec::new();
+        for (range, owner) in assigned.iter_mut().filter(|(_, owner)| owner.is_none()) {
+            let parent = candidates.iter().find_map(|Candidate { found, replica, .. }| {
+                let (_, entry) = replica.splits.iter().rev().find(|(at, _)| *at <= range.start)?;
+                let node = nodes.iter().find(|node| node.member.node == replica.node)?;
+                let before = node.salvage_before(replica, *entry, exec).ok()?;
+                let is_superseded = replica.store.state().birth.is_none();
+                covers(&before, range).then(|| (found.clone(), before, is_superseded))
             });
-            if let Some((found, before)) = parent {
-                recovered.source = Some(source(survivors.len(), &found, &before));
-                survivors.push((found, before));
+            if let Some(parent) = parent {
+                *owner = Some(candidates.len() + parents.len());
+                parents.push(parent);
             }
         }
-        let cluster = nodes.first().map_or(String::new(), |node| node.member.cluster_id.clone());
-        let survivors: Vec<SalvagedReplica> = survivors.into_iter().map(|(_, survivor)| survivor).collect();
-        let (unapplied, undecided) = resolve_locks(&survivors);
-        RecoveryPlan { cluster, ranges, unusable, undecided, survivors, unapplied, schemas, classes, catalog }
+        candidates.extend(parents.iter().map(|(found, replica, is_superseded)| Candidate {
+            found: found.clone(),
+            replica,
+            is_superseded: *is_superseded,
+        }));
+        let mut ranges = Vec::new();
+        let mut contents = Vec::new();
+        for (range, owner) in assigned {
+            let rows = match owner {
+                Some(owner) => Some(survivors.recover(&candidates[owner], &range, &mut ranges)?),
+                None => {
+                    ranges.push(RecoveredRange { range: range.clone(), source: None });
+                    None
+                }
+            };
+            contents.push((range, rows));
+        }
+        let (unapplied, undecided) = resolve_locks(&survivors.as_up_to_date_as(&candidates));
+        let set_aside = survivors
+            .0
+            .iter()
+            .filter_map(|one| Some((one.node, one.shard, one.replica, one.set_aside.clone()?)));
+        let mut plan = RecoveryPlan {
+            cluster: nodes.first().map_or(String::new(), |node| node.member.cluster_id.clone()),
+            ranges,
+            unusable,
+            undecided,
+            set_aside: set_aside.collect(),
+            has_catalog_gaps: false,
+            contents,
+            schemas: Vec::new(),
+            classes: StoredClasses::default(),
+            catalog: CatalogRows::default(),
+            unapplied,
+        };
+        plan.read_metadata(&survivors)?;
+        plan.read_functions(&survivors, &candidates)?;
+        Ok(plan)
     }
 
     /// Writes the recovered data as a backup.
@@ -135,8 +217,8 @@ impl RecoveryPlan {
         let newest = self.ranges.iter().filter_map(|recovered| Some(recovered.source.as_ref()?.newest)).max();
         let at = newest.unwrap_or_default().plus(1);
         let (mut parts, mut rows) = (Vec::new(), 0);
-        for recovered in &self.ranges {
-            for part in self.write_range(repository, recovered, at).await? {
+        for (range, content) in &self.contents {
+            for part in self.write_range(repository, range, content.as_ref(), at).await? {
                 rows += part.rows;
                 report(rows);
                 parts.push(part);
@@ -144,10 +226,7 @@ impl RecoveryPlan {
         }
         let written_bytes =
             parts.iter().flat_map(|part: &BackupPart| &part.tiles).map(|chunk| chunk.bytes).sum();
-        let mut catalog = self.catalog.clone();
-        for range in source_ranges() {
-            self.surviving_functions(range).iter().for_each(|row| catalog.apply(row));
-        }
+        let catalog = self.catalog.clone();
         let manifest = Manifest {
             form: FORMAT_VERSION,
             id: repository.new_id(now_ms),
@@ -175,37 +254,85 @@ impl RecoveryPlan {
         Ok(manifest)
     }
 
-    /// The rows of the functions in `range`. The keys matter more, so rows that cannot be read are left out.
-    fn surviving_functions(&self, range: KeyRange) -> Vec<StoredRow> {
-        let claims = self.survivors.iter().filter(|survivor| covers(survivor, &range));
-        let chosen = claims.max_by_key(|survivor| (!survivor.is_frozen, survivor.newest));
+    /// Reads the texts of the schemas, the classes and the catalog in the newest surviving metadata. The keys matter
+    /// more, so records that cannot be read are left out.
+    fn read_metadata(&mut self, survivors: &Survivors) -> Result<(), StoreError> {
+        let range = KeyRange::system();
+        let Some(newest) = survivors.0.iter().find(|survivor| survivor.shard == ShardId::META) else {
+            return Ok(());
+        };
+        let mut schemas = Schemas::default();
+        let mut map = ShardMap::default();
+        for (key, version) in self.read_catalog_rows(survivors, newest, &range)? {
+            _ = map.set(&key, version.value.as_deref(), version.stamp);
+            if let Some(value) = version.value.clone().and_then(|value| recovered_value(&key, value)) {
+                self.catalog.rows.insert(key.clone(), value);
+            }
+            if let Some(SystemKey::Schema(name)) = SystemKey::parse(&key) {
+                _ = schemas.set(&name, version.value.as_deref());
+            }
+        }
+        let live = schemas.iter().filter(|stored| !stored.record.dropped);
+        self.schemas = live.map(|stored| stored.record.text.clone()).collect();
+        self.classes = StoredClasses(map.classes().clone());
+        self.catalog.has_users = !self.has_catalog_gaps;
+        Ok(())
+    }
+
+    fn read_functions(
+        &mut self,
+        survivors: &Survivors,
+        candidates: &[Candidate<'_>],
+    ) -> Result<(), StoreError> {
+        for range in source_ranges() {
+            let rows = match owner_of(candidates, &range) {
+                Some(owner) => self.read_catalog_rows(survivors, candidates[owner].replica, &range)?,
+                None => Vec::new(),
+            };
+            for row in self.with_unapplied(rows, &range) {
+                self.catalog.apply(&row);
+            }
+        }
+        Ok(())
+    }
+
+    /// All rows in a range of the catalog. Records whether the range has gaps.
+    fn read_catalog_rows(
+        &mut self,
+        survivors: &Survivors,
+        first: &SalvagedReplica,
+        range: &KeyRange,
+    ) -> Result<Vec<(Key, Version)>, StoreError> {
+        let combination = combine(&survivors.starting_with(first, range), range)?;
+        self.has_catalog_gaps |=
+            combination.pieces().iter().any(|piece| !matches!(piece.origin, Origin::Current(_)));
         let mut remaining = range.clone();
         let mut rows = Vec::new();
-        while let Some(Ok(page)) = chosen.map(|survivor| survivor.rows(&remaining)) {
+        loop {
+            let page = combination.rows(&remaining)?;
             rows.extend(page.rows);
-            let Some(next) = page.next else { break };
+            let Some(next) = page.next else { return Ok(rows) };
             remaining.start = next;
         }
-        self.with_unapplied(rows, &range)
     }
 
     async fn write_range(
         &self,
         repository: &Repository,
-        recovered: &RecoveredRange,
+        range: &KeyRange,
+        content: Option<&Combination>,
         at: Timestamp,
     ) -> Result<Vec<BackupPart>, BackupError> {
-        let (mut parts, mut remaining) = (Vec::new(), recovered.range.clone());
+        let (mut parts, mut remaining) = (Vec::new(), range.clone());
         loop {
             let (id, key) = repository.new_chunk(&self.cluster);
             let (mut writer, mut bytes) = (ChunkWriter::new(key), 0);
             let start = remaining.start.clone();
             let mut end = None;
-            while let Some(source) =
-                recovered.source.as_ref().filter(|_| bytes < CHUNK_BYTES && end.is_none())
-            {
-                let found = self.survivors[source.survivor].rows(&remaining);
-                let ScanPage { rows, next } = found.map_err(|error| unreadable(source, &error))?;
+            while let Some(content) = content.filter(|_| bytes < CHUNK_BYTES && end.is_none()) {
+                let ScanPage { mut rows, next } =
+                    content.rows(&remaining).map_err(|error| unreadable(&error))?;
+                rows.retain(|(key, version)| !self.is_cut(key, version));
                 let scanned = KeyRange::new(remaining.start.clone(), next.clone().or(remaining.end.clone()));
                 for row in self.with_unapplied(rows, &scanned) {
                     bytes += row.bytes();
@@ -216,78 +343,123 @@ impl RecoveryPlan {
                     None => end = remaining.end.clone(),
                 }
             }
-            let end = match (end, &recovered.source) {
+            let end = match (end, content) {
                 (None, Some(_)) => remaining.start.clone(),
-                _ => recovered.range.end.clone().expect("every user key range is bounded"),
+                _ => range.end.clone().expect("every user key range is bounded"),
             };
             let (rows, mut chunks) = (writer.rows(), Vec::new());
             if rows > 0 {
                 chunks.push(repository.put_chunk(&self.cluster, id, writer.finish()).await?);
             }
             parts.push(BackupPart { start, end: end.clone(), at, rows, bytes: bytes as u64, tiles: chunks });
-            if Some(&end) == recovered.range.end.as_ref() {
+            if Some(&end) == range.end.as_ref() {
                 return Ok(parts);
             }
         }
+    }
+
+    /// The recovered ranges that overlap `keys`.
+    fn ranges_in(&self, keys: &KeyRange) -> &[RecoveredRange] {
+        let first = self.ranges.partition_point(|one| one.range.start <= keys.start).saturating_sub(1);
+        let rest = &self.ranges[first..];
+        &rest[..rest.partition_point(|one| !one.range.intersection(keys).is_empty())]
+    }
+
+    /// Whether a row is the head of a collection that spans several shards, of which one has a gap in it. Its pages are
+    /// then invisible, and the new cluster garbage-collects them.
+    fn is_cut(&self, key: &Key, version: &Version) -> bool {
+        if version.kind != RowKind::Collection || !is_paged(version) {
+            return false;
+        }
+        let ranges = self.ranges_in(&collection_span(key));
+        ranges.len() > 1 && ranges.iter().any(RecoveredRange::has_gaps)
+    }
+
+    /// Whether a write can be applied to the recovered rows. A change of a collection needs its current pages.
+    fn can_apply(&self, key: &Key, version: &Version) -> bool {
+        let keys = match version.kind {
+            RowKind::Collection => collection_span(key),
+            RowKind::Value | RowKind::Page => KeyRange::of(key),
+        };
+        !is_paged(version) || !self.ranges_in(&keys).iter().any(RecoveredRange::has_gaps)
     }
 
     /// Merges `rows` with the unapplied writes of committed transactions in `scanned`.
     fn with_unapplied(&self, rows: Vec<(Key, Version)>, scanned: &KeyRange) -> Vec<StoredRow> {
         let unapplied =
             self.unapplied.range(scanned.start.clone()..).take_while(|(key, _)| scanned.contains(key));
-        let mut all: BTreeMap<Key, Option<Version>> =
-            rows.into_iter().map(|(key, version)| (key, Some(version))).collect();
+        let mut all: BTreeMap<Key, Version> = rows.into_iter().collect();
+        let unapplied = unapplied.filter(|(key, version)| self.can_apply(key, version));
         all.extend(unapplied.map(|(key, version)| (key.clone(), version.clone())));
-        let rows = all.into_iter().filter_map(|(key, version)| Some(to_stored_row((key, version?))));
-        rows.filter(|row| row.value.is_some()).collect()
+        all.into_iter().map(to_stored_row).filter(|row| row.value.is_some()).collect()
     }
 }
 
-fn unreadable(source: &RecoverySource, error: &StoreError) -> BackupError {
-    BackupError::NotFound(format!("{} on {} cannot be read: {error}", source.shard, source.node))
+fn unreadable(error: &StoreError) -> BackupError {
+    BackupError::NotFound(format!("a replica cannot be read: {}", error_chain::one_line(error)))
 }
 
-/// The texts of the schemas, the classes and the catalog in the newest surviving metadata. The keys matter more, so
-/// records that cannot be read are left out.
-fn surviving_metadata(all: &[SalvagedReplica]) -> (Vec<String>, StoredClasses, CatalogRows) {
-    let mut schemas = Schemas::default();
-    let mut map = ShardMap::default();
-    let mut remaining = KeyRange::system();
-    let replicas = all.iter().filter(|survivor| survivor.shard == ShardId::META);
-    let newest = replicas.max_by_key(|survivor| (survivor.last.term, survivor.last.index));
-    let mut catalog = CatalogRows { rows: BTreeMap::new(), has_users: newest.is_some() };
-    while let Some(Ok(page)) = newest.map(|meta| meta.rows(&remaining)) {
-        for (key, version) in &page.rows {
-            _ = map.set(key, version.value.as_deref(), version.stamp);
-            if let Some(value) = version.value.clone().and_then(|value| recovered_value(key, value)) {
-                catalog.rows.insert(key.clone(), value);
-            }
-            if let Some(SystemKey::Schema(name)) = SystemKey::parse(key) {
-                _ = schemas.set(&name, version.value.as_deref());
-            }
+impl Survivors {
+    /// For each user shard, the replica with the most up-to-date log.
+    fn most_up_to_date(&self) -> Vec<Candidate<'_>> {
+        let mut best: BTreeMap<ShardId, Candidate<'_>> = BTreeMap::new();
+        for replica in self.0.iter().filter(|survivor| survivor.shard != ShardId::META) {
+            let candidate = best.entry(replica.shard).or_insert(Candidate {
+                found: ReplicaSet::new(),
+                replica,
+                is_superseded: false,
+            });
+            candidate.found.insert(replica.replica);
         }
-        let Some(next) = page.next else { break };
-        remaining.start = next;
+        best.into_values().collect()
     }
-    let live = schemas.iter().filter(|stored| !stored.record.dropped);
-    (live.map(|stored| stored.record.text.clone()).collect(), StoredClasses(map.classes().clone()), catalog)
+
+    /// The candidates, and the other replicas that have applied the same log as one of them.
+    fn as_up_to_date_as<'s>(&'s self, candidates: &[Candidate<'s>]) -> Vec<&'s SalvagedReplica> {
+        let same_log = |first: &'s SalvagedReplica| {
+            let others = self.0.iter().filter(move |other| {
+                other.shard == first.shard
+                    && other.replica != first.replica
+                    && other.store.applied() == first.store.applied()
+            });
+            std::iter::once(first).chain(others)
+        };
+        candidates.iter().map(|candidate| candidate.replica).flat_map(same_log).collect()
+    }
+
+    /// `first`, and the replicas that can fill its gaps in `range`. Those of the same shard come first.
+    fn starting_with<'s>(&'s self, first: &'s SalvagedReplica, range: &KeyRange) -> Vec<&'s SalvagedReplica> {
+        let others = self.0.iter().filter(|other| other.replica != first.replica && covers(other, range));
+        let mut replicas: Vec<&SalvagedReplica> = std::iter::once(first).chain(others).collect();
+        replicas.sort_by_key(|replica| replica.shard != first.shard);
+        replicas
+    }
+
+    /// Returns the rows of a range that `owner` owns, and adds its parts to `ranges`.
+    fn recover(
+        &self,
+        owner: &Candidate<'_>,
+        range: &KeyRange,
+        ranges: &mut Vec<RecoveredRange>,
+    ) -> Result<Combination, StoreError> {
+        let replicas = self.starting_with(owner.replica, range);
+        let combination = combine(&replicas, range)?;
+        for piece in combination.pieces() {
+            let source = match piece.origin {
+                Origin::Current(n) if !owner.is_superseded => {
+                    source(owner, replicas[n], RangeCondition::Intact)
+                }
+                Origin::Current(n) | Origin::Stale(n) => source(owner, replicas[n], RangeCondition::Stale),
+                Origin::Missing => source(owner, owner.replica, RangeCondition::Damaged),
+            };
+            ranges.push(RecoveredRange { range: piece.range.clone(), source: Some(source) });
+        }
+        Ok(combination)
+    }
 }
 
-/// For each shard, the IDs of its surviving replicas and the replica with the most up-to-date log.
-fn most_up_to_date(all: Vec<SalvagedReplica>) -> Vec<(ReplicaSet, SalvagedReplica)> {
-    let mut best: BTreeMap<ShardId, (ReplicaSet, SalvagedReplica)> = BTreeMap::new();
-    for survivor in all.into_iter().filter(|survivor| survivor.shard != ShardId::META) {
-        match best.remove(&survivor.shard) {
-            None => _ = best.insert(survivor.shard, ([survivor.replica].into(), survivor)),
-            Some((mut found, other)) => {
-                found.insert(survivor.replica);
-                let log_position = |one: &SalvagedReplica| (one.last.term, one.last.index);
-                let better = if log_position(&survivor) > log_position(&other) { survivor } else { other };
-                best.insert(better.shard, (found, better));
-            }
-        }
-    }
-    best.into_values().collect()
+fn combine(replicas: &[&SalvagedReplica], range: &KeyRange) -> Result<Combination, StoreError> {
+    Combination::new(range, replicas.iter().map(|replica| replica.store.clone()).collect())
 }
 
 fn covers(survivor: &SalvagedReplica, range: &KeyRange) -> bool {
@@ -296,16 +468,16 @@ fn covers(survivor: &SalvagedReplica, range: &KeyRange) -> bool {
 
 /// Only voters are counted. A non-voter, such as a replica that was migrated away but can still be brought
 /// back, may lack any write.
-fn source(index: usize, found: &ReplicaSet, survivor: &SalvagedReplica) -> RecoverySource {
-    let voters: ReplicaSet = survivor.voters.iter().flatten().copied().collect();
+fn source(owner: &Candidate<'_>, from: &SalvagedReplica, condition: RangeCondition) -> RecoverySource {
+    let voters: ReplicaSet = owner.replica.voters.iter().flatten().copied().collect();
     RecoverySource {
-        survivor: index,
-        shard: survivor.shard,
-        node: survivor.node,
-        newest: survivor.newest,
-        found: found.intersection(&voters).count(),
+        shard: from.shard,
+        node: from.node,
+        newest: from.newest,
+        found: owner.found.intersection(&voters).count(),
         voters: voters.len(),
-        is_complete: is_majority(found, &survivor.voters),
+        is_complete: is_majority(&owner.found, &owner.replica.voters),
+        condition,
     }
 }
 
@@ -315,49 +487,52 @@ fn is_majority(found: &ReplicaSet, sets: &[Vec<ReplicaId>]) -> bool {
     !sets.is_empty() && sets.iter().all(has_majority)
 }
 
-/// Divides the key space wherever the source replica changes.
-fn assign_ranges(survivors: &[(ReplicaSet, SalvagedReplica)]) -> Vec<RecoveredRange> {
+/// The position of the candidate that `range` is recovered from.
+fn owner_of(candidates: &[Candidate<'_>], range: &KeyRange) -> Option<usize> {
+    let claims = candidates.iter().enumerate().filter(|(_, candidate)| covers(candidate.replica, range));
+    let chosen = claims.max_by_key(|(_, candidate)| (!candidate.replica.is_frozen, candidate.replica.newest));
+    chosen.map(|(position, _)| position)
+}
+
+/// Divides the key space wherever the owner changes.
+fn assign_ranges(candidates: &[Candidate<'_>]) -> Vec<(KeyRange, Option<usize>)> {
     let (first, last) = user_key_bounds();
     let mut boundaries: BTreeSet<Key> = [first.clone(), last.clone()].into();
-    for range in survivors.iter().filter_map(|(_, survivor)| survivor.range.as_ref()) {
+    for range in candidates.iter().filter_map(|candidate| candidate.replica.range.as_ref()) {
         let ends = [Some(&range.start), range.end.as_ref()].into_iter().flatten();
         boundaries.extend(ends.filter(|key| **key > first && **key < last).cloned());
     }
     let boundaries: Vec<Key> = boundaries.into_iter().collect();
-    let recovered = |pair: &[Key]| {
+    let mut assigned: Vec<(KeyRange, Option<usize>)> = Vec::new();
+    for pair in boundaries.windows(2) {
         let range = KeyRange::new(pair[0].clone(), Some(pair[1].clone()));
-        let claims = survivors.iter().enumerate().filter(|(_, (_, survivor))| covers(survivor, &range));
-        let chosen = claims.max_by_key(|(_, (_, survivor))| (!survivor.is_frozen, survivor.newest));
-        let source = chosen.map(|(index, (found, survivor))| source(index, found, survivor));
-        RecoveredRange { range, source }
-    };
-    let mut ranges: Vec<RecoveredRange> = Vec::new();
-    for recovered in boundaries.windows(2).map(recovered) {
-        match ranges.last_mut() {
-            Some(before) if before.source == recovered.source => before.range.end = recovered.range.end,
-            _ => ranges.push(recovered),
+        let owner = owner_of(candidates, &range);
+        match assigned.last_mut() {
+            Some((before, same)) if *same == owner => before.end = range.end,
+            _ => assigned.push((range, owner)),
         }
     }
-    ranges
+    assigned
 }
 
 /// Resolves locks. Returns the unapplied writes of committed transactions, and the transactions whose status
 /// is unknown.
-fn resolve_locks(survivors: &[SalvagedReplica]) -> (BTreeMap<Key, Option<Version>>, BTreeSet<TxnId>) {
+fn resolve_locks(survivors: &[&SalvagedReplica]) -> (BTreeMap<Key, Version>, BTreeSet<TxnId>) {
     let (mut unapplied, mut undecided) = (BTreeMap::new(), BTreeSet::new());
     for survivor in survivors {
         for (id, primary, key, draft) in survivor.pending_writes() {
-            let is_primary =
-                |other: &&SalvagedReplica| other.range.as_ref().is_some_and(|range| range.contains(&primary));
+            let would_know = |other: &&SalvagedReplica| {
+                other.range.as_ref().is_some_and(|range| range.contains(&primary))
+                    && !other.store.is_in_doubt(id)
+            };
             match survivors.iter().find_map(|other| other.txn_outcome(id)) {
                 Some(end) => {
                     if let Some(at) = end.committed_at {
-                        let version = draft.version(at);
-                        unapplied.insert(key, version.value.is_some().then_some(version));
+                        unapplied.insert(key, draft.version(at));
                     }
                 }
                 // The primary shard has no record of a commit, so the whole transaction is omitted.
-                None if survivors.iter().any(|other| is_primary(&other)) => {}
+                None if survivors.iter().any(would_know) => {}
                 None => _ = undecided.insert(id),
             }
         }

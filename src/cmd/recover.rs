@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -15,7 +17,8 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
-use nodenomad_backup::recovery::{RecoveredRange, RecoveryPlan};
+use nodenomad_backup::recovery::{RangeCondition, RecoveredRange, RecoveryPlan};
+use nodenomad_model::key::Key;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::now_ms;
@@ -44,7 +47,7 @@ pub enum Recover {
         opening: LocationArgs,
         #[command(flatten)]
         remaining: SurvivorDirs,
-        /// Skip key ranges that have no surviving replica
+        /// Continue although key ranges are damaged, stale or have no surviving replica
         #[arg(long)]
         accept_missing: bool,
     },
@@ -70,8 +73,40 @@ struct RangeView {
     copies: usize,
     voters: usize,
     newest_ms: Option<u64>,
-    /// `nothing`, `perhaps` or `all`.
+    /// `nothing`, `perhaps`, `stale`, `some` or `all`.
     missing: &'static str,
+    exact_start: BoundView,
+    exact_end: Option<BoundView>,
+}
+
+/// A bound of a range, without abbreviation.
+#[derive(Serialize)]
+struct BoundView {
+    /// `None` for the end of the last database.
+    database: Option<u8>,
+    key_b64: String,
+}
+
+impl BoundView {
+    fn new(key: &Key) -> BoundView {
+        let database = key.database().map(|database| database.number());
+        BoundView { database, key_b64: BASE64_STANDARD.encode(key.name()) }
+    }
+
+    /// Adds the database to the abbreviated bound, unless it is the default or `text` names it.
+    fn qualify(&self, text: &str) -> String {
+        match self.database {
+            Some(number @ 1..) if !self.key_b64.is_empty() => format!("{text} (database {number})"),
+            _ => text.to_owned(),
+        }
+    }
+}
+
+impl RangeView {
+    fn bounds(&self) -> (String, String) {
+        let end = self.exact_end.as_ref().map(|end| end.qualify(&self.end));
+        (self.exact_start.qualify(&self.start), end.unwrap_or_default())
+    }
 }
 
 impl Recover {
@@ -80,8 +115,7 @@ impl Recover {
             Recover::Plan(survivors) => {
                 let remains = survivors.read(global).await?;
                 show(global, &remains)?;
-                let is_complete = remains.ranges.iter().all(|piece| piece.source.is_some());
-                Ok(if is_complete { Exit::Done } else { Exit::No })
+                Ok(if remains.ranges.iter().any(RecoveredRange::has_gaps) { Exit::No } else { Exit::Done })
             }
             Recover::Apply { opening: location_args, remaining: survivors, accept_missing } => {
                 apply(global, &location_args, &survivors, accept_missing).await
@@ -119,7 +153,11 @@ _ => data_dir::not_a_node(dir).caused_by(&error),
             return Err(Failure::usage("these nodes belong to different clusters")
                 .because(format!("{one} and {other}")));
         }
-        Ok(RecoveryPlan::from_nodes(&nodes, Exec::Threads))
+        RecoveryPlan::from_nodes(&nodes, Exec::Threads).map_err(|error| {
+            Failure::new(Exit::No, "cannot read the replicas")
+                .caused_by(&error)
+                .hint("copy the data directories to another disk, and pass the copies to --data")
+        })
     }
 }
 
@@ -135,9 +173,15 @@ fn range_view(piece: &RecoveredRange) -> RangeView {
         newest_ms: source.map(|source| source.newest.ms()),
         missing: match source {
             None => "all",
-            Some(source) if source.is_complete => "nothing",
-            Some(_) => "perhaps",
+            Some(source) => match source.condition {
+                RangeCondition::Damaged => "some",
+                RangeCondition::Stale => "stale",
+                RangeCondition::Intact if source.is_complete => "nothing",
+                RangeCondition::Intact => "perhaps",
+            },
         },
+        exact_start: BoundView::new(&piece.range.start),
+        exact_end: piece.range.end.as_ref().map(BoundView::new),
     }
 }
 
@@ -147,20 +191,38 @@ fn show(global: &Global, remains: &RecoveryPlan) -> Result<(), Failure> {
     let header = ["FROM", "TO", "SHARD", "NODE", "REPLICAS", "NEWEST WRITE", "MISSING"];
     let row = |line: &RangeView| {
         let named = |id: Option<u64>, letter| id.map_or("-".to_owned(), |id| format!("{letter}{id}"));
+        let (start, end) = line.bounds();
         vec![
-            line.start.clone(),
-            line.end.clone(),
+            start,
+            end,
             named(line.shard, 's'),
             named(line.node, 'n'),
             format!("{} of {}", line.copies, line.voters),
             line.newest_ms.map_or("-".to_owned(), format::datetime),
             match line.missing {
                 "perhaps" => "possibly later writes".to_owned(),
+                "stale" => "later writes (stale)".to_owned(),
+                "some" => "some keys (damaged)".to_owned(),
                 word => word.to_owned(),
             },
         ]
     };
     ui.list(&lines, &header, row, |line| line.missing.to_owned())?;
+    warn(global, remains);
+    Ok(())
+}
+
+/// Reports the losses that belong to no key range.
+fn warn(global: &Global, remains: &RecoveryPlan) {
+    let ui = global.ui();
+    for (node, shard, replica, why) in &remains.set_aside {
+        ui.warn(&format!(
+            "{replica} of {shard} on {node} was set aside, and is read as far as possible: {why}"
+        ));
+    }
+    if remains.has_catalog_gaps {
+        ui.warn("definitions, users or functions are damaged; check them after the restore");
+    }
     for (node, shard, replica, error) in &remains.unusable {
         ui.warn(&format!("{replica} of {shard} on {node} cannot be used: {error}"));
     }
@@ -171,7 +233,6 @@ fn show(global: &Global, remains: &RecoveryPlan) -> Result<(), Failure> {
              writes are omitted"
         ));
     }
-    Ok(())
 }
 
 async fn apply(
@@ -182,16 +243,30 @@ async fn apply(
 ) -> CommandResult {
     let ui = global.ui();
     let remains = survivors.read(global).await?;
-    if let Some(piece) = remains.ranges.iter().find(|piece| piece.source.is_none() && !accept_missing) {
-        let end = piece.range.end.as_ref().map(describe_boundary).unwrap_or_default();
-        return Err(Failure::new(Exit::No, "some keys have no surviving replica")
-            .because(format!(
-                "no directory contains the keys from {} to {end}",
-                describe_boundary(&piece.range.start)
-            ))
-            .hint(
-                "add --data for another surviving node, or --accept-missing to continue without these keys",
-            ));
+    let gaps: Vec<&RecoveredRange> = remains.ranges.iter().filter(|piece| piece.has_gaps()).collect();
+    if let Some(piece) = gaps.first().filter(|_| !accept_missing) {
+        let (start, end) = range_view(piece).bounds();
+        let keys = format!("the keys from {start} to {end}");
+        let failure = match piece.source.as_ref().map(|source| source.condition) {
+            None => Failure::new(Exit::No, "some keys have no surviving replica")
+                .because(format!("no directory contains {keys}")),
+            Some(RangeCondition::Stale) => {
+                Failure::new(Exit::No, "some keys survive only in an outdated replica").because(format!(
+                    "{keys} are damaged or absent in the others, so old values and deleted keys may return"
+                ))
+            }
+            Some(_) => Failure::new(Exit::No, "some keys are damaged in every surviving replica")
+                .because(format!("no directory contains all of {keys}")),
+        };
+        return Err(failure.hint(
+            "add --data for another surviving node, or --accept-missing to continue without these keys; nomad \
+             recover plan lists all ranges",
+        ));
+    }
+    warn(global, &remains);
+    if !gaps.is_empty() {
+        let count = counted(gaps.len(), "key range is", "key ranges are");
+        ui.warn(&format!("{count} incomplete or stale; nomad recover plan lists them"));
     }
     let repository = location_args.open_or_create(true).await?;
     let mut progress = Progress::start(&ui, "saving", Unit::Keys, None);

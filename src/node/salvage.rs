@@ -5,6 +5,10 @@
 //! last entries were committed and acknowledged, so all of them are applied. The result contains every
 //! acknowledged write that reached this replica, and possibly some that were never acknowledged.
 //!
+//! Replicas that are damaged or were set aside are read too. A damaged replica is rebuilt from its log if that
+//! was never purged. Otherwise it keeps the rows of its intact blocks, and reports the ranges in which keys are
+//! unknown ([`super::store::salvage`]).
+//!
 //! Choosing among several replicas of a shard is left to `backup::recovery`.
 
 use std::io;
@@ -13,7 +17,6 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::PendingVersion;
@@ -29,17 +32,14 @@ use super::raft::state_machine::to_committed;
 use super::raft::types::decode_entry;
 use super::replica::directory;
 use super::shards::{damage_reason, list_replicas};
+use super::store::salvage::{Combination, SalvagedStore};
 use super::store::{
-    CommittedPayload, MemoryBudget, RunOptions, ScanOptions, ScanPage, Store, StoreError, StoreOptions,
-    is_incomplete_child,
+    CommittedPayload, FILE_NAME, RUN_SUFFIX, RunOptions, ScanPage, StoreError, is_incomplete_child,
 };
-use super::wal::{GroupId, LogPoint, WalError, WalReader};
+use super::wal::{GroupId, GroupState, LogPoint, LogRecord, WalError, WalReader};
 
-/// Bytes of log entries applied per batch.
+/// Bytes of log entries that are read at once.
 const BATCH_BYTES: usize = 4 << 20;
-/// Maximum rows and bytes per page.
-const PAGE_ROWS: usize = 4096;
-const PAGE_BYTES: usize = 4 << 20;
 /// The block cache and the open run files that the replicas of one node share.
 const RUN_CACHE_BYTES: u64 = 64 << 20;
 const RUN_DESCRIPTORS: usize = 32;
@@ -51,6 +51,21 @@ pub struct OfflineNode {
     log: WalReader,
     replicas: Vec<(ShardId, ReplicaId)>,
     runs: RunOptions,
+}
+
+/// Reads the entries of a replica's log from an index on, up to a number of bytes but at least one.
+pub type ReadLog<'a> = &'a dyn Fn(u64, usize) -> Result<Vec<LogRecord>, WalError>;
+
+/// The files and the log of a replica that is not open.
+pub struct ClosedReplica<'a> {
+    pub node: NodeId,
+    pub shard: ShardId,
+    pub replica: ReplicaId,
+    /// The node's data directory.
+    pub disk: &'a Arc<dyn Disk>,
+    pub runs: &'a RunOptions,
+    pub log: GroupState,
+    pub read_log: ReadLog<'a>,
 }
 
 /// A replica with its whole log applied.
@@ -70,14 +85,27 @@ pub struct SalvagedReplica {
     pub newest: Timestamp,
     /// The splits among the replayed entries: each split key with the log index of its entry.
     pub splits: Vec<(Key, u64)>,
-    store: Store,
+    /// The parts of `range` in which damage may hide keys. The rows that are returned for them are right.
+    pub unknown: Vec<KeyRange>,
+    /// Why its node had set the replica aside, if it had.
+    pub set_aside: Option<String>,
+    pub store: Arc<SalvagedStore>,
+    /// `None` if the replica has no range.
+    rows: Option<Combination>,
 }
 
 /// Why a replica cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
-    #[error("its node had marked it as damaged: {0}")]
-    SetAside(String),
+    #[error(
+        "{FILE_NAME} is damaged or missing; it holds the manifest, without which the run files cannot be read"
+    )]
+    DamagedManifest(#[source] StoreError),
+    #[error(
+        "{FILE_NAME} is damaged or missing; it holds all flushed rows, in a B-tree or in small runs, and cannot be \
+         read in part"
+    )]
+    DamagedFile(#[source] StoreError),
     #[error("its part of the write-ahead log is missing or does not match its file")]
     LogMismatch,
     #[error("the node is running")]
@@ -108,12 +136,12 @@ impl OfflineNode {
     /// Reconstructs each of the node's replicas.
     pub fn salvage_all(
         &self,
-        exec: Exec,
+        _exec: Exec,
     ) -> Vec<(ShardId, ReplicaId, Result<SalvagedReplica, SalvageError>)> {
         let complete = self.replicas.iter().filter(|(shard, id)| {
             !is_incomplete_child(&*self.disk, &directory(*shard, *id)).is_ok_and(|is_half_made| is_half_made)
         });
-        complete.map(|(shard, id)| (*shard, *id, self.salvage(*shard, *id, None, exec))).collect()
+        complete.map(|(shard, id)| (*shard, *id, self.salvage(*shard, *id, None))).collect()
     }
 
     /// Reconstructs a replica as it was before the log index `entry`.
@@ -121,9 +149,9 @@ impl OfflineNode {
         &self,
         salvaged: &SalvagedReplica,
         entry: u64,
-        exec: Exec,
+        _exec: Exec,
     ) -> Result<SalvagedReplica, SalvageError> {
-        self.salvage(salvaged.shard, salvaged.replica, Some(entry), exec)
+        self.salvage(salvaged.shard, salvaged.replica, Some(entry))
     }
 
     fn salvage(
@@ -131,47 +159,87 @@ impl OfflineNode {
         shard: ShardId,
         replica: ReplicaId,
         end_index: Option<u64>,
-        exec: Exec,
     ) -> Result<SalvagedReplica, SalvageError> {
-        if let Some(why) = damage_reason(&*self.disk, shard, replica)? {
-            return Err(SalvageError::SetAside(why));
-        }
         let group = GroupId(replica.0);
-        let state = self.log.state(group).ok_or(SalvageError::LogMismatch)?;
-        let options =
-            StoreOptions { runs: self.runs.clone(), ..StoreOptions::new(MemoryBudget::new(u64::MAX / 4)) };
-        let dir = directory(shard, replica);
-        let store = Store::create_or_open(self.disk.clone(), &dir, shard, exec, options)?;
-        let flushed = store.durable_state().applied.map_or(0, |applied| applied.index);
-        if state.purged.is_some_and(|purged| purged.index > flushed) {
+        let read_log = |from: u64, max_bytes: usize| self.log.read(group, from, max_bytes);
+        let closed = ClosedReplica {
+            node: self.member.node,
+            shard,
+            replica,
+            disk: &self.disk,
+            runs: &self.runs,
+            log: self.log.state(group).ok_or(SalvageError::LogMismatch)?,
+            read_log: &read_log,
+        };
+        closed.salvage(end_index)
+    }
+}
+
+impl ClosedReplica<'_> {
+    /// Reads the replica, and applies its log before `end_index`, or all of it. Blocks.
+    pub fn salvage(&self, end_index: Option<u64>) -> Result<SalvagedReplica, SalvageError> {
+        let mut store = self.open_store()?;
+        let flushed = store.applied().map(|applied| applied.index);
+        // A replica that has applied entries has also stored a vote.
+        let is_log_lost = flushed.is_some() && self.log.vote.is_none() && self.log.last.is_none();
+        if is_log_lost || self.log.purged.is_some_and(|purged| purged.index > flushed.unwrap_or(0)) {
             return Err(SalvageError::LogMismatch);
         }
         let mut splits = Vec::new();
         // The very first log entry has index 0.
-        let mut next = store.durable_state().applied.map_or(0, |applied| applied.index + 1);
-        let end = end_index.unwrap_or(u64::MAX).min(state.last.map_or(0, |last| last.index + 1));
+        let mut next = flushed.map_or(0, |index| index + 1);
+        let end = end_index.unwrap_or(u64::MAX).min(self.log.last.map_or(0, |last| last.index + 1));
         while next < end {
-            let records = self.log.read(group, next, BATCH_BYTES)?;
-            let records: Vec<_> = records.into_iter().take_while(|record| record.point.index < end).collect();
-            let Some(last) = records.last() else { break };
-            next = last.point.index + 1;
-            let mut entries = Vec::with_capacity(records.len());
-            for record in records {
-                let index = record.point.index;
-                let entry = to_committed(decode_entry(record.bytes)?);
-                splits.extend(split_at(&entry.payload).map(|at| (at, index)));
-                entries.push(entry);
+            let records = (self.read_log)(next, BATCH_BYTES)?;
+            if records.first().is_none_or(|first| first.point.index != next) {
+                return Err(SalvageError::LogMismatch);
             }
-            store.apply(entries)?;
+            for record in records.into_iter().take_while(|record| record.point.index < end) {
+                let entry = to_committed(decode_entry(record.bytes)?);
+                splits.extend(split_at(&entry.payload).map(|at| (at, next)));
+                store.replay(entry)?;
+                next += 1;
+            }
         }
-        let (_, membership) = store.applied();
+        let store = Arc::new(store);
+        let state = store.state();
         let set = |set: &wire::VoterSet| set.replicas.iter().copied().map(ReplicaId).collect();
-        let voters = membership.configs.iter().map(set).collect();
-        let (range, is_frozen, newest) =
-            store.state(|state| (state.range.clone(), ShardState::is_frozen(state), state.highest_stamp));
-        let last = state.last.unwrap_or(LogPoint { term: 0, index: 0 });
-        let node = self.member.node;
-        Ok(SalvagedReplica { node, shard, replica, last, voters, range, is_frozen, newest, splits, store })
+        let rows =
+            state.range.as_ref().map(|range| Combination::new(range, vec![store.clone()])).transpose()?;
+        Ok(SalvagedReplica {
+            node: self.node,
+            shard: self.shard,
+            replica: self.replica,
+            last: self.log.last.unwrap_or(LogPoint { term: 0, index: 0 }),
+            voters: store.membership().configs.iter().map(set).collect(),
+            range: state.range.clone(),
+            is_frozen: state.is_frozen(),
+            newest: state.highest_stamp,
+            splits,
+            unknown: rows.iter().flat_map(|rows| rows.missing()).cloned().collect(),
+            set_aside: damage_reason(&**self.disk, self.shard, self.replica)?,
+            store: store.clone(),
+            rows,
+        })
+    }
+
+    /// The state on which the log is replayed. It is empty if the files are damaged and the log makes them unnecessary.
+    fn open_store(&self) -> Result<SalvagedStore, SalvageError> {
+        let dir = directory(self.shard, self.replica);
+        let whole_log_upto = self.log.last.filter(|_| self.log.purged.is_none()).map(|last| last.index);
+        match SalvagedStore::open(self.disk, &dir, self.shard, self.runs) {
+            Ok(store) if store.gaps().is_empty() || whole_log_upto < store.applied().map(|id| id.index) => {
+                Ok(store)
+            }
+            Err(error @ StoreError::Damaged { .. }) if whole_log_upto.is_none() => {
+                match self.disk.list(&dir)?.iter().any(|name| name.ends_with(RUN_SUFFIX)) {
+                    true => Err(SalvageError::DamagedManifest(error)),
+                    false => Err(SalvageError::DamagedFile(error)),
+                }
+            }
+            Ok(_) | Err(StoreError::Damaged { .. }) => Ok(SalvagedStore::empty(self.shard)),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 
@@ -187,23 +255,21 @@ fn split_at(payload: &CommittedPayload) -> Option<Key> {
 impl SalvagedReplica {
     /// The next page of rows in a range, with the key at which to continue.
     pub fn rows(&self, range: &KeyRange) -> Result<ScanPage, StoreError> {
-        let bounds = ScanOptions::newest(PAGE_ROWS, PAGE_BYTES);
-        self.store.range(range, &bounds)
+        self.rows.as_ref().map_or(Ok(ScanPage::default()), |rows| rows.rows(range))
     }
 
     /// The outcome of a transaction, if this replica knows it.
     pub fn txn_outcome(&self, id: TxnId) -> Option<TxnOutcome> {
-        self.store.with_full_state(|state| state.txns.ended(id).cloned())
+        self.store.state().txns.ended(id).cloned()
     }
 
     /// The pending writes of unresolved transactions: transaction ID, primary key, locked key, and the value
     /// to write.
     pub fn pending_writes(&self) -> Vec<(TxnId, Key, Key, PendingVersion)> {
-        self.store.with_full_state(|state| {
-            let primary = |id: TxnId| state.txns.part(id).map(|part| part.home.clone());
-            let held = state.txns.held();
-            held.filter_map(|(key, held)| Some((held.by, primary(held.by)?, key.clone(), held.draft.clone())))
-                .collect()
-        })
+        let txns = &self.store.state().txns;
+        let primary = |id: TxnId| txns.part(id).map(|part| part.home.clone());
+        txns.held()
+            .filter_map(|(key, held)| Some((held.by, primary(held.by)?, key.clone(), held.draft.clone())))
+            .collect()
     }
 }

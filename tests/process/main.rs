@@ -44,6 +44,7 @@ mod read_backup;
 mod redis;
 mod redis_types;
 mod revocation;
+mod salvage;
 mod saved_files;
 mod soak;
 mod travel;

@@ -37,6 +37,20 @@ def running(command: list[str], log: Path, ready: str, env: Mapping[str, str] | 
             process.kill()
 
 
+class Network:
+    """Where the nodes run. This network is the loopback interface; `namespaces.py` has another."""
+
+    def host(self, number: int) -> str:
+        return "127.0.0.1"
+
+    def at_node(self, number: int) -> contextlib.AbstractContextManager[None]:
+        """Processes and sockets that the thread creates in this context are on the node's machine."""
+        return contextlib.nullcontext()
+
+
+LOOPBACK = Network()
+
+
 @dataclass
 class Cluster:
     nomad: str
@@ -47,6 +61,10 @@ class Cluster:
     memory: str
     # More environment variables for the nodes.
     env: Mapping[str, str] | None = None
+    network: Network = LOOPBACK
+
+    def http_address(self, number: int) -> str:
+        return f"{self.network.host(number)}:{self.http_ports[number]}"
 
     def command(self, *args: object) -> list[str]:
         return [self.nomad, "-q", "-c", str(self.folder / "0" / "admin.toml"), *map(str, args)]
@@ -65,8 +83,8 @@ class Cluster:
     def metric(self, name: str) -> float:
         """Sums all series that start with `name` over all nodes."""
         total = 0.0
-        for port in self.http_ports:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+        for number in range(len(self.http_ports)):
+            with urllib.request.urlopen(f"http://{self.http_address(number)}/metrics") as response:
                 lines = response.read().decode().splitlines()
             total += sum(float(line.split()[-1]) for line in lines if line.startswith(name))
         return total
@@ -85,7 +103,7 @@ class Cluster:
         number = len(self.pids)
         self.redis_ports.append(free_port())
         self.http_ports.append(free_port())
-        command = [*flags, "--listen", f"127.0.0.1:{listen_port}"]
+        command = [*flags, "--listen", f"{self.network.host(number)}:{listen_port}"]
         if number == 0:
             command += ["--bootstrap"]
         else:
@@ -101,9 +119,10 @@ class Cluster:
 
     def _serve(self, stack: contextlib.ExitStack, number: int, flags: list[str]) -> int:
         command = [self.nomad, "serve", "--data", str(self.folder / str(number)), "--no-context", *flags]
-        command += ["--memory", self.memory, "--http", f"127.0.0.1:{self.http_ports[number]}"]
+        command += ["--memory", self.memory, "--http", self.http_address(number)]
         command += ["--redis", f"127.0.0.1:{self.redis_ports[number]}", "--redis-user", "admin"]
-        return stack.enter_context(running(command, self.folder / f"{number}.log", "ready:", self.env))
+        with self.network.at_node(number):
+            return stack.enter_context(running(command, self.folder / f"{number}.log", "ready:", self.env))
 
 
 def disk_bytes(folder: Path, suffix: str = "") -> int:
@@ -124,10 +143,11 @@ def start_cluster(
     *bootstrap: str,
     memory: str = "2GiB",
     env: Mapping[str, str] | None = None,
+    network: Network = LOOPBACK,
 ) -> Cluster:
     """Starts a cluster that lasts as long as `stack`. `bootstrap` has more flags for the first node."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    cluster = Cluster(nomad, folder, [], [], [], memory, env)
+    cluster = Cluster(nomad, folder, [], [], [], memory, env, network)
     cluster.start_node(stack, *bootstrap)
     for _ in range(1, nodes):
         cluster.start_node(stack)

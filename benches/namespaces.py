@@ -1,0 +1,81 @@
+"""Gives each node of a benchmark its own network namespace. Needs Linux, root and iproute2, and nftables for loss.
+
+A further namespace holds the clients and a bridge, to which each node has a veth pair. The namespaces have no names and
+no route to the machine's network. The kernel removes them, with their devices and firewall rules, when their last
+process ends.
+"""
+
+import contextlib
+import ctypes
+import os
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from local_cluster import Network
+
+CLONE_NEWNET = 0x4000_0000
+# The namespace of the calling thread.
+CURRENT = "/proc/thread-self/ns/net"
+SUBNET = "10.77.0"
+
+
+def call_libc(function: str, *args: int) -> None:
+    """Python has `os.setns` and `os.unshare` only from version 3.12."""
+    if getattr(ctypes.CDLL(None, use_errno=True), function)(*args) != 0:
+        raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
+
+
+@contextlib.contextmanager
+def inside(namespace: int | None) -> Iterator[None]:
+    """Moves the calling thread into the namespace with this file descriptor, or into a new one."""
+    with open(CURRENT, "rb") as previous:
+        if namespace is None:
+            call_libc("unshare", CLONE_NEWNET)
+        else:
+            call_libc("setns", namespace, CLONE_NEWNET)
+        try:
+            yield
+        finally:
+            call_libc("setns", previous.fileno(), CLONE_NEWNET)
+
+
+def ip(*commands: str) -> None:
+    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+
+
+@dataclass
+class Namespaces(Network):
+    # The file descriptor of each node's namespace.
+    nodes: list[int]
+
+    def host(self, number: int) -> str:
+        return f"{SUBNET}.{number + 1}"
+
+    def at_node(self, number: int) -> contextlib.AbstractContextManager[None]:
+        return inside(self.nodes[number])
+
+    def drop_packets(self, share: float) -> None:
+        """Makes each node drop this share of the packets that it receives."""
+        rule = f'iifname "uplink" numgen random mod 1000000 < {round(share * 1_000_000)} drop'
+        table = f"table ip loss {{\nchain input {{\ntype filter hook input priority 0\n{rule}\n}}\n}}\n"
+        for number in range(len(self.nodes)):
+            with self.at_node(number):
+                subprocess.run(["nft", "-f", "-"], input=table, text=True, check=True)
+
+
+def enter_namespaces(stack: contextlib.ExitStack, nodes: int) -> Namespaces:
+    """Creates the network, and keeps the calling thread in the namespace of the clients as long as `stack` lasts."""
+    network = Namespaces([])
+    stack.enter_context(inside(None))
+    ip("link set lo up", "link add switch type bridge", f"address add {SUBNET}.254/24 dev switch", "link set switch up")
+    for number in range(nodes):
+        with inside(None):
+            network.nodes.append(stack.enter_context(open(CURRENT, "rb")).fileno())
+        peer = f"uplink netns /proc/{os.getpid()}/fd/{network.nodes[number]}"
+        ip(f"link add node{number} type veth peer name {peer}", f"link set node{number} master switch up")
+        with network.at_node(number):
+            ip("link set lo up", f"address add {network.host(number)}/24 dev uplink")
+            # Without this, a batch of UDP datagrams crosses the link as one packet, and is dropped as one.
+            ip("link set uplink gso_max_segs 1 up")
+    return network

@@ -91,6 +91,15 @@ groups:
           description: Another failure can stop these shards. Start the missing node, or add one.
           runbook: nomad shard ls
 
+      - alert: NodeNomadShardJobStalled
+        expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="job_stalled"}) > 0
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value }} shard jobs of {{ $labels.job }} make no progress"
+          description: A repair, migration, split or merge is stuck. The command names the shard and the cause.
+          runbook: nomad doctor
+
       - alert: NodeNomadFrequentElections
         expr: |-
           max by (job, shard) (

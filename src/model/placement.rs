@@ -311,7 +311,20 @@ pub fn plan_within(
     liveness: &Liveness,
     limits: Limits,
 ) -> Vec<Proposal> {
+    plan_avoiding(map, settings, liveness, limits, &BTreeSet::new())
+}
+
+/// Like [`plan_within`], but the `avoided` nodes get no new vote in the meta shard, and no replica except to rebuild
+/// their own.
+pub(crate) fn plan_avoiding(
+    map: &ShardMap,
+    settings: &Settings,
+    liveness: &Liveness,
+    limits: Limits,
+    avoided: &BTreeSet<NodeId>,
+) -> Vec<Proposal> {
     let mut planner = Planner::new(map, settings, liveness, limits);
+    planner.avoided.clone_from(avoided);
     let idle = |shard: &&Shard| map.job(shard.id).is_none();
     let meta = map.shard(ShardId::META).filter(idle).and_then(|shard| planner.plan_meta_shard(shard));
     let users = map.shards().filter(|shard| shard.id != ShardId::META).filter(idle);
@@ -355,6 +368,7 @@ struct Planner<'a> {
     incoming: BTreeMap<NodeId, usize>,
     /// The number of migrations away from each node. Other jobs are not counted.
     outgoing: BTreeMap<NodeId, usize>,
+    avoided: BTreeSet<NodeId>,
 }
 
 impl<'a> Planner<'a> {
@@ -371,6 +385,7 @@ impl<'a> Planner<'a> {
             kept: 0,
             incoming: BTreeMap::new(),
             outgoing: BTreeMap::new(),
+            avoided: BTreeSet::new(),
         };
         for job in map.jobs().filter(|job| job.shard != ShardId::META.0) {
             let runs = usize::from(!is_idle_migration(job));
@@ -616,6 +631,7 @@ impl<'a> Planner<'a> {
 
     fn can_receive(&self, shard: &Shard, node: NodeId) -> bool {
         self.liveness.silent_ms(node) <= TARGET_SILENT_MAX_MS
+            && !self.avoided.contains(&node)
             && shard.replica_on(node).is_none()
             && self.liveness.disk_shortfall(node, shard.id).is_none()
     }

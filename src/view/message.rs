@@ -44,6 +44,7 @@ pub enum Topic {
     /// The number of nodes to add.
     NodeCount,
     HotShard(ShardId),
+    StalledJob(ShardId),
     /// A background task, by its kind and its subject or node.
     Worker(String, String),
 }

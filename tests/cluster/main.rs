@@ -57,6 +57,7 @@ mod schema;
 mod slow_requests;
 mod sole_voter;
 mod split;
+mod stalled_jobs;
 mod storage;
 mod strict_reads;
 mod transactions;

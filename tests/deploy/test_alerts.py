@@ -114,6 +114,12 @@ CASES = [
         series("nodenomad_shards_under_replicated", "2x7 0x9"),
     ),
     Case(
+        "ShardJobStalled",
+        6,
+        series("nodenomad_cluster_problems", "1x9", kind="job_stalled"),
+        series("nodenomad_cluster_problems", "1x3 0x6", kind="job_stalled") | leaderless("1x9"),
+    ),
+    Case(
         "FrequentElections",
         10,
         series("nodenomad_shard_term", "1+1x10", shard="1"),

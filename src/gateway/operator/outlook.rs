@@ -146,6 +146,9 @@ impl Outlook {
             Topic::HotShard(id) => {
                 HealthProblem { shards: vec![ShardName(id.0)], ..plain(format!("capacity/{id}")) }
             }
+            Topic::StalledJob(id) => {
+                HealthProblem { shards: vec![ShardName(id.0)], ..plain(format!("{id}/stalled-job")) }
+            }
             // The schedule and the log can fail at the same time, and their commands tell them apart.
             Topic::Backups | Topic::Summary => plain(message.hint.replace("nomad ", "").replace(' ', "/")),
         }

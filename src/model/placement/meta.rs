@@ -29,7 +29,9 @@ impl Planner<'_> {
         let belongs = |replica: &&Replica| {
             !matches!(self.fault(replica), Some(Reason::Leave | Reason::Retired | Reason::Damaged))
         };
-        let stay: Vec<&Replica> = shard.replicas.iter().filter(belongs).collect();
+        let can_vote =
+            |replica: &&Replica| replica.role == Role::Voter || !self.avoided.contains(&replica.node);
+        let stay: Vec<&Replica> = shard.replicas.iter().filter(belongs).filter(can_vote).collect();
         let out = shard.replicas.iter().find(|replica| !belongs(replica));
         let absent = |node: &&Node| shard.replica_on(node.id).is_none() && self.can_receive(shard, node.id);
         let add = match out.map(|out| (self.fault(out), out.node)) {

@@ -6,6 +6,8 @@
 
 pub mod checks;
 
+mod stalled_jobs;
+
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::{NodeId, ShardId};
@@ -48,6 +50,7 @@ pub enum ProblemKind {
     SecondCluster,
     ShardWithoutLeader,
     ShardUnderReplicated,
+    JobStalled,
 }
 
 /// What has a problem, and how to describe that.
@@ -69,6 +72,7 @@ impl ProblemKind {
         (ProblemKind::SecondCluster, "second_cluster"),
         (ProblemKind::ShardWithoutLeader, "shard_without_leader"),
         (ProblemKind::ShardUnderReplicated, "shard_under_replicated"),
+        (ProblemKind::JobStalled, "job_stalled"),
     ];
 
     pub fn count_in(self, problems: &[Problem]) -> u64 {
@@ -100,6 +104,7 @@ pub fn find(evidence: Evidence<'_>) -> Vec<Problem> {
         problems.extend(disk_full(node));
     }
     problems.extend(checks::problems(evidence.observed.values().copied()));
+    problems.extend(stalled_jobs::find(evidence));
     for shard in shards {
         problems.extend(without_leader(shard));
         problems.extend(under_replicated(shard, shard.target_voters(replicas, nodes.len() as u64)));

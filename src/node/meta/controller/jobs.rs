@@ -1,12 +1,14 @@
 //! Executes jobs: runs the next step of each job, one job at a time.
 //!
-//! No state is kept between steps, except the progress that is shown to operators ([`super::progress`]).
+//! No state is kept between steps, except the progress that is shown to operators ([`super::progress`]), and the
+//! timers that detect stalled jobs.
 
 use std::collections::BTreeMap;
 
 use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::LeaderReport;
-use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::stall::Sample;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{JobRecord, Membership};
 use nodenomad_net::wire::{PlacementReply, PlacementStep, Throttle, placement_step};
@@ -21,6 +23,7 @@ impl Controller {
         round: &ControllerRound<'_>,
         leaders: &BTreeMap<ShardId, LeaderReport<'_>>,
     ) -> Result<bool, MetaError> {
+        self.report_stalled_jobs(round);
         // Merges go first, because client requests may be blocked until a merge ends.
         let (merges, others): (Vec<_>, Vec<_>) =
             round.cluster.map.jobs().partition(|job| job.merge.is_some());
@@ -48,12 +51,15 @@ impl Controller {
             return Ok(false);
         };
         if let Some(split) = &job.split {
-            return Box::pin(self.drive_split(round, (job, split), stamp, leader)).await.map(|()| false);
+            Box::pin(self.drive_split(round, (job, split), stamp, leader)).await?;
+        } else if let Some(merge) = &job.merge {
+            Box::pin(self.drive_merge(round, (job, merge))).await?;
+        } else {
+            return self.drive_membership_change(round, job, stamp, leader).await;
         }
-        if let Some(merge) = &job.merge {
-            return Box::pin(self.drive_merge(round, (job, merge))).await.map(|()| false);
-        }
-        self.drive_membership_change(round, job, stamp, leader).await
+        let waits_for = self.state.progress.get(MigrationId(job.id)).and_then(|progress| progress.waits_for);
+        self.state.stalls.record(round, job, Sample::of_resharding(waits_for));
+        Ok(false)
     }
 
     /// Sends a step to the shard's leader, or only requests the shard's status if `step` is `None`.

@@ -14,12 +14,13 @@ use nodenomad_model::job::membership_change::{self, Observation, Step};
 use nodenomad_model::job::migration;
 use nodenomad_model::job::shard_record;
 use nodenomad_model::job::verify::DigestReport;
+use nodenomad_model::stall::Sample;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Direction, JobPhase, JobRecord, Membership, Migration, ReplicaRecord, VoterSet};
 use nodenomad_net::wire::{NodeStatus, PlacementReply, ReplicaStatus, Throttle, placement_step};
 
-use super::{Controller, ControllerRound};
+use super::{Controller, ControllerRound, stalls};
 
 /// Maximum number of undo steps that run back to back: transfer leadership, change the voters, record the
 /// change, remove the leftover replica, and finish.
@@ -87,6 +88,10 @@ impl Controller {
         };
         let step = membership_change::next(job, observation.as_ref());
         self.state.progress.observe(job, reply.as_ref(), &step);
+        let sample = Sample::of_membership_change(job, observation.as_ref(), &step, |replica| {
+            stalls::transfer(reply.as_ref(), replica)
+        });
+        self.state.stalls.record(round, job, sample);
         let (Some(leader), Some(reply)) = (leader, reply) else { return Ok(StepResult::default()) };
         if let Some(leader_step) = to_leader_step(&step) {
             tracing::debug!(%shard, step = ?leader_step, "placement step");

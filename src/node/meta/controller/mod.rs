@@ -15,6 +15,7 @@
 //! | place replicas on nodes | [`placement`] | `placement` |
 //! | record the labels of nodes; move idle shards to the cold tier | [`labels`], [`tiering`] | `label`, `tiering` |
 //! | execute jobs: membership changes, splits and merges | [`jobs`], [`membership_changes`], [`splits`], [`merges`] | `job` |
+//! | report stalled jobs, and end those that block a repair | `stalls` | `stall` |
 //! | run operators' migrations and plans | [`migrations`], [`plans`] | `job::migration`, `job::plan` |
 //! | split and merge shards automatically | [`sizing`] | `sizing` |
 //! | change data classes, and split shards at their prefixes | [`classes`] | `class` |
@@ -43,6 +44,7 @@
 
 pub mod placement_client;
 pub mod progress;
+mod stalls;
 pub mod admin;
 pub mod fences;
 pub mod data_job_plans;
@@ -102,6 +104,7 @@ use placement_client::PlacementClient;
 use progress::ProgressTracker;
 use sizing::ShardSizer;
 use splits::lost_child_replicas;
+use stalls::StallTracker;
 use tiering::UsageTracker;
 use upgrade::UpgradeTracker;
 
@@ -131,6 +134,7 @@ pub struct Controller {
 #[derive(Default)]
 pub struct ControllerState {
     progress: ProgressTracker,
+    stalls: StallTracker,
     sizer: ShardSizer,
     usage: UsageTracker,
     balancer: LeaderBalancer,

@@ -1,5 +1,6 @@
 //! Replica placement: starts the jobs that [`nodenomad_model::placement`] proposes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,6 +11,7 @@ use crate::meta::view::ClusterMetadata;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::migration::Move;
 use nodenomad_model::placement::{self, Limits, Liveness, Proposal, Reason};
+use nodenomad_model::stall::repair::{self, Planning};
 use nodenomad_model::system::Counter;
 use nodenomad_model::time::Timestamp;
 
@@ -34,14 +36,20 @@ impl Controller {
     ) -> Result<bool, MetaError> {
         let (cluster, liveness) = (round.cluster, round.liveness);
         self.close_delaying_undo_windows(round).await?;
-        let mut proposals = placement::plan(&cluster.map, &cluster.settings, liveness);
+        let avoided = self.state.stalls.avoided(round);
+        let planning =
+            Planning { map: &cluster.map, settings: &cluster.settings, liveness, avoided: &avoided };
+        let mut proposals = repair::plan(planning);
+        if proposals.is_empty() {
+            self.end_blocking_jobs(round, planning).await?;
+        }
         // Only one shard at a time moves between tiers.
         if proposals.is_empty() && !has_plan && self.change_next_tier(round).await? {
             return Ok(true);
         }
         // Do not rebalance during a plan, because the plan was computed for the current placement.
         if proposals.is_empty() && !has_plan {
-            proposals = self.rebalance_proposals(cluster, liveness)?;
+            proposals = self.rebalance_proposals(cluster, liveness, &avoided)?;
         }
         let has_started = !proposals.is_empty();
         for proposal in proposals {
@@ -69,6 +77,7 @@ impl Controller {
         &self,
         cluster: &ClusterMetadata,
         liveness: &Liveness,
+        avoided: &BTreeSet<NodeId>,
     ) -> Result<Vec<Proposal>, MetaError> {
         let (map, settings) = (&cluster.map, &cluster.settings);
         let cached = *self.state.rebalance_cache.0.lock();
@@ -78,7 +87,8 @@ impl Controller {
             return Ok(Vec::new());
         }
         let pinned = self.recently_reverted()?;
-        let proposals = placement::rebalance(map, settings, liveness, &pinned, Limits::of(settings));
+        let mut proposals = placement::rebalance(map, settings, liveness, &pinned, Limits::of(settings));
+        proposals.retain(|proposal| proposal.add.is_none_or(|node| !avoided.contains(&node)));
         if proposals.is_empty() {
             *self.state.rebalance_cache.0.lock() = Some((map.version(), Instant::now()));
         }

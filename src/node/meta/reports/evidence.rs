@@ -9,7 +9,7 @@ use super::NodeReports;
 impl NodeReports {
     /// Returns what this node observes now.
     pub fn own_evidence(&self) -> NodeEvidence {
-        NodeEvidence { node: self.node().0, findings: self.findings() }
+        NodeEvidence { node: self.node().0, findings: self.findings(), stalled_jobs: self.stalled_jobs() }
     }
 
     /// Records the observations of a node whose report has just been recorded.

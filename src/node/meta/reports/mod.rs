@@ -13,6 +13,7 @@ pub mod traffic;
 pub mod history;
 mod findings;
 mod evidence;
+mod stalled_jobs;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -116,6 +117,7 @@ struct ReceivedReports {
     nodes: BTreeMap<NodeId, (Instant, Arc<NodeStatus>)>,
     workers: BTreeMap<NodeId, Vec<WorkerStatus>>,
     evidence: BTreeMap<NodeId, NodeEvidence>,
+    stalled_jobs: Vec<trailer::StalledJob>,
     traffic: TrafficStats,
     history: ActivityHistory,
 }

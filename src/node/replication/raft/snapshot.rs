@@ -70,7 +70,7 @@ use runs::ManifestDigest;
 use stream::{ChunkSender, PAUSE_POLL_INTERVAL, fits, is_low_on_space, with_timeout};
 use tree::OutgoingFile;
 
-pub use stream::{FILE_MAX_BYTES, TransferError};
+pub use stream::{FILE_MAX_BYTES, TransferError, installation_time};
 
 /// How often a receiver without disk space is asked again.
 const SPACE_QUERY_EVERY: Duration = Duration::from_secs(2);

@@ -142,7 +142,7 @@ impl ChunkSender<'_> {
     /// Ends the stream, waits for the installation, and returns the receiver's vote.
     pub async fn finish(mut self) -> Result<Vote, TransferError> {
         with_timeout(self.stream.finish()).await??;
-        let installation = Duration::from_secs(self.progress.total_bytes / INSTALL_MIN_BYTES_PER_S);
+        let installation = installation_time(self.progress.total_bytes);
         let reply: wire::SnapshotReply = self.response_within(STALL_TIMEOUT + installation).await?;
         match (reply.failure, reply.vote) {
             (Some(failure), _) => Err(TransferError::Refused(failure.message)),
@@ -162,6 +162,11 @@ impl ChunkSender<'_> {
         }
         Ok(())
     }
+}
+
+/// How long a receiver is allowed to verify and install a snapshot of `bytes`.
+pub fn installation_time(bytes: u64) -> Duration {
+    Duration::from_secs(bytes / INSTALL_MIN_BYTES_PER_S)
 }
 
 async fn read_ahead(

@@ -220,6 +220,35 @@ impl Peers {
         self.0.state.lock().refusing.len()
     }
 
+    /// Returns true if an open control connection reaches `node` at exactly this address.
+    #[doc(hidden)]
+    pub fn is_connected_at(&self, node: NodeId, address: &Address) -> bool {
+        let Some(slot) = self.0.state.lock().slots.get(&(node, Class::Control)).cloned() else {
+            return false;
+        };
+        let is_open = slot
+            .slot_state
+            .try_lock()
+            .is_ok_and(|state| state.caller.as_ref().is_some_and(|caller| !caller.is_closed()));
+        is_open && slot.found_at.lock().as_ref() == Some(address)
+    }
+
+    /// Checks that `node` authenticates at `address`, with a new connection and without a fallback.
+    #[doc(hidden)]
+    pub async fn test_address(&self, node: NodeId, address: &Address) -> Result<(), ConnectError> {
+        let connect = self.0.transport.connect(address, Class::Control, Some(node));
+        // The transport's own timeout does not cover name resolution.
+        let connected =
+            timeout(Duration::from_millis(2 * CONNECT_TIMEOUT_MS), connect).await.map_err(|elapsed| {
+                ConnectError::Unreachable {
+                    address: address.to_string(),
+                    source: io::Error::from(elapsed).into(),
+                }
+            })?;
+        connected?.close("the address works");
+        Ok(())
+    }
+
     fn slot(&self, node: NodeId, class: Class) -> Result<Arc<ConnectionSlot>, ConnectError> {
         let mut state = self.0.state.lock();
         if let Some(slot) = state.slots.get(&(node, class)) {

@@ -42,7 +42,6 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::http::{self, HttpLimits};
 use nodenomad_net::listener::{ConnectionLimits, Listener};
 
-use super::isolation::Isolation;
 use super::metrics::Metrics;
 use super::readiness::Readiness;
 use super::serve::NodeRequestHandler;
@@ -113,7 +112,6 @@ pub struct ProbedNode {
     pub requests: Arc<NodeRequestHandler>,
     pub wal: Wal,
     pub metrics: Arc<Metrics>,
-    pub isolation: Isolation,
 }
 
 impl ProbedNode {
@@ -136,7 +134,7 @@ impl ProbedNode {
     /// The response of `/servingz`.
     pub fn serving(&self, holds: &Readiness) -> (StatusCode, String) {
         let ready = self.ready(holds);
-        match self.isolation.duration() {
+        match self.requests.heartbeats.isolated_for() {
             _ if ready.0 != StatusCode::OK => ready,
             Some(duration) => {
                 unavailable(&format!("the node has reached no quorum for {} s", duration.as_secs()))

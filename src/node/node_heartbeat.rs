@@ -4,7 +4,10 @@
 //! quarter of a core. A group that has been idle for `hibernate_after_ms` therefore sleeps: its replicas stop
 //! ticking ([`crate::raft::group`] describes the states of one replica). Failure detection, which the ticks
 //! did per group, is instead done once per pair of nodes by the *node heartbeat*, a call made twice a second
-//! between nodes that share a shard.
+//! from each member to every other.
+//!
+//! Node heartbeats are also the evidence of partial failures. The submodules `links`, `address` and `lag` derive which
+//! links are down, which addresses are unreachable and which voters make no progress. `evidence` has their interface.
 //!
 //! ## Falling asleep
 //!
@@ -66,11 +69,15 @@
 //! - A follower sleeps only at its own leader's request, and only when it has caught up: guarded by
 //!   `cluster::idle::follower_hibernates_only_on_a_valid_request_from_its_leader`.
 //!
-//! Node heartbeats also synchronize clocks ([`super::clock`]), and are sent to the members of the meta shard
-//! for that purpose.
+//! Node heartbeats also synchronize clocks ([`super::clock`]).
 //!
 //! The protocol relies on the ordering of the control connection: a Raft heartbeat sent before a node
 //! heartbeat arrives before it. It makes no decision that belongs to Raft.
+
+mod links;
+mod address;
+mod lag;
+mod evidence;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -89,16 +96,24 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
+use nodenomad_net::trailer::{self, HeartbeatReplyTrailer, HeartbeatTrailer};
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{NodeHeartbeat, NodeHeartbeatReply, QuiesceRequest, WakeRequest};
 
 use super::clock::{Clock, TimeReport};
 use super::disk_space::DiskSpace;
 use super::handshake::NodeHandshake;
+use super::isolation::Isolation;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::stall;
 use super::wal::Wal;
+use address::AddressTester;
+use lag::VoterLag;
+use links::{Links, Loss};
+
+pub use address::{AddressState, OwnAddress};
+pub use links::PeerLinks;
 
 /// The interval between node heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -122,6 +137,20 @@ const NODES_MAX: usize = 10_000;
 #[derive(Clone)]
 pub struct NodeHeartbeats(Arc<Shared>);
 
+/// The components that the heartbeats use.
+pub struct HeartbeatDeps {
+    pub node: NodeId,
+    /// This node's advertised address.
+    pub advertise: String,
+    pub handshake: NodeHandshake,
+    pub shards: Shards,
+    pub wal: Wal,
+    pub disk_space: Arc<DiskSpace>,
+    pub clock: Clock,
+    pub peers: Peers,
+    pub exec: Exec,
+}
+
 struct Shared {
     node: NodeId,
     handshake: NodeHandshake,
@@ -130,6 +159,11 @@ struct Shared {
     disk_space: Arc<DiskSpace>,
     clock: Clock,
     peer_states: Mutex<BTreeMap<NodeId, PeerState>>,
+    links: Mutex<Links>,
+    own_address: OwnAddress,
+    address_tester: AddressTester,
+    lag: Mutex<VoterLag>,
+    isolation: Mutex<Isolation>,
 }
 
 #[derive(Clone, Copy)]
@@ -144,6 +178,8 @@ struct PeerState {
     round_trips: [Duration; RTT_SAMPLES],
     /// The node has been logged as unresponsive.
     is_outage_logged: bool,
+    /// The node shares a user shard with this node, or votes in the meta shard.
+    is_partner: bool,
 }
 
 impl PeerState {
@@ -160,6 +196,7 @@ impl PeerState {
             has_spare_space: false,
             round_trips: [Duration::ZERO; RTT_SAMPLES],
             is_outage_logged: false,
+            is_partner: false,
         }
     }
 
@@ -190,14 +227,8 @@ struct Outgoing {
 }
 
 impl NodeHeartbeats {
-    pub fn new(
-        node: NodeId,
-        handshake: NodeHandshake,
-        shards: Shards,
-        wal: Wal,
-        disk_space: Arc<DiskSpace>,
-        clock: Clock,
-    ) -> NodeHeartbeats {
+    pub fn new(deps: HeartbeatDeps) -> NodeHeartbeats {
+        let HeartbeatDeps { node, advertise, handshake, shards, wal, disk_space, clock, peers, exec } = deps;
         NodeHeartbeats(Arc::new(Shared {
             node,
             handshake,
@@ -206,6 +237,11 @@ impl NodeHeartbeats {
             disk_space,
             clock,
             peer_states: Mutex::default(),
+            links: Mutex::new(Links::new()),
+            own_address: OwnAddress::new(advertise),
+            address_tester: AddressTester::new(peers, exec),
+            lag: Mutex::default(),
+            isolation: Mutex::default(),
         }))
     }
 
@@ -242,19 +278,30 @@ impl NodeHeartbeats {
 
     /// The round-trip time to each node, including processing on both sides. A connected node that does not
     /// respond in time is reported as [`RESPONSE_TIMEOUT`].
+    pub fn all_round_trips(&self) -> Vec<(NodeId, Duration)> {
+        self.round_trips_to(|_| true)
+    }
+
+    /// Like [`Self::all_round_trips`], for the nodes that share a user shard with this node or vote in the meta shard.
     pub fn round_trips(&self) -> Vec<(NodeId, Duration)> {
+        self.round_trips_to(|state| state.is_partner)
+    }
+
+    fn round_trips_to(&self, is_wanted: fn(&PeerState) -> bool) -> Vec<(NodeId, Duration)> {
         let round_trip = |state: &PeerState| {
             let shortest = state.round_trips.into_iter().filter(|took| !took.is_zero()).min()?;
             Some(if state.responded_at.elapsed() < SILENT_AFTER { shortest } else { RESPONSE_TIMEOUT })
         };
         let states = self.0.peer_states.lock();
-        states.iter().filter_map(|(node, state)| Some((*node, round_trip(state)?))).collect()
+        let wanted = states.iter().filter(|(_, state)| is_wanted(state));
+        wanted.filter_map(|(node, state)| Some((*node, round_trip(state)?))).collect()
     }
 
-    /// The longest round-trip time among responsive nodes that have enough samples.
+    /// The longest round-trip time among responsive partners that have enough samples.
     fn longest_round_trip(&self) -> Duration {
         let states = self.0.peer_states.lock();
-        let shortest = states.values().filter_map(|state| state.round_trips.into_iter().min());
+        let partners = states.values().filter(|state| state.is_partner);
+        let shortest = partners.filter_map(|state| state.round_trips.into_iter().min());
         shortest.filter(|took| *took < RESPONSE_TIMEOUT).max().unwrap_or_default()
     }
 
@@ -335,8 +382,14 @@ impl NodeHeartbeats {
         }
     }
 
-    /// Runs the heartbeat loop forever.
-    pub async fn run(self, peers: Peers, exec: Exec, settings: watch::Receiver<Settings>) {
+    /// Runs the heartbeat loop forever. `members` returns the current members.
+    pub async fn run(
+        self,
+        peers: Peers,
+        exec: Exec,
+        settings: watch::Receiver<Settings>,
+        members: impl Fn() -> Vec<NodeId>,
+    ) {
         let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut exchange = None::<tokio::task::JoinHandle<()>>;
@@ -350,6 +403,10 @@ impl NodeHeartbeats {
                 _ = ticks.tick() => true,
                 () = replica_is_waking => false,
             };
+            if is_tick {
+                let reaches_quorum = self.reaches_quorum();
+                self.0.isolation.lock().record(reaches_quorum);
+            }
             if stall::stalled(&self.0.wal).is_some() {
                 continue;
             }
@@ -359,7 +416,8 @@ impl NodeHeartbeats {
                 let after_ms = settings.borrow().hibernate_after_ms;
                 let after_ms = if fault(Point::EarlySleep) { 1 } else { after_ms };
                 let after = (after_ms > 0).then(|| Duration::from_millis(after_ms));
-                let outgoing = self.prepare(after, &mut wake_requests).await;
+                let mut outgoing = self.prepare(after, &mut wake_requests).await;
+                self.start_round(&mut outgoing, members());
                 exchange = Some(exec.spawn(self.clone().exchange(peers.clone(), outgoing)));
             }
             for (node, rouse) in wake_requests {
@@ -394,7 +452,7 @@ impl NodeHeartbeats {
         wake_requests
     }
 
-    /// Builds the next round of heartbeats, and wakes sleeping replicas whose leader's node is silent. A
+    /// Builds the heartbeats to the partners, and wakes sleeping replicas whose leader's node is silent. A
     /// `sleep_after` of `None` disables hibernation.
     async fn prepare(&self, sleep_after: Option<Duration>, wake_requests: &mut WakeRequests) -> Outgoing {
         let mut outgoing = Outgoing::default();
@@ -437,7 +495,6 @@ impl NodeHeartbeats {
         for node in self.time_sources().into_iter().flatten() {
             outgoing.messages.entry(node).or_insert_with(|| self.0.handshake.heartbeat_for(node));
         }
-        self.track_nodes(outgoing.messages.keys().copied().collect());
         outgoing
     }
 
@@ -460,18 +517,24 @@ impl NodeHeartbeats {
         }
     }
 
-    /// Tracks exactly these nodes. The silence of a newly tracked node is measured from now.
-    fn track_nodes(&self, nodes: BTreeSet<NodeId>) {
+    /// Adds heartbeats for the members that are not partners, and tracks exactly the receivers. The silence of a newly
+    /// tracked node is measured from now.
+    fn start_round(&self, outgoing: &mut Outgoing, members: Vec<NodeId>) {
+        let partners: BTreeSet<NodeId> = outgoing.messages.keys().copied().collect();
+        for node in members.into_iter().filter(|node| *node != self.0.node) {
+            outgoing.messages.entry(node).or_insert_with(|| self.0.handshake.heartbeat_for(node));
+        }
+        self.0.links.lock().start_round(outgoing.messages.keys().copied());
         let mut states = self.0.peer_states.lock();
-        states.retain(|node, _| nodes.contains(node));
-        for node in nodes {
-            states.entry(node).or_insert(PeerState::new());
+        states.retain(|node, _| outgoing.messages.contains_key(node));
+        for node in outgoing.messages.keys() {
+            states.entry(*node).or_insert(PeerState::new()).is_partner = partners.contains(node);
         }
     }
 
     async fn exchange(self, peers: Peers, outgoing: Outgoing) {
         let requests =
-            outgoing.messages.into_iter().map(|(node, heartbeat)| self.send(&peers, node, heartbeat));
+            outgoing.messages.into_iter().map(|(node, heartbeat)| self.measure(&peers, node, heartbeat));
         let mut agreed: BTreeMap<u64, usize> = BTreeMap::new();
         for reply in join_all(requests).await.into_iter().flatten() {
             for shard in reply.asleep {
@@ -484,9 +547,29 @@ impl NodeHeartbeats {
             replica.group.record_agreement(all);
         }
         self.synchronize_clock();
+        self.evaluate_round();
         for (node, peer) in self.0.peer_states.lock().iter_mut() {
             if peer.should_log_outage() {
                 tracing::warn!(%node, "peer node has not responded for {} s", LOG_OUTAGE_AFTER.as_secs());
+            }
+        }
+    }
+
+    /// Sends a periodic heartbeat, and records the result for its link.
+    async fn measure(
+        &self,
+        peers: &Peers,
+        node: NodeId,
+        heartbeat: NodeHeartbeat,
+    ) -> Option<NodeHeartbeatReply> {
+        match self.send(peers, node, heartbeat).await {
+            Ok((reply, trailer)) => {
+                self.0.links.lock().record_response(node, trailer);
+                Some(reply)
+            }
+            Err(loss) => {
+                self.0.links.lock().record_loss(node, loss);
+                None
             }
         }
     }
@@ -496,26 +579,30 @@ impl NodeHeartbeats {
         peers: &Peers,
         node: NodeId,
         heartbeat: NodeHeartbeat,
-    ) -> Option<NodeHeartbeatReply> {
+    ) -> Result<(NodeHeartbeatReply, HeartbeatReplyTrailer), Loss> {
+        let request =
+            trailer::encode(&heartbeat, &HeartbeatTrailer { address: self.0.own_address.address.clone() });
         let mut is_connected = false;
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, async {
-            let caller = peers.caller(node, Class::Control).await.ok()?;
+            let caller = peers.caller(node, Class::Control).await;
+            let caller = caller.map_err(|error| Loss::CannotConnect(links::describe(&error)))?;
             is_connected = true;
             let (begin, sent_ms) = (Instant::now(), self.0.clock.counter_ms());
-            let response = caller.call(kind::PULSE, heartbeat.encode_to_vec().into()).await.ok()?;
-            Some((response, sent_ms, begin.elapsed()))
+            let response = caller.call(kind::PULSE, request.into()).await.map_err(|_| Loss::Disconnected)?;
+            Ok::<_, Loss>((response, sent_ms, begin.elapsed()))
         });
-        // A timeout needs no error handling, because detecting silent nodes is the purpose of this call.
         let Ok(response) = response.await else {
             if let Some(peer) = self.0.peer_states.lock().get_mut(&node) {
                 peer.record_round_trip(if is_connected { RESPONSE_TIMEOUT } else { Duration::ZERO });
             }
-            return None;
+            return Err(if is_connected { Loss::Timeout } else { Loss::Connecting });
         };
         let (response, sent_ms, took) = response?;
-        let reply = NodeHeartbeatReply::decode(response).ok()?;
+        let trailer = HeartbeatReplyTrailer::decode(&response[..]).unwrap_or_default();
+        let reply = NodeHeartbeatReply::decode(response).map_err(|_| Loss::Rejected)?;
         if !self.0.handshake.handle_reply(node, &reply) || reply.incarnation == 0 {
-            return None; // the peer's disk is stalled, or one of the two nodes is excluded from the cluster
+            // The peer's disk is stalled, or one of the two nodes is excluded from the cluster.
+            return Err(Loss::Rejected);
         }
         self.0.clock.record_sample(
             node,
@@ -523,7 +610,7 @@ impl NodeHeartbeats {
             TimeReport { time_ms: reply.time_ms, wall_ms: reply.wall_ms },
         );
         self.on_response(node, reply.incarnation, reply.has_room, took).await;
-        Some(reply)
+        Ok((reply, trailer))
     }
 }
 

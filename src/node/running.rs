@@ -24,7 +24,6 @@ use super::formation::options::FormationDeps;
 use super::handover;
 use super::http::{HttpPort, ProbeServer, ProbedNode};
 use super::incarnation::IncarnationError;
-use super::isolation::Isolation;
 use super::member::Member;
 pub use super::member::StopReason;
 use super::meta::addresses::{self, AddressBook};
@@ -170,20 +169,15 @@ impl Node {
         });
     }
 
-    /// Starts to watch the node for its probes.
+    /// Returns the components that the probes read.
     pub fn start_probes(&self) -> ProbedNode {
-        let isolation = Isolation::default();
-        self.until_stopped(isolation.clone().watch(self.requests.heartbeats.clone()));
-        ProbedNode {
-            requests: self.requests.clone(),
-            wal: self.wal.clone(),
-            metrics: self.metrics.clone(),
-            isolation,
-        }
+        ProbedNode { requests: self.requests.clone(), wal: self.wal.clone(), metrics: self.metrics.clone() }
     }
 
-    /// Holds `readiness` until the rule of [`catch_up`] is met. The receiver completes when the node has caught up.
+    /// Holds `readiness` until the rule of [`catch_up`] is met, and whenever no peer reaches the node's address. The
+    /// receiver completes when the node has caught up.
     pub fn catch_up(&self, readiness: &Readiness) -> oneshot::Receiver<()> {
+        self.until_stopped(self.requests.heartbeats.own_address().gate(readiness.clone()));
         let (own, hold) = (self.member.node, readiness.hold("catching up"));
         let requests = self.requests.clone();
         let on_metadata = move || _ = requests.metadata_caught_up.set(());

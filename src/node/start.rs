@@ -59,7 +59,7 @@ use super::meta::split_children;
 use super::meta::trusted_keys::TrustedKeys;
 use super::meta::view::ClusterView;
 use super::metrics::{MetricSources, Metrics};
-use super::node_heartbeat::NodeHeartbeats;
+use super::node_heartbeat::{HeartbeatDeps, NodeHeartbeats};
 use super::pubsub::PubSub;
 use super::quorum;
 use super::raft::heartbeat::HeartbeatInterval;
@@ -272,14 +272,17 @@ fn prepare_requests(
         .map_err(WalError::from)?;
     deps.exec.spawn(disk_space.clone().watch());
     let counts = Arc::<RequestMetrics>::default();
-    let heartbeats = NodeHeartbeats::new(
-        deps.member.node,
-        handshake.clone(),
-        shards.clone(),
-        wal.clone(),
-        disk_space.clone(),
-        clock.clone(),
-    );
+    let heartbeats = NodeHeartbeats::new(HeartbeatDeps {
+        node: deps.member.node,
+        advertise: deps.advertise.clone(),
+        handshake: handshake.clone(),
+        shards: shards.clone(),
+        wal: wal.clone(),
+        disk_space: disk_space.clone(),
+        clock: clock.clone(),
+        peers: peers.clone(),
+        exec: deps.exec,
+    });
     let reports = NodeReports::new(ReportSources {
         node: deps.member.node,
         quic: deps.advertise.clone(),
@@ -390,6 +393,7 @@ fn admission(deps: &NodeDeps, opened: &OpenedNode, view: &ClusterView) -> JoinHa
         clock: opened.clock.clone(),
         cluster_id: deps.member.cluster_id.clone(),
         insecure: deps.member.insecure,
+        peers: opened.peers.clone(),
     }
 }
 
@@ -464,7 +468,8 @@ fn watch_health(opened: &OpenedNode, requests: &NodeRequestHandler) {
     let unfit =
         handover::transfer_while_unfit(clock.clone(), disk_space.clone(), shards.clone(), heartbeats.clone());
     exec.spawn(unfit);
-    exec.spawn(heartbeats.clone().run(peers.clone(), *exec, settings.clone()));
+    let addresses = requests.addresses.clone();
+    exec.spawn(heartbeats.clone().run(peers.clone(), *exec, settings.clone(), move || addresses.members()));
 }
 
 /// Starts the tasks that react to changes in the cluster metadata and in this node's replicas.

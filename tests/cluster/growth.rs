@@ -154,9 +154,9 @@ fn assert_scales(test: &'static str, nodes: usize) {
     let [base, large] = [BASE_NODES, nodes].map(|nodes| run(test, 1, |world| exercise(world, nodes)));
     assert!(large.puts_per_node_and_s >= 0.8 * base.puts_per_node_and_s, "{base:?}, {large:?}");
     assert!(large.calls_per_put <= 1.1 * base.calls_per_put, "{base:?}, {large:?}");
-    // Twice a second, to the other holders of a node's own shards and to the five voters of the meta shard.
-    let peers_max = 2 * 3 * SHARDS_PER_NODE + 5;
-    assert!(large.heartbeats_per_node_and_s <= 2.0 * peers_max as f64, "{large:?}");
+    // Twice a second to each other member. The measured time can include one more round.
+    let rounds_per_s = 2.0 + 1.0 / MEASURED.as_secs_f64();
+    assert!(large.heartbeats_per_node_and_s <= rounds_per_s * (nodes - 1) as f64, "{large:?}");
 }
 
 #[test]

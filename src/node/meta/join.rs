@@ -14,6 +14,9 @@
 //! the same key (kept in `joining.key`) and gets the same node ID, because each use of the token is recorded
 //! with the key's hash.
 //!
+//! The joiner does not accept connections from members yet, so its address is tested only after it has started
+//! ([`crate::node_heartbeat`]). The leader checks only that the address does not belong to a running member.
+//!
 //! ## Invariants and what guards each
 //!
 //! - Each key consumes one use of a token and always gets the same IDs, which no other key gets: guarded by
@@ -49,6 +52,7 @@ use nodenomad_net::backoff::Backoff;
 use nodenomad_net::error_chain;
 use nodenomad_net::identity::request_key_hash;
 use nodenomad_net::kind;
+use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::Caller;
 use nodenomad_net::transport::{self, Address, Class, ConnectError, Transport};
 use nodenomad_net::wire::{JoinReply, JoinRequest};
@@ -65,6 +69,8 @@ pub const NAME_MAX_BYTES: usize = 256;
 pub const CSR_MAX_BYTES: usize = 8 << 10;
 /// Timeout of one join request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a member has to respond at an address that a joining node claims.
+const OCCUPANT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The refusal that a node returns if it is not the leader of the meta shard.
 pub const NOT_LEADER: &str = "not the leader";
@@ -79,6 +85,7 @@ pub struct JoinHandler {
     pub cluster_id: String,
     /// True if the cluster runs without authentication, so that joining nodes need no certificate.
     pub insecure: bool,
+    pub peers: Peers,
 }
 
 /// Why a join request failed. Every cause except `Meta` is permanent.
@@ -97,6 +104,8 @@ pub(super) enum JoinRefusal {
          a compatible release"
     )]
     Version { version: ClusterVersion, supported: VersionRange },
+    #[error("member {node} responds at {address}; give the new node its own address with --advertise")]
+    AddressInUse { node: NodeId, address: String },
     #[error(transparent)]
     Meta(#[from] MetaError),
 }
@@ -179,6 +188,7 @@ impl JoinHandler {
         meta_replica: ReplicaId,
         change: MetadataBatch,
     ) -> Result<(), JoinRefusal> {
+        self.check_address(&request.quic).await?;
         let own = self.node_record(request, node, meta_replica.0);
         let change =
             self.with_key(request, node, change.put(&SystemKey::Node(node), own.encode_to_vec(), None))?;
@@ -187,6 +197,23 @@ impl JoinHandler {
         let change = self.metadata.with_supported(change, supported)?;
         let change = change.map_err(|version| JoinRefusal::Version { version, supported })?;
         self.metadata.commit(change).await?;
+        Ok(())
+    }
+
+    /// Fails if a member has this address and responds there. It needs a new connection, because an open one can outlive
+    /// the process of a node that returns with an empty disk.
+    async fn check_address(&self, quic: &str) -> Result<(), JoinRefusal> {
+        let cluster = self.view.current();
+        let owners: Vec<NodeId> =
+            cluster.map.members().filter(|node| node.quic == quic).map(|node| node.id).collect();
+        let address = Address(quic.to_owned());
+        for node in owners {
+            if let Ok(Ok(())) =
+                tokio::time::timeout(OCCUPANT_TIMEOUT, self.peers.test_address(node, &address)).await
+            {
+                return Err(JoinRefusal::AddressInUse { node, address: quic.to_owned() });
+            }
+        }
         Ok(())
     }
 

@@ -6,6 +6,8 @@ use super::metric::MetricKind::Gauge;
 use super::metric::{Metric, Scrape, unlabeled};
 use crate::catch_up::wanted_voters;
 use crate::meta::reports::SILENT_AFTER;
+use crate::meta::reports::leaders::leaders;
+use nodenomad_model::id::NodeId;
 use nodenomad_model::map::{Replica, Shard};
 
 pub(super) const METRICS: &[Metric] = &[unlabeled(
@@ -26,9 +28,14 @@ fn under_replicated(scrape: &Scrape<'_>) -> usize {
     let replicas = statuses.iter().flat_map(|status| &status.replicas);
     let healthy: BTreeSet<u64> =
         replicas.filter(|status| status.condition().is_healthy()).map(|status| status.replica).collect();
+    let leading: BTreeSet<NodeId> = leaders(&statuses).values().map(|report| report.leader).collect();
+    let current =
+        leading.into_iter().filter(|node| silence.get(node).is_some_and(|silence| *silence <= SILENT_AFTER));
+    let lagging: BTreeSet<u64> = current.flat_map(|node| reports.lagging_replicas(node)).collect();
     let is_healthy = |voter: &&Replica| {
         // A new leader has no reports yet, which must not raise an alert.
         silence.get(&voter.node).is_some_and(|silence| *silence <= SILENT_AFTER)
+            && !lagging.contains(&voter.id.0)
             && (healthy.contains(&voter.id.0) || !reporting.contains(&voter.node.0))
     };
     let is_under_replicated = |shard: &&Shard| {

@@ -234,7 +234,10 @@ impl NodeRequestHandler {
             kind::REPORT => encode(&self.report(caller, body)),
             kind::TRANSACTION => encode(&Box::pin(self.transactions.handle_request(body)).await),
             kind::MESSAGE => encode(&Box::pin(self.messages.handle_request(body)).await),
-            kind::PULSE => encode(&Box::pin(self.heartbeat(caller, body)).await),
+            kind::PULSE => {
+                let reply = Box::pin(self.heartbeat(caller, body.clone())).await;
+                self.heartbeats.encode_reply(caller, &body, &reply).into()
+            }
             kind::AWAIT_METADATA => encode(&Box::pin(self.serve_await_metadata(body)).await),
             kind::RELAY => Box::pin(self.serve_relay(from, body)).await,
             kind::RELAYED => self.serve_relayed(from, body).await,

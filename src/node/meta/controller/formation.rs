@@ -23,8 +23,11 @@ impl Controller {
         let Some((mut record, read_at)) = self.metadata.formation()? else { return Ok(false) };
         let now_ms = self.clock.wall_ms();
         let reported = round.statuses.iter().map(|status| NodeId(status.node));
-        let reported =
-            reported.map(|node| (node, now_ms.saturating_sub(round.liveness.silent_ms(node)))).collect();
+        // Liveness also counts an unreachable address as silence, but a member that reports must not be replaced.
+        let silence = self.reports.silence(round.term, reported).into_iter();
+        let reported = silence
+            .map(|(node, silence)| (node, now_ms.saturating_sub(silence.as_millis() as u64)))
+            .collect();
         let step = lifecycle::next_step(&record, &cluster.map, &cluster.settings, round.liveness, &reported);
         let event = match step {
             None => return Ok(true),

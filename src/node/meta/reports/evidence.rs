@@ -9,7 +9,16 @@ use super::NodeReports;
 impl NodeReports {
     /// Returns what this node observes now.
     pub fn own_evidence(&self) -> NodeEvidence {
-        NodeEvidence { node: self.node().0, findings: self.findings(), stalled_jobs: self.stalled_jobs() }
+        let heartbeats = &self.own.sources.heartbeats;
+        NodeEvidence {
+            node: self.node().0,
+            links: heartbeats.link_evidence(),
+            running_ms: heartbeats.running_for().as_millis() as u64,
+            lagging_replicas: heartbeats.lagging_replicas(),
+            address: heartbeats.own_address().evidence(),
+            findings: self.findings(),
+            stalled_jobs: self.stalled_jobs(),
+        }
     }
 
     /// Records the observations of a node whose report has just been recorded.

@@ -14,6 +14,7 @@ pub mod history;
 mod findings;
 mod evidence;
 mod stalled_jobs;
+mod links;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -212,7 +213,6 @@ impl NodeReports {
         });
         let leaving = self.own.leaving.load(Ordering::Relaxed);
         let used = (sources.used)();
-        let links = sources.heartbeats.round_trips().into_iter();
         NodeStatus {
             node: sources.node.0,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -237,9 +237,7 @@ impl NodeReports {
             certificate_until_ms: self.certificate_until_ms(),
             certificate_life_ms: self.own.certificate_lifetime_ms.load(Ordering::Relaxed),
             versions: sources.shards.versions().supported().to_wire(),
-            links: links
-                .map(|(node, took)| wire::Link { node: node.0, round_trip_us: took.as_micros() as u64 })
-                .collect(),
+            links: links::to_wire(sources.heartbeats.round_trips()),
             stamps_ahead_ms: sources.clock.ahead_ms(),
             key_hash: self.own.key_hash.lock().clone(),
             authorities: self.own.authorities.lock().clone(),
@@ -362,7 +360,7 @@ impl NodeReports {
             let responsive = status.links.iter().filter(is_responsive);
             (NodeId(status.node), responsive.map(|link| NodeId(link.node)).collect())
         };
-        Liveness {
+        self.without_unreachable(Liveness {
             unfit: statuses
                 .iter()
                 .filter(|status| is_unfit(status))
@@ -374,7 +372,7 @@ impl NodeReports {
             damaged: damaged.map(|replica| ReplicaId(replica.replica)).collect(),
             room_bytes: statuses.iter().map(disk_space).collect(),
             stored_bytes,
-        }
+        })
     }
 
     /// Returns the latest report of every node. This node's status is always included. It is normally this

@@ -73,6 +73,11 @@ impl LogRetention {
         Some(RetentionGuard { retention: self.clone(), replica })
     }
 
+    /// Returns true while a snapshot is being sent to `replica`.
+    pub fn is_receiving_snapshot(&self, replica: u64) -> bool {
+        self.0.lock().receivers.get(&replica).is_some_and(|receiver| receiver.is_receiving_snapshot)
+    }
+
     /// Returns true if the log is not retained for any replica.
     pub fn is_idle(&self) -> bool {
         self.0.lock().receivers.is_empty()

@@ -32,6 +32,11 @@ const LOW_COMMIT_LATENCY: Duration = Duration::from_millis(30);
 const LOW_LATENCY_TIMEOUT: Duration = Duration::from_millis(600);
 
 impl Replica {
+    /// Returns true from the start of a snapshot transfer to replica `to` until that replica has installed it.
+    pub fn is_sending_snapshot(&self, to: u64) -> bool {
+        self.transfers.retention.is_receiving_snapshot(to)
+    }
+
     /// Executes one step of a placement job on the shard's leader, and reports the shard's state.
     ///
     /// A majority confirms leadership after the step, so the report is never the stale state of a deposed

@@ -1,0 +1,83 @@
+//! What the node heartbeats show about links, addresses and voters, for the health report and for decisions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prost::Message;
+
+use nodenomad_model::id::NodeId;
+use nodenomad_net::trailer::{self, HeartbeatReplyTrailer, HeartbeatTrailer, LinkEvidence};
+use nodenomad_net::transport::{Address, Peer};
+use nodenomad_net::wire::NodeHeartbeatReply;
+
+use super::NodeHeartbeats;
+use super::address::OwnAddress;
+use super::lag::obstacles;
+use super::links::PeerLinks;
+
+/// Maximum length of an address that is tested, in bytes.
+const ADDRESS_MAX_BYTES: usize = 256;
+
+impl NodeHeartbeats {
+    /// How long `node` has not responded, if the link to it is down. Unlike [`Self::is_alive`], this does not count the
+    /// pauses of this node.
+    pub fn link_down_for(&self, node: NodeId) -> Option<Duration> {
+        self.0.links.lock().down_for(node)
+    }
+
+    /// The links that `node` last reported as down. `None` if it has never responded, or runs release 0.3.0.
+    pub fn links_reported_by(&self, node: NodeId) -> Option<PeerLinks> {
+        self.0.links.lock().reported_by(node)
+    }
+
+    /// Whether the peers reach this node at its advertised address.
+    pub fn own_address(&self) -> &OwnAddress {
+        &self.0.own_address
+    }
+
+    /// How long this node has reached no quorum, if it is isolated ([`crate::isolation`]).
+    pub fn isolated_for(&self) -> Option<Duration> {
+        self.0.isolation.lock().duration()
+    }
+
+    /// How long this node has been sending heartbeats without a pause.
+    pub fn running_for(&self) -> Duration {
+        self.0.links.lock().running_for()
+    }
+
+    /// The links that are down or have lost heartbeats.
+    pub fn link_evidence(&self) -> Vec<LinkEvidence> {
+        self.0.links.lock().evidence()
+    }
+
+    /// The IDs of the voters that make no progress, in the shards that this node leads.
+    pub fn lagging_replicas(&self) -> Vec<u64> {
+        self.0.lag.lock().lagging.clone()
+    }
+
+    /// Encodes the response to the heartbeat in `request`, with a trailer if the heartbeat has one and was accepted.
+    pub fn encode_reply(&self, caller: &Peer, request: &[u8], reply: &NodeHeartbeatReply) -> Vec<u8> {
+        let address = HeartbeatTrailer::decode(request).unwrap_or_default().address;
+        let wants_trailer = reply.incarnation != 0 && (1..=ADDRESS_MAX_BYTES).contains(&address.len());
+        let (Peer::Node(node), true) = (caller, wants_trailer) else { return reply.encode_to_vec() };
+        let incarnation = self.0.peer_states.lock().get(node).map_or(0, |peer| peer.incarnation);
+        let address = Some(self.0.address_tester.request(*node, incarnation, Address(address)));
+        let down_links = self.0.links.lock().down().to_vec();
+        trailer::encode(reply, &HeartbeatReplyTrailer { down_links, address })
+    }
+
+    /// Draws the conclusions from a round of heartbeats.
+    pub(super) fn evaluate_round(&self) {
+        let links = self.0.links.lock();
+        let now = links.now();
+        let nodes = links.down().iter().copied().map(NodeId);
+        let down: BTreeMap<NodeId, Duration> =
+            nodes.filter_map(|node| Some((node, links.down_for(node)?))).collect();
+        let responses: Vec<Option<&HeartbeatReplyTrailer>> = links.current_responses().collect();
+        self.0.own_address.update(&responses);
+        drop(links);
+        let found = obstacles(&self.0.shards.all(), &down);
+        self.0.lag.lock().update(now, found);
+        self.0.address_tester.expire();
+    }
+}

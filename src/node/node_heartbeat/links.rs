@@ -1,0 +1,263 @@
+//! The links from this node to the other members, as the node heartbeats show them.
+//!
+//! A link is *down* after [`SILENT_AFTER`] without a response. That time is measured on a clock that advances by at most
+//! one interval per round of heartbeats. A node that was paused, or whose disk was stalled, therefore does not blame
+//! its links for the responses that it never requested.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A pause of this node takes no link down: guarded by `tests::own_pause_is_not_silence`,
+//!   `cluster::links::paused_or_restarted_node_raises_no_link_problem`.
+//! - A broken link is reported, and is up again after a response: guarded by
+//!   `tests::link_goes_down_with_its_cause_and_recovers`, `cluster::links::every_cut_link_of_five_nodes_is_named`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use nodenomad_model::id::NodeId;
+use nodenomad_net::error_chain::one_line;
+use nodenomad_net::trailer::{HeartbeatReplyTrailer, LinkEvidence};
+use nodenomad_net::transport::ConnectError;
+
+use super::{HEARTBEAT_INTERVAL, RESPONSE_TIMEOUT, SILENT_AFTER};
+
+/// Losses are counted over this many heartbeats.
+const LOSS_WINDOW: u32 = 100;
+/// A response lists at most this many down links.
+const DOWN_LINKS_MAX: usize = 128;
+/// The cause of a failure is cut to this many characters.
+const CAUSE_MAX_CHARS: usize = 200;
+
+/// Why a heartbeat got no response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Loss {
+    /// The attempt to connect is still in progress.
+    Connecting,
+    CannotConnect(String),
+    Disconnected,
+    Timeout,
+    /// The response was empty or malformed.
+    Rejected,
+}
+
+/// The links that a peer reported as down in its last response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerLinks {
+    pub down: Vec<NodeId>,
+    /// The time since that response.
+    pub age: Duration,
+}
+
+pub(super) struct Links {
+    /// The reading of [`Links::now`] at the start of the last round.
+    counted: Duration,
+    round_started_at: Instant,
+    /// When the node started, or when its last pause ended.
+    resumed_at: Instant,
+    links: BTreeMap<NodeId, Link>,
+    /// The links that were down at the start of the last round, so that no response scans all links.
+    down: Vec<u64>,
+}
+
+#[derive(Default)]
+struct Link {
+    /// The reading of [`Links::now`] at the last response, or when tracking began.
+    responded_at: Duration,
+    /// One bit per heartbeat, set for a loss. The lowest bit is the newest.
+    losses: u128,
+    last_loss: Option<Loss>,
+    last_response: Option<(Instant, HeartbeatReplyTrailer)>,
+}
+
+impl Loss {
+    fn describe(&self) -> String {
+        match self {
+            Loss::Connecting => "no response to the attempt to connect".to_owned(),
+            Loss::CannotConnect(cause) => cause.clone(),
+            Loss::Disconnected => "the connection failed".to_owned(),
+            Loss::Timeout => format!("no response within {} ms", RESPONSE_TIMEOUT.as_millis()),
+            Loss::Rejected => "the peer rejects heartbeats, as it does while its disk hangs".to_owned(),
+        }
+    }
+}
+
+/// Describes a failed attempt to connect, in a bounded and non-empty text.
+pub(super) fn describe(error: &ConnectError) -> String {
+    let text = one_line(error);
+    // During its backoff, the pool wraps the text of the last error, which names the address already.
+    let wrapped = match error {
+        ConnectError::Unreachable { address, source } => {
+            Some(source.to_string()).filter(|text| text.contains(address.as_str()))
+        }
+        _ => None,
+    };
+    wrapped.unwrap_or(text).chars().take(CAUSE_MAX_CHARS).collect()
+}
+
+impl Link {
+    fn record(&mut self, is_lost: bool) {
+        self.losses = ((self.losses << 1) | u128::from(is_lost)) & ((1 << LOSS_WINDOW) - 1);
+    }
+}
+
+impl Links {
+    pub fn new() -> Links {
+        Links {
+            counted: Duration::ZERO,
+            round_started_at: Instant::now(),
+            resumed_at: Instant::now(),
+            links: BTreeMap::new(),
+            down: Vec::new(),
+        }
+    }
+
+    /// The time since the start, without this node's pauses.
+    pub fn now(&self) -> Duration {
+        self.counted + self.round_started_at.elapsed().min(HEARTBEAT_INTERVAL)
+    }
+
+    fn is_paused(&self) -> bool {
+        self.round_started_at.elapsed() >= SILENT_AFTER
+    }
+
+    /// How long this node has been sending heartbeats without a pause.
+    pub fn running_for(&self) -> Duration {
+        if self.is_paused() { Duration::ZERO } else { self.resumed_at.elapsed() }
+    }
+
+    /// Starts a round of heartbeats, and from now on tracks exactly its receivers.
+    pub fn start_round(&mut self, receivers: impl Iterator<Item = NodeId>) {
+        if self.is_paused() {
+            self.resumed_at = Instant::now();
+        }
+        self.counted = self.now();
+        self.round_started_at = Instant::now();
+        let responded_at = self.counted;
+        let mut known = std::mem::take(&mut self.links);
+        for node in receivers {
+            let link = known.remove(&node).unwrap_or(Link { responded_at, ..Link::default() });
+            self.links.insert(node, link);
+        }
+        let down = self.links.keys().filter(|node| self.down_for(**node).is_some());
+        self.down = down.take(DOWN_LINKS_MAX).map(|node| node.0).collect();
+    }
+
+    pub fn record_response(&mut self, node: NodeId, mut trailer: HeartbeatReplyTrailer) {
+        let now = self.now();
+        let Some(link) = self.links.get_mut(&node) else { return };
+        trailer.down_links.truncate(DOWN_LINKS_MAX);
+        link.record(false);
+        link.responded_at = now;
+        link.last_response = Some((Instant::now(), trailer));
+    }
+
+    pub fn record_loss(&mut self, node: NodeId, loss: Loss) {
+        let Some(link) = self.links.get_mut(&node) else { return };
+        // The error of the previous attempt says more than the wait for the next one.
+        let has_error = link.losses & 1 == 1 && matches!(link.last_loss, Some(Loss::CannotConnect(_)));
+        if loss != Loss::Connecting || !has_error {
+            link.last_loss = Some(loss);
+        }
+        link.record(true);
+    }
+
+    /// The time since the last response of `node`, if the link is down.
+    pub fn down_for(&self, node: NodeId) -> Option<Duration> {
+        let silence = self.now().saturating_sub(self.links.get(&node)?.responded_at);
+        (silence >= SILENT_AFTER).then_some(silence)
+    }
+
+    pub fn down(&self) -> &[u64] {
+        &self.down
+    }
+
+    pub fn reported_by(&self, node: NodeId) -> Option<PeerLinks> {
+        let (received_at, trailer) = self.links.get(&node)?.last_response.as_ref()?;
+        let down = trailer.down_links.iter().copied().map(NodeId).collect();
+        trailer.address.is_some().then_some(PeerLinks { down, age: received_at.elapsed() })
+    }
+
+    /// The last response on each link that is not down. It is `None` for a new link.
+    pub fn current_responses(&self) -> impl Iterator<Item = Option<&HeartbeatReplyTrailer>> {
+        let current = self.links.iter().filter(|(node, _)| self.down_for(**node).is_none());
+        current.map(|(_, link)| link.last_response.as_ref().map(|(_, trailer)| trailer))
+    }
+
+    /// The links that are down or have lost heartbeats.
+    pub fn evidence(&self) -> Vec<LinkEvidence> {
+        let of_link = |(node, link): (&NodeId, &Link)| {
+            let loss = link.last_loss.as_ref().filter(|_| link.losses != 0)?;
+            let down_for = self.down_for(*node);
+            let duration = down_for.unwrap_or(HEARTBEAT_INTERVAL * link.losses.trailing_zeros());
+            Some(LinkEvidence {
+                node: node.0,
+                is_down: down_for.is_some(),
+                for_ms: duration.as_millis() as u64,
+                lost: link.losses.count_ones(),
+                cause: loss.describe(),
+            })
+        };
+        self.links.iter().filter_map(of_link).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+    use nodenomad_net::trailer::AddressTest;
+
+    const PEER: NodeId = NodeId(2);
+
+    async fn round(links: &mut Links, loss: Option<Loss>) {
+        links.start_round([PEER].into_iter());
+        match loss {
+            Some(loss) => links.record_loss(PEER, loss),
+            None => links.record_response(PEER, HeartbeatReplyTrailer::default()),
+        }
+        advance(HEARTBEAT_INTERVAL).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn link_goes_down_with_its_cause_and_recovers() {
+        let mut links = Links::new();
+        round(&mut links, None).await;
+        round(&mut links, Some(Loss::CannotConnect("no route".to_owned()))).await;
+        assert_eq!(links.down_for(PEER), None);
+        round(&mut links, Some(Loss::Connecting)).await;
+        let down =
+            LinkEvidence { node: 2, is_down: true, for_ms: 1500, lost: 2, cause: "no route".to_owned() };
+        assert_eq!(links.evidence(), std::slice::from_ref(&down));
+        round(&mut links, None).await;
+        assert_eq!(links.down(), [2], "as of the start of the round");
+        assert_eq!(links.evidence(), [LinkEvidence { is_down: false, for_ms: 500, ..down }]);
+        for _ in 1..LOSS_WINDOW {
+            round(&mut links, None).await;
+        }
+        assert!(links.evidence().is_empty() && links.down().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn own_pause_is_not_silence() {
+        let mut links = Links::new();
+        round(&mut links, None).await;
+        advance(Duration::from_secs(60)).await;
+        assert_eq!((links.down_for(PEER), links.running_for()), (None, Duration::ZERO));
+        round(&mut links, Some(Loss::Timeout)).await;
+        assert_eq!((links.down_for(PEER), links.running_for()), (None, HEARTBEAT_INTERVAL));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn report_of_a_peer_has_an_age() {
+        let mut links = Links::new();
+        round(&mut links, None).await;
+        assert_eq!(links.reported_by(PEER), None, "release 0.3.0 sends no trailer");
+        let address = Some(AddressTest::default());
+        links.record_response(PEER, HeartbeatReplyTrailer { down_links: vec![3], address });
+        advance(SILENT_AFTER).await;
+        assert_eq!(links.reported_by(PEER), Some(PeerLinks { down: vec![NodeId(3)], age: SILENT_AFTER }));
+    }
+}

@@ -73,6 +73,24 @@ groups:
           description: Its gateways serve no writes. Check that UDP passes between the nodes in both directions.
           runbook: nomad status
 
+      - alert: NodeNomadLinkDown
+        expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="link_down"}) > 0
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: Running nodes of {{ $labels.job }} cannot reach each other
+          description: Shards on both nodes lack a voter. Check that UDP passes between the nodes in both directions.
+          runbook: nomad node links
+
+      - alert: NodeNomadAddressUnreachable
+        expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="address_unreachable"}) > 0
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value }} nodes of {{ $labels.job }} advertise an address that no peer reaches"
+          description: Such a node is not ready, and receives no replicas. Check its --advertise, DNS and firewall.
+          runbook: nomad doctor
+
       - alert: NodeNomadNodeDown
         expr: up{job=~"nodenomad.*"} == 0
         for: 5m

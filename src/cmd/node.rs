@@ -2,6 +2,7 @@
 
 pub mod drain;
 mod label;
+mod links;
 
 use clap::Subcommand;
 
@@ -33,6 +34,11 @@ pub enum Node {
         #[command(flatten)]
         watch: WatchArgs,
     },
+    /// Show the round trips and losses between all nodes
+    ///
+    /// Asks each node directly, so it works without a quorum. Exits with code 1 unless all links are up. With more than
+    /// ten nodes, each node's links are summarized; -o json lists all of them.
+    Links(WatchArgs),
     /// Change the labels by which classes select nodes
     ///
     /// placement=performance uses disk=ssd, placement=cost prefers disk=hdd, and storage=cold marks the nodes of the
@@ -86,6 +92,7 @@ impl Node {
         match self {
             Node::Ls(watch) => watch.show(&ui, async |ui| list(ui, &client).await).await,
             Node::Show { id, watch } => watch.show(&ui, async |ui| show(ui, &client, id).await).await,
+            Node::Links(watch) => watch.show(&ui, async |ui| links::show(ui, &client).await).await,
             Node::Label(label) => label.run(&ui, &client).await,
             Node::Drain { id, wait, force, dry_run } => {
                 drain(&ui, &client, id, Options { force, dry_run }, wait).await

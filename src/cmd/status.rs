@@ -22,8 +22,8 @@ const CLASSES_SHOWN_MAX: usize = 8;
 
 /// Show whether the cluster is healthy
 ///
-/// The cluster is healthy if every node is up, no disk is full, and every shard has a leader and all its replicas.
-/// Exits with code 1 otherwise. A stopped or lagging view and an unfinished schema change are only warnings.
+/// The cluster is healthy if every node is up and reachable, no disk is full, and every shard has a leader and all its
+/// replicas. Exits with code 1 otherwise. A stopped or lagging view and an unfinished schema change are only warnings.
 ///
 /// Without a quorum, it shows what the members report about themselves, and exits with code 3.
 #[derive(Debug, clap::Args)]

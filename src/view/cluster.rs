@@ -6,7 +6,7 @@
 pub mod regions;
 pub mod problems;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde::Serialize;
 
@@ -24,6 +24,7 @@ use super::classes::{self, ClassView};
 use super::escape;
 use super::message::HealthMessage;
 use super::workers::WorkerView;
+use problems::links::RECONNECT_MS;
 use problems::{Evidence, Problem, ProblemKind};
 use regions::{RegionView, regions};
 
@@ -183,6 +184,8 @@ pub struct Cluster<'a> {
     reports: HashMap<(u64, u64), &'a ReplicaStatus>,
     /// The observations of the nodes that are up.
     observed: BTreeMap<u64, &'a NodeEvidence>,
+    /// Each node with the voters that it reports as lagging.
+    lagging: HashSet<(u64, u64)>,
 }
 
 impl<'a> Cluster<'a> {
@@ -197,14 +200,19 @@ impl<'a> Cluster<'a> {
             .flat_map(|node| node.replicas.iter().map(|replica| ((node.node, replica.replica), replica)));
         let reports = reports.collect();
         let statuses = nodes.iter().map(|node| (node.node, node)).collect();
-        Cluster { map, statuses, reports, observed: BTreeMap::new() }
+        Cluster { map, statuses, reports, observed: BTreeMap::new(), lagging: HashSet::new() }
     }
 
     /// Adds the nodes' observations. Those of a silent node are out of date, and are ignored.
     pub fn with_evidence(self, evidence: &'a [NodeEvidence]) -> Cluster<'a> {
         let current = evidence.iter().filter(|evidence| self.is_up(evidence.node));
-        let observed = current.map(|evidence| (evidence.node, evidence)).collect();
-        Cluster { observed, ..self }
+        let observed: BTreeMap<u64, &'a NodeEvidence> =
+            current.map(|evidence| (evidence.node, evidence)).collect();
+        let mut lagging = HashSet::new();
+        for (node, evidence) in &observed {
+            lagging.extend(evidence.lagging_replicas.iter().map(|replica| (*node, *replica)));
+        }
+        Cluster { observed, lagging, ..self }
     }
 
     /// The observations of the nodes that are up, by node.
@@ -305,6 +313,11 @@ impl<'a> Cluster<'a> {
             shard.replicas.iter().map(|replica| self.replica(shard.shard, replica)).collect();
         replicas.sort_by_key(|replica| (replica.node, replica.replica));
         let leader = self.leader(shard);
+        for replica in &mut replicas {
+            if leader.is_some_and(|leader| self.is_lagging(leader, replica)) {
+                replica.state = ReplicaState::Silent;
+            }
+        }
         let reports = || shard.replicas.iter().filter_map(|replica| self.report(shard.shard, replica));
         let leader_report = reports().find(|report| report.is_leader());
         let bytes = leader_report.map_or_else(|| reports().map(|r| r.bytes).max().unwrap_or(0), |r| r.bytes);
@@ -329,6 +342,13 @@ impl<'a> Cluster<'a> {
             bytes,
             keys,
         }
+    }
+
+    /// Whether a replica seems healthy to its own node, but makes no progress according to its leader.
+    fn is_lagging(&self, leader: u64, replica: &ReplicaView) -> bool {
+        self.lagging.contains(&(leader, replica.replica))
+            && replica.state.is_healthy()
+            && self.statuses.get(&replica.node).is_some_and(|status| status.uptime_ms >= RECONNECT_MS)
     }
 
     /// The shard's leader: the replica that claims leadership in the highest term, or else the leader in the
@@ -486,7 +506,7 @@ impl NodeView {
 }
 
 impl ShardView {
-    /// The number of healthy voters.
+    /// The number of voters that are running, and that their leader does not report as lagging.
     pub fn healthy_voters(&self) -> u64 {
         let is_healthy = |replica: &&ReplicaView| replica.role == "voter" && replica.state.is_healthy();
         self.replicas.iter().filter(is_healthy).count() as u64

@@ -26,6 +26,11 @@ pub enum Topic {
     Clock(NodeId),
     Certificate(NodeId),
     RoundTrip(NodeId),
+    /// The down links that start at this node.
+    Links(NodeId),
+    Address(NodeId),
+    /// The replicas on this node that make no progress.
+    Lag(NodeId),
     Drain(NodeId),
     Outbox(NodeId),
     /// A node's check of its own files, keys or peers, by its name.

@@ -18,6 +18,7 @@ pub mod watch;
 pub mod severity;
 mod message;
 pub mod probe;
+pub mod links;
 pub mod classes;
 pub mod jobs;
 pub mod workers;

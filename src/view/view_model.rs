@@ -15,6 +15,7 @@ use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxSt
 
 use super::backups;
 use super::classes;
+use super::cluster::problems::links::lag_messages;
 use super::cluster::problems::{Evidence, Problem, Subject};
 use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, DISK_WARNING_PERCENT, Health, NodeView, ReplicaView, ShardView};
@@ -135,6 +136,7 @@ impl ViewModel {
             shards: &views,
             observed: cluster.observed(),
         });
+        let lag = lag_messages(&node_views, &views);
         let migrations = response.migrations.iter().map(MigrationView::new);
         let mut migrations: Vec<MigrationView> =
             migrations.map(|one| one.with_digests(&response.nodes)).collect();
@@ -142,6 +144,7 @@ impl ViewModel {
         let shards = shards(map, response, views, &migrations, &health.problems);
         let nodes = nodes(response, node_views, &shards, &health.problems);
         let mut messages = cluster_messages(&health, &nodes, &shards);
+        messages.extend(lag);
         messages.extend(single_points_of_failure(&health.regions, response.replicas).map(region_message));
         messages.extend(
             response.backups.iter().flat_map(|known| backups::health_messages(known, response.now_ms)),

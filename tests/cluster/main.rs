@@ -33,6 +33,7 @@ mod job_commands;
 mod jobs;
 mod key_counts;
 mod large_collections;
+mod links;
 mod logs;
 mod many_shards;
 mod memory_tier;

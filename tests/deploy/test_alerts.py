@@ -105,6 +105,18 @@ CASES = [
         nodes("nodenomad_quorum_reachable", "0x9", "1x9", "1x9"),
         nodes("nodenomad_quorum_reachable", "0 1x8", "1x9", "1x9"),
     ),
+    Case(
+        "LinkDown",
+        3,
+        series("nodenomad_cluster_problems", "1x9", kind="link_down"),
+        series("nodenomad_cluster_problems", "1 0x8", kind="link_down") | leaderless("1x9"),
+    ),
+    Case(
+        "AddressUnreachable",
+        3,
+        series("nodenomad_cluster_problems", "1x9", kind="address_unreachable"),
+        series("nodenomad_cluster_problems", "1 0x8", kind="address_unreachable") | leaderless("1x9"),
+    ),
     Case("NodeDown", 6, nodes("up", "1x9", "0x9"), series("up", "1x9") | series("up", "0x9", job="web")),
     Case(
         "ShardsUnderReplicated",

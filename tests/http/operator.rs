@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::process::commands::succeeds;
+use crate::support::process::commands::{run, succeeds};
 use crate::support::{Cluster, Http, eventually};
 
 /// Starts `nodes` nodes with two user shards that stay where they are, and waits until the cluster is healthy.
@@ -65,6 +65,11 @@ async fn reads_agree_with_the_cli() {
     let node_fields = "id addr http zone state replicas weight version reserve_bytes";
     assert_same(&get("nodes").await["nodes"], &cli(&cluster, "node ls"), node_fields);
     assert_same(&get("nodes/n2").await, &cli(&cluster, "node show n2"), node_fields);
+    assert_same(
+        &get("links").await["links"],
+        &run(&cluster, "node links -o json").json()["links"],
+        "from to",
+    );
     assert_same(&get("shards").await["shards"], &cli(&cluster, "shard ls"), "id start end epoch");
     assert_same(
         &get("shards/2").await["replicas"],

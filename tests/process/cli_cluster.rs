@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::commands::{
-    CommandOutput, assert_has_fields, fails, fields, run, run_with_input, succeeds,
+    CommandOutput, assert_has_fields, eventually, fails, fields, run, run_with_input, succeeds,
 };
 use crate::support::{Cluster, NOMAD};
 use base64::Engine as _;
@@ -33,6 +33,7 @@ async fn outputs_and_exit_codes_are_stable_for_scripts() {
     export_and_import(&cluster);
     ranges(&cluster);
     status_commands(&cluster);
+    links(&cluster);
     metadata_commands(&cluster);
     tokens(&cluster);
     benches(&cluster);
@@ -235,6 +236,14 @@ fn ranges(c: &Cluster) {
     let keys: Vec<&str> = all.iter().filter_map(|row| row["key"].as_str()).collect();
     assert!(keys.is_sorted() && keys.contains(&"/a") && keys.contains(&"x/batch/0999"));
     fails(c, "range s r", 2);
+}
+
+fn links(c: &Cluster) {
+    eventually(|| run(c, "node links").code == 0);
+    assert!(run(c, "node links").text().starts_with("FROM"));
+    let matrix = run(c, "node links -o json").json();
+    assert_eq!((&matrix["nodes"], matrix["links"].as_array().unwrap().len()), (&json!([1, 2, 3]), 6));
+    assert_has_fields(&matrix["links"][0], "from to state round_trip_us lost down_ms cause");
 }
 
 fn status_commands(c: &Cluster) {
@@ -479,6 +488,10 @@ fn stop_first_node(cluster: &mut Cluster) {
         assert!(stopped.elapsed() < FAILOVER_TIMEOUT, "the status does not report that a node is down");
     }
     assert_eq!(run(cluster, "status").code, 1, "unhealthy");
+    eventually(|| {
+        let links = run(cluster, "node links -o raw");
+        links.code == 1 && links.text().starts_with("1 2 unknown\n1 3 unknown\n2 1 down\n2 3 up\n")
+    });
 }
 
 fn restart_first_node(cluster: &mut Cluster) {

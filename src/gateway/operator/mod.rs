@@ -39,6 +39,7 @@ mod migration_status;
 mod action;
 mod migrations;
 mod nodes;
+mod links;
 mod outbox;
 mod shards;
 mod shard_actions;
@@ -110,6 +111,7 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(nodes::post_drain))
         .routes(routes!(nodes::post_undrain))
         .routes(routes!(nodes::post_labels))
+        .routes(routes!(links::get))
         .routes(routes!(shards::get_all))
         .routes(routes!(shards::get))
         .routes(routes!(shard_actions::post_split))

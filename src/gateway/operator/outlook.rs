@@ -125,6 +125,9 @@ impl Outlook {
             Topic::SecondCluster => plain("second-cluster".to_owned()),
             Topic::Clock(id) => of_node(id, "clock", &|_| None),
             Topic::RoundTrip(id) => of_node(id, "round-trip", &|_| None),
+            Topic::Links(id) => of_node(id, "links", &|_| None),
+            Topic::Address(id) => of_node(id, "address", &|_| None),
+            Topic::Lag(id) => of_node(id, "lag", &|_| None),
             Topic::Certificate(id) => of_node(id, "certificate", &|_| {
                 Some("the other nodes reject it once the certificate has expired".to_owned())
             }),

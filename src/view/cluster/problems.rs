@@ -8,6 +8,8 @@ pub mod checks;
 
 mod stalled_jobs;
 
+pub(crate) mod links;
+
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::{NodeId, ShardId};
@@ -44,6 +46,8 @@ pub struct Problem {
 pub enum ProblemKind {
     NoQuorum,
     NodeDown,
+    LinkDown,
+    AddressUnreachable,
     DiskFull,
     FilesMissing,
     UnlockKeyMissing,
@@ -66,6 +70,8 @@ impl ProblemKind {
     /// The kinds that the meta leader counts, with their values of a metric's label. Without a quorum, no node counts.
     pub const LABELS: &[(ProblemKind, &str)] = &[
         (ProblemKind::NodeDown, "node_down"),
+        (ProblemKind::LinkDown, "link_down"),
+        (ProblemKind::AddressUnreachable, "address_unreachable"),
         (ProblemKind::DiskFull, "disk_full"),
         (ProblemKind::FilesMissing, "files_missing"),
         (ProblemKind::UnlockKeyMissing, "unlock_key_missing"),
@@ -99,6 +105,7 @@ pub fn find(evidence: Evidence<'_>) -> Vec<Problem> {
     let Evidence { outage, replicas, nodes, shards, .. } = evidence;
     let mut problems = Vec::new();
     problems.extend(outage.map(|cause| no_quorum(cause, nodes)));
+    problems.extend(links::find(evidence));
     for node in nodes {
         problems.extend(node_down(node));
         problems.extend(disk_full(node));

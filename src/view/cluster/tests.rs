@@ -120,6 +120,60 @@ fn outage_is_a_problem_even_if_every_report_looks_healthy() {
     assert!(health.outage().is_some_and(|outage| outage.text == "why" && outage.hint.contains("--serving")));
 }
 
+/// The observations of three nodes that have run for a minute. `down` lists links that have been down for as long.
+fn observations(down: &[(u64, u64)]) -> Vec<NodeEvidence> {
+    let link = |node: u64| nodenomad_net::trailer::LinkEvidence {
+        node,
+        is_down: true,
+        for_ms: 60_000,
+        lost: 100,
+        cause: "why".to_owned(),
+    };
+    let of_node = |node: u64| NodeEvidence {
+        node,
+        links: down.iter().filter(|(from, _)| *from == node).map(|(_, to)| link(*to)).collect(),
+        running_ms: 60_000,
+        ..NodeEvidence::default()
+    };
+    (1..=3).map(of_node).collect()
+}
+
+#[test]
+fn down_link_is_a_problem_unless_its_other_end_explains_it() {
+    let (map, mut status) = cluster();
+    let named = |status: &StatusReply, evidence: &[NodeEvidence]| -> Vec<String> {
+        let problems = Cluster::new(&map, status).with_evidence(evidence).health(3).problems;
+        let links = problems.iter().filter(|problem| problem.kind == ProblemKind::LinkDown);
+        links.map(|problem| problem.message().unwrap().text.clone()).collect()
+    };
+    assert_eq!(named(&status, &observations(&[(2, 3), (3, 2)])), ["the link from n2 to n3 is down: why"]);
+    assert_eq!(
+        named(&status, &observations(&[(3, 1), (3, 2)])),
+        ["the links from n3 to n1, n2 are down: why"]
+    );
+    let mut evidence = observations(&[(1, 3)]);
+    evidence[2].running_ms = RECONNECT_MS - 1;
+    assert!(named(&status, &evidence).is_empty(), "n3 has just resumed");
+    status.nodes[2].state = NodeCondition::Leaving.to_string();
+    assert!(named(&status, &observations(&[(1, 3)])).is_empty(), "n3 is stopping");
+    status.nodes[2].silent_ms = SILENT_AFTER_MS;
+    assert!(named(&status, &observations(&[(1, 3), (2, 3)])).is_empty(), "n3 is down");
+    assert!(named(&status, &observations(&[(1, 3)]))[0].ends_with("n3 seems silent, but n2 reaches it"));
+}
+
+#[test]
+fn only_the_leader_can_report_a_voter_as_lagging() {
+    let (map, mut status) = cluster();
+    let under_replicated = |status: &StatusReply, reporter: usize| {
+        let mut evidence = observations(&[]);
+        evidence[reporter].lagging_replicas = vec![12];
+        Cluster::new(&map, status).with_evidence(&evidence).health(3).under_replicated
+    };
+    assert_eq!(under_replicated(&status, 0), 0, "the voter's node has just started");
+    status.nodes[2].uptime_ms = RECONNECT_MS;
+    assert_eq!((under_replicated(&status, 0), under_replicated(&status, 1)), (1, 0));
+}
+
 #[test]
 fn leader_with_the_higher_term_wins() {
     let (map, mut status) = cluster();

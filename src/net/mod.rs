@@ -36,8 +36,8 @@
 //! crate does not retry calls.
 //!
 //! A dead machine is detected after 10 s without traffic ([`transport::IDLE_TIMEOUT_MS`]). A restarted member
-//! is detected as soon as it receives the next packet of an old connection. Neither event decides leadership:
-//! Raft has its own timeouts.
+//! is detected as soon as it receives the next packet of an old connection. On Linux, a transport can also report
+//! that a host has closed a peer's port. None of these events decides leadership: Raft has its own timeouts.
 //!
 //! ## Other protocols
 //!

@@ -340,11 +340,13 @@ impl Machine {
         self.kill();
     }
 
-    /// Kills the process. The disk keeps everything that was written, synced or not.
+    /// Kills the process. The disk keeps everything that was written, synced or not, and the host reports a closed
+    /// port.
     pub fn crash(&self) {
         let after = self.disk.borrow().crash_process();
         self.disk.replace(after);
         self.kill();
+        self.net.close_port(&self.address);
     }
 
     /// Loses the machine and its disk permanently. The disk remains only so that tests can inspect what it

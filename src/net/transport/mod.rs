@@ -144,6 +144,12 @@ pub trait Transport: Send + Sync + 'static {
     /// dropped while the channel is full.
     fn report_refusals(&self, _: mpsc::Sender<Refusal>) {}
 
+    /// From now on, reports each address whose host rejects a packet because no process listens there (ICMP "port
+    /// unreachable"). The reports are unauthenticated hints, and hosts limit their rate. They are dropped while the
+    /// channel is full.
+    #[doc(hidden)]
+    fn report_closed_ports(&self, _: mpsc::Sender<SocketAddr>) {}
+
     /// Returns the transport's metrics.
     fn counts(&self) -> Arc<TransportCounts>;
 

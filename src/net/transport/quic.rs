@@ -20,6 +20,8 @@
 //! (`revocation`). A certificate can be replaced without closing open connections. The transport does not
 //! renew certificates or retry.
 
+#[cfg(target_os = "linux")]
+mod error_queue;
 mod socket;
 mod congestion;
 mod endpoint;
@@ -45,12 +47,13 @@ mod tests;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 pub use endpoint::{UNKNOWN, Windows, windows};
@@ -68,6 +71,7 @@ use crate::happy_eyeballs::first_of;
 use crate::identity::{Identity, IdentityError, KnownKeys, Trust};
 use nodenomad_model::id::NodeId;
 use revocation::KeyChecker;
+use socket::CountingSocket;
 
 /// A keep-alive packet is sent after this many milliseconds without traffic.
 pub const KEEP_ALIVE_MS: u64 = 2_000;
@@ -155,6 +159,9 @@ pub enum BindError {
 /// A QUIC endpoint on one UDP socket. It opens connections and, if it has a listen address, accepts them.
 pub struct QuicTransport {
     endpoint: quinn::Endpoint,
+    socket: Arc<CountingSocket>,
+    /// The task that reports closed ports. It holds the socket, so it must end with the transport.
+    error_reader: OnceLock<JoinHandle<()>>,
     dialer: ArcSwap<tls::Dialer>,
     /// The configuration for incoming connections, if the transport listens.
     server: Option<quinn::ServerConfig>,
@@ -196,7 +203,7 @@ impl QuicTransport {
         };
         let listens = server.is_some();
         let counts = Arc::new(TransportCounts::default());
-        let endpoint = endpoint::bind(listen, server.clone(), tls.reset_seed, &counts)?;
+        let (endpoint, socket) = endpoint::bind(listen, server.clone(), tls.reset_seed, &counts)?;
         let bound = endpoint.local_addr();
         let local_addr = bound.map_err(|source| BindError::Socket { address: endpoint::ANY_PORT, source })?;
         let (queue, accepted) = mpsc::channel(ACCEPT_QUEUE_MAX);
@@ -208,6 +215,8 @@ impl QuicTransport {
         let (accepted, dialer) = (tokio::sync::Mutex::new(accepted), ArcSwap::new(tls.dialer));
         Ok(QuicTransport {
             endpoint,
+            socket,
+            error_reader: OnceLock::new(),
             dialer,
             server,
             key_checker,
@@ -276,6 +285,11 @@ impl Transport for QuicTransport {
         assert!(self.key_checker.refusals.set(refusals).is_ok(), "a transport reports to one receiver");
     }
 
+    fn report_closed_ports(&self, reports: mpsc::Sender<SocketAddr>) {
+        let reader = self.exec.spawn(Arc::clone(&self.socket).report_closed_ports(reports));
+        assert!(self.error_reader.set(reader).is_ok(), "a transport reports to one receiver");
+    }
+
     fn counts(&self) -> Arc<TransportCounts> {
         Arc::clone(&self.counts)
     }
@@ -294,6 +308,9 @@ impl Transport for QuicTransport {
 
 impl Drop for QuicTransport {
     fn drop(&mut self) {
+        if let Some(reader) = self.error_reader.get() {
+            reader.abort();
+        }
         // This also ends the accept task.
         self.endpoint.close(CODE_NORMAL_CLOSE.into(), b"shutting down");
     }

@@ -13,6 +13,8 @@
 //! - `cut` simulates a process crash. The process's own ends fail immediately. The remote ends fail after the
 //!   idle timeout, or one latency after a new process listens on the address (QUIC's stateless reset). Call
 //!   `cut` *before* dropping the node's tasks, or their connections close gracefully.
+//! - After `close_port`, or once a transport has closed, the host reports a closed port for every write and connection
+//!   attempt that reaches it. A host that was only `cut` is silent, as after a power failure.
 //! - A graceful close (`close` or drop) reaches the peer after one latency, and overtakes bytes in flight.
 //! - A writer waits while [`STREAM_BUFFER_MAX_BYTES`] of its stream are unread.
 //!
@@ -22,6 +24,7 @@
 //!
 //! The network does not authenticate peers: it accepts claimed identities, but still enforces classes. It
 //! does not limit streams, and does not lose or duplicate individual bytes, because QUIC hides such faults.
+//! Packet loss (`set_loss`) appears as the delay of retransmissions.
 
 mod link;
 mod topology;
@@ -49,6 +52,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::{
@@ -146,6 +150,25 @@ impl SimNet {
     /// Simulates a crash of the process at `address`, without notifying its peers.
     pub fn cut(&self, address: &str) {
         self.0.lock().cut(address);
+    }
+
+    /// Makes the host of `address` report a closed port, until a process listens there or the next `cut`.
+    #[doc(hidden)]
+    pub fn close_port(&self, address: &str) {
+        self.0.lock().closed_ports.insert(address.to_owned());
+    }
+
+    /// Reports to the process at `to` that the port of `address` is closed, whether or not it is.
+    #[doc(hidden)]
+    pub fn forge_closed_port(&self, to: &str, address: &str) {
+        self.0.lock().report_closed_port(to, address);
+    }
+
+    /// Loses this many of a thousand packets.
+    #[doc(hidden)]
+    pub fn set_loss(&self, permille: u64) {
+        assert!(permille <= 500, "a partition simulates a link that loses most packets");
+        self.0.lock().loss_permille = permille;
     }
 
     /// Breaks all connections of `address` immediately, even in the middle of a transfer.
@@ -255,6 +278,10 @@ impl Transport for SimTransport {
                 poll_fn(|cx| self.net.0.lock().poll_dialed(&self.address, self.incarnation, cx)).await?;
             Some(self.net.connection(link, 1))
         })
+    }
+
+    fn report_closed_ports(&self, reports: mpsc::Sender<SocketAddr>) {
+        self.net.0.lock().subscribe_to_closed_ports(&self.address, reports);
     }
 
     /// The simulated network reports refusals only to the connecting side, and does not count bytes.

@@ -100,7 +100,7 @@ pub(super) fn bind(
     server: Option<quinn::ServerConfig>,
     reset_seed: Option<[u8; 32]>,
     counts: &Arc<TransportCounts>,
-) -> Result<quinn::Endpoint, BindError> {
+) -> Result<(quinn::Endpoint, Arc<CountingSocket>), BindError> {
     let socket = match listen {
         Some(address) => socket(address),
         // Use a dual-stack socket if the machine supports IPv6.
@@ -121,7 +121,8 @@ pub(super) fn bind(
         }
     };
     let runtime = Arc::new(TokioRuntime);
-    quinn::Endpoint::new_with_abstract_socket(config, server, socket, runtime).map_err(failed)
+    let endpoint = quinn::Endpoint::new_with_abstract_socket(config, server, socket.clone(), runtime);
+    Ok((endpoint.map_err(failed)?, socket))
 }
 
 fn socket(address: SocketAddr) -> std::io::Result<UdpSocket> {

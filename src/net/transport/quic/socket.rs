@@ -1,38 +1,99 @@
-//! A UDP socket that counts the bytes it carries.
+//! The UDP socket of an endpoint. It counts the payload bytes of its datagrams, and can report closed ports.
 //!
-//! It counts the payloads of all sent and received datagrams, without IP and UDP headers, and does not modify
-//! them.
+//! With the error queue enabled (`error_queue`), an ICMP message has three side effects that quinn must not see:
+//!
+//! | effect | handling |
+//! |---|---|
+//! | The next receive fails. | The error is ignored, because it would stop the endpoint. |
+//! | The next send fails instead of sending, whatever its destination. | The send is repeated. |
+//! | tokio takes `EPOLLERR` for a closed socket, and reports it as writable forever. | A sender that finds the buffer full waits on a new registration, because quinn would otherwise spin. |
+//!
+//! ## Invariants and what guards each
+//!
+//! - A closed port costs other peers no datagram, and does not stop the endpoint: guarded by
+//!   `tests::error_of_an_earlier_datagram_does_not_drop_the_next`,
+//!   `net::transport::quic::tests::closed_port_is_reported_and_other_peers_stay_connected`.
 
 use std::io::{self, IoSliceMut};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
-use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
+use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
 
 use super::TransportCounts;
 
+/// How often a failed send is repeated. Further errors can arrive between the attempts.
+const SEND_RETRIES: usize = 2;
+
 #[derive(Debug)]
 pub(super) struct CountingSocket {
-    socket: Arc<dyn AsyncUdpSocket>,
+    io: UdpSocket,
+    state: UdpSocketState,
     counts: Arc<TransportCounts>,
+    /// A send has found the buffer full, and no sender waits for space yet.
+    is_full: AtomicBool,
+}
+
+/// Lets one connection wait for space in the send buffer.
+#[derive(Debug)]
+struct SendPoller {
+    socket: Arc<CountingSocket>,
+    /// A duplicate of the socket with its own readiness, for one wait.
+    waiting: Option<UdpSocket>,
 }
 
 impl CountingSocket {
-    pub(super) fn new(socket: UdpSocket, counts: Arc<TransportCounts>) -> io::Result<CountingSocket> {
-        Ok(CountingSocket { socket: TokioRuntime.wrap_udp_socket(socket)?, counts })
+    pub(super) fn new(
+        socket: std::net::UdpSocket,
+        counts: Arc<TransportCounts>,
+    ) -> io::Result<CountingSocket> {
+        let state = UdpSocketState::new((&socket).into())?;
+        Ok(CountingSocket {
+            io: UdpSocket::from_std(socket)?,
+            state,
+            counts,
+            is_full: AtomicBool::new(false),
+        })
+    }
+
+    /// Reports closed ports until the future is dropped. Only Linux has an error queue.
+    pub(super) async fn report_closed_ports(self: Arc<Self>, reports: mpsc::Sender<SocketAddr>) {
+        #[cfg(target_os = "linux")]
+        super::error_queue::report_closed_ports(&self.io, &reports).await;
+        drop(reports);
+    }
+
+    fn send(&self, transmit: &Transmit) -> io::Result<()> {
+        for _ in 0..SEND_RETRIES {
+            match self.state.try_send((&self.io).into(), transmit) {
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {}
+                sent => return sent,
+            }
+        }
+        // This call treats an error as the loss of the datagram.
+        self.state.send((&self.io).into(), transmit)
+    }
+
+    fn duplicate(&self) -> io::Result<UdpSocket> {
+        UdpSocket::from_std(SockRef::from(&self.io).try_clone()?.into())
     }
 }
 
 impl AsyncUdpSocket for CountingSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Arc::clone(&self.socket).create_io_poller()
+        Box::pin(SendPoller { socket: self, waiting: None })
     }
 
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
-        self.socket.try_send(transmit)?;
+        self.send(transmit).inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))?;
         self.counts.sent_bytes.inc_by(transmit.contents.len() as u64);
         Ok(())
     }
@@ -43,25 +104,87 @@ impl AsyncUdpSocket for CountingSocket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let received = ready!(self.socket.poll_recv(cx, buffers, meta))?;
-        let bytes = meta[..received].iter().map(|one| one.len as u64).sum();
-        self.counts.received_bytes.inc_by(bytes);
-        Poll::Ready(Ok(received))
+        loop {
+            ready!(self.io.poll_recv_ready(cx))?;
+            let received =
+                self.io.try_io(Interest::READABLE, || self.state.recv((&self.io).into(), buffers, meta));
+            if let Ok(received) = received {
+                let bytes = meta[..received].iter().map(|one| one.len as u64).sum();
+                self.counts.received_bytes.inc_by(bytes);
+                return Poll::Ready(Ok(received));
+            }
+        }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+        self.io.local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.socket.max_transmit_segments()
+        self.state.max_gso_segments()
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.socket.max_receive_segments()
+        self.state.gro_segments()
     }
 
     fn may_fragment(&self) -> bool {
-        self.socket.may_fragment()
+        self.state.may_fragment()
+    }
+}
+
+impl UdpPoller for SendPoller {
+    fn poll_writable(self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {
+        let SendPoller { socket, waiting } = self.get_mut();
+        if waiting.is_none() && socket.is_full.load(Ordering::Relaxed) {
+            socket.is_full.store(false, Ordering::Relaxed);
+            // Without a free file descriptor, the sender tries again at once.
+            *waiting = socket.duplicate().ok();
+        }
+        if let Some(duplicate) = waiting.as_ref() {
+            ready!(duplicate.poll_send_ready(cx))?;
+            *waiting = None;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+
+    fn bind() -> std::net::UdpSocket {
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        socket.set_nonblocking(true).unwrap();
+        socket
+    }
+
+    fn datagram(destination: SocketAddr) -> Transmit<'static> {
+        Transmit { destination, ecn: None, contents: b"x", segment_size: None, src_ip: None }
+    }
+
+    #[tokio::test]
+    async fn error_of_an_earlier_datagram_does_not_drop_the_next() {
+        let socket = Arc::new(CountingSocket::new(bind(), Arc::default()).unwrap());
+        let peer = UdpSocket::from_std(bind()).unwrap();
+        // A socket that is connected elsewhere keeps its port, but the host reports the port as closed.
+        let closed = bind();
+        closed.connect(peer.local_addr().unwrap()).unwrap();
+        let (reports, mut closed_ports) = mpsc::channel(1);
+        tokio::spawn(Arc::clone(&socket).report_closed_ports(reports));
+        tokio::task::yield_now().await;
+
+        socket.try_send(&datagram(closed.local_addr().unwrap())).unwrap();
+        socket.try_send(&datagram(peer.local_addr().unwrap())).unwrap();
+        assert_eq!(peer.recv(&mut [0; 8]).await.unwrap(), 1);
+        assert_eq!(closed_ports.recv().await, closed.local_addr().ok());
+
+        socket.is_full.store(true, Ordering::Relaxed);
+        let mut poller = Arc::clone(&socket).create_io_poller();
+        let first = poll_fn(|cx| Poll::Ready(poller.as_mut().poll_writable(cx))).await;
+        assert!(first.is_pending(), "a sender asks the kernel again after a full buffer");
+        poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
     }
 }

@@ -104,6 +104,34 @@ async fn members_and_clients_authenticate_each_other() {
     dialed.closed().await;
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn closed_port_is_reported_and_other_peers_stay_connected() {
+    let server = Server::new();
+    // A socket that is connected elsewhere keeps its port, but the host reports the port as closed.
+    let closed = std::net::UdpSocket::bind(loopback()).unwrap();
+    closed.connect(server.transport.local_addr()).unwrap();
+    let closed_address = closed.local_addr().unwrap();
+    let identity = || mutual(server.authority.issue_node(NodeId(2), now_ms()).unwrap());
+    // The second socket is dual-stack if the machine has IPv6.
+    for node in [listen(identity()), dialer(identity())] {
+        let (reports, mut closed_ports) = mpsc::channel(1);
+        node.report_closed_ports(reports);
+        let dialed = dial(&node, &server.transport, Class::Control).await.unwrap();
+        let accepted = server.transport.accept().await.unwrap();
+        tokio::select! {
+            biased;
+            reported = closed_ports.recv() => assert_eq!(reported, Some(closed_address)),
+            _ = node.connect(&Address(closed_address.to_string()), Class::Control, None) => panic!("no report"),
+        }
+        let mut ours = dialed.open().await.unwrap();
+        ours.writer.write_all(b"!").await.unwrap();
+        let mut theirs = accepted.accept().await.unwrap();
+        theirs.writer.write_all(b"?").await.unwrap();
+        assert_eq!(ours.reader.read_u8().await.unwrap(), b'?');
+    }
+}
+
 #[tokio::test]
 async fn anonymous_transport_has_only_join_connections_each_with_its_own_binding() {
     let empty = QuicTransport::bind_anonymous(Some(loopback()), Exec::Threads).unwrap();

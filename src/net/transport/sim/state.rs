@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::link::{End, Link};
@@ -16,8 +17,14 @@ use super::{
     ACCEPT_QUEUE_MAX, Class, ConnectError, EndHandle, IDLE, IoDigest, NodeId, Peer, Rng, YIELDS_LIMIT,
 };
 
+/// The delay of a lost packet's first retransmission. It doubles with each further loss.
+const RETRANSMISSION_DELAY: Duration = Duration::from_millis(30);
+
 pub(super) struct NetworkState {
     pub(super) latency_us: (u64, u64),
+    pub(super) loss_permille: u64,
+    /// The addresses whose host is up, but has no process that listens.
+    pub(super) closed_ports: BTreeSet<String>,
     pub(super) topology: Topology,
     pub(super) links: BTreeMap<u64, Link>,
     /// A digest of all data that has been written.
@@ -49,12 +56,15 @@ struct Listener {
     addr: SocketAddr,
     dialed: VecDeque<u64>,
     waker: Option<Waker>,
+    closed_port_reports: Option<mpsc::Sender<SocketAddr>>,
 }
 
 impl NetworkState {
     pub(super) fn new(rng: Rng) -> NetworkState {
         NetworkState {
             latency_us: (50, 500),
+            loss_permille: 0,
+            closed_ports: BTreeSet::new(),
             topology: Topology::default(),
             links: BTreeMap::new(),
             written: IoDigest::default(),
@@ -73,6 +83,35 @@ impl NetworkState {
         Duration::from_micros(self.rng.between(min, max + 1))
     }
 
+    /// Returns how long the retransmissions of one write take. Draws no random number on a lossless network.
+    fn retransmissions(&self) -> Duration {
+        let mut delay = Duration::ZERO;
+        while self.loss_permille > 0 && self.rng.between(0, 1000) < self.loss_permille {
+            delay = delay * 2 + RETRANSMISSION_DELAY;
+        }
+        delay
+    }
+
+    pub(super) fn subscribe_to_closed_ports(&mut self, address: &str, reports: mpsc::Sender<SocketAddr>) {
+        if let Some(listener) = self.listeners.get_mut(address) {
+            listener.closed_port_reports = Some(reports);
+        }
+    }
+
+    pub(super) fn report_closed_port(&self, to: &str, address: &str) {
+        let reports = self.listeners.get(to).and_then(|listener| listener.closed_port_reports.as_ref());
+        if let (Some(reports), Ok(address)) = (reports, address.parse::<SocketAddr>()) {
+            let _ = reports.try_send(address);
+        }
+    }
+
+    /// Reports a closed port to the sender of a packet, if the packet reaches one and the report can return.
+    fn bounce(&self, from: &str, to: &str) {
+        if self.closed_ports.contains(to) && !self.is_blocked(from, to) && !self.is_blocked(to, from) {
+            self.report_closed_port(from, to);
+        }
+    }
+
     /// Returns a random number of times that a task yields after its bytes have arrived.
     pub(super) fn random_yields(&self) -> u64 {
         self.rng.between(0, YIELDS_LIMIT)
@@ -85,7 +124,15 @@ impl NetworkState {
         let incarnation = self.next_id();
         let [.., high, low] = incarnation.to_be_bytes();
         let addr = address.parse().unwrap_or_else(|_| SocketAddr::from(([10, 0, high, low], 7300)));
-        let listener = Listener { incarnation, peer, addr, dialed: VecDeque::new(), waker: None };
+        let listener = Listener {
+            incarnation,
+            peer,
+            addr,
+            dialed: VecDeque::new(),
+            waker: None,
+            closed_port_reports: None,
+        };
+        self.closed_ports.remove(address);
         self.listeners.insert(address.to_owned(), listener);
         self.refresh();
         (incarnation, addr)
@@ -95,6 +142,7 @@ impl NetworkState {
     pub(super) fn leave(&mut self, address: &str, incarnation: u64) {
         if self.listeners.get(address).is_some_and(|listener| listener.incarnation == incarnation) {
             self.unlisten(address);
+            self.closed_ports.insert(address.to_owned());
         }
         let ends: Vec<(u64, usize)> = self.ends_of(incarnation).collect();
         for (link, end) in ends {
@@ -103,6 +151,7 @@ impl NetworkState {
     }
 
     pub(super) fn cut(&mut self, address: &str) {
+        self.closed_ports.remove(address);
         let Some(incarnation) = self.listeners.get(address).map(|listener| listener.incarnation) else {
             return;
         };
@@ -162,6 +211,7 @@ impl NetworkState {
             return Ok(None);
         }
         let Some(to) = self.listeners.get(&dial.to).filter(|to| to.dialed.len() < ACCEPT_QUEUE_MAX) else {
+            self.bounce(&dial.from, &dial.to);
             return Ok(None);
         };
         match (&to.peer, dial.expect) {
@@ -229,7 +279,10 @@ impl NetworkState {
     /// Returns when `bytes` bytes that are sent now reach the other end.
     pub(super) fn arrival(&self, handle: &EndHandle, bytes: usize) -> Instant {
         let [from, to] = [handle.end, 1 - handle.end].map(|end| &self.links[&handle.link].ends[end].address);
-        self.topology.received_at(to, bytes) + self.topology.delay(from, to) + self.latency()
+        self.topology.received_at(to, bytes)
+            + self.topology.delay(from, to)
+            + self.latency()
+            + self.retransmissions()
     }
 
     /// Writes a prefix of `bytes` to a stream, and returns its length.
@@ -243,7 +296,9 @@ impl NetworkState {
         let arrives = self.arrival(handle, bytes.len());
         let written = self.link(handle).poll_write(handle.end, stream, bytes, arrives, cx);
         if let Ok(Ok(count)) = written {
-            self.topology.occupy(&self.links[&handle.link].ends[1 - handle.end].address, count);
+            let ends = &self.links[&handle.link].ends;
+            self.bounce(&ends[handle.end].address, &ends[1 - handle.end].address);
+            self.topology.occupy(&ends[1 - handle.end].address, count);
             let time = arrives.saturating_duration_since(self.begin).as_nanos() as u64;
             self.written.record(&[handle.link, handle.end as u64, stream, time], &bytes[..count]);
         }

@@ -75,6 +75,35 @@ fn both_ends_know_each_other_and_bytes_pass_in_order() {
     });
 }
 
+#[test]
+fn only_a_reachable_host_without_a_process_reports_a_closed_port() {
+    const PEER: &str = "10.0.0.2:7300";
+    simulated(async {
+        let net = SimNet::new(Rng::from_seed(1));
+        let own = net.transport("a:1", node(1));
+        let _peer = net.transport(PEER, node(2));
+        let (reports, mut closed_ports) = mpsc::channel(1);
+        own.report_closed_ports(reports);
+        let connection = own.connect(&address(PEER), Class::Control, None).await.unwrap();
+        let mut pipe = connection.open().await.unwrap();
+        let mut report = async || {
+            pipe.writer.write_all(b"!").await.unwrap();
+            closed_ports.try_recv().ok()
+        };
+        assert_eq!(report().await, None, "the process runs");
+        net.cut(PEER);
+        assert_eq!(report().await, None, "the host has no power");
+        net.close_port(PEER);
+        assert_eq!(report().await, PEER.parse::<SocketAddr>().ok());
+        net.partition_one_way(PEER, "a:1", true);
+        assert_eq!(report().await, None, "the report cannot return");
+        net.partition_one_way(PEER, "a:1", false);
+        let _restarted = net.transport(PEER, node(2));
+        let _connection = own.connect(&address(PEER), Class::Control, None).await.unwrap();
+        assert!(closed_ports.try_recv().is_err(), "a new process listens");
+    });
+}
+
 /// Returns the arrival time of each byte when three streams send concurrently with this seed.
 fn trace(seed: u64) -> Vec<(u128, u8)> {
     simulated(async {
